@@ -12,14 +12,14 @@ const OTHERS_SHARE_MAX: f64 = 0.1;
 
 /// What the processors have done, in the kernel's ticks.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Ticks {
+pub(crate) struct CpuTicks {
     all: u64,
     busy: u64,
     /// For this process and those it has waited for.
     own: u64,
 }
 
-impl Ticks {
+impl CpuTicks {
     /// None where there is no such kernel.
     pub(crate) fn now() -> Option<Self> {
         Self::parse(&fs::read_to_string("/proc/stat").ok()?, &fs::read_to_string("/proc/self/stat").ok()?)
@@ -43,10 +43,10 @@ impl Ticks {
 }
 
 /// What to say of a run that took too long between `earlier` and `now`.
-pub(crate) fn warning(took: Duration, time_max: Duration, earlier: &Ticks, now: &Ticks) -> Option<String> {
-    let is_judged = now.others_share(earlier) <= OTHERS_SHARE_MAX;
+pub(crate) fn warning(took: Duration, time_max: Duration, earlier: &CpuTicks, now: &CpuTicks) -> Option<String> {
+    let was_idle = now.others_share(earlier) <= OTHERS_SHARE_MAX;
     let minutes = |time: Duration| time.as_secs_f64() / 60.0;
-    (took > time_max && is_judged).then(|| {
+    (took > time_max && was_idle).then(|| {
         let (took, time_max) = (minutes(took), minutes(time_max));
         format!(
             "WARNING: {took:.1} minutes, though nothing else kept the machine busy. It should be {time_max} at most: make the slowest \
@@ -61,25 +61,25 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    fn ticks(all: u64, busy: u64, own: u64) -> Ticks {
-        Ticks { all, busy, own }
+    fn ticks(all: u64, busy: u64, own: u64) -> CpuTicks {
+        CpuTicks { all, busy, own }
     }
 
     #[test]
-    fn the_kernels_times_are_read() {
+    fn parses_cpu_ticks_from_proc() {
         let processors = "cpu  10 1 5 70 4 2 3 5 9 9\ncpu0 1 1 1 1 1 1 1 1 1 1\n";
         let process = "7 (a (b) c) S 1 7 7 0 -1 4194304 100 0 0 0 11 12 13 14 20 0 1 0 5 9 9";
-        assert_eq!(Ticks::parse(processors, process), Some(ticks(100, 26, 50)));
-        assert_eq!(Ticks::parse("", process), None);
-        assert_eq!(Ticks::parse(processors, "7"), None);
+        assert_eq!(CpuTicks::parse(processors, process), Some(ticks(100, 26, 50)));
+        assert_eq!(CpuTicks::parse("", process), None);
+        assert_eq!(CpuTicks::parse(processors, "7"), None);
     }
 
     #[test]
-    fn a_run_is_called_slow_only_where_it_had_the_machine_for_itself() {
+    fn slow_run_warns_only_on_an_idle_machine() {
         let start = ticks(1_000, 500, 0);
-        let told = |took, end: Ticks| warning(took, 15 * MINUTE, &start, &end).is_some();
-        assert!(told(16 * MINUTE, ticks(2_000, 1_200, 650)));
-        assert!(!told(14 * MINUTE, ticks(2_000, 1_200, 650)), "it was in time");
-        assert!(!told(16 * MINUTE, ticks(2_000, 1_200, 400)), "others took three tenths of the machine");
+        let warns = |took, end: CpuTicks| warning(took, 15 * MINUTE, &start, &end).is_some();
+        assert!(warns(16 * MINUTE, ticks(2_000, 1_200, 650)));
+        assert!(!warns(14 * MINUTE, ticks(2_000, 1_200, 650)), "it was in time");
+        assert!(!warns(16 * MINUTE, ticks(2_000, 1_200, 400)), "others took three tenths of the machine");
     }
 }

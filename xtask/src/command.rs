@@ -10,18 +10,18 @@ use std::{
     time::Duration,
 };
 
-use crate::{Outcome, workspace};
+use crate::{TaskResult, workspace};
 
 /// The cargo that runs us, so that every step uses one toolchain.
 pub(crate) fn cargo<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>) -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(arguments).current_dir(workspace::root());
-    without_own_package(command)
+    without_package_env(command)
 }
 
 /// Takes out of a command's environment what `cargo run` says of xtask's own package. Build scripts that look at it, such as ring's, would run
 /// again, and much would be built anew.
-pub(crate) fn without_own_package(mut command: Command) -> Command {
+pub(crate) fn without_package_env(mut command: Command) -> Command {
     let about_package = |name: &OsString| {
         let name = name.to_string_lossy();
         name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")
@@ -44,19 +44,19 @@ pub(crate) const OPTIMIZED: [&str; 6] = [
 ];
 
 /// Runs a command to its end, after printing it as one would type it.
-pub(crate) fn run(command: &mut Command) -> Outcome {
-    println!("$ {}", line(command));
-    finish(command)
+pub(crate) fn run(command: &mut Command) -> TaskResult {
+    println!("$ {}", command_line(command));
+    run_checked(command)
 }
 
 /// The same with all that is printed on stderr, for commands whose output is for programs.
-pub(crate) fn run_aside(command: &mut Command) -> Outcome {
-    eprintln!("$ {}", line(command));
-    finish(command.stdout(io::stderr()))
+pub(crate) fn run_to_stderr(command: &mut Command) -> TaskResult {
+    eprintln!("$ {}", command_line(command));
+    run_checked(command.stdout(io::stderr()))
 }
 
-fn finish(command: &mut Command) -> Outcome {
-    let line = line(command);
+fn run_checked(command: &mut Command) -> TaskResult {
+    let line = command_line(command);
     let status = command.status().map_err(|error| format!("`{line}` could not be started: {error}."))?;
     if status.success() { Ok(()) } else { Err(format!("`{line}` failed ({status}).").into()) }
 }
@@ -65,7 +65,7 @@ fn finish(command: &mut Command) -> Outcome {
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits for a child that leads a process group of its own. If it takes too long, the whole group is killed, and this fails.
-pub(crate) fn wait_within(mut child: Child, time_max: Duration) -> Outcome<ExitStatus> {
+pub(crate) fn wait_within(mut child: Child, time_max: Duration) -> TaskResult<ExitStatus> {
     let group = child.id();
     let (ended, end) = mpsc::channel();
     thread::spawn(move || ended.send(child.wait()));
@@ -91,7 +91,7 @@ pub(crate) fn succeeds(line: &str) -> bool {
 }
 
 /// A command as one would type it.
-pub(crate) fn line(command: &Command) -> String {
+pub(crate) fn command_line(command: &Command) -> String {
     let program = command.get_program().to_string_lossy();
     let name = program.rsplit('/').next().unwrap_or(&program).to_owned();
     let set = command.get_envs().filter_map(|(name, value)| Some((name.to_string_lossy(), value?.to_string_lossy())));

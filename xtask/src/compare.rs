@@ -3,13 +3,13 @@
 use std::process::ExitCode;
 
 use crate::{
-    Outcome,
-    command::{cargo, run_aside},
+    TaskResult,
+    command::{cargo, run_to_stderr},
     needs,
 };
 
 /// The manifest of the comparisons.
-pub(crate) const COMPARISON: &str = "crates/bench/compare/Cargo.toml";
+pub(crate) const COMPARE_MANIFEST: &str = "crates/bench/compare/Cargo.toml";
 
 /// Makes the daemon, for the comparison that runs it.
 const BUILD_DAEMON: [&str; 5] = ["build", "--release", "--locked", "--package", "larder-server"];
@@ -27,27 +27,27 @@ pub(crate) fn compare(arguments: &[&str]) -> ExitCode {
 }
 
 /// Whether the comparisons' lock file has all that they depend on, which changes with what Larder depends on.
-pub(crate) fn check_lock_file() -> Outcome {
-    let metadata = ["metadata", "--locked", "--format-version", "1", "--manifest-path", COMPARISON];
+pub(crate) fn check_lock_file() -> TaskResult {
+    let metadata = ["metadata", "--locked", "--format-version", "1", "--manifest-path", COMPARE_MANIFEST];
     let output = cargo(metadata).output()?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let mending = format!("`cargo update --workspace --manifest-path {COMPARISON}` brings its lock file up to date");
-    Err(format!("{COMPARISON} can't be built as committed; {mending}.\n{}", said.trim()).into())
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let fix = format!("`cargo update --workspace --manifest-path {COMPARE_MANIFEST}` brings its lock file up to date");
+    Err(format!("{COMPARE_MANIFEST} can't be built as committed; {fix}.\n{}", stderr.trim()).into())
 }
 
-fn try_compare(arguments: &[&str]) -> Outcome {
+fn try_compare(arguments: &[&str]) -> TaskResult {
     check_lock_file()?;
-    let building = ["run", "--quiet", "--release", "--locked", "--target-dir", "target/compare", "--manifest-path"];
-    let all = building.into_iter().chain([COMPARISON, "--"]).chain(arguments.iter().copied());
+    let run_args = ["run", "--quiet", "--release", "--locked", "--target-dir", "target/compare", "--manifest-path"];
+    let all = run_args.into_iter().chain([COMPARE_MANIFEST, "--"]).chain(arguments.iter().copied());
     let mut comparison = cargo(all);
     if arguments.contains(&"churn") {
-        run_aside(&mut cargo(BUILD_DAEMON))?;
-        comparison.env(needs::WITHOUT, needs::provide_compared(needs::CHURN).to_string());
+        run_to_stderr(&mut cargo(BUILD_DAEMON))?;
+        comparison.env(needs::SKIP_ENV, needs::install_for_comparison(needs::CHURN).to_string());
     } else if arguments.contains(&"peer") {
-        comparison.env(needs::WITHOUT, needs::provide_compared(needs::PEERS).to_string());
+        comparison.env(needs::SKIP_ENV, needs::install_for_comparison(needs::PEERS).to_string());
     }
     let status = comparison.status()?;
     if status.success() { Ok(()) } else { Err(format!("the comparison failed ({status}).").into()) }

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use spdx::{Expression, LicenseReq, ParseMode};
 
 use crate::{
-    Outcome,
-    workspace::{Graph, Package, Workspace},
+    TaskResult,
+    workspace::{DependencyGraph, Package, Workspace},
 };
 
 /// Licences that may end in a binary under MIT or Apache-2.0 without more than a notice.
@@ -30,7 +30,7 @@ const LICENCES: &[&str] = &[
 const REGISTRY: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
 /// Packages that may be linked in more than one version, and why.
-const DOUBLED: &[(&str, &str)] = &[
+const ALLOWED_DUPLICATES: &[(&str, &str)] = &[
     ("base64", "object_store takes version 0.23, tonic and tokio-postgres version 0.22"),
     ("crypto-common", "crc-fast of object_store takes version 0.1 through digest, tokio-postgres version 0.2"),
     ("digest", "crc-fast of object_store takes version 0.10, tokio-postgres version 0.11"),
@@ -53,22 +53,25 @@ const BANNED: &[(&str, &str)] = &[
 
 const TLS: &str = "TLS is rustls with its ring provider, everywhere the same one";
 
-pub(crate) fn check(workspace: &Workspace) -> Outcome {
+pub(crate) fn check(workspace: &Workspace) -> TaskResult {
     let graph = &workspace.graph;
-    let complaints: Vec<String> =
-        [licences(graph), sources(graph), doubled(graph), banned(graph)].into_iter().flatten().collect();
-    if complaints.is_empty() {
+    let violations: Vec<String> =
+        [check_licences(graph), check_sources(graph), check_duplicates(graph), check_banned(graph)]
+            .into_iter()
+            .flatten()
+            .collect();
+    if violations.is_empty() {
         println!("{} packages, {} of them linked.", graph.packages.len(), graph.linked().len());
         return Ok(());
     }
-    Err(format!("Complaints: {}.\n{}", complaints.len(), complaints.join("\n")).into())
+    Err(format!("Complaints: {}.\n{}", violations.len(), violations.join("\n")).into())
 }
 
-fn licences(graph: &Graph) -> Vec<String> {
-    graph.packages.iter().filter_map(licence).collect()
+fn check_licences(graph: &DependencyGraph) -> Vec<String> {
+    graph.packages.iter().filter_map(check_licence).collect()
 }
 
-fn licence(package: &Package) -> Option<String> {
+fn check_licence(package: &Package) -> Option<String> {
     let Package { name, version, license, .. } = package;
     let Some(text) = license else {
         return Some(format!("{name} {version} names no licence."));
@@ -84,37 +87,38 @@ fn is_allowed(licence: &LicenseReq) -> bool {
     LICENCES.contains(&licence.to_string().as_str())
 }
 
-fn sources(graph: &Graph) -> Vec<String> {
-    let strange = |package: &&Package| package.source.as_deref().is_some_and(|source| source != REGISTRY);
-    let complaint = |package: &Package| {
+fn check_sources(graph: &DependencyGraph) -> Vec<String> {
+    let is_off_registry = |package: &&Package| package.source.as_deref().is_some_and(|source| source != REGISTRY);
+    let message = |package: &Package| {
         let source = package.source.as_deref().unwrap_or_default();
         format!("{} {} comes from {source}; only crates.io is kept for ever.", package.name, package.version)
     };
-    graph.packages.iter().filter(strange).map(complaint).collect()
+    graph.packages.iter().filter(is_off_registry).map(message).collect()
 }
 
-fn doubled(graph: &Graph) -> Vec<String> {
+fn check_duplicates(graph: &DependencyGraph) -> Vec<String> {
     let mut versions: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for (package, asked_by) in graph.linked().into_values() {
-        let asked_by = asked_by.join(", ");
-        versions.entry(&package.name).or_default().push(format!("{} (for {asked_by})", package.version));
+    for (package, dependents) in graph.linked().into_values() {
+        let dependents = dependents.join(", ");
+        versions.entry(&package.name).or_default().push(format!("{} (for {dependents})", package.version));
     }
-    let excess = versions.iter().filter(|(name, versions)| versions.len() > 1 && !is_excused(name));
-    let mut complaints: Vec<String> =
+    let excess = versions.iter().filter(|(name, versions)| versions.len() > 1 && !is_allowed_duplicate(name));
+    let mut violations: Vec<String> =
         excess.map(|(name, versions)| format!("{name} is linked more than once: {}.", versions.join(", "))).collect();
-    let needless = DOUBLED.iter().filter(|(name, _)| versions.get(name).is_none_or(|versions| versions.len() < 2));
-    complaints.extend(needless.map(|(name, _)| format!("{name} is linked once: take it out of DOUBLED.")));
-    complaints
+    let unused =
+        ALLOWED_DUPLICATES.iter().filter(|(name, _)| versions.get(name).is_none_or(|versions| versions.len() < 2));
+    violations.extend(unused.map(|(name, _)| format!("{name} is linked once: take it out of DOUBLED.")));
+    violations
 }
 
-fn is_excused(name: &str) -> bool {
-    DOUBLED.iter().any(|(excused, _)| *excused == name)
+fn is_allowed_duplicate(name: &str) -> bool {
+    ALLOWED_DUPLICATES.iter().any(|(allowed, _)| *allowed == name)
 }
 
-fn banned(graph: &Graph) -> Vec<String> {
+fn check_banned(graph: &DependencyGraph) -> Vec<String> {
     let reason = |package: &Package| BANNED.iter().find(|(name, _)| *name == package.name);
-    let complaint = |(name, reason): &(&str, &str)| format!("{name} must not be built: {reason}.");
-    graph.packages.iter().filter_map(reason).map(complaint).collect()
+    let message = |(name, reason): &(&str, &str)| format!("{name} must not be built: {reason}.");
+    graph.packages.iter().filter_map(reason).map(message).collect()
 }
 
 #[cfg(test)]
@@ -134,14 +138,14 @@ mod tests {
     }
 
     /// `ours` depends on every other package in the way given.
-    fn graph(others: Vec<(Package, Option<&str>)>) -> Graph {
+    fn graph(others: Vec<(Package, Option<&str>)>) -> DependencyGraph {
         let edge = |(other, kind): &(Package, Option<&str>)| Edge {
             pkg: other.id.clone(),
             dep_kinds: vec![EdgeKind { kind: kind.map(str::to_owned) }],
         };
         let ours = package("ours", "0.1.0");
         let node = Node { id: ours.id.clone(), deps: others.iter().map(edge).collect() };
-        Graph {
+        DependencyGraph {
             workspace_members: vec![ours.id.clone()],
             packages: others.into_iter().map(|(other, _)| other).chain([ours]).collect(),
             resolve: Resolve { nodes: vec![node] },
@@ -149,7 +153,7 @@ mod tests {
     }
 
     fn licence_of(text: Option<&str>) -> Option<String> {
-        licence(&Package { license: text.map(str::to_owned), ..package("other", "1.0.0") })
+        check_licence(&Package { license: text.map(str::to_owned), ..package("other", "1.0.0") })
     }
 
     #[test]
@@ -165,16 +169,18 @@ mod tests {
     }
 
     #[test]
-    fn a_package_from_elsewhere_is_refused() {
+    fn package_not_from_crates_io_is_rejected() {
         let git = Package { source: Some("git+https://example.org/x".into()), ..package("other", "1.0.0") };
-        assert_eq!(sources(&graph(vec![(git, None)])).len(), 1);
-        assert!(sources(&graph(vec![(package("other", "1.0.0"), None)])).is_empty());
+        assert_eq!(check_sources(&graph(vec![(git, None)])).len(), 1);
+        assert!(check_sources(&graph(vec![(package("other", "1.0.0"), None)])).is_empty());
     }
 
     #[test]
-    fn two_linked_versions_are_refused_but_not_those_of_tests_and_macros() {
+    fn duplicate_versions_are_rejected_except_in_tests_and_macros() {
         let twice = |kind| graph(vec![(package("other", "1.0.0"), None), (package("other", "2.0.0"), kind)]);
-        let about = |graph: &Graph| doubled(graph).into_iter().filter(|line| line.starts_with("other")).count();
+        let about = |graph: &DependencyGraph| {
+            check_duplicates(graph).into_iter().filter(|line| line.starts_with("other")).count()
+        };
         assert_eq!(about(&twice(None)), 1);
         assert_eq!(about(&twice(Some("dev"))), 0);
         let mut macros = twice(None);
@@ -183,16 +189,19 @@ mod tests {
     }
 
     #[test]
-    fn an_excuse_that_is_no_longer_needed_is_refused() {
-        let (name, _) = DOUBLED[0];
+    fn unused_duplicate_exemption_is_rejected() {
+        let (name, _) = ALLOWED_DUPLICATES[0];
         let line = format!("{name} is linked once: take it out of DOUBLED.");
-        assert!(doubled(&graph(vec![(package(name, "1.0.0"), None)])).contains(&line));
-        assert!(!doubled(&graph(vec![(package(name, "1.0.0"), None), (package(name, "2.0.0"), None)])).contains(&line));
+        assert!(check_duplicates(&graph(vec![(package(name, "1.0.0"), None)])).contains(&line));
+        assert!(
+            !check_duplicates(&graph(vec![(package(name, "1.0.0"), None), (package(name, "2.0.0"), None)]))
+                .contains(&line)
+        );
     }
 
     #[test]
     fn a_second_tls_library_is_refused() {
-        assert_eq!(banned(&graph(vec![(package("native-tls", "0.2.0"), Some("build"))])).len(), 1);
-        assert!(banned(&graph(vec![(package("ring", "0.17.0"), None)])).is_empty());
+        assert_eq!(check_banned(&graph(vec![(package("native-tls", "0.2.0"), Some("build"))])).len(), 1);
+        assert!(check_banned(&graph(vec![(package("ring", "0.17.0"), None)])).is_empty());
     }
 }

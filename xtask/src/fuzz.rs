@@ -1,20 +1,20 @@
 //! `fuzz`: the fuzzing tests, run for longer than `test` runs them.
 
 use crate::{
-    Outcome,
+    TaskResult,
     command::{cargo, run},
 };
 
 /// How long it runs unless told otherwise, in seconds.
-const SECONDS: u64 = 60;
+const DEFAULT_SECONDS: u64 = 60;
 
 /// How many tests share the time: a hostile asker and a hostile node.
 const SIDES: u64 = 2;
 
 /// Frames of the peer protocol: `[--seconds N] [--seed S]`.
-pub(crate) fn peer(arguments: &[&str]) -> Outcome {
-    let (seconds, seed) = seconds_and_seed(arguments)?;
-    let seconds = seconds.unwrap_or(SECONDS);
+pub(crate) fn peer(arguments: &[&str]) -> TaskResult {
+    let (seconds, seed) = parse_seconds_and_seed(arguments)?;
+    let seconds = seconds.unwrap_or(DEFAULT_SECONDS);
     let mut command = cargo(["test", "--package", "larder-peer", "--locked", "--test", "fuzz", "harms_nobody", "--"]);
     command.arg("--nocapture").env("LARDER_FUZZ_SECONDS", seconds.div_ceil(SIDES).to_string());
     if let Some(seed) = seed {
@@ -24,7 +24,7 @@ pub(crate) fn peer(arguments: &[&str]) -> Outcome {
 }
 
 /// What `[--seconds N] [--seed S]` says.
-pub(crate) fn seconds_and_seed(arguments: &[&str]) -> Outcome<(Option<u64>, Option<u64>)> {
+pub(crate) fn parse_seconds_and_seed(arguments: &[&str]) -> TaskResult<(Option<u64>, Option<u64>)> {
     let (mut seconds, mut seed) = (None, None);
     for pair in arguments.chunks(2) {
         let wrong = || format!("`{}`: give --seconds or --seed, and a number", pair.join(" "));
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_understood_is_named_and_nothing_is_run() {
+    fn invalid_fuzz_arguments_are_rejected() {
         for wrong in [&["--seconds"][..], &["--seed", "x"], &["--cases", "7"], &["--seed", "1", "2"]] {
             let failure = peer(wrong).unwrap_err().to_string();
             assert!(failure.contains("give --seconds or --seed"), "{failure}");

@@ -3,7 +3,6 @@
 //! `main` knows which steps each command takes; what a step does is in the module named for it. Nothing here is part
 //! of the product, and nothing of the product is linked here, so that `cargo xtask` starts at once.
 
-mod ahead;
 mod budget;
 mod command;
 mod compare;
@@ -11,7 +10,8 @@ mod count;
 mod dependencies;
 mod fuzz;
 mod needs;
-mod older;
+mod older_debian;
+mod prebuild;
 mod readme;
 mod sanitize;
 mod smoke;
@@ -32,7 +32,7 @@ use steps::Steps;
 use workspace::Workspace;
 
 /// What went wrong, as a sentence for the person at the terminal.
-type Outcome<T = ()> = Result<T, Box<dyn Error>>;
+type TaskResult<T = ()> = Result<T, Box<dyn Error>>;
 
 const HELP: &str = "\
 cargo xtask COMMAND
@@ -40,7 +40,7 @@ cargo xtask COMMAND
   test     everything a change must pass: format, tidy, dependencies, all tests, clippy, docs, the store under the
            address sanitizer, all states of a slot, a moment of every benchmark, the README's commands
   quick    the inner loop: format, tidy, clippy, unit tests
-  needs    install the real servers that tests run beside; `test` does it too
+  needs    install the real servers that tests run against; `test` does it too
   tidy     layering, leftovers, sizes, links
   deps     licences and sources of what others wrote, one version of each, one TLS library
   bench    group: a hit in process beside the bare store; http: one over HTTP beside a bare handler;
@@ -49,7 +49,7 @@ cargo xtask COMMAND
            behind: puts that are acknowledged from disks, and how fast they go on to the origin
            locks: turns of a lock by each service, beside etcdctl lock and redis-cli
   count    [--update] [--long] [REQUEST…]: instructions of requests, compared with those recorded; recorded anew;
-           with 3,000,000 keys
+           --long uses 3,000,000 keys
   docs     write the generated pages of docs/ anew
   readme   run the README's commands as written
   protos   write the Rust that is made of the files in proto/ anew
@@ -67,7 +67,7 @@ cargo xtask COMMAND
 ";
 
 /// Set while `test` runs, for what it starts: the README's second command is `cargo xtask test` itself.
-const RUNNING: &str = "LARDER_XTASK_RUNNING";
+const RUNNING_ENV: &str = "LARDER_XTASK_RUNNING";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = env::args().skip(1).collect();
@@ -75,31 +75,33 @@ fn main() -> ExitCode {
     match arguments.as_slice() {
         ["test"] => test(),
         ["quick"] => quick(),
-        ["needs"] => Steps::new().step("real software", || needs::provide(&mut needs::Without::default())).sum_up(),
-        ["tidy"] => Steps::new().step("tidy", check_tidy).sum_up(),
-        ["deps"] => Steps::new().step("dependencies", check_dependencies).sum_up(),
-        ["bench", "group"] => Steps::new().step("bench", || bench("larder", "group")).sum_up(),
-        ["bench", "writes"] => Steps::new().step("bench", || bench("larder", "writes")).sum_up(),
+        ["needs"] => {
+            Steps::new().step("real software", || needs::install_for_tests(&mut needs::SkipList::default())).finish()
+        }
+        ["tidy"] => Steps::new().step("tidy", check_tidy).finish(),
+        ["deps"] => Steps::new().step("dependencies", check_dependencies).finish(),
+        ["bench", "group"] => Steps::new().step("bench", || bench("larder", "group")).finish(),
+        ["bench", "writes"] => Steps::new().step("bench", || bench("larder", "writes")).finish(),
         ["bench", "behind"] => {
-            Steps::new().step("bench", || needs::POSTGRES.require().and_then(|()| bench("larder", "behind"))).sum_up()
+            Steps::new().step("bench", || needs::POSTGRES.require().and_then(|()| bench("larder", "behind"))).finish()
         }
-        ["bench", "locks"] => Steps::new().step("bench", bench_locks).sum_up(),
-        ["bench", "gossip"] => Steps::new().step("bench", || bench("larder-cluster", "gossip")).sum_up(),
-        ["bench", "view"] => Steps::new().step("bench", || bench("larder-core", "view")).sum_up(),
+        ["bench", "locks"] => Steps::new().step("bench", bench_locks).finish(),
+        ["bench", "gossip"] => Steps::new().step("bench", || bench("larder-cluster", "gossip")).finish(),
+        ["bench", "view"] => Steps::new().step("bench", || bench("larder-core", "view")).finish(),
         ["bench", "http"] => {
-            Steps::new().step("bench", || needs::WRK.require().and_then(|()| bench("larder-server", "http"))).sum_up()
+            Steps::new().step("bench", || needs::WRK.require().and_then(|()| bench("larder-server", "http"))).finish()
         }
-        ["docs"] => Steps::new().step("docs", write_docs).sum_up(),
+        ["docs"] => Steps::new().step("docs", write_docs).finish(),
         ["compare", arguments @ ..] => compare::compare(arguments),
-        ["protos"] => Steps::new().step("protos", write_protos).sum_up(),
-        ["count", arguments @ ..] => Steps::new().step("count", || count::count(arguments)).sum_up(),
-        ["fuzz", "peer", arguments @ ..] => Steps::new().step("fuzz", || fuzz::peer(arguments)).sum_up(),
-        ["sanitize"] => Steps::new().step("sanitize", sanitize::sanitize).sum_up(),
-        ["torture", arguments @ ..] => Steps::new().step("torture", || torture::torture(arguments)).sum_up(),
-        ["outages", arguments @ ..] => Steps::new().step("outages", || torture::outages(arguments)).sum_up(),
-        ["smoke"] => Steps::new().step("smoke", || smoke::smoke(&needs::Without::asked_for())).sum_up(),
-        ["explore"] => Steps::new().step("explore", explore).sum_up(),
-        ["readme"] => Steps::new().step("README", check_readme).sum_up(),
+        ["protos"] => Steps::new().step("protos", write_protos).finish(),
+        ["count", arguments @ ..] => Steps::new().step("count", || count::count(arguments)).finish(),
+        ["fuzz", "peer", arguments @ ..] => Steps::new().step("fuzz", || fuzz::peer(arguments)).finish(),
+        ["sanitize"] => Steps::new().step("sanitize", sanitize::sanitize).finish(),
+        ["torture", arguments @ ..] => Steps::new().step("torture", || torture::torture(arguments)).finish(),
+        ["outages", arguments @ ..] => Steps::new().step("outages", || torture::outages(arguments)).finish(),
+        ["smoke"] => Steps::new().step("smoke", || smoke::smoke(&needs::SkipList::from_env())).finish(),
+        ["explore"] => Steps::new().step("explore", explore).finish(),
+        ["readme"] => Steps::new().step("README", check_readme).finish(),
         [] | ["help" | "--help" | "-h"] => {
             print!("{HELP}");
             ExitCode::SUCCESS
@@ -112,34 +114,34 @@ fn main() -> ExitCode {
 }
 
 fn test() -> ExitCode {
-    if env::var_os(RUNNING).is_some() {
+    if env::var_os(RUNNING_ENV).is_some() {
         println!("cargo xtask test is under way already.");
         return ExitCode::SUCCESS;
     }
-    let mut without = needs::Without::default();
+    let mut skipped = needs::SkipList::default();
     Steps::new()
-        .step("real software", || needs::provide(&mut without))
+        .step("real software", || needs::install_for_tests(&mut skipped))
         .step("format", check_format)
         .step("tidy", check_tidy)
         .step("dependencies", check_dependencies)
-        .step("tests", || run_all_tests(&without))
+        .step("tests", || run_all_tests(&skipped))
         .step("clippy", check_clippy)
         .step("docs", check_docs)
         .step("doc tests", run_doc_tests)
         .step("sanitizer", sanitize::sanitize)
         .step("explore", explore)
-        .step("count", || count::check(&without))
-        .step("smoke", || smoke::smoke(&without))
+        .step("count", || count::check(&skipped))
+        .step("smoke", || smoke::smoke(&skipped))
         .step("README", check_readme)
-        .sum_up_within(budget::TEST_TIME_MAX)
+        .finish_with_budget(budget::TEST_TIME_MAX)
 }
 
 /// Goes through all states of a slot, and through those that small scopes of writes reach: minutes of work that is not optimized.
-fn explore() -> Outcome {
-    run(&mut explorations(&["explore::", "--", "--nocapture"]))
+fn explore() -> TaskResult {
+    run(&mut explore_command(&["explore::", "--", "--nocapture"]))
 }
 
-fn explorations(arguments: &[&str]) -> Command {
+fn explore_command(arguments: &[&str]) -> Command {
     let tests = ["test", "--package", "larder-core", "--lib", "--all-features", "--locked"];
     cargo(tests.iter().chain(&command::OPTIMIZED).chain(arguments))
 }
@@ -149,25 +151,25 @@ fn quick() -> ExitCode {
         .step("format", check_format)
         .step("tidy", check_tidy)
         .step("clippy", check_clippy)
-        .step("unit tests", || run_tests("shared", &["--lib", "--bins"], &needs::Without::asked_for()))
-        .sum_up()
+        .step("unit tests", || run_tests("shared", &["--lib", "--bins"], &needs::SkipList::from_env()))
+        .finish()
 }
 
-fn check_format() -> Outcome {
+fn check_format() -> TaskResult {
     run(&mut cargo(["fmt", "--all", "--check"])).map_err(|_| "Run `cargo fmt --all`.".into())
 }
 
-fn check_tidy() -> Outcome {
+fn check_tidy() -> TaskResult {
     tidy::check(&Workspace::read()?)
 }
 
-fn check_dependencies() -> Outcome {
+fn check_dependencies() -> TaskResult {
     dependencies::check(&Workspace::read()?)
 }
 
 // The steps that build all take every feature of every crate, so that each finds what the one before has built.
 
-fn check_clippy() -> Outcome {
+fn check_clippy() -> TaskResult {
     run(&mut clippy())
 }
 
@@ -175,7 +177,7 @@ fn clippy() -> Command {
     cargo(["clippy", "--workspace", "--all-targets", "--all-features", "--locked", "--", "-D", "warnings"])
 }
 
-fn check_docs() -> Outcome {
+fn check_docs() -> TaskResult {
     run(&mut rustdoc())
 }
 
@@ -186,17 +188,17 @@ fn rustdoc() -> Command {
 }
 
 /// Runs most tests beside the builds of later steps, and then those that need the machine for themselves.
-fn run_all_tests(without: &needs::Without) -> Outcome {
+fn run_all_tests(skipped: &needs::SkipList) -> TaskResult {
     if !has_nextest() {
-        return run_tests("shared", &[], without);
+        return run_tests("shared", &[], skipped);
     }
     run(&mut cargo(["test", "--no-run", "--workspace", "--all-features", "--locked"]))?;
     // Those in the tests' own folder come last: cargo locks it, and the tests have to start first.
-    let mut builds = vec![count::build(), explorations(&["--no-run"]), readme::build_demo()];
-    builds.extend(sanitize::tests(&["--no-run"])?);
+    let mut builds = vec![count::build(), explore_command(&["--no-run"]), readme::build_demo()];
+    builds.extend(sanitize::test_command(&["--no-run"])?);
     builds.extend([clippy(), rustdoc(), smoke::build_comparisons()]);
-    let shared = ahead::build_during(&builds, || run_tests("shared", &[], without));
-    shared.and(run_tests("alone", &[], without))
+    let shared = prebuild::build_during(&builds, || run_tests("shared", &[], skipped));
+    shared.and(run_tests("alone", &[], skipped))
 }
 
 fn has_nextest() -> bool {
@@ -204,35 +206,35 @@ fn has_nextest() -> bool {
 }
 
 /// `profile` is one of `.config/nextest.toml`.
-fn run_tests(profile: &str, targets: &[&str], without: &needs::Without) -> Outcome {
-    let places = (2 * thread::available_parallelism().map_or(1, usize::from)).to_string();
-    let nextest = ["nextest", "run", "--profile", profile, "--test-threads", &places];
+fn run_tests(profile: &str, targets: &[&str], skipped: &needs::SkipList) -> TaskResult {
+    let test_threads = (2 * thread::available_parallelism().map_or(1, usize::from)).to_string();
+    let nextest = ["nextest", "run", "--profile", profile, "--test-threads", &test_threads];
     let runner: &[&str] = if has_nextest() { &nextest } else { &["test"] };
     let common = ["--workspace", "--all-features", "--locked"];
-    run(cargo(runner.iter().chain(&common).chain(targets)).env(needs::WITHOUT, without.to_string()))
+    run(cargo(runner.iter().chain(&common).chain(targets)).env(needs::SKIP_ENV, skipped.to_string()))
 }
 
-fn run_doc_tests() -> Outcome {
+fn run_doc_tests() -> TaskResult {
     run(&mut cargo(["test", "--workspace", "--all-features", "--locked", "--doc"]))
 }
 
-fn write_docs() -> Outcome {
+fn write_docs() -> TaskResult {
     run(cargo(["test", "--workspace", "--all-features", "--locked", "docs"]).env("UPDATE_DOCS", "1"))
 }
 
-fn bench(package: &str, name: &str) -> Outcome {
+fn bench(package: &str, name: &str) -> TaskResult {
     run(&mut cargo(["bench", "--package", package, "--all-features", "--locked", "--bench", name]))
 }
 
-fn write_protos() -> Outcome {
+fn write_protos() -> TaskResult {
     run(cargo(["test", "--package", "xtask", "--locked", "--test", "protos"]).env("UPDATE_PROTOS", "1"))
 }
 
-fn bench_locks() -> Outcome {
-    needs::LOCK_KEEPERS.iter().try_for_each(needs::Need::require)?;
+fn bench_locks() -> TaskResult {
+    needs::LOCK_SERVERS.iter().try_for_each(needs::Prerequisite::require)?;
     bench("larder-server", "locks")
 }
 
-fn check_readme() -> Outcome {
+fn check_readme() -> TaskResult {
     readme::check(&workspace::root().join("README.md"))
 }

@@ -1,175 +1,181 @@
 //! The real software that some tests run against: what it is, how to see that it is there, and how to get it.
 //!
 //! What is missing is installed where that can be done without asking. Otherwise the tests that need it are left out,
-//! by name and aloud, through [`WITHOUT`]; a run that decides over a change ([`CI`]) leaves nothing out.
+//! by name and aloud, through [`SKIP_ENV`]; a run that decides over a change ([`CI`]) leaves nothing out.
 
 use std::{collections::BTreeSet, env, fmt, process::Command};
 
 use crate::{
-    Outcome,
-    command::{run_aside, succeeds},
-    older,
+    TaskResult,
+    command::{run_to_stderr, succeeds},
+    older_debian,
 };
 
-/// The environment variable that tells tests what they have to do without: names of [`NEEDS`], with commas. Only a
+/// The environment variable that tells tests what they have to do without: names of [`PREREQUISITES`], with commas. Only a
 /// test that finds its need there may skip itself.
-pub(crate) const WITHOUT: &str = "LARDER_WITHOUT";
+pub(crate) const SKIP_ENV: &str = "LARDER_WITHOUT";
 
 /// Set to `true` by every usual CI.
 const CI: &str = "CI";
 
-pub(crate) struct Need {
+pub(crate) struct Prerequisite {
     name: &'static str,
     /// A line of shell that succeeds if it is there.
     probe: &'static str,
-    debian: &'static [&'static str],
+    debian_packages: &'static [&'static str],
     /// The release of Debian whose packages they are, where this machine's may not have them any more.
-    older: Option<&'static str>,
+    older_release: Option<&'static str>,
     used_by: &'static str,
 }
 
-pub(crate) const WRK: Need =
-    Need { name: "wrk", probe: "command -v wrk", debian: &["wrk"], older: None, used_by: "benchmarks over HTTP" };
+pub(crate) const WRK: Prerequisite = Prerequisite {
+    name: "wrk",
+    probe: "command -v wrk",
+    debian_packages: &["wrk"],
+    older_release: None,
+    used_by: "benchmarks over HTTP",
+};
 
-const GO: Need = Need {
+const GO: Prerequisite = Prerequisite {
     name: "go",
     probe: "go version && test -d /usr/share/gocode/src/github.com/golang/groupcache",
-    debian: &["golang-go", "golang-github-golang-groupcache-dev"],
-    older: None,
+    debian_packages: &["golang-go", "golang-github-golang-groupcache-dev"],
+    older_release: None,
     used_by: "the tests beside real golang/groupcache peers",
 };
 
-const ETCD: Need = Need {
+const ETCD: Prerequisite = Prerequisite {
     name: "etcd",
     probe: "etcd --version && etcdctl version",
-    debian: &["etcd-server", "etcd-client"],
-    older: None,
+    debian_packages: &["etcd-server", "etcd-client"],
+    older_release: None,
     used_by: "the tests with real etcd servers",
 };
 
-const CONSUL: Need = Need {
+const CONSUL: Prerequisite = Prerequisite {
     name: "consul",
     probe: "consul version || target/needs/consul version",
-    debian: &["consul"],
-    older: Some("bullseye"),
+    debian_packages: &["consul"],
+    older_release: Some("bullseye"),
     used_by: "the tests with real agents of Consul",
 };
 
-const REDIS: Need = Need {
+const REDIS: Prerequisite = Prerequisite {
     name: "redis",
     probe: "redis-server --version && redis-cli --version",
-    debian: &["redis-server"],
-    older: None,
+    debian_packages: &["redis-server"],
+    older_release: None,
     used_by: "the tests with real Redis servers",
 };
 
-pub(crate) const POSTGRES: Need = Need {
+pub(crate) const POSTGRES: Prerequisite = Prerequisite {
     name: "postgres",
     probe: "ls /usr/lib/postgresql/*/bin/initdb || command -v initdb",
-    debian: &["postgresql"],
-    older: None,
+    debian_packages: &["postgresql"],
+    older_release: None,
     used_by: "the tests with a real PostgreSQL",
 };
 
-const PGBOUNCER: Need = Need {
+const PGBOUNCER: Prerequisite = Prerequisite {
     name: "pgbouncer",
     probe: "pgbouncer --version || /usr/sbin/pgbouncer --version",
-    debian: &["pgbouncer", "postgresql"],
-    older: None,
+    debian_packages: &["pgbouncer", "postgresql"],
+    older_release: None,
     used_by: "the tests with a real pooler before PostgreSQL",
 };
 
-pub(crate) const VALGRIND: Need = Need {
+pub(crate) const VALGRIND: Prerequisite = Prerequisite {
     name: "valgrind",
     probe: "valgrind --version",
-    debian: &["valgrind"],
-    older: None,
+    debian_packages: &["valgrind"],
+    older_release: None,
     used_by: "the counts of instructions",
 };
 
-const RCLONE: Need = Need {
+const RCLONE: Prerequisite = Prerequisite {
     name: "rclone",
     probe: "rclone version",
-    debian: &["rclone"],
-    older: None,
+    debian_packages: &["rclone"],
+    older_release: None,
     used_by: "the tests with a real server of WebDAV",
 };
 
-const MEMCACHED: Need = Need {
+const MEMCACHED: Prerequisite = Prerequisite {
     name: "memcached",
     probe: "memcached --version",
-    debian: &["memcached"],
-    older: None,
+    debian_packages: &["memcached"],
+    older_release: None,
     used_by: "the comparison with memcached",
 };
 
-const PROMTOOL: Need = Need {
+const PROMTOOL: Prerequisite = Prerequisite {
     name: "promtool",
     probe: "promtool --version",
-    debian: &["prometheus"],
-    older: None,
+    debian_packages: &["prometheus"],
+    older_release: None,
     used_by: "the test that has Prometheus' own tool judge the metrics",
 };
 
 /// No package brings it: root has it, mostly, but not in every container.
-const MOUNT: Need = Need {
+const MOUNT: Prerequisite = Prerequisite {
     name: "mount",
     probe: "folder=$(mktemp -d) && mount -t tmpfs larder $folder && umount $folder && rmdir $folder",
-    debian: &[],
-    older: None,
+    debian_packages: &[],
+    older_release: None,
     used_by: "the tests with disks that are full",
 };
 
-const LOOP: Need = Need {
+const LOOP: Prerequisite = Prerequisite {
     name: "loop",
     probe: "test \"$(id -u)\" = 0 && losetup --find && command -v mkfs.ext4",
-    debian: &["mount", "e2fsprogs"],
-    older: None,
+    debian_packages: &["mount", "e2fsprogs"],
+    older_release: None,
     used_by: "the tests with disks that can't be synced",
 };
 
 /// What the machine has to grant, which no installation brings: it is told where it is left out, and fails nothing.
-const GRANTED: [&str; 2] = [MOUNT.name, LOOP.name];
+const PRIVILEGES: [&str; 2] = [MOUNT.name, LOOP.name];
 
 /// What tests need, and the benchmarks and comparisons that are tried with them.
-const NEEDS: &[Need] =
+const PREREQUISITES: &[Prerequisite] =
     &[GO, ETCD, CONSUL, POSTGRES, PGBOUNCER, REDIS, RCLONE, VALGRIND, MEMCACHED, WRK, PROMTOOL, MOUNT, LOOP];
 
-const COMPARED_GO: Need = Need { used_by: "the comparison with golang/groupcache", ..GO };
+const COMPARED_GO: Prerequisite = Prerequisite { used_by: "the comparison with golang/groupcache", ..GO };
 
 /// What is compared where nodes come and go.
-pub(crate) const CHURN: &[Need] = &[COMPARED_GO];
+pub(crate) const CHURN: &[Prerequisite] = &[COMPARED_GO];
 
 /// What Larder's nodes are compared with.
-pub(crate) const PEERS: &[Need] = &[COMPARED_GO, Need { used_by: "the comparison with Redis", ..REDIS }, MEMCACHED];
+pub(crate) const PEERS: &[Prerequisite] =
+    &[COMPARED_GO, Prerequisite { used_by: "the comparison with Redis", ..REDIS }, MEMCACHED];
 
 /// Who keeps the locks that are measured.
-pub(crate) const LOCK_KEEPERS: &[Need] = &[
-    Need { used_by: "the benchmark of locks", ..ETCD },
-    Need { used_by: "the benchmark of locks", ..CONSUL },
-    Need { used_by: "the benchmark of locks", ..REDIS },
+pub(crate) const LOCK_SERVERS: &[Prerequisite] = &[
+    Prerequisite { used_by: "the benchmark of locks", ..ETCD },
+    Prerequisite { used_by: "the benchmark of locks", ..CONSUL },
+    Prerequisite { used_by: "the benchmark of locks", ..REDIS },
 ];
 
-impl Need {
-    fn is_there(&self) -> bool {
+impl Prerequisite {
+    fn is_available(&self) -> bool {
         succeeds(self.probe)
     }
 
     /// Installs it if it is missing.
-    pub(crate) fn require(&self) -> Outcome {
-        if !self.is_there() && may_install() {
+    pub(crate) fn require(&self) -> TaskResult {
+        if !self.is_available() && can_install() {
             install(&[self])?;
         }
-        if self.is_there() {
+        if self.is_available() {
             return Ok(());
         }
         let Self { name, used_by, .. } = self;
-        Err(format!("{name} is missing, for {used_by}: install it ({}).", self.source()).into())
+        Err(format!("{name} is missing, for {used_by}: install it ({}).", self.install_hint()).into())
     }
 
     /// Where it is to be had.
-    fn source(&self) -> String {
-        match self.debian {
+    fn install_hint(&self) -> String {
+        match self.debian_packages {
             [] => "no package has it: run as somebody who may".to_owned(),
             packages => format!("Debian: {}", packages.join(" ")),
         }
@@ -178,56 +184,57 @@ impl Need {
 
 /// Names of what tests have to do without.
 #[derive(Default, Debug, PartialEq)]
-pub(crate) struct Without(BTreeSet<String>);
+pub(crate) struct SkipList(BTreeSet<String>);
 
-impl Without {
+impl SkipList {
     fn parse(list: &str) -> Self {
         Self(list.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect())
     }
 
     /// Whether this need is left out.
-    pub(crate) fn has(&self, need: &Need) -> bool {
+    pub(crate) fn contains(&self, need: &Prerequisite) -> bool {
         self.0.contains(need.name)
     }
 
     /// What the caller of `cargo xtask` set.
-    pub(crate) fn asked_for() -> Self {
-        Self::parse(&env::var(WITHOUT).unwrap_or_default())
+    pub(crate) fn from_env() -> Self {
+        Self::parse(&env::var(SKIP_ENV).unwrap_or_default())
     }
 }
 
-impl fmt::Display for Without {
+impl fmt::Display for SkipList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.iter().map(String::as_str).collect::<Vec<_>>().join(","))
     }
 }
 
 /// Installs what tests need, and says in `without` what could not be had.
-pub(crate) fn provide(without: &mut Without) -> Outcome {
-    *without = install_missing(NEEDS);
-    let verdict = verdict(without, env::var(CI).is_ok_and(|value| value == "true"));
-    for need in NEEDS {
+pub(crate) fn install_for_tests(without: &mut SkipList) -> TaskResult {
+    *without = install_missing(PREREQUISITES);
+    let verdict = check_skip_list(without, env::var(CI).is_ok_and(|value| value == "true"));
+    for need in PREREQUISITES {
         println!("{:<8} {}", need.name, if without.0.contains(need.name) { "left out" } else { "there" });
     }
     verdict
 }
 
 /// Installs what a comparison of nodes needs, and tells on stderr what has to be left out of it.
-pub(crate) fn provide_compared(needs: &'static [Need]) -> Without {
+pub(crate) fn install_for_comparison(needs: &'static [Prerequisite]) -> SkipList {
     let without = install_missing(needs);
-    left_out(needs, &without).for_each(|line| eprintln!("{line} It is left out."));
+    skip_messages(needs, &without).for_each(|line| eprintln!("{line} It is left out."));
     without
 }
 
 /// What there is to do without, once what could be installed is.
-fn install_missing(needs: &'static [Need]) -> Without {
-    let mut without = Without::asked_for();
-    let missing = |without: &Without| -> Vec<&Need> {
-        needs.iter().filter(|need| !without.0.contains(need.name) && !need.is_there()).collect()
+fn install_missing(needs: &'static [Prerequisite]) -> SkipList {
+    let mut without = SkipList::from_env();
+    let missing = |without: &SkipList| -> Vec<&Prerequisite> {
+        needs.iter().filter(|need| !without.0.contains(need.name) && !need.is_available()).collect()
     };
-    let to_install: Vec<&Need> = missing(&without).into_iter().filter(|need| !need.debian.is_empty()).collect();
+    let to_install: Vec<&Prerequisite> =
+        missing(&without).into_iter().filter(|need| !need.debian_packages.is_empty()).collect();
     if !to_install.is_empty()
-        && may_install()
+        && can_install()
         && let Err(error) = install(&to_install)
     {
         eprintln!("{error}");
@@ -238,46 +245,47 @@ fn install_missing(needs: &'static [Need]) -> Without {
 }
 
 /// A sentence for each need that is left out.
-fn left_out(needs: &[Need], without: &Without) -> impl Iterator<Item = String> {
-    let left_out = needs.iter().filter(|need| without.0.contains(need.name));
-    left_out.map(|need| format!("Without {}: {} ({}).", need.name, need.used_by, need.source()))
+fn skip_messages(needs: &[Prerequisite], without: &SkipList) -> impl Iterator<Item = String> {
+    let skipped = needs.iter().filter(|need| without.0.contains(need.name));
+    skipped.map(|need| format!("Without {}: {} ({}).", need.name, need.used_by, need.install_hint()))
 }
 
-fn may_install() -> bool {
+fn can_install() -> bool {
     succeeds("test \"$(id -u)\" = 0 && command -v apt-get")
 }
 
-fn install(missing: &[&Need]) -> Outcome {
-    let (older, present): (Vec<&Need>, Vec<&Need>) = missing.iter().partition(|need| need.older.is_some());
-    let unpacked = older.iter().flat_map(|need| need.debian.iter().zip(need.older.iter().cycle()));
+fn install(missing: &[&Prerequisite]) -> TaskResult {
+    let (older, present): (Vec<&Prerequisite>, Vec<&Prerequisite>) =
+        missing.iter().partition(|need| need.older_release.is_some());
+    let unpacked = older.iter().flat_map(|need| need.debian_packages.iter().zip(need.older_release.iter().cycle()));
     for (package, release) in unpacked {
-        older::unpack(package, release)?;
+        older_debian::unpack(package, release)?;
     }
     if present.is_empty() {
         return Ok(());
     }
-    run_aside(Command::new("apt-get").args(["-q", "update"]))?;
-    run_aside(
+    run_to_stderr(Command::new("apt-get").args(["-q", "update"]))?;
+    run_to_stderr(
         Command::new("apt-get")
             .args(["-qy", "install", "--no-install-recommends"])
-            .args(present.iter().flat_map(|need| need.debian))
+            .args(present.iter().flat_map(|need| need.debian_packages))
             .env("DEBIAN_FRONTEND", "noninteractive"),
     )
 }
 
 /// Tells what is left out, and how to change that; fails where nothing may be.
-fn verdict(without: &Without, decides: bool) -> Outcome {
-    if let Some(unknown) = without.0.iter().find(|name| NEEDS.iter().all(|need| need.name != **name)) {
-        let names = NEEDS.iter().map(|need| need.name).collect::<Vec<_>>().join(", ");
-        return Err(format!("{WITHOUT} names `{unknown}`; it can name {names}.").into());
+fn check_skip_list(without: &SkipList, is_ci: bool) -> TaskResult {
+    if let Some(unknown) = without.0.iter().find(|name| PREREQUISITES.iter().all(|need| need.name != **name)) {
+        let names = PREREQUISITES.iter().map(|need| need.name).collect::<Vec<_>>().join(", ");
+        return Err(format!("{SKIP_ENV} names `{unknown}`; it can name {names}.").into());
     }
-    let installable = |name: &&String| !GRANTED.contains(&name.as_str());
-    let missing = Without(without.0.iter().filter(installable).cloned().collect());
-    let missing: Vec<String> = left_out(NEEDS, &missing).collect();
-    if decides && !missing.is_empty() {
+    let installable = |name: &&String| !PRIVILEGES.contains(&name.as_str());
+    let missing = SkipList(without.0.iter().filter(installable).cloned().collect());
+    let missing: Vec<String> = skip_messages(PREREQUISITES, &missing).collect();
+    if is_ci && !missing.is_empty() {
         return Err(format!("Under {CI}=true no test may be left out. {}", missing.join(" ")).into());
     }
-    for line in left_out(NEEDS, without) {
+    for line in skip_messages(PREREQUISITES, without) {
         println!("{line} They are left out.");
     }
     Ok(())
@@ -288,31 +296,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_of_names_survives_the_way_through_the_environment() {
-        let without = Without::parse(" go, etcd,,");
+    fn skip_list_round_trips_through_text() {
+        let without = SkipList::parse(" go, etcd,,");
         assert_eq!(without.to_string(), "etcd,go");
-        assert_eq!(Without::parse(&without.to_string()), without);
+        assert_eq!(SkipList::parse(&without.to_string()), without);
     }
 
     #[test]
-    fn leaving_tests_out_fails_only_where_the_run_decides() {
-        let without = Without::parse("go");
-        assert!(verdict(&without, false).is_ok());
-        let sentence = verdict(&without, true).unwrap_err().to_string();
-        assert!(sentence.contains("golang-go") && sentence.contains("groupcache peers"), "{sentence}");
-        assert!(verdict(&Without::default(), true).is_ok());
-        assert!(verdict(&Without::parse("mount"), true).is_ok(), "no CI can install it");
+    fn skipping_tests_fails_only_in_ci() {
+        let without = SkipList::parse("go");
+        assert!(check_skip_list(&without, false).is_ok());
+        let message = check_skip_list(&without, true).unwrap_err().to_string();
+        assert!(message.contains("golang-go") && message.contains("groupcache peers"), "{message}");
+        assert!(check_skip_list(&SkipList::default(), true).is_ok());
+        assert!(check_skip_list(&SkipList::parse("mount"), true).is_ok(), "no CI can install it");
     }
 
     #[test]
-    fn a_name_that_nothing_has_is_refused() {
-        let sentence = verdict(&Without::parse("og"), false).unwrap_err().to_string();
+    fn unknown_prerequisite_name_is_rejected() {
+        let message = check_skip_list(&SkipList::parse("og"), false).unwrap_err().to_string();
         assert!(
-            sentence.contains("`og`")
-                && sentence.contains(
+            message.contains("`og`")
+                && message.contains(
                     "it can name go, etcd, consul, postgres, pgbouncer, redis, rclone, valgrind, memcached, wrk, promtool, mount, loop"
                 ),
-            "{sentence}"
+            "{message}"
         );
     }
 }

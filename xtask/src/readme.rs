@@ -14,17 +14,17 @@ use std::{
 };
 
 use crate::{
-    Outcome, RUNNING,
-    command::{cargo, wait_within, without_own_package},
+    RUNNING_ENV, TaskResult,
+    command::{cargo, wait_within, without_package_env},
     workspace,
 };
 
 /// How long one block may take. The first builds the daemon on a fresh machine, which takes minutes on two cores.
 const BLOCK_TIME_MAX: Duration = Duration::from_secs(25 * 60);
 
-pub(crate) fn check(readme: &Path) -> Outcome {
+pub(crate) fn check(readme: &Path) -> TaskResult {
     let text = fs::read_to_string(readme).map_err(|error| format!("README.md can't be read: {error}."))?;
-    let blocks = blocks(&text);
+    let blocks = shell_blocks(&text);
     if blocks.is_empty() {
         return Err("README.md has no block fenced as `sh`, so there is no command to run.".into());
     }
@@ -37,7 +37,7 @@ pub(crate) fn build_demo() -> Command {
 }
 
 /// The content of each block fenced as exactly `sh`.
-fn blocks(markdown: &str) -> Vec<String> {
+fn shell_blocks(markdown: &str) -> Vec<String> {
     let mut blocks = Vec::new();
     let mut lines = markdown.lines();
     while let Some(line) = lines.next() {
@@ -53,12 +53,12 @@ fn blocks(markdown: &str) -> Vec<String> {
 
 /// Runs one block in a process group of its own, so that all of it can be ended when its time is over. A group of its
 /// own may not touch the terminal, which is why its output comes through a pipe.
-fn run(block: &str, time_max: Duration) -> Outcome {
+fn run(block: &str, time_max: Duration) -> TaskResult {
     print!("$ {}", block.trim_end().replace('\n', "\n$ ") + "\n");
-    let mut child = without_own_package(Command::new("bash"))
+    let mut child = without_package_env(Command::new("bash"))
         .args(["-euo", "pipefail", "-c", block])
         .current_dir(workspace::root())
-        .env(RUNNING, "1")
+        .env(RUNNING_ENV, "1")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -86,12 +86,12 @@ mod tests {
     #[test]
     fn blocks_fenced_as_sh_are_run_and_no_others() {
         let markdown = "a\n```sh\necho one\necho two\n```\n```toml\nx = 1\n```\n```\nplain\n```\n```sh\ntrue\n```\n";
-        assert_eq!(blocks(markdown), ["echo one\necho two\n", "true\n"]);
-        assert!(blocks("```shell\nfalse\n```\n```console\n$ false\n```\n").is_empty());
+        assert_eq!(shell_blocks(markdown), ["echo one\necho two\n", "true\n"]);
+        assert!(shell_blocks("```shell\nfalse\n```\n```console\n$ false\n```\n").is_empty());
     }
 
     #[test]
-    fn a_readme_without_commands_or_absent_fails() {
+    fn missing_readme_or_one_without_commands_fails() {
         let missing = check(Path::new("no/such/README.md")).unwrap_err().to_string();
         assert!(missing.starts_with("README.md can't be read"), "{missing}");
         assert!(check(&workspace::root().join("LICENSE-MIT")).unwrap_err().to_string().contains("no block"));
@@ -106,13 +106,13 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_does_not_end_is_ended_with_all_it_started() {
+    fn timed_out_block_is_killed_with_its_children() {
         let failure = run("sleep 1000 & wait\n", Duration::from_millis(50)).unwrap_err().to_string();
         assert!(failure.contains("did not end within 0.05 s:"), "{failure}");
     }
 
     #[test]
-    fn the_project_can_name_its_own_test_command() {
-        assert!(run(&format!("test \"${RUNNING}\" = 1\n"), LONG).is_ok());
+    fn readme_blocks_run_with_the_recursion_guard_set() {
+        assert!(run(&format!("test \"${RUNNING_ENV}\" = 1\n"), LONG).is_ok());
     }
 }

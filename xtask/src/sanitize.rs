@@ -6,7 +6,7 @@
 use std::{path::Path, process::Command};
 
 use crate::{
-    Outcome,
+    TaskResult,
     command::{cargo, run},
     workspace,
 };
@@ -15,8 +15,8 @@ use crate::{
 const TESTS: &[&str] = &["--package", "larder-core", "--lib", "--locked", "store::"];
 
 /// Left out aloud where the toolchain has no sanitizer for its own machine.
-pub(crate) fn sanitize() -> Outcome {
-    let Some(mut tests) = tests(&[])? else {
+pub(crate) fn sanitize() -> TaskResult {
+    let Some(mut tests) = test_command(&[])? else {
         println!("Without the address sanitizer: the toolchain has none for this machine. It is left out.");
         return Ok(());
     };
@@ -24,26 +24,27 @@ pub(crate) fn sanitize() -> Outcome {
 }
 
 /// `cargo test` under the sanitizer, if there is one, with these arguments besides.
-pub(crate) fn tests(arguments: &[&str]) -> Outcome<Option<Command>> {
-    let rustc = |arguments: &[&str]| -> Outcome<String> {
+pub(crate) fn test_command(arguments: &[&str]) -> TaskResult<Option<Command>> {
+    let rustc = |arguments: &[&str]| -> TaskResult<String> {
         let output = Command::new("rustc").args(arguments).current_dir(workspace::root()).output()?;
         Ok(String::from_utf8(output.stdout)?)
     };
-    let about = rustc(&["--version", "--verbose"])?;
-    let host = about.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("rustc does not tell its host.")?;
+    let version_info = rustc(&["--version", "--verbose"])?;
+    let host =
+        version_info.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("rustc does not tell its host.")?;
     let libraries = rustc(&["--print", "target-libdir"])?;
     if !has_address_sanitizer(Path::new(libraries.trim()))? {
         return Ok(None);
     }
     // Named, so that build scripts and macros are spared.
-    let building = ["test", "--target", host, "--target-dir", "target/sanitize"];
-    let sanitizing = [("RUSTC_BOOTSTRAP", "1"), ("RUSTFLAGS", "-Zsanitizer=address")];
-    let mut command = cargo(building.iter().chain(TESTS).chain(arguments));
-    command.envs(sanitizing);
+    let build_args = ["test", "--target", host, "--target-dir", "target/sanitize"];
+    let sanitizer_env = [("RUSTC_BOOTSTRAP", "1"), ("RUSTFLAGS", "-Zsanitizer=address")];
+    let mut command = cargo(build_args.iter().chain(TESTS).chain(arguments));
+    command.envs(sanitizer_env);
     Ok(Some(command))
 }
 
-fn has_address_sanitizer(libraries: &Path) -> Outcome<bool> {
+fn has_address_sanitizer(libraries: &Path) -> TaskResult<bool> {
     let names = libraries.read_dir()?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     Ok(names.into_iter().any(|name| name.contains("_rt.asan")))
 }

@@ -14,9 +14,9 @@ use std::{
 use serde::Deserialize;
 
 use crate::{
-    Outcome,
-    command::{cargo, line, wait_within},
-    compare::{COMPARISON, check_lock_file},
+    TaskResult,
+    command::{cargo, command_line, wait_within},
+    compare::{COMPARE_MANIFEST, check_lock_file},
     needs, workspace,
 };
 
@@ -24,29 +24,29 @@ use crate::{
 const TIME_MAX: Duration = Duration::from_secs(180);
 
 /// From the project's root: what the programs print.
-const LOGS: &str = "target/smoke";
+const LOG_DIR: &str = "target/smoke";
 
 /// All benchmarks of the project's workspace, whatever their names.
 const BENCHMARKS: [&str; 6] = ["build", "--workspace", "--all-features", "--locked", "--bench", "*"];
 
 /// The comparisons are one program, in a workspace of their own.
-const COMPARISONS: [&str; 6] = ["build", "--locked", "--target-dir", "target", "--manifest-path", COMPARISON];
+const COMPARISONS: [&str; 6] = ["build", "--locked", "--target-dir", "target", "--manifest-path", COMPARE_MANIFEST];
 
 /// A program that cargo has built.
 #[derive(Deserialize)]
-struct Built {
-    target: Target,
+struct Artifact {
+    target: ArtifactTarget,
     executable: PathBuf,
 }
 
 #[derive(Deserialize)]
-struct Target {
+struct ArtifactTarget {
     name: String,
     kind: Vec<String>,
 }
 
 /// Builds all and runs all, and names those that failed.
-pub(crate) fn smoke(without: &needs::Without) -> Outcome {
+pub(crate) fn smoke(skipped: &needs::SkipList) -> TaskResult {
     check_lock_file()?;
     let (benchmarks, comparisons) = (build(&BENCHMARKS, "bench")?, build(&COMPARISONS, "bin")?);
     let benchmarks = benchmarks.iter().map(|built| (built, "--smoke"));
@@ -54,7 +54,7 @@ pub(crate) fn smoke(without: &needs::Without) -> Outcome {
     let failures: Vec<String> = all
         .filter_map(|(built, argument)| {
             let mut command = Command::new(&built.executable);
-            command.arg(argument).env(needs::WITHOUT, without.to_string());
+            command.arg(argument).env(needs::SKIP_ENV, skipped.to_string());
             let error = run(&built.target.name, &mut command, TIME_MAX).err()?;
             Some(format!("{} {error}", built.target.name))
         })
@@ -68,29 +68,29 @@ pub(crate) fn build_comparisons() -> Command {
 }
 
 /// The programs of this kind that cargo builds when it is told this.
-fn build(arguments: &[&str], kind: &str) -> Outcome<Vec<Built>> {
+fn build(arguments: &[&str], kind: &str) -> TaskResult<Vec<Artifact>> {
     let mut command = cargo(arguments);
     command.args(["--message-format", "json-render-diagnostics"]).stderr(Stdio::inherit());
-    println!("$ {}", line(&command));
+    println!("$ {}", command_line(&command));
     let output = command.output()?;
     if !output.status.success() {
-        return Err(format!("`{}` failed ({}).", line(&command), output.status).into());
+        return Err(format!("`{}` failed ({}).", command_line(&command), output.status).into());
     }
-    let built = programs(&String::from_utf8(output.stdout)?, kind);
-    if built.is_empty() { Err(format!("`{}` built nothing to run.", line(&command)).into()) } else { Ok(built) }
+    let built = parse_artifacts(&String::from_utf8(output.stdout)?, kind);
+    if built.is_empty() { Err(format!("`{}` built nothing to run.", command_line(&command)).into()) } else { Ok(built) }
 }
 
 /// Of cargo's messages, one a line, those about programs of this kind.
-fn programs(messages: &str, kind: &str) -> Vec<Built> {
-    let built = messages.lines().filter_map(|message| serde_json::from_str::<Built>(message).ok());
-    built.filter(|built| built.target.kind.iter().any(|its| its == kind)).collect()
+fn parse_artifacts(messages: &str, kind: &str) -> Vec<Artifact> {
+    let built = messages.lines().filter_map(|message| serde_json::from_str::<Artifact>(message).ok());
+    built.filter(|built| built.target.kind.iter().any(|target_kind| target_kind == kind)).collect()
 }
 
 /// Runs a program in the project's root, and prints what it printed if it fails.
-fn run(name: &str, command: &mut Command, time_max: Duration) -> Outcome {
-    let folder = workspace::root().join(LOGS);
-    fs::create_dir_all(&folder)?;
-    let log = folder.join(name).with_extension("log");
+fn run(name: &str, command: &mut Command, time_max: Duration) -> TaskResult {
+    let dir = workspace::root().join(LOG_DIR);
+    fs::create_dir_all(&dir)?;
+    let log = dir.join(name).with_extension("log");
     let file = File::create(&log)?;
     command.current_dir(workspace::root()).stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
     #[expect(clippy::disallowed_methods, reason = "how long it takes on this machine is real time")]
@@ -115,17 +115,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_of_one_kind_are_taken_from_what_cargo_says() {
+    fn artifacts_are_filtered_by_target_kind() {
         let messages = r#"{"reason":"compiler-artifact","target":{"kind":["lib"],"name":"larder"},"executable":null}
 {"reason":"compiler-artifact","target":{"kind":["bin"],"name":"larder"},"executable":"/t/larder"}
 {"reason":"compiler-artifact","target":{"kind":["bench"],"name":"http"},"executable":"/t/http-1"}
 {"reason":"build-finished","success":true}"#;
-        let names: Vec<String> = programs(messages, "bench").into_iter().map(|built| built.target.name).collect();
+        let names: Vec<String> =
+            parse_artifacts(messages, "bench").into_iter().map(|built| built.target.name).collect();
         assert_eq!(names, ["http"]);
     }
 
     #[test]
-    fn a_program_that_fails_or_does_not_end_is_told() {
+    fn failing_or_hanging_program_is_reported() {
         let shell = |text: &str, time_max| {
             let mut command = Command::new("sh");
             run("test", command.args(["-c", text]), time_max).map_err(|error| error.to_string())

@@ -9,44 +9,44 @@ use std::{
 };
 
 use crate::{
-    Outcome,
-    budget::{self, Ticks},
+    TaskResult,
+    budget::{self, CpuTicks},
 };
 
-struct Done {
+struct StepResult {
     name: &'static str,
-    took: Duration,
+    elapsed: Duration,
     failure: Option<String>,
 }
 
 pub(crate) struct Steps {
     started: Instant,
-    ticks: Option<Ticks>,
-    done: Vec<Done>,
+    ticks: Option<CpuTicks>,
+    results: Vec<StepResult>,
 }
 
 impl Steps {
     pub(crate) fn new() -> Self {
-        Self { started: now(), ticks: Ticks::now(), done: Vec::new() }
+        Self { started: now(), ticks: CpuTicks::now(), results: Vec::new() }
     }
 
-    pub(crate) fn step(mut self, name: &'static str, work: impl FnOnce() -> Outcome) -> Self {
+    pub(crate) fn step(mut self, name: &'static str, work: impl FnOnce() -> TaskResult) -> Self {
         println!("\n── {name} ──");
         let started = now();
         let failure = work().err().map(|error| error.to_string());
         if let Some(failure) = &failure {
             println!("{failure}");
         }
-        self.done.push(Done { name, took: started.elapsed(), failure });
+        self.results.push(StepResult { name, elapsed: started.elapsed(), failure });
         self
     }
 
-    /// As [`Steps::sum_up`], with a warning if all took longer than it should.
-    pub(crate) fn sum_up_within(self, time_max: Duration) -> ExitCode {
-        let (took, now) = (self.started.elapsed(), Ticks::now());
+    /// As [`Steps::finish`], with a warning if all took longer than it should.
+    pub(crate) fn finish_with_budget(self, time_max: Duration) -> ExitCode {
+        let (took, now) = (self.started.elapsed(), CpuTicks::now());
         let warning = self.ticks.as_ref().zip(now.as_ref());
         let warning = warning.and_then(|(earlier, now)| budget::warning(took, time_max, earlier, now));
-        let code = self.sum_up();
+        let code = self.finish();
         if let Some(warning) = warning {
             println!("{warning}");
         }
@@ -54,24 +54,24 @@ impl Steps {
     }
 
     /// Prints every step's outcome, and the sentences of those that failed.
-    pub(crate) fn sum_up(self) -> ExitCode {
+    pub(crate) fn finish(self) -> ExitCode {
         println!("\n── summary ──\n{}", self.summary());
-        if self.done.iter().all(|step| step.failure.is_none()) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        if self.results.iter().all(|step| step.failure.is_none()) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 
     fn summary(&self) -> String {
-        let line = |step: &Done| {
+        let line = |step: &StepResult| {
             let word = if step.failure.is_some() { "FAILED" } else { "ok" };
             let first = step.failure.as_deref().and_then(|text| text.lines().next()).unwrap_or_default();
-            format!("{:<14} {word:<6} {:>6.1} s  {first}", step.name, step.took.as_secs_f64()).trim_end().to_owned()
+            format!("{:<14} {word:<6} {:>6.1} s  {first}", step.name, step.elapsed.as_secs_f64()).trim_end().to_owned()
         };
-        let failed = self.done.iter().filter(|step| step.failure.is_some()).count();
+        let failed = self.results.iter().filter(|step| step.failure.is_some()).count();
         let verdict = match failed {
             0 => "Everything passed".to_owned(),
             1 => "1 step failed".to_owned(),
             _ => format!("{failed} steps failed"),
         };
-        let lines = self.done.iter().map(line).collect::<Vec<_>>().join("\n");
+        let lines = self.results.iter().map(line).collect::<Vec<_>>().join("\n");
         format!("{lines}\n{verdict} in {:.0} s.", self.started.elapsed().as_secs_f64())
     }
 }
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_step_is_named_with_its_sentence_and_the_others_still_run() {
+    fn failed_step_is_reported_and_later_steps_still_run() {
         let steps = Steps::new()
             .step("one", || Ok(()))
             .step("two", || Err("The second thing is wrong.\nDetails.".into()))
@@ -97,11 +97,11 @@ mod tests {
         assert!(lines[1].starts_with("two            FAILED") && lines[1].ends_with("The second thing is wrong."));
         assert!(lines[2].starts_with("three          ok"), "{summary}");
         assert!(lines[3].starts_with("1 step failed in "), "{summary}");
-        assert_eq!(steps.sum_up(), ExitCode::FAILURE);
+        assert_eq!(steps.finish(), ExitCode::FAILURE);
     }
 
     #[test]
     fn steps_that_all_pass_are_a_success() {
-        assert_eq!(Steps::new().step("one", || Ok(())).sum_up(), ExitCode::SUCCESS);
+        assert_eq!(Steps::new().step("one", || Ok(())).finish(), ExitCode::SUCCESS);
     }
 }

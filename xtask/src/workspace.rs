@@ -8,27 +8,27 @@ use std::{
 
 use serde::Deserialize;
 
-use crate::{Outcome, command::cargo};
+use crate::{TaskResult, command::cargo};
 
 /// Names, at any depth, of what is not the project's own.
-const FOREIGN: &[&str] = &[".git", "target"];
+const IGNORED_NAMES: &[&str] = &[".git", "target"];
 
 /// Everything the checks look at, read once. Tests build small ones by hand.
 #[derive(Default)]
 pub(crate) struct Workspace {
-    pub(crate) files: Vec<File>,
-    pub(crate) graph: Graph,
+    pub(crate) files: Vec<TextFile>,
+    pub(crate) graph: DependencyGraph,
 }
 
 /// A text file: its path from the root with `/`, and what is in it.
-pub(crate) struct File {
+pub(crate) struct TextFile {
     pub(crate) path: String,
     pub(crate) text: String,
 }
 
 /// What `cargo metadata` tells of the packages, ours and others'.
 #[derive(Default, Deserialize)]
-pub(crate) struct Graph {
+pub(crate) struct DependencyGraph {
     pub(crate) packages: Vec<Package>,
     pub(crate) workspace_members: Vec<String>,
     pub(crate) resolve: Resolve,
@@ -87,20 +87,20 @@ pub(crate) fn root() -> PathBuf {
 }
 
 impl Workspace {
-    pub(crate) fn read() -> Outcome<Self> {
+    pub(crate) fn read() -> TaskResult<Self> {
         let root = root();
         let mut files = Vec::new();
-        read_folder(&root, &root, &mut files)?;
+        collect_files(&root, &root, &mut files)?;
         files.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(Self { files, graph: Graph::read()? })
+        Ok(Self { files, graph: DependencyGraph::read()? })
     }
 
-    pub(crate) fn file(&self, path: &str) -> Option<&File> {
+    pub(crate) fn file(&self, path: &str) -> Option<&TextFile> {
         self.files.iter().find(|file| file.path == path)
     }
 }
 
-impl File {
+impl TextFile {
     /// Whether this is Rust of ours that ends in a product or a tool, rather than in a test.
     pub(crate) fn is_rust_source(&self) -> bool {
         self.is_rust() && self.path.contains("src/") && !self.is_test() && !self.path.contains("/generated/")
@@ -115,9 +115,9 @@ impl File {
     }
 }
 
-impl Graph {
+impl DependencyGraph {
     /// For the platform at hand only: what other platforms need is neither built nor fetched.
-    fn read() -> Outcome<Self> {
+    fn read() -> TaskResult<Self> {
         let version = cargo(["-vV"]).output()?;
         let version = String::from_utf8(version.stdout)?;
         let host = version.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("`cargo -vV` names no host.")?;
@@ -140,17 +140,17 @@ impl Graph {
         let packages: BTreeMap<&str, &Package> = self.packages.iter().map(|p| (p.id.as_str(), p)).collect();
         let nodes: BTreeMap<&str, &Node> = self.resolve.nodes.iter().map(|n| (n.id.as_str(), n)).collect();
         let mut linked: BTreeMap<&str, (&Package, Vec<&str>)> = BTreeMap::new();
-        let mut waiting: Vec<(&str, &str)> = self.workspace_members.iter().map(|id| (id.as_str(), "")).collect();
-        while let Some((id, asked_by)) = waiting.pop() {
+        let mut stack: Vec<(&str, &str)> = self.workspace_members.iter().map(|id| (id.as_str(), "")).collect();
+        while let Some((id, dependent)) = stack.pop() {
             let Some(package) = packages.get(id).filter(|package| !package.is_procedural_macro()) else { continue };
-            let known = linked.contains_key(id);
-            linked.entry(id).or_insert((package, Vec::new())).1.push(asked_by);
-            if known {
+            let visited = linked.contains_key(id);
+            linked.entry(id).or_insert((package, Vec::new())).1.push(dependent);
+            if visited {
                 continue;
             }
             let edges = nodes.get(id).map_or(&[][..], |node| &node.deps);
             let ordinary = edges.iter().filter(|edge| edge.dep_kinds.iter().any(|kind| kind.kind.is_none()));
-            waiting.extend(ordinary.map(|edge| (edge.pkg.as_str(), package.name.as_str())));
+            stack.extend(ordinary.map(|edge| (edge.pkg.as_str(), package.name.as_str())));
         }
         linked
     }
@@ -162,20 +162,20 @@ impl Package {
     }
 }
 
-fn read_folder(root: &Path, folder: &Path, files: &mut Vec<File>) -> Outcome {
-    for entry in fs::read_dir(folder)? {
+fn collect_files(root: &Path, dir: &Path, files: &mut Vec<TextFile>) -> TaskResult {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if FOREIGN.iter().any(|name| entry.file_name() == *name) {
+        if IGNORED_NAMES.iter().any(|name| entry.file_name() == *name) {
             continue;
         }
         let (path, kind) = (entry.path(), entry.file_type()?);
         if kind.is_dir() {
-            read_folder(root, &path, files)?;
+            collect_files(root, &path, files)?;
         } else if kind.is_file() {
             let name = path.strip_prefix(root)?.to_string_lossy().replace('\\', "/");
             // What isn't UTF-8 is no text of ours.
             if let Ok(text) = fs::read_to_string(&path) {
-                files.push(File { path: name, text });
+                files.push(TextFile { path: name, text });
             }
         }
     }
@@ -190,7 +190,7 @@ mod tests {
     fn the_project_itself_can_be_read() {
         let workspace = Workspace::read().unwrap();
         assert!(workspace.file("Cargo.lock").is_some());
-        assert!(workspace.file("xtask/src/workspace.rs").is_some_and(File::is_rust_source));
+        assert!(workspace.file("xtask/src/workspace.rs").is_some_and(TextFile::is_rust_source));
         assert!(workspace.files.iter().all(|file| !file.path.starts_with("target/")));
         assert!(workspace.graph.members().any(|package| package.name == "larder-core"));
         assert!(workspace.graph.linked().values().any(|(package, _)| package.name == "tokio"));

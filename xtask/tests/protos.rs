@@ -18,8 +18,8 @@ const ETCD: &str = "crates/cluster/src/etcd/generated";
 type Files = BTreeMap<String, Vec<u8>>;
 
 fn generate() -> Files {
-    let between_nodes = ["larder/peer/v1/peer.proto"];
-    let of_clients = ["larder/v1/cache.proto", "larder/v1/lock.proto"];
+    let peer_protos = ["larder/peer/v1/peer.proto"];
+    let client_protos = ["larder/v1/cache.proto", "larder/v1/lock.proto"];
     let codec = |name: &str| {
         let codec = format!("crate::grpc::codec::{name}");
         tonic_prost_build::configure().bytes(".").codec_path(&codec)
@@ -27,19 +27,19 @@ fn generate() -> Files {
     let mut files = Files::new();
     // What is of one package is made at once, because it comes into one file.
     // Nodes are answered without a generated server, which would have each answer as a message first.
-    add(&mut files, PEER, codec("FrameCodec").build_server(false), "proto", &between_nodes);
-    add(&mut files, PEER, codec("CountedCodec"), "proto", &of_clients);
+    add(&mut files, PEER, codec("FrameCodec").build_server(false), "proto", &peer_protos);
+    add(&mut files, PEER, codec("CountedCodec"), "proto", &client_protos);
     add(&mut files, ETCD, tonic_prost_build::configure().build_server(false), "proto/etcd", &["etcd.proto"]);
-    let described = protox::compile(between_nodes.iter().chain(&of_clients), [format!("{ROOT}/proto")]).unwrap();
-    files.insert(format!("{PEER}/descriptors.bin"), described.encode_to_vec());
+    let descriptors = protox::compile(peer_protos.iter().chain(&client_protos), [format!("{ROOT}/proto")]).unwrap();
+    files.insert(format!("{PEER}/descriptors.bin"), descriptors.encode_to_vec());
     files
 }
 
-fn add(files: &mut Files, into: &str, builder: Builder, folder: &str, protos: &[&str]) {
-    let made = tempfile::tempdir().unwrap();
-    let described = protox::compile(protos, [format!("{ROOT}/{folder}")]).unwrap();
-    builder.build_transport(false).out_dir(&made).compile_fds(described).unwrap();
-    for file in fs::read_dir(&made).unwrap().map(Result::unwrap) {
+fn add(files: &mut Files, into: &str, builder: Builder, dir: &str, protos: &[&str]) {
+    let out_dir = tempfile::tempdir().unwrap();
+    let descriptors = protox::compile(protos, [format!("{ROOT}/{dir}")]).unwrap();
+    builder.build_transport(false).out_dir(&out_dir).compile_fds(descriptors).unwrap();
+    for file in fs::read_dir(&out_dir).unwrap().map(Result::unwrap) {
         let name = file.file_name().into_string().unwrap();
         files.insert(format!("{into}/{name}"), fs::read(file.path()).unwrap());
     }
@@ -47,16 +47,16 @@ fn add(files: &mut Files, into: &str, builder: Builder, folder: &str, protos: &[
 
 /// `cargo xtask protos` writes it anew.
 #[test]
-fn the_committed_code_is_that_of_the_protos() {
+fn generated_proto_code_is_up_to_date() {
     let files = generate();
     assert_eq!(files.len(), 4, "{:?}", files.keys());
-    for (name, right) in files {
+    for (name, expected) in files {
         let path = Path::new(ROOT).join(&name);
         if env::var_os("UPDATE_PROTOS").is_some() {
-            fs::write(&path, right).unwrap();
+            fs::write(&path, expected).unwrap();
         } else {
             let committed = fs::read(&path).unwrap_or_default();
-            assert!(committed == right, "{name} is stale: run cargo xtask protos");
+            assert!(committed == expected, "{name} is stale: run cargo xtask protos");
         }
     }
 }

@@ -68,12 +68,12 @@ impl fmt::Display for Distribution {
 /// ```
 #[derive(Clone, Debug)]
 pub struct Keys {
-    drawn: Drawn,
+    sampler: Sampler,
     rng: Rng,
 }
 
 #[derive(Clone, Debug)]
-enum Drawn {
+enum Sampler {
     Zipf(Zipf),
     Uniform { count: u64 },
 }
@@ -88,17 +88,17 @@ impl Keys {
     pub fn new(distribution: Distribution, count: u64, seed: u64) -> Self {
         assert!(count > 0, "there is no key to draw");
         let drawn = match distribution {
-            Distribution::Zipf { exponent } => Drawn::Zipf(Zipf::new(count, exponent)),
-            Distribution::Uniform => Drawn::Uniform { count },
+            Distribution::Zipf { exponent } => Sampler::Zipf(Zipf::new(count, exponent)),
+            Distribution::Uniform => Sampler::Uniform { count },
         };
-        Self { drawn, rng: Rng::with_seed(seed) }
+        Self { sampler: drawn, rng: Rng::with_seed(seed) }
     }
 
     /// The next index.
     pub fn draw(&mut self) -> u64 {
-        match &self.drawn {
-            Drawn::Zipf(zipf) => zipf.rank(&mut self.rng) - 1,
-            Drawn::Uniform { count } => self.rng.u64(..*count),
+        match &self.sampler {
+            Sampler::Zipf(zipf) => zipf.rank(&mut self.rng) - 1,
+            Sampler::Uniform { count } => self.rng.u64(..*count),
         }
     }
 }
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_distribution_is_refused_by_name() {
+    fn invalid_distribution_is_quoted_in_the_error() {
         for text in ["", "zipf", "zipf:", "zipf:-1", "zipf:nan", "zipf:inf", "zipf:1e999", "Uniform", "uniform:1"] {
             let error = text.parse::<Distribution>().unwrap_err().to_string();
             assert!(error.starts_with(&format!("`{text}` is no distribution")), "{error}");

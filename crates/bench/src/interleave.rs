@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn turns_are_taken_and_each_has_its_own_median() {
+    fn measurements_are_interleaved_and_summarized_separately() {
         let turns = RefCell::new(String::new());
         let mut falling = [9.0, 1.0, 5.0].into_iter();
         let mut a = || {

@@ -14,11 +14,11 @@ pub const CALLERS_MAX: usize = 65_536;
 
 /// How long gets that are under way at the end of a load may still take. A node answers within 10 s unless a request
 /// asks for more.
-const GRACE: Duration = Duration::from_secs(15);
+const GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// How long a caller at its own pace waits after a failure. What refuses at once would otherwise be asked far more often
 /// than what answers, and the refusals would be most of what was measured.
-const FAILURE_PAUSE: Duration = Duration::from_millis(10);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// Why gets failed that were due and had no answer when the load was given up.
 const NO_ANSWER: &str = "no-answer";
@@ -135,11 +135,11 @@ pub struct Load {
     timetable: Arc<Timetable>,
     recorder: Arc<Recorder>,
     started: Instant,
-    give_up_at: Instant,
+    deadline: Instant,
     /// How many callers were still waiting then.
-    cut_off: u64,
+    aborted: u64,
     /// When the last caller ended.
-    ended: Option<Instant>,
+    finished_at: Option<Instant>,
 }
 
 impl Load {
@@ -170,14 +170,14 @@ impl Load {
             async move { caller.run(&*get).await }
         });
         let callers = tasks.collect();
-        let give_up_at = started + plan.duration + GRACE;
-        Self { callers, timetable, recorder, started, give_up_at, cut_off: 0, ended: None }
+        let deadline = started + plan.duration + GRACE_PERIOD;
+        Self { callers, timetable, recorder, started, deadline, aborted: 0, finished_at: None }
     }
 
     /// What has been measured up to now.
     #[must_use]
     pub fn so_far(&self) -> Report {
-        self.recorder.report(self.ended.unwrap_or_else(Instant::now) - self.started)
+        self.recorder.report(self.finished_at.unwrap_or_else(Instant::now) - self.started)
     }
 
     /// Waits for the end: the plan's duration, and up to 15 s more for the gets that are under way then and, in an open load,
@@ -188,26 +188,26 @@ impl Load {
     ///
     /// If a get did.
     pub async fn ended(&mut self) -> Report {
-        while let Ok(Some(ended)) = timeout_at(self.give_up_at, self.callers.join_next()).await {
+        while let Ok(Some(ended)) = timeout_at(self.deadline, self.callers.join_next()).await {
             if let Err(error) = ended
                 && let Ok(panic) = error.try_into_panic()
             {
                 panic::resume_unwind(panic);
             }
         }
-        if self.ended.is_none() {
+        if self.finished_at.is_none() {
             self.callers.abort_all();
             while let Some(ended) = self.callers.join_next().await {
-                self.cut_off += u64::from(ended.is_err());
+                self.aborted += u64::from(ended.is_err());
             }
-            let unanswered = self.timetable.total().map_or(self.cut_off, |total| total - self.so_far().gets);
-            self.recorder.record(Outcome::Failed(NO_ANSWER), GRACE, unanswered);
-            self.ended = Some(Instant::now());
+            let unanswered = self.timetable.total().map_or(self.aborted, |total| total - self.so_far().gets);
+            self.recorder.record(Outcome::Failed(NO_ANSWER), GRACE_PERIOD, unanswered);
+            self.finished_at = Some(Instant::now());
         }
         self.so_far()
     }
 
-    /// Waits for the end as [`ended`](Self::ended) does.
+    /// Waits for the end as [`finished_at`](Self::finished_at) does.
     ///
     /// # Panics
     ///
@@ -229,7 +229,7 @@ impl Caller {
             let outcome = get(self.keys.draw()).await;
             self.recorder.record(outcome, due.elapsed(), 1);
             match outcome {
-                Outcome::Failed(_) if self.timetable.total().is_none() => sleep(FAILURE_PAUSE).await,
+                Outcome::Failed(_) if self.timetable.total().is_none() => sleep(FAILURE_BACKOFF).await,
                 // A hit in process is ready at once, and a caller that never waits would keep its thread to itself.
                 _ => task::consume_budget().await,
             }
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_closed_load_asks_again_with_each_answer() {
+    async fn closed_loop_sends_the_next_get_after_each_response() {
         let get = |key| async move {
             sleep(Duration::from_millis(10)).await;
             if key == 0 { Outcome::NotFound } else { Outcome::Found }
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_open_load_counts_the_wait_of_gets_that_a_stall_kept_from_starting() {
+    async fn open_loop_latency_includes_the_wait_behind_a_stall() {
         let open = Pace::Open { callers: 1, per_second: 100.0 };
         let report = Load::start(&plan(open, 10), with_one_stall()).finish().await;
         assert_eq!(report.gets, 1000);
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_open_load_counts_a_stall_that_kept_its_callers_asleep() {
+    async fn open_loop_latency_includes_a_stall_of_the_generator() {
         let ready = |_| future::ready(Outcome::Found);
         let load = Load::start(&plan(Pace::Open { callers: 1, per_second: 1.0 }, 2), ready);
         task::yield_now().await;
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_get_that_takes_long_holds_up_none_that_another_caller_can_start() {
+    async fn slow_get_does_not_delay_other_callers() {
         let open = Pace::Open { callers: 2, per_second: 100.0 };
         let report = Load::start(&plan(open, 10), with_one_stall()).finish().await;
         assert_eq!(report.gets, 1000);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn gets_that_nobody_was_free_to_start_count_as_failed() {
+    async fn gets_that_never_start_count_as_failed() {
         let get = |_| async {
             sleep(Duration::from_millis(990)).await;
             Outcome::Found
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_refuses_at_once_is_not_asked_all_the_time() {
+    async fn only_a_closed_loop_backs_off_after_failures() {
         let refused = |_| async {
             sleep(Duration::from_millis(1)).await;
             Outcome::Failed("refused")
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn gets_that_are_ready_at_once_leave_room_for_others() {
+    async fn immediately_ready_gets_do_not_starve_other_tasks() {
         let load = Load::start(&plan(Pace::Closed { callers: 2 }, 5), |_| future::ready(Outcome::Found));
         while load.so_far().gets < 1000 {
             task::yield_now().await;
@@ -416,13 +416,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     #[should_panic(expected = "a get fell over")]
     async fn a_get_that_panics_ends_the_load_with_its_panic() {
-        let fell = |_| async { panic!("a get fell over") };
-        Load::start(&plan(Pace::Closed { callers: 1 }, 1), fell).finish().await;
+        let panicking = |_| async { panic!("a get fell over") };
+        Load::start(&plan(Pace::Closed { callers: 1 }, 1), panicking).finish().await;
     }
 
     #[tokio::test]
     #[should_panic(expected = "1 to 65536 callers")]
-    async fn a_load_without_callers_is_a_mistake() {
+    async fn load_with_zero_callers_panics() {
         drop(Load::start(&plan(Pace::Closed { callers: 0 }, 1), |_| future::ready(Outcome::Found)));
     }
 }

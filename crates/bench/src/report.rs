@@ -24,7 +24,7 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 const SHARDS: usize = 16;
 
 /// The histogram of the calling thread.
-fn shard() -> usize {
+fn shard_index() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
         static SHARD: usize = NEXT.fetch_add(1, Ordering::Relaxed) % SHARDS;
@@ -54,7 +54,7 @@ impl Recorder {
         if count == 0 {
             return;
         }
-        let mut shard = self.shards[shard()].lock();
+        let mut shard = self.shards[shard_index()].lock();
         shard.latencies_ns.saturating_record_n(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX), count);
         *match outcome {
             Outcome::Found => &mut shard.found,

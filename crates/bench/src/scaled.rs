@@ -3,9 +3,9 @@
 use std::{env, sync::LazyLock};
 
 /// What a benchmark is started with for a smoke run: one that shows that the benchmark works, and measures nothing.
-const SMOKE: &str = "--smoke";
+const SMOKE_FLAG: &str = "--smoke";
 
-static IS_SMOKE: LazyLock<bool> = LazyLock::new(|| env::args().any(|argument| argument == SMOKE));
+static IS_SMOKE: LazyLock<bool> = LazyLock::new(|| env::args().any(|argument| argument == SMOKE_FLAG));
 
 /// An amount that is smaller if the program was started with `--smoke`.
 ///

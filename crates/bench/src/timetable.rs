@@ -14,7 +14,7 @@ use tokio::{
 use crate::Pace;
 
 /// Timers wake on whole milliseconds, rounded up twice: up to this late.
-const TIMER_GRAIN: Duration = Duration::from_millis(2);
+const TIMER_LATENESS_MAX: Duration = Duration::from_millis(2);
 
 pub(crate) enum Timetable {
     /// A get is due as soon as a caller is free.
@@ -27,7 +27,7 @@ pub(crate) enum Timetable {
         total: u64,
         /// How many of them callers have taken. Whoever holds this waits for the clock, and the other callers wait for
         /// the holder: one task watches the time, and not one each.
-        taken: Mutex<u64>,
+        issued: Mutex<u64>,
     },
 }
 
@@ -39,7 +39,7 @@ impl Timetable {
         let Pace::Open { per_second, .. } = pace else { return Self::Closed { end: start + duration } };
         assert!(per_second > 0.0 && per_second.is_finite(), "an open load starts more than 0 gets a second");
         let total = (duration.as_secs_f64() * per_second).ceil() as u64;
-        Self::Open { start, per_second, total, taken: Mutex::new(0) }
+        Self::Open { start, per_second, total, issued: Mutex::new(0) }
     }
 
     /// Waits until the next get is due, and tells since when it is. `None` once there are no more.
@@ -49,13 +49,13 @@ impl Timetable {
                 let now = Instant::now();
                 (now < *end).then_some(now)
             }
-            Self::Open { start, per_second, total, taken } => {
-                let mut taken = taken.lock().await;
-                if *taken >= *total {
+            Self::Open { start, per_second, total, issued } => {
+                let mut issued = issued.lock().await;
+                if *issued >= *total {
                     return None;
                 }
-                let due = *start + Duration::from_secs_f64(*taken as f64 / per_second);
-                *taken += 1;
+                let due = *start + Duration::from_secs_f64(*issued as f64 / per_second);
+                *issued += 1;
                 wait_until(due).await;
                 Some(due)
             }
@@ -74,21 +74,21 @@ impl Timetable {
 /// Waits until `due` and no longer. Timers are too coarse for that: of 100,000 gets a second, one timer's wake would start a
 /// hundred at once. So the last of the time is watched going by, which keeps a core busy, but no task from running.
 async fn wait_until(due: Instant) {
-    let mut seen = None;
+    let mut previous = None;
     loop {
         let now = Instant::now();
         if now >= due {
             return;
         }
-        if due - now > TIMER_GRAIN {
-            sleep_until(due - TIMER_GRAIN).await;
-        } else if seen == Some(now) {
+        if due - now > TIMER_LATENESS_MAX {
+            sleep_until(due - TIMER_LATENESS_MAX).await;
+        } else if previous == Some(now) {
             // The clock stands: it is tokio's paused one, and goes on when all tasks sleep.
             sleep_until(due).await;
         } else {
             task::yield_now().await;
         }
-        seen = Some(now);
+        previous = Some(now);
     }
 }
 
@@ -106,13 +106,13 @@ mod tests {
             let start = Instant::now();
             let timetable = open(per_second, Duration::from_millis(millis));
             assert_eq!(timetable.total(), Some(gets));
-            let mut taken = 0;
+            let mut issued = 0;
             while let Some(due) = timetable.next().await {
-                assert_eq!(due - start, Duration::from_secs_f64(taken as f64 / per_second));
+                assert_eq!(due - start, Duration::from_secs_f64(issued as f64 / per_second));
                 assert!(Instant::now() >= due);
-                taken += 1;
+                issued += 1;
             }
-            assert_eq!(taken, gets);
+            assert_eq!(issued, gets);
         }
     }
 

@@ -9,7 +9,7 @@ use fastrand::Rng;
 
 /// Below this the quotients `ln(1 + x) / x` and `(e^x - 1) / x` are taken by their first two terms. What is left out
 /// is under a sixth of a unit in the last place of a double.
-const SMALL: f64 = 1e-8;
+const TAYLOR_THRESHOLD: f64 = 1e-8;
 
 /// Draws ranks 1 to `count`; rank `k` comes with a probability proportional to `k^-exponent`.
 ///
@@ -73,21 +73,21 @@ fn weight(x: f64, exponent: f64) -> f64 {
 /// The integral of `weight` from 1 to `x`: `(x^(1-s) - 1) / (1-s)`, and `ln x` for an exponent of 1.
 fn integral(x: f64, exponent: f64) -> f64 {
     let log = x.ln();
-    exp_m1_by((1.0 - exponent) * log) * log
+    exp_m1_over_x((1.0 - exponent) * log) * log
 }
 
 fn integral_inverse(area: f64, exponent: f64) -> f64 {
     // Rounding may bring it a little below -1, where the logarithm ends.
     let scaled = (area * (1.0 - exponent)).max(-1.0);
-    (ln_1p_by(scaled) * area).exp()
+    (ln_1p_over_x(scaled) * area).exp()
 }
 
-fn ln_1p_by(x: f64) -> f64 {
-    if x.abs() > SMALL { x.ln_1p() / x } else { 1.0 - x / 2.0 }
+fn ln_1p_over_x(x: f64) -> f64 {
+    if x.abs() > TAYLOR_THRESHOLD { x.ln_1p() / x } else { 1.0 - x / 2.0 }
 }
 
-fn exp_m1_by(x: f64) -> f64 {
-    if x.abs() > SMALL { x.exp_m1() / x } else { 1.0 + x / 2.0 }
+fn exp_m1_over_x(x: f64) -> f64 {
+    if x.abs() > TAYLOR_THRESHOLD { x.exp_m1() / x } else { 1.0 + x / 2.0 }
 }
 
 #[cfg(test)]
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_come_with_their_exact_probabilities() {
+    fn rank_frequencies_pass_a_chi_square_test() {
         for exponent in [0.0, 0.5, 0.99, 1.0, 1.2, 2.0] {
             let sum = chi_square(Zipf::new(100, exponent), 100, exponent);
             // With 99 degrees of freedom one sum in a thousand is over 148.2.
@@ -119,12 +119,12 @@ mod tests {
     }
 
     #[test]
-    fn the_bound_sees_an_exponent_that_is_off_by_a_hundredth() {
+    fn chi_square_test_detects_an_exponent_off_by_a_hundredth() {
         assert!(chi_square(Zipf::new(100, 1.0), 100, 0.99) > 148.2);
     }
 
     #[test]
-    fn few_ranks_are_drawn_as_well_as_many() {
+    fn tiny_and_huge_rank_counts_work() {
         let mut rng = Rng::with_seed(1);
         assert!((0..1000).all(|_| Zipf::new(1, 0.99).rank(&mut rng) == 1));
         // With 1 degree of freedom one sum in a thousand is over 10.8.
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "the exponent must be finite")]
-    fn an_exponent_that_is_no_number_is_a_mistake() {
+    fn nan_exponent_panics() {
         let _ = Zipf::new(1, f64::NAN);
     }
 }

@@ -33,29 +33,29 @@ fn main() {
     println!(
         "members | datagrams a s | KiB/s | mean B | longest B | cpu % of a core | flaps | join ms | leave ms | crash ms"
     );
-    let asked: Vec<usize> = env::args().filter_map(|size| size.parse().ok()).collect();
-    for size in if asked.is_empty() { SIZES.get().to_vec() } else { asked } {
+    let requested_sizes: Vec<usize> = env::args().filter_map(|size| size.parse().ok()).collect();
+    for size in if requested_sizes.is_empty() { SIZES.get().to_vec() } else { requested_sizes } {
         println!("{}", runtime.block_on(measure(size)));
     }
 }
 
 async fn measure(size: usize) -> String {
     let clock = Arc::new(TokioClock::new());
-    let mut members = Members { nodes: Vec::new(), clock, next: 0 };
+    let mut members = GossipCluster { nodes: Vec::new(), clock, next: 0 };
     for _ in 0..size {
         members.start().await;
     }
-    members.all_list(size).await;
+    members.wait_for_member_count(size).await;
     let (lists, before, busy) = (members.lists(), members.traffic(), cpu_time());
     let quiet_time = QUIET_TIME.get();
     sleep(quiet_time).await;
     let (after, busy) = (members.traffic(), cpu_time() - busy);
     let flaps = lists.iter().filter(|list| list.has_changed().unwrap()).count();
-    let each = |read: fn(&GossipTraffic) -> u64| {
+    let per_member_rate = |read: fn(&GossipTraffic) -> u64| {
         let count = |traffic: &[GossipTraffic]| traffic.iter().map(read).sum::<u64>() as f64;
         (count(&after) - count(&before)) / size as f64 / quiet_time.as_secs_f64()
     };
-    let (datagrams, bytes) = (each(|traffic| traffic.sent), each(|traffic| traffic.sent_bytes));
+    let (datagrams, bytes) = (per_member_rate(|traffic| traffic.sent), per_member_rate(|traffic| traffic.sent_bytes));
     let longest = after.iter().map(|traffic| traffic.longest).max().unwrap();
     let cpu = 100.0 * busy.as_secs_f64() / quiet_time.as_secs_f64() / size as f64;
 
@@ -63,17 +63,17 @@ async fn measure(size: usize) -> String {
     for _ in 0..ROUNDS.get() {
         let start = Instant::now();
         // Its own part: it finds the others before it announces itself.
-        let took = members.start().await;
-        members.all_list(size + 1).await;
-        joins.push(start.elapsed().saturating_sub(took));
+        let startup_time = members.start().await;
+        members.wait_for_member_count(size + 1).await;
+        joins.push(start.elapsed().saturating_sub(startup_time));
         let (start, leaving) = (Instant::now(), members.nodes.pop().unwrap());
-        tokio::join!(leaving.leave(), members.all_list(size));
+        tokio::join!(leaving.leave(), members.wait_for_member_count(size));
         leaves.push(start.elapsed());
         members.start().await;
-        members.all_list(size + 1).await;
+        members.wait_for_member_count(size + 1).await;
         let start = Instant::now();
         drop(members.nodes.pop());
-        members.all_list(size).await;
+        members.wait_for_member_count(size).await;
         crashes.push(start.elapsed());
     }
     let spread = |mut times: Vec<Duration>| {
@@ -90,14 +90,14 @@ async fn measure(size: usize) -> String {
     )
 }
 
-struct Members {
+struct GossipCluster {
     nodes: Vec<Gossip>,
     clock: Arc<TokioClock>,
     /// The number of the next one.
     next: u32,
 }
 
-impl Members {
+impl GossipCluster {
     /// Starts one more, which joins the first two. Says how long it took until it began to announce itself.
     async fn start(&mut self) -> Duration {
         let start = Instant::now();
@@ -114,14 +114,14 @@ impl Members {
         let socket = UdpSocket::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
         let node = Gossip::start(config, socket).await.unwrap();
         node.announce(MemberState::Joining).await.unwrap();
-        let took = start.elapsed();
+        let startup_time = start.elapsed();
         node.announce(MemberState::Serving).await.unwrap();
         self.nodes.push(node);
-        took
+        startup_time
     }
 
     /// Waits until each of them lists so many, all serving.
-    async fn all_list(&self, count: usize) {
+    async fn wait_for_member_count(&self, count: usize) {
         join_all(self.nodes.iter().map(async |node| {
             let mut list = node.members();
             let all_serve = |list: &larder_core::Members| {

@@ -23,19 +23,19 @@ use larder_core::{Error, ErrorKind, Member};
 /// # Ok::<(), larder_core::Error>(())
 /// ```
 pub fn parse_member(entry: &str) -> Result<Member, Error> {
-    let wrong = |what: &str| {
-        let message = format!("{entry:?} is no member, {what}: expected NAME=ADDRESS, such as \"a=127.0.0.1:5274\"");
+    let invalid = |problem: &str| {
+        let message = format!("{entry:?} is no member, {problem}: expected NAME=ADDRESS, such as \"a=127.0.0.1:5274\"");
         Error::new(ErrorKind::Invalid, message)
     };
-    let (name, address) = entry.split_once('=').ok_or_else(|| wrong("it has no \"=\""))?;
+    let (name, address) = entry.split_once('=').ok_or_else(|| invalid("it has no \"=\""))?;
     if name.is_empty() {
-        return Err(wrong("it has no name"));
+        return Err(invalid("it has no name"));
     }
     if address.is_empty() {
-        return Err(wrong("it has no address"));
+        return Err(invalid("it has no address"));
     }
     if entry.contains(|letter: char| letter.is_whitespace() || letter.is_control()) {
-        return Err(wrong("it holds white space or control characters"));
+        return Err(invalid("it holds white space or control characters"));
     }
     Ok(Member::new(name, address))
 }
@@ -47,8 +47,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wrong_with_an_entry_is_said_and_what_was_expected() {
-        for (entry, what) in [
+    fn error_names_the_problem_and_the_expected_format() {
+        for (entry, problem) in [
             ("", "no \"=\""),
             ("127.0.0.1:5274", "no \"=\""),
             ("=127.0.0.1:5274", "no name"),
@@ -59,20 +59,20 @@ mod tests {
             ("a\0=127.0.0.1:5274", "control"),
         ] {
             let error = parse_member(entry).unwrap_err();
-            assert!(error.is_invalid() && error.message().contains(what), "{entry:?}: {error}");
+            assert!(error.is_invalid() && error.message().contains(problem), "{entry:?}: {error}");
             assert!(error.message().contains(&format!("{entry:?}")) && error.message().contains("NAME=ADDRESS"));
         }
     }
 
     proptest! {
         #[test]
-        fn a_name_and_an_address_come_back_to_the_byte(name in "[^=\\s\\pC]{1,80}", address in "[^\\s\\pC]{1,80}") {
+        fn name_and_address_round_trip_exactly(name in "[^=\\s\\pC]{1,80}", address in "[^\\s\\pC]{1,80}") {
             let member = parse_member(&format!("{name}={address}")).unwrap();
             prop_assert_eq!(member, Member::new(name, address));
         }
 
         #[test]
-        fn any_text_is_a_member_or_an_error(entry in any::<String>()) {
+        fn arbitrary_input_round_trips_or_is_rejected(entry in any::<String>()) {
             if let Ok(member) = parse_member(&entry) {
                 prop_assert_eq!(format!("{}={}", member.name, member.address), entry);
             }

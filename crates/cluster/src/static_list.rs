@@ -33,7 +33,7 @@ impl Static {
     /// [`ErrorKind::Invalid`] as [`Members::new`] has it, and if two members have one address; members of which no address is
     /// known may have an empty one.
     pub fn new(members: impl IntoIterator<Item = Member>) -> Result<Self, Error> {
-        Ok(Self(watch::Sender::new(check(members)?)))
+        Ok(Self(watch::Sender::new(validate_members(members)?)))
     }
 
     /// Puts this list in the place of the present one. The same members again are no change.
@@ -42,11 +42,11 @@ impl Static {
     ///
     /// As [`Static::new`]; the present list stays then.
     pub fn set(&self, members: impl IntoIterator<Item = Member>) -> Result<(), Error> {
-        let members = check(members)?;
-        self.0.send_if_modified(|present| {
-            let is_change = *present != members;
-            *present = members;
-            is_change
+        let members = validate_members(members)?;
+        self.0.send_if_modified(|current| {
+            let has_changed = *current != members;
+            *current = members;
+            has_changed
         });
         Ok(())
     }
@@ -63,7 +63,7 @@ impl Membership for Static {
 }
 
 /// Two names for one address are one node that would own two shares, and be asked for keys that it takes for another's.
-fn check(members: impl IntoIterator<Item = Member>) -> Result<Members, Error> {
+fn validate_members(members: impl IntoIterator<Item = Member>) -> Result<Members, Error> {
     let members = Members::new(members)?;
     let mut names = HashMap::with_capacity(members.len());
     for member in members.iter().filter(|member| !member.address.is_empty()) {
@@ -79,17 +79,17 @@ fn check(members: impl IntoIterator<Item = Member>) -> Result<Members, Error> {
 
 #[cfg(test)]
 mod tests {
-    use larder_core::{membership_contract, testing::membership::written::Arrange};
+    use larder_core::{membership_contract, testing::membership::configured::MemberListFixture};
     use proptest::{prelude::*, sample::subsequence};
 
     use super::*;
 
-    impl Arrange for Static {
+    impl MemberListFixture for Static {
         fn membership(&self) -> &dyn Membership {
             self
         }
 
-        async fn arrange(&self, members: Vec<Member>) {
+        async fn set_members(&self, members: Vec<Member>) {
             self.set(members).expect("the list is sound");
         }
     }
@@ -100,20 +100,20 @@ mod tests {
         Member::new(format!("node-{number}"), format!("10.0.0.{number}:5274"))
     }
 
-    fn present(membership: &Static) -> Members {
+    fn current_members(membership: &Static) -> Members {
         membership.members().borrow().clone()
     }
 
     #[test]
-    fn a_clone_has_the_same_list() {
+    fn clones_share_the_list() {
         let one = Static::new([member(1)]).unwrap();
         let other = one.clone();
         other.set([member(2)]).unwrap();
-        assert_eq!(present(&one), Members::new([member(2)]).unwrap());
+        assert_eq!(current_members(&one), Members::new([member(2)]).unwrap());
     }
 
     #[test]
-    fn an_error_says_who_shares_an_address() {
+    fn duplicate_address_error_names_both_members() {
         let error =
             Static::new([Member::new("b", "x:1"), Member::new("c", "y:1"), Member::new("a", "x:1")]).unwrap_err();
         assert!(error.is_invalid());
@@ -122,17 +122,17 @@ mod tests {
     }
 
     /// Some members, in some order.
-    fn some_members() -> impl Strategy<Value = Vec<Member>> {
+    fn arbitrary_members() -> impl Strategy<Value = Vec<Member>> {
         subsequence((0..40).map(member).collect::<Vec<_>>(), 0..=40).prop_shuffle()
     }
 
     proptest! {
         #[test]
-        fn the_order_of_a_list_makes_no_difference(members in some_members(), seed: u64) {
+        fn member_order_is_irrelevant(members in arbitrary_members(), seed: u64) {
             let mut shuffled = members.clone();
             fastrand::Rng::with_seed(seed).shuffle(&mut shuffled);
             let (one, other) = (Static::new(members).unwrap(), Static::new(shuffled.clone()).unwrap());
-            prop_assert_eq!(present(&one), present(&other));
+            prop_assert_eq!(current_members(&one), current_members(&other));
             let mut list = one.members();
             list.mark_unchanged();
             one.set(shuffled).unwrap();
@@ -140,33 +140,33 @@ mod tests {
         }
 
         #[test]
-        fn a_name_or_an_address_that_stands_twice_is_refused_and_the_list_stays(
-            before in some_members(),
-            mut members in some_members(),
-            twin in 0..40_usize,
-            places: (prop::sample::Index, prop::sample::Index),
+        fn duplicate_name_or_address_is_rejected_and_keeps_the_old_list(
+            before in arbitrary_members(),
+            mut members in arbitrary_members(),
+            duplicate in 0..40_usize,
+            positions: (prop::sample::Index, prop::sample::Index),
             same_name: bool,
         ) {
-            members.retain(|other| *other != member(twin));
+            members.retain(|other| *other != member(duplicate));
             let second = match same_name {
-                true => Member { address: "elsewhere:1".into(), ..member(twin) },
-                false => Member { name: "another".into(), ..member(twin) },
+                true => Member { address: "elsewhere:1".into(), ..member(duplicate) },
+                false => Member { name: "another".into(), ..member(duplicate) },
             };
-            members.insert(places.0.index(members.len() + 1), member(twin));
-            members.insert(places.1.index(members.len() + 1), second);
+            members.insert(positions.0.index(members.len() + 1), member(duplicate));
+            members.insert(positions.1.index(members.len() + 1), second);
             let membership = Static::new(before.clone()).unwrap();
             prop_assert!(membership.set(members.clone()).unwrap_err().is_invalid());
-            prop_assert_eq!(present(&membership), Members::new(before).unwrap());
+            prop_assert_eq!(current_members(&membership), Members::new(before).unwrap());
             prop_assert!(Static::new(members).is_err());
         }
 
         #[test]
-        fn after_any_lists_the_last_sound_one_is_there(lists in prop::collection::vec(some_members(), 1..8)) {
+        fn last_list_set_wins(lists in prop::collection::vec(arbitrary_members(), 1..8)) {
             let membership = Static::new([]).unwrap();
             for members in &lists {
                 membership.set(members.clone()).unwrap();
             }
-            prop_assert_eq!(present(&membership), Members::new(lists.last().unwrap().clone()).unwrap());
+            prop_assert_eq!(current_members(&membership), Members::new(lists.last().unwrap().clone()).unwrap());
         }
     }
 }

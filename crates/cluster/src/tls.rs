@@ -44,35 +44,39 @@ impl TlsFiles {
 }
 
 /// A certificate with its key, if they belong together.
-pub(crate) fn certified_key(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, Error> {
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| unreadable(key, "private key", &error))?;
-    let certified = CertifiedKey::from_der(certificates(cert)?, private, provider).map_err(|error| {
+pub(crate) fn load_certified_key(
+    cert: &Path,
+    key: &Path,
+    provider: &CryptoProvider,
+) -> Result<Arc<CertifiedKey>, Error> {
+    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| pem_error(key, "private key", &error))?;
+    let certified = CertifiedKey::from_der(load_certificates(cert)?, private, provider).map_err(|error| {
         let (cert, key) = (cert.display(), key.display());
         invalid(format!("the certificate {cert} can't be used with the key {key}: {error}"))
     })?;
     Ok(Arc::new(certified))
 }
 
-pub(crate) fn roots(file: &Path) -> Result<RootCertStore, Error> {
+pub(crate) fn load_roots(file: &Path) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(file)? {
-        roots.add(certificate).map_err(|error| unreadable(file, "certificate", &error))?;
+    for certificate in load_certificates(file)? {
+        roots.add(certificate).map_err(|error| pem_error(file, "certificate", &error))?;
     }
     Ok(roots)
 }
 
 /// The certificates of a PEM file, at least one.
-pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+pub(crate) fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {
-        Ok(certificates) if certificates.is_empty() => Err(unreadable(file, "certificate", &"there is none in it")),
+        Ok(certificates) if certificates.is_empty() => Err(pem_error(file, "certificate", &"there is none in it")),
         Ok(certificates) => Ok(certificates),
-        Err(error) => Err(unreadable(file, "certificate", &error)),
+        Err(error) => Err(pem_error(file, "certificate", &error)),
     }
 }
 
-fn unreadable(file: &Path, what: &str, why: &dyn Display) -> Error {
-    invalid(format!("{} has no PEM {what} to read: {why}", file.display()))
+fn pem_error(file: &Path, item: &str, cause: &dyn Display) -> Error {
+    invalid(format!("{} has no PEM {item} to read: {cause}", file.display()))
 }
 
 pub(crate) fn invalid(message: String) -> Error {

@@ -18,7 +18,7 @@ const SIZES: Scaled<&[usize]> = Scaled::new(&[3, 10, 100, 1_000, 4_000], &[3, 10
 const ROUNDS: Scaled<usize> = Scaled::new(5, 1);
 
 /// How many views are held at once to see how much memory one takes.
-const HELD_LEN: usize = 20;
+const MEMORY_SAMPLE_COUNT: usize = 20;
 
 fn main() {
     let rounds = ROUNDS.get();
@@ -34,8 +34,8 @@ fn main() {
         let mut nodes: Vec<Node> = (0..rounds).map(|_| node(&before)).collect();
         let change = median_ms(|| nodes.pop().unwrap().change_view(after.clone()).unwrap());
         let resident = resident_bytes();
-        let held: Vec<Node> = (0..HELD_LEN).map(|_| node(&before)).collect();
-        let memory = resident_bytes().saturating_sub(resident) / HELD_LEN / 1024;
+        let held: Vec<Node> = (0..MEMORY_SAMPLE_COUNT).map(|_| node(&before)).collect();
+        let memory = resident_bytes().saturating_sub(resident) / MEMORY_SAMPLE_COUNT / 1024;
         drop(held);
         println!("{size} | {table:.1} | {stand_in:.1} | {change:.1} | {memory}");
     }

@@ -64,7 +64,7 @@ fn nanos(duration: Duration) -> u64 {
 /// ```
 /// use larder_core::{Clock, Moment};
 ///
-/// /// Stands still.
+/// /// A clock that never advances.
 /// struct Stopped;
 ///
 /// impl Clock for Stopped {

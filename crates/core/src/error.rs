@@ -16,10 +16,10 @@ use crate::KEY_LEN_MAX;
 /// assert_eq!(error.kind().slug(), "overloaded");
 /// ```
 #[derive(Clone)]
-pub struct Error(Arc<Inner>);
+pub struct Error(Arc<ErrorInner>);
 
 #[derive(Clone)]
-struct Inner {
+struct ErrorInner {
     kind: ErrorKind,
     message: Box<str>,
     retry_after: Option<Duration>,
@@ -114,7 +114,7 @@ impl ErrorKind {
 impl Error {
     /// An error of this kind; `message` is one sentence that says what happened and what to do.
     pub fn new(kind: ErrorKind, message: impl Into<Box<str>>) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(ErrorInner {
             kind,
             message: message.into(),
             retry_after: None,
@@ -126,7 +126,7 @@ impl Error {
     /// The same error, with a hint when to try again.
     #[must_use]
     pub fn with_retry_after(self, after: Duration) -> Self {
-        Self(Arc::new(Inner { retry_after: Some(after), ..Inner::clone(&self.0) }))
+        Self(Arc::new(ErrorInner { retry_after: Some(after), ..ErrorInner::clone(&self.0) }))
     }
 
     /// The same error of an origin that wants to be left alone for so long, whatever key is asked for: until then the group loads nothing, a minute at
@@ -141,20 +141,20 @@ impl Error {
     /// ```
     #[must_use]
     pub fn leave_origin_alone(self, after: Duration) -> Self {
-        Self(Arc::new(Inner { retry_after: Some(after), is_for_all_keys: true, ..Inner::clone(&self.0) }))
+        Self(Arc::new(ErrorInner { retry_after: Some(after), is_for_all_keys: true, ..ErrorInner::clone(&self.0) }))
     }
 
     /// For how long its origin wants to be left alone.
-    pub(crate) fn origin_rest(&self) -> Option<Duration> {
+    pub(crate) fn origin_backoff(&self) -> Option<Duration> {
         self.0.retry_after.filter(|_| self.0.is_for_all_keys)
     }
 
     /// As callers are told. They may be loaders of another group, whose origin this one is: that has other keys.
-    pub(crate) fn told(self) -> Self {
+    pub(crate) fn without_origin_backoff(self) -> Self {
         if !self.0.is_for_all_keys {
             return self;
         }
-        Self(Arc::new(Inner { is_for_all_keys: false, ..Inner::clone(&self.0) }))
+        Self(Arc::new(ErrorInner { is_for_all_keys: false, ..ErrorInner::clone(&self.0) }))
     }
 
     /// The same error of an origin that did answer: what is wrong is wrong with the key that was asked for, and says nothing of others. An
@@ -168,7 +168,7 @@ impl Error {
     /// ```
     #[must_use]
     pub fn about_one_key(self) -> Self {
-        Self(Arc::new(Inner { is_about_one_key: true, ..Inner::clone(&self.0) }))
+        Self(Arc::new(ErrorInner { is_about_one_key: true, ..ErrorInner::clone(&self.0) }))
     }
 
     /// The origin failed in this way.
@@ -183,8 +183,8 @@ impl Error {
         Self::new(ErrorKind::TooLarge, format!("the key has {len} bytes: {KEY_LEN_MAX} is the most"))
     }
 
-    pub(crate) fn timed_out(what: &str) -> Self {
-        Self::new(ErrorKind::TimedOut, format!("the deadline passed while {what}: allow more time or try again"))
+    pub(crate) fn timed_out(activity: &str) -> Self {
+        Self::new(ErrorKind::TimedOut, format!("the deadline passed while {activity}: allow more time or try again"))
     }
 
     /// What kind of error it is.
@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_has_a_slug_of_its_own() {
+    fn every_kind_has_a_unique_slug() {
         for kind in ErrorKind::ALL {
             assert_eq!(ErrorKind::from_slug(kind.slug()), Some(kind));
         }

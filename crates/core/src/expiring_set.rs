@@ -12,53 +12,53 @@ use std::{
 use crate::Moment;
 
 pub(crate) struct ExpiringSet<T, const LEN_MAX: usize> {
-    ends: HashMap<T, Moment>,
+    expiries: HashMap<T, Moment>,
     /// Each once, and when its time is looked at.
     order: VecDeque<(T, Moment)>,
 }
 
 impl<T, const LEN_MAX: usize> Default for ExpiringSet<T, LEN_MAX> {
     fn default() -> Self {
-        Self { ends: HashMap::new(), order: VecDeque::new() }
+        Self { expiries: HashMap::new(), order: VecDeque::new() }
     }
 }
 
 impl<T: Clone + Eq + Hash, const LEN_MAX: usize> ExpiringSet<T, LEN_MAX> {
-    /// Adds one that counts until `end`, or has it count until then; `false`: there is no room.
-    pub(crate) fn add(&mut self, thing: &T, now: Moment, end: Moment) -> bool {
+    /// Adds one that counts until `expiry`, or has it count until then; `false`: there is no room.
+    pub(crate) fn insert(&mut self, item: &T, now: Moment, expiry: Moment) -> bool {
         self.expire(now);
-        if let Some(known) = self.ends.get_mut(thing) {
-            *known = end;
+        if let Some(existing) = self.expiries.get_mut(item) {
+            *existing = expiry;
             return true;
         }
         let has_room = self.order.len() < LEN_MAX;
         if has_room {
-            self.ends.insert(thing.clone(), end);
-            self.order.push_back((thing.clone(), end));
+            self.expiries.insert(item.clone(), expiry);
+            self.order.push_back((item.clone(), expiry));
         }
         has_room
     }
 
-    pub(crate) fn has<Q>(&self, thing: &Q, now: Moment) -> bool
+    pub(crate) fn contains<Q>(&self, item: &Q, now: Moment) -> bool
     where
         T: Borrow<Q>,
         Q: Eq + Hash + ?Sized,
     {
-        self.ends.get(thing).is_some_and(|end| now < *end)
+        self.expiries.get(item).is_some_and(|expiry| now < *expiry)
     }
 
     /// Those that count, each with its end.
     pub(crate) fn iter(&self, now: Moment) -> impl Iterator<Item = (&T, Moment)> {
-        self.ends.iter().filter(move |(_, end)| now < **end).map(|(thing, end)| (thing, *end))
+        self.expiries.iter().filter(move |(_, expiry)| now < **expiry).map(|(item, expiry)| (item, *expiry))
     }
 
     /// Drops those that have ended; returns whether any is left.
     pub(crate) fn expire(&mut self, now: Moment) -> bool {
-        while let Some((thing, _)) = self.order.pop_front_if(|(_, end)| *end <= now) {
-            match self.ends.get(&thing) {
+        while let Some((item, _)) = self.order.pop_front_if(|(_, expiry)| *expiry <= now) {
+            match self.expiries.get(&item) {
                 // It was added again since.
-                Some(end) if now < *end => self.order.push_back((thing, *end)),
-                _ => drop(self.ends.remove(&thing)),
+                Some(expiry) if now < *expiry => self.order.push_back((item, *expiry)),
+                _ => drop(self.expiries.remove(&item)),
             }
         }
         !self.order.is_empty()
@@ -74,22 +74,27 @@ mod tests {
     }
 
     #[test]
-    fn each_counts_until_its_end_and_makes_room_then() {
+    fn items_expire_and_free_their_space() {
         let mut set = ExpiringSet::<_, 2>::default();
-        assert!(set.add(&"a", at(0), at(10)) && set.add(&"b", at(1), at(11)));
-        assert!(!set.add(&"c", at(9), at(19)), "it is full");
-        assert!(set.has("a", at(9)) && !set.has("a", at(10)) && set.has("b", at(10)) && !set.has("c", at(9)));
-        assert!(set.add(&"c", at(10), at(20)) && !set.add(&"d", at(10), at(20)));
+        assert!(set.insert(&"a", at(0), at(10)) && set.insert(&"b", at(1), at(11)));
+        assert!(!set.insert(&"c", at(9), at(19)), "it is full");
+        assert!(
+            set.contains("a", at(9))
+                && !set.contains("a", at(10))
+                && set.contains("b", at(10))
+                && !set.contains("c", at(9))
+        );
+        assert!(set.insert(&"c", at(10), at(20)) && !set.insert(&"d", at(10), at(20)));
         assert!(set.expire(at(19)) && !set.expire(at(20)));
-        assert_eq!((set.ends.len(), set.order.len()), (0, 0));
+        assert_eq!((set.expiries.len(), set.order.len()), (0, 0));
     }
 
     #[test]
-    fn one_that_is_added_again_counts_anew() {
+    fn reinserting_an_item_extends_its_expiry() {
         let mut set = ExpiringSet::<_, 1>::default();
-        assert!(set.add(&1, at(0), at(10)) && set.add(&1, at(5), at(15)), "and takes no more room");
+        assert!(set.insert(&1, at(0), at(10)) && set.insert(&1, at(5), at(15)), "and takes no more room");
         assert!(set.expire(at(10)));
-        assert!(set.has(&1, at(14)) && !set.has(&1, at(15)));
+        assert!(set.contains(&1, at(14)) && !set.contains(&1, at(15)));
         assert!(!set.expire(at(15)));
     }
 }

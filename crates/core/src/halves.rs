@@ -58,11 +58,11 @@ mod tests {
     use super::*;
 
     /// What is left to be made one by one, and how many requests were made for many, where some changes of a batch can't be made.
-    fn made(len: usize, poison: &[usize]) -> (Vec<usize>, usize) {
+    fn bisect(len: usize, poison: &[usize]) -> (Vec<usize>, usize) {
         let (mut halves, mut requests, mut done) = (Halves::of(len), 0, vec![false; len]);
         while let Some(part) = halves.next() {
             requests += 1;
-            match poison.iter().any(|at| part.contains(at)) {
+            match poison.iter().any(|index| part.contains(index)) {
                 true => halves.failed(part),
                 false => {
                     assert!(!done[part.clone()].contains(&true), "{part:?} is made twice");
@@ -70,30 +70,33 @@ mod tests {
                 }
             }
         }
-        ((0..len).filter(|&at| !done[at]).collect(), requests)
+        ((0..len).filter(|&index| !done[index]).collect(), requests)
     }
 
     #[test]
     fn a_batch_without_poison_is_one_request() {
-        assert_eq!(made(100, &[]), (vec![], 1));
-        assert_eq!(made(2, &[]), (vec![], 1));
-        assert_eq!(made(1, &[0]), (vec![0], 0));
-        assert_eq!(made(0, &[]), (vec![], 0));
+        assert_eq!(bisect(100, &[]), (vec![], 1));
+        assert_eq!(bisect(2, &[]), (vec![], 1));
+        assert_eq!(bisect(1, &[0]), (vec![0], 0));
+        assert_eq!(bisect(0, &[]), (vec![], 0));
     }
 
     #[test]
-    fn one_that_fails_is_found_in_few_requests_wherever_it_is() {
-        for at in 0..100 {
-            let (alone, requests) = made(100, &[at]);
-            assert!(alone.contains(&at) && alone.len() <= HALVED_LEN_MIN && requests <= 9, "{alone:?} {requests}");
+    fn one_bad_item_is_isolated_in_few_requests() {
+        for index in 0..100 {
+            let (remaining, requests) = bisect(100, &[index]);
+            assert!(
+                remaining.contains(&index) && remaining.len() <= HALVED_LEN_MIN && requests <= 9,
+                "{remaining:?} {requests}"
+            );
         }
     }
 
     #[test]
-    fn where_all_fail_it_costs_half_as_many_requests_more_at_most() {
+    fn all_items_failing_adds_at_most_half_as_many_requests() {
         for len in 1..300 {
-            let (alone, requests) = made(len, &(0..len).collect::<Vec<_>>());
-            assert!(alone.len() == len && requests <= len / 2, "{len}: {requests}");
+            let (remaining, requests) = bisect(len, &(0..len).collect::<Vec<_>>());
+            assert!(remaining.len() == len && requests <= len / 2, "{len}: {requests}");
         }
     }
 }

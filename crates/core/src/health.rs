@@ -52,17 +52,17 @@ pub const BACK_OFF_MAX: Duration = Duration::from_millis(500);
 /// assert!(health.is_admitting(until));
 /// ```
 #[derive(Clone, Debug)]
-pub struct Health(Arc<Shared>);
+pub struct Health(Arc<HealthInner>);
 
 #[derive(Debug)]
-struct Shared {
+struct HealthInner {
     /// Whose health it is, for the log.
     name: Arc<str>,
     /// Whether it is up and the last request did not fail: most requests need to know no more, and change nothing.
-    is_calm: AtomicBool,
+    is_healthy: AtomicBool,
     /// As in the machine.
-    era: AtomicU64,
-    machine: Mutex<Machine>,
+    generation: AtomicU64,
+    machine: Mutex<HealthMachine>,
 }
 
 /// Whether a request may be made.
@@ -93,16 +93,16 @@ pub enum HealthState {
 }
 
 #[derive(Debug)]
-struct Machine {
+struct HealthMachine {
     state: HealthState,
     /// Failures in a row while it is up.
     failures: u32,
     /// Back-offs in a row.
     back_offs: u32,
     /// When the first of them began.
-    away_since: Option<Instant>,
+    unreachable_since: Option<Instant>,
     /// The number of the present state of being up or in back-off: what a permit of an earlier one learns late is old news.
-    era: u64,
+    generation: u64,
     random: fastrand::Rng,
 }
 
@@ -110,33 +110,40 @@ impl Health {
     /// The health of a peer of which nothing is known; `seed` decides the jitter of its back-offs.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self::of("".into(), seed)
+        Self::named("".into(), seed)
     }
 
     /// The same of a peer that the log names.
-    pub(crate) fn of(name: Arc<str>, seed: u64) -> Self {
+    pub(crate) fn named(name: Arc<str>, seed: u64) -> Self {
         let random = fastrand::Rng::with_seed(seed);
-        let machine = Machine { state: HealthState::Up, failures: 0, back_offs: 0, away_since: None, era: 0, random };
-        let (is_calm, era) = (AtomicBool::new(true), AtomicU64::new(0));
-        Self(Arc::new(Shared { name, is_calm, era, machine: Mutex::new(machine) }))
+        let machine = HealthMachine {
+            state: HealthState::Up,
+            failures: 0,
+            back_offs: 0,
+            unreachable_since: None,
+            generation: 0,
+            random,
+        };
+        let (is_healthy, generation) = (AtomicBool::new(true), AtomicU64::new(0));
+        Self(Arc::new(HealthInner { name, is_healthy, generation, machine: Mutex::new(machine) }))
     }
 
     /// Asks whether a request may be made. The time matters to a peer only that is not up.
     #[inline]
     pub fn admit(&self, now: impl FnOnce() -> Instant) -> Admission {
-        let permit = |era, probe_since| Admission::Go(Permit { health: self.clone(), era, probe_since });
-        if self.0.is_calm.load(Ordering::Acquire) {
-            return permit(self.0.era.load(Ordering::Relaxed), None);
+        let permit = |generation, probe_since| Admission::Go(Permit { health: self.clone(), generation, probe_since });
+        if self.0.is_healthy.load(Ordering::Acquire) {
+            return permit(self.0.generation.load(Ordering::Relaxed), None);
         }
         let mut machine = self.0.machine.lock();
         if machine.state == HealthState::Up {
-            return permit(machine.era, None);
+            return permit(machine.generation, None);
         }
         let now = now();
         match machine.state {
             HealthState::BackOff { until } if until <= now => {
                 machine.state = HealthState::Probing;
-                permit(machine.era, Some(now))
+                permit(machine.generation, Some(now))
             }
             HealthState::BackOff { until } => Admission::BackOff { until },
             HealthState::Up | HealthState::Probing => Admission::BackOff { until: now + BACK_OFF_MIN },
@@ -146,7 +153,7 @@ impl Health {
     /// The peer was asked for a sign of life and gave none: that says as much as [`FAILURES_MAX`] failures, and each of
     /// those would cost a caller just as long a wait.
     pub fn silent(&self, now: Instant) {
-        self.change(|machine| {
+        self.update(|machine| {
             if !matches!(machine.state, HealthState::BackOff { .. }) {
                 machine.back_off(now);
             }
@@ -154,25 +161,25 @@ impl Health {
     }
 
     /// It gave a sign of life.
-    pub(crate) fn heard(&self) {
-        if !self.0.is_calm.load(Ordering::Acquire) {
-            self.change(Machine::succeeded);
+    pub(crate) fn mark_up(&self) {
+        if !self.0.is_healthy.load(Ordering::Acquire) {
+            self.update(HealthMachine::on_success);
         }
     }
 
-    fn change(&self, change: impl FnOnce(&mut Machine)) {
+    fn update(&self, change: impl FnOnce(&mut HealthMachine)) {
         let mut machine = self.0.machine.lock();
-        let before = machine.away_since;
+        let before = machine.unreachable_since;
         change(&mut machine);
-        match (before, machine.away_since) {
+        match (before, machine.unreachable_since) {
             (None, Some(_)) => tracing::warn!(peer = %self.0.name, "a member can't be reached"),
             (Some(since), None) => {
                 tracing::info!(peer = %self.0.name, after = ?since.elapsed(), "a member is reached again");
             }
             _ => {}
         }
-        self.0.era.store(machine.era, Ordering::Relaxed);
-        self.0.is_calm.store(machine.state == HealthState::Up && machine.failures == 0, Ordering::Release);
+        self.0.generation.store(machine.generation, Ordering::Relaxed);
+        self.0.is_healthy.store(machine.state == HealthState::Up && machine.failures == 0, Ordering::Release);
     }
 
     /// Whether [`admit`](Self::admit) would let a request go now.
@@ -188,7 +195,7 @@ impl Health {
     /// Since when the peer has not been reached; `None`: it is up.
     #[must_use]
     pub fn away_since(&self) -> Option<Instant> {
-        self.0.machine.lock().away_since
+        self.0.machine.lock().unreachable_since
     }
 
     /// What is known of the peer, for people to read.
@@ -198,17 +205,17 @@ impl Health {
     }
 }
 
-impl Machine {
-    fn succeeded(&mut self) {
+impl HealthMachine {
+    fn on_success(&mut self) {
         self.failures = 0;
         if self.state != HealthState::Up {
             self.state = HealthState::Up;
-            (self.back_offs, self.away_since) = (0, None);
-            self.era += 1;
+            (self.back_offs, self.unreachable_since) = (0, None);
+            self.generation += 1;
         }
     }
 
-    fn failed(&mut self, now: Instant) {
+    fn on_failure(&mut self, now: Instant) {
         self.failures += 1;
         if self.state != HealthState::Up || self.failures >= FAILURES_MAX {
             self.back_off(now);
@@ -222,10 +229,10 @@ impl Machine {
         let span = doubled.min(BACK_OFF_MAX);
         let until = now + span.mul_f64(0.5 + 0.5 * self.random.f64());
         self.state = HealthState::BackOff { until };
-        self.away_since.get_or_insert(now);
+        self.unreachable_since.get_or_insert(now);
         self.failures = 0;
         self.back_offs = self.back_offs.saturating_add(1);
-        self.era += 1;
+        self.generation += 1;
     }
 }
 
@@ -235,7 +242,7 @@ impl Machine {
 #[must_use]
 pub struct Permit {
     health: Health,
-    era: u64,
+    generation: u64,
     /// Whether it is the probe's, and since when.
     probe_since: Option<Instant>,
 }
@@ -243,15 +250,15 @@ pub struct Permit {
 impl Permit {
     /// The peer answered. It is up, even if others have failed meanwhile.
     pub fn succeeded(self) {
-        self.health.heard();
+        self.health.mark_up();
     }
 
     /// The peer could not be reached, or broke off.
     pub fn failed(self, now: Instant) {
-        self.health.change(|machine| {
+        self.health.update(|machine| {
             // Requests that were under way together fail together: they count for the state they were made in only.
-            if machine.era == self.era {
-                machine.failed(now);
+            if machine.generation == self.generation {
+                machine.on_failure(now);
             }
         });
     }
@@ -261,7 +268,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let Some(since) = self.probe_since else { return };
         let mut machine = self.health.0.machine.lock();
-        if machine.era == self.era && machine.state == HealthState::Probing {
+        if machine.generation == self.generation && machine.state == HealthState::Probing {
             machine.state = HealthState::BackOff { until: since };
         }
     }
@@ -271,14 +278,14 @@ impl Drop for Permit {
 mod tests {
     use super::*;
 
-    fn go(health: &Health, now: Instant) -> Permit {
+    fn expect_permit(health: &Health, now: Instant) -> Permit {
         match health.admit(|| now) {
             Admission::Go(permit) => permit,
             Admission::BackOff { until } => panic!("refused until {until:?}"),
         }
     }
 
-    fn refused(health: &Health, now: Instant) -> Instant {
+    fn expect_backoff(health: &Health, now: Instant) -> Instant {
         match health.admit(|| now) {
             Admission::Go(_) => panic!("let through"),
             Admission::BackOff { until } => until,
@@ -286,147 +293,147 @@ mod tests {
     }
 
     /// A peer in its first back-off, and that one's end.
-    fn lost(now: Instant) -> (Health, Instant) {
+    fn peer_in_backoff(now: Instant) -> (Health, Instant) {
         let health = Health::new(1);
-        (0..FAILURES_MAX).for_each(|_| go(&health, now).failed(now));
-        let until = refused(&health, now);
+        (0..FAILURES_MAX).for_each(|_| expect_permit(&health, now).failed(now));
+        let until = expect_backoff(&health, now);
         (health, until)
     }
 
     #[test]
-    fn three_failures_in_a_row_are_one_too_many() {
+    fn three_consecutive_failures_start_a_backoff() {
         let (now, health) = (Instant::now(), Health::new(1));
         for _ in 0..5 {
-            go(&health, now).failed(now);
-            go(&health, now).failed(now);
-            go(&health, now).succeeded();
+            expect_permit(&health, now).failed(now);
+            expect_permit(&health, now).failed(now);
+            expect_permit(&health, now).succeeded();
         }
         assert_eq!(health.state(), HealthState::Up);
-        (0..FAILURES_MAX).for_each(|_| go(&health, now).failed(now));
-        refused(&health, now);
+        (0..FAILURES_MAX).for_each(|_| expect_permit(&health, now).failed(now));
+        expect_backoff(&health, now);
         assert!(!health.is_admitting(now));
     }
 
     #[test]
-    fn while_the_back_off_lasts_everybody_is_refused_and_then_one_goes_through() {
+    fn backoff_rejects_all_requests_then_admits_one_probe() {
         let now = Instant::now();
-        let (health, until) = lost(now);
-        assert_eq!(refused(&health, until - Duration::from_nanos(1)), until);
+        let (health, until) = peer_in_backoff(now);
+        assert_eq!(expect_backoff(&health, until - Duration::from_nanos(1)), until);
         assert!(health.is_admitting(until));
-        let probe = go(&health, until);
+        let probe = expect_permit(&health, until);
         assert_eq!(health.state(), HealthState::Probing);
-        assert!(!health.is_admitting(until) && refused(&health, until) > until);
+        assert!(!health.is_admitting(until) && expect_backoff(&health, until) > until);
         probe.succeeded();
-        let both = (go(&health, until), go(&health, until));
+        let both = (expect_permit(&health, until), expect_permit(&health, until));
         assert_eq!(health.state(), HealthState::Up);
         drop(both);
     }
 
     #[test]
-    fn a_probe_that_vanishes_gives_its_permit_back() {
-        let (health, until) = lost(Instant::now());
-        drop(go(&health, until));
+    fn dropped_probe_lets_the_next_request_probe() {
+        let (health, until) = peer_in_backoff(Instant::now());
+        drop(expect_permit(&health, until));
         assert!(health.is_admitting(until));
-        go(&health, until).failed(until);
-        assert!(refused(&health, until) > until);
+        expect_permit(&health, until).failed(until);
+        assert!(expect_backoff(&health, until) > until);
     }
 
     #[test]
-    fn back_offs_double_from_100_ms_to_half_a_second_and_begin_anew_after_a_success() {
+    fn backoff_doubles_up_to_the_limit_and_resets_after_a_success() {
         for seed in 0..200 {
             let (health, mut now) = (Health::new(seed), Instant::now());
             let mut spans = Vec::new();
             while spans.len() < 40 {
-                go(&health, now).failed(now);
+                expect_permit(&health, now).failed(now);
                 if let HealthState::BackOff { until } = health.state() {
                     spans.push(until - now);
                     now = until;
                 }
             }
             for (i, span) in spans.iter().enumerate() {
-                let whole = (BACK_OFF_MIN * 2 * 2_u32.pow(i.min(10) as u32)).min(BACK_OFF_MAX);
-                assert!((whole / 2..=whole).contains(span), "number {i}: {span:?}");
+                let upper_bound = (BACK_OFF_MIN * 2 * 2_u32.pow(i.min(10) as u32)).min(BACK_OFF_MAX);
+                assert!((upper_bound / 2..=upper_bound).contains(span), "number {i}: {span:?}");
             }
-            go(&health, now).succeeded();
-            (0..FAILURES_MAX).for_each(|_| go(&health, now).failed(now));
-            assert!(refused(&health, now) - now <= 2 * BACK_OFF_MIN);
+            expect_permit(&health, now).succeeded();
+            (0..FAILURES_MAX).for_each(|_| expect_permit(&health, now).failed(now));
+            assert!(expect_backoff(&health, now) - now <= 2 * BACK_OFF_MIN);
         }
     }
 
     #[test]
-    fn nodes_that_lose_a_peer_together_come_back_to_it_apart() {
+    fn jitter_spreads_out_the_retries_of_different_nodes() {
         let now = Instant::now();
-        let ends = |seed| {
+        let backoff_end = |seed| {
             let health = Health::new(seed);
-            (0..FAILURES_MAX).for_each(|_| go(&health, now).failed(now));
-            refused(&health, now)
+            (0..FAILURES_MAX).for_each(|_| expect_permit(&health, now).failed(now));
+            expect_backoff(&health, now)
         };
-        let apart: std::collections::HashSet<Instant> = (0..100).map(ends).collect();
-        assert!(apart.len() > 90);
-        assert_eq!(ends(5), ends(5));
+        let distinct: std::collections::HashSet<Instant> = (0..100).map(backoff_end).collect();
+        assert!(distinct.len() > 90);
+        assert_eq!(backoff_end(5), backoff_end(5));
     }
 
     #[test]
-    fn silence_is_enough_for_a_back_off() {
+    fn one_unanswered_ping_starts_a_backoff() {
         let (now, health) = (Instant::now(), Health::new(1));
-        let waiting: Vec<_> = (0..FAILURES_MAX).map(|_| go(&health, now)).collect();
+        let waiting: Vec<_> = (0..FAILURES_MAX).map(|_| expect_permit(&health, now)).collect();
         health.silent(now);
-        let until = refused(&health, now);
+        let until = expect_backoff(&health, now);
         assert!(until - now <= 2 * BACK_OFF_MIN);
         // Those that waited with it tell nothing new, and neither does more silence.
         waiting.into_iter().for_each(|permit| permit.failed(now));
         health.silent(now);
         assert_eq!(health.state(), HealthState::BackOff { until });
-        let probe = go(&health, until);
+        let probe = expect_permit(&health, until);
         health.silent(until);
         probe.failed(until);
-        let longer = refused(&health, until) - until;
+        let longer = expect_backoff(&health, until) - until;
         assert!((2 * BACK_OFF_MIN..=4 * BACK_OFF_MIN).contains(&longer), "the probe's failure counts once: {longer:?}");
     }
 
     #[test]
-    fn requests_that_fail_together_count_for_one_back_off() {
+    fn concurrent_failures_cause_only_one_backoff() {
         let (now, health) = (Instant::now(), Health::new(1));
-        let many: Vec<_> = (0..100).map(|_| go(&health, now)).collect();
+        let many: Vec<_> = (0..100).map(|_| expect_permit(&health, now)).collect();
         many.into_iter().for_each(|permit| permit.failed(now));
-        assert!(refused(&health, now) - now <= 2 * BACK_OFF_MIN);
+        assert!(expect_backoff(&health, now) - now <= 2 * BACK_OFF_MIN);
     }
 
     #[test]
     fn failures_from_before_a_back_off_do_not_count_after_it() {
         let (now, health) = (Instant::now(), Health::new(1));
-        let old: Vec<_> = (0..2 * FAILURES_MAX).map(|_| go(&health, now)).collect();
-        (0..FAILURES_MAX).for_each(|_| go(&health, now).failed(now));
-        let until = refused(&health, now);
-        go(&health, until).succeeded();
+        let old: Vec<_> = (0..2 * FAILURES_MAX).map(|_| expect_permit(&health, now)).collect();
+        (0..FAILURES_MAX).for_each(|_| expect_permit(&health, now).failed(now));
+        let until = expect_backoff(&health, now);
+        expect_permit(&health, until).succeeded();
         old.into_iter().for_each(|permit| permit.failed(until));
         assert_eq!(health.state(), HealthState::Up);
-        go(&health, until).succeeded();
+        expect_permit(&health, until).succeeded();
     }
 
     #[test]
-    fn a_late_answer_ends_a_back_off_and_the_probe_then_changes_nothing() {
+    fn late_response_ends_the_backoff_and_the_probe_is_ignored() {
         let (now, health) = (Instant::now(), Health::new(1));
-        let slow = go(&health, now);
-        (0..FAILURES_MAX).for_each(|_| go(&health, now).failed(now));
-        let until = refused(&health, now);
-        let probe = go(&health, until);
+        let slow = expect_permit(&health, now);
+        (0..FAILURES_MAX).for_each(|_| expect_permit(&health, now).failed(now));
+        let until = expect_backoff(&health, now);
+        let probe = expect_permit(&health, until);
         slow.succeeded();
         assert_eq!(health.state(), HealthState::Up);
         probe.failed(until);
-        (1..FAILURES_MAX).for_each(|_| go(&health, until).failed(until));
+        (1..FAILURES_MAX).for_each(|_| expect_permit(&health, until).failed(until));
         assert_eq!(health.state(), HealthState::Up);
     }
 
     #[test]
     fn an_old_probe_does_not_end_a_new_one() {
-        let (health, until) = lost(Instant::now());
-        let old = go(&health, until);
+        let (health, until) = peer_in_backoff(Instant::now());
+        let old = expect_permit(&health, until);
         // The peer comes up by another request's answer and is lost again while the old probe still waits.
-        health.change(Machine::succeeded);
-        (0..FAILURES_MAX).for_each(|_| go(&health, until).failed(until));
-        let later = refused(&health, until);
-        let probe = go(&health, later);
+        health.update(HealthMachine::on_success);
+        (0..FAILURES_MAX).for_each(|_| expect_permit(&health, until).failed(until));
+        let later = expect_backoff(&health, until);
+        let probe = expect_permit(&health, later);
         drop(old);
         assert_eq!(health.state(), HealthState::Probing);
         drop(probe);
@@ -434,17 +441,17 @@ mod tests {
     }
 
     #[test]
-    fn of_many_threads_one_gets_the_probe() {
-        let (health, until) = lost(Instant::now());
+    fn only_one_of_many_threads_gets_the_probe() {
+        let (health, until) = peer_in_backoff(Instant::now());
         let barrier = std::sync::Barrier::new(8);
         let probes: usize = std::thread::scope(|scope| {
-            let ask = || {
+            let try_probe = || {
                 barrier.wait();
                 let admission = health.admit(|| until);
                 barrier.wait();
                 usize::from(matches!(admission, Admission::Go(_)))
             };
-            let threads: Vec<_> = (0..8).map(|_| scope.spawn(ask)).collect();
+            let threads: Vec<_> = (0..8).map(|_| scope.spawn(try_probe)).collect();
             threads.into_iter().map(|thread| thread.join().unwrap()).sum()
         });
         assert_eq!(probes, 1);

@@ -30,15 +30,15 @@ pub const KEY_LEN_MAX: usize = 1024;
 /// # Ok::<(), larder_core::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct Key(Held);
+pub struct Key(KeyRepr);
 
 /// The longest key that is held in place: a UUID in text, and what most people put before a number. A key is on its way
 /// through several tables while it is fetched, and each look at it would be at another line of memory.
-const IN_PLACE_MAX: usize = 39;
+const INLINE_LEN_MAX: usize = 39;
 
 #[derive(Clone)]
-enum Held {
-    InPlace(ShortKey),
+enum KeyRepr {
+    Inline(ShortKey),
     Shared(Bytes),
 }
 
@@ -46,7 +46,7 @@ enum Held {
 #[derive(Clone, Copy)]
 #[repr(C, align(8))]
 struct ShortKey {
-    bytes: [u8; IN_PLACE_MAX],
+    bytes: [u8; INLINE_LEN_MAX],
     len: NonZeroU8,
 }
 
@@ -60,31 +60,31 @@ impl Key {
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, Error> {
         let bytes = bytes.into();
         Self::check(&bytes)?;
-        Ok(Self::in_place(&bytes).unwrap_or(Self(Held::Shared(bytes))))
+        Ok(Self::try_inline(&bytes).unwrap_or(Self(KeyRepr::Shared(bytes))))
     }
 
     /// Copies `bytes` into a key; errors as [`Key::new`].
     #[inline]
     pub fn copy_from(bytes: &[u8]) -> Result<Self, Error> {
         Self::check(bytes)?;
-        Ok(Self::in_place(bytes).unwrap_or_else(|| Self(Held::Shared(Bytes::copy_from_slice(bytes)))))
+        Ok(Self::try_inline(bytes).unwrap_or_else(|| Self(KeyRepr::Shared(Bytes::copy_from_slice(bytes)))))
     }
 
     /// A key that shares no memory with others: one that was cut out of a long message does not keep the whole of it.
     #[must_use]
     pub fn detached(self) -> Self {
         match self.0 {
-            Held::InPlace(_) => self,
-            Held::Shared(bytes) => Self(Held::Shared(Bytes::copy_from_slice(&bytes))),
+            KeyRepr::Inline(_) => self,
+            KeyRepr::Shared(bytes) => Self(KeyRepr::Shared(Bytes::copy_from_slice(&bytes))),
         }
     }
 
     #[inline]
-    fn in_place(key: &[u8]) -> Option<Self> {
-        let mut bytes = [0; IN_PLACE_MAX];
+    fn try_inline(key: &[u8]) -> Option<Self> {
+        let mut bytes = [0; INLINE_LEN_MAX];
         bytes.get_mut(..key.len())?.copy_from_slice(key);
         let len = NonZeroU8::new(u8::try_from(key.len()).ok()?)?;
-        Some(Self(Held::InPlace(ShortKey { bytes, len })))
+        Some(Self(KeyRepr::Inline(ShortKey { bytes, len })))
     }
 
     /// Says whether `bytes` could be a key, without making one; errors as [`Key::new`].
@@ -101,8 +101,8 @@ impl Key {
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         match &self.0 {
-            Held::InPlace(ShortKey { bytes, len }) => &bytes[..usize::from(len.get())],
-            Held::Shared(bytes) => bytes,
+            KeyRepr::Inline(ShortKey { bytes, len }) => &bytes[..usize::from(len.get())],
+            KeyRepr::Shared(bytes) => bytes,
         }
     }
 
@@ -110,8 +110,8 @@ impl Key {
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         match &self.0 {
-            Held::InPlace(_) => Bytes::copy_from_slice(self.as_bytes()),
-            Held::Shared(bytes) => bytes.clone(),
+            KeyRepr::Inline(_) => Bytes::copy_from_slice(self.as_bytes()),
+            KeyRepr::Shared(bytes) => bytes.clone(),
         }
     }
 }
@@ -178,8 +178,8 @@ mod tests {
     }
 
     #[test]
-    fn short_and_long_keys_are_alike_however_they_were_made() {
-        for len in [1, IN_PLACE_MAX - 1, IN_PLACE_MAX, IN_PLACE_MAX + 1, KEY_LEN_MAX] {
+    fn inline_and_shared_keys_behave_the_same() {
+        for len in [1, INLINE_LEN_MAX - 1, INLINE_LEN_MAX, INLINE_LEN_MAX + 1, KEY_LEN_MAX] {
             let bytes: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
             let made = [Key::new(bytes.clone()), Key::copy_from(&bytes), Key::new(bytes.clone()).map(Key::detached)];
             for key in made.map(Result::unwrap) {

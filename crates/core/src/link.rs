@@ -9,15 +9,15 @@ use tokio::{sync::Mutex, time::Instant};
 
 use crate::{
     Clock, Member, Moment, Version,
-    claim::{Contact, SlotReply, SlotRequest},
+    claim::{PeerContact, SlotReply, SlotRequest},
     clock::Now,
     health::{Admission, Health, Permit},
-    peer::{Asker, Leave, PeerAnswer, PeerClient, PeerError, PeerGet, PeerWrite, waiting},
+    peer::{PeerClient, PeerError, PeerGet, PeerResponse, PeerWrite, Requester, SendDecision, oneshot_requester},
     stats::{Histogram, RequestResult, Results, Sizes, SizesSnapshot},
 };
 
 /// For how long what a probe found out counts.
-const PROBE_COUNTS_FOR: Duration = Duration::from_millis(500);
+const PROBE_CACHE_TTL: Duration = Duration::from_millis(500);
 
 /// How long a probe may take. A member that is this slow to say anything is taken for dead.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub struct Peer {
     health: Health,
     last_probe: Mutex<Option<(Instant, bool)>>,
     clock: Arc<dyn Clock>,
-    contact: Arc<Contact>,
+    contact: Arc<PeerContact>,
     stats: PeerStats,
 }
 
@@ -47,10 +47,10 @@ impl Peer {
         member: Member,
         client: Arc<dyn PeerClient>,
         clock: Arc<dyn Clock>,
-        contact: Arc<Contact>,
+        contact: Arc<PeerContact>,
         seed: u64,
     ) -> Self {
-        let health = Health::of(member.name.clone(), seed);
+        let health = Health::named(member.name.clone(), seed);
         Self { member, client, health, last_probe: Mutex::new(None), clock, contact, stats: PeerStats::default() }
     }
 
@@ -85,17 +85,17 @@ impl Peer {
     }
 
     /// Whether this is the way to that member, and to this run of it.
-    pub(crate) fn leads_to(&self, member: &Member) -> bool {
+    pub(crate) fn is_link_to(&self, member: &Member) -> bool {
         let Member { name, address, incarnation, .. } = &self.member;
         *name == member.name && *address == member.address && *incarnation == member.incarnation
     }
 
     /// Asks for a key.
     #[inline]
-    pub(crate) fn ask(self: Arc<Self>, mut asker: impl Asker) {
+    pub(crate) fn send_get(self: Arc<Self>, mut requester: impl Requester) {
         match self.admit() {
-            Err(left_alone) => asker.answered(Err(left_alone)),
-            Ok(under_way) => under_way.send(asker),
+            Err(error) => requester.on_response(Err(error)),
+            Ok(admitted) => admitted.send(requester),
         }
     }
 
@@ -105,57 +105,61 @@ impl Peer {
     }
 
     /// Asks for a key, if the member gives a sign of life: for an asker that has waited for a silent member already.
-    pub(crate) async fn get_if_alive(self: &Arc<Self>, question: PeerGet) -> Result<PeerAnswer, PeerError> {
-        let under_way = self.clone().admit()?;
+    pub(crate) async fn get_if_alive(self: &Arc<Self>, request: PeerGet) -> Result<PeerResponse, PeerError> {
+        let admitted = self.clone().admit()?;
         if !self.is_alive().await {
-            let silent = PeerError::fell_silent(format!("node {:?} gives no sign of life", self.member.name));
-            under_way.ended(Some(&silent), self.now());
+            let silent = PeerError::unresponsive(format!("node {:?} gives no sign of life", self.member.name));
+            admitted.finish(Some(&silent), self.now());
             return Err(silent);
         }
-        under_way.get(question).await
+        admitted.get(request).await
     }
 
     pub(crate) async fn write(self: &Arc<Self>, request: PeerWrite) -> Result<Option<Version>, PeerError> {
-        let mut under_way = self.clone().admit()?;
-        under_way.sent = Some(self.now());
+        let mut admitted = self.clone().admit()?;
+        admitted.sent = Some(self.now());
         let result = self.client.write(request).await;
-        under_way.ended(result.as_ref().err(), self.now());
+        admitted.finish(result.as_ref().err(), self.now());
         result
     }
 
     /// Asks for a key and waits for the answer.
-    pub(crate) async fn get(self: &Arc<Self>, question: PeerGet) -> Result<PeerAnswer, PeerError> {
-        let under_way = self.clone().admit()?;
-        under_way.get(question).await
+    pub(crate) async fn get(self: &Arc<Self>, request: PeerGet) -> Result<PeerResponse, PeerError> {
+        let admitted = self.clone().admit()?;
+        admitted.get(request).await
     }
 
     /// Whether it gives a sign of life by then.
-    pub(crate) async fn is_there(&self, deadline: Instant) -> bool {
-        let is_there = self.client.probe(deadline).await.is_ok();
-        if is_there {
-            self.health.heard();
+    pub(crate) async fn probe(&self, deadline: Instant) -> bool {
+        let is_alive = self.client.probe(deadline).await.is_ok();
+        if is_alive {
+            self.health.mark_up();
         }
-        is_there
+        is_alive
     }
 
     /// Finds out whether it is there at all, so that no request has to.
-    pub(crate) async fn look(&self) {
+    pub(crate) async fn check_health(&self) {
         if self.is_alive().await {
-            self.health.heard();
+            self.health.mark_up();
         } else {
             self.health.silent(Instant::now());
         }
     }
 
     /// Says something about slots. That is not kept from a member that is left alone: who claims does so on its own account.
-    pub(crate) async fn say(&self, request: SlotRequest, deadline: Instant) -> Result<SlotReply, PeerError> {
+    pub(crate) async fn send_slot_request(
+        &self,
+        request: SlotRequest,
+        deadline: Instant,
+    ) -> Result<SlotReply, PeerError> {
         self.client.slots(request, deadline).await
     }
 
     #[inline]
-    fn admit(self: Arc<Self>) -> Result<UnderWay, PeerError> {
+    fn admit(self: Arc<Self>) -> Result<AdmittedRequest, PeerError> {
         match self.health.admit(Instant::now) {
-            Admission::Go(permit) => Ok(UnderWay { peer: self, permit, sent: None }),
+            Admission::Go(permit) => Ok(AdmittedRequest { peer: self, permit, sent: None }),
             Admission::BackOff { .. } => {
                 Err(PeerError::not_sent(format!("node {:?} is left alone after failures", self.member.name)))
             }
@@ -167,7 +171,7 @@ impl Peer {
         let mut last = self.last_probe.lock().await;
         let now = Instant::now();
         match *last {
-            Some((at, alive)) if now < at + PROBE_COUNTS_FOR => alive,
+            Some((at, alive)) if now < at + PROBE_CACHE_TTL => alive,
             _ => {
                 let alive = self.client.probe(now + PROBE_TIMEOUT).await.is_ok();
                 *last = Some((Instant::now(), alive));
@@ -178,30 +182,30 @@ impl Peer {
 }
 
 /// A request that was let go.
-struct UnderWay {
+struct AdmittedRequest {
     peer: Arc<Peer>,
     permit: Permit,
     /// When it left, if it has.
     sent: Option<Moment>,
 }
 
-impl UnderWay {
+impl AdmittedRequest {
     /// Hands the question to the transport.
     #[inline]
-    fn send(self, asker: impl Asker) {
-        self.peer.client.clone().ask(Box::new(Watched { under_way: Some(self), asker }));
+    fn send(self, requester: impl Requester) {
+        self.peer.client.clone().send_get(Box::new(TrackedRequester { admitted: Some(self), requester }));
     }
 
     /// Sends the question and waits for the answer.
-    async fn get(self, question: PeerGet) -> Result<PeerAnswer, PeerError> {
-        let deadline = question.deadline;
-        let (asker, answer) = waiting(question, move || Leave::Until(deadline));
-        self.send(asker);
-        answer.await
+    async fn get(self, request: PeerGet) -> Result<PeerResponse, PeerError> {
+        let deadline = request.deadline;
+        let (requester, response) = oneshot_requester(request, move || SendDecision::Send(deadline));
+        self.send(requester);
+        response.await
     }
 
     /// Counts the request, and learns from it how the member is.
-    fn ended(self, error: Option<&PeerError>, now: Moment) {
+    fn finish(self, error: Option<&PeerError>, now: Moment) {
         let Self { peer, permit, sent } = self;
         if let Some(sent) = sent {
             peer.stats.duration.observe(now.since(sent));
@@ -209,7 +213,7 @@ impl UnderWay {
         let label = match error {
             None => RequestResult::Ok,
             Some(PeerError::TimedOut) => RequestResult::Timeout,
-            Some(PeerError::Answered(error) | PeerError::Unexplained(error)) => RequestResult::of_answer(error.kind()),
+            Some(PeerError::Remote(error) | PeerError::Unexplained(error)) => RequestResult::of_answer(error.kind()),
             Some(PeerError::Unreachable { .. }) => RequestResult::Error,
         };
         peer.stats.results.of(label).add(1);
@@ -224,9 +228,9 @@ impl UnderWay {
                     permit.failed(Instant::now());
                 }
             }
-            None | Some(PeerError::Answered(_) | PeerError::Unexplained(_)) => {
+            None | Some(PeerError::Remote(_) | PeerError::Unexplained(_)) => {
                 if let Some(sent) = sent {
-                    peer.contact.heard(sent);
+                    peer.contact.record_response(sent);
                 }
                 permit.succeeded();
             }
@@ -235,48 +239,48 @@ impl UnderWay {
 }
 
 /// An asker, and what is learned from its question.
-struct Watched<A> {
+struct TrackedRequester<A> {
     /// `None` once it has ended.
-    under_way: Option<UnderWay>,
-    asker: A,
+    admitted: Option<AdmittedRequest>,
+    requester: A,
 }
 
-impl<A> Watched<A> {
+impl<A> TrackedRequester<A> {
     /// What the clocks say. `None`: it has ended.
     fn now(&self) -> Option<Now> {
-        self.under_way.as_ref().map(|under_way| Now::read(&*under_way.peer.clock))
+        self.admitted.as_ref().map(|admitted| Now::read(&*admitted.peer.clock))
     }
 }
 
-impl<A: Asker> Asker for Watched<A> {
-    fn question(&self) -> &PeerGet {
-        self.asker.question()
+impl<A: Requester> Requester for TrackedRequester<A> {
+    fn request(&self) -> &PeerGet {
+        self.requester.request()
     }
 
-    fn leaves(&mut self) -> Leave {
+    fn before_send(&mut self) -> SendDecision {
         match self.now() {
-            Some(now) => self.leaves_at(now),
-            None => Leave::Not,
+            Some(now) => self.before_send_at(now),
+            None => SendDecision::Cancel,
         }
     }
 
-    fn leaves_at(&mut self, now: Now) -> Leave {
-        if let Some(under_way) = &mut self.under_way {
-            under_way.sent = Some(now.moment);
+    fn before_send_at(&mut self, now: Now) -> SendDecision {
+        if let Some(admitted) = &mut self.admitted {
+            admitted.sent = Some(now.moment);
         }
-        self.asker.leaves_at(now)
+        self.requester.before_send_at(now)
     }
 
-    fn answered(&mut self, answer: Result<PeerAnswer, PeerError>) {
+    fn on_response(&mut self, response: Result<PeerResponse, PeerError>) {
         if let Some(now) = self.now() {
-            self.answered_at(answer, now);
+            self.on_response_at(response, now);
         }
     }
 
-    fn answered_at(&mut self, answer: Result<PeerAnswer, PeerError>, now: Now) {
-        if let Some(under_way) = self.under_way.take() {
-            under_way.ended(answer.as_ref().err(), now.moment);
+    fn on_response_at(&mut self, response: Result<PeerResponse, PeerError>, now: Now) {
+        if let Some(admitted) = self.admitted.take() {
+            admitted.finish(response.as_ref().err(), now.moment);
         }
-        self.asker.answered_at(answer, now);
+        self.requester.on_response_at(response, now);
     }
 }

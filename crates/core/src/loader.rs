@@ -103,11 +103,11 @@ pub trait Loader: Send + Sync + 'static {
         requests: Vec<LoadRequest>,
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
         Box::pin(async move {
-            let mut answers = Vec::with_capacity(requests.len());
+            let mut results = Vec::with_capacity(requests.len());
             for request in requests {
-                answers.push(self.load(request).await);
+                results.push(self.load(request).await);
             }
-            Ok(answers)
+            Ok(results)
         })
     }
 }

@@ -81,7 +81,7 @@ impl Member {
 
     /// Whether this is the run of the node that has this incarnation. Where the list doesn't know incarnations, any run is.
     #[must_use]
-    pub fn is_run(&self, incarnation: u32) -> bool {
+    pub fn matches_incarnation(&self, incarnation: u32) -> bool {
         self.incarnation == 0 || self.incarnation == incarnation
     }
 }
@@ -169,7 +169,7 @@ impl Members {
     /// ```
     #[must_use]
     pub fn position_of_run(&self, name: &str, incarnation: u32) -> Option<usize> {
-        self.position(name).filter(|place| self.list[*place].is_run(incarnation))
+        self.position(name).filter(|index| self.list[*index].matches_incarnation(incarnation))
     }
 }
 

@@ -14,27 +14,27 @@ use futures_util::future::BoxFuture;
 use tokio::{sync::oneshot, time::Instant};
 
 use crate::{
-    Error, ErrorKind, Key, Member, Members, Standing, Value, Version,
+    Error, ErrorKind, Key, Member, Members, NodeIdentity, Value, Version,
     claim::{SlotReply, SlotRequest},
     clock::Now,
     stats::Sizes,
-    version::Reading,
+    version::HybridTime,
 };
 
 /// In which part the receiver is asked (rules G3 and S1).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum AskedAs {
+pub enum ReceiverRole {
     /// As the key's owner.
     Owner,
     /// As the stand-in: the asker could not reach the owner.
     StandIn,
     /// As the owner, by a stand-in that was asked and reaches it. Not to be passed on, and gets no lease.
-    OwnerByStandIn,
+    OwnerViaStandIn,
     /// As the owner before, from whom the asker claimed the key's slot under this term: for what it holds, without a load
     /// (rule H1).
-    Before(Version),
+    PreviousOwner(Version),
     /// As another node that may have loaded the key under another view: for what it holds, without a load.
-    Another,
+    CacheOnly,
 }
 
 /// A question for a key's value.
@@ -45,7 +45,7 @@ pub struct PeerGet {
     /// The key.
     pub key: Key,
     /// In which part the receiver is asked.
-    pub asked_as: AskedAs,
+    pub role: ReceiverRole,
     /// A value longer than this, in bytes, is refused; best before it is read.
     pub value_len_max: usize,
     /// When the answer is of no more use.
@@ -55,36 +55,36 @@ pub struct PeerGet {
 /// A question and who asks it, as the transport that carries it sees them.
 ///
 /// Dropped unanswered, it knows that there will be no answer.
-pub trait Asker: Send + 'static {
+pub trait Requester: Send + 'static {
     /// What is asked.
-    fn question(&self) -> &PeerGet;
+    fn request(&self) -> &PeerGet;
 
     /// The question is about to be written. The transport calls this just before it writes it, and at the latest when it
     /// has no more say in when that happens: callers may join the flight that asks for as long as it has not left (rule
     /// G2).
-    fn leaves(&mut self) -> Leave;
+    fn before_send(&mut self) -> SendDecision;
 
     /// The same, for a transport that writes many questions together and has read the clocks for all of them.
-    fn leaves_at(&mut self, _now: Now) -> Leave {
-        self.leaves()
+    fn before_send_at(&mut self, _now: Now) -> SendDecision {
+        self.before_send()
     }
 
     /// Takes the answer; there is one. It must be short and must not wait: other answers come after it.
-    fn answered(&mut self, answer: Result<PeerAnswer, PeerError>);
+    fn on_response(&mut self, response: Result<PeerResponse, PeerError>);
 
     /// The same, for a transport that gets many answers together and has read the clocks for all of them.
-    fn answered_at(&mut self, answer: Result<PeerAnswer, PeerError>, _now: Now) {
-        self.answered(answer);
+    fn on_response_at(&mut self, response: Result<PeerResponse, PeerError>, _now: Now) {
+        self.on_response(response);
     }
 }
 
 /// Whether a question is to leave.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Leave {
+pub enum SendDecision {
     /// It is, and the answer is waited for until then. That may be later than [`PeerGet::deadline`] had it.
-    Until(Instant),
+    Send(Instant),
     /// It is not, and the asker may be dropped: nobody waits for the answer any more.
-    Not,
+    Cancel,
 }
 
 /// What the answering node knows of the value beside its bytes.
@@ -97,20 +97,20 @@ pub struct PeerMeta {
     /// What is left of its ttl; `None` if it has none. Zero if it is served stale, and only then.
     pub ttl_left: Option<Duration>,
     /// The clock reading at the start of its load; zero if the node does not say.
-    pub load_start: Reading,
+    pub load_start: HybridTime,
 }
 
 impl PeerMeta {
     /// When the load began at the latest, given an `estimate` from its age. Where wall clocks differ, the estimate alone can be later than a mark
     /// that makes the value void.
-    pub(crate) fn began_by(&self, estimate: Reading) -> Reading {
-        if self.load_start == Reading::default() { estimate } else { estimate.min(self.load_start) }
+    pub(crate) fn load_start_bound(&self, estimate: HybridTime) -> HybridTime {
+        if self.load_start == HybridTime::default() { estimate } else { estimate.min(self.load_start) }
     }
 }
 
 /// What another node says of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PeerAnswer {
+pub enum PeerResponse {
     /// Its value; `None`: the origin has no such key.
     Found {
         /// The value.
@@ -127,7 +127,7 @@ pub enum PeerAnswer {
         /// Who may answer, as far as it knows.
         to: Option<Arc<str>>,
     },
-    /// That it holds nothing of the key: to who asks for no more ([`AskedAs::Before`]).
+    /// That it holds nothing of the key: to who asks for no more ([`ReceiverRole::PreviousOwner`]).
     NotHeld,
 }
 
@@ -202,7 +202,7 @@ pub enum PeerError {
     /// The deadline passed before it answered.
     TimedOut,
     /// It answered, with this error: that is the answer (rule G4).
-    Answered(Error),
+    Remote(Error),
     /// It answered that it failed, but neither why nor whether there is such a key: nodes of golang/groupcache can't say. The asker loads the
     /// key itself, as those nodes do among each other.
     Unexplained(Error),
@@ -215,12 +215,12 @@ impl PeerError {
     }
 
     /// Broke off after the request may have been sent.
-    pub fn broke_off(message: impl Into<Box<str>>) -> Self {
+    pub fn interrupted(message: impl Into<Box<str>>) -> Self {
         Self::Unreachable { message: message.into(), sent: true, silent: false }
     }
 
     /// Gave no sign of life for [`SILENCE_MAX`], with a request that may have been sent.
-    pub fn fell_silent(message: impl Into<Box<str>>) -> Self {
+    pub fn unresponsive(message: impl Into<Box<str>>) -> Self {
         Self::Unreachable { message: message.into(), sent: true, silent: true }
     }
 }
@@ -230,7 +230,7 @@ impl fmt::Display for PeerError {
         match self {
             Self::Unreachable { message, .. } => f.write_str(message),
             Self::TimedOut => f.write_str("it did not answer before the deadline"),
-            Self::Answered(error) | Self::Unexplained(error) => error.fmt(f),
+            Self::Remote(error) | Self::Unexplained(error) => error.fmt(f),
         }
     }
 }
@@ -239,40 +239,40 @@ impl std::error::Error for PeerError {}
 
 /// A [`PeerGet`] as the node that is asked gets it.
 #[derive(Clone, Debug)]
-pub struct PeerQuestion {
+pub struct ReceivedGet {
     /// The name of who asks, which may be granted a lease; `None` where the transport doesn't tell.
-    pub asker: Option<Arc<str>>,
+    pub requester: Option<Arc<str>>,
     /// The group's name.
     pub group: Arc<str>,
     /// The key.
     pub key: Key,
     /// In which part this node is asked.
-    pub asked_as: AskedAs,
+    pub role: ReceiverRole,
     /// When the answer is of no more use.
     pub deadline: Instant,
 }
 
 /// What a node says to a question.
-pub enum Reply {
+pub enum ServeResult {
     /// This.
-    Now(Result<PeerAnswer, Error>),
+    Ready(Result<PeerResponse, Error>),
     /// It has to be waited for.
-    Later(BoxFuture<'static, Result<PeerAnswer, Error>>),
+    Pending(BoxFuture<'static, Result<PeerResponse, Error>>),
 }
 
 /// This node, as the server side of a transport sees it.
 pub trait PeerService: Send + Sync + 'static {
     /// Answers another node's question.
-    fn answer(&self, question: PeerQuestion) -> BoxFuture<'_, Result<PeerAnswer, Error>>;
+    fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>>;
 
     /// Answers questions that came together, each in its place. What is at hand is answered at once; what has to be loaded may
     /// share requests to the origin.
-    fn answer_all(self: Arc<Self>, questions: Vec<PeerQuestion>) -> Vec<Reply> {
-        let later = |question| {
+    fn serve_batch(self: Arc<Self>, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
+        let defer = |request| {
             let this = self.clone();
-            Reply::Later(Box::pin(async move { this.answer(question).await }))
+            ServeResult::Pending(Box::pin(async move { this.serve_get(request).await }))
         };
-        questions.into_iter().map(later).collect()
+        requests.into_iter().map(defer).collect()
     }
 
     /// Carries out a write that another node passed on, as [`PeerClient::write`] tells it.
@@ -280,7 +280,7 @@ pub trait PeerService: Send + Sync + 'static {
 
     /// Takes what another node says about slots. The reply is of the request's kind.
     fn slots(&self, _request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
-        Box::pin(ready(Err(no_claims())))
+        Box::pin(ready(Err(claims_unsupported())))
     }
 }
 
@@ -292,15 +292,15 @@ pub const SILENCE_MAX: Duration = Duration::from_millis(1_500);
 /// Every call ends by its deadline, and sooner if the other node gives no sign of life for about [`SILENCE_MAX`]: the link
 /// asks for one where an answer takes long. A slow answer is waited for as long as it shows any.
 pub trait PeerClient: Send + Sync + 'static {
-    /// Asks for a key, and hands the answer to `asker`.
-    fn ask(self: Arc<Self>, asker: Box<dyn Asker>);
+    /// Asks for a key, and hands the answer to `requester`.
+    fn send_get(self: Arc<Self>, requester: Box<dyn Requester>);
 
     /// Has a key written; answers with the new version (of a delete: its own), or `None` if the transport doesn't tell.
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>>;
 
-    /// Says something about slots, for an answer of its kind. Only where [`Transport::carries_claims`].
+    /// Says something about slots, for an answer of its kind. Only where [`Transport::supports_claims`].
     fn slots(&self, _request: SlotRequest, _deadline: Instant) -> BoxFuture<'_, Result<SlotReply, PeerError>> {
-        Box::pin(ready(Err(PeerError::Answered(no_claims()))))
+        Box::pin(ready(Err(PeerError::Remote(claims_unsupported()))))
     }
 
     /// Asks whether it is there at all. Any sign of life will do.
@@ -318,50 +318,50 @@ impl dyn PeerClient {
     /// # Errors
     ///
     /// [`PeerError`].
-    pub async fn get(self: &Arc<Self>, question: PeerGet) -> Result<PeerAnswer, PeerError> {
-        let deadline = question.deadline;
-        let (asker, answer) = waiting(question, move || Leave::Until(deadline));
-        self.clone().ask(Box::new(asker));
-        answer.await
+    pub async fn get(self: &Arc<Self>, request: PeerGet) -> Result<PeerResponse, PeerError> {
+        let deadline = request.deadline;
+        let (requester, response) = oneshot_requester(request, move || SendDecision::Send(deadline));
+        self.clone().send_get(Box::new(requester));
+        response.await
     }
 }
 
-/// An asker for one who waits, and what it waits for. While it does, `leaves` decides whether the question leaves.
-pub(crate) fn waiting(
-    question: PeerGet,
-    leaves: impl FnMut() -> Leave + Send + 'static,
-) -> (impl Asker, impl Future<Output = Result<PeerAnswer, PeerError>>) {
-    let (tell, told) = oneshot::channel();
-    let answer = async { told.await.unwrap_or_else(|_| Err(PeerError::broke_off("the link was closed"))) };
-    (Waiting { question, tell: Some(tell), leaves }, answer)
+/// An asker for one who waits, and what it waits for. While it does, `before_send` decides whether the question leaves.
+pub(crate) fn oneshot_requester(
+    request: PeerGet,
+    before_send: impl FnMut() -> SendDecision + Send + 'static,
+) -> (impl Requester, impl Future<Output = Result<PeerResponse, PeerError>>) {
+    let (sender, receiver) = oneshot::channel();
+    let response = async { receiver.await.unwrap_or_else(|_| Err(PeerError::interrupted("the link was closed"))) };
+    (OneshotRequester { request, sender: Some(sender), before_send }, response)
 }
 
-struct Waiting<L> {
-    question: PeerGet,
+struct OneshotRequester<L> {
+    request: PeerGet,
     /// `None` once it is told.
-    tell: Option<oneshot::Sender<Result<PeerAnswer, PeerError>>>,
-    leaves: L,
+    sender: Option<oneshot::Sender<Result<PeerResponse, PeerError>>>,
+    before_send: L,
 }
 
-impl<L: FnMut() -> Leave + Send + 'static> Asker for Waiting<L> {
-    fn question(&self) -> &PeerGet {
-        &self.question
+impl<L: FnMut() -> SendDecision + Send + 'static> Requester for OneshotRequester<L> {
+    fn request(&self) -> &PeerGet {
+        &self.request
     }
 
-    fn leaves(&mut self) -> Leave {
-        match &self.tell {
-            Some(tell) if !tell.is_closed() => (self.leaves)(),
-            _ => Leave::Not,
+    fn before_send(&mut self) -> SendDecision {
+        match &self.sender {
+            Some(sender) if !sender.is_closed() => (self.before_send)(),
+            _ => SendDecision::Cancel,
         }
     }
 
-    fn answered(&mut self, answer: Result<PeerAnswer, PeerError>) {
+    fn on_response(&mut self, response: Result<PeerResponse, PeerError>) {
         // Who does not wait any more needs none.
-        drop(self.tell.take().map(|tell| tell.send(answer)));
+        drop(self.sender.take().map(|sender| sender.send(response)));
     }
 }
 
-fn no_claims() -> Error {
+fn claims_unsupported() -> Error {
     Error::new(ErrorKind::Invalid, "slots are not passed on over this transport")
 }
 
@@ -372,14 +372,14 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Whether nodes can pass slots on over it, by [`PeerClient::slots`]. Over one that can't, a slot is whoever's the view
     /// says, at once and cold.
-    fn carries_claims(&self) -> bool {
+    fn supports_claims(&self) -> bool {
         false
     }
 
     /// Whose links these are. A node says so before it asks for any.
-    fn introduce(&self, _node: Arc<Standing>) {}
+    fn set_identity(&self, _node: Arc<NodeIdentity>) {}
 
-    /// Has this member say who it is, to the [`Standing`] that was introduced, on a connection that is made for that and
+    /// Has this member say who it is, to the [`NodeIdentity`] that was introduced, on a connection that is made for that and
     /// has no bearing on the links. Nothing, for a transport on which nodes say nothing of themselves.
     fn greet(&self, _member: &Member) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))

@@ -9,71 +9,71 @@
 
 use tokio::sync::{Notify, watch};
 
-use crate::{Error, version::Reading};
+use crate::{Error, version::HybridTime};
 
 /// How far a clock is reserved, and for whom it is not far enough.
 ///
 /// # Examples
 ///
 /// ```
-/// use larder_core::{reserve::ClockReserve, version::Reading};
+/// use larder_core::{reserve::ClockReserve, version::HybridTime};
 ///
 /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
 /// let reserve = ClockReserve::default();
 /// reserve.covers(Reading::from_bits(7)).await?; // Nobody keeps it on a disk.
 /// reserve.begin();
-/// reserve.extend(Reading::from_bits(7));
-/// reserve.covers(Reading::from_bits(7)).await?;
+/// reserve.extend(HybridTime::from_bits(7));
+/// reserve.covers(HybridTime::from_bits(7)).await?;
 /// # Ok::<(), larder_core::Error>(()) }).unwrap();
 /// ```
 pub struct ClockReserve {
-    state: watch::Sender<State>,
+    state: watch::Sender<ReserveState>,
     /// Somebody waits for more.
-    wanted: Notify,
+    extension_requested: Notify,
 }
 
 #[derive(Clone)]
-struct State {
-    until: Reading,
+struct ReserveState {
+    until: HybridTime,
     /// Why it was not extended when that was tried last.
-    trouble: Option<Error>,
+    error: Option<Error>,
 }
 
 impl Default for ClockReserve {
     fn default() -> Self {
-        let all = State { until: Reading::from_bits(u64::MAX), trouble: None };
-        Self { state: watch::Sender::new(all), wanted: Notify::new() }
+        let unlimited = ReserveState { until: HybridTime::from_bits(u64::MAX), error: None };
+        Self { state: watch::Sender::new(unlimited), extension_requested: Notify::new() }
     }
 }
 
 impl ClockReserve {
     /// From here on only what is [reserved](Self::extend) is covered: nothing yet.
     pub fn begin(&self) {
-        self.state.send_replace(State { until: Reading::default(), trouble: None });
+        self.state.send_replace(ReserveState { until: HybridTime::default(), error: None });
     }
 
     /// The clock is reserved up to `until`: a disk has it.
-    pub fn extend(&self, until: Reading) {
+    pub fn extend(&self, until: HybridTime) {
         self.state.send_modify(|state| {
             state.until = state.until.max(until);
-            state.trouble = None;
+            state.error = None;
         });
     }
 
     /// It could not be extended, which may go better the next time: who waits for more is told why.
-    pub fn delay(&self, trouble: Error) {
-        self.state.send_modify(|state| state.trouble = Some(trouble));
+    pub fn delay(&self, error: Error) {
+        self.state.send_modify(|state| state.error = Some(error));
     }
 
     /// It will never be extended again, and nothing is covered any more.
-    pub fn end(&self, trouble: Error) {
-        self.state.send_replace(State { until: Reading::default(), trouble: Some(trouble) });
+    pub fn end(&self, error: Error) {
+        self.state.send_replace(ReserveState { until: HybridTime::default(), error: Some(error) });
     }
 
     /// Whether a reading is covered: the disk has it, or there is none.
     #[must_use]
-    pub fn is_covered(&self, reading: Reading) -> bool {
-        reading <= self.state.borrow().until
+    pub fn is_covered(&self, timestamp: HybridTime) -> bool {
+        timestamp <= self.state.borrow().until
     }
 
     /// Waits until a reading is covered.
@@ -81,23 +81,23 @@ impl ClockReserve {
     /// # Errors
     ///
     /// Why it can't be, as whoever keeps the reserve has said.
-    pub async fn covers(&self, reading: Reading) -> Result<(), Error> {
-        if self.is_covered(reading) {
+    pub async fn covers(&self, timestamp: HybridTime) -> Result<(), Error> {
+        if self.is_covered(timestamp) {
             return Ok(());
         }
         let mut state = self.state.subscribe();
-        self.wanted.notify_one();
-        let is_told = |state: &State| reading <= state.until || state.trouble.is_some();
+        self.extension_requested.notify_one();
+        let is_decided = |state: &ReserveState| timestamp <= state.until || state.error.is_some();
         // The sender lives as long as this does.
-        match state.wait_for(is_told).await.map(|state| state.clone()) {
-            Ok(State { until, trouble: Some(trouble) }) if until < reading => Err(trouble),
+        match state.wait_for(is_decided).await.map(|state| state.clone()) {
+            Ok(ReserveState { until, error: Some(error) }) if until < timestamp => Err(error),
             _ => Ok(()),
         }
     }
 
     /// Waits until somebody waits for more than is covered.
     pub async fn wanted(&self) {
-        self.wanted.notified().await;
+        self.extension_requested.notified().await;
     }
 }
 
@@ -114,46 +114,46 @@ mod tests {
     use super::*;
     use crate::ErrorKind;
 
-    fn reading(bits: u64) -> Reading {
-        Reading::from_bits(bits)
+    fn timestamp(bits: u64) -> HybridTime {
+        HybridTime::from_bits(bits)
     }
 
-    fn trouble() -> Error {
+    fn disk_full() -> Error {
         Error::new(ErrorKind::Overloaded, "the disk is full")
     }
 
     /// What a reading comes to if nobody waits.
-    fn now(reserve: &ClockReserve, bits: u64) -> Option<Result<(), ErrorKind>> {
-        reserve.covers(reading(bits)).now_or_never().map(|covered| covered.map_err(|error| error.kind()))
+    fn poll_once(reserve: &ClockReserve, bits: u64) -> Option<Result<(), ErrorKind>> {
+        reserve.covers(timestamp(bits)).now_or_never().map(|covered| covered.map_err(|error| error.kind()))
     }
 
     #[tokio::test]
-    async fn a_reading_beyond_the_reserve_waits_for_the_disk_and_has_it_asked() {
+    async fn timestamp_beyond_the_limit_waits_and_requests_an_extension() {
         let reserve = ClockReserve::default();
-        assert_eq!(now(&reserve, u64::MAX), Some(Ok(())), "nobody keeps it");
+        assert_eq!(poll_once(&reserve, u64::MAX), Some(Ok(())), "nobody keeps it");
         reserve.begin();
-        let mut waits = Box::pin(reserve.covers(reading(8)));
-        assert!((&mut waits).now_or_never().is_none());
+        let mut waiter = Box::pin(reserve.covers(timestamp(8)));
+        assert!((&mut waiter).now_or_never().is_none());
         assert!(reserve.wanted().now_or_never().is_some());
-        reserve.extend(reading(7));
-        assert!((&mut waits).now_or_never().is_none());
-        reserve.extend(reading(9));
-        waits.await.unwrap();
-        reserve.extend(reading(7));
-        assert_eq!(now(&reserve, 9), Some(Ok(())), "it never shrinks");
-        assert_eq!(now(&reserve, 10), None);
+        reserve.extend(timestamp(7));
+        assert!((&mut waiter).now_or_never().is_none());
+        reserve.extend(timestamp(9));
+        waiter.await.unwrap();
+        reserve.extend(timestamp(7));
+        assert_eq!(poll_once(&reserve, 9), Some(Ok(())), "it never shrinks");
+        assert_eq!(poll_once(&reserve, 10), None);
     }
 
     #[test]
-    fn a_full_disk_is_told_to_who_needs_more_and_a_broken_one_to_all() {
-        let (reserve, told) = (ClockReserve::default(), Some(Err(ErrorKind::Overloaded)));
+    fn temporary_failure_rejects_new_timestamps_and_permanent_failure_all() {
+        let (reserve, failure) = (ClockReserve::default(), Some(Err(ErrorKind::Overloaded)));
         reserve.begin();
-        reserve.extend(reading(5));
-        reserve.delay(trouble());
-        assert_eq!((now(&reserve, 5), now(&reserve, 6)), (Some(Ok(())), told));
-        reserve.extend(reading(6));
-        assert_eq!((now(&reserve, 6), now(&reserve, 7)), (Some(Ok(())), None));
-        reserve.end(trouble());
-        assert_eq!(now(&reserve, 1), told);
+        reserve.extend(timestamp(5));
+        reserve.delay(disk_full());
+        assert_eq!((poll_once(&reserve, 5), poll_once(&reserve, 6)), (Some(Ok(())), failure));
+        reserve.extend(timestamp(6));
+        assert_eq!((poll_once(&reserve, 6), poll_once(&reserve, 7)), (Some(Ok(())), None));
+        reserve.end(disk_full());
+        assert_eq!(poll_once(&reserve, 1), failure);
     }
 }

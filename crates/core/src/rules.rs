@@ -1,4 +1,4 @@
-//! [`keeps`]: rules of the protocol that a test can take out, to see that they are needed.
+//! [`is_enabled`]: rules of the protocol that a test can take out, to see that they are needed.
 //!
 //! Each is asked for where the code follows it. Outside this crate's own unit tests all are kept, and asking costs nothing.
 
@@ -60,15 +60,15 @@ pub(crate) enum Rule {
 /// Whether a rule is kept.
 #[cfg(not(test))]
 #[inline(always)]
-pub(crate) const fn keeps(_rule: Rule) -> bool {
+pub(crate) const fn is_enabled(_rule: Rule) -> bool {
     true
 }
 
 #[cfg(test)]
-pub(crate) use out::{keeps, without};
+pub(crate) use switch::{is_enabled, without_rule};
 
 #[cfg(test)]
-mod out {
+mod switch {
     use std::cell::Cell;
 
     use super::Rule;
@@ -78,19 +78,19 @@ mod out {
     }
 
     /// Whether a rule is kept in what this thread runs.
-    pub(crate) fn keeps(rule: Rule) -> bool {
+    pub(crate) fn is_enabled(rule: Rule) -> bool {
         TAKEN_OUT.get() != Some(rule)
     }
 
     /// Does `work` on this thread without a rule.
-    pub(crate) fn without<R>(rule: Option<Rule>, work: impl FnOnce() -> R) -> R {
-        struct Restores(Option<Rule>);
-        impl Drop for Restores {
+    pub(crate) fn without_rule<R>(rule: Option<Rule>, work: impl FnOnce() -> R) -> R {
+        struct RestoreRule(Option<Rule>);
+        impl Drop for RestoreRule {
             fn drop(&mut self) {
                 TAKEN_OUT.set(self.0);
             }
         }
-        let _restores = Restores(TAKEN_OUT.replace(rule));
+        let _restores = RestoreRule(TAKEN_OUT.replace(rule));
         work()
     }
 }

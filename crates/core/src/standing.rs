@@ -1,4 +1,4 @@
-//! [`Standing`]: who a node is and how far it has come: what it tells in every exchange with another.
+//! [`NodeIdentity`]: who a node is and how far it has come: what it tells in every exchange with another.
 //!
 //! The node moves it on, the transports read it and tell it what they hear. It knows neither of them.
 
@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use crate::{
     Clock, Error, ErrorKind, Member, Members, Version,
     clock::Now,
-    heard_views::HeardViews,
+    peer_views::PeerViews,
     reserve::ClockReserve,
-    version::{HybridClock, Reading},
+    version::{HybridClock, HybridTime},
 };
 
 /// How far another node's wall clock may be off this one's, in milliseconds (rule V2).
@@ -40,31 +40,31 @@ const HTTP_LEN_MAX: usize = 512;
 /// ```
 /// # #[cfg(feature = "testing")] {
 /// use std::sync::Arc;
-/// use larder_core::{standing::Standing, testing::clock::TokioClock};
+/// use larder_core::{standing::NodeIdentity, testing::clock::TokioClock};
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
 /// let standing = Standing::new("a", 1, Arc::new(TokioClock::new()));
-/// let earlier = standing.next_version();
-/// assert!(standing.next_version() > earlier);
-/// assert!(standing.check_wall(standing.wall_ms() + 11_000).is_err());
+/// let earlier = identity.next_version();
+/// assert!(identity.next_version() > earlier);
+/// assert!(identity.check_wall(identity.wall_ms() + 11_000).is_err());
 /// # });
 /// # }
 /// ```
-pub struct Standing {
+pub struct NodeIdentity {
     name: Arc<str>,
     incarnation: u32,
     clock: Arc<dyn Clock>,
     versions: HybridClock,
     reserve: ClockReserve,
     view_digest: AtomicU64,
-    views: HeardViews,
+    views: PeerViews,
     http: Arc<str>,
     cluster: OnceLock<Arc<str>>,
     /// The other members of the present view, and where their HTTP APIs are, empty until they have said so.
-    others: Mutex<HashMap<Arc<str>, Arc<str>>>,
+    peer_http: Mutex<HashMap<Arc<str>, Arc<str>>>,
 }
 
-impl Standing {
+impl NodeIdentity {
     /// A node that has no view yet.
     pub fn new(name: impl Into<Arc<str>>, incarnation: u32, clock: Arc<dyn Clock>) -> Self {
         let versions = HybridClock::new(incarnation);
@@ -75,10 +75,10 @@ impl Standing {
             versions,
             reserve: ClockReserve::default(),
             view_digest: AtomicU64::new(0),
-            views: HeardViews::default(),
+            views: PeerViews::default(),
             http: Arc::from(""),
             cluster: OnceLock::new(),
-            others: Mutex::default(),
+            peer_http: Mutex::default(),
         }
     }
 
@@ -125,7 +125,7 @@ impl Standing {
 
     /// Its clock reading.
     #[must_use]
-    pub fn reading(&self) -> Reading {
+    pub fn reading(&self) -> HybridTime {
         self.versions.latest()
     }
 
@@ -149,10 +149,10 @@ impl Standing {
     pub(crate) fn set_view(&self, digest: u64, members: &Members) {
         self.view_digest.store(digest, Ordering::Relaxed);
         self.views.adopt(digest);
-        let mut others = self.others.lock();
-        let known = std::mem::take(&mut *others);
-        let others_now = members.iter().filter(|member| member.name != self.name);
-        others.extend(others_now.map(|member| {
+        let mut peer_http = self.peer_http.lock();
+        let known = std::mem::take(&mut *peer_http);
+        let peers = members.iter().filter(|member| member.name != self.name);
+        peer_http.extend(peers.map(|member| {
             let http = known.get(&member.name).cloned().unwrap_or_default();
             (member.name.clone(), http)
         }));
@@ -160,18 +160,18 @@ impl Standing {
 
     /// Another node has the view of this digest; 0: none. One that this node doesn't know is looked for in its membership.
     /// Whether it can judge already what the other asks: the view is known, or was looked for (rule W1).
-    pub fn hear_view(&self, digest: u64) -> bool {
-        digest == 0 || digest == self.view_digest() || self.views.hear(digest)
+    pub fn observe_view(&self, digest: u64) -> bool {
+        digest == 0 || digest == self.view_digest() || self.views.observe(digest)
     }
 
     /// Waits until this node can judge what a node of this view asks. That takes
     /// [`LOOK_TIME_MAX`](crate::membership::LOOK_TIME_MAX) at most, and the second time nothing.
-    pub async fn meet_view(&self, digest: u64) {
-        self.views.meet(digest).await;
+    pub async fn wait_for_view(&self, digest: u64) {
+        self.views.wait_for_refresh(digest).await;
     }
 
     /// The views that others have been heard to have.
-    pub(crate) fn heard_views(&self) -> &HeardViews {
+    pub(crate) fn peer_views(&self) -> &PeerViews {
         &self.views
     }
 
@@ -183,9 +183,9 @@ impl Standing {
 
     /// Takes down where another node says that its HTTP API is. Passed over is what no member of the view says, and what can't
     /// be an address.
-    pub fn hear_http(&self, name: &str, http: &str) {
-        let can_be = (1..=HTTP_LEN_MAX).contains(&http.len()) && http.bytes().all(|byte| byte.is_ascii_graphic());
-        if can_be && let Some(known) = self.others.lock().get_mut(name) {
+    pub fn set_peer_http(&self, name: &str, http: &str) {
+        let is_valid = (1..=HTTP_LEN_MAX).contains(&http.len()) && http.bytes().all(|byte| byte.is_ascii_graphic());
+        if is_valid && let Some(known) = self.peer_http.lock().get_mut(name) {
             *known = http.into();
         }
     }
@@ -200,7 +200,7 @@ impl Standing {
         if member.name == self.name {
             return self.http.clone();
         }
-        self.others.lock().get(&member.name).cloned().unwrap_or_default()
+        self.peer_http.lock().get(&member.name).cloned().unwrap_or_default()
     }
 
     /// Moves the clock past what another node's reading is (rule V1).
@@ -209,23 +209,23 @@ impl Standing {
     ///
     /// [`ErrorKind::Invalid`] if it is more than [`READING_AHEAD_MS_MAX`] ahead of this node's wall clock (rule V2); the clock
     /// then stays.
-    pub fn observe(&self, reading: Reading) -> Result<(), Error> {
+    pub fn observe(&self, timestamp: HybridTime) -> Result<(), Error> {
         // Readings that are behind are most of them, and the wall clock need not be asked for those.
-        if reading <= self.reading() {
+        if timestamp <= self.reading() {
             return Ok(());
         }
-        let ahead_ms = reading.wall_ms().saturating_sub(self.wall_ms());
+        let ahead_ms = timestamp.wall_ms().saturating_sub(self.wall_ms());
         if ahead_ms > READING_AHEAD_MS_MAX {
             let message = format!("a clock reading is {ahead_ms} ms ahead of this node's wall clock");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        self.versions.observe(reading);
+        self.versions.observe(timestamp);
         Ok(())
     }
 
     /// Goes on above a reading of an earlier run of this node, however far ahead of its wall clock that is (rule V2).
-    pub fn start_above(&self, reading: Reading) {
-        self.versions.observe(reading);
+    pub fn start_above(&self, timestamp: HybridTime) {
+        self.versions.observe(timestamp);
     }
 
     /// Whether another node's wall clock is near enough to this one's (rule V2).
@@ -234,10 +234,10 @@ impl Standing {
     ///
     /// [`ErrorKind::Invalid`] if it is more than [`WALL_APART_MS_MAX`] off.
     pub fn check_wall(&self, other_ms: u64) -> Result<(), Error> {
-        let apart_ms = self.wall_ms().abs_diff(other_ms);
-        if apart_ms > WALL_APART_MS_MAX {
+        let skew_ms = self.wall_ms().abs_diff(other_ms);
+        if skew_ms > WALL_APART_MS_MAX {
             let message = format!(
-                "the nodes' wall clocks are {apart_ms} ms apart, and {WALL_APART_MS_MAX} is the most: set the clocks"
+                "the nodes' wall clocks are {skew_ms} ms apart, and {WALL_APART_MS_MAX} is the most: set the clocks"
             );
             return Err(Error::new(ErrorKind::Invalid, message));
         }
@@ -245,7 +245,7 @@ impl Standing {
     }
 }
 
-impl std::fmt::Debug for Standing {
+impl std::fmt::Debug for NodeIdentity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Standing").field("name", &self.name).field("incarnation", &self.incarnation).finish()
     }
@@ -256,9 +256,9 @@ mod tests {
     use super::*;
     use crate::Moment;
 
-    struct Stands;
+    struct FrozenClock;
 
-    impl Clock for Stands {
+    impl Clock for FrozenClock {
         fn now(&self) -> Moment {
             Moment::default()
         }
@@ -268,8 +268,8 @@ mod tests {
         }
     }
 
-    fn view(standing: &Standing, names: &[&str]) {
-        standing.set_view(1, &Members::new(names.iter().map(|name| member(name))).unwrap());
+    fn view(identity: &NodeIdentity, names: &[&str]) {
+        identity.set_view(1, &Members::new(names.iter().map(|name| member(name))).unwrap());
     }
 
     fn member(name: &str) -> Member {
@@ -277,32 +277,32 @@ mod tests {
     }
 
     #[test]
-    fn what_members_say_of_themselves_is_taken_down_and_what_strangers_say_is_not() {
-        let standing = Standing::new("a", 1, Arc::new(Stands)).with_http("a:5273");
-        view(&standing, &["a", "b"]);
-        let http_of = |name| standing.http_of(&member(name));
+    fn only_valid_http_addresses_from_members_are_stored() {
+        let identity = NodeIdentity::new("a", 1, Arc::new(FrozenClock)).with_http("a:5273");
+        view(&identity, &["a", "b"]);
+        let http_of = |name| identity.http_of(&member(name));
         assert_eq!((&*http_of("a"), &*http_of("b")), ("a:5273", ""));
         for (name, http) in [("b", "b:1"), ("b", "b:5273"), ("c", "c:5273"), ("a", "elsewhere:1")] {
-            standing.hear_http(name, http);
+            identity.set_peer_http(name, http);
         }
         assert_eq!([&*http_of("a"), &*http_of("b"), &*http_of("c")], ["a:5273", "b:5273", ""]);
-        for wrong in ["", "b 1", "b\n", "b\u{7f}", "ä:1", &"b".repeat(HTTP_LEN_MAX + 1)] {
-            standing.hear_http("b", wrong);
+        for invalid in ["", "b 1", "b\n", "b\u{7f}", "ä:1", &"b".repeat(HTTP_LEN_MAX + 1)] {
+            identity.set_peer_http("b", invalid);
         }
         assert_eq!(&*http_of("b"), "b:5273");
-        let told = Member { http: "told:1".into(), ..member("b") };
-        assert_eq!(&*standing.http_of(&told), "told:1", "the membership knows better");
+        let listed = Member { http: "told:1".into(), ..member("b") };
+        assert_eq!(&*identity.http_of(&listed), "told:1", "the membership knows better");
     }
 
     #[test]
-    fn it_is_known_for_as_long_as_who_said_it_is_a_member() {
-        let standing = Standing::new("a", 1, Arc::new(Stands));
-        view(&standing, &["a", "b"]);
-        standing.hear_http("b", "b:5273");
-        view(&standing, &["a", "b", "c"]);
-        assert_eq!(&*standing.http_of(&member("b")), "b:5273");
-        view(&standing, &["a", "c"]);
-        view(&standing, &["a", "b", "c"]);
-        assert_eq!(&*standing.http_of(&member("b")), "");
+    fn http_address_is_forgotten_when_the_member_leaves() {
+        let identity = NodeIdentity::new("a", 1, Arc::new(FrozenClock));
+        view(&identity, &["a", "b"]);
+        identity.set_peer_http("b", "b:5273");
+        view(&identity, &["a", "b", "c"]);
+        assert_eq!(&*identity.http_of(&member("b")), "b:5273");
+        view(&identity, &["a", "c"]);
+        view(&identity, &["a", "b", "c"]);
+        assert_eq!(&*identity.http_of(&member("b")), "");
     }
 }

@@ -117,11 +117,11 @@ pub trait Store: Send + Sync + 'static {
     /// to [`update_batch_len_max`](Self::update_batch_len_max) of them. That one is refused must not keep back another.
     fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
         Box::pin(async move {
-            let mut answers = Vec::with_capacity(updates.len());
+            let mut results = Vec::with_capacity(updates.len());
             for update in updates {
-                answers.push(self.update(update).await);
+                results.push(self.update(update).await);
             }
-            answers
+            results
         })
     }
 

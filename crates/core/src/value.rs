@@ -22,20 +22,20 @@ use crate::{
 /// assert_eq!(value.content_type(), Some("application/json"));
 /// ```
 #[derive(Clone)]
-pub struct Value(Held);
+pub struct Value(ValueRepr);
 
 /// Where the bytes are.
 #[derive(Clone)]
-enum Held {
+enum ValueRepr {
     /// As whoever made the value gave them.
-    Bytes { bytes: Bytes, about: Option<Arc<About>> },
+    Bytes { bytes: Bytes, metadata: Option<Arc<ValueMetadata>> },
     /// In a store's entry, shared with it.
     Entry(Entry),
 }
 
 /// What is known of a value beside its bytes; most values have none of it.
 #[derive(Clone, Default)]
-pub(crate) struct About {
+pub(crate) struct ValueMetadata {
     content_type: Option<Box<str>>,
     validator: Option<Box<str>>,
     /// `None` if the origin allows nothing of its own.
@@ -43,9 +43,9 @@ pub(crate) struct About {
     tags: Tags,
 }
 
-impl About {
+impl ValueMetadata {
     /// Whether there is more to it than tags.
-    pub(crate) fn is_beyond_tags(&self) -> bool {
+    pub(crate) fn has_more_than_tags(&self) -> bool {
         self.content_type.is_some() || self.validator.is_some() || self.reuse.is_some()
     }
 
@@ -56,35 +56,35 @@ impl About {
 
     /// What it takes in memory, in bytes.
     pub(crate) fn cost(&self) -> usize {
-        let of = |text: &Option<Box<str>>| text.as_ref().map_or(0, |text| text.len());
+        let text_len = |text: &Option<Box<str>>| text.as_ref().map_or(0, |text| text.len());
         let reuse = self.reuse.as_ref().map_or(0, |_| size_of::<Reuse>());
         // The allocation holds two counters before the struct.
-        size_of::<Self>() + 16 + of(&self.content_type) + of(&self.validator) + reuse
+        size_of::<Self>() + 16 + text_len(&self.content_type) + text_len(&self.validator) + reuse
     }
 }
 
 impl Value {
     /// A value of these bytes.
     pub fn new(bytes: impl Into<Bytes>) -> Self {
-        Self(Held::Bytes { bytes: bytes.into(), about: None })
+        Self(ValueRepr::Bytes { bytes: bytes.into(), metadata: None })
     }
 
     /// The value of an entry, shared with the store.
-    pub(crate) const fn stored(entry: Entry) -> Self {
-        Self(Held::Entry(entry))
+    pub(crate) const fn from_entry(entry: Entry) -> Self {
+        Self(ValueRepr::Entry(entry))
     }
 
     /// The same value with a media type (RFC 9110, section 8.3).
     #[must_use]
     pub fn with_content_type(self, content_type: impl Into<Box<str>>) -> Self {
-        self.with_about(|about| about.content_type = Some(content_type.into()))
+        self.with_metadata(|metadata| metadata.content_type = Some(content_type.into()))
     }
 
     /// The same value with its origin's validator, such as an HTTP `ETag`: a later load hands it back to the origin,
     /// which may then say that nothing changed.
     #[must_use]
     pub fn with_validator(self, validator: impl Into<Box<str>>) -> Self {
-        self.with_about(|about| about.validator = Some(validator.into()))
+        self.with_metadata(|metadata| metadata.validator = Some(validator.into()))
     }
 
     /// The same value with what its origin allows of it beside the ttl.
@@ -94,7 +94,7 @@ impl Value {
             return self;
         }
         let reuse = (reuse != Reuse::default()).then(|| Box::new(reuse));
-        self.with_about(|about| about.reuse = reuse)
+        self.with_metadata(|metadata| metadata.reuse = reuse)
     }
 
     /// The same value with tags, by which it can be invalidated together with others.
@@ -103,49 +103,49 @@ impl Value {
         if tags.is_empty() && self.tags().is_empty() {
             return self;
         }
-        self.with_about(|about| about.tags = tags)
+        self.with_metadata(|metadata| metadata.tags = tags)
     }
 
-    fn with_about(self, change: impl FnOnce(&mut About)) -> Self {
-        let (mut about, tags) = (self.about().cloned(), self.tags());
-        let known = Arc::make_mut(about.get_or_insert_default());
-        known.tags = tags;
-        change(known);
-        Self(Held::Bytes { bytes: self.into_bytes(), about })
+    fn with_metadata(self, change: impl FnOnce(&mut ValueMetadata)) -> Self {
+        let (mut metadata, tags) = (self.metadata().cloned(), self.tags());
+        let fields = Arc::make_mut(metadata.get_or_insert_default());
+        fields.tags = tags;
+        change(fields);
+        Self(ValueRepr::Bytes { bytes: self.into_bytes(), metadata })
     }
 
-    pub(crate) fn about(&self) -> Option<&Arc<About>> {
+    pub(crate) fn metadata(&self) -> Option<&Arc<ValueMetadata>> {
         match &self.0 {
-            Held::Bytes { about, .. } => about.as_ref(),
-            Held::Entry(entry) => entry.about(),
+            ValueRepr::Bytes { metadata, .. } => metadata.as_ref(),
+            ValueRepr::Entry(entry) => entry.value_metadata(),
         }
     }
 
     /// The media type, if the origin or the writer gave one.
     #[must_use]
     pub fn content_type(&self) -> Option<&str> {
-        self.about()?.content_type.as_deref()
+        self.metadata()?.content_type.as_deref()
     }
 
     /// Its tags.
     #[must_use]
     pub fn tags(&self) -> Tags {
         match &self.0 {
-            Held::Bytes { about, .. } => about.as_ref().map_or(Tags::NONE, |about| about.tags),
-            Held::Entry(entry) => entry.tags().copied().unwrap_or_default(),
+            ValueRepr::Bytes { metadata, .. } => metadata.as_ref().map_or(Tags::NONE, |metadata| metadata.tags),
+            ValueRepr::Entry(entry) => entry.tags().copied().unwrap_or_default(),
         }
     }
 
     /// The origin's validator, if it gave one.
     #[must_use]
     pub fn validator(&self) -> Option<&str> {
-        self.about()?.validator.as_deref()
+        self.metadata()?.validator.as_deref()
     }
 
     /// What the origin allows of it beside the ttl.
     #[must_use]
     pub fn reuse(&self) -> Reuse {
-        self.about().map(|about| about.reuse()).unwrap_or_default()
+        self.metadata().map(|metadata| metadata.reuse()).unwrap_or_default()
     }
 
     /// The bytes, shared and not copied.
@@ -158,15 +158,15 @@ impl Value {
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         match self.0 {
-            Held::Bytes { bytes, .. } => bytes,
-            Held::Entry(_) => Bytes::from_owner(self),
+            ValueRepr::Bytes { bytes, .. } => bytes,
+            ValueRepr::Entry(_) => Bytes::from_owner(self),
         }
     }
 
     /// What the value costs in memory beside its bytes, in bytes; the store counts it.
     #[must_use]
     pub fn overhead(&self) -> usize {
-        self.about().map_or(0, |about| about.cost())
+        self.metadata().map_or(0, |metadata| metadata.cost())
     }
 }
 
@@ -176,8 +176,8 @@ impl std::ops::Deref for Value {
     #[inline]
     fn deref(&self) -> &[u8] {
         match &self.0 {
-            Held::Bytes { bytes, .. } => bytes,
-            Held::Entry(entry) => entry.value(),
+            ValueRepr::Bytes { bytes, .. } => bytes,
+            ValueRepr::Entry(entry) => entry.value(),
         }
     }
 }

@@ -13,14 +13,14 @@ use std::{
 /// A reading of a [`HybridClock`]: 48 bits of milliseconds since 1970 and 16 bits of counter.
 ///
 /// ```
-/// use larder_core::version::Reading;
+/// use larder_core::version::HybridTime;
 ///
-/// assert_eq!(Reading::from_bits(5 << 16 | 1).wall_ms(), 5);
+/// assert_eq!(HybridTime::from_bits(5 << 16 | 1).wall_ms(), 5);
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
-pub struct Reading(u64);
+pub struct HybridTime(u64);
 
-impl Reading {
+impl HybridTime {
     /// The reading with this bit pattern.
     #[must_use]
     pub const fn from_bits(bits: u64) -> Self {
@@ -61,24 +61,24 @@ impl Reading {
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version {
-    reading: Reading,
+    time: HybridTime,
     incarnation: u32,
 }
 
 impl Version {
     /// Before every version that a clock gives.
-    pub const ZERO: Self = Self { reading: Reading(0), incarnation: 0 };
+    pub const ZERO: Self = Self { time: HybridTime(0), incarnation: 0 };
 
     /// The version of this reading at the node of this incarnation.
     #[must_use]
-    pub const fn new(reading: Reading, incarnation: u32) -> Self {
-        Self { reading, incarnation }
+    pub const fn new(time: HybridTime, incarnation: u32) -> Self {
+        Self { time, incarnation }
     }
 
     /// The clock reading.
     #[must_use]
-    pub const fn reading(self) -> Reading {
-        self.reading
+    pub const fn reading(self) -> HybridTime {
+        self.time
     }
 
     /// The incarnation of the node that gave it.
@@ -90,7 +90,7 @@ impl Version {
 
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}{:08x}", self.reading.0, self.incarnation)
+        write!(f, "{:016x}{:08x}", self.time.0, self.incarnation)
     }
 }
 
@@ -112,9 +112,9 @@ impl FromStr for Version {
         if text.len() != 24 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(ParseVersionError);
         }
-        let reading = u64::from_str_radix(&text[..16], 16).map_err(|_| ParseVersionError)?;
+        let time = u64::from_str_radix(&text[..16], 16).map_err(|_| ParseVersionError)?;
         let incarnation = u32::from_str_radix(&text[16..], 16).map_err(|_| ParseVersionError)?;
-        Ok(Self::new(Reading(reading), incarnation))
+        Ok(Self::new(HybridTime(time), incarnation))
     }
 }
 
@@ -148,18 +148,18 @@ impl HybridClock {
         let last = match self.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, step) {
             Ok(last) | Err(last) => last,
         };
-        Version::new(Reading(wall.max(last + 1)), self.incarnation)
+        Version::new(HybridTime(wall.max(last + 1)), self.incarnation)
     }
 
     /// Moves past a reading that another node sent, so that what happens here afterwards is ordered after it.
-    pub fn observe(&self, reading: Reading) {
-        self.last.fetch_max(reading.0, Ordering::AcqRel);
+    pub fn observe(&self, time: HybridTime) {
+        self.last.fetch_max(time.0, Ordering::AcqRel);
     }
 
     /// The latest reading given or observed.
     #[must_use]
-    pub fn latest(&self) -> Reading {
-        Reading(self.last.load(Ordering::Acquire))
+    pub fn latest(&self) -> HybridTime {
+        HybridTime(self.last.load(Ordering::Acquire))
     }
 }
 
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_grow_while_the_wall_clock_stands_or_goes_back() {
+    fn versions_increase_when_the_wall_clock_stalls_or_goes_back() {
         let clock = HybridClock::new(7);
         let first = clock.next(1_000);
         let second = clock.next(1_000);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn an_observed_reading_is_passed() {
+    fn next_version_exceeds_an_observed_timestamp() {
         let clock = HybridClock::new(1);
         let other = HybridClock::new(2).next(9_000);
         clock.observe(other.reading());
@@ -187,9 +187,9 @@ mod tests {
     }
 
     #[test]
-    fn text_keeps_the_order_and_comes_back() {
-        let early = Version::new(Reading(5 << 16), u32::MAX);
-        let late = Version::new(Reading((5 << 16) + 1), 0);
+    fn version_string_preserves_order_and_round_trips() {
+        let early = Version::new(HybridTime(5 << 16), u32::MAX);
+        let late = Version::new(HybridTime((5 << 16) + 1), 0);
         assert!(early < late && early.to_string() < late.to_string());
         assert_eq!(late.to_string().parse(), Ok(late));
         for bad in ["", "12", "+193a5c8e00000010000002a", "0193a5c8e0000001000002ag", "é193a5c8e0000001000000aa"] {

@@ -21,13 +21,13 @@ pub enum Ring {
 }
 
 /// Who answers for a key.
-pub(crate) enum Place {
+pub(crate) enum KeyRoute {
     /// This node.
-    Mine,
+    Local,
     /// Another one.
-    At(Arc<Peer>),
+    Remote(Arc<Peer>),
     /// Nobody: no member takes keys.
-    Nobody,
+    NoOwner,
 }
 
 /// The agreed member list, who owns what, and the links to the others.
@@ -35,15 +35,15 @@ pub struct View {
     members: Members,
     me: Option<usize>,
     /// Another run of this node, or another node, has its name.
-    has_namesake: bool,
+    has_duplicate_name: bool,
     peers: Box<[Option<Arc<Peer>>]>,
     /// The members that take keys, in the order in which the placement knows them.
-    takers: Box<[usize]>,
+    owner_indexes: Box<[usize]>,
     placement: Placement,
     digest: u64,
     number: u64,
     /// Held while it is worked out who stands in for a member, so that those who ask meanwhile wait and take no thread.
-    standing_in: Mutex<()>,
+    stand_in_lock: Mutex<()>,
 }
 
 impl View {
@@ -57,26 +57,36 @@ impl View {
         mut link: impl FnMut(&Member) -> Result<Arc<Peer>, Error>,
     ) -> Result<Self, Error> {
         let me = members.position_of_run(name, incarnation);
-        let has_namesake = me.is_none() && members.position(name).is_some();
+        let has_duplicate_name = me.is_none() && members.position(name).is_some();
         let mut peers = Vec::with_capacity(members.len());
         for (index, member) in members.iter().enumerate() {
             peers.push(if Some(index) == me { None } else { Some(link(member)?) });
         }
-        let takers: Box<[usize]> = (0..members.len()).filter(|index| members[*index].takes_keys()).collect();
-        let taking = || takers.iter().map(|index| &members[*index]);
+        let owner_indexes: Box<[usize]> = (0..members.len()).filter(|index| members[*index].takes_keys()).collect();
+        let owners = || owner_indexes.iter().map(|index| &members[*index]);
         let placement = match ring {
             Ring::Slots => {
-                let named: Vec<(&str, u32)> = taking().map(|member| (&*member.name, member.weight)).collect();
+                let named: Vec<(&str, u32)> = owners().map(|member| (&*member.name, member.weight)).collect();
                 Placement::Slots(SlotTable::new(&named))
             }
             Ring::Groupcache => {
-                let urls: Vec<&str> = taking().map(|member| &*member.address).collect();
+                let urls: Vec<&str> = owners().map(|member| &*member.address).collect();
                 Placement::Groupcache(GroupcacheRing::new(&urls))
             }
         };
         let digest = digest(&members, ring);
-        let standing_in = Mutex::default();
-        Ok(Self { members, me, has_namesake, peers: peers.into(), takers, placement, digest, number, standing_in })
+        let stand_in_lock = Mutex::default();
+        Ok(Self {
+            members,
+            me,
+            has_duplicate_name,
+            peers: peers.into(),
+            owner_indexes,
+            placement,
+            digest,
+            number,
+            stand_in_lock,
+        })
     }
 
     /// All members, sorted by name.
@@ -109,7 +119,7 @@ impl View {
     }
 
     /// Whether this node is a member.
-    pub(crate) fn has_me(&self) -> bool {
+    pub(crate) fn contains_self(&self) -> bool {
         self.me.is_some()
     }
 
@@ -119,8 +129,8 @@ impl View {
     }
 
     /// Whether the member of this node's name is another run or another node: what is said to that one does not reach this node.
-    pub(crate) fn has_namesake(&self) -> bool {
-        self.has_namesake
+    pub(crate) fn has_duplicate_name(&self) -> bool {
+        self.has_duplicate_name
     }
 
     /// Whether this node is a serving member, so that it may own keys and answer for them.
@@ -133,37 +143,37 @@ impl View {
     #[inline]
     #[must_use]
     pub fn is_mine(&self, slot: Slot, key: &[u8]) -> bool {
-        self.me.is_some() && self.taker(self.placement.owner(slot, key)) == self.me
+        self.me.is_some() && self.member_index(self.placement.owner(slot, key)) == self.me
     }
 
     /// Who owns the key.
     #[must_use]
     pub fn owner(&self, slot: Slot, key: &[u8]) -> Option<&Member> {
-        self.taker(self.placement.owner(slot, key)).map(|index| &self.members[index])
+        self.member_index(self.placement.owner(slot, key)).map(|index| &self.members[index])
     }
 
     /// Who answers for the key while its owner can't be reached.
     #[must_use]
     pub fn stand_in(&self, slot: Slot, key: &[u8]) -> Option<&Member> {
-        self.taker(self.placement.stand_in(slot, key)).map(|index| &self.members[index])
+        self.member_index(self.placement.stand_in(slot, key)).map(|index| &self.members[index])
     }
 
-    pub(crate) fn owner_place(&self, slot: Slot, key: &[u8]) -> Place {
-        self.place(self.placement.owner(slot, key))
+    pub(crate) fn route_to_owner(&self, slot: Slot, key: &[u8]) -> KeyRoute {
+        self.route(self.placement.owner(slot, key))
     }
 
     /// Who answers for the key while its owner can't be reached. What has to be worked out for that, once for each owner, is
     /// worked out where it holds up nobody who is served: with a thousand members it takes as long as the view itself did.
-    pub(crate) async fn stand_in_place(self: &Arc<Self>, slot: Slot, key: &Key) -> Place {
+    pub(crate) async fn route_to_stand_in(self: &Arc<Self>, slot: Slot, key: &Key) -> KeyRoute {
         if !self.placement.knows_stand_in(slot) {
-            let _working = self.standing_in.lock().await;
+            let _guard = self.stand_in_lock.lock().await;
             if !self.placement.knows_stand_in(slot) {
                 let view = self.clone();
                 // If this failed, what follows would fail in the same way, and be heard of there.
-                let _worked_out = spawn_blocking(move || view.placement.stand_in(slot, &[])).await;
+                let _computed = spawn_blocking(move || view.placement.stand_in(slot, &[])).await;
             }
         }
-        self.place(self.placement.stand_in(slot, key.as_bytes()))
+        self.route(self.placement.stand_in(slot, key.as_bytes()))
     }
 
     /// Whether keys are placed by slots; golang/groupcache's ring has none.
@@ -176,8 +186,8 @@ impl View {
     #[must_use]
     pub fn slot_count(&self, index: usize) -> usize {
         let Placement::Slots(table) = &self.placement else { return 0 };
-        let taker = self.takers.iter().position(|taker| *taker == index);
-        taker.map_or(0, |taker| table.slots_of(taker).len())
+        let owner = self.owner_indexes.iter().position(|owner| *owner == index);
+        owner.map_or(0, |owner| table.slots_of(owner).len())
     }
 
     /// How many slots this node owns.
@@ -187,14 +197,14 @@ impl View {
     }
 
     #[inline]
-    fn taker(&self, place: Option<usize>) -> Option<usize> {
-        place.map(|place| self.takers[place])
+    fn member_index(&self, position: Option<usize>) -> Option<usize> {
+        position.map(|position| self.owner_indexes[position])
     }
 
-    fn place(&self, place: Option<usize>) -> Place {
-        match self.taker(place) {
-            None => Place::Nobody,
-            Some(index) => self.peers[index].clone().map_or(Place::Mine, Place::At),
+    fn route(&self, position: Option<usize>) -> KeyRoute {
+        match self.member_index(position) {
+            None => KeyRoute::NoOwner,
+            Some(index) => self.peers[index].clone().map_or(KeyRoute::Local, KeyRoute::Remote),
         }
     }
 }
@@ -216,6 +226,6 @@ fn digest(members: &Members, ring: Ring) -> u64 {
     digest.finalize()
 }
 
-pub(crate) fn no_taker() -> Error {
+pub(crate) fn no_owner_error() -> Error {
     Error::new(ErrorKind::OwnerUnreachable, "no member takes keys: check the member list and the weights")
 }

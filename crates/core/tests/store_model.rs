@@ -1,7 +1,7 @@
 //! The store's lock-free parts under loom, which runs them in every order that threads and memory allow: the same files as in
 //! the store, on loom's atomics, with entries that notice when they are used after they were freed.
 //!
-//! Where loom would need too long, it is told how often a thread may be interrupted ([`SWITCHES_MAX`]).
+//! Where loom would need too long, it is told how often a thread may be interrupted ([`PREEMPTIONS_MAX`]).
 
 #![cfg(not(miri))]
 #![allow(unsafe_code, dead_code, reason = "a test of unsafe code, which uses a part of it")]
@@ -21,14 +21,14 @@ mod table;
 
 use std::{ptr::NonNull, sync::Arc};
 
-use entry::{Entry, Header};
+use entry::{Entry, EntryHeader};
 use hash::{KeyHasher, Locator};
-use index::{Buckets, Index, Tables};
+use index::{IndexWriter, OwnedBuckets, ShardIndex};
 use loom::{sync::Mutex, thread};
 use readers::Readers;
 
 /// A forgotten fence or seat is found with two.
-const SWITCHES_MAX: usize = 3;
+const PREEMPTIONS_MAX: usize = 3;
 
 /// How many threads there may be, the first included.
 const THREADS_MAX: usize = 3;
@@ -83,7 +83,7 @@ mod entry {
         sync::atomic::{AtomicUsize, Ordering, fence},
     };
 
-    pub(super) struct Header {
+    pub(super) struct EntryHeader {
         refs: AtomicUsize,
         key: [u8; 1],
         number: u32,
@@ -91,19 +91,19 @@ mod entry {
         alive: UnsafeCell<bool>,
     }
 
-    impl Header {
+    impl EntryHeader {
         pub(super) fn new(key: u8, number: u32) -> Self {
             Self { refs: AtomicUsize::new(1), key: [key], number, alive: UnsafeCell::new(true) }
         }
     }
 
-    pub(super) struct Entry(pub(super) NonNull<Header>);
+    pub(super) struct Entry(pub(super) NonNull<EntryHeader>);
 
     // SAFETY: What is shared is atomic, or watched by loom.
     unsafe impl Send for Entry {}
 
     impl Entry {
-        fn header(&self) -> &Header {
+        fn header(&self) -> &EntryHeader {
             // SAFETY: The test keeps all headers to its end.
             unsafe { self.0.as_ref() }
         }
@@ -123,17 +123,17 @@ mod entry {
             self.key() == key
         }
 
-        pub(super) fn into_raw(self) -> NonNull<Header> {
+        pub(super) fn into_raw(self) -> NonNull<EntryHeader> {
             let header = self.0;
             std::mem::forget(self);
             header
         }
 
-        pub(super) unsafe fn from_raw(header: NonNull<Header>) -> Self {
+        pub(super) unsafe fn from_raw(header: NonNull<EntryHeader>) -> Self {
             Self(header)
         }
 
-        pub(super) fn prefetch_at(_: *const Header) {}
+        pub(super) fn prefetch_at(_: *const EntryHeader) {}
 
         pub(super) fn prefetch_rest(&self) {}
     }
@@ -155,19 +155,19 @@ mod entry {
         }
     }
 
-    pub(super) struct Held<'a>(ManuallyDrop<Entry>, PhantomData<&'a Entry>);
+    pub(super) struct EntryRef<'a>(ManuallyDrop<Entry>, PhantomData<&'a Entry>);
 
-    impl Held<'_> {
-        pub(super) unsafe fn new(header: NonNull<Header>) -> Self {
+    impl EntryRef<'_> {
+        pub(super) unsafe fn new(header: NonNull<EntryHeader>) -> Self {
             Self(ManuallyDrop::new(Entry(header)), PhantomData)
         }
 
-        pub(super) unsafe fn own(self) -> Entry {
+        pub(super) unsafe fn assume_owned(self) -> Entry {
             ManuallyDrop::into_inner(self.0)
         }
     }
 
-    impl Deref for Held<'_> {
+    impl Deref for EntryRef<'_> {
         type Target = Entry;
 
         fn deref(&self) -> &Entry {
@@ -177,33 +177,33 @@ mod entry {
 }
 
 /// What is taken out of the shard.
-enum Taken {
+enum Garbage {
     Entry(Entry),
-    Buckets(Buckets),
+    Buckets(OwnedBuckets),
 }
 
 /// A shard without a policy.
 struct Shard {
-    index: Index,
-    tables: Mutex<Tables>,
-    readers: Readers<Taken>,
+    index: ShardIndex,
+    writer: Mutex<IndexWriter>,
+    readers: Readers<Garbage>,
     hasher: KeyHasher,
     /// Nothing is given back to the allocator before the end, so that a mistake is seen and not suffered.
-    headers: std::sync::Mutex<Vec<Arc<Header>>>,
+    headers: std::sync::Mutex<Vec<Arc<EntryHeader>>>,
 }
 
 const SEED: u64 = 1;
 
 /// What is freed counts for so much that its thread tries at once.
-const HEAVY: usize = 1 << 15;
+const RETIRED_BYTES: usize = 1 << 15;
 
 impl Shard {
-    fn new(held: usize) -> Self {
+    fn new(key_count: usize) -> Self {
         let hasher = KeyHasher::new(SEED);
-        let (index, tables) = index::index(1, hasher.clone());
-        let (tables, readers, headers) = (Mutex::new(tables), Readers::default(), std::sync::Mutex::default());
-        let shard = Self { index, tables, readers, hasher, headers };
-        (0..held).for_each(|n| shard.insert(key(n), 0));
+        let (index, writer) = index::new_index(1, hasher.clone());
+        let (writer, readers, headers) = (Mutex::new(writer), Readers::default(), std::sync::Mutex::default());
+        let shard = Self { index, writer, readers, hasher, headers };
+        (0..key_count).for_each(|n| shard.insert(key(n), 0));
         shard
     }
 
@@ -212,7 +212,7 @@ impl Shard {
     }
 
     fn entry(&self, key: u8, number: u32) -> Entry {
-        let header = Arc::new(Header::new(key, number));
+        let header = Arc::new(EntryHeader::new(key, number));
         let entry = Entry(NonNull::from(&*header));
         self.headers.lock().unwrap().push(header);
         entry
@@ -221,38 +221,38 @@ impl Shard {
     /// What a look-up does: sits down, looks, takes a reference, and uses it after it has left.
     fn get(&self, key: u8) -> Option<u32> {
         let entry = {
-            let reading = self.readers.enter(0);
-            self.index.seen_by(&reading).find(self.locator(key), &[key])?.clone()
+            let guard = self.readers.enter(0);
+            self.index.pin(&guard).find(self.locator(key), &[key])?.clone()
         };
         Some(entry.number())
     }
 
     /// What a look-up does with an entry that turns out to be another key's.
-    fn look_at(&self, key: u8) {
-        let reading = self.readers.enter(0);
-        let seen = self.index.seen_by(&reading);
-        assert!(seen.find_by(self.locator(key), |entry| entry.number() == u32::MAX).is_none());
+    fn probe(&self, key: u8) {
+        let guard = self.readers.enter(0);
+        let index = self.index.pin(&guard);
+        assert!(index.find_by(self.locator(key), |entry| entry.number() == u32::MAX).is_none());
     }
 
     fn insert(&self, key: u8, number: u32) {
-        let mut tables = self.tables.lock().unwrap();
+        let mut writer = self.writer.lock().unwrap();
         let (locator, entry) = (self.locator(key), self.entry(key, number));
-        let at = self.index.seen_with(&tables).find_at(locator, |entry| entry.has_key(&[key])).map(|(at, _)| at);
+        let at = self.index.pin_locked(&writer).find_at(locator, |entry| entry.has_key(&[key])).map(|(at, _)| at);
         if let Some(at) = at {
-            let old = tables.swap(&self.index, locator, at, entry).unwrap();
-            self.readers.free(Taken::Entry(old), HEAVY, 0);
-        } else if let Some(buckets) = tables.insert(&self.index, locator, entry).ok().unwrap().out_of {
-            self.readers.free(Taken::Buckets(buckets), HEAVY, 0);
+            let old = writer.swap(&self.index, locator, at, entry).unwrap();
+            self.readers.retire(Garbage::Entry(old), RETIRED_BYTES, 0);
+        } else if let Some(buckets) = writer.insert(&self.index, locator, entry).ok().unwrap().old_buckets {
+            self.readers.retire(Garbage::Buckets(buckets), RETIRED_BYTES, 0);
         }
     }
 
     fn remove(&self, key: u8) {
-        let mut tables = self.tables.lock().unwrap();
-        let taken = tables.remove_by(&self.index, self.locator(key), true, |entry| entry.has_key(&[key]));
-        let (entry, rebuilt) = taken.unwrap();
-        self.readers.free(Taken::Entry(entry), HEAVY, 0);
-        if let Some(buckets) = rebuilt.out_of {
-            self.readers.free(Taken::Buckets(buckets), HEAVY, 0);
+        let mut writer = self.writer.lock().unwrap();
+        let removed = writer.remove_by(&self.index, self.locator(key), true, |entry| entry.has_key(&[key]));
+        let (entry, rebuilt) = removed.unwrap();
+        self.readers.retire(Garbage::Entry(entry), RETIRED_BYTES, 0);
+        if let Some(buckets) = rebuilt.old_buckets {
+            self.readers.retire(Garbage::Buckets(buckets), RETIRED_BYTES, 0);
         }
     }
 }
@@ -264,11 +264,11 @@ fn key(n: usize) -> u8 {
 }
 
 /// Runs a reader beside a writer, on a shard that holds the first keys of one table, in every order.
-fn side_by_side(held: usize, read: fn(&Shard), write: fn(&Shard)) {
+fn check_interleavings(key_count: usize, read: fn(&Shard), write: fn(&Shard)) {
     let mut model = loom::model::Builder::new();
-    model.preemption_bound = Some(SWITCHES_MAX);
+    model.preemption_bound = Some(PREEMPTIONS_MAX);
     model.check(move || {
-        let shard = Arc::new(Shard::new(held));
+        let shard = Arc::new(Shard::new(key_count));
         let reader = {
             let shard = Arc::clone(&shard);
             thread::spawn(move || {
@@ -282,55 +282,59 @@ fn side_by_side(held: usize, read: fn(&Shard), write: fn(&Shard)) {
 }
 
 #[test]
-fn a_reader_never_gets_what_was_freed_when_its_key_is_removed() {
-    side_by_side(1, |shard| assert!(matches!(shard.get(key(0)), None | Some(0))), |shard| shard.remove(key(0)));
+fn concurrent_remove_never_exposes_a_freed_entry() {
+    check_interleavings(1, |shard| assert!(matches!(shard.get(key(0)), None | Some(0))), |shard| shard.remove(key(0)));
 }
 
 #[test]
-fn what_a_reader_only_looked_at_is_freed_after_it_looked() {
-    side_by_side(1, |shard| shard.look_at(key(0)), |shard| shard.remove(key(0)));
+fn probed_entry_is_not_freed_during_the_probe() {
+    check_interleavings(1, |shard| shard.probe(key(0)), |shard| shard.remove(key(0)));
 }
 
 #[test]
-fn a_reader_gets_the_old_or_the_new_when_its_key_is_replaced() {
-    side_by_side(1, |shard| assert!(matches!(shard.get(key(0)), Some(0 | 1))), |shard| shard.insert(key(0), 1));
+fn concurrent_replace_yields_the_old_or_new_entry() {
+    check_interleavings(1, |shard| assert!(matches!(shard.get(key(0)), Some(0 | 1))), |shard| shard.insert(key(0), 1));
 }
 
 #[test]
-fn a_reader_gets_nothing_or_a_whole_entry_when_its_key_comes() {
-    side_by_side(1, |shard| assert!(matches!(shard.get(key(1)), None | Some(1))), |shard| shard.insert(key(1), 1));
+fn concurrent_insert_yields_nothing_or_a_complete_entry() {
+    check_interleavings(
+        1,
+        |shard| assert!(matches!(shard.get(key(1)), None | Some(1))),
+        |shard| shard.insert(key(1), 1),
+    );
 }
 
 #[test]
-fn a_reader_that_was_told_of_a_removal_finds_nothing() {
+fn read_ordered_after_a_remove_misses() {
     use loom::sync::atomic::{AtomicBool, Ordering};
     loom::model(|| {
         let shard = Arc::new(Shard::new(1));
-        let told = Arc::new(AtomicBool::new(false));
+        let is_removed = Arc::new(AtomicBool::new(false));
         let reader = {
-            let (shard, told) = (Arc::clone(&shard), Arc::clone(&told));
+            let (shard, is_removed) = (Arc::clone(&shard), Arc::clone(&is_removed));
             thread::spawn(move || {
                 sync::NUMBER.with(|number| number.set(1));
-                if told.load(Ordering::Acquire) {
+                if is_removed.load(Ordering::Acquire) {
                     assert_eq!(shard.get(key(0)), None);
                 }
             })
         };
         shard.remove(key(0));
-        told.store(true, Ordering::Release);
+        is_removed.store(true, Ordering::Release);
         reader.join().unwrap();
     });
 }
 
 /// The seventh entry fills a table of one bucket.
 #[test]
-fn a_reader_finds_its_key_while_others_make_its_table_grow() {
-    side_by_side(6, |shard| assert_eq!(shard.get(key(3)), Some(0)), |shard| shard.insert(key(6), 1));
+fn reader_finds_its_key_while_the_table_grows() {
+    check_interleavings(6, |shard| assert_eq!(shard.get(key(3)), Some(0)), |shard| shard.insert(key(6), 1));
 }
 
 #[test]
-fn a_reader_finds_its_key_while_the_one_next_to_it_goes_and_another_comes() {
-    side_by_side(
+fn reader_finds_its_key_while_a_neighbouring_cell_is_reused() {
+    check_interleavings(
         2,
         |shard| assert_eq!(shard.get(key(1)), Some(0)),
         |shard| {
@@ -341,15 +345,15 @@ fn a_reader_finds_its_key_while_the_one_next_to_it_goes_and_another_comes() {
 }
 
 #[test]
-fn two_readers_and_a_writer_get_along() {
+fn two_readers_are_safe_during_a_replace() {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(2);
     model.check(|| {
         let shard = Arc::new(Shard::new(1));
-        let readers = [1, 2].map(|seat| {
+        let readers = [1, 2].map(|thread_index| {
             let shard = Arc::clone(&shard);
             thread::spawn(move || {
-                sync::NUMBER.with(|number| number.set(seat));
+                sync::NUMBER.with(|number| number.set(thread_index));
                 assert!(matches!(shard.get(key(0)), Some(0 | 1)));
             })
         });

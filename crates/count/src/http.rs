@@ -16,26 +16,26 @@ use tokio::{
 };
 
 use crate::{
-    REQUESTS, counted,
-    node::{GROUP, Setup, keys, spread},
+    REQUESTS, count_instructions,
+    node::{GROUP, NodeFixture, keys, sample_evenly},
 };
 
 pub(crate) fn hit(count: usize) -> usize {
-    let setup = Setup::alone(GroupConfig::default());
+    let setup = NodeFixture::standalone(GroupConfig::default());
     let keys = keys(0, count);
     setup.fill(&keys);
-    let asked = spread(&keys, REQUESTS);
+    let requested = sample_evenly(&keys, REQUESTS);
     let head = |key: &&String| {
         format!(
             "GET /v1/groups/{GROUP}/keys/{key} HTTP/1.1\r\nHost: 127.0.0.1:5273\r\nUser-Agent: larder-count\r\nAccept: */*\r\n\r\n"
         )
     };
-    let (done, is_done) = oneshot::channel();
-    let client = Client {
-        requests: asked.iter().map(head).collect(),
-        waits: false,
+    let (done, done_rx) = oneshot::channel();
+    let client = ScriptedConnection {
+        requests: requested.iter().map(head).collect(),
+        is_awaiting_response: false,
         reader: None,
-        answered: 0,
+        responses: 0,
         done: Some(done),
     };
     let node = setup.group.node().clone();
@@ -43,29 +43,29 @@ pub(crate) fn hit(count: usize) -> usize {
     let locks = Locks::at(node.name().clone(), std::sync::Arc::new(locks), std::sync::Arc::new(setup.clock.clone()));
     let (_draining, watched) = watch::channel(false);
     let api = Api::new(ApiConfig { node, locks, max_ages: Default::default(), draining: watched });
-    let mut is_done = Some(is_done);
+    let mut done_rx = Some(done_rx);
     let mut client = Some(client);
     let missed = setup.group.stats().misses.sum();
-    counted(&mut || {
+    count_instructions(&mut || {
         setup.runtime.block_on(async {
-            let served = serve(One(client.take()), api.clients(), HttpLimits::default(), pending());
+            let served = serve(SingleClientListener(client.take()), api.clients(), HttpLimits::default(), pending());
             tokio::select! {
                 _ = served => {}
-                answered = async { is_done.take().expect("once").await } => assert_eq!(answered, Ok(asked.len())),
+                responses = async { done_rx.take().expect("once").await } => assert_eq!(responses, Ok(requested.len())),
             }
         });
     });
     assert_eq!(setup.group.stats().misses.sum(), missed);
-    asked.len()
+    requested.len()
 }
 
 /// A listener to which one client connects.
-struct One(Option<Client>);
+struct SingleClientListener(Option<ScriptedConnection>);
 
-impl Accept for One {
-    type Io = Client;
+impl Accept for SingleClientListener {
+    type Io = ScriptedConnection;
 
-    async fn accept(&mut self) -> io::Result<Client> {
+    async fn accept(&mut self) -> io::Result<ScriptedConnection> {
         match self.0.take() {
             Some(client) => Ok(client),
             None => pending().await,
@@ -74,40 +74,40 @@ impl Accept for One {
 }
 
 /// The connection of a client that sends its next request when it has the answer to the last one.
-struct Client {
+struct ScriptedConnection {
     requests: VecDeque<String>,
     /// For an answer.
-    waits: bool,
+    is_awaiting_response: bool,
     reader: Option<Waker>,
-    answered: usize,
+    responses: usize,
     /// Told how many answers there were.
     done: Option<oneshot::Sender<usize>>,
 }
 
-impl AsyncRead for Client {
+impl AsyncRead for ScriptedConnection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, read: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.waits {
+        if self.is_awaiting_response {
             self.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
         match self.requests.pop_front() {
             Some(request) => {
-                self.waits = true;
+                self.is_awaiting_response = true;
                 read.put_slice(request.as_bytes());
             }
             None => {
-                let answered = self.answered;
-                self.done.take().into_iter().for_each(|done| done.send(answered).expect("it is waited for"));
+                let responses = self.responses;
+                self.done.take().into_iter().for_each(|done| done.send(responses).expect("it is waited for"));
             }
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Client {
+impl AsyncWrite for ScriptedConnection {
     fn poll_write(mut self: Pin<&mut Self>, _cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.waits = false;
-        self.answered += usize::from(bytes.starts_with(b"HTTP/1.1 200"));
+        self.is_awaiting_response = false;
+        self.responses += usize::from(bytes.starts_with(b"HTTP/1.1 200"));
         self.reader.take().into_iter().for_each(Waker::wake);
         Poll::Ready(Ok(bytes.len()))
     }

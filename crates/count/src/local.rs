@@ -6,14 +6,14 @@ use larder_core::{GroupConfig, Outcome, peer::Condition};
 use tokio::task::yield_now;
 
 use crate::{
-    REQUESTS, counted,
-    node::{Setup, TIMEOUT, keys, spread, value},
+    REQUESTS, count_instructions,
+    node::{NodeFixture, TIMEOUT, keys, sample_evenly, value},
 };
 
 const TTL: Duration = Duration::from_secs(60);
 
 /// Keys of one `get_many`.
-const MANY: usize = 64;
+const BATCH_LEN: usize = 64;
 
 /// The bytes that a store counts for one of these entries.
 const ENTRY_COST: u64 = 256;
@@ -27,32 +27,32 @@ pub(crate) fn hit_with_ttl(keys: usize) -> usize {
 }
 
 fn hits(config: GroupConfig, count: usize) -> usize {
-    let setup = Setup::alone(config);
+    let setup = NodeFixture::standalone(config);
     let keys = keys(0, count);
     setup.fill(&keys);
-    let asked = spread(&keys, REQUESTS);
-    counted(&mut || {
+    let requested = sample_evenly(&keys, REQUESTS);
+    count_instructions(&mut || {
         setup.runtime.block_on(async {
-            for key in &asked {
+            for key in &requested {
                 let answer = setup.group.get(key, TIMEOUT).await.expect("a hit");
                 assert!(matches!(black_box(answer).outcome, Outcome::Hit(_)));
             }
         });
     });
-    asked.len()
+    requested.len()
 }
 
 /// A stale value, and the load that it causes.
 pub(crate) fn stale_hit(count: usize) -> usize {
     let config = GroupConfig { ttl: Some(TTL), stale_while_revalidate: 10 * TTL, ..GroupConfig::default() };
-    let setup = Setup::alone(config);
+    let setup = NodeFixture::standalone(config);
     let keys = keys(0, count);
     setup.fill(&keys);
     setup.clock.advance(2 * TTL);
-    let asked = spread(&keys, REQUESTS);
-    counted(&mut || {
+    let requested = sample_evenly(&keys, REQUESTS);
+    count_instructions(&mut || {
         setup.runtime.block_on(async {
-            for key in &asked {
+            for key in &requested {
                 let answer = setup.group.get(key, TIMEOUT).await.expect("a stale hit");
                 assert!(matches!(answer.outcome, Outcome::Stale { .. }));
                 // The load has its turn.
@@ -63,30 +63,31 @@ pub(crate) fn stale_hit(count: usize) -> usize {
             }
         });
     });
-    asked.len()
+    requested.len()
 }
 
 /// A load from an origin that answers at once, into a store that is full: each evicts another entry.
 pub(crate) fn miss(count: usize) -> usize {
-    let setup = Setup::alone(GroupConfig { capacity_bytes: count as u64 * ENTRY_COST, ..GroupConfig::default() });
-    let held = keys(0, count * 2);
-    setup.fill(&held);
-    let asked = keys(held.len(), REQUESTS);
-    counted(&mut || {
+    let setup =
+        NodeFixture::standalone(GroupConfig { capacity_bytes: count as u64 * ENTRY_COST, ..GroupConfig::default() });
+    let cached = keys(0, count * 2);
+    setup.fill(&cached);
+    let requested = keys(cached.len(), REQUESTS);
+    count_instructions(&mut || {
         setup.runtime.block_on(async {
-            for key in &asked {
+            for key in &requested {
                 let answer = setup.group.get(key, TIMEOUT).await.expect("the origin has it");
                 assert!(matches!(black_box(answer).outcome, Outcome::Miss { .. }));
             }
         });
     });
     assert!(setup.group.store_stats().main.evictions.capacity > 0);
-    asked.len()
+    requested.len()
 }
 
 /// Another value for a key that is held, in a group without an origin.
-pub(crate) fn put_again(count: usize) -> usize {
-    let setup = Setup::alone(GroupConfig::default());
+pub(crate) fn overwrite(count: usize) -> usize {
+    let setup = NodeFixture::standalone(GroupConfig::default());
     let group = setup.group.node().open_group("plain", GroupConfig::default(), None).expect("settings that can be");
     let keys = keys(0, count);
     let put = async |keys: &[&String]| {
@@ -95,24 +96,24 @@ pub(crate) fn put_again(count: usize) -> usize {
         }
     };
     setup.runtime.block_on(put(&keys.iter().collect::<Vec<_>>()));
-    let written = spread(&keys, REQUESTS);
-    counted(&mut || setup.runtime.block_on(put(&written)));
+    let written = sample_evenly(&keys, REQUESTS);
+    count_instructions(&mut || setup.runtime.block_on(put(&written)));
     written.len()
 }
 
 /// A key of many that are asked for together, all of them held.
 pub(crate) fn get_many(count: usize) -> usize {
-    let setup = Setup::alone(GroupConfig::default());
+    let setup = NodeFixture::standalone(GroupConfig::default());
     let keys = keys(0, count);
     setup.fill(&keys);
-    let asked = spread(&keys, REQUESTS / MANY * MANY);
-    counted(&mut || {
+    let requested = sample_evenly(&keys, REQUESTS / BATCH_LEN * BATCH_LEN);
+    count_instructions(&mut || {
         setup.runtime.block_on(async {
-            for keys in asked.chunks(MANY) {
+            for keys in requested.chunks(BATCH_LEN) {
                 let answers = setup.group.get_many(keys, TIMEOUT).await.expect("few enough");
                 assert!(black_box(answers).iter().flatten().all(|answer| matches!(answer.outcome, Outcome::Hit(_))));
             }
         });
     });
-    asked.len()
+    requested.len()
 }

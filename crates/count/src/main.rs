@@ -22,20 +22,20 @@ use std::{env, hint::black_box, process::ExitCode};
 const REQUESTS: usize = 1_000;
 
 /// A kind of request: prepares a node of so many keys, has the requests [counted], and says how many they were.
-type Path = fn(usize) -> usize;
+type Scenario = fn(usize) -> usize;
 
-const PATHS: &[(&str, Path)] = &[
+const SCENARIOS: &[(&str, Scenario)] = &[
     ("hit", local::hit),
     ("hit-with-ttl", local::hit_with_ttl),
     ("stale-hit", local::stale_hit),
     ("miss", local::miss),
-    ("put", local::put_again),
+    ("put", local::overwrite),
     ("get-many-64", local::get_many),
     ("http-hit", http::hit),
-    ("ask", remote::ask),
-    ("ask-64", remote::ask_many),
-    ("answer", remote::answer),
-    ("answer-64", remote::answer_many),
+    ("ask", remote::request_one),
+    ("ask-64", remote::request_batch),
+    ("answer", remote::serve_one),
+    ("answer-64", remote::serve_batch),
     ("lease-granted", leases::granted),
     ("lease-refused", leases::refused),
     ("claim-all-slots", claims::all_slots),
@@ -45,9 +45,9 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments.as_slice() {
-        [] => PATHS.iter().for_each(|(name, _)| println!("{name}")),
+        [] => SCENARIOS.iter().for_each(|(name, _)| println!("{name}")),
         [name, keys] => {
-            let path = PATHS.iter().find(|(known, _)| known == name);
+            let path = SCENARIOS.iter().find(|(known, _)| known == name);
             let (Some((_, path)), Ok(keys)) = (path, keys.parse()) else {
                 eprintln!("There is no path `{name}`, or `{keys}` is no number of keys.");
                 return ExitCode::from(2);
@@ -63,8 +63,8 @@ fn main() -> ExitCode {
 }
 
 /// Has the instructions of `requests` counted.
-fn counted(requests: &mut dyn FnMut()) {
-    put_freed_memory_in_order();
+fn count_instructions(requests: &mut dyn FnMut()) {
+    consolidate_heap();
     collected(requests);
 }
 
@@ -76,7 +76,7 @@ fn collected(requests: &mut dyn FnMut()) {
 
 /// malloc sorts the memory that was freed when it is next asked for a large piece. How much there is depends on the length of the
 /// environment's variables too, and a request must not be charged for it.
-fn put_freed_memory_in_order() {
+fn consolidate_heap() {
     const LARGE: usize = 1 << 20;
     drop(black_box(Vec::<u8>::with_capacity(LARGE)));
 }

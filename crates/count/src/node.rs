@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use larder_core::{
     Clock, Error, Group, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Member, Members, Moment, Node,
     NodeConfig, PeerClient, Ring, Transport, Value, Version,
-    peer::{Asker, PeerError, PeerWrite},
+    peer::{PeerError, PeerWrite, Requester},
 };
 use tokio::{
     runtime::{Builder, Runtime},
@@ -26,13 +26,13 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 const VALUE_LEN: usize = 100;
 
 /// Keys that the origin loads in one request. It makes filling a node quick.
-const LOADED_TOGETHER: usize = 512;
+const LOAD_BATCH_LEN: usize = 512;
 
 /// Clocks that stand still until they are moved.
 #[derive(Clone, Default)]
-pub(crate) struct StillClock(Arc<AtomicU64>);
+pub(crate) struct ManualClock(Arc<AtomicU64>);
 
-impl StillClock {
+impl ManualClock {
     pub(crate) fn advance(&self, by: Duration) {
         self.0.fetch_add(u64::try_from(by.as_nanos()).expect("a few seconds"), Ordering::Relaxed);
     }
@@ -42,7 +42,7 @@ impl StillClock {
     }
 }
 
-impl Clock for StillClock {
+impl Clock for ManualClock {
     fn now(&self) -> Moment {
         // An hour after the start, so that there is a past.
         Moment::from_nanos(self.nanos()) + Duration::from_secs(3600)
@@ -54,9 +54,9 @@ impl Clock for StillClock {
 }
 
 /// Links of a node that is asked and never asks.
-pub(crate) struct NoLinks;
+pub(crate) struct NullTransport;
 
-impl Transport for NoLinks {
+impl Transport for NullTransport {
     fn name(&self) -> &'static str {
         "none"
     }
@@ -66,9 +66,9 @@ impl Transport for NoLinks {
     }
 }
 
-impl PeerClient for NoLinks {
-    fn ask(self: Arc<Self>, mut asker: Box<dyn Asker>) {
-        asker.answered(Err(unreachable()));
+impl PeerClient for NullTransport {
+    fn send_get(self: Arc<Self>, mut requester: Box<dyn Requester>) {
+        requester.on_response(Err(unreachable()));
     }
 
     fn write(&self, _request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>> {
@@ -93,21 +93,21 @@ impl Loader for ReadyLoader {
     }
 
     fn batch_len_max(&self) -> usize {
-        LOADED_TOGETHER
+        LOAD_BATCH_LEN
     }
 }
 
 /// A node by itself with one group, and the runtime that its requests run on.
-pub(crate) struct Setup {
+pub(crate) struct NodeFixture {
     pub(crate) runtime: Runtime,
-    pub(crate) clock: StillClock,
+    pub(crate) clock: ManualClock,
     pub(crate) group: Group,
 }
 
-impl Setup {
+impl NodeFixture {
     /// A node that is alone.
-    pub(crate) fn alone(config: GroupConfig) -> Self {
-        Self::new("a", config, [Member::new("a", "")], NoLinks)
+    pub(crate) fn standalone(config: GroupConfig) -> Self {
+        Self::new("a", config, [Member::new("a", "")], NullTransport)
     }
 
     pub(crate) fn new(
@@ -117,18 +117,18 @@ impl Setup {
         transport: impl Transport,
     ) -> Self {
         let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
-        Self::on(runtime, name, config, members, transport)
+        Self::with_runtime(runtime, name, config, members, transport)
     }
 
-    pub(crate) fn on(
+    pub(crate) fn with_runtime(
         runtime: Runtime,
         name: &str,
         config: GroupConfig,
         members: impl IntoIterator<Item = Member>,
         transport: impl Transport,
     ) -> Self {
-        let clock = StillClock::default();
-        let config_of_node = NodeConfig {
+        let clock = ManualClock::default();
+        let node_config = NodeConfig {
             name: name.into(),
             http: "".into(),
             ring: Ring::Slots,
@@ -138,7 +138,7 @@ impl Setup {
             transport: Arc::new(transport),
         };
         let members = Members::new(members).expect("members that can be");
-        let node = Node::new(config_of_node, members).expect("addresses that can be");
+        let node = Node::new(node_config, members).expect("addresses that can be");
         let group = node.open_group(GROUP, config, Some(Arc::new(ReadyLoader))).expect("settings that can be");
         Self { runtime, clock, group }
     }
@@ -146,7 +146,7 @@ impl Setup {
     /// Has the node load these keys, so that it holds them.
     pub(crate) fn fill(&self, keys: &[String]) {
         self.runtime.block_on(async {
-            for keys in keys.chunks(LOADED_TOGETHER) {
+            for keys in keys.chunks(LOAD_BATCH_LEN) {
                 let answers = self.group.get_many(keys, TIMEOUT).await.expect("few enough");
                 assert!(answers.iter().all(Result::is_ok), "the origin has all keys");
             }
@@ -160,7 +160,7 @@ pub(crate) fn keys(first: usize, count: usize) -> Vec<String> {
 }
 
 /// So many of the keys, all over them.
-pub(crate) fn spread(keys: &[String], count: usize) -> Vec<&String> {
+pub(crate) fn sample_evenly(keys: &[String], count: usize) -> Vec<&String> {
     keys.iter().step_by((keys.len() / count).max(1)).take(count).collect()
 }
 

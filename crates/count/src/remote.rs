@@ -24,50 +24,58 @@ use tokio::{
 };
 
 use crate::{
-    REQUESTS, counted,
-    node::{Setup, TIMEOUT, keys, spread},
+    REQUESTS, count_instructions,
+    node::{NodeFixture, TIMEOUT, keys, sample_evenly},
 };
 
 /// Keys that are asked for at the same time, and so travel in one frame.
-const MANY: usize = 64;
+const BATCH_LEN: usize = 64;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Side {
-    Asks,
-    Answers,
+enum MeasuredSide {
+    Requester,
+    Owner,
 }
 
-pub(crate) fn ask(keys: usize) -> usize {
-    between_nodes(keys, 1, Side::Asks)
+pub(crate) fn request_one(keys: usize) -> usize {
+    measure_remote_gets(keys, 1, MeasuredSide::Requester)
 }
 
-pub(crate) fn ask_many(keys: usize) -> usize {
-    between_nodes(keys, MANY, Side::Asks)
+pub(crate) fn request_batch(keys: usize) -> usize {
+    measure_remote_gets(keys, BATCH_LEN, MeasuredSide::Requester)
 }
 
-pub(crate) fn answer(keys: usize) -> usize {
-    between_nodes(keys, 1, Side::Answers)
+pub(crate) fn serve_one(keys: usize) -> usize {
+    measure_remote_gets(keys, 1, MeasuredSide::Owner)
 }
 
-pub(crate) fn answer_many(keys: usize) -> usize {
-    between_nodes(keys, MANY, Side::Answers)
+pub(crate) fn serve_batch(keys: usize) -> usize {
+    measure_remote_gets(keys, BATCH_LEN, MeasuredSide::Owner)
 }
 
-fn between_nodes(count: usize, at_once: usize, side: Side) -> usize {
+fn measure_remote_gets(count: usize, batch_len: usize, side: MeasuredSide) -> usize {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port on loopback");
     let address = listener.local_addr().expect("a port on loopback").to_string();
     let members = [Member { weight: 0, ..Member::new("asker", "127.0.0.1:1") }, Member::new("owner", address)];
-    let turns = Turns::new();
-    let node = |name| Setup::on(turns.runtime(), name, GroupConfig::default(), members.clone(), GrpcTransport::new());
-    let (asker, owner) = (node("asker"), node("owner"));
+    let lockstep = Lockstep::new();
+    let node = |name| {
+        NodeFixture::with_runtime(
+            lockstep.runtime(),
+            name,
+            GroupConfig::default(),
+            members.clone(),
+            GrpcTransport::new(),
+        )
+    };
+    let (requester, owner) = (node("asker"), node("owner"));
     let keys = keys(0, count + 1);
-    turns.take(|| owner.fill(&keys));
+    lockstep.run(|| owner.fill(&keys));
     let (first, keys) = keys.split_last().expect("one more than were wanted");
-    let asked = spread(keys, REQUESTS / at_once * at_once);
-    let ask = || {
-        asker.runtime.block_on(async {
-            for keys in asked.chunks(at_once) {
-                let answers = join_all(keys.iter().map(|key| asker.group.get(key, TIMEOUT))).await;
+    let requested = sample_evenly(keys, REQUESTS / batch_len * batch_len);
+    let send_gets = || {
+        requester.runtime.block_on(async {
+            for keys in requested.chunks(batch_len) {
+                let answers = join_all(keys.iter().map(|key| requester.group.get(key, TIMEOUT))).await;
                 answers.into_iter().for_each(|answer| drop(black_box(answer.expect("the owner has it"))));
             }
         });
@@ -76,44 +84,44 @@ fn between_nodes(count: usize, at_once: usize, side: Side) -> usize {
     let (begin, begun) = oneshot::channel();
     let (end, ended) = oneshot::channel();
     thread::scope(|scope| {
-        scope.spawn(|| answer_until(owner, &turns, listener, begun, &ready, ended, side));
+        scope.spawn(|| run_owner(owner, &lockstep, listener, begun, &ready, ended, side));
         // Connects them.
-        turns.take(|| asker.runtime.block_on(asker.group.get(first, TIMEOUT))).expect("the owner has it");
+        lockstep.run(|| requester.runtime.block_on(requester.group.get(first, TIMEOUT))).expect("the owner has it");
         begin.send(()).expect("the owner is there");
         is_ready.recv().expect("the owner is there");
-        if side == Side::Asks {
-            counted(&mut || ask());
+        if side == MeasuredSide::Requester {
+            count_instructions(&mut || send_gets());
         } else {
-            ask();
+            send_gets();
         }
         end.send(()).expect("the owner is there");
     });
-    asked.len()
+    requested.len()
 }
 
 /// Answers the other node. What is asked between `begun` and `ended` is counted if this side is.
-fn answer_until(
-    owner: Setup,
-    turns: &Turns,
+fn run_owner(
+    owner: NodeFixture,
+    lockstep: &Lockstep,
     listener: TcpListener,
     begun: oneshot::Receiver<()>,
     ready: &Sender<()>,
     ended: oneshot::Receiver<()>,
-    side: Side,
+    side: MeasuredSide,
 ) {
-    let Setup { runtime, group, .. } = owner;
+    let NodeFixture { runtime, group, .. } = owner;
     listener.set_nonblocking(true).expect("a listener that can wait");
     let listener = {
         let _entered = runtime.enter();
         tokio::net::TcpListener::from_std(listener).expect("a listener")
     };
     let node = group.node();
-    let mut served = pin!(serve(listener, node.service(Protocol::Grpc), node.standing().clone(), pending()));
-    turns.take(|| drop(runtime.block_on(select(&mut served, begun))));
-    let mut answer = Some(|| turns.take(|| drop(runtime.block_on(select(&mut served, ended)))));
+    let mut served = pin!(serve(listener, node.service(Protocol::Grpc), node.identity().clone(), pending()));
+    lockstep.run(|| drop(runtime.block_on(select(&mut served, begun))));
+    let mut answer = Some(|| lockstep.run(|| drop(runtime.block_on(select(&mut served, ended)))));
     ready.send(()).expect("the asker waits");
     let mut answer = || answer.take().into_iter().for_each(|answer| answer());
-    if side == Side::Answers { counted(&mut answer) } else { answer() }
+    if side == MeasuredSide::Owner { count_instructions(&mut answer) } else { answer() }
 }
 
 /// Has two threads take turns: one goes on when the other has nothing left to do. So each node reads what the other has written in the same
@@ -121,35 +129,35 @@ fn answer_until(
 ///
 /// A turn is a byte that goes through a socket: a lock would take more instructions when it has to be waited for.
 #[derive(Clone)]
-struct Turns(Arc<(UnixStream, UnixStream)>);
+struct Lockstep(Arc<(UnixStream, UnixStream)>);
 
 /// Ends the turn, in a panic too, so that the other thread does not wait for ever.
-struct Turn<'a>(&'a Turns);
+struct LockstepGuard<'a>(&'a Lockstep);
 
-impl Drop for Turn<'_> {
+impl Drop for LockstepGuard<'_> {
     fn drop(&mut self) {
-        self.0.end();
+        self.0.release();
     }
 }
 
-impl Turns {
+impl Lockstep {
     fn new() -> Self {
-        let turns = Self(Arc::new(UnixStream::pair().expect("a pair of sockets")));
-        turns.end();
-        turns
+        let lockstep = Self(Arc::new(UnixStream::pair().expect("a pair of sockets")));
+        lockstep.release();
+        lockstep
     }
 
-    fn begin(&self) {
+    fn acquire(&self) {
         (&self.0.1).read_exact(&mut [0]).expect("both ends are here");
     }
 
-    fn end(&self) {
+    fn release(&self) {
         (&self.0.0).write_all(&[0]).expect("both ends are here");
     }
 
-    fn take<R>(&self, work: impl FnOnce() -> R) -> R {
-        self.begin();
-        let _turn = Turn(self);
+    fn run<R>(&self, work: impl FnOnce() -> R) -> R {
+        self.acquire();
+        let _turn = LockstepGuard(self);
         work()
     }
 
@@ -157,7 +165,7 @@ impl Turns {
     fn runtime(&self) -> Runtime {
         let (ending, beginning) = (self.clone(), self.clone());
         let mut builder = Builder::new_current_thread();
-        builder.enable_all().on_thread_park(move || ending.end()).on_thread_unpark(move || beginning.begin());
+        builder.enable_all().on_thread_park(move || ending.release()).on_thread_unpark(move || beginning.acquire());
         builder.build().expect("a runtime")
     }
 }

@@ -23,9 +23,9 @@ use futures_util::future::BoxFuture;
 use larder::{
     Change, Group, GroupConfig, Key, Store, SystemClock, Update, UpdateError, Value, Version,
     core::{
-        behind::{Place, Record},
+        behind::{Record, RecordKey},
         testing::needs::needs,
-        version::Reading,
+        version::HybridTime,
     },
     loader_fn,
     origin::{
@@ -36,38 +36,38 @@ use larder::{
     },
 };
 use larder_bench::Scaled;
-use support::{Cluster, GROUP, Rounds, TIMEOUT, VALUE_LEN, key, median, middle, value};
+use support::{Cluster, GROUP, Rounds, TIMEOUT, VALUE_LEN, key, median, median_duration, value};
 use tempfile::TempDir;
 use tokio::{runtime::Runtime, task::JoinSet};
 
 const ROUNDS: Scaled<usize> = Scaled::new(7, 1);
 const PUTS: Scaled<usize> = Scaled::new(300, 20);
 const CALLERS: usize = 64;
-const CALLERS_FOR: Scaled<Duration> = Scaled::new(Duration::from_secs(2), Duration::from_millis(100));
+const RUN_DURATION: Scaled<Duration> = Scaled::new(Duration::from_secs(2), Duration::from_millis(100));
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 
 /// Keys from here on are not measured.
-const ELSEWHERE: u64 = 1 << 40;
+const WARM_UP_KEY_START: u64 = 1 << 40;
 
 /// So many puts are done before anything is measured, which comes to keys of most slots.
-const WRITTEN_FIRST: Scaled<u64> = Scaled::new(1_000, 20);
+const WARM_UP_PUTS: Scaled<u64> = Scaled::new(1_000, 20);
 
 /// Longer than it takes to fill a journal.
-const NOT_YET: Duration = Duration::from_secs(3_600);
-const FLUSHED: Scaled<usize> = Scaled::new(20_000, 500);
+const LONG_WRITE_DELAY: Duration = Duration::from_secs(3_600);
+const FLUSH_RECORDS: Scaled<usize> = Scaled::new(20_000, 500);
 const FLUSH_ROUNDS: Scaled<usize> = Scaled::new(5, 1);
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// What is measured, and its name.
-type Part = (&'static str, fn(&Runtime));
+type Benchmark = (&'static str, fn(&Runtime));
 
 fn main() {
-    let asked: Vec<String> = env::args().skip(1).filter(|argument| !argument.starts_with("--")).collect();
-    let is_asked = |part: &str| asked.is_empty() || asked.iter().any(|asked| asked == part);
+    let selected: Vec<String> = env::args().skip(1).filter(|argument| !argument.starts_with("--")).collect();
+    let is_selected = |part: &str| selected.is_empty() || selected.iter().any(|selected| selected == part);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let parts: [Part; 3] = [("put", put), ("callers", callers), ("flush", flush)];
+    let parts: [Benchmark; 3] = [("put", put), ("callers", callers), ("flush", flush)];
     for (name, part) in parts {
-        if is_asked(name) {
+        if is_selected(name) {
             part(&runtime);
         }
     }
@@ -76,22 +76,26 @@ fn main() {
 // One caller
 
 fn put(runtime: &Runtime) {
-    let bench = runtime.block_on(Bench::start(3, WRITE_DELAY, || Open));
-    let folder = tempfile::tempdir().unwrap();
-    let journal = runtime.block_on(open_journal(folder.path()));
-    let keys: Vec<String> = bench.cluster.keys_of(1).take(PUTS.get()).collect();
+    let bench = runtime.block_on(Bench::start(3, WRITE_DELAY, || NullStore));
+    let dir = tempfile::tempdir().unwrap();
+    let journal = runtime.block_on(open_journal(dir.path()));
+    let keys: Vec<String> = bench.cluster.keys_owned_by(1).take(PUTS.get()).collect();
     let mut rounds = Rounds::new();
     for round in 0..ROUNDS.get() {
-        let figures = runtime.block_on(async {
-            let (asker, keys, journal) = (bench.groups[0].clone(), keys.clone(), journal.clone());
+        let samples = runtime.block_on(async {
+            let (requester, keys, journal) = (bench.groups[0].clone(), keys.clone(), journal.clone());
             // On a thread of the runtime, where a program's tasks are.
             let measured = tokio::spawn(async move {
-                [commits(&journal, round).await, gets(&asker, &keys).await, puts(&asker, &keys).await]
+                [
+                    commit_latency(&journal, round).await,
+                    get_latency(&requester, &keys).await,
+                    put_latency(&requester, &keys).await,
+                ]
             });
-            measured.await.unwrap().map(|took| took.as_secs_f64() * 1e6)
+            measured.await.unwrap().map(|elapsed| elapsed.as_secs_f64() * 1e6)
         });
-        let [commit, hop, _] = figures;
-        rounds.add([commit, hop, figures[2], 3.0 * commit + hop]);
+        let [commit, hop, _] = samples;
+        rounds.add([commit, hop, samples[2], 3.0 * commit + hop]);
     }
     println!("\nA put that is acknowledged from two disks, asked of a node that has nothing of the key, {VALUE_LEN} B");
     println!(
@@ -105,37 +109,37 @@ fn put(runtime: &Runtime) {
 }
 
 /// What one commit to a journal takes that nobody else writes to.
-async fn commits(journal: &Journal, round: usize) -> Duration {
-    let mut taken = Vec::with_capacity(PUTS.get());
+async fn commit_latency(journal: &Journal, round: usize) -> Duration {
+    let mut latencies = Vec::with_capacity(PUTS.get());
     for number in 0..PUTS.get() {
-        let reading = Reading::from_bits((round * PUTS.get() + number + 1) as u64);
-        let place = Place::new(GROUP, Key::new(key(number as u64)).unwrap());
-        let record = Record::new(place.at(Version::new(reading, 1)), Change::Put(value()));
+        let timestamp = HybridTime::from_bits((round * PUTS.get() + number + 1) as u64);
+        let place = RecordKey::new(GROUP, Key::new(key(number as u64)).unwrap());
+        let record = Record::new(place.at(Version::new(timestamp, 1)), Change::Put(value()));
         let started = Instant::now();
         journal.append(record).await.unwrap();
-        taken.push(started.elapsed());
+        latencies.push(started.elapsed());
     }
-    middle(taken)
+    median_duration(latencies)
 }
 
-async fn gets(asker: &Group, keys: &[String]) -> Duration {
-    let mut taken = Vec::with_capacity(keys.len());
+async fn get_latency(requester: &Group, keys: &[String]) -> Duration {
+    let mut latencies = Vec::with_capacity(keys.len());
     for key in keys {
         let started = Instant::now();
-        asker.get(key).await.unwrap();
-        taken.push(started.elapsed());
+        requester.get(key).await.unwrap();
+        latencies.push(started.elapsed());
     }
-    middle(taken)
+    median_duration(latencies)
 }
 
-async fn puts(asker: &Group, keys: &[String]) -> Duration {
-    let mut taken = Vec::with_capacity(keys.len());
+async fn put_latency(requester: &Group, keys: &[String]) -> Duration {
+    let mut latencies = Vec::with_capacity(keys.len());
     for key in keys {
         let started = Instant::now();
-        asker.put(key, value()).await.unwrap();
-        taken.push(started.elapsed());
+        requester.put(key, value()).await.unwrap();
+        latencies.push(started.elapsed());
     }
-    middle(taken)
+    median_duration(latencies)
 }
 
 // Many callers
@@ -145,18 +149,18 @@ fn callers(runtime: &Runtime) {
         "\n{CALLERS} callers that put keys of all nodes, {VALUE_LEN} B; what is flushed meanwhile is counted with it"
     );
     for nodes in [1, 3] {
-        let bench = runtime.block_on(Bench::start(nodes, WRITE_DELAY, || Open));
+        let bench = runtime.block_on(Bench::start(nodes, WRITE_DELAY, || NullStore));
         let (mut rates, mut shares, mut busiest) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..ROUNDS.get() {
             let before = bench.stats();
-            let (puts, took) = runtime.block_on(put_for(&bench.groups[0]));
+            let (puts, elapsed) = runtime.block_on(run_concurrent_puts(&bench.groups[0]));
             let done: Vec<JournalStats> = bench.stats();
             let commits = done.iter().zip(&before).map(|(done, before)| (done.commits - before.commits) as f64);
             // Each put is in two journals, where there are two.
             let records = done.iter().zip(&before).map(|(done, before)| done.records_written - before.records_written);
             busiest.extend(records.zip(commits.clone()).map(|(records, commits)| records as f64 / commits));
             shares.push(puts as f64 / commits.sum::<f64>() * nodes.min(2) as f64);
-            rates.push(puts as f64 / took.as_secs_f64());
+            rates.push(puts as f64 / elapsed.as_secs_f64());
         }
         let least = busiest.into_iter().fold(f64::INFINITY, f64::min);
         println!(
@@ -168,7 +172,7 @@ fn callers(runtime: &Runtime) {
 }
 
 /// How much is put, in which time.
-async fn put_for(group: &Group) -> (u64, Duration) {
+async fn run_concurrent_puts(group: &Group) -> (u64, Duration) {
     let started = Instant::now();
     let mut callers = JoinSet::new();
     for caller in 0..CALLERS {
@@ -176,7 +180,7 @@ async fn put_for(group: &Group) -> (u64, Duration) {
         callers.spawn(async move {
             let mut rng = fastrand::Rng::with_seed(caller as u64);
             let mut done = 0;
-            while started.elapsed() < CALLERS_FOR.get() {
+            while started.elapsed() < RUN_DURATION.get() {
                 group.put(key(rng.u64(..10_000)), value()).await.unwrap();
                 done += 1;
             }
@@ -189,7 +193,10 @@ async fn put_for(group: &Group) -> (u64, Duration) {
 // Flushing
 
 fn flush(runtime: &Runtime) {
-    println!("\n{} changes of {VALUE_LEN} B that are flushed, beside a loop of batches of the same", FLUSHED.get());
+    println!(
+        "\n{} changes of {VALUE_LEN} B that are flushed, beside a loop of batches of the same",
+        FLUSH_RECORDS.get()
+    );
     flush_to::<Sqlite>(runtime);
     if needs("postgres") {
         flush_to::<Postgres>(runtime);
@@ -202,7 +209,7 @@ fn flush_to<O: Origin>(runtime: &Runtime) {
         let mut rounds = Rounds::new();
         for _ in 0..FLUSH_ROUNDS.get() {
             let (plain, behind) = (O::start(), O::start());
-            rounds.add([runtime.block_on(plain_loop(&plain)), runtime.block_on(flushed(&behind, nodes))]);
+            rounds.add([runtime.block_on(direct_write_rate(&plain)), runtime.block_on(flush_rate(&behind, nodes))]);
         }
         println!(
             "{:<21} {nodes} nodes   a second: loop {:.0}, flushed {:.0}   flushed / loop {}",
@@ -215,18 +222,18 @@ fn flush_to<O: Origin>(runtime: &Runtime) {
 }
 
 /// Changes a second.
-async fn plain_loop(origin: &impl Origin) -> f64 {
+async fn direct_write_rate(origin: &impl Origin) -> f64 {
     let store = origin.store();
     let deadline = tokio::time::Instant::now() + FLUSH_TIME_MAX;
     let update = |number: usize| Update {
         key: Key::new(key(number as u64)).unwrap(),
         change: Change::Put(value()),
-        version: Version::new(Reading::from_bits(number as u64 + 1), 1),
+        version: Version::new(HybridTime::from_bits(number as u64 + 1), 1),
         idempotency_key: None,
         deadline,
     };
     // As most programs do that write behind, neither in the order of keys.
-    let mut numbers: Vec<usize> = (0..FLUSHED.get()).collect();
+    let mut numbers: Vec<usize> = (0..FLUSH_RECORDS.get()).collect();
     fastrand::Rng::with_seed(1).shuffle(&mut numbers);
     let batches = numbers.chunks(store.update_batch_len_max());
     let batches: Vec<Vec<Update>> = batches.map(|numbers| numbers.iter().copied().map(update).collect()).collect();
@@ -234,13 +241,13 @@ async fn plain_loop(origin: &impl Origin) -> f64 {
     for batch in batches {
         assert!(store.update_many(batch).await.iter().all(Result::is_ok));
     }
-    FLUSHED.get() as f64 / started.elapsed().as_secs_f64()
+    FLUSH_RECORDS.get() as f64 / started.elapsed().as_secs_f64()
 }
 
 /// Changes a second.
-async fn flushed(origin: &impl Origin, nodes: usize) -> f64 {
-    let bench = Bench::start(nodes, NOT_YET, || origin.store()).await;
-    let mut keys: Vec<String> = bench.cluster.keys_of(0).take(FLUSHED.get()).collect();
+async fn flush_rate(origin: &impl Origin, nodes: usize) -> f64 {
+    let bench = Bench::start(nodes, LONG_WRITE_DELAY, || origin.store()).await;
+    let mut keys: Vec<String> = bench.cluster.keys_owned_by(0).take(FLUSH_RECORDS.get()).collect();
     fastrand::Rng::with_seed(1).shuffle(&mut keys);
     let keys: Arc<[String]> = keys.into();
     let mut callers = JoinSet::new();
@@ -254,11 +261,11 @@ async fn flushed(origin: &impl Origin, nodes: usize) -> f64 {
     }
     callers.join_all().await;
     let pending = bench.groups[0].core().record_stats().unwrap().pending;
-    assert!(pending >= FLUSHED.get() as u64, "{pending}");
+    assert!(pending >= FLUSH_RECORDS.get() as u64, "{pending}");
     let started = Instant::now();
     assert_eq!(bench.journals[0].flush_all(FLUSH_TIME_MAX).await, 0);
-    let took = started.elapsed();
-    pending as f64 / took.as_secs_f64()
+    let elapsed = started.elapsed();
+    pending as f64 / elapsed.as_secs_f64()
 }
 
 /// What is flushed to: a table that is empty at first, and takes no older version.
@@ -275,7 +282,7 @@ const DELETE: &str = "DELETE FROM users WHERE id = $1 AND version <= $3";
 
 /// In a file that is synced as usual.
 struct Sqlite {
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Origin for Sqlite {
@@ -283,17 +290,17 @@ impl Origin for Sqlite {
     type Store = SqliteOrigin;
 
     fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let database = rusqlite::Connection::open(folder.path().join("users.db")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let database = rusqlite::Connection::open(dir.path().join("users.db")).unwrap();
         let sql = "PRAGMA journal_mode = WAL; CREATE TABLE users (id TEXT PRIMARY KEY, body TEXT, version TEXT) WITHOUT ROWID";
         database.execute_batch(sql).unwrap();
-        Self { folder }
+        Self { dir }
     }
 
     fn store(&self) -> SqliteOrigin {
         let newer = "ON CONFLICT DO UPDATE SET body = excluded.body, version = excluded.version WHERE excluded.version >= version";
         let many = "INSERT INTO users SELECT value, $2 ->> key, $3 ->> key FROM json_each($1) WHERE true";
-        let path = self.folder.path().join("users.db").display().to_string();
+        let path = self.dir.path().join("users.db").display().to_string();
         let config = SqliteConfig::new(path, SELECT).upsert(format!("{UPSERT} {newer}")).delete(DELETE);
         SqliteOrigin::open(config.upsert_many(format!("{many} {newer}"))).unwrap()
     }
@@ -349,16 +356,16 @@ struct Bench {
     cluster: Cluster,
     groups: Vec<Group>,
     journals: Vec<Behind>,
-    _folders: Vec<TempDir>,
+    _dirs: Vec<TempDir>,
 }
 
 impl Bench {
     async fn start<S: Store>(count: usize, write_delay: Duration, store: impl Fn() -> S) -> Self {
-        let (mut folders, mut journals) = (Vec::new(), Vec::new());
+        let (mut dirs, mut journals) = (Vec::new(), Vec::new());
         for _ in 0..count {
-            let folder = tempfile::tempdir().unwrap();
-            journals.push(Behind::open(folder.path(), JournalConfig::default(), SystemClock).await.unwrap());
-            folders.push(folder);
+            let dir = tempfile::tempdir().unwrap();
+            journals.push(Behind::open(dir.path(), JournalConfig::default(), SystemClock).await.unwrap());
+            dirs.push(dir);
         }
         let cluster = Cluster::start(count, |place, node| node.journal(journals[place].clone())).await;
         let config = GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() };
@@ -366,21 +373,25 @@ impl Bench {
             .nodes
             .iter()
             .map(|node| {
-                let nothing = loader_fn(|_| async { Ok::<Option<Value>, Infallible>(None) });
-                node.group(GROUP, nothing).config(config.clone()).write_behind(store(), write_delay).open().unwrap()
+                let empty_loader = loader_fn(|_| async { Ok::<Option<Value>, Infallible>(None) });
+                node.group(GROUP, empty_loader)
+                    .config(config.clone())
+                    .write_behind(store(), write_delay)
+                    .open()
+                    .unwrap()
             })
             .collect();
-        let bench = Self { cluster, groups, journals, _folders: folders };
-        bench.comes_to_write().await;
+        let bench = Self { cluster, groups, journals, _dirs: dirs };
+        bench.wait_until_writable().await;
         bench
     }
 
     /// Slots are not written at once: members have to be heard first.
-    async fn comes_to_write(&self) {
-        let until = Instant::now() + TIMEOUT;
-        for number in 0..WRITTEN_FIRST.get() {
-            while let Err(error) = self.groups[0].put(key(ELSEWHERE + number), value()).await {
-                assert!(Instant::now() < until, "nothing can be written: {error}");
+    async fn wait_until_writable(&self) {
+        let deadline = Instant::now() + TIMEOUT;
+        for number in 0..WARM_UP_PUTS.get() {
+            while let Err(error) = self.groups[0].put(key(WARM_UP_KEY_START + number), value()).await {
+                assert!(Instant::now() < deadline, "nothing can be written: {error}");
             }
         }
     }
@@ -390,14 +401,14 @@ impl Bench {
     }
 }
 
-async fn open_journal(folder: &Path) -> Journal {
-    Journal::open(DiskStorage::new(path_in(folder)), JournalConfig::default(), SystemClock).await.unwrap()
+async fn open_journal(dir: &Path) -> Journal {
+    Journal::open(DiskStorage::new(path_in(dir)), JournalConfig::default(), SystemClock).await.unwrap()
 }
 
 /// An origin that takes everything at once.
-struct Open;
+struct NullStore;
 
-impl Store for Open {
+impl Store for NullStore {
     fn update(&self, _: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
         Box::pin(async { Ok(()) })
     }

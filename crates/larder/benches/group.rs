@@ -14,8 +14,8 @@ use larder::{
     core::{
         Moment,
         placement::Slot,
-        store::{Inserted, Meta, Store, StoreConfig, Tier},
-        version::Reading,
+        store::{Inserted, MemoryStore, Meta, StoreConfig, Tier},
+        version::HybridTime,
     },
     loader_fn,
 };
@@ -30,20 +30,21 @@ const CAPACITY: ByteSize = ByteSize::mib(256);
 fn main() {
     let keys: Vec<String> = (0..KEYS.get()).map(|index| format!("user:{index:015}")).collect();
     let zipf = Keys::new(Distribution::Zipf { exponent: 0.99 }, KEYS.get(), 1);
-    let asked: Vec<&[u8]> = zipf.take(GETS.get()).map(|index| keys[index as usize].as_bytes()).collect();
+    let requests: Vec<&[u8]> = zipf.take(GETS.get()).map(|index| keys[index as usize].as_bytes()).collect();
 
     let store = filled_store(&keys);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (_node, group) = runtime.block_on(filled_group(&keys));
 
     let now = Moment::from_nanos(1);
-    let mut bare = || per_get(|| asked.iter().for_each(|key| drop(black_box(store.get(key, now).unwrap()))));
+    let mut bare = || nanos_per_get(|| requests.iter().for_each(|key| drop(black_box(store.get(key, now).unwrap()))));
     let clock = SystemClock;
-    let mut timed = || per_get(|| asked.iter().for_each(|key| drop(black_box(store.get(key, clock.now()).unwrap()))));
+    let mut timed =
+        || nanos_per_get(|| requests.iter().for_each(|key| drop(black_box(store.get(key, clock.now()).unwrap()))));
     let mut hit = || {
-        per_get(|| {
+        nanos_per_get(|| {
             runtime.block_on(async {
-                for key in &asked {
+                for key in &requests {
                     drop(black_box(group.get(key).await.unwrap()));
                 }
             });
@@ -61,7 +62,7 @@ fn main() {
     assert_eq!(misses, KEYS.get(), "after the group was filled, only hits were to be measured");
 }
 
-fn per_get(gets: impl FnOnce()) -> f64 {
+fn nanos_per_get(gets: impl FnOnce()) -> f64 {
     let started = Instant::now();
     gets();
     started.elapsed().as_nanos() as f64 / GETS.get() as f64
@@ -71,14 +72,14 @@ fn value(key: &[u8]) -> Value {
     key.iter().copied().cycle().take(VALUE_LEN).collect::<Vec<u8>>().into()
 }
 
-fn filled_store(keys: &[String]) -> Store {
-    let store = Store::new(StoreConfig { capacity_bytes: CAPACITY.as_u64(), ..StoreConfig::default() });
+fn filled_store(keys: &[String]) -> MemoryStore {
+    let store = MemoryStore::new(StoreConfig { capacity_bytes: CAPACITY.as_u64(), ..StoreConfig::default() });
     for key in keys {
         let meta = Meta {
             slot: Slot::of("users", key.as_bytes()),
             tier: Tier::Main,
             version: Version::ZERO,
-            load_start: Reading::default(),
+            load_start: HybridTime::default(),
             fresh_until: Moment::NEVER,
             keep_until: Moment::NEVER,
         };

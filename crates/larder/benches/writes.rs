@@ -33,15 +33,15 @@ use tokio::{
     time::{MissedTickBehavior, interval, timeout},
 };
 
-use support::{Cluster, GROUP, Rounds, TIMEOUT, VALUE_LEN, key, median, middle, value};
+use support::{Cluster, GROUP, Rounds, TIMEOUT, VALUE_LEN, key, median, median_duration, value};
 
 const ROUNDS: Scaled<usize> = Scaled::new(7, 1);
 
 /// Keys that one node owns and another asks for.
 const KEYS: Scaled<usize> = Scaled::new(10_000, 500);
-const OPS_OF_ONE: Scaled<usize> = Scaled::new(5_000, 100);
+const SINGLE_CALLER_OPS: Scaled<usize> = Scaled::new(5_000, 100);
 const CALLERS: usize = 64;
-const CALLERS_FOR: Scaled<Duration> = Scaled::new(Duration::from_millis(750), Duration::from_millis(50));
+const RUN_DURATION: Scaled<Duration> = Scaled::new(Duration::from_millis(750), Duration::from_millis(50));
 
 const HOT_PUTS: Scaled<usize> = Scaled::new(300, 5);
 
@@ -49,28 +49,28 @@ const TAGGED: Scaled<usize> = Scaled::new(1_000_000, 5_000);
 const TAG: &[u8] = b"all";
 const INVALIDATIONS: Scaled<usize> = Scaled::new(20, 3);
 /// One in so many of the tagged entries is looked at before and after.
-const LOOKED_AT: usize = 1_009;
+const SAMPLE_STRIDE: usize = 1_009;
 
 const FLASH_KEYS: u64 = 100_000;
 const FLASH_ROUNDS: Scaled<usize> = Scaled::new(5, 1);
 const FLASH_CALLERS: usize = 16;
 /// Each caller asks once in this time: 4,000 gets a second and node.
-const FLASH_EVERY: Duration = Duration::from_millis(4);
+const FLASH_INTERVAL: Duration = Duration::from_millis(4);
 const FLASH_STEP: Duration = Duration::from_millis(500);
 const FLASH_STEPS: Scaled<usize> = Scaled::new(8, 2);
 /// Times the mean of the nodes.
-const FLASH_BAR: f64 = 1.5;
+const FLASH_THRESHOLD: f64 = 1.5;
 
 /// What is measured, and its name.
-type Part = (&'static str, fn(&Runtime));
+type Benchmark = (&'static str, fn(&Runtime));
 
 fn main() {
-    let asked: Vec<String> = env::args().skip(1).filter(|argument| !argument.starts_with("--")).collect();
-    let is_asked = |part: &str| asked.is_empty() || asked.iter().any(|asked| asked == part);
+    let selected: Vec<String> = env::args().skip(1).filter(|argument| !argument.starts_with("--")).collect();
+    let is_selected = |part: &str| selected.is_empty() || selected.iter().any(|selected| selected == part);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let parts: [Part; 5] = [("put", put), ("hot", hot), ("flash", flash), ("reads", reads), ("tag", tag)];
+    let parts: [Benchmark; 5] = [("put", put), ("hot", hot), ("flash", flash), ("reads", reads), ("tag", tag)];
     for (name, part) in parts {
-        if is_asked(name) {
+        if is_selected(name) {
             part(&runtime);
         }
     }
@@ -94,10 +94,10 @@ impl Op {
 }
 
 fn put(runtime: &Runtime) {
-    let (_cluster, asker, keys) = runtime.block_on(async {
+    let (_cluster, requester, keys) = runtime.block_on(async {
         let cluster = Cluster::start(3, |_, node| node).await;
         let groups = plain_groups(&cluster, &GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() });
-        let keys: Arc<[String]> = cluster.keys_of(1).take(KEYS.get()).collect();
+        let keys: Arc<[String]> = cluster.keys_owned_by(1).take(KEYS.get()).collect();
         for key in &*keys {
             groups[0].put(key, value()).await.unwrap();
         }
@@ -105,8 +105,8 @@ fn put(runtime: &Runtime) {
     });
     let mut rounds = Rounds::new();
     for _ in 0..ROUNDS.get() {
-        let p50 = |op| runtime.block_on(p50_of_one(op, &asker, &keys)).as_secs_f64() * 1e6;
-        let rate = |op| runtime.block_on(rate_of_many(op, &asker, &keys));
+        let p50 = |op| runtime.block_on(single_caller_p50(op, &requester, &keys)).as_secs_f64() * 1e6;
+        let rate = |op| runtime.block_on(concurrent_rate(op, &requester, &keys));
         rounds.add([p50(Op::Get), p50(Op::Put), rate(Op::Get), rate(Op::Put)]);
     }
     println!(
@@ -118,34 +118,34 @@ fn put(runtime: &Runtime) {
     println!("get / put               {}", rounds.ratio(2, 3));
 }
 
-async fn p50_of_one(op: Op, asker: &Group, keys: &Arc<[String]>) -> Duration {
-    let (asker, keys) = (asker.clone(), keys.clone());
+async fn single_caller_p50(op: Op, requester: &Group, keys: &Arc<[String]>) -> Duration {
+    let (requester, keys) = (requester.clone(), keys.clone());
     // On a thread of the runtime, where a program's tasks are.
-    let asking = tokio::spawn(async move {
+    let task = tokio::spawn(async move {
         let (mut order, value) = (Keys::new(Distribution::Uniform, keys.len() as u64, 1), value());
-        let mut taken = Vec::with_capacity(OPS_OF_ONE.get());
-        for _ in 0..OPS_OF_ONE.get() {
+        let mut latencies = Vec::with_capacity(SINGLE_CALLER_OPS.get());
+        for _ in 0..SINGLE_CALLER_OPS.get() {
             let key = &keys[order.draw() as usize];
             let started = Instant::now();
-            op.run(&asker, key, &value).await;
-            taken.push(started.elapsed());
+            op.run(&requester, key, &value).await;
+            latencies.push(started.elapsed());
         }
-        taken
+        latencies
     });
-    middle(asking.await.unwrap())
+    median_duration(task.await.unwrap())
 }
 
 /// Operations a second.
-async fn rate_of_many(op: Op, asker: &Group, keys: &Arc<[String]>) -> f64 {
+async fn concurrent_rate(op: Op, requester: &Group, keys: &Arc<[String]>) -> f64 {
     let mut callers = JoinSet::new();
     let started = Instant::now();
     for caller in 0..CALLERS {
-        let (asker, keys) = (asker.clone(), keys.clone());
+        let (requester, keys) = (requester.clone(), keys.clone());
         callers.spawn(async move {
             let (mut order, value) = (Keys::new(Distribution::Uniform, keys.len() as u64, caller as u64), value());
             let mut done = 0_u64;
-            while started.elapsed() < CALLERS_FOR.get() {
-                op.run(&asker, &keys[order.draw() as usize], &value).await;
+            while started.elapsed() < RUN_DURATION.get() {
+                op.run(&requester, &keys[order.draw() as usize], &value).await;
                 done += 1;
             }
             done
@@ -161,30 +161,30 @@ fn hot(runtime: &Runtime) {
     runtime.block_on(async {
         let cluster = Cluster::start(3, |_, node| node).await;
         let groups = plain_groups(&cluster, &GroupConfig::default());
-        let keys: Vec<String> = cluster.keys_of(1).take(1 + HOT_PUTS.get()).collect();
+        let keys: Vec<String> = cluster.keys_owned_by(1).take(1 + HOT_PUTS.get()).collect();
         let (hot, cold) = keys.split_first().unwrap();
         for key in &keys {
             groups[0].put(key, value()).await.unwrap();
         }
         let others = [groups[0].clone(), groups[2].clone()];
-        lend(&others, hot).await;
+        make_hot(&others, hot).await;
         let mut full = JoinSet::new();
         for other in &others {
-            full.spawn(gets_without_pause(other.clone(), hot.clone()));
+            full.spawn(peak_get_rate(other.clone(), hot.clone()));
         }
         let full: Vec<usize> = full.join_all().await;
         let half = full.iter().sum::<usize>() / full.len() / 2;
 
         let mut rounds = Rounds::new();
         for _ in 0..ROUNDS.get() {
-            let [cold_alone, hot_alone] = puts(&others, hot, cold).await;
-            let is_over = Arc::new(AtomicBool::new(false));
+            let [cold_alone, hot_alone] = put_latencies(&others, hot, cold).await;
+            let should_stop = Arc::new(AtomicBool::new(false));
             let mut readers = JoinSet::new();
             for other in &others {
-                readers.spawn(gets_at_half_load(other.clone(), hot.clone(), half, is_over.clone()));
+                readers.spawn(gets_at_half_load(other.clone(), hot.clone(), half, should_stop.clone()));
             }
-            let [cold_read, hot_read] = puts(&others, hot, cold).await;
-            is_over.store(true, Ordering::Relaxed);
+            let [cold_read, hot_read] = put_latencies(&others, hot, cold).await;
+            should_stop.store(true, Ordering::Relaxed);
             readers.join_all().await;
             rounds.add([cold_alone, hot_alone, cold_read, hot_read]);
         }
@@ -198,42 +198,42 @@ fn hot(runtime: &Runtime) {
 }
 
 /// The p50 of puts of cold keys and of the hot one, by turns, in µs. `others` are those that don't own them; the first is asked.
-async fn puts(others: &[Group; 2], hot: &str, cold: &[String]) -> [f64; 2] {
+async fn put_latencies(others: &[Group; 2], hot: &str, cold: &[String]) -> [f64; 2] {
     let (others, hot, cold) = (others.clone(), hot.to_owned(), cold.to_owned());
     let putting = tokio::spawn(async move {
-        let (mut of_cold, mut of_hot) = (Vec::new(), Vec::new());
+        let (mut cold_latencies, mut hot_latencies) = (Vec::new(), Vec::new());
         for key in &cold {
-            lend(&others, &hot).await;
-            for (key, taken) in [(key, &mut of_cold), (&hot, &mut of_hot)] {
+            make_hot(&others, &hot).await;
+            for (key, latencies) in [(key, &mut cold_latencies), (&hot, &mut hot_latencies)] {
                 let value = value();
                 let started = Instant::now();
                 others[0].put(key, value).await.unwrap();
-                taken.push(started.elapsed());
+                latencies.push(started.elapsed());
             }
         }
-        [of_cold, of_hot].map(|taken| middle(taken).as_secs_f64() * 1e6)
+        [cold_latencies, hot_latencies].map(|latencies| median_duration(latencies).as_secs_f64() * 1e6)
     });
     putting.await.unwrap()
 }
 
 /// Asks until each of `groups` has a copy.
-async fn lend(groups: &[Group], key: &str) {
+async fn make_hot(groups: &[Group], key: &str) {
     for group in groups {
-        let lent = async {
+        let until_hot = async {
             while group.lookup(key, TIMEOUT).await.unwrap().outcome != Outcome::Hit(Tier::Hot) {
                 yield_now().await;
             }
         };
-        timeout(TIMEOUT, lent).await.unwrap();
+        timeout(TIMEOUT, until_hot).await.unwrap();
     }
 }
 
 /// How many gets between two looks at what else there is to do.
-const GETS_AT_ONCE: usize = 32;
+const GETS_PER_YIELD: usize = 32;
 
 async fn get_some(group: &Group, key: &str, count: usize) {
-    for _ in 0..count.div_ceil(GETS_AT_ONCE) {
-        for _ in 0..GETS_AT_ONCE {
+    for _ in 0..count.div_ceil(GETS_PER_YIELD) {
+        for _ in 0..GETS_PER_YIELD {
             group.get(key).await.unwrap();
         }
         yield_now().await;
@@ -241,21 +241,21 @@ async fn get_some(group: &Group, key: &str, count: usize) {
 }
 
 /// How many gets a millisecond a reader can do.
-async fn gets_without_pause(group: Group, key: String) -> usize {
+async fn peak_get_rate(group: Group, key: String) -> usize {
     let (started, mut done) = (Instant::now(), 0);
-    while started.elapsed() < CALLERS_FOR.get() {
-        get_some(&group, &key, GETS_AT_ONCE).await;
-        done += GETS_AT_ONCE;
+    while started.elapsed() < RUN_DURATION.get() {
+        get_some(&group, &key, GETS_PER_YIELD).await;
+        done += GETS_PER_YIELD;
     }
-    done / usize::try_from(CALLERS_FOR.get().as_millis()).unwrap()
+    done / usize::try_from(RUN_DURATION.get().as_millis()).unwrap()
 }
 
-async fn gets_at_half_load(group: Group, key: String, a_millisecond: usize, is_over: Arc<AtomicBool>) {
+async fn gets_at_half_load(group: Group, key: String, gets_per_ms: usize, should_stop: Arc<AtomicBool>) {
     let mut ticks = interval(Duration::from_millis(1));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while !is_over.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         ticks.tick().await;
-        get_some(&group, &key, a_millisecond).await;
+        get_some(&group, &key, gets_per_ms).await;
     }
 }
 
@@ -273,7 +273,7 @@ fn tag(runtime: &Runtime) {
             keys[cluster.owner_of(&key)].push(key);
         }
         let keys: Vec<Arc<[String]>> = keys.into_iter().map(Arc::from).collect();
-        let mut taken = Vec::new();
+        let mut latencies = Vec::new();
         for round in 0..INVALIDATIONS.get() {
             let mut filling = JoinSet::new();
             for (group, keys) in groups.iter().zip(&keys) {
@@ -281,7 +281,7 @@ fn tag(runtime: &Runtime) {
             }
             filling.join_all().await;
             let items: usize = groups.iter().map(|group| group.core().store_stats().items() as usize).sum();
-            assert_eq!((items, found(&groups, &keys).await.0), (TAGGED.get(), true), "all are there");
+            assert_eq!((items, sample_presence(&groups, &keys).await.0), (TAGGED.get(), true), "all are there");
             // Each node is asked in its turn.
             let group = groups[round % groups.len()].clone();
             let invalidating = tokio::spawn(async move {
@@ -289,16 +289,16 @@ fn tag(runtime: &Runtime) {
                 group.invalidate_tags([TAG]).await.unwrap();
                 started.elapsed()
             });
-            taken.push(invalidating.await.unwrap());
-            assert!(!found(&groups, &keys).await.1, "none is there");
+            latencies.push(invalidating.await.unwrap());
+            assert!(!sample_presence(&groups, &keys).await.1, "none is there");
         }
-        let worst = *taken.iter().max().unwrap();
+        let worst = *latencies.iter().max().unwrap();
         println!(
             "\nInvalidating a tag with {} entries behind it at three nodes, {} times",
             TAGGED.get(),
             INVALIDATIONS.get()
         );
-        println!("median {:.3} ms, worst {:.3} ms", ms(middle(taken)), ms(worst));
+        println!("median {:.3} ms, worst {:.3} ms", ms(median_duration(latencies)), ms(worst));
     });
 }
 
@@ -308,20 +308,20 @@ async fn put_tagged(group: Group, keys: Arc<[String]>) {
     let value = value().with_tags(tags);
     for (index, key) in keys.iter().enumerate() {
         group.put(key, value.clone()).await.unwrap();
-        if index % GETS_AT_ONCE == 0 {
+        if index % GETS_PER_YIELD == 0 {
             yield_now().await;
         }
     }
 }
 
 /// Whether all, and whether any, of a part of the keys are found at any node.
-async fn found(groups: &[Group], keys: &[Arc<[String]>]) -> (bool, bool) {
+async fn sample_presence(groups: &[Group], keys: &[Arc<[String]>]) -> (bool, bool) {
     let (mut all, mut any) = (true, false);
-    for key in keys.iter().flat_map(|keys| keys.iter()).step_by(LOOKED_AT) {
+    for key in keys.iter().flat_map(|keys| keys.iter()).step_by(SAMPLE_STRIDE) {
         for group in groups {
-            let is_there = group.get(key).await.unwrap().is_some();
-            all &= is_there;
-            any |= is_there;
+            let is_present = group.get(key).await.unwrap().is_some();
+            all &= is_present;
+            any |= is_present;
         }
     }
     (all, any)
@@ -330,13 +330,13 @@ async fn found(groups: &[Group], keys: &[Arc<[String]>]) -> (bool, bool) {
 // A flash key
 
 fn flash(runtime: &Runtime) {
-    let mut rounds: [Vec<Flash>; 2] = Default::default();
+    let mut rounds: [Vec<FlashResult>; 2] = Default::default();
     for _ in 0..FLASH_ROUNDS.get() {
         for (lease, flashes) in [Duration::from_secs(1), Duration::ZERO].into_iter().zip(&mut rounds) {
             flashes.push(runtime.block_on(flash_round(lease)));
         }
     }
-    let per_second = FLASH_CALLERS as f64 / FLASH_EVERY.as_secs_f64();
+    let per_second = FLASH_CALLERS as f64 / FLASH_INTERVAL.as_secs_f64();
     println!(
         "\nFive nodes, Zipf 1.2 over {FLASH_KEYS} keys, {per_second:.0} gets a second asked of each, from a cold start"
     );
@@ -350,7 +350,7 @@ fn flash(runtime: &Runtime) {
         let worst = below.clone().fold(0.0, f64::max);
         let (below, hot) = (median(below), median(flashes.iter().map(|flash| flash.hot_hits)));
         println!(
-            "{:<14} below {FLASH_BAR} after {}, at worst {}; hot hits {:.1} %",
+            "{:<14} below {FLASH_THRESHOLD} after {}, at worst {}; hot hits {:.1} %",
             "",
             seconds(below),
             seconds(worst),
@@ -363,7 +363,7 @@ fn seconds(time: f64) -> String {
     if time.is_finite() { format!("{time:.1} s") } else { "never".to_owned() }
 }
 
-struct Flash {
+struct FlashResult {
     /// For each half second, what the owner answered over the mean of the nodes.
     shares: Vec<f64>,
     /// After how many half seconds it is below the bar for good.
@@ -372,13 +372,13 @@ struct Flash {
     hot_hits: f64,
 }
 
-async fn flash_round(hot_lease: Duration) -> Flash {
+async fn flash_round(hot_lease: Duration) -> FlashResult {
     let cluster = Cluster::start(5, |_, node| node).await;
     let groups = loaded_groups(&cluster, &GroupConfig { hot_lease, ..GroupConfig::default() });
     let owner = cluster.owner_of(&key(0));
     // Gets that each node answered itself. The others are among the requests to the nodes that it asked.
     let answered: Vec<Arc<AtomicU64>> = groups.iter().map(|_| Arc::default()).collect();
-    let so_far = || -> Vec<u64> {
+    let totals = || -> Vec<u64> {
         let requests = groups.iter().map(|group| group.core().stats().server_requests.of(Protocol::Grpc).sum());
         requests.zip(&answered).map(|(requests, own)| requests + own.load(Ordering::Relaxed)).collect()
     };
@@ -390,7 +390,7 @@ async fn flash_round(hot_lease: Duration) -> Flash {
             let seed = (node * FLASH_CALLERS + caller) as u64;
             callers.spawn(async move {
                 let mut keys = Keys::new(Distribution::Zipf { exponent: 1.2 }, FLASH_KEYS, seed);
-                let mut ticks = interval(FLASH_EVERY);
+                let mut ticks = interval(FLASH_INTERVAL);
                 loop {
                     ticks.tick().await;
                     let key = key(keys.draw());
@@ -404,30 +404,30 @@ async fn flash_round(hot_lease: Duration) -> Flash {
     }
     let mut steps = interval(FLASH_STEP);
     steps.tick().await;
-    let (mut shares, mut before) = (Vec::new(), so_far());
+    let (mut shares, mut before) = (Vec::new(), totals());
     for _ in 0..FLASH_STEPS.get() {
         steps.tick().await;
-        let now = so_far();
+        let now = totals();
         let new: Vec<u64> = now.iter().zip(&before).map(|(now, before)| now - before).collect();
         shares.push(new[owner] as f64 * new.len() as f64 / new.iter().sum::<u64>() as f64);
         before = now;
     }
     callers.shutdown().await;
-    let last_above = shares.iter().rposition(|share| *share >= FLASH_BAR);
+    let last_above = shares.iter().rposition(|share| *share >= FLASH_THRESHOLD);
     // The half second at whose end it is known.
     let below_after = last_above.map_or(1, |step| step + 2);
-    let sum = |of: fn(&Group) -> u64| groups.iter().map(of).sum::<u64>() as f64;
+    let sum = |counter: fn(&Group) -> u64| groups.iter().map(counter).sum::<u64>() as f64;
     let hot_hits = sum(|group| group.core().stats().hits_hot.sum()) / sum(|group| group.core().stats().gets());
-    Flash { below_after: (below_after <= FLASH_STEPS.get()).then_some(below_after), shares, hot_hits }
+    FlashResult { below_after: (below_after <= FLASH_STEPS.get()).then_some(below_after), shares, hot_hits }
 }
 
 // Reads of a group that nobody writes
 
 fn reads(runtime: &Runtime) {
-    let (_cluster, owner, asker, keys) = runtime.block_on(async {
+    let (_cluster, owner, requester, keys) = runtime.block_on(async {
         let cluster = Cluster::start(3, |_, node| node).await;
         let groups = loaded_groups(&cluster, &GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() });
-        let keys: Arc<[String]> = cluster.keys_of(1).take(KEYS.get()).collect();
+        let keys: Arc<[String]> = cluster.keys_owned_by(1).take(KEYS.get()).collect();
         for key in &*keys {
             groups[0].get(key).await.unwrap();
         }
@@ -441,8 +441,8 @@ fn reads(runtime: &Runtime) {
             assert!(owner.core().get_now(key.as_bytes()).is_some());
         }
         let hit = started.elapsed().as_secs_f64() * 1e9 / hits as f64;
-        let p50 = runtime.block_on(p50_of_one(Op::Get, &asker, &keys)).as_secs_f64() * 1e6;
-        rounds.add([hit, p50, runtime.block_on(rate_of_many(Op::Get, &asker, &keys))]);
+        let p50 = runtime.block_on(single_caller_p50(Op::Get, &requester, &keys)).as_secs_f64() * 1e6;
+        rounds.add([hit, p50, runtime.block_on(concurrent_rate(Op::Get, &requester, &keys))]);
     }
     println!("\nGets of a group with an origin that nobody writes, {VALUE_LEN} B");
     println!("hit at its owner, ns {:.0}", rounds.median(0));

@@ -32,7 +32,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut nodes = Vec::new();
     for (name, listener) in ["a", "b", "c"].into_iter().zip(listeners) {
         let node = Node::builder().name(name).membership(membership.clone()).start().await?;
-        let (service, standing) = (node.core().service(Protocol::Grpc), node.core().standing().clone());
+        let (service, standing) = (node.core().service(Protocol::Grpc), node.core().identity().clone());
         tokio::spawn(grpc::serve(listener, service, standing, pending()));
         let group = node.group("things", loader_fn(load)).open()?;
         nodes.push((node, group));

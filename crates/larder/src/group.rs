@@ -125,11 +125,11 @@ pub struct GroupBuilder<'a> {
     name: String,
     config: GroupConfig,
     loader: Option<Arc<dyn Loader>>,
-    writes: Option<Writes>,
+    writes: Option<WriteMode>,
 }
 
 /// Where writes go beside the cache.
-enum Writes {
+enum WriteMode {
     Through(Arc<dyn Store>),
     Behind(Arc<dyn Store>, Duration),
 }
@@ -209,7 +209,7 @@ impl<'a> GroupBuilder<'a> {
     /// # Ok(()) }
     /// ```
     pub fn write_through(mut self, store: impl Store) -> Self {
-        self.writes = Some(Writes::Through(Arc::new(store)));
+        self.writes = Some(WriteMode::Through(Arc::new(store)));
         self
     }
 
@@ -219,7 +219,7 @@ impl<'a> GroupBuilder<'a> {
     ///
     /// In a cluster every node opens the group in the same way.
     pub fn write_behind(mut self, store: impl Store, delay: Duration) -> Self {
-        self.writes = Some(Writes::Behind(Arc::new(store), delay));
+        self.writes = Some(WriteMode::Behind(Arc::new(store), delay));
         self
     }
 
@@ -249,8 +249,8 @@ impl<'a> GroupBuilder<'a> {
     pub fn open(self) -> Result<Group, Error> {
         let Self { node, name, config, loader, writes } = self;
         let opened = match (loader, writes) {
-            (Some(loader), Some(Writes::Through(store))) => node.open_group_through(&name, config, loader, store),
-            (Some(loader), Some(Writes::Behind(store, delay))) => {
+            (Some(loader), Some(WriteMode::Through(store))) => node.open_group_through(&name, config, loader, store),
+            (Some(loader), Some(WriteMode::Behind(store, delay))) => {
                 node.open_group_behind(&name, config, loader, store, delay)
             }
             (None, Some(_)) => {

@@ -41,11 +41,11 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod clock;
+#[cfg(feature = "journal")]
+mod clock_reservation;
 mod group;
 mod loader;
 mod node;
-#[cfg(feature = "journal")]
-mod reserve;
 mod store;
 mod typed;
 

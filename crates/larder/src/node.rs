@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use crate::{GroupBuilder, SystemClock};
 
 /// How often expired entries are looked for, so that their bytes come back without a get.
-const SWEEP_EVERY: Duration = Duration::from_millis(250);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How many entries of a group one sweep looks at: some tens of microseconds of work.
 const SWEEP_ENTRIES_MAX: usize = 4096;
@@ -252,18 +252,18 @@ impl NodeBuilder {
             Some(membership) => membership,
             None => Arc::new(Static::new([Member::new(name.clone(), "")])?),
         };
-        let mut chance = fastrand::Rng::with_seed(seed.unwrap_or_else(machine_chance));
+        let mut rng = fastrand::Rng::with_seed(seed.unwrap_or_else(random_seed));
         let config = NodeConfig {
             name,
             http,
             ring,
-            incarnation: incarnation.unwrap_or_else(|| chance.u32(1..)),
-            seed: chance.u64(..),
+            incarnation: incarnation.unwrap_or_else(|| rng.u32(1..)),
+            seed: rng.u64(..),
             clock: clock.clone(),
             transport: transport.unwrap_or_else(|| Arc::new(GrpcTransport::new())),
         };
         let core = larder_core::Node::new(config, membership.members().borrow().clone())?;
-        core.standing().name_cluster(self.cluster);
+        core.identity().name_cluster(self.cluster);
         if let Some(journal) = journal {
             core.set_records(journal, membership.is_fixed())?;
         }
@@ -272,12 +272,12 @@ impl NodeBuilder {
         }
         let service: Arc<dyn LockService> = match (locks, seed) {
             (Some(service), _) => service,
-            (None, None) => Arc::new(ClusterLocks::new(core.clone(), machine_secret())),
+            (None, None) => Arc::new(ClusterLocks::new(core.clone(), secure_token_generator())),
             // A run that is to be repeated has no secrets.
             (None, Some(_)) => {
-                let chance = Mutex::new(chance.fork());
-                let draw = move || Ok(chance.lock().map_or(0, |mut chance| chance.u128(..)));
-                Arc::new(ClusterLocks::new(core.clone(), draw))
+                let rng = Mutex::new(rng.fork());
+                let next_token = move || Ok(rng.lock().map_or(0, |mut rng| rng.u128(..)));
+                Arc::new(ClusterLocks::new(core.clone(), next_token))
             }
         };
         core.lock_loads_with(service.clone());
@@ -285,8 +285,8 @@ impl NodeBuilder {
         let mut tasks = JoinSet::new();
         #[cfg(feature = "journal")]
         if let Some(journal) = self.clock_journal {
-            crate::reserve::begin(&core, &journal, membership.is_fixed());
-            tasks.spawn(crate::reserve::keep(core.clone(), journal));
+            crate::clock_reservation::restore_clock(&core, &journal, membership.is_fixed());
+            tasks.spawn(crate::clock_reservation::renew_reservation(core.clone(), journal));
         }
         tasks.spawn(core.clone().keep_records());
         tasks.spawn(core.clone().follow(membership));
@@ -297,23 +297,23 @@ impl NodeBuilder {
 }
 
 #[expect(clippy::disallowed_methods, reason = "this is where a node's chance begins")]
-fn machine_chance() -> u64 {
+fn random_seed() -> u64 {
     fastrand::u64(..)
 }
 
 /// What locks' tokens are drawn from: chance that nobody can guess from what it gave before.
-fn machine_secret() -> impl Fn() -> Result<u128, Error> + Send + Sync {
+fn secure_token_generator() -> impl Fn() -> Result<u128, Error> + Send + Sync {
     let random = SystemRandom::new();
     move || {
         let mut bits = [0; 16];
-        let no_chance = |_| Error::new(ErrorKind::Draining, "the machine gives no random numbers: try again");
-        random.fill(&mut bits).map_err(no_chance)?;
+        let rng_error = |_| Error::new(ErrorKind::Draining, "the machine gives no random numbers: try again");
+        random.fill(&mut bits).map_err(rng_error)?;
         Ok(u128::from_ne_bytes(bits))
     }
 }
 
 async fn sweep(node: larder_core::Node) {
-    let mut ticks = tokio::time::interval(SWEEP_EVERY);
+    let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;

@@ -66,9 +66,9 @@ where
             Change::Delete => Ok(None),
         };
         // Nothing is asked of the origin with a value that isn't one.
-        let begun = value.map(|value| update(change, value));
+        let decoded = value.map(|value| update(change, value));
         async move {
-            match begun {
+            match decoded {
                 Ok(updating) => updating.await,
                 Err(error) => Err(UpdateError::refused(format!("the value is not of the group's type: {error}"))),
             }

@@ -20,8 +20,8 @@ type Rows = Arc<Mutex<BTreeMap<Key, Value>>>;
 /// Longer than any test takes.
 const NEVER: Duration = Duration::from_secs(3_600);
 
-async fn start(folder: &Path, rows: &Rows) -> (Node, Group, Behind) {
-    let behind = Behind::open(folder, JournalConfig::default(), SystemClock).await.unwrap();
+async fn start(dir: &Path, rows: &Rows) -> (Node, Group, Behind) {
+    let behind = Behind::open(dir, JournalConfig::default(), SystemClock).await.unwrap();
     let node = Node::builder().name("a").journal(behind.clone()).start().await.unwrap();
     let (read, written) = (rows.clone(), rows.clone());
     let loader = loader_fn(move |key| {
@@ -40,18 +40,18 @@ async fn start(folder: &Path, rows: &Rows) -> (Node, Group, Behind) {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_is_answered_and_flushed_by_the_next_run() {
-    let (folder, rows) = (tempfile::tempdir().unwrap(), Rows::default());
+async fn acknowledged_writes_are_served_and_flushed_after_restart() {
+    let (dir, rows) = (tempfile::tempdir().unwrap(), Rows::default());
     let (key, other) = (Key::new("42").unwrap(), Key::new("43").unwrap());
     rows.lock().unwrap().insert(other.clone(), "Bo".into());
     {
-        let (_node, users, behind) = start(folder.path(), &rows).await;
+        let (_node, users, behind) = start(dir.path(), &rows).await;
         users.put("42", "Ada").await.unwrap();
         users.delete("43").await.unwrap();
         behind.close().await;
     }
     assert_eq!(rows.lock().unwrap().get(&key), None);
-    let (_node, users, behind) = start(folder.path(), &rows).await;
+    let (_node, users, behind) = start(dir.path(), &rows).await;
     assert_eq!((users.get("42").await.unwrap(), users.get("43").await.unwrap()), (Some("Ada".into()), None));
     assert_eq!(users.core().record_stats().unwrap().pending, 2);
     assert_eq!(behind.flush_all(Duration::from_secs(10)).await, 0);
@@ -62,9 +62,9 @@ async fn what_was_acknowledged_is_answered_and_flushed_by_the_next_run() {
 }
 
 #[tokio::test]
-async fn a_program_that_goes_on_after_it_flushed_all_can_do_so_again() {
-    let (folder, rows) = (tempfile::tempdir().unwrap(), Rows::default());
-    let (_node, users, behind) = start(folder.path(), &rows).await;
+async fn flush_all_can_be_called_again_after_more_writes() {
+    let (dir, rows) = (tempfile::tempdir().unwrap(), Rows::default());
+    let (_node, users, behind) = start(dir.path(), &rows).await;
     // Time that is up at once, so that what is written next comes after it.
     assert_eq!(behind.flush_all(Duration::ZERO).await, 0);
     users.put("42", "Ada").await.unwrap();

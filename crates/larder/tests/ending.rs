@@ -14,7 +14,7 @@ use larder::{
 use tokio::{net::TcpListener, sync::watch, task::JoinSet, time::timeout};
 
 /// Far longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The clock of one node or several. Every part of a node holds its clock: each group with its values, each link, lock and task. So when the clock
 /// is gone all of them are.
@@ -31,29 +31,29 @@ impl Clock for TrackedClock {
     }
 }
 
-struct Nodes(watch::Receiver<()>);
+struct DropWatcher(watch::Receiver<()>);
 
-impl Nodes {
-    fn are_gone(&self) -> bool {
+impl DropWatcher {
+    fn is_dropped(&self) -> bool {
         self.0.has_changed().is_err()
     }
 
-    async fn end(mut self) {
-        let ended = timeout(PATIENCE, self.0.changed()).await;
+    async fn wait_until_dropped(mut self) {
+        let ended = timeout(TEST_TIMEOUT, self.0.changed()).await;
         assert!(matches!(ended, Ok(Err(_))), "a part of a node is held though the program has dropped its handles");
     }
 }
 
-fn tracked() -> (TrackedClock, Nodes) {
-    let (held, nodes) = watch::channel(());
-    (TrackedClock(held), Nodes(nodes))
+fn tracked_clock() -> (TrackedClock, DropWatcher) {
+    let (sender, nodes) = watch::channel(());
+    (TrackedClock(sender), DropWatcher(nodes))
 }
 
 async fn load(key: Key) -> Result<Option<Vec<u8>>, std::io::Error> {
     Ok(Some(key.as_bytes().repeat(1_000)))
 }
 
-async fn filled(node: &Node) -> Group {
+async fn filled_group(node: &Node) -> Group {
     let group = node.plain_group("plain").open().unwrap();
     for key in 0..8 {
         group.put(format!("{key}"), vec![b'x'; 100_000]).await.unwrap();
@@ -62,25 +62,25 @@ async fn filled(node: &Node) -> Group {
 }
 
 #[tokio::test]
-async fn a_node_whose_handles_are_dropped_leaves_nothing_behind() {
-    let (clock, nodes) = tracked();
+async fn dropping_all_handles_frees_the_node() {
+    let (clock, nodes) = tracked_clock();
     let node = Node::builder().clock(clock).start().await.unwrap();
-    let plain = filled(&node).await;
+    let plain = filled_group(&node).await;
     // The locks of its loads are kept by the node itself.
     let loaded = node.group("loaded", loader_fn(load)).load_lock(LoadLock::Strict).open().unwrap();
     assert!(loaded.get("k").await.unwrap().is_some());
     node.lock("job").acquire().await.unwrap().release().await.unwrap();
     drop((plain, loaded));
-    assert!(!nodes.are_gone());
+    assert!(!nodes.is_dropped());
     drop(node);
-    nodes.end().await;
+    nodes.wait_until_dropped().await;
 }
 
 #[tokio::test]
 async fn a_loader_may_hold_another_group() {
-    let (clock, nodes) = tracked();
+    let (clock, nodes) = tracked_clock();
     let node = Node::builder().clock(clock).start().await.unwrap();
-    let images = filled(&node).await;
+    let images = filled_group(&node).await;
     let thumbs = loader_fn(move |key: Key| {
         let images = images.clone();
         async move { images.get(key.as_bytes()).await }
@@ -89,14 +89,14 @@ async fn a_loader_may_hold_another_group() {
     drop(node);
     assert!(thumbs.get("1").await.unwrap().is_some());
     drop(thumbs);
-    nodes.end().await;
+    nodes.wait_until_dropped().await;
 }
 
 #[tokio::test]
-async fn a_node_keeps_its_groups_and_a_group_goes_on_without_the_handle_of_its_node() {
-    let (clock, nodes) = tracked();
+async fn node_and_group_handles_keep_each_other_usable() {
+    let (clock, nodes) = tracked_clock();
     let node = Node::builder().clock(clock).start().await.unwrap();
-    drop(filled(&node).await);
+    drop(filled_group(&node).await);
     assert!(node.plain_group("plain").open().is_err(), "it is open still");
     let group = node.core().group("plain").unwrap();
     assert!(group.get_now(b"7").is_some());
@@ -108,16 +108,16 @@ async fn a_node_keeps_its_groups_and_a_group_goes_on_without_the_handle_of_its_n
     drop(core);
     assert!(group.get_now(b"7").is_some());
     assert_eq!(group.node().groups().len(), 1);
-    group.put("8", "new".into(), None, Condition::Always, PATIENCE).await.unwrap();
-    assert_eq!(group.get("8", PATIENCE).await.unwrap().value, Some("new".into()));
-    assert!(!nodes.are_gone());
+    group.put("8", "new".into(), None, Condition::Always, TEST_TIMEOUT).await.unwrap();
+    assert_eq!(group.get("8", TEST_TIMEOUT).await.unwrap().value, Some("new".into()));
+    assert!(!nodes.is_dropped());
     drop(group);
-    nodes.end().await;
+    nodes.wait_until_dropped().await;
 }
 
 #[tokio::test]
-async fn nodes_that_talked_to_each_other_end_once_their_listeners_have() {
-    let (clock, ended) = tracked();
+async fn connected_nodes_are_freed_after_their_listeners_stop() {
+    let (clock, ended) = tracked_clock();
     let (mut listeners, mut members) = (Vec::new(), Vec::new());
     for name in ["a", "b"] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -129,7 +129,7 @@ async fn nodes_that_talked_to_each_other_end_once_their_listeners_have() {
     for (name, listener) in listeners {
         let node = Node::builder().name(name).clock(clock.clone()).membership(membership.clone()).first_start();
         let node = node.start().await.unwrap();
-        let (service, standing) = (node.core().service(Protocol::Grpc), node.core().standing().clone());
+        let (service, standing) = (node.core().service(Protocol::Grpc), node.core().identity().clone());
         serving.spawn(grpc::serve(listener, service, standing, pending()));
         let group = node.group("things", loader_fn(load)).open().unwrap();
         nodes.push((node, group));
@@ -141,24 +141,24 @@ async fn nodes_that_talked_to_each_other_end_once_their_listeners_have() {
         }
     }
     drop(nodes);
-    assert!(!ended.are_gone(), "the listeners still answer");
+    assert!(!ended.is_dropped(), "the listeners still answer");
     serving.shutdown().await;
-    ended.end().await;
+    ended.wait_until_dropped().await;
 }
 
 #[cfg(feature = "journal")]
 #[tokio::test]
-async fn a_node_that_writes_behind_ends_once_its_journal_is_closed() {
+async fn write_behind_node_is_freed_after_its_journal_closes() {
     use larder::origin::{behind::Behind, journal::JournalConfig};
 
-    let (clock, nodes) = tracked();
-    let folder = tempfile::tempdir().unwrap();
-    let behind = Behind::open(folder.path(), JournalConfig::default(), SystemClock).await.unwrap();
+    let (clock, nodes) = tracked_clock();
+    let dir = tempfile::tempdir().unwrap();
+    let behind = Behind::open(dir.path(), JournalConfig::default(), SystemClock).await.unwrap();
     let node = Node::builder().clock(clock).journal(behind.clone()).start().await.unwrap();
     let store = larder::store_fn(|_update| async { Ok(()) });
     let users = node.group("users", loader_fn(load)).write_behind(store, Duration::ZERO).open().unwrap();
     users.put("k", "v").await.unwrap();
     behind.close().await;
     drop((node, users, behind));
-    nodes.end().await;
+    nodes.wait_until_dropped().await;
 }

@@ -70,7 +70,7 @@ fn too_large(value_len_max: usize) -> Error {
 
 #[cfg(any(feature = "http", feature = "postgres", feature = "redis"))]
 /// What lies at the bottom of an error, which says more than its top.
-pub(crate) fn cause(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
         cause = source;

@@ -13,12 +13,12 @@ use redis::{Cmd, FromRedisValue, RedisError};
 use tokio::time::Instant;
 
 pub use self::changes::RedisChanges;
-use self::servers::{Connected, Servers};
-use crate::{ConfigError, cause, too_large};
+use self::servers::{RedisConnection, RedisServers};
+use crate::{ConfigError, root_cause, too_large};
 
 /// After how long without an answer a connection is tried before a change is sent over it. Servers close what is idle, Redis itself after a
 /// second at the earliest (`timeout 1`), and of a change that meets the closing nobody knows what became of it.
-const IDLE_TRUSTED: Duration = Duration::from_millis(500);
+const PING_AFTER_IDLE: Duration = Duration::from_millis(500);
 
 /// Keys in one batch: as many questions as are on their way at once.
 const BATCH_LEN_MAX: usize = 100;
@@ -118,7 +118,7 @@ impl RedisConfig {
     ///
     /// Of the settings `url` and `sentinel`.
     pub fn check(&self) -> Result<(), ConfigError> {
-        Servers::of(&Self { ca_file: None, cert_file: None, key_file: None, ..self.clone() }).map(drop)
+        RedisServers::from_config(&Self { ca_file: None, cert_file: None, key_file: None, ..self.clone() }).map(drop)
     }
 }
 
@@ -161,26 +161,26 @@ impl std::fmt::Debug for RedisConfig {
 /// ```
 pub struct RedisOrigin {
     prefix: Box<str>,
-    connection: Mutex<Connection>,
+    connection: Mutex<SharedRedisConnection>,
     /// One connects at a time, and the others wait for what comes of it.
-    servers: tokio::sync::Mutex<Servers>,
+    servers: tokio::sync::Mutex<RedisServers>,
 }
 
 /// The connection that there is, and how many there were before it.
 #[derive(Default)]
-struct Connection {
-    number: u64,
-    current: Option<Connected>,
+struct SharedRedisConnection {
+    generation: u64,
+    current: Option<RedisConnection>,
     /// When it last answered.
-    answered: Option<Instant>,
+    last_response: Option<Instant>,
 }
 
 /// Why a command was not answered as it should be.
-enum Failed {
+enum RedisCommandError {
     /// There was no connection to send it over.
-    Unconnected(RedisError),
+    Connect(RedisError),
     /// The server answered with an error, or none came.
-    Unanswered(RedisError),
+    Execute(RedisError),
 }
 
 impl RedisOrigin {
@@ -190,15 +190,15 @@ impl RedisOrigin {
     ///
     /// Of the settings `url`, `sentinel`, `ca_file`, `cert_file` and `key_file`.
     pub fn new(config: RedisConfig) -> Result<Self, ConfigError> {
-        let servers = tokio::sync::Mutex::new(Servers::of(&config)?);
+        let servers = tokio::sync::Mutex::new(RedisServers::from_config(&config)?);
         Ok(Self { servers, prefix: config.prefix.into(), connection: Mutex::default() })
     }
 
     /// The connection, and its number.
-    async fn connected(&self) -> Result<(Connected, u64), RedisError> {
+    async fn ensure_connected(&self) -> Result<(RedisConnection, u64), RedisError> {
         let current = || {
             let connection = self.connection.lock();
-            connection.current.clone().map(|current| (current, connection.number))
+            connection.current.clone().map(|current| (current, connection.generation))
         };
         if let Some(current) = current() {
             return Ok(current);
@@ -207,47 +207,52 @@ impl RedisOrigin {
         if let Some(current) = current() {
             return Ok(current);
         }
-        let made = servers.connect().await?;
+        let opened = servers.connect().await?;
         let mut connection = self.connection.lock();
-        connection.number += 1;
-        connection.current = Some(made.clone());
-        connection.answered = Some(Instant::now());
-        Ok((made, connection.number))
+        connection.generation += 1;
+        connection.current = Some(opened.clone());
+        connection.last_response = Some(Instant::now());
+        Ok((opened, connection.generation))
     }
 
     /// Sends a command that may be sent again, because it changes nothing: once more if the connection turns out to be of no use.
-    async fn read<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, Failed> {
-        match self.ask(command).await {
-            Err(Failed::Unanswered(error)) if !is_answer(&error) || is_replica(&error) => self.ask(command).await,
-            answer => answer,
+    async fn send_read<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, RedisCommandError> {
+        match self.execute(command).await {
+            Err(RedisCommandError::Execute(error)) if !is_server_reply(&error) || is_replica(&error) => {
+                self.execute(command).await
+            }
+            result => result,
         }
     }
 
     /// Sends a command that changes something: once more only if the first server was a replica, which takes none.
-    async fn change(&self, command: &Cmd) -> Result<(), Failed> {
+    async fn send_write(&self, command: &Cmd) -> Result<(), RedisCommandError> {
         if self.has_been_idle() {
             // Whatever comes of it, the next command goes over a connection that isn't known to be broken.
-            let _tried = self.ask::<redis::Value>(&redis::cmd("PING")).await;
+            let _ping = self.execute::<redis::Value>(&redis::cmd("PING")).await;
         }
-        match self.ask::<redis::Value>(command).await {
-            Err(Failed::Unanswered(error)) if is_replica(&error) => self.ask::<redis::Value>(command).await.map(drop),
-            answer => answer.map(drop),
+        match self.execute::<redis::Value>(command).await {
+            Err(RedisCommandError::Execute(error)) if is_replica(&error) => {
+                self.execute::<redis::Value>(command).await.map(drop)
+            }
+            result => result.map(drop),
         }
     }
 
     fn has_been_idle(&self) -> bool {
         let connection = self.connection.lock();
         // A cluster's connections are tried and made anew by themselves.
-        matches!(connection.current, Some(Connected::One(_)))
-            && connection.answered.is_none_or(|answered| answered.elapsed() >= IDLE_TRUSTED)
+        matches!(connection.current, Some(RedisConnection::Single(_)))
+            && connection.last_response.is_none_or(|answered| answered.elapsed() >= PING_AFTER_IDLE)
     }
 
-    async fn ask<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, Failed> {
-        let (mut connection, number) = self.connected().await.map_err(Failed::Unconnected)?;
-        let mut asking = Asking { origin: self, number, is_answered: false };
-        let answer = connection.ask(command).await;
-        asking.is_answered = answer.as_ref().map_or_else(|error| is_answer(error) && !is_replica(error), |_| true);
-        answer.map_err(Failed::Unanswered)
+    async fn execute<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, RedisCommandError> {
+        let (mut connection, generation) = self.ensure_connected().await.map_err(RedisCommandError::Connect)?;
+        let mut guard = CommandGuard { origin: self, generation, has_response: false };
+        let result = connection.query(command).await;
+        guard.has_response =
+            result.as_ref().map_or_else(|error| is_server_reply(error) && !is_replica(error), |_| true);
+        result.map_err(RedisCommandError::Execute)
     }
 
     fn command(&self, name: &str, key: &Key) -> Cmd {
@@ -258,9 +263,9 @@ impl RedisOrigin {
 
     async fn get(&self, request: LoadRequest) -> Result<Loaded, Error> {
         let found: Option<Vec<u8>> =
-            self.read(&self.command("GET", &request.key)).await.map_err(|failed| match failed {
-                Failed::Unconnected(error) => Error::origin(unreached(&error)),
-                Failed::Unanswered(error) => match error.code() {
+            self.send_read(&self.command("GET", &request.key)).await.map_err(|failure| match failure {
+                RedisCommandError::Connect(error) => Error::origin(connect_error_message(&error)),
+                RedisCommandError::Execute(error) => match error.code() {
                     Some("WRONGTYPE") => {
                         Error::origin("the key holds no string at the Redis origin (WRONGTYPE): delete it there")
                             .about_one_key()
@@ -270,7 +275,7 @@ impl RedisOrigin {
                     }
                     None => Error::origin(format_args!(
                         "the Redis origin broke off its answer ({}): see its log",
-                        cause(&error)
+                        root_cause(&error)
                     )),
                 },
             })?;
@@ -290,10 +295,10 @@ impl RedisOrigin {
             }
             Change::Delete => self.command("DEL", &update.key),
         };
-        self.change(&command).await.map_err(|failed| match failed {
-            Failed::Unconnected(error) => UpdateError::unreached(unreached(&error)),
-            Failed::Unanswered(error) => match error.code() {
-                Some(code) if is_of_the_server(code) => UpdateError::unreached(format_args!(
+        self.send_write(&command).await.map_err(|failure| match failure {
+            RedisCommandError::Connect(error) => UpdateError::unreached(connect_error_message(&error)),
+            RedisCommandError::Execute(error) => match error.code() {
+                Some(code) if is_retryable_code(code) => UpdateError::unreached(format_args!(
                     "the Redis origin did not take the change ({code}): see its log"
                 )),
                 Some(code) => {
@@ -301,7 +306,7 @@ impl RedisOrigin {
                 }
                 None => UpdateError::unknown(format_args!(
                     "the Redis origin did not say what became of a change ({}): see its log",
-                    cause(&error)
+                    root_cause(&error)
                 )),
             },
         })
@@ -309,7 +314,7 @@ impl RedisOrigin {
 }
 
 /// Whether an error came from the server, over a connection that lives on.
-fn is_answer(error: &RedisError) -> bool {
+fn is_server_reply(error: &RedisError) -> bool {
     error.code().is_some()
 }
 
@@ -320,7 +325,7 @@ fn is_replica(error: &RedisError) -> bool {
 
 /// Whether an error says that the server takes no change now, whatever it is: it is full, loads, runs a script, lost its replicas or its
 /// disk, is a replica itself, doesn't know us, or doesn't give us the right.
-fn is_of_the_server(code: &str) -> bool {
+fn is_retryable_code(code: &str) -> bool {
     const CODES: [&str; 13] = [
         "OOM",
         "LOADING",
@@ -339,28 +344,30 @@ fn is_of_the_server(code: &str) -> bool {
     CODES.contains(&code)
 }
 
-fn unreached(error: &RedisError) -> String {
+fn connect_error_message(error: &RedisError) -> String {
     match error.code() {
         Some(code) => format!("the Redis origin doesn't let us in ({code}): see its url and its log"),
-        None => format!("the Redis origin can't be reached ({}): see that it runs and that url names it", cause(error)),
+        None => {
+            format!("the Redis origin can't be reached ({}): see that it runs and that url names it", root_cause(error))
+        }
     }
 }
 
 /// A command that is under way. If it ends without an answer, nobody trusts its connection any more.
-struct Asking<'origin> {
+struct CommandGuard<'origin> {
     origin: &'origin RedisOrigin,
-    number: u64,
-    is_answered: bool,
+    generation: u64,
+    has_response: bool,
 }
 
-impl Drop for Asking<'_> {
+impl Drop for CommandGuard<'_> {
     fn drop(&mut self) {
         let mut connection = self.origin.connection.lock();
-        if connection.number != self.number {
+        if connection.generation != self.generation {
             return;
         }
-        if self.is_answered {
-            connection.answered = Some(Instant::now());
+        if self.has_response {
+            connection.last_response = Some(Instant::now());
         } else {
             connection.current = None;
         }

@@ -11,7 +11,7 @@ use crate::ConfigError;
 
 /// When TLS is used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Wanted {
+pub(crate) enum TlsUsage {
     Never,
     #[cfg(feature = "postgres")]
     IfOffered,
@@ -20,27 +20,27 @@ pub(crate) enum Wanted {
 
 /// The PEM files of a client.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Files<'a> {
+pub(crate) struct ClientTlsFiles<'a> {
     /// The certificates that it trusts; `None`: the system's.
     pub(crate) ca: Option<&'a Path>,
     /// What it shows, if anything.
-    pub(crate) identity: Option<Identity<'a>>,
+    pub(crate) identity: Option<ClientIdentity<'a>>,
 }
 
 /// A certificate and its key.
 #[derive(Clone, Copy)]
 #[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only HTTP origins are shown one"))]
-pub(crate) struct Identity<'a> {
+pub(crate) struct ClientIdentity<'a> {
     cert: &'a Path,
     key: &'a Path,
 }
 
 /// A client that trusts the certificates of the system, if no others are named, which have to be there if TLS is always used.
-pub(crate) fn client(wanted: Wanted, files: Files<'_>) -> Result<ClientConfig, ConfigError> {
+pub(crate) fn client_config(usage: TlsUsage, files: ClientTlsFiles<'_>) -> Result<ClientConfig, ConfigError> {
     let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| ConfigError::new("url", format!("can't be reached by TLS: {error}")))?;
-    let tls = tls.with_root_certificates(roots(wanted, files.ca)?);
+    let tls = tls.with_root_certificates(load_roots(usage, files.ca)?);
     match files.identity {
         None => Ok(tls.with_no_client_auth()),
         Some(identity) => {
@@ -54,27 +54,27 @@ pub(crate) fn client(wanted: Wanted, files: Files<'_>) -> Result<ClientConfig, C
 }
 
 /// Whom such a client trusts.
-pub(crate) fn roots(wanted: Wanted, ca_file: Option<&Path>) -> Result<RootCertStore, ConfigError> {
-    match (ca_file, wanted) {
-        (Some(file), _) => certificates(file),
-        (None, Wanted::Always) => of_the_system(),
+pub(crate) fn load_roots(usage: TlsUsage, ca_file: Option<&Path>) -> Result<RootCertStore, ConfigError> {
+    match (ca_file, usage) {
+        (Some(file), _) => load_ca_file(file),
+        (None, TlsUsage::Always) => load_system_roots(),
         #[cfg(feature = "postgres")]
-        (None, Wanted::IfOffered) => Ok(of_the_system().unwrap_or_else(|_| RootCertStore::empty())),
-        (None, Wanted::Never) => Ok(RootCertStore::empty()),
+        (None, TlsUsage::IfOffered) => Ok(load_system_roots().unwrap_or_else(|_| RootCertStore::empty())),
+        (None, TlsUsage::Never) => Ok(RootCertStore::empty()),
     }
 }
 
-impl<'a> Identity<'a> {
+impl<'a> ClientIdentity<'a> {
     /// Of two settings that are nothing without each other.
     #[cfg(feature = "http")]
-    pub(crate) fn of(cert: Option<&'a Path>, key: Option<&'a Path>) -> Result<Option<Self>, ConfigError> {
-        let alone =
+    pub(crate) fn from_settings(cert: Option<&'a Path>, key: Option<&'a Path>) -> Result<Option<Self>, ConfigError> {
+        let incomplete =
             |setting| ConfigError::new(setting, "a certificate and its key go together: set cert_file and key_file");
         match (cert, key) {
             (Some(cert), Some(key)) => Ok(Some(Self { cert, key })),
             (None, None) => Ok(None),
-            (Some(_), None) => Err(alone("cert_file")),
-            (None, Some(_)) => Err(alone("key_file")),
+            (Some(_), None) => Err(incomplete("cert_file")),
+            (None, Some(_)) => Err(incomplete("key_file")),
         }
     }
 
@@ -91,15 +91,15 @@ impl<'a> Identity<'a> {
     }
 }
 
-fn of_the_system() -> Result<RootCertStore, ConfigError> {
+fn load_system_roots() -> Result<RootCertStore, ConfigError> {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
     // Systems have certificates that rustls can't read.
     let (added, _ignored) = roots.add_parsable_certificates(found.certs);
     if added == 0 {
-        let why = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+        let detail = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
         let message = format!(
-            "asks for TLS, and this system has no certificates to check it against{why}: install them (ca-certificates), or name \
+            "asks for TLS, and this system has no certificates to check it against{detail}: install them (ca-certificates), or name \
              a ca_file"
         );
         return Err(ConfigError::new("url", message));
@@ -108,7 +108,7 @@ fn of_the_system() -> Result<RootCertStore, ConfigError> {
 }
 
 /// Reads the certificates of a PEM file, at least one.
-fn certificates(file: &Path) -> Result<RootCertStore, ConfigError> {
+fn load_ca_file(file: &Path) -> Result<RootCertStore, ConfigError> {
     let fail = |error: &dyn std::fmt::Display| {
         ConfigError::new("ca_file", format!("{} has no PEM certificates to read: {error}", file.display()))
     };

@@ -17,7 +17,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use files::Files;
+use files::FileFixture;
 
 use larder_core::{
     Error, Found, Key, LoadError, Loaded, Loader, Store, Update, UpdateError, loader_contract, store_contract,
@@ -34,15 +34,15 @@ async fn load(origin: &DirectoryOrigin, key: impl AsRef<[u8]>) -> Result<Loaded,
     origin.load(request(&Key::copy_from(key.as_ref()).unwrap())).await
 }
 
-type Directory = Files<DirectoryOrigin>;
+type Directory = FileFixture<DirectoryOrigin>;
 
 fn directory() -> Directory {
-    Files::new(|folder| DirectoryOrigin::open(folder).unwrap(), |part| !part.contains(&0) && part.len() <= 255)
+    FileFixture::new(|root| DirectoryOrigin::open(root).unwrap(), |part| !part.contains(&0) && part.len() <= 255)
 }
 
 impl Directory {
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     async fn found(&self, key: impl AsRef<[u8]>) -> Found {
@@ -56,7 +56,7 @@ store_contract!(writes, directory());
 behind::behind_contract!(behind_writes, directory());
 
 #[tokio::test]
-async fn a_slash_leads_into_a_sub_folder() {
+async fn slash_in_a_key_selects_a_subdirectory() {
     let directory = directory();
     fs::create_dir_all(directory.path("de/.hidden")).unwrap();
     fs::write(directory.path("de/.hidden/home"), "hi").unwrap();
@@ -78,11 +78,11 @@ async fn a_slash_leads_into_a_sub_folder() {
 }
 
 #[tokio::test]
-async fn nothing_outside_of_the_folder_is_found() {
-    let around = tempfile::tempdir().unwrap();
-    let folder = around.path().join("folder");
-    fs::create_dir_all(folder.join("sub")).unwrap();
-    let outside = around.path().join("outside");
+async fn loads_cannot_escape_the_directory() {
+    let parent = tempfile::tempdir().unwrap();
+    let root = parent.path().join("folder");
+    fs::create_dir_all(root.join("sub")).unwrap();
+    let outside = parent.path().join("outside");
     fs::create_dir(&outside).unwrap();
     fs::write(outside.join("file"), "secret").unwrap();
     for (link, to) in [
@@ -92,9 +92,9 @@ async fn nothing_outside_of_the_folder_is_found() {
         ("sub/up", Path::new("../..")),
         ("root", Path::new("/")),
     ] {
-        symlink(to, folder.join(link)).unwrap();
+        symlink(to, root.join(link)).unwrap();
     }
-    let origin = DirectoryOrigin::open(&folder).unwrap();
+    let origin = DirectoryOrigin::open(&root).unwrap();
     let absolute = outside.join("file");
     let from_root = format!("root{}", absolute.display());
     for key in [
@@ -115,7 +115,7 @@ async fn nothing_outside_of_the_folder_is_found() {
 }
 
 #[tokio::test]
-async fn a_link_that_stays_inside_is_followed() {
+async fn symlink_within_the_directory_is_followed() {
     let directory = directory();
     fs::create_dir(directory.path("releases")).unwrap();
     fs::write(directory.path("releases/2"), "two").unwrap();
@@ -127,7 +127,7 @@ async fn a_link_that_stays_inside_is_followed() {
 
 /// A load finds the file by the same way.
 #[tokio::test]
-async fn what_lies_behind_a_link_that_stays_inside_is_written_and_deleted() {
+async fn writes_and_deletes_follow_internal_symlinks() {
     let directory = directory();
     fs::create_dir_all(directory.path("releases/2")).unwrap();
     fs::create_dir(directory.path("sites")).unwrap();
@@ -135,17 +135,17 @@ async fn what_lies_behind_a_link_that_stays_inside_is_written_and_deleted() {
     symlink("sites/current", directory.path("live")).unwrap();
     for (name, key) in [("page", "sites/current/page"), ("new/page", "sites/current/new/page"), ("page", "live/page")] {
         let file = directory.path("releases/2").join(name);
-        make(&directory.origin, put(&self::key(key), "value", 1)).await.unwrap();
+        apply(&directory.origin, put(&self::key(key), "value", 1)).await.unwrap();
         assert_eq!(fs::read(&file).unwrap(), b"value", "{key}");
         assert_eq!(directory.found(key).await, Found::Value("value".into()));
-        make(&directory.origin, delete(&self::key(key), 2)).await.unwrap();
+        apply(&directory.origin, delete(&self::key(key), 2)).await.unwrap();
         assert!(!file.exists(), "{key}");
         assert_eq!(directory.found(key).await, Found::Nothing);
     }
 }
 
 #[tokio::test]
-async fn a_link_that_leads_nowhere_is_nothing() {
+async fn dangling_or_looping_symlink_is_not_found() {
     let directory = directory();
     symlink("missing", directory.path("dangling")).unwrap();
     symlink("loop-b", directory.path("loop-a")).unwrap();
@@ -155,7 +155,7 @@ async fn a_link_that_leads_nowhere_is_nothing() {
 }
 
 #[tokio::test]
-async fn a_fifo_socket_device_or_folder_is_nothing_and_not_waited_for() {
+async fn special_files_are_not_found_and_do_not_block() {
     let directory = directory();
     mknodat(CWD, directory.path("fifo"), FileType::Fifo, Mode::RUSR, 0).unwrap();
     symlink("fifo", directory.path("link")).unwrap();
@@ -169,7 +169,7 @@ async fn a_fifo_socket_device_or_folder_is_nothing_and_not_waited_for() {
 }
 
 #[tokio::test]
-async fn a_name_longer_than_the_file_system_takes_is_nothing() {
+async fn overlong_name_is_not_found() {
     let directory = directory();
     fs::write(directory.path(&"n".repeat(255)), "longest").unwrap();
     assert_eq!(directory.found("n".repeat(255)).await, Found::Value("longest".into()));
@@ -187,7 +187,7 @@ async fn a_file_over_the_limit_is_refused_before_it_is_read() {
 }
 
 #[tokio::test]
-async fn a_file_whose_size_is_not_known_is_read_to_its_end_and_to_the_limit() {
+async fn file_of_unknown_size_is_read_up_to_the_limit() {
     // Files of procfs have contents, and say 0 bytes.
     let Ok(origin) = DirectoryOrigin::open("/proc/self") else { return };
     let expected = fs::read("/proc/self/cmdline").unwrap();
@@ -200,7 +200,7 @@ async fn a_file_whose_size_is_not_known_is_read_to_its_end_and_to_the_limit() {
 }
 
 #[tokio::test]
-async fn a_file_that_may_not_be_read_is_a_failure() {
+async fn unreadable_file_is_an_error() {
     let directory = directory();
     let path = directory.path("closed");
     fs::write(&path, "x").unwrap();
@@ -214,25 +214,25 @@ async fn a_file_that_may_not_be_read_is_a_failure() {
 }
 
 #[tokio::test]
-async fn a_folder_may_be_exchanged_and_one_that_is_gone_is_a_failure() {
-    let around = tempfile::tempdir().unwrap();
-    let folder = around.path().join("folder");
+async fn directory_can_be_replaced_and_a_missing_one_is_an_error() {
+    let parent = tempfile::tempdir().unwrap();
+    let root = parent.path().join("folder");
     for name in ["one", "two"] {
-        fs::create_dir(around.path().join(name)).unwrap();
-        fs::write(around.path().join(name).join("file"), name).unwrap();
+        fs::create_dir(parent.path().join(name)).unwrap();
+        fs::write(parent.path().join(name).join("file"), name).unwrap();
     }
-    symlink("one", &folder).unwrap();
-    let origin = DirectoryOrigin::open(&folder).unwrap();
+    symlink("one", &root).unwrap();
+    let origin = DirectoryOrigin::open(&root).unwrap();
     assert_eq!(load(&origin, "file").await.unwrap(), Loaded::value("one"));
-    fs::remove_file(&folder).unwrap();
+    fs::remove_file(&root).unwrap();
     let error = load(&origin, "file").await.unwrap_err().to_string();
     assert!(error.contains("folder can't be opened"), "{error}");
-    symlink("two", &folder).unwrap();
+    symlink("two", &root).unwrap();
     assert_eq!(load(&origin, "file").await.unwrap(), Loaded::value("two"));
 }
 
 #[test]
-fn what_is_no_folder_cannot_be_opened() {
+fn open_fails_if_the_path_is_not_a_directory() {
     let directory = directory();
     fs::write(directory.path("file"), "x").unwrap();
     for name in ["file", "missing"] {
@@ -243,7 +243,7 @@ fn what_is_no_folder_cannot_be_opened() {
 }
 
 #[tokio::test]
-async fn many_loads_at_once_are_each_answered() {
+async fn concurrent_loads_all_succeed() {
     let directory = directory();
     fs::write(directory.path("file"), vec![b'x'; VALUE_LEN_MAX]).unwrap();
     let loads = (0..500).map(|_| directory.found("file"));
@@ -252,7 +252,7 @@ async fn many_loads_at_once_are_each_answered() {
     }
 }
 
-async fn make(origin: &DirectoryOrigin, update: Update) -> Result<(), UpdateError> {
+async fn apply(origin: &DirectoryOrigin, update: Update) -> Result<(), UpdateError> {
     origin.update(update).await
 }
 
@@ -260,24 +260,24 @@ fn key(bytes: impl AsRef<[u8]>) -> Key {
     Key::copy_from(bytes.as_ref()).unwrap()
 }
 
-fn refusal(answer: Result<(), UpdateError>) -> String {
-    let Err(UpdateError::Refused(error)) = answer else { panic!("{answer:?}") };
+fn expect_refused(result: Result<(), UpdateError>) -> String {
+    let Err(UpdateError::Refused(error)) = result else { panic!("{result:?}") };
     error.to_string()
 }
 
-fn kept_out(answer: Result<(), UpdateError>) -> String {
-    let Err(UpdateError::Unreached(error)) = answer else { panic!("{answer:?}") };
+fn expect_unreached(result: Result<(), UpdateError>) -> String {
+    let Err(UpdateError::Unreached(error)) = result else { panic!("{result:?}") };
     error.to_string()
 }
 
 /// The names of all files and folders below, hidden ones too.
-fn names(folder: &Path) -> Vec<String> {
+fn list_names(root: &Path) -> Vec<String> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(root).unwrap() {
         let path = entry.unwrap().path();
         names.push(path.file_name().unwrap().to_str().unwrap().to_owned());
         if path.is_dir() && !path.is_symlink() {
-            names.extend(self::names(&path));
+            names.extend(self::list_names(&path));
         }
     }
     names.sort();
@@ -285,19 +285,19 @@ fn names(folder: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn folders_are_made_as_they_are_needed_and_nothing_else_is_left_behind() {
+async fn writes_create_subdirectories_and_leave_no_temporary_files() {
     let directory = directory();
-    for (name, place) in [("de/x/home", 1), ("de/x/away", 2), ("de/home", 3), ("de/x/home", 4)] {
-        make(&directory.origin, put(&key(name), name, place)).await.unwrap();
+    for (name, sequence) in [("de/x/home", 1), ("de/x/away", 2), ("de/home", 3), ("de/x/home", 4)] {
+        apply(&directory.origin, put(&key(name), name, sequence)).await.unwrap();
         assert_eq!(fs::read(directory.path(name)).unwrap(), name.as_bytes());
     }
-    make(&directory.origin, delete(&key("de/x/away"), 5)).await.unwrap();
-    make(&directory.origin, delete(&key("fr/x/away"), 5)).await.unwrap();
-    assert_eq!(names(directory.folder.path()), ["de", "home", "home", "x"]);
+    apply(&directory.origin, delete(&key("de/x/away"), 5)).await.unwrap();
+    apply(&directory.origin, delete(&key("fr/x/away"), 5)).await.unwrap();
+    assert_eq!(list_names(directory.dir.path()), ["de", "home", "home", "x"]);
 }
 
 #[tokio::test]
-async fn what_no_file_can_be_called_is_refused() {
+async fn put_with_an_invalid_file_name_is_refused() {
     let directory = directory();
     fs::create_dir(directory.path("folder")).unwrap();
     fs::write(directory.path("file"), "value").unwrap();
@@ -307,39 +307,39 @@ async fn what_no_file_can_be_called_is_refused() {
             .into_iter()
             .filter(|name| !name.is_empty())
     {
-        refusal(make(&directory.origin, put(&key(name), "v", 1)).await);
-        make(&directory.origin, delete(&key(name), 2)).await.unwrap();
+        expect_refused(apply(&directory.origin, put(&key(name), "v", 1)).await);
+        apply(&directory.origin, delete(&key(name), 2)).await.unwrap();
         assert_eq!(directory.found(name).await, Found::Nothing, "{name}");
     }
-    assert_eq!(names(directory.folder.path()), ["file", "folder"]);
+    assert_eq!(list_names(directory.dir.path()), ["file", "folder"]);
     assert_eq!(directory.found("file").await, Found::Value("value".into()));
 }
 
 #[tokio::test]
-async fn nothing_outside_of_the_folder_is_written_or_deleted() {
-    let around = tempfile::tempdir().unwrap();
-    let (folder, outside) = (around.path().join("folder"), around.path().join("outside"));
-    fs::create_dir(&folder).unwrap();
+async fn writes_cannot_escape_the_directory() {
+    let parent = tempfile::tempdir().unwrap();
+    let (root, outside) = (parent.path().join("folder"), parent.path().join("outside"));
+    fs::create_dir(&root).unwrap();
     fs::create_dir(&outside).unwrap();
     fs::write(outside.join("file"), "as it was").unwrap();
-    symlink("../outside", folder.join("out")).unwrap();
-    symlink(&outside, folder.join("absolute")).unwrap();
-    symlink("../outside/file", folder.join("link")).unwrap();
-    let origin = DirectoryOrigin::open(&folder).unwrap();
+    symlink("../outside", root.join("out")).unwrap();
+    symlink(&outside, root.join("absolute")).unwrap();
+    symlink("../outside/file", root.join("link")).unwrap();
+    let origin = DirectoryOrigin::open(&root).unwrap();
     for name in ["out/file", "absolute/file", "out/new"] {
-        refusal(make(&origin, put(&key(name), "v", 1)).await);
+        expect_refused(apply(&origin, put(&key(name), "v", 1)).await);
         // There is nothing inside to delete.
-        let _answer = make(&origin, delete(&key(name), 2)).await;
+        let _result = apply(&origin, delete(&key(name), 2)).await;
     }
     // The link is replaced, not what it leads to.
-    make(&origin, put(&key("link"), "inside", 3)).await.unwrap();
+    apply(&origin, put(&key("link"), "inside", 3)).await.unwrap();
     assert_eq!(load(&origin, "link").await.unwrap(), Loaded::value("inside"));
     assert_eq!(fs::read(outside.join("file")).unwrap(), b"as it was");
-    assert_eq!(names(&outside), ["file"]);
+    assert_eq!(list_names(&outside), ["file"]);
 }
 
 #[tokio::test]
-async fn a_file_that_is_being_written_is_out_of_every_keys_reach() {
+async fn temporary_files_are_not_accessible_as_keys() {
     let directory = directory();
     // As a process leaves them that is killed in the middle of this very change.
     let names = [0, 1].map(|number| format!(".larder-tmp-{}-{number}", version(1)));
@@ -347,22 +347,22 @@ async fn a_file_that_is_being_written_is_out_of_every_keys_reach() {
         fs::write(directory.path(name), "half").unwrap();
         assert_eq!(directory.found(name).await, Found::Nothing);
     }
-    make(&directory.origin, put(&key("k"), "whole", 1)).await.unwrap();
+    apply(&directory.origin, put(&key("k"), "whole", 1)).await.unwrap();
     assert_eq!(directory.found("k").await, Found::Value("whole".into()));
     for name in &names {
-        make(&directory.origin, delete(&key(name), 2)).await.unwrap();
+        apply(&directory.origin, delete(&key(name), 2)).await.unwrap();
         assert_eq!(fs::read(directory.path(name)).unwrap(), b"half");
     }
 }
 
 #[tokio::test]
-async fn readers_see_the_old_value_or_the_new_one_and_nothing_between() {
+async fn readers_never_see_a_partial_write() {
     let directory = directory();
     let value = |byte: u8| vec![byte; VALUE_LEN_MAX];
-    make(&directory.origin, put(&key("k"), value(0), 1)).await.unwrap();
+    apply(&directory.origin, put(&key("k"), value(0), 1)).await.unwrap();
     let writes = async {
-        for place in 1..20_u8 {
-            make(&directory.origin, put(&key("k"), value(place), place.into())).await.unwrap();
+        for sequence in 1..20_u8 {
+            apply(&directory.origin, put(&key("k"), value(sequence), sequence.into())).await.unwrap();
         }
     };
     let reads = async {
@@ -378,7 +378,7 @@ async fn readers_see_the_old_value_or_the_new_one_and_nothing_between() {
 }
 
 #[tokio::test]
-async fn a_disk_that_is_full_takes_nothing_for_now_and_keeps_the_old_value() {
+async fn write_to_a_full_disk_is_retryable_and_keeps_the_old_value() {
     if !needs("mount") {
         return;
     }
@@ -386,22 +386,22 @@ async fn a_disk_that_is_full_takes_nothing_for_now_and_keeps_the_old_value() {
     let disk = directory.path("disk");
     fs::create_dir(&disk).unwrap();
     rustix::mount::mount("larder", &disk, "tmpfs", rustix::mount::MountFlags::empty(), Some(c"size=64k")).unwrap();
-    make(&directory.origin, put(&key("disk/k"), "small", 1)).await.unwrap();
-    let answer = make(&directory.origin, put(&key("disk/k"), vec![0; VALUE_LEN_MAX], 2)).await;
-    let (found, names) = (directory.found("disk/k").await, names(&disk));
+    apply(&directory.origin, put(&key("disk/k"), "small", 1)).await.unwrap();
+    let result = apply(&directory.origin, put(&key("disk/k"), vec![0; VALUE_LEN_MAX], 2)).await;
+    let (found, names) = (directory.found("disk/k").await, list_names(&disk));
     rustix::mount::unmount(&disk, rustix::mount::UnmountFlags::DETACH).unwrap();
-    let why = kept_out(answer);
-    assert!(why.contains("No space left"), "{why}");
+    let message = expect_unreached(result);
+    assert!(message.contains("No space left"), "{message}");
     assert_eq!(found, Found::Value("small".into()));
     assert_eq!(names, ["k"]);
 }
 
 #[tokio::test]
-async fn a_folder_that_is_gone_takes_nothing_for_now() {
+async fn write_to_a_missing_directory_is_retryable() {
     let directory = directory();
-    let origin = DirectoryOrigin::open(directory.folder.path()).unwrap();
-    fs::remove_dir(directory.folder.path()).unwrap();
-    let why = kept_out(make(&origin, put(&key("k"), "v", 1)).await);
-    assert!(why.contains("folder can't be opened"), "{why}");
-    fs::create_dir(directory.folder.path()).unwrap();
+    let origin = DirectoryOrigin::open(directory.dir.path()).unwrap();
+    fs::remove_dir(directory.dir.path()).unwrap();
+    let message = expect_unreached(apply(&origin, put(&key("k"), "v", 1)).await);
+    assert!(message.contains("folder can't be opened"), "{message}");
+    fs::create_dir(directory.dir.path()).unwrap();
 }

@@ -17,13 +17,13 @@ use larder_core::{
     Change, Error, Found, Key, LoadError, LoadRequest, Loaded, Loader, Reuse, Store, Update, UpdateError, Value,
     loader_contract, store_contract,
     testing::{
-        loader::{Arrange, SECRET, VALUE_LEN_MAX, odd_keys, request},
+        loader::{LoaderFixture, SECRET, VALUE_LEN_MAX, edge_case_keys, request},
         store::{self, delete, put, version},
     },
 };
 use larder_origin::{HttpConfig, HttpOrigin};
 use percent_encoding::percent_decode_str;
-use support::{Answer, Asked, Server};
+use support::{MockResponse, RawRequest, Server};
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::{TlsAcceptor, rustls};
 
@@ -36,15 +36,15 @@ fn origin(server: &Server) -> HttpOrigin {
 }
 
 async fn load(origin: &HttpOrigin, name: &str) -> Result<Loaded, LoadError> {
-    answer(origin, request(&key(name))).await
+    load_with_timeout(origin, request(&key(name))).await
 }
 
-async fn load_again(origin: &HttpOrigin, name: &str, previous: Value) -> Result<Loaded, LoadError> {
-    answer(origin, LoadRequest { previous: Some(previous), ..request(&key(name)) }).await
+async fn revalidate(origin: &HttpOrigin, name: &str, previous: Value) -> Result<Loaded, LoadError> {
+    load_with_timeout(origin, LoadRequest { previous: Some(previous), ..request(&key(name)) }).await
 }
 
 /// A load that isn't answered fails its test, and doesn't hang it.
-async fn answer(origin: &HttpOrigin, request: LoadRequest) -> Result<Loaded, LoadError> {
+async fn load_with_timeout(origin: &HttpOrigin, request: LoadRequest) -> Result<Loaded, LoadError> {
     timeout_at(request.deadline, origin.load(request)).await.expect("the load was not answered")
 }
 
@@ -57,7 +57,7 @@ fn value(loaded: Loaded) -> Value {
 
 /// What the server of the contract has for a key.
 #[derive(Clone)]
-enum Held {
+enum GetBehavior {
     Value { body: Vec<u8>, etag: String },
     Hang,
     Fail,
@@ -65,78 +65,85 @@ enum Held {
 
 /// What the server of the contract does with those who put a key.
 #[derive(Clone, Copy)]
-enum Mood {
+enum PutFault {
     Refuse,
-    KeepOut,
-    BreakOff,
+    Throttle,
+    Disconnect,
     Hang,
 }
 
 type PerKey<T> = Arc<Mutex<HashMap<Vec<u8>, T>>>;
 
-struct Http {
+struct HttpFixture {
     origin: HttpOrigin,
-    held: PerKey<Held>,
-    moods: PerKey<Mood>,
+    entries: PerKey<GetBehavior>,
+    faults: PerKey<PutFault>,
     _server: Server,
 }
 
-impl Http {
+impl HttpFixture {
     async fn start() -> Self {
-        let (held, moods) = (PerKey::default(), PerKey::default());
-        let (held_there, moods_there) = (Arc::clone(&held), Arc::clone(&moods));
-        let server = Server::start(move |asked| {
-            let key: Vec<u8> = percent_decode_str(asked.target().strip_prefix("/v/").unwrap()).collect();
-            if asked.method() != "GET" {
-                return change(asked, key, &held_there, &moods_there);
+        let (stored, faults) = (PerKey::default(), PerKey::default());
+        let (server_entries, server_faults) = (Arc::clone(&stored), Arc::clone(&faults));
+        let server = Server::start(move |received| {
+            let key: Vec<u8> = percent_decode_str(received.target().strip_prefix("/v/").unwrap()).collect();
+            if received.method() != "GET" {
+                return handle_write(received, key, &server_entries, &server_faults);
             }
-            let held = held_there.lock().unwrap().get(&key).cloned();
-            match held {
-                None => Answer::new("404 Not Found", "no such key"),
-                Some(Held::Hang) => Answer::Hang(Vec::new()),
-                Some(Held::Fail) => Answer::new("500 Internal Server Error", format!("the password is {SECRET}")),
-                Some(Held::Value { etag, .. }) if asked.header("If-None-Match") == [etag.as_str()] => {
-                    Answer::Keep(b"HTTP/1.1 304 Not Modified\r\n\r\n".into())
+            let stored = server_entries.lock().unwrap().get(&key).cloned();
+            match stored {
+                None => MockResponse::new("404 Not Found", "no such key"),
+                Some(GetBehavior::Hang) => MockResponse::Hang(Vec::new()),
+                Some(GetBehavior::Fail) => {
+                    MockResponse::new("500 Internal Server Error", format!("the password is {SECRET}"))
                 }
-                Some(Held::Value { body, etag }) => Answer::new(&format!("200 OK\r\nETag: {etag}"), body),
+                Some(GetBehavior::Value { etag, .. }) if received.header("If-None-Match") == [etag.as_str()] => {
+                    MockResponse::Keep(b"HTTP/1.1 304 Not Modified\r\n\r\n".into())
+                }
+                Some(GetBehavior::Value { body, etag }) => MockResponse::new(&format!("200 OK\r\nETag: {etag}"), body),
             }
         })
         .await;
-        Self { origin: origin(&server), held, moods, _server: server }
+        Self { origin: origin(&server), entries: stored, faults, _server: server }
     }
 
-    fn set_mood(&self, key: &Key, mood: Mood) -> bool {
-        self.moods.lock().unwrap().insert(key.as_bytes().into(), mood);
+    fn inject_fault(&self, key: &Key, fault: PutFault) -> bool {
+        self.faults.lock().unwrap().insert(key.as_bytes().into(), fault);
         true
     }
 
-    fn hold(&self, key: &Key, held: Held) -> bool {
-        self.held.lock().unwrap().insert(key.as_bytes().into(), held);
+    fn set_entry(&self, key: &Key, stored: GetBehavior) -> bool {
+        self.entries.lock().unwrap().insert(key.as_bytes().into(), stored);
         true
     }
 }
 
-fn change(asked: &Asked, key: Vec<u8>, held: &PerKey<Held>, moods: &PerKey<Mood>) -> Answer {
-    if asked.method() == "DELETE" {
-        let was_there = held.lock().unwrap().remove(&key).is_some();
-        return Answer::new(if was_there { "200 OK" } else { "404 Not Found" }, "");
+fn handle_write(
+    received: &RawRequest,
+    key: Vec<u8>,
+    stored: &PerKey<GetBehavior>,
+    faults: &PerKey<PutFault>,
+) -> MockResponse {
+    if received.method() == "DELETE" {
+        let existed = stored.lock().unwrap().remove(&key).is_some();
+        return MockResponse::new(if existed { "200 OK" } else { "404 Not Found" }, "");
     }
-    assert_eq!(asked.method(), "PUT");
-    match moods.lock().unwrap().get(&key) {
-        Some(Mood::Refuse) => Answer::new("422 Unprocessable Content", SECRET),
-        Some(Mood::KeepOut) => Answer::new("429 Too Many Requests", SECRET),
-        Some(Mood::BreakOff) => Answer::Close(format!("HTTP/1.1 200 {SECRET}").into()),
-        Some(Mood::Hang) => Answer::Hang(Vec::new()),
+    assert_eq!(received.method(), "PUT");
+    match faults.lock().unwrap().get(&key) {
+        Some(PutFault::Refuse) => MockResponse::new("422 Unprocessable Content", SECRET),
+        Some(PutFault::Throttle) => MockResponse::new("429 Too Many Requests", SECRET),
+        Some(PutFault::Disconnect) => MockResponse::Close(format!("HTTP/1.1 200 {SECRET}").into()),
+        Some(PutFault::Hang) => MockResponse::Hang(Vec::new()),
         None => {
-            let body = asked.body().to_vec();
-            let etag = format!("\"{}\"", asked.header("Larder-Version")[0]);
-            held.lock().unwrap().insert(key, Held::Value { body, etag });
-            Answer::new("201 Created", "made")
+            let body = received.body().to_vec();
+            let etag = format!("\"{}\"", received.header("Larder-Version")[0]);
+            stored.lock().unwrap().insert(key, GetBehavior::Value { body, etag });
+            MockResponse::new("201 Created", "made")
         }
     }
 }
 
-impl store::Arrange for Http {
+impl store::StoreFixture for HttpFixture {
     fn store(&self) -> &dyn Store {
         &self.origin
     }
@@ -145,50 +152,50 @@ impl store::Arrange for Http {
         &self.origin
     }
 
-    fn refuse(&self, key: &Key) -> bool {
-        self.set_mood(key, Mood::Refuse)
+    fn reject(&self, key: &Key) -> bool {
+        self.inject_fault(key, PutFault::Refuse)
     }
 
-    fn keep_out(&self, key: &Key) -> bool {
-        self.set_mood(key, Mood::KeepOut)
+    fn fail_temporarily(&self, key: &Key) -> bool {
+        self.inject_fault(key, PutFault::Throttle)
     }
 
-    fn break_off(&self, key: &Key) -> bool {
-        self.set_mood(key, Mood::BreakOff)
+    fn disconnect_on_put(&self, key: &Key) -> bool {
+        self.inject_fault(key, PutFault::Disconnect)
     }
 
     fn hang(&self, key: &Key) -> bool {
-        self.set_mood(key, Mood::Hang)
+        self.inject_fault(key, PutFault::Hang)
     }
 }
 
-impl Arrange for Http {
+impl LoaderFixture for HttpFixture {
     fn loader(&self) -> &dyn Loader {
         &self.origin
     }
 
     fn put(&self, key: &Key, value: &[u8]) -> bool {
         let etag = format!("\"{}-{:?}\"", value.len(), value.first());
-        self.hold(key, Held::Value { body: value.into(), etag })
+        self.set_entry(key, GetBehavior::Value { body: value.into(), etag })
     }
 
     fn hang(&self, key: &Key) -> bool {
-        self.hold(key, Held::Hang)
+        self.set_entry(key, GetBehavior::Hang)
     }
 
     fn fail(&self, key: &Key) -> bool {
-        self.hold(key, Held::Fail)
+        self.set_entry(key, GetBehavior::Fail)
     }
 }
 
-loader_contract!(contract, Http::start().await);
-store_contract!(writes, Http::start().await);
+loader_contract!(contract, HttpFixture::start().await);
+store_contract!(writes, HttpFixture::start().await);
 #[cfg(feature = "journal")]
-behind::behind_contract!(behind_writes, Http::start().await);
+behind::behind_contract!(behind_writes, HttpFixture::start().await);
 
 #[tokio::test]
-async fn a_key_goes_over_the_wire_encoded_once_and_is_never_normalised() {
-    let server = Server::start(|_| Answer::new("200 OK", "")).await;
+async fn key_is_encoded_once_and_never_normalised() {
+    let server = Server::start(|_| MockResponse::new("200 OK", "")).await;
     let origin = origin(&server);
     let targets = [
         ("plain-._~09", "/v/plain-._~09"),
@@ -207,33 +214,33 @@ async fn a_key_goes_over_the_wire_encoded_once_and_is_never_normalised() {
         load(&origin, name).await.unwrap();
     }
     origin.load(request(&key(b"\xff\x00"))).await.unwrap();
-    let asked: Vec<_> = server.asked().iter().map(|asked| asked.target().to_owned()).collect();
+    let received: Vec<_> = server.requests().iter().map(|received| received.target().to_owned()).collect();
     let expected: Vec<_> = targets.iter().map(|(_, target)| *target).chain(["/v/%FF%00"]).collect();
-    assert_eq!(asked, expected);
+    assert_eq!(received, expected);
 }
 
 #[tokio::test]
-async fn every_odd_key_arrives_as_itself_in_a_query_too() {
-    let server = Server::start(|_| Answer::new("200 OK", "")).await;
+async fn unusual_keys_round_trip_in_a_query_string() {
+    let server = Server::start(|_| MockResponse::new("200 OK", "")).await;
     let origin = HttpOrigin::new(HttpConfig::new(format!("http://{}?k={{key}}", server.addr()))).unwrap();
-    for key in odd_keys() {
+    for key in edge_case_keys() {
         origin.load(request(&key)).await.unwrap();
-        let asked = server.asked().pop().unwrap();
-        let arrived: Vec<u8> = percent_decode_str(asked.target().strip_prefix("/?k=").unwrap()).collect();
+        let received = server.requests().pop().unwrap();
+        let arrived: Vec<u8> = percent_decode_str(received.target().strip_prefix("/?k=").unwrap()).collect();
         assert_eq!(arrived, key.as_bytes());
     }
 }
 
 #[tokio::test]
-async fn not_found_and_gone_are_nothing() {
+async fn statuses_404_and_410_mean_not_found() {
     for status in ["404 Not Found", "410 Gone"] {
-        let server = Server::start(move |_| Answer::new(status, "<h1>Not here</h1>")).await;
+        let server = Server::start(move |_| MockResponse::new(status, "<h1>Not here</h1>")).await;
         assert_eq!(load(&origin(&server), "k").await.unwrap(), Loaded::nothing(), "{status}");
     }
 }
 
 #[tokio::test]
-async fn any_other_status_is_a_failure_told_by_its_number() {
+async fn other_statuses_fail_with_the_status_code() {
     let statuses = [
         "201 Created",
         "202 Accepted",
@@ -253,7 +260,7 @@ async fn any_other_status_is_a_failure_told_by_its_number() {
     ];
     for status in statuses {
         let server = Server::start(move |_| {
-            Answer::Close(format!("HTTP/1.1 {status}\r\nX-Why: {SECRET}\r\nConnection: close\r\n\r\n").into())
+            MockResponse::Close(format!("HTTP/1.1 {status}\r\nX-Why: {SECRET}\r\nConnection: close\r\n\r\n").into())
         })
         .await;
         let origin =
@@ -261,57 +268,57 @@ async fn any_other_status_is_a_failure_told_by_its_number() {
         let error = load(&origin.unwrap(), SECRET).await.unwrap_err().to_string();
         assert!(error.contains(&status[..3]) && error.contains(&server.addr().to_string()), "{error}");
         assert!(!error.contains(SECRET), "{error}");
-        assert_eq!(server.asked().len(), 1, "{status}");
+        assert_eq!(server.requests().len(), 1, "{status}");
     }
 }
 
 #[tokio::test]
 async fn a_redirect_is_not_followed() {
-    let server = Server::start(|asked| match asked.target() {
-        "/elsewhere" => Answer::new("200 OK", "followed"),
-        _ => Answer::new("302 Found\r\nLocation: /elsewhere", ""),
+    let server = Server::start(|received| match received.target() {
+        "/elsewhere" => MockResponse::new("200 OK", "followed"),
+        _ => MockResponse::new("302 Found\r\nLocation: /elsewhere", ""),
     })
     .await;
     let error = load(&origin(&server), "k").await.unwrap_err().to_string();
     assert!(error.contains("302") && error.contains("redirect"), "{error}");
-    assert_eq!(server.asked().len(), 1);
+    assert_eq!(server.requests().len(), 1);
 }
 
 #[tokio::test]
 async fn content_type_and_etag_are_kept() {
-    let server = Server::start(|_| Answer::new("200 OK\r\nContent-Type: text/plain\r\nETag: W/\"7\"", "x")).await;
+    let server = Server::start(|_| MockResponse::new("200 OK\r\nContent-Type: text/plain\r\nETag: W/\"7\"", "x")).await;
     let value = value(load(&origin(&server), "k").await.unwrap());
     assert_eq!(value.content_type(), Some("text/plain"));
     assert_eq!(value.validator(), Some("W/\"7\""));
 }
 
 #[tokio::test]
-async fn an_etag_is_sent_along_and_304_means_unchanged() {
-    let server = Server::start(|asked| match asked.header("If-None-Match")[..] {
-        [] => Answer::new("200 OK\r\nETag: \"1\"", "x"),
-        [_] => Answer::Keep(b"HTTP/1.1 304 Not Modified\r\nCache-Control: max-age=9\r\n\r\n".into()),
+async fn etag_is_revalidated_and_304_means_unchanged() {
+    let server = Server::start(|received| match received.header("If-None-Match")[..] {
+        [] => MockResponse::new("200 OK\r\nETag: \"1\"", "x"),
+        [_] => MockResponse::Keep(b"HTTP/1.1 304 Not Modified\r\nCache-Control: max-age=9\r\n\r\n".into()),
         _ => panic!("sent twice"),
     })
     .await;
     let config = HttpConfig::new(format!("http://{}/{{key}}", server.addr())).respect_cache_control(true);
     let origin = HttpOrigin::new(config).unwrap();
     let first = value(load(&origin, "k").await.unwrap());
-    let again = load_again(&origin, "k", first).await.unwrap();
+    let again = revalidate(&origin, "k", first).await.unwrap();
     assert_eq!(again, Loaded { found: Found::Unchanged, ttl: Some(Duration::from_secs(9)) });
-    assert_eq!(server.asked()[1].header("If-None-Match"), ["\"1\""]);
+    assert_eq!(server.requests()[1].header("If-None-Match"), ["\"1\""]);
     assert_eq!(server.connections(), 1);
 
-    load_again(&origin, "k", Value::from("no etag")).await.unwrap();
-    assert!(server.asked()[2].header("If-None-Match").is_empty());
+    revalidate(&origin, "k", Value::from("no etag")).await.unwrap();
+    assert!(server.requests()[2].header("If-None-Match").is_empty());
 }
 
 #[tokio::test]
-async fn cache_control_decides_the_ttl_only_where_it_is_respected() {
-    let server = Server::start(|asked| match asked.target() {
-        "/v/kept" => Answer::new("200 OK\r\nCache-Control: max-age=60\r\nAge: 20", "x"),
-        "/v/not-kept" => Answer::new("200 OK\r\nCache-Control: no-store", "x"),
-        "/v/missing" => Answer::new("404 Not Found\r\nCache-Control: max-age=3", ""),
-        _ => Answer::new("200 OK", "x"),
+async fn cache_control_sets_the_ttl_only_when_enabled() {
+    let server = Server::start(|received| match received.target() {
+        "/v/kept" => MockResponse::new("200 OK\r\nCache-Control: max-age=60\r\nAge: 20", "x"),
+        "/v/not-kept" => MockResponse::new("200 OK\r\nCache-Control: no-store", "x"),
+        "/v/missing" => MockResponse::new("404 Not Found\r\nCache-Control: max-age=3", ""),
+        _ => MockResponse::new("200 OK", "x"),
     })
     .await;
     let config = HttpConfig::new(format!("http://{}/v/{{key}}", server.addr()));
@@ -324,14 +331,14 @@ async fn cache_control_decides_the_ttl_only_where_it_is_respected() {
 }
 
 #[tokio::test]
-async fn what_clients_may_keep_is_the_origins_to_say_and_stale_windows_only_where_it_is_respected() {
-    let says = "max-age=60, stale-while-revalidate=9, stale-if-error=8";
-    let server = Server::start(move |asked| match asked.target() {
-        "/v/public" => Answer::new(&format!("200 OK\r\nCache-Control: {says}\r\nAge: 20"), "x"),
-        "/v/shared" => Answer::new("200 OK\r\nCache-Control: max-age=5, s-maxage=60", "x"),
-        "/v/no-cache" => Answer::new("200 OK\r\nCache-Control: no-cache", "x"),
-        "/v/private" => Answer::new("200 OK\r\nCache-Control: private, max-age=60", "x"),
-        _ => Answer::new("200 OK", "x"),
+async fn client_lifetime_always_applies_and_stale_windows_only_when_enabled() {
+    let cache_control = "max-age=60, stale-while-revalidate=9, stale-if-error=8";
+    let server = Server::start(move |received| match received.target() {
+        "/v/public" => MockResponse::new(&format!("200 OK\r\nCache-Control: {cache_control}\r\nAge: 20"), "x"),
+        "/v/shared" => MockResponse::new("200 OK\r\nCache-Control: max-age=5, s-maxage=60", "x"),
+        "/v/no-cache" => MockResponse::new("200 OK\r\nCache-Control: no-cache", "x"),
+        "/v/private" => MockResponse::new("200 OK\r\nCache-Control: private, max-age=60", "x"),
+        _ => MockResponse::new("200 OK", "x"),
     })
     .await;
     let config = HttpConfig::new(format!("http://{}/v/{{key}}", server.addr()));
@@ -355,7 +362,7 @@ async fn what_clients_may_keep_is_the_origins_to_say_and_stale_windows_only_wher
 }
 
 #[tokio::test]
-async fn expires_counts_where_no_max_age_is_given() {
+async fn expires_applies_when_max_age_is_missing() {
     const MINUTE: &str = "Date: Sun, 06 Nov 1994 08:49:37 GMT\r\nExpires: Sun, 06 Nov 1994 08:50:37 GMT";
     for (headers, seconds) in [
         (MINUTE.to_owned(), 60),
@@ -369,7 +376,7 @@ async fn expires_counts_where_no_max_age_is_given() {
         ("Expires: Fri, 31 Dec 9999 23:59:59 GMT".to_owned(), 1 << 31),
     ] {
         let head = format!("200 OK\r\n{headers}");
-        let server = Server::start(move |_| Answer::new(&head, "x")).await;
+        let server = Server::start(move |_| MockResponse::new(&head, "x")).await;
         let config = HttpConfig::new(format!("http://{}/v/{{key}}", server.addr()));
         let respecting = HttpOrigin::new(config.respect_cache_control(true)).unwrap();
         let lifetime = Some(Duration::from_secs(seconds));
@@ -380,66 +387,66 @@ async fn expires_counts_where_no_max_age_is_given() {
 }
 
 #[tokio::test]
-async fn an_unchanged_value_may_come_with_other_permissions() {
-    let server = Server::start(|asked| match asked.header("If-None-Match")[..] {
-        [] => Answer::new("200 OK\r\nETag: \"1\"\r\nCache-Control: max-age=60", "x"),
-        _ => Answer::Keep(b"HTTP/1.1 304 Not Modified\r\nCache-Control: no-store\r\n\r\n".into()),
+async fn status_304_can_update_the_cache_policy() {
+    let server = Server::start(|received| match received.header("If-None-Match")[..] {
+        [] => MockResponse::new("200 OK\r\nETag: \"1\"\r\nCache-Control: max-age=60", "x"),
+        _ => MockResponse::Keep(b"HTTP/1.1 304 Not Modified\r\nCache-Control: no-store\r\n\r\n".into()),
     })
     .await;
     let first = value(load(&origin(&server), "k").await.unwrap());
-    let again = value(load_again(&origin(&server), "k", first).await.unwrap());
+    let again = value(revalidate(&origin(&server), "k", first).await.unwrap());
     assert_eq!((&again[..], again.validator(), again.reuse().no_store), (&b"x"[..], Some("\"1\""), true));
 }
 
 const MODIFIED: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
 
 #[tokio::test]
-async fn without_an_etag_the_date_of_the_last_change_is_sent_along() {
-    let server = Server::start(|asked| {
-        let date = if asked.target() == "/v/just-now" { MODIFIED } else { "Sun, 06 Nov 1994 08:49:38 GMT" };
-        match asked.header("If-Modified-Since")[..] {
-            [MODIFIED] => Answer::Keep(b"HTTP/1.1 304 Not Modified\r\n\r\n".into()),
-            _ => Answer::new(&format!("200 OK\r\nLast-Modified: {MODIFIED}\r\nDate: {date}"), "x"),
+async fn last_modified_is_the_validator_without_an_etag() {
+    let server = Server::start(|received| {
+        let date = if received.target() == "/v/just-now" { MODIFIED } else { "Sun, 06 Nov 1994 08:49:38 GMT" };
+        match received.header("If-Modified-Since")[..] {
+            [MODIFIED] => MockResponse::Keep(b"HTTP/1.1 304 Not Modified\r\n\r\n".into()),
+            _ => MockResponse::new(&format!("200 OK\r\nLast-Modified: {MODIFIED}\r\nDate: {date}"), "x"),
         }
     })
     .await;
     let origin = origin(&server);
     let first = value(load(&origin, "k").await.unwrap());
-    assert_eq!(load_again(&origin, "k", first).await.unwrap().found, Found::Unchanged);
-    assert!(server.asked()[1].header("If-None-Match").is_empty());
+    assert_eq!(revalidate(&origin, "k", first).await.unwrap().found, Found::Unchanged);
+    assert!(server.requests()[1].header("If-None-Match").is_empty());
     // It may change once more in the same second.
     assert_eq!(value(load(&origin, "just-now").await.unwrap()).validator(), None);
 }
 
 /// Servers say 304 for whatever isn't newer.
 #[tokio::test]
-async fn a_file_that_an_older_one_took_the_place_of_is_sent_anew() {
+async fn file_replaced_by_an_older_one_is_reloaded() {
     const OLDER: &str = "Sat, 05 Nov 1994 08:49:37 GMT";
-    let server = Server::start(|asked| {
-        let is_kept = asked.target() == "/v/kept";
-        match asked.header("If-Modified-Since")[..] {
+    let server = Server::start(|received| {
+        let is_kept = received.target() == "/v/kept";
+        match received.header("If-Modified-Since")[..] {
             [_] => {
                 let date = if is_kept { MODIFIED } else { OLDER };
-                Answer::Keep(format!("HTTP/1.1 304 Not Modified\r\nLast-Modified: {date}\r\n\r\n").into())
+                MockResponse::Keep(format!("HTTP/1.1 304 Not Modified\r\nLast-Modified: {date}\r\n\r\n").into())
             }
-            _ => Answer::new(&format!("200 OK\r\nLast-Modified: {OLDER}\r\nDate: {MODIFIED}"), "older"),
+            _ => MockResponse::new(&format!("200 OK\r\nLast-Modified: {OLDER}\r\nDate: {MODIFIED}"), "older"),
         }
     })
     .await;
     let origin = origin(&server);
     let previous = || Value::new("newer").with_validator(MODIFIED);
-    assert_eq!(load_again(&origin, "kept", previous()).await.unwrap().found, Found::Unchanged);
-    let loaded = value(load_again(&origin, "replaced", previous()).await.unwrap());
+    assert_eq!(revalidate(&origin, "kept", previous()).await.unwrap().found, Found::Unchanged);
+    let loaded = value(revalidate(&origin, "replaced", previous()).await.unwrap());
     assert_eq!((&loaded[..], loaded.validator()), (&b"older"[..], Some(OLDER)));
-    assert_eq!(server.asked().len(), 3);
+    assert_eq!(server.requests().len(), 3);
 }
 
 #[tokio::test]
-async fn an_origin_may_say_when_to_try_again() {
-    let server = Server::start(|asked| {
+async fn retry_after_is_reported_for_429_and_503() {
+    let server = Server::start(|received| {
         let date = "Date: Sun, 06 Nov 1994 08:49:37 GMT\r\nRetry-After: Sun, 06 Nov 1994 08:50:07 GMT";
-        Answer::new(
-            &match asked.target() {
+        MockResponse::new(
+            &match received.target() {
                 "/v/busy" => "429 Too Many Requests\r\nRetry-After: 7".to_owned(),
                 "/v/restarts" => "503 Service Unavailable\r\nRetry-After: 120".to_owned(),
                 "/v/date" => format!("503 Service Unavailable\r\n{date}"),
@@ -474,36 +481,39 @@ fn assert_too_large(result: Result<Loaded, LoadError>) {
 }
 
 #[tokio::test]
-async fn a_length_over_the_limit_is_refused_before_the_body_comes() {
+async fn oversized_content_length_is_rejected_before_the_body() {
     let server =
-        Server::start(|_| Answer::Hang(b"HTTP/1.1 200 OK\r\nContent-Length: 1099511627776\r\n\r\n".into())).await;
+        Server::start(|_| MockResponse::Hang(b"HTTP/1.1 200 OK\r\nContent-Length: 1099511627776\r\n\r\n".into())).await;
     assert_too_large(load(&origin(&server), "k").await);
-    server.until_one_is_gone().await;
+    server.wait_for_disconnect().await;
 }
 
 #[tokio::test]
 async fn a_body_without_a_length_is_cut_off_at_the_limit() {
     let chunked = |_: &_| {
-        Answer::Repeat(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".into(), b"10\r\n0123456789abcdef\r\n")
+        MockResponse::Repeat(
+            b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".into(),
+            b"10\r\n0123456789abcdef\r\n",
+        )
     };
     let server = Server::start(chunked).await;
     assert_too_large(load(&origin(&server), "k").await);
-    server.until_one_is_gone().await;
+    server.wait_for_disconnect().await;
 
-    let until_closed = |_: &_| Answer::Repeat(b"HTTP/1.1 200 OK\r\n\r\n".into(), b"0123456789abcdef");
+    let until_closed = |_: &_| MockResponse::Repeat(b"HTTP/1.1 200 OK\r\n\r\n".into(), b"0123456789abcdef");
     let server = Server::start(until_closed).await;
     assert_too_large(load(&origin(&server), "k").await);
-    server.until_one_is_gone().await;
+    server.wait_for_disconnect().await;
 }
 
 #[tokio::test]
-async fn a_chunked_value_comes_whole_and_in_a_buffer_of_its_own() {
+async fn chunked_body_is_read_into_an_exactly_sized_buffer() {
     let chunks = (VALUE_LEN_MAX / 16).min(1_000);
     let server = Server::start(move |_| {
-        let mut answer = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();
-        answer.extend(b"10\r\n0123456789abcdef\r\n".repeat(chunks));
-        answer.extend(b"0\r\n\r\n");
-        Answer::Keep(answer)
+        let mut response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();
+        response.extend(b"10\r\n0123456789abcdef\r\n".repeat(chunks));
+        response.extend(b"0\r\n\r\n");
+        MockResponse::Keep(response)
     })
     .await;
     let value = value(load(&origin(&server), "k").await.unwrap());
@@ -512,37 +522,38 @@ async fn a_chunked_value_comes_whole_and_in_a_buffer_of_its_own() {
 }
 
 #[tokio::test]
-async fn an_answer_that_breaks_off_or_makes_no_sense_is_a_failure() {
-    let endless_head = Answer::Repeat(b"HTTP/1.1 200 OK\r\n".into(), b"X-Filler: 0123456789abcdef0123456789abcdef\r\n");
+async fn truncated_or_malformed_response_is_an_error() {
+    let endless_head =
+        MockResponse::Repeat(b"HTTP/1.1 200 OK\r\n".into(), b"X-Filler: 0123456789abcdef0123456789abcdef\r\n");
     let long_head = format!("200 OK\r\nX-Filler: {}", "x".repeat(200_000));
-    let answers = Mutex::new(vec![
+    let responses = Mutex::new(vec![
         endless_head,
-        Answer::new(&long_head, "value"),
-        Answer::Close(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".into()),
-        Answer::Close(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhel".into()),
-        Answer::Close(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nxx".into()),
-        Answer::Close(b"HTTP/1.1 200 OK\r\nContent-Le".into()),
-        Answer::Close(b"SSH-2.0-hunter2\r\n\r\n".into()),
-        Answer::Close(b"\x16\x03\x01\x00\x00".into()),
-        Answer::Close(Vec::new()),
-        Answer::new("200 OK\r\nContent-Encoding: gzip", "\x1f\u{8}"),
+        MockResponse::new(&long_head, "value"),
+        MockResponse::Close(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".into()),
+        MockResponse::Close(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhel".into()),
+        MockResponse::Close(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nxx".into()),
+        MockResponse::Close(b"HTTP/1.1 200 OK\r\nContent-Le".into()),
+        MockResponse::Close(b"SSH-2.0-hunter2\r\n\r\n".into()),
+        MockResponse::Close(b"\x16\x03\x01\x00\x00".into()),
+        MockResponse::Close(Vec::new()),
+        MockResponse::new("200 OK\r\nContent-Encoding: gzip", "\x1f\u{8}"),
     ]);
-    let len = answers.lock().unwrap().len();
-    let server = Server::start(move |_| answers.lock().unwrap().pop().unwrap()).await;
+    let len = responses.lock().unwrap().len();
+    let server = Server::start(move |_| responses.lock().unwrap().pop().unwrap()).await;
     let origin = origin(&server);
     for _ in 0..len {
         let error = load(&origin, "k").await.unwrap_err().to_string();
         assert!(error.starts_with("the origin http://127.0.0.1:") && !error.contains(SECRET), "{error}");
     }
-    assert_eq!(server.asked().len(), len);
+    assert_eq!(server.requests().len(), len);
 }
 
 #[tokio::test]
-async fn one_connection_serves_loads_that_follow_each_other_whatever_the_answers() {
-    let server = Server::start(|asked| match asked.target() {
-        "/v/missing" => Answer::new("404 Not Found", "x".repeat(15_000)).late(),
-        "/v/failing" => Answer::new("500 Internal Server Error", "x".repeat(15_000)).late(),
-        _ => Answer::new("200 OK", "x".repeat(100_000)),
+async fn connection_is_reused_after_any_status() {
+    let server = Server::start(|received| match received.target() {
+        "/v/missing" => MockResponse::new("404 Not Found", "x".repeat(15_000)).late(),
+        "/v/failing" => MockResponse::new("500 Internal Server Error", "x".repeat(15_000)).late(),
+        _ => MockResponse::new("200 OK", "x".repeat(100_000)),
     })
     .await;
     let origin = origin(&server);
@@ -555,29 +566,29 @@ async fn one_connection_serves_loads_that_follow_each_other_whatever_the_answers
             slow += usize::from(start.elapsed() >= drain_time_max);
         }
     }
-    assert_eq!(server.asked().len(), 15);
+    assert_eq!(server.requests().len(), 15);
     assert!((1..=1 + slow).contains(&server.connections()), "{} with {slow} slow loads", server.connections());
 }
 
 /// Lets time pass for the client, without waiting for it.
-async fn pass(time: Duration) {
+async fn advance_time(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
 }
 
 #[tokio::test]
-async fn a_busy_connection_is_replaced_after_a_minute_and_takes_no_request_along() {
-    let server = Server::start(|asked| match asked.target() {
-        "/v/late" => Answer::new("200 OK", "x".repeat(100_000)).late(),
-        _ => Answer::new("200 OK", "x"),
+async fn busy_connection_is_replaced_after_a_minute_without_failing_requests() {
+    let server = Server::start(|received| match received.target() {
+        "/v/late" => MockResponse::new("200 OK", "x".repeat(100_000)).late(),
+        _ => MockResponse::new("200 OK", "x"),
     })
     .await;
     let origin = origin(&server);
     // Never idle for long.
     for _ in 0..29 {
         load(&origin, "k").await.unwrap();
-        pass(Duration::from_secs(2)).await;
+        advance_time(Duration::from_secs(2)).await;
     }
     assert_eq!(server.connections(), 1);
     let late = async {
@@ -585,10 +596,10 @@ async fn a_busy_connection_is_replaced_after_a_minute_and_takes_no_request_along
         assert_eq!(value(loaded.unwrap()).len(), 100_000);
     };
     let others = async {
-        while server.asked().len() < 30 {
+        while server.requests().len() < 30 {
             tokio::task::yield_now().await;
         }
-        pass(Duration::from_secs(3)).await;
+        advance_time(Duration::from_secs(3)).await;
         load(&origin, "k").await.unwrap();
     };
     tokio::join!(late, others);
@@ -596,15 +607,15 @@ async fn a_busy_connection_is_replaced_after_a_minute_and_takes_no_request_along
     assert_eq!(server.connections(), 2);
     // Two loads at once need a second connection anyway. With one at a time, only its age ends a connection.
     for _ in 0..31 {
-        pass(Duration::from_secs(2)).await;
+        advance_time(Duration::from_secs(2)).await;
         load(&origin, "k").await.unwrap();
     }
     assert_eq!(server.connections(), 3);
 }
 
 #[tokio::test]
-async fn a_long_page_is_not_read_for_the_sake_of_its_connection() {
-    let server = Server::start(|_| Answer::new("404 Not Found", "x".repeat(1_000_000))).await;
+async fn large_error_body_is_not_drained() {
+    let server = Server::start(|_| MockResponse::new("404 Not Found", "x".repeat(1_000_000))).await;
     let origin = origin(&server);
     for connections in 1..=3 {
         assert_eq!(load(&origin, "k").await.unwrap(), Loaded::nothing());
@@ -613,30 +624,30 @@ async fn a_long_page_is_not_read_for_the_sake_of_its_connection() {
 }
 
 #[tokio::test]
-async fn a_missing_keys_page_that_never_ends_holds_the_answer_up_no_longer_than_its_bound() {
-    let endless = |_: &_| Answer::Repeat(b"HTTP/1.1 404 Not Found\r\n\r\n".into(), b"<p>not here</p>");
-    let stuck = |_: &_| Answer::Hang(b"HTTP/1.1 404 Not Found\r\nContent-Length: 9\r\n\r\n".into());
+async fn endless_404_body_does_not_block_the_load() {
+    let endless = |_: &_| MockResponse::Repeat(b"HTTP/1.1 404 Not Found\r\n\r\n".into(), b"<p>not here</p>");
+    let stuck = |_: &_| MockResponse::Hang(b"HTTP/1.1 404 Not Found\r\nContent-Length: 9\r\n\r\n".into());
     for server in [Server::start(endless).await, Server::start(stuck).await] {
         assert_eq!(load(&origin(&server), "k").await.unwrap(), Loaded::nothing());
-        server.until_one_is_gone().await;
+        server.wait_for_disconnect().await;
     }
 }
 
 #[tokio::test]
-async fn a_load_that_is_dropped_hangs_up() {
-    let server = Server::start(|_| Answer::Hang(Vec::new())).await;
+async fn dropped_load_closes_its_connection() {
+    let server = Server::start(|_| MockResponse::Hang(Vec::new())).await;
     let origin = origin(&server);
-    let given_up = tokio::spawn(async move { load(&origin, "k").await });
-    while server.asked().is_empty() {
+    let task = tokio::spawn(async move { load(&origin, "k").await });
+    while server.requests().is_empty() {
         tokio::task::yield_now().await;
     }
-    given_up.abort();
-    server.until_one_is_gone().await;
+    task.abort();
+    server.wait_for_disconnect().await;
 }
 
 #[tokio::test]
-async fn an_origin_that_is_not_there_is_a_failure_that_says_so() {
-    let server = Server::start(|_| Answer::Close(Vec::new())).await;
+async fn unreachable_origin_is_reported_as_unreachable() {
+    let server = Server::start(|_| MockResponse::Close(Vec::new())).await;
     let origin = origin(&server);
     drop(server);
     tokio::task::yield_now().await;
@@ -646,7 +657,7 @@ async fn an_origin_that_is_not_there_is_a_failure_that_says_so() {
 
 #[tokio::test]
 async fn headers_are_sent_as_configured() {
-    let server = Server::start(|_| Answer::new("200 OK", "")).await;
+    let server = Server::start(|_| MockResponse::new("200 OK", "")).await;
     let config = HttpConfig::new(format!("http://me:{SECRET}@{}/{{key}}", server.addr()));
     let config = config.header("X-Twice", "1").header("x-twice", "2").header("User-Agent", "test");
     let origin = HttpOrigin::new(config.clone()).unwrap();
@@ -654,17 +665,17 @@ async fn headers_are_sent_as_configured() {
     let origin = HttpOrigin::new(config.header("Authorization", "Bearer t")).unwrap();
     load(&origin, "k").await.unwrap();
 
-    let asked = server.asked();
-    assert_eq!(asked[0].header("Authorization"), ["Basic bWU6aHVudGVyMg=="]);
-    assert_eq!(asked[1].header("Authorization"), ["Bearer t"]);
-    assert_eq!(asked[0].header("Host"), [server.addr().to_string()]);
-    assert_eq!(asked[0].header("X-Twice"), ["1", "2"]);
-    assert_eq!(asked[0].header("User-Agent"), ["test"]);
-    assert_eq!(asked[0].header("Accept-Encoding"), ["identity"]);
+    let received = server.requests();
+    assert_eq!(received[0].header("Authorization"), ["Basic bWU6aHVudGVyMg=="]);
+    assert_eq!(received[1].header("Authorization"), ["Bearer t"]);
+    assert_eq!(received[0].header("Host"), [server.addr().to_string()]);
+    assert_eq!(received[0].header("X-Twice"), ["1", "2"]);
+    assert_eq!(received[0].header("User-Agent"), ["test"]);
+    assert_eq!(received[0].header("Accept-Encoding"), ["identity"]);
 }
 
 #[test]
-fn nothing_secret_is_shown() {
+fn debug_output_and_errors_hide_secrets() {
     let config = HttpConfig::new(format!("http://me:{SECRET}@h/{SECRET}/{{key}}")).header("X-Token", SECRET);
     let shown = format!("{config:?} {:?}", HttpOrigin::new(config.clone()).unwrap());
     assert!(!shown.contains(SECRET), "{shown}");
@@ -673,7 +684,7 @@ fn nothing_secret_is_shown() {
 }
 
 #[test]
-fn a_header_that_cannot_be_sent_is_refused() {
+fn invalid_header_is_rejected() {
     for (name, value) in [("", "v"), ("a b", "v"), ("X-A", "v\r\nX-B: w"), ("Content-Length", "5"), ("connection", "x")]
     {
         let error = HttpOrigin::new(HttpConfig::new("http://h/{key}").header(name, value)).unwrap_err();
@@ -683,19 +694,19 @@ fn a_header_that_cannot_be_sent_is_refused() {
 
 /// A certificate for this machine, and a server that has it.
 async fn tls_server() -> (Server, tempfile::NamedTempFile) {
-    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, made.cert.pem()).unwrap();
-    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+    std::fs::write(&file, generated.cert.pem()).unwrap();
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(vec![made.cert.der().clone()], key.into())
+        .with_single_cert(vec![generated.cert.der().clone()], key.into())
         .unwrap();
     let acceptor = TlsAcceptor::from(Arc::new(tls));
-    (Server::start_with(Some(acceptor), |_| Answer::new("200 OK", "over TLS")).await, file)
+    (Server::start_with(Some(acceptor), |_| MockResponse::new("200 OK", "over TLS")).await, file)
 }
 
 #[tokio::test]
@@ -706,12 +717,12 @@ async fn https_trusts_the_given_certificates_and_no_others() {
 
     let origin = HttpOrigin::new(config.clone().ca_file(ca_file.path())).unwrap();
     assert_eq!(load(&origin, "..").await.unwrap(), Loaded::value("over TLS"));
-    assert_eq!(server.asked()[0].target(), "/%2E%2E");
+    assert_eq!(server.requests()[0].target(), "/%2E%2E");
 
     let origin = HttpOrigin::new(config.ca_file(other_ca_file.path())).unwrap();
     let error = load(&origin, "k").await.unwrap_err().to_string();
     assert!(error.contains("can't be reached") && error.contains("certificate"), "{error}");
-    assert_eq!(server.asked().len(), 1);
+    assert_eq!(server.requests().len(), 1);
 }
 
 /// A PEM file with this text.
@@ -722,35 +733,35 @@ fn pem_file(text: &str) -> tempfile::NamedTempFile {
 }
 
 #[tokio::test]
-async fn a_server_that_asks_for_a_certificate_is_shown_the_given_one() {
-    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-    let (cert_file, key_file) = (pem_file(&made.cert.pem()), pem_file(&made.signing_key.serialize_pem()));
+async fn client_certificate_is_sent_when_requested() {
+    let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let (cert_file, key_file) = (pem_file(&generated.cert.pem()), pem_file(&generated.signing_key.serialize_pem()));
     let mut trusted = rustls::RootCertStore::empty();
-    trusted.add(made.cert.der().clone()).unwrap();
+    trusted.add(generated.cert.der().clone()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let asks = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(trusted), provider.clone());
-    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+    let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(trusted), provider.clone());
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
-        .with_client_cert_verifier(asks.build().unwrap())
-        .with_single_cert(vec![made.cert.der().clone()], key.into())
+        .with_client_cert_verifier(verifier.build().unwrap())
+        .with_single_cert(vec![generated.cert.der().clone()], key.into())
         .unwrap();
     let acceptor = TlsAcceptor::from(Arc::new(tls));
-    let server = Server::start_with(Some(acceptor), |_| Answer::new("200 OK", "to you")).await;
+    let server = Server::start_with(Some(acceptor), |_| MockResponse::new("200 OK", "to you")).await;
 
     let config = HttpConfig::new(format!("https://{}/{{key}}", server.addr())).ca_file(cert_file.path());
     load(&HttpOrigin::new(config.clone()).unwrap(), "k").await.unwrap_err();
     let origin = HttpOrigin::new(config.cert_file(cert_file.path()).key_file(key_file.path())).unwrap();
     assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("to you"));
-    assert_eq!(server.asked().len(), 1);
+    assert_eq!(server.requests().len(), 1);
 }
 
 #[test]
-fn a_certificate_that_cannot_be_shown_is_refused() {
-    let made = || rcgen::generate_simple_self_signed(["h".to_owned()]).unwrap();
-    let (made, other, empty) = (made(), made(), pem_file(""));
-    let (cert, key) = (pem_file(&made.cert.pem()), pem_file(&made.signing_key.serialize_pem()));
+fn invalid_client_certificate_is_rejected() {
+    let generated = || rcgen::generate_simple_self_signed(["h".to_owned()]).unwrap();
+    let (generated, other, empty) = (generated(), generated(), pem_file(""));
+    let (cert, key) = (pem_file(&generated.cert.pem()), pem_file(&generated.signing_key.serialize_pem()));
     let others_key = pem_file(&other.signing_key.serialize_pem());
     for (cert, key, setting) in [
         (Some(&cert), None, "cert_file"),
@@ -776,30 +787,31 @@ fn a_ca_file_without_certificates_is_refused() {
 }
 
 /// A change that isn't answered fails its test, and doesn't hang it.
-async fn make(origin: &HttpOrigin, update: Update) -> Result<(), UpdateError> {
+async fn apply(origin: &HttpOrigin, update: Update) -> Result<(), UpdateError> {
     timeout_at(update.deadline, origin.update(update)).await.expect("the change was not answered")
 }
 
 #[tokio::test]
-async fn a_put_brings_the_value_its_type_its_version_and_a_key_that_tells_a_repetition() {
-    let server = Server::start(|_| Answer::new("204 No Content", "")).await;
+async fn put_sends_body_content_type_version_and_idempotency_key() {
+    let server = Server::start(|_| MockResponse::new("204 No Content", "")).await;
     let config = HttpConfig::new(format!("http://{}/v/{{key}}?full=1", server.addr())).header("Authorization", "token");
     let origin = HttpOrigin::new(config).unwrap();
     let value = Value::from("{}").with_content_type("application/json");
     let first = store::update(&key("a/b"), Change::Put(value), 3);
-    make(&origin, Update { idempotency_key: Some("once".into()), ..first }).await.unwrap();
-    make(&origin, put(&key(".."), "", 4)).await.unwrap();
-    make(&origin, delete(&key("a/b"), 5)).await.unwrap();
+    apply(&origin, Update { idempotency_key: Some("once".into()), ..first }).await.unwrap();
+    apply(&origin, put(&key(".."), "", 4)).await.unwrap();
+    apply(&origin, delete(&key("a/b"), 5)).await.unwrap();
 
-    let asked = server.asked();
-    let seen: Vec<_> = asked.iter().map(|asked| (asked.method(), asked.target(), asked.body())).collect();
+    let received = server.requests();
+    let seen: Vec<_> =
+        received.iter().map(|received| (received.method(), received.target(), received.body())).collect();
     assert_eq!(
         seen,
         [("PUT", "/v/a%2Fb?full=1", &b"{}"[..]), ("PUT", "/v/%2E%2E?full=1", b""), ("DELETE", "/v/a%2Fb?full=1", b"")]
     );
     let headers = ["Content-Type", "Content-Length", "Larder-Version", "Idempotency-Key", "Authorization"];
-    let seen = asked.iter().map(|asked| headers.map(|name| asked.header(name).join(", ")));
-    let versions = [3, 4, 5].map(|place| version(place).to_string());
+    let seen = received.iter().map(|received| headers.map(|name| received.header(name).join(", ")));
+    let versions = [3, 4, 5].map(|sequence| version(sequence).to_string());
     let [third, fourth, fifth] = versions.each_ref().map(String::as_str);
     let expected = [
         ["application/json", "2", third, "once", "token"],
@@ -810,37 +822,37 @@ async fn a_put_brings_the_value_its_type_its_version_and_a_key_that_tells_a_repe
 }
 
 #[tokio::test]
-async fn the_status_says_what_became_of_a_change() {
+async fn status_code_determines_the_write_outcome() {
     #[derive(Clone, Copy, PartialEq, Debug)]
-    enum Became {
-        Made,
+    enum WriteOutcome {
+        Applied,
         Refused,
-        KeptOut,
+        Retryable,
         Conflict,
         Unknown,
     }
-    use Became::{Conflict, KeptOut, Made, Refused, Unknown};
+    use WriteOutcome::{Applied, Conflict, Refused, Retryable, Unknown};
     // The status, and what it says of a PUT and of a DELETE.
     let statuses = [
-        ("200 OK", Made, Made),
-        ("201 Created", Made, Made),
-        ("202 Accepted", Made, Made),
-        ("204 No Content", Made, Made),
+        ("200 OK", Applied, Applied),
+        ("201 Created", Applied, Applied),
+        ("202 Accepted", Applied, Applied),
+        ("204 No Content", Applied, Applied),
         ("303 See Other\r\nLocation: /", Unknown, Unknown),
         ("308 Permanent Redirect\r\nLocation: /", Unknown, Unknown),
         ("400 Bad Request", Refused, Refused),
-        ("401 Unauthorized", KeptOut, KeptOut),
-        ("403 Forbidden", KeptOut, KeptOut),
-        ("404 Not Found", Refused, Made),
+        ("401 Unauthorized", Retryable, Retryable),
+        ("403 Forbidden", Retryable, Retryable),
+        ("404 Not Found", Refused, Applied),
         ("405 Method Not Allowed", Refused, Refused),
         ("408 Request Timeout", Unknown, Unknown),
         ("409 Conflict", Conflict, Conflict),
-        ("410 Gone", Refused, Made),
+        ("410 Gone", Refused, Applied),
         ("412 Precondition Failed", Conflict, Conflict),
         ("413 Content Too Large", Refused, Refused),
-        ("423 Locked", KeptOut, KeptOut),
-        ("425 Too Early", KeptOut, KeptOut),
-        ("429 Too Many Requests", KeptOut, KeptOut),
+        ("423 Locked", Retryable, Retryable),
+        ("425 Too Early", Retryable, Retryable),
+        ("429 Too Many Requests", Retryable, Retryable),
         ("500 Internal Server Error", Unknown, Unknown),
         ("502 Bad Gateway", Unknown, Unknown),
         ("503 Service Unavailable", Unknown, Unknown),
@@ -848,67 +860,67 @@ async fn the_status_says_what_became_of_a_change() {
     ];
     for (status, on_put, on_delete) in statuses {
         let server = Server::start(move |_| {
-            Answer::Close(format!("HTTP/1.1 {status}\r\nX-Why: {SECRET}\r\nConnection: close\r\n\r\n").into())
+            MockResponse::Close(format!("HTTP/1.1 {status}\r\nX-Why: {SECRET}\r\nConnection: close\r\n\r\n").into())
         })
         .await;
         let origin = origin(&server);
         for (update, expected) in [(put(&key("k"), "v", 1), on_put), (delete(&key("k"), 2), on_delete)] {
-            let answer = make(&origin, update).await;
-            let text = answer.as_ref().err().map(UpdateError::to_string).unwrap_or_default();
+            let response = apply(&origin, update).await;
+            let text = response.as_ref().err().map(UpdateError::to_string).unwrap_or_default();
             assert!(!text.contains(SECRET), "{text}");
-            let became = match answer {
-                Ok(()) => Made,
+            let outcome = match response {
+                Ok(()) => Applied,
                 Err(UpdateError::Refused(_)) => Refused,
-                Err(UpdateError::Unreached(_)) => KeptOut,
+                Err(UpdateError::Unreached(_)) => Retryable,
                 Err(UpdateError::Conflict) => Conflict,
                 Err(UpdateError::Unknown(_)) => Unknown,
             };
-            assert_eq!(became, expected, "{status}: {text}");
-            assert!(matches!(became, Made | Conflict) || text.contains(&status[..3]), "{text}");
+            assert_eq!(outcome, expected, "{status}: {text}");
+            assert!(matches!(outcome, Applied | Conflict) || text.contains(&status[..3]), "{text}");
         }
-        assert_eq!(server.asked().len(), 2, "{status}");
+        assert_eq!(server.requests().len(), 2, "{status}");
     }
 }
 
 #[tokio::test]
-async fn a_change_that_was_sent_is_sent_once_whatever_breaks() {
+async fn write_is_never_resent_after_a_broken_response() {
     let broken = Mutex::new(vec![
-        Answer::Close(b"SSH-2.0-hunter2\r\n\r\n".into()),
-        Answer::Close(b"HTTP/1.1 20".into()),
-        Answer::Close(Vec::new()),
+        MockResponse::Close(b"SSH-2.0-hunter2\r\n\r\n".into()),
+        MockResponse::Close(b"HTTP/1.1 20".into()),
+        MockResponse::Close(Vec::new()),
     ]);
     let len = broken.lock().unwrap().len();
-    let server = Server::start(move |asked| match asked.method() {
-        "GET" => Answer::new("200 OK", "x"),
+    let server = Server::start(move |received| match received.method() {
+        "GET" => MockResponse::new("200 OK", "x"),
         _ => broken.lock().unwrap().pop().unwrap(),
     })
     .await;
     let origin = origin(&server);
-    for made in 1..=len {
+    for generated in 1..=len {
         // So that the change finds a connection that has been used before, where clients are quick to try again.
         load(&origin, "k").await.unwrap();
-        let answer = make(&origin, put(&key("k"), "v", 1)).await;
-        assert!(matches!(answer, Err(UpdateError::Unknown(_))), "{answer:?}");
-        assert_eq!(server.asked().iter().filter(|asked| asked.method() == "PUT").count(), made);
+        let response = apply(&origin, put(&key("k"), "v", 1)).await;
+        assert!(matches!(response, Err(UpdateError::Unknown(_))), "{response:?}");
+        assert_eq!(server.requests().iter().filter(|received| received.method() == "PUT").count(), generated);
     }
 }
 
 #[tokio::test]
-async fn a_change_that_reached_nobody_may_be_made_later() {
-    let server = Server::start(|_| Answer::Close(Vec::new())).await;
+async fn write_to_an_unreachable_origin_is_retryable() {
+    let server = Server::start(|_| MockResponse::Close(Vec::new())).await;
     let origin = origin(&server);
     drop(server);
     tokio::task::yield_now().await;
-    let answer = make(&origin, put(&key("k"), "v", 1)).await;
-    let Err(UpdateError::Unreached(error)) = answer else { panic!("{answer:?}") };
+    let response = apply(&origin, put(&key("k"), "v", 1)).await;
+    let Err(UpdateError::Unreached(error)) = response else { panic!("{response:?}") };
     assert!(error.to_string().contains("can't be reached"), "{error}");
 }
 
 #[tokio::test]
-async fn a_repetitions_key_that_no_header_can_have_is_refused_unsent() {
-    let server = Server::start(|_| Answer::new("200 OK", "")).await;
+async fn invalid_idempotency_key_is_refused_without_sending() {
+    let server = Server::start(|_| MockResponse::new("200 OK", "")).await;
     let update = Update { idempotency_key: Some("a\r\nb: c".into()), ..put(&key("k"), "v", 1) };
-    let answer = make(&origin(&server), update).await;
-    assert!(matches!(answer, Err(UpdateError::Refused(_))), "{answer:?}");
-    assert!(server.asked().is_empty());
+    let response = apply(&origin(&server), update).await;
+    assert!(matches!(response, Err(UpdateError::Refused(_))), "{response:?}");
+    assert!(server.requests().is_empty());
 }

@@ -16,19 +16,19 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use files::Files;
+use files::FileFixture;
 use larder_core::{
     Change, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
     Version, loader_contract, store_contract,
     testing::{
-        loader::{Arrange, SECRET, request},
+        loader::{LoaderFixture, SECRET, request},
         store::{self, delete, put, update, version},
     },
 };
 use larder_origin::{ObjectConfig, ObjectOrigin};
 use percent_encoding::percent_decode_str;
 use ring::{digest, hmac};
-use support::{Answer, Asked, Server};
+use support::{MockResponse, RawRequest, Server};
 
 const KEY_ID: &str = "larder";
 
@@ -43,13 +43,13 @@ async fn load(origin: &ObjectOrigin, name: &str) -> Result<Loaded, LoadError> {
     origin.load(request(&key(name))).await
 }
 
-fn files() -> Files<ObjectOrigin> {
+fn files() -> FileFixture<ObjectOrigin> {
     let open = |folder: &Path| ObjectOrigin::open(ObjectConfig::new(format!("file://{}", folder.display()))).unwrap();
-    Files::new(open, is_name)
+    FileFixture::new(open, is_valid_segment)
 }
 
 /// Whether an object's name can have this as one of its parts.
-fn is_name(part: &[u8]) -> bool {
+fn is_valid_segment(part: &[u8]) -> bool {
     str::from_utf8(part).is_ok_and(|part| !part.chars().any(|char| char.is_ascii_control()))
 }
 
@@ -69,12 +69,12 @@ struct Object {
 
 /// What the server does with those who ask for an object, or put it.
 #[derive(Clone, Copy, PartialEq)]
-enum Mood {
+enum S3Fault {
     HangAll,
     Fail,
     Refuse,
-    KeepOut,
-    BreakOff,
+    Deny,
+    Disconnect,
     HangPuts,
 }
 
@@ -82,9 +82,9 @@ enum Mood {
 #[derive(Clone, Copy, PartialEq, Default)]
 enum Conditions {
     #[default]
-    Known,
+    Supported,
     /// It says that it has none.
-    Unknown,
+    Unsupported,
     /// It puts whatever they say.
     Ignored,
 }
@@ -93,10 +93,10 @@ enum Conditions {
 struct Bucket {
     conditions: Conditions,
     objects: HashMap<Vec<u8>, Object>,
-    moods: HashMap<Vec<u8>, Mood>,
+    faults: HashMap<Vec<u8>, S3Fault>,
     puts: u64,
     /// Put by somebody else between a look and a put.
-    meanwhile: Option<Object>,
+    racing_write: Option<Object>,
 }
 
 struct S3 {
@@ -107,37 +107,37 @@ struct S3 {
 
 impl S3 {
     async fn start() -> Self {
-        Self::start_with(Conditions::Known, |config| config).await
+        Self::start_with(Conditions::Supported, |config| config).await
     }
 
     /// One that knows no conditions, and is told of none.
     async fn unconditional() -> Self {
-        Self::start_with(Conditions::Unknown, |config| config.option("aws_conditional_put", "disabled")).await
+        Self::start_with(Conditions::Unsupported, |config| config.option("aws_conditional_put", "disabled")).await
     }
 
     async fn start_with(conditions: Conditions, configure: impl FnOnce(ObjectConfig) -> ObjectConfig) -> Self {
         let bucket = Arc::new(Mutex::new(Bucket { conditions, ..Bucket::default() }));
-        let there = Arc::clone(&bucket);
-        let server = Server::start(move |asked| match signed_by_us(asked) {
-            true => serve(asked, &mut there.lock().unwrap()),
-            false => answer("403 Forbidden", "SignatureDoesNotMatch"),
+        let server_bucket = Arc::clone(&bucket);
+        let server = Server::start(move |received| match has_valid_signature(received) {
+            true => serve(received, &mut server_bucket.lock().unwrap()),
+            false => error_response("403 Forbidden", "SignatureDoesNotMatch"),
         })
         .await;
         let origin = ObjectOrigin::open(configure(config(&server, SECRET))).unwrap();
         Self { origin, bucket, server }
     }
 
-    fn set_mood(&self, key: &Key, mood: Mood) -> bool {
-        self.bucket.lock().unwrap().moods.insert(key.as_bytes().into(), mood);
+    fn inject_fault(&self, key: &Key, fault: S3Fault) -> bool {
+        self.bucket.lock().unwrap().faults.insert(key.as_bytes().into(), fault);
         true
     }
 
     /// Has the object `k` be this, and something else once it was looked at.
-    fn set(&self, seen: Option<Object>, meanwhile: Object) {
+    fn set_up_race(&self, seen: Option<Object>, racing: Object) {
         let mut bucket = self.bucket.lock().unwrap();
         bucket.objects.clear();
         bucket.objects.extend(seen.map(|object| (b"k".to_vec(), object)));
-        bucket.meanwhile = Some(meanwhile);
+        bucket.racing_write = Some(racing);
     }
 
     fn object(&self, name: &str) -> Option<Object> {
@@ -150,10 +150,10 @@ impl S3 {
 }
 
 fn config(server: &Server, secret: &str) -> ObjectConfig {
-    config_of("s3://bucket/at/a", server, secret)
+    config_for_url("s3://bucket/at/a", server, secret)
 }
 
-fn config_of(url: &str, server: &Server, secret: &str) -> ObjectConfig {
+fn config_for_url(url: &str, server: &Server, secret: &str) -> ObjectConfig {
     ObjectConfig::new(url)
         .option("aws_endpoint", format!("http://{}", server.addr()))
         .option("AWS_ACCESS_KEY_ID", KEY_ID)
@@ -161,62 +161,64 @@ fn config_of(url: &str, server: &Server, secret: &str) -> ObjectConfig {
 }
 
 /// An error as S3 tells it.
-fn answer(status: &str, code: &str) -> Answer {
-    Answer::new(status, format!("<Error><Code>{code}</Code><Message>{SECRET}</Message></Error>"))
+fn error_response(status: &str, code: &str) -> MockResponse {
+    MockResponse::new(status, format!("<Error><Code>{code}</Code><Message>{SECRET}</Message></Error>"))
 }
 
-fn serve(asked: &Asked, bucket: &mut Bucket) -> Answer {
-    let target: Vec<u8> = percent_decode_str(asked.target()).collect();
-    let Some(name) = target.strip_prefix(b"/bucket/at/a/") else { return answer("404 Not Found", "NoSuchBucket") };
-    let (held, puts) = (bucket.objects.get(name).cloned(), asked.method() == "PUT");
-    match bucket.moods.get(name) {
-        Some(Mood::HangAll) => return Answer::Hang(Vec::new()),
-        Some(Mood::Fail) => return answer("500 Internal Server Error", "InternalError"),
-        Some(Mood::Refuse) if puts => return answer("400 Bad Request", "EntityTooLarge"),
-        Some(Mood::KeepOut) if puts => return answer("403 Forbidden", "AccessDenied"),
-        Some(Mood::BreakOff) if puts => return Answer::Close(format!("HTTP/1.1 200 {SECRET}").into()),
-        Some(Mood::HangPuts) if puts => return Answer::Hang(Vec::new()),
+fn serve(received: &RawRequest, bucket: &mut Bucket) -> MockResponse {
+    let target: Vec<u8> = percent_decode_str(received.target()).collect();
+    let Some(name) = target.strip_prefix(b"/bucket/at/a/") else {
+        return error_response("404 Not Found", "NoSuchBucket");
+    };
+    let (stored, is_put) = (bucket.objects.get(name).cloned(), received.method() == "PUT");
+    match bucket.faults.get(name) {
+        Some(S3Fault::HangAll) => return MockResponse::Hang(Vec::new()),
+        Some(S3Fault::Fail) => return error_response("500 Internal Server Error", "InternalError"),
+        Some(S3Fault::Refuse) if is_put => return error_response("400 Bad Request", "EntityTooLarge"),
+        Some(S3Fault::Deny) if is_put => return error_response("403 Forbidden", "AccessDenied"),
+        Some(S3Fault::Disconnect) if is_put => return MockResponse::Close(format!("HTTP/1.1 200 {SECRET}").into()),
+        Some(S3Fault::HangPuts) if is_put => return MockResponse::Hang(Vec::new()),
         _ => {}
     }
-    match asked.method() {
+    match received.method() {
         "DELETE" => {
             bucket.objects.remove(name);
-            Answer::Keep(b"HTTP/1.1 204 No Content\r\n\r\n".into())
+            MockResponse::Keep(b"HTTP/1.1 204 No Content\r\n\r\n".into())
         }
         "PUT" => {
-            let held = bucket.meanwhile.take().or(held);
-            if let Some(held) = &held {
-                bucket.objects.insert(name.into(), held.clone());
+            let stored = bucket.racing_write.take().or(stored);
+            if let Some(stored) = &stored {
+                bucket.objects.insert(name.into(), stored.clone());
             }
             let condition = |name| match bucket.conditions {
                 Conditions::Ignored => None,
-                _ => asked.header(name)[..].first().copied(),
+                _ => received.header(name)[..].first().copied(),
             };
             let (if_match, if_none_match) = (condition("if-match"), condition("if-none-match"));
-            if bucket.conditions == Conditions::Unknown && if_match.or(if_none_match).is_some() {
-                return answer("501 Not Implemented", "NotImplemented");
+            if bucket.conditions == Conditions::Unsupported && if_match.or(if_none_match).is_some() {
+                return error_response("501 Not Implemented", "NotImplemented");
             }
-            match (if_match, if_none_match, held) {
-                (Some(_), _, None) => return answer("404 Not Found", "NoSuchKey"),
-                (Some(wanted), _, Some(held)) if held.etag != wanted => {
-                    return answer("412 Precondition Failed", "PreconditionFailed");
+            match (if_match, if_none_match, stored) {
+                (Some(_), _, None) => return error_response("404 Not Found", "NoSuchKey"),
+                (Some(wanted), _, Some(stored)) if stored.etag != wanted => {
+                    return error_response("412 Precondition Failed", "PreconditionFailed");
                 }
-                (_, Some("*"), Some(_)) => return answer("412 Precondition Failed", "PreconditionFailed"),
+                (_, Some("*"), Some(_)) => return error_response("412 Precondition Failed", "PreconditionFailed"),
                 _ => {}
             }
             bucket.puts += 1;
-            let text = |header: &str| asked.header(header).first().map(|&text| text.to_owned());
+            let text = |header: &str| received.header(header).first().map(|&text| text.to_owned());
             let etag = format!("\"{}\"", bucket.puts);
             let (version, content_type) = (text(VERSION), text("content-type"));
-            let object = Object { body: asked.body().to_vec(), etag: etag.clone(), version, content_type };
+            let object = Object { body: received.body().to_vec(), etag: etag.clone(), version, content_type };
             bucket.objects.insert(name.into(), object);
-            Answer::new(&format!("200 OK\r\nETag: {etag}"), "")
+            MockResponse::new(&format!("200 OK\r\nETag: {etag}"), "")
         }
-        method => match held {
-            None if method == "HEAD" => Answer::Keep(b"HTTP/1.1 404 Not Found\r\n\r\n".into()),
-            None => answer("404 Not Found", "NoSuchKey"),
-            Some(held) if asked.header("if-none-match") == [held.etag.as_str()] => {
-                Answer::Keep(b"HTTP/1.1 304 Not Modified\r\n\r\n".into())
+        method => match stored {
+            None if method == "HEAD" => MockResponse::Keep(b"HTTP/1.1 404 Not Found\r\n\r\n".into()),
+            None => error_response("404 Not Found", "NoSuchKey"),
+            Some(stored) if received.header("if-none-match") == [stored.etag.as_str()] => {
+                MockResponse::Keep(b"HTTP/1.1 304 Not Modified\r\n\r\n".into())
             }
             Some(Object { body, etag, version, content_type }) => {
                 let mut head = format!(
@@ -227,32 +229,35 @@ fn serve(asked: &Asked, bucket: &mut Bucket) -> Answer {
                     head += &text.map(|text| format!("{name}: {text}\r\n")).unwrap_or_default();
                 }
                 let body = if method == "HEAD" { Vec::new() } else { body };
-                Answer::Keep([head.as_bytes(), b"\r\n", &body].concat())
+                MockResponse::Keep([head.as_bytes(), b"\r\n", &body].concat())
             }
         },
     }
 }
 
 /// Whether a request and its body are signed with the secret (AWS Signature Version 4).
-fn signed_by_us(asked: &Asked) -> bool {
+fn has_valid_signature(received: &RawRequest) -> bool {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let sha256 = |bytes: &[u8]| hex(digest::digest(&digest::SHA256, bytes).as_ref());
     let sign = |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes());
-    let [authorization] = asked.header("authorization")[..] else { return false };
+    let [authorization] = received.header("authorization")[..] else { return false };
     let part = |name: &str| {
         let mut parts = authorization.split([' ', ',']).filter_map(|part| part.split_once('='));
         parts.find(|(found, _)| *found == name).map(|(_, text)| text).unwrap_or_default()
     };
     let (signed, Some((id, scope))) = (part("SignedHeaders"), part("Credential").split_once('/')) else { return false };
-    let body_hash = asked.header("x-amz-content-sha256").concat();
-    if id != KEY_ID || body_hash != sha256(asked.body()) {
+    let body_hash = received.header("x-amz-content-sha256").concat();
+    if id != KEY_ID || body_hash != sha256(received.body()) {
         return false;
     }
     let headers: String =
-        signed.split(';').map(|name| format!("{name}:{}\n", asked.header(name).join(",").trim())).collect();
-    let canonical = format!("{}\n{}\n\n{headers}\n{signed}\n{body_hash}", asked.method(), asked.target());
-    let to_sign =
-        format!("AWS4-HMAC-SHA256\n{}\n{scope}\n{}", asked.header("x-amz-date").concat(), sha256(canonical.as_bytes()));
+        signed.split(';').map(|name| format!("{name}:{}\n", received.header(name).join(",").trim())).collect();
+    let canonical = format!("{}\n{}\n\n{headers}\n{signed}\n{body_hash}", received.method(), received.target());
+    let to_sign = format!(
+        "AWS4-HMAC-SHA256\n{}\n{scope}\n{}",
+        received.header("x-amz-date").concat(),
+        sha256(canonical.as_bytes())
+    );
     let mut secret = sign(format!("AWS4{SECRET}").as_bytes(), scope.split('/').next().unwrap());
     for part in scope.split('/').skip(1) {
         secret = sign(secret.as_ref(), part);
@@ -260,7 +265,7 @@ fn signed_by_us(asked: &Asked) -> bool {
     part("Signature") == hex(sign(secret.as_ref(), &to_sign).as_ref())
 }
 
-impl Arrange for S3 {
+impl LoaderFixture for S3 {
     fn loader(&self) -> &dyn Loader {
         &self.origin
     }
@@ -268,7 +273,7 @@ impl Arrange for S3 {
     fn put(&self, key: &Key, value: &[u8]) -> bool {
         let etag = format!("\"{}-{:?}\"", value.len(), value.first());
         let object = Object { body: value.into(), etag, version: None, content_type: None };
-        let fits = |part: &[u8]| !matches!(part, b"." | b"..") && is_name(part);
+        let fits = |part: &[u8]| !matches!(part, b"." | b"..") && is_valid_segment(part);
         if !key.as_bytes().split(|&byte| byte == b'/').all(fits) || key.as_bytes().len() > 1000 {
             return false;
         }
@@ -277,15 +282,15 @@ impl Arrange for S3 {
     }
 
     fn hang(&self, key: &Key) -> bool {
-        self.set_mood(key, Mood::HangAll)
+        self.inject_fault(key, S3Fault::HangAll)
     }
 
     fn fail(&self, key: &Key) -> bool {
-        self.set_mood(key, Mood::Fail)
+        self.inject_fault(key, S3Fault::Fail)
     }
 }
 
-impl store::Arrange for S3 {
+impl store::StoreFixture for S3 {
     fn store(&self) -> &dyn Store {
         &self.origin
     }
@@ -294,20 +299,20 @@ impl store::Arrange for S3 {
         &self.origin
     }
 
-    fn refuse(&self, key: &Key) -> bool {
-        self.set_mood(key, Mood::Refuse)
+    fn reject(&self, key: &Key) -> bool {
+        self.inject_fault(key, S3Fault::Refuse)
     }
 
-    fn keep_out(&self, key: &Key) -> bool {
-        self.set_mood(key, Mood::KeepOut)
+    fn fail_temporarily(&self, key: &Key) -> bool {
+        self.inject_fault(key, S3Fault::Deny)
     }
 
-    fn break_off(&self, key: &Key) -> bool {
-        self.set_mood(key, Mood::BreakOff)
+    fn disconnect_on_put(&self, key: &Key) -> bool {
+        self.inject_fault(key, S3Fault::Disconnect)
     }
 
     fn hang(&self, key: &Key) -> bool {
-        self.set_mood(key, Mood::HangPuts)
+        self.inject_fault(key, S3Fault::HangPuts)
     }
 }
 
@@ -318,21 +323,21 @@ store_contract!(writes_of_s3_without_conditions, S3::unconditional().await);
 behind::behind_contract!(behind_writes_of_s3, S3::start().await);
 
 #[tokio::test]
-async fn an_object_bears_its_version_and_an_older_change_is_a_conflict() {
+async fn object_stores_its_version_and_older_writes_conflict() {
     let s3 = S3::start().await;
     let value = Value::new("new").with_content_type("text/x-odd");
     s3.write(update(&key("k"), Change::Put(value), 5)).await.unwrap();
-    let held = s3.object("k").unwrap();
-    assert_eq!(held.version.unwrap().parse::<Version>().unwrap(), version(5));
-    assert_eq!(held.content_type.as_deref(), Some("text/x-odd"));
+    let stored = s3.object("k").unwrap();
+    assert_eq!(stored.version.unwrap().parse::<Version>().unwrap(), version(5));
+    assert_eq!(stored.content_type.as_deref(), Some("text/x-odd"));
     for older in [put(&key("k"), "old", 4), delete(&key("k"), 4)] {
-        let answer = s3.write(older).await;
-        assert!(matches!(answer, Err(UpdateError::Conflict)), "{answer:?}");
+        let result = s3.write(older).await;
+        assert!(matches!(result, Err(UpdateError::Conflict)), "{result:?}");
         assert_eq!(s3.object("k").unwrap().body, b"new");
     }
     // Made again, and made anew.
-    for place in [5, 6] {
-        s3.write(put(&key("k"), "newer", place)).await.unwrap();
+    for sequence in [5, 6] {
+        s3.write(put(&key("k"), "newer", sequence)).await.unwrap();
         assert_eq!(s3.object("k").unwrap().body, b"newer");
     }
     s3.write(delete(&key("k"), 7)).await.unwrap();
@@ -341,53 +346,53 @@ async fn an_object_bears_its_version_and_an_older_change_is_a_conflict() {
 
 /// A node that stood still between its look and its put.
 #[tokio::test]
-async fn a_put_that_another_came_before_is_compared_anew() {
+async fn put_that_loses_a_race_checks_the_version_again() {
     let s3 = S3::start().await;
-    let other = |place| {
-        let (etag, version) = (format!("\"other {place}\""), Some(version(place).to_string()));
+    let other = |sequence| {
+        let (etag, version) = (format!("\"other {sequence}\""), Some(version(sequence).to_string()));
         Object { body: b"other".into(), etag, version, content_type: None }
     };
-    for (seen, meanwhile, done) in [(None, 9, false), (None, 3, true), (Some(2), 9, false), (Some(2), 3, true)] {
-        s3.set(seen.map(other), other(meanwhile));
-        let answer = s3.write(put(&key("k"), "mine", 5)).await;
+    for (seen, racing, done) in [(None, 9, false), (None, 3, true), (Some(2), 9, false), (Some(2), 3, true)] {
+        s3.set_up_race(seen.map(other), other(racing));
+        let result = s3.write(put(&key("k"), "mine", 5)).await;
         match done {
-            true => assert!(answer.is_ok(), "{answer:?}"),
-            false => assert!(matches!(answer, Err(UpdateError::Conflict)), "{answer:?}"),
+            true => assert!(result.is_ok(), "{result:?}"),
+            false => assert!(matches!(result, Err(UpdateError::Conflict)), "{result:?}"),
         }
-        let held = s3.object("k").unwrap().body;
-        assert_eq!(held, if done { &b"mine"[..] } else { b"other" }, "{seen:?} {meanwhile}");
+        let stored = s3.object("k").unwrap().body;
+        assert_eq!(stored, if done { &b"mine"[..] } else { b"other" }, "{seen:?} {racing}");
     }
 }
 
 /// Where the store doesn't know conditions and nobody said so, nothing is written, and the sentence says what to set.
 #[tokio::test]
-async fn a_store_that_knows_no_conditions_has_to_be_said_to_be_one() {
-    let s3 = S3::start_with(Conditions::Unknown, |config| config).await;
-    let answer = s3.write(put(&key("k"), "v", 1)).await;
-    let Err(UpdateError::Unreached(error)) = answer else { panic!("{answer:?}") };
+async fn store_without_conditional_puts_needs_them_disabled() {
+    let s3 = S3::start_with(Conditions::Unsupported, |config| config).await;
+    let result = s3.write(put(&key("k"), "v", 1)).await;
+    let Err(UpdateError::Unreached(error)) = result else { panic!("{result:?}") };
     assert!(error.to_string().contains("aws_conditional_put"), "{error}");
     assert!(s3.object("k").is_none());
 
     let s3 = S3::unconditional().await;
-    for place in [5, 4] {
-        s3.write(put(&key("k"), place.to_string(), place)).await.unwrap();
+    for sequence in [5, 4] {
+        s3.write(put(&key("k"), sequence.to_string(), sequence)).await.unwrap();
     }
-    let held = s3.object("k").unwrap();
-    assert_eq!((&held.body[..], held.version), (&b"4"[..], None), "the later one wins, and bears no version");
+    let stored = s3.object("k").unwrap();
+    assert_eq!((&stored.body[..], stored.version), (&b"4"[..], None), "the later one wins, and bears no version");
 }
 
 /// Only a change that comes between the look and the put is not seen there.
 #[tokio::test]
-async fn a_store_that_ignores_conditions_still_takes_nothing_older_than_it_shows() {
+async fn older_write_conflicts_even_if_the_store_ignores_conditions() {
     let s3 = S3::start_with(Conditions::Ignored, |config| config).await;
     s3.write(put(&key("k"), "new", 5)).await.unwrap();
-    let answer = s3.write(put(&key("k"), "old", 4)).await;
-    assert!(matches!(answer, Err(UpdateError::Conflict)), "{answer:?}");
+    let result = s3.write(put(&key("k"), "old", 4)).await;
+    assert!(matches!(result, Err(UpdateError::Conflict)), "{result:?}");
     assert_eq!(s3.object("k").unwrap().body, b"new");
 }
 
 #[tokio::test]
-async fn names_with_empty_parts_are_objects_of_their_own() {
+async fn names_with_empty_segments_are_distinct_objects() {
     let s3 = S3::start().await;
     let names = ["a/b", "a//b", "folder", "folder/", "/a"];
     for name in names {
@@ -401,7 +406,7 @@ async fn names_with_empty_parts_are_objects_of_their_own() {
 }
 
 #[tokio::test]
-async fn what_is_unchanged_does_not_come_again() {
+async fn unchanged_object_is_not_downloaded_again() {
     let s3 = S3::start().await;
     s3.write(put(&key("k"), "value", 1)).await.unwrap();
     let Found::Value(value) = load(&s3.origin, "k").await.unwrap().found else { panic!("it is there") };
@@ -422,41 +427,41 @@ async fn a_value_over_the_limit_is_refused_before_it_is_read() {
 
 /// What nobody finds because of the store's settings is not "not found", and no change is to blame for it.
 #[tokio::test]
-async fn a_bucket_that_is_not_there_and_a_secret_that_is_wrong_are_failures() {
+async fn missing_bucket_and_wrong_secret_are_errors() {
     let s3 = S3::start().await;
-    let elsewhere = ObjectOrigin::open(config_of("s3://other", &s3.server, SECRET)).unwrap();
-    let stranger = ObjectOrigin::open(config(&s3.server, "12345")).unwrap();
-    for origin in [elsewhere, stranger] {
+    let wrong_bucket = ObjectOrigin::open(config_for_url("s3://other", &s3.server, SECRET)).unwrap();
+    let wrong_secret = ObjectOrigin::open(config(&s3.server, "12345")).unwrap();
+    for origin in [wrong_bucket, wrong_secret] {
         let error = load(&origin, "k").await.unwrap_err().to_string();
         assert!(error.contains("the object store") && !error.contains("12345"), "{error}");
         for change in [put(&key("k"), "v", 1), delete(&key("k"), 1)] {
-            let answer = origin.update(change).await;
-            assert!(matches!(answer, Err(UpdateError::Unreached(_))), "{answer:?}");
+            let result = origin.update(change).await;
+            assert!(matches!(result, Err(UpdateError::Unreached(_))), "{result:?}");
         }
     }
     let files = files();
-    std::fs::remove_dir(files.folder.path()).unwrap();
+    std::fs::remove_dir(files.dir.path()).unwrap();
     assert!(load(&files.origin, "k").await.is_err(), "the folder is gone");
 }
 
 #[tokio::test]
-async fn a_server_that_is_away_was_not_reached() {
-    let server = Server::start(|_| Answer::Close(Vec::new())).await;
-    let away = config(&server, SECRET);
+async fn write_to_an_unreachable_store_is_retryable() {
+    let server = Server::start(|_| MockResponse::Close(Vec::new())).await;
+    let unreachable_config = config(&server, SECRET);
     drop(server);
-    let origin = ObjectOrigin::open(away).unwrap();
+    let origin = ObjectOrigin::open(unreachable_config).unwrap();
     // The port is free once the listener's task is gone.
     tokio::task::yield_now().await;
     assert!(load(&origin, "k").await.is_err());
-    let answer = origin.update(put(&key("k"), "v", 1)).await;
-    assert!(matches!(answer, Err(UpdateError::Unreached(_))), "{answer:?}");
+    let result = origin.update(put(&key("k"), "v", 1)).await;
+    assert!(matches!(result, Err(UpdateError::Unreached(_))), "{result:?}");
 }
 
 /// A store with one object, whose answers begin with `head`.
-async fn one_object(head: &'static str, body: &'static [u8]) -> (Server, ObjectOrigin) {
+async fn serve_encoded(head: &'static str, body: &'static [u8]) -> (Server, ObjectOrigin) {
     let server = Server::start(move |_| {
         let date = "Last-Modified: Wed, 21 Oct 2015 07:28:00 GMT";
-        Answer::new(&format!("200 OK\r\nETag: \"1\"\r\n{date}\r\nContent-Encoding: {head}"), body)
+        MockResponse::new(&format!("200 OK\r\nETag: \"1\"\r\n{date}\r\nContent-Encoding: {head}"), body)
     })
     .await;
     let origin = ObjectOrigin::open(config(&server, SECRET)).unwrap();
@@ -468,7 +473,7 @@ const GZIPPED: &[u8] =
     b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xcb\x48\xcd\xc9\xc9\x07\x00\x86\xa6\x10\x36\x05\x00\x00\x00";
 
 #[tokio::test]
-async fn what_is_stored_compressed_is_a_value_without_it() {
+async fn gzip_is_decoded_and_other_compression_is_an_error() {
     for (encoding, body) in [
         ("gzip", GZIPPED),
         ("aws-chunked, GZIP", GZIPPED),
@@ -478,7 +483,7 @@ async fn what_is_stored_compressed_is_a_value_without_it() {
         ("base64", b"hello"),
         ("gzip", b"hello"),
     ] {
-        let (_server, origin) = one_object(encoding, body).await;
+        let (_server, origin) = serve_encoded(encoding, body).await;
         let Found::Value(value) = load(&origin, "k").await.unwrap().found else { panic!("it is there") };
         assert_eq!(&value[..], b"hello", "{encoding}");
         let small = LoadRequest { value_len_max: 4, ..request(&key("k")) };
@@ -486,7 +491,7 @@ async fn what_is_stored_compressed_is_a_value_without_it() {
         assert!(error.downcast_ref::<Error>().unwrap().is_too_large(), "{error}");
     }
     for (encoding, body) in [("br", GZIPPED), ("zstd", GZIPPED), ("gzip, deflate", GZIPPED), ("gzip", &GZIPPED[..12])] {
-        let (_server, origin) = one_object(encoding, body).await;
+        let (_server, origin) = serve_encoded(encoding, body).await;
         let error = load(&origin, "k").await.unwrap_err();
         assert!(error.to_string().contains(encoding), "{error}");
         assert!(error.downcast_ref::<Error>().unwrap().is_about_one_key());
@@ -495,18 +500,18 @@ async fn what_is_stored_compressed_is_a_value_without_it() {
 
 /// S3 says so to whoever asks for too much at once.
 #[tokio::test]
-async fn a_store_that_asks_for_time_is_asked_again() {
+async fn throttled_request_is_retried() {
     let slow = "503 Slow Down";
     for (busy_len, is_found) in [(2, true), (usize::MAX, false)] {
-        let (seen, asked) = (Arc::new(Mutex::new(0)), Arc::new(Mutex::new(0)));
-        let counted = Arc::clone(&asked);
+        let (seen, received) = (Arc::new(Mutex::new(0)), Arc::new(Mutex::new(0)));
+        let counted = Arc::clone(&received);
         let server = Server::start(move |_| {
             let mut seen = seen.lock().unwrap();
             *seen += 1;
             *counted.lock().unwrap() = *seen;
             match *seen > busy_len {
-                true => answer("404 Not Found", "NoSuchKey"),
-                false => answer(slow, "SlowDown"),
+                true => error_response("404 Not Found", "NoSuchKey"),
+                false => error_response(slow, "SlowDown"),
             }
         })
         .await;
@@ -515,30 +520,30 @@ async fn a_store_that_asks_for_time_is_asked_again() {
             Ok(found) => assert!(is_found && found == Loaded::nothing()),
             Err(error) => assert!(!is_found && error.to_string().contains("503"), "{error}"),
         }
-        assert!((3..10).contains(&*asked.lock().unwrap()));
+        assert!((3..10).contains(&*received.lock().unwrap()));
     }
 }
 
 /// What S3 answers to who asks for a bucket in another region, the second to HEAD.
 #[tokio::test]
-async fn a_wrong_region_is_named_with_the_right_one() {
+async fn wrong_region_error_names_the_correct_region() {
     let body = "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-central-1</Region></Error>";
     let moved = "301 Moved Permanently\r\nx-amz-bucket-region: eu-central-1";
     for (head, body) in [("400 Bad Request", body), (moved, ""), (moved, body)] {
-        let server = Server::start(move |_| Answer::new(head, body)).await;
+        let server = Server::start(move |_| MockResponse::new(head, body)).await;
         let origin = ObjectOrigin::open(config(&server, SECRET)).unwrap();
         let error = load(&origin, "k").await.unwrap_err().to_string();
         assert!(error.contains("eu-central-1") && error.contains("aws_region"), "{error}");
         if !body.is_empty() && head == moved {
-            let answer = origin.update(put(&key("k"), "v", 1)).await;
-            let Err(UpdateError::Unreached(error)) = answer else { panic!("{answer:?}") };
+            let result = origin.update(put(&key("k"), "v", 1)).await;
+            let Err(UpdateError::Unreached(error)) = result else { panic!("{result:?}") };
             assert!(error.to_string().contains("eu-central-1"), "{error}");
         }
     }
 }
 
 #[tokio::test]
-async fn objects_in_memory_are_compared_too() {
+async fn memory_store_checks_versions() {
     let origin = ObjectOrigin::open(ObjectConfig::new("memory:///")).unwrap();
     origin.update(put(&key("k"), "new", 5)).await.unwrap();
     assert!(matches!(origin.update(put(&key("k"), "old", 4)).await, Err(UpdateError::Conflict)));
@@ -546,7 +551,7 @@ async fn objects_in_memory_are_compared_too() {
 }
 
 #[test]
-fn settings_that_cannot_work_are_refused_and_no_secret_is_shown() {
+fn invalid_settings_are_rejected_and_secrets_are_hidden() {
     let setting = |config: ObjectConfig| ObjectOrigin::open(config).map(drop).unwrap_err().setting();
     for url in ["", "bucket", "ftp://host/path", "file:///no/such/folder", "https://user:hunter2@host/path"] {
         assert_eq!(setting(ObjectConfig::new(url)), "url", "{url}");

@@ -21,7 +21,7 @@ use std::{
 use larder_core::{
     Error, Key, LoadError, Loaded, Loader, Store, UpdateError, loader_contract, store_contract,
     testing::{
-        loader::{Arrange, SECRET, request},
+        loader::{LoaderFixture, SECRET, request},
         needs::needs,
         store::{self, delete, put},
     },
@@ -46,47 +46,47 @@ fn free_address() -> SocketAddr {
 }
 
 /// A server that is reached by a socket in its folder, and by a port of this machine.
-struct Server {
-    folder: TempDir,
+struct RedisServer {
+    dir: TempDir,
     address: SocketAddr,
     /// The rest of its command line.
-    words: Vec<String>,
+    args: Vec<String>,
     child: Option<Child>,
 }
 
-impl Server {
+impl RedisServer {
     fn start() -> Self {
         Self::start_with(&[])
     }
 
-    fn start_with(words: &[&str]) -> Self {
+    fn start_with(args: &[&str]) -> Self {
         let mut all = vec!["--save", "", "--appendonly", "no", "--masterauth", SECRET];
-        all.extend(words);
+        all.extend(args);
         Self::start_in(tempfile::tempdir().unwrap(), all)
     }
 
     /// A Sentinel, which writes to its configuration.
     fn sentinel(config: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("sentinel.conf"), config).unwrap();
-        Self::start_in(folder, vec!["--sentinel"])
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("sentinel.conf"), config).unwrap();
+        Self::start_in(dir, vec!["--sentinel"])
     }
 
-    fn start_in(folder: TempDir, words: Vec<&str>) -> Self {
-        let words = words.into_iter().map(str::to_owned).collect();
-        let mut server = Self { folder, address: free_address(), words, child: None };
+    fn start_in(dir: TempDir, args: Vec<&str>) -> Self {
+        let args = args.into_iter().map(str::to_owned).collect();
+        let mut server = Self { dir, address: free_address(), args, child: None };
         server.restart();
         server
     }
 
     fn restart(&mut self) {
         let mut command = Command::new("redis-server");
-        if self.words == ["--sentinel"] {
+        if self.args == ["--sentinel"] {
             command.arg("sentinel.conf");
         }
         command.args(["--bind", "127.0.0.1", "--port", &self.address.port().to_string(), "--unixsocket", "socket"]);
-        command.args(["--requirepass", SECRET]).args(&self.words);
-        command.current_dir(self.folder.path()).stdin(Stdio::null()).stdout(Stdio::piped());
+        command.args(["--requirepass", SECRET]).args(&self.args);
+        command.current_dir(self.dir.path()).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("redis-server can be started");
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
         self.child = Some(child);
@@ -106,7 +106,7 @@ impl Server {
     }
 
     fn socket(&self) -> PathBuf {
-        self.folder.path().join("socket")
+        self.dir.path().join("socket")
     }
 
     fn url(&self, password: &str) -> String {
@@ -117,16 +117,16 @@ impl Server {
         redis::Client::open(self.url(SECRET)).unwrap().get_connection().unwrap()
     }
 
-    fn try_run<T: redis::FromRedisValue>(&self, words: &[&[u8]]) -> redis::RedisResult<T> {
+    fn try_run<T: redis::FromRedisValue>(&self, args: &[&[u8]]) -> redis::RedisResult<T> {
         let mut command = redis::Cmd::new();
-        for word in words {
-            command.arg(*word);
+        for arg in args {
+            command.arg(*arg);
         }
         command.query(&mut self.admin())
     }
 
-    fn run<T: redis::FromRedisValue>(&self, words: &[&[u8]]) -> T {
-        self.try_run(words).unwrap()
+    fn run<T: redis::FromRedisValue>(&self, args: &[&[u8]]) -> T {
+        self.try_run(args).unwrap()
     }
 
     /// Runs a command whose words have spaces between them.
@@ -135,13 +135,13 @@ impl Server {
     }
 
     /// Whether such a command succeeds with `part` in its answer.
-    fn says(&self, line: &str, part: &str) -> bool {
+    fn reply_contains(&self, line: &str, part: &str) -> bool {
         self.try_run::<String>(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>())
-            .is_ok_and(|answer| answer.contains(part))
+            .is_ok_and(|result| result.contains(part))
     }
 }
 
-impl Drop for Server {
+impl Drop for RedisServer {
     fn drop(&mut self) {
         if self.child.is_some() {
             self.stop();
@@ -149,24 +149,24 @@ impl Drop for Server {
     }
 }
 
-struct Redis {
+struct RedisFixture {
     origin: RedisOrigin,
-    server: Server,
+    server: RedisServer,
 }
 
-impl Redis {
+impl RedisFixture {
     fn new() -> Self {
-        let server = Server::start();
+        let server = RedisServer::start();
         let origin = RedisOrigin::new(RedisConfig::new(server.url(SECRET)).prefix("p:")).unwrap();
         Self { origin, server }
     }
 
-    fn run<T: redis::FromRedisValue>(&self, words: &[&[u8]]) -> T {
-        self.server.run(words)
+    fn run<T: redis::FromRedisValue>(&self, args: &[&[u8]]) -> T {
+        self.server.run(args)
     }
 }
 
-impl Arrange for Redis {
+impl LoaderFixture for RedisFixture {
     fn loader(&self) -> &dyn Loader {
         &self.origin
     }
@@ -184,7 +184,7 @@ impl Arrange for Redis {
     }
 }
 
-impl store::Arrange for Redis {
+impl store::StoreFixture for RedisFixture {
     fn store(&self) -> &dyn Store {
         &self.origin
     }
@@ -194,15 +194,15 @@ impl store::Arrange for Redis {
     }
 
     /// SET takes any key and any value, in the place of whatever is there.
-    fn refuse(&self, _: &Key) -> bool {
+    fn reject(&self, _: &Key) -> bool {
         false
     }
 
-    fn keep_out(&self, _: &Key) -> bool {
+    fn fail_temporarily(&self, _: &Key) -> bool {
         self.run::<String>(&[b"CONFIG", b"SET", b"maxmemory", b"1"]) == "OK"
     }
 
-    fn break_off(&self, _: &Key) -> bool {
+    fn disconnect_on_put(&self, _: &Key) -> bool {
         false
     }
 
@@ -211,33 +211,33 @@ impl store::Arrange for Redis {
     }
 }
 
-loader_contract!(needs "redis", contract, Redis::new());
-store_contract!(needs "redis", writes, Redis::new());
+loader_contract!(needs "redis", contract, RedisFixture::new());
+store_contract!(needs "redis", writes, RedisFixture::new());
 #[cfg(feature = "journal")]
-behind::behind_contract!(needs "redis", behind_writes, Redis::new());
+behind::behind_contract!(needs "redis", behind_writes, RedisFixture::new());
 
 async fn load(origin: &RedisOrigin, name: &str) -> Result<Loaded, LoadError> {
     origin.load(request(&key(name))).await
 }
 
 #[tokio::test]
-async fn a_server_that_is_away_is_a_failure_and_is_found_once_it_is_there() {
+async fn requests_fail_while_the_server_is_down_and_recover_afterwards() {
     if !needs("redis") {
         return;
     }
-    let mut redis = Redis::new();
+    let mut redis = RedisFixture::new();
     for _ in 0..2 {
         redis.origin.update(put(&key("k"), "v", 1)).await.unwrap();
         assert_eq!(load(&redis.origin, "k").await.unwrap(), Loaded::value("v"));
         assert_eq!(redis.run::<String>(&[b"GET", b"p:k"]), "v");
         redis.server.stop();
         // One may be the first to hear of it.
-        let _heard = load(&redis.origin, "k").await;
+        let _result = load(&redis.origin, "k").await;
         let error = load(&redis.origin, "k").await.unwrap_err().to_string();
         assert!(error.contains("can't be reached"), "{error}");
         for update in [put(&key("k"), "v", 1), delete(&key("k"), 1)] {
-            let answer = redis.origin.update(update).await;
-            assert!(matches!(answer, Err(UpdateError::Unreached(_))), "{answer:?}");
+            let result = redis.origin.update(update).await;
+            assert!(matches!(result, Err(UpdateError::Unreached(_))), "{result:?}");
         }
         let _old = std::fs::remove_file(redis.server.socket());
         redis.server.restart();
@@ -246,11 +246,11 @@ async fn a_server_that_is_away_is_a_failure_and_is_found_once_it_is_there() {
 
 /// As `timeout` and managed services do it, and a restart.
 #[tokio::test]
-async fn a_connection_that_was_closed_while_it_was_idle_costs_no_request() {
+async fn closed_idle_connection_does_not_fail_a_request() {
     if !needs("redis") {
         return;
     }
-    let redis = Redis::new();
+    let redis = RedisFixture::new();
     let close = || assert!(redis.run::<i64>(&[b"CLIENT", b"KILL", b"TYPE", b"normal", b"SKIPME", b"yes"]) > 0);
     redis.origin.update(put(&key("k"), "v", 1)).await.unwrap();
     for number in 2..12 {
@@ -266,26 +266,26 @@ async fn a_connection_that_was_closed_while_it_was_idle_costs_no_request() {
 }
 
 #[tokio::test]
-async fn a_right_that_is_missing_is_none_of_the_changes_fault() {
+async fn write_without_permission_is_retryable() {
     if !needs("redis") {
         return;
     }
-    let redis = Redis::new();
+    let redis = RedisFixture::new();
     redis.origin.update(put(&key("k"), "v", 1)).await.unwrap();
     assert_eq!(redis.run::<String>(&[b"ACL", b"SETUSER", b"default", b"resetkeys", b"%R~*"]), "OK");
     for update in [put(&key("k"), "new", 2), delete(&key("k"), 3)] {
-        let answer = redis.origin.update(update).await;
-        assert!(matches!(answer, Err(UpdateError::Unreached(_))), "{answer:?}");
+        let result = redis.origin.update(update).await;
+        assert!(matches!(result, Err(UpdateError::Unreached(_))), "{result:?}");
     }
     assert_eq!(load(&redis.origin, "k").await.unwrap(), Loaded::value("v"));
 }
 
 #[tokio::test]
-async fn what_holds_no_string_concerns_its_key_alone() {
+async fn wrong_type_error_affects_only_its_key() {
     if !needs("redis") {
         return;
     }
-    let redis = Redis::new();
+    let redis = RedisFixture::new();
     redis.run::<i64>(&[b"SADD", b"p:set", b"member"]);
     let error = load(&redis.origin, "set").await.unwrap_err();
     assert!(error.downcast_ref::<Error>().unwrap().is_about_one_key(), "{error}");
@@ -296,11 +296,11 @@ async fn what_holds_no_string_concerns_its_key_alone() {
 
 /// A name that leads to another server after a failover: here it is the socket's.
 #[tokio::test]
-async fn a_server_that_has_become_a_replica_is_left() {
+async fn client_reconnects_when_the_server_becomes_a_replica() {
     if !needs("redis") {
         return;
     }
-    let (redis, other) = (Redis::new(), Server::start());
+    let (redis, other) = (RedisFixture::new(), RedisServer::start());
     redis.origin.update(put(&key("k"), "old", 1)).await.unwrap();
     let (host, port) = (other.address().ip().to_string(), other.address().port().to_string());
     assert_eq!(redis.run::<String>(&[b"REPLICAOF", host.as_bytes(), port.as_bytes()]), "OK");
@@ -311,48 +311,50 @@ async fn a_server_that_has_become_a_replica_is_left() {
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_a_failure_that_does_not_tell_it() {
+async fn wrong_password_fails_without_being_revealed() {
     if !needs("redis") {
         return;
     }
-    let server = Server::start();
+    let server = RedisServer::start();
     let origin = RedisOrigin::new(RedisConfig::new(server.url("12345"))).unwrap();
     let error = load(&origin, "k").await.unwrap_err().to_string();
     assert!(error.contains("Redis") && !error.contains("12345"), "{error}");
-    let answer = origin.update(put(&key("k"), "v", 1)).await;
-    assert!(matches!(answer, Err(UpdateError::Unreached(_))), "{answer:?}");
+    let result = origin.update(put(&key("k"), "v", 1)).await;
+    assert!(matches!(result, Err(UpdateError::Unreached(_))), "{result:?}");
 }
 
 #[tokio::test]
-async fn of_a_change_whose_answer_never_comes_nobody_knows_what_became() {
+async fn write_without_a_reply_has_an_unknown_outcome() {
     // It greets, and breaks off once it has been sent a change.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let mut heard = Vec::new();
-            while !heard.windows(3).any(|bytes| bytes == b"SET") || heard.windows(7).any(|bytes| bytes == b"SETINFO") {
-                if stream.read_buf(&mut heard).await.unwrap() == 0 {
+            let mut received = Vec::new();
+            while !received.windows(3).any(|bytes| bytes == b"SET")
+                || received.windows(7).any(|bytes| bytes == b"SETINFO")
+            {
+                if stream.read_buf(&mut received).await.unwrap() == 0 {
                     break;
                 }
-                if heard.windows(7).any(|bytes| bytes == b"SETINFO") {
-                    let len = heard.windows(7).filter(|bytes| *bytes == b"SETINFO").count();
+                if received.windows(7).any(|bytes| bytes == b"SETINFO") {
+                    let len = received.windows(7).filter(|bytes| *bytes == b"SETINFO").count();
                     stream.write_all(&b"+OK\r\n".repeat(len)).await.unwrap();
-                    heard.clear();
+                    received.clear();
                 }
             }
         }
     });
     let origin = RedisOrigin::new(RedisConfig::new(format!("redis://{address}"))).unwrap();
     for _ in 0..3 {
-        let answer = origin.update(put(&key("k"), "v", 1)).await;
-        assert!(matches!(answer, Err(UpdateError::Unknown(_))), "{answer:?}");
+        let result = origin.update(put(&key("k"), "v", 1)).await;
+        assert!(matches!(result, Err(UpdateError::Unknown(_))), "{result:?}");
     }
 }
 
 #[test]
-fn a_url_that_cannot_work_is_refused_and_none_is_shown() {
+fn invalid_url_is_rejected_and_the_password_is_hidden() {
     for url in ["", "127.0.0.1", "http://h", "redis://", "rediss://h#insecure", "redis://h:port", "redis://a,b"] {
         let error = RedisOrigin::new(RedisConfig::new(url)).unwrap_err();
         assert_eq!(error.setting(), "url", "{url}");

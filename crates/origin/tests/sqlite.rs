@@ -14,7 +14,7 @@ use larder_core::{
     testing::{
         clock::TokioClock,
         fake_peer::FakeNetwork,
-        loader::{Arrange, SECRET, request},
+        loader::{LoaderFixture, SECRET, request},
         store::{self, delete, put},
     },
 };
@@ -27,16 +27,16 @@ use tokio::time::timeout;
 struct Database {
     writer: Connection,
     url: String,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Database {
     fn new(sql: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let url = folder.path().join("test.db").to_str().unwrap().to_owned();
+        let dir = tempfile::tempdir().unwrap();
+        let url = dir.path().join("test.db").to_str().unwrap().to_owned();
         let writer = Connection::open(&url).unwrap();
         writer.execute_batch(sql).unwrap();
-        Self { writer, url, _folder: folder }
+        Self { writer, url, _dir: dir }
     }
 
     /// Text and integers as they are in most tables.
@@ -61,15 +61,15 @@ async fn load(origin: &SqliteOrigin, key: &str) -> Result<Loaded, LoadError> {
 
 async fn load_many(origin: &SqliteOrigin, keys: &[&str]) -> Vec<Found> {
     let requests = keys.iter().map(|key| request(&Key::copy_from(key.as_bytes()).unwrap())).collect();
-    origin.load_many(requests).await.unwrap().into_iter().map(|answer| answer.unwrap().found).collect()
+    origin.load_many(requests).await.unwrap().into_iter().map(|result| result.unwrap().found).collect()
 }
 
-struct Sqlite {
+struct SqliteReadFixture {
     database: Database,
     origin: SqliteOrigin,
 }
 
-impl Sqlite {
+impl SqliteReadFixture {
     fn new(batch_len_max: usize) -> Self {
         const HANG: &str = "WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
@@ -84,7 +84,7 @@ impl Sqlite {
         Self { origin: SqliteOrigin::open(config).unwrap(), database }
     }
 
-    fn hold(&self, key: &Key, state: &str, value: &[u8]) -> bool {
+    fn insert_row(&self, key: &Key, state: &str, value: &[u8]) -> bool {
         let key = match str::from_utf8(key.as_bytes()) {
             Ok(text) => SqlValue::Text(text.to_owned()),
             Err(_) => SqlValue::Blob(key.as_bytes().to_vec()),
@@ -94,29 +94,29 @@ impl Sqlite {
     }
 }
 
-impl Arrange for Sqlite {
+impl LoaderFixture for SqliteReadFixture {
     fn loader(&self) -> &dyn Loader {
         &self.origin
     }
 
     fn put(&self, key: &Key, value: &[u8]) -> bool {
-        self.hold(key, "value", value)
+        self.insert_row(key, "value", value)
     }
 
     fn hang(&self, key: &Key) -> bool {
-        self.hold(key, "hang", &[])
+        self.insert_row(key, "hang", &[])
     }
 
     fn fail(&self, key: &Key) -> bool {
-        self.hold(key, "fail", SECRET.as_bytes())
+        self.insert_row(key, "fail", SECRET.as_bytes())
     }
 }
 
-loader_contract!(contract, Sqlite::new(500));
-loader_contract!(contract_in_small_batches, Sqlite::new(7));
+loader_contract!(contract, SqliteReadFixture::new(500));
+loader_contract!(contract_in_small_batches, SqliteReadFixture::new(7));
 
 #[tokio::test]
-async fn text_blobs_and_numbers_are_values_and_null_is_nothing() {
+async fn text_blobs_and_numbers_are_values_and_null_is_not_found() {
     let database = Database::new(
         "CREATE TABLE t (k TEXT PRIMARY KEY, v);
          INSERT INTO t VALUES ('text', 'é'), ('blob', x'00ff'), ('empty', ''), ('integer', -7), ('real', 1.0),
@@ -156,7 +156,7 @@ async fn a_batch_is_one_statement() {
 }
 
 #[tokio::test]
-async fn keys_that_the_database_takes_for_one_find_the_same_alone_and_in_a_batch() {
+async fn equivalent_keys_give_the_same_result_alone_and_in_a_batch() {
     let database = Database::users();
     let by_id = "SELECT id, body FROM users WHERE id IN (SELECT value FROM json_each($1))";
     let by_asked = "SELECT asked.value, body FROM json_each($1) AS asked JOIN users ON users.id = asked.value";
@@ -171,20 +171,20 @@ async fn keys_that_the_database_takes_for_one_find_the_same_alone_and_in_a_batch
 }
 
 #[tokio::test]
-async fn a_batch_with_one_value_too_large_brings_the_others() {
+async fn oversized_value_does_not_fail_the_rest_of_a_batch() {
     let database = Database::users();
     database.writer.execute("UPDATE users SET body = zeroblob(5000) WHERE id = 7", []).unwrap();
     let origin =
         database.open_many(SELECT, "SELECT id, body FROM users WHERE id IN (SELECT value FROM json_each($1))").unwrap();
     let mut requests: Vec<_> = ["7", "42"].map(|key| request(&Key::new(key).unwrap())).into();
     requests.iter_mut().for_each(|request| request.value_len_max = 100);
-    let answers = origin.load_many(requests).await.unwrap();
-    assert!(answers[0].as_ref().unwrap_err().downcast_ref::<Error>().unwrap().is_too_large());
-    assert_eq!(answers[1].as_ref().unwrap(), &Loaded::value("Ada"));
+    let results = origin.load_many(requests).await.unwrap();
+    assert!(results[0].as_ref().unwrap_err().downcast_ref::<Error>().unwrap().is_too_large());
+    assert_eq!(results[1].as_ref().unwrap(), &Loaded::value("Ada"));
 }
 
 #[tokio::test]
-async fn a_value_that_sqlite_will_not_handle_is_too_large() {
+async fn value_over_the_sqlite_length_limit_is_too_large() {
     let database = Database::users();
     database.writer.execute("UPDATE users SET body = zeroblob(100000000) WHERE id = 7", []).unwrap();
     let origin = database.open(SELECT).unwrap();
@@ -195,7 +195,7 @@ async fn a_value_that_sqlite_will_not_handle_is_too_large() {
 
 /// Such a value ends the query that meets it, and with it the answers for all keys of the batch.
 #[tokio::test]
-async fn a_row_that_sqlite_will_not_handle_fails_no_other_get_of_its_batch() {
+async fn row_over_the_sqlite_length_limit_fails_only_its_own_get() {
     let database = Database::users();
     database.writer.execute("UPDATE users SET body = zeroblob(100000000) WHERE id = 7", []).unwrap();
     let select_many = "SELECT id, body FROM users WHERE id IN (SELECT value FROM json_each($1))";
@@ -207,18 +207,18 @@ async fn a_row_that_sqlite_will_not_handle_fails_no_other_get_of_its_batch() {
         incarnation: 1,
         seed: 42,
         clock: Arc::new(TokioClock::new()),
-        transport: Arc::new(FakeNetwork::default().of_a_node()),
+        transport: Arc::new(FakeNetwork::default().for_new_node()),
     };
     let node = Node::new(node_config, Members::new([Member::new("a", "")]).unwrap()).unwrap();
     let group = node.open_group("users", GroupConfig::default(), Some(origin)).unwrap();
-    let answers = group.get_many(&["1", "7", "42"], Duration::from_secs(10)).await.unwrap();
-    assert_eq!(answers[0].as_ref().unwrap().value, None);
-    assert!(answers[1].as_ref().unwrap_err().is_too_large());
-    assert_eq!(answers[2].as_ref().unwrap().value.as_deref(), Some(&b"Ada"[..]));
+    let results = group.get_many(&["1", "7", "42"], Duration::from_secs(10)).await.unwrap();
+    assert_eq!(results[0].as_ref().unwrap().value, None);
+    assert!(results[1].as_ref().unwrap_err().is_too_large());
+    assert_eq!(results[2].as_ref().unwrap().value.as_deref(), Some(&b"Ada"[..]));
 }
 
 #[tokio::test]
-async fn a_writers_lock_is_waited_for() {
+async fn load_waits_for_a_writers_lock() {
     let database = Database::users();
     let origin = database.open(SELECT).unwrap();
     database.writer.execute_batch("BEGIN EXCLUSIVE; UPDATE users SET body = 'Eve' WHERE id = 42").unwrap();
@@ -230,7 +230,7 @@ async fn a_writers_lock_is_waited_for() {
 }
 
 #[tokio::test]
-async fn rows_and_tables_may_change_while_it_is_open() {
+async fn row_and_schema_changes_are_picked_up() {
     let database = Database::users();
     let origin = database.open(SELECT).unwrap();
     assert_eq!(load(&origin, "8").await.unwrap(), Loaded::nothing());
@@ -245,9 +245,9 @@ async fn rows_and_tables_may_change_while_it_is_open() {
 }
 
 #[test]
-fn a_mistaken_statement_is_named() {
+fn invalid_select_is_reported_with_its_setting() {
     let database = Database::users();
-    let mistakes = [
+    let cases = [
         ("", "must take one parameter"),
         ("SELECT body FROM users", "must take one parameter"),
         ("SELECT body FROM users WHERE id = $2", "must take one parameter"),
@@ -261,7 +261,7 @@ fn a_mistaken_statement_is_named() {
         ("DELETE FROM users WHERE id = $1 RETURNING body", "must only read"),
         ("SELECT body FROM users WHERE id = $1; DROP TABLE users", "ultiple statements"),
     ];
-    for (select, message) in mistakes {
+    for (select, message) in cases {
         let error = database.open(select).unwrap_err();
         assert_eq!(error.setting(), "select");
         assert!(error.message().contains(message), "{error}");
@@ -274,16 +274,16 @@ fn a_mistaken_statement_is_named() {
 }
 
 #[test]
-fn a_file_that_is_no_database_is_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let text = folder.path().join("text");
+fn invalid_database_file_is_reported_with_its_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let text = dir.path().join("text");
     std::fs::write(&text, "not a database, and long enough to be sure of it".repeat(100)).unwrap();
-    for path in [text, folder.path().join("missing.db"), folder.path().to_owned()] {
+    for path in [text, dir.path().join("missing.db"), dir.path().to_owned()] {
         let error = SqliteOrigin::open(SqliteConfig::new(path.to_str().unwrap(), SELECT)).unwrap_err();
         assert_eq!(error.setting(), "url");
         assert!(error.message().contains(path.to_str().unwrap()), "{error}");
     }
-    assert!(!folder.path().join("missing.db").exists());
+    assert!(!dir.path().join("missing.db").exists());
 }
 
 #[tokio::test]
@@ -300,7 +300,7 @@ async fn a_url_may_be_a_path_with_or_without_scheme_or_a_file_uri() {
 const BLOBS: [&[u8]; 6] = [b"abc", b"\xff\x00", b"\x00\x01", b"\xc3\x28", "\u{e9}".as_bytes(), b"\x80abc"];
 
 #[tokio::test]
-async fn keys_in_a_column_of_blobs_are_found_whatever_their_bytes() {
+async fn blob_keys_are_found_whether_or_not_they_are_utf_8() {
     let database = Database::new("CREATE TABLE files (hash BLOB PRIMARY KEY, body); CREATE TABLE hash (hash TEXT)");
     for key in BLOBS {
         database.writer.execute("INSERT INTO files VALUES (?, 'there')", [key]).unwrap();
@@ -317,8 +317,8 @@ async fn keys_in_a_column_of_blobs_are_found_whatever_their_bytes() {
             assert_eq!(found, Loaded::value("there"), "{} by {select}", key.escape_ascii());
         }
         let requests = BLOBS.map(|key| request(&Key::copy_from(key).unwrap())).into();
-        for answer in origin.load_many(requests).await.unwrap() {
-            assert_eq!(answer.unwrap(), Loaded::value("there"), "{select}");
+        for result in origin.load_many(requests).await.unwrap() {
+            assert_eq!(result.unwrap(), Loaded::value("there"), "{select}");
         }
     }
 }
@@ -335,8 +335,11 @@ async fn keys_in_a_column_of_blobs_are_written_as_blobs() {
         )
         .delete("DELETE FROM files WHERE hash = $1");
     let origin = SqliteOrigin::open(config).unwrap();
-    let count = |what: &str| -> i64 {
-        database.writer.query_row(&format!("SELECT count(*) FROM files WHERE {what}"), [], |row| row.get(0)).unwrap()
+    let count = |fragment: &str| -> i64 {
+        database
+            .writer
+            .query_row(&format!("SELECT count(*) FROM files WHERE {fragment}"), [], |row| row.get(0))
+            .unwrap()
     };
     database.writer.execute("INSERT INTO files VALUES (?, 'old')", [BLOBS[0]]).unwrap();
     // As a column of blobs may have it too.
@@ -359,34 +362,36 @@ async fn keys_in_a_column_of_blobs_are_written_as_blobs() {
 }
 
 #[tokio::test]
-async fn a_file_that_takes_the_place_of_the_open_one_is_read_and_written() {
-    let database = Database::new(WRITTEN);
+async fn replaced_database_file_is_reopened_for_reads_and_writes() {
+    let database = Database::new(CREATE_WRITTEN);
     let config = SqliteConfig::new(&database.url, SELECT_WRITTEN).upsert(UPSERT);
     let origin = SqliteOrigin::open(config).unwrap();
     for name in ["first", "second"] {
-        make(&origin, put(&key("k"), "old", 1)).await.unwrap();
+        apply(&origin, put(&key("k"), "old", 1)).await.unwrap();
         assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("old"));
-        let other = Database::new(&format!("{WRITTEN}; INSERT INTO written VALUES ('k', '{name}', '')"));
+        let other = Database::new(&format!("{CREATE_WRITTEN}; INSERT INTO written VALUES ('k', '{name}', '')"));
         std::fs::rename(&other.url, &database.url).unwrap();
         assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value(name));
-        make(&origin, put(&key("new"), name, 1)).await.unwrap();
-        let held: String =
+        apply(&origin, put(&key("new"), name, 1)).await.unwrap();
+        let stored: String =
             other.writer.query_row("SELECT value FROM written WHERE key = 'new'", [], |row| row.get(0)).unwrap();
-        assert_eq!(held, name);
+        assert_eq!(stored, name);
     }
     std::fs::remove_file(&database.url).unwrap();
     assert!(load(&origin, "k").await.is_err(), "the file is gone");
 }
 
 #[tokio::test]
-async fn a_symbolic_link_is_followed_when_it_leads_elsewhere() {
+async fn changed_symlink_target_is_followed() {
     let [old, new] = ["old", "new"].map(|value| {
-        Database::new(&format!("PRAGMA journal_mode = WAL; {WRITTEN}; INSERT INTO written VALUES ('k', '{value}', '')"))
+        Database::new(&format!(
+            "PRAGMA journal_mode = WAL; {CREATE_WRITTEN}; INSERT INTO written VALUES ('k', '{value}', '')"
+        ))
     });
-    let folder = tempfile::tempdir().unwrap();
-    let link = folder.path().join("a link.db");
+    let dir = tempfile::tempdir().unwrap();
+    let link = dir.path().join("a link.db");
     std::os::unix::fs::symlink(&old.url, &link).unwrap();
-    let urls = [link.display().to_string(), format!("file://{}/a%20link.db?cache=private", folder.path().display())];
+    let urls = [link.display().to_string(), format!("file://{}/a%20link.db?cache=private", dir.path().display())];
     let origins = urls.map(|url| SqliteOrigin::open(SqliteConfig::new(url, SELECT_WRITTEN).upsert(UPSERT)).unwrap());
     for origin in &origins {
         assert_eq!(load(origin, "k").await.unwrap(), Loaded::value("old"));
@@ -395,34 +400,34 @@ async fn a_symbolic_link_is_followed_when_it_leads_elsewhere() {
     std::os::unix::fs::symlink(&new.url, &link).unwrap();
     for origin in &origins {
         assert_eq!(load(origin, "k").await.unwrap(), Loaded::value("new"));
-        make(origin, put(&key("k"), "new", 1)).await.unwrap();
+        apply(origin, put(&key("k"), "new", 1)).await.unwrap();
     }
     assert_eq!(load(&old.open(SELECT_WRITTEN).unwrap(), "k").await.unwrap(), Loaded::value("old"));
 }
 
 #[tokio::test]
-async fn a_file_is_not_mixed_with_the_log_of_the_one_whose_place_it_took() {
-    let database = Database::new(&format!("PRAGMA journal_mode = WAL; {WRITTEN}"));
+async fn replaced_database_is_not_opened_with_the_old_wal() {
+    let database = Database::new(&format!("PRAGMA journal_mode = WAL; {CREATE_WRITTEN}"));
     let origin = SqliteOrigin::open(SqliteConfig::new(&database.url, SELECT_WRITTEN).upsert(UPSERT)).unwrap();
-    make(&origin, put(&key("k"), "old", 1)).await.unwrap();
+    apply(&origin, put(&key("k"), "old", 1)).await.unwrap();
     assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("old"));
-    let other = Database::new(&format!("{WRITTEN}; INSERT INTO written VALUES ('k', 'new', '')"));
+    let other = Database::new(&format!("{CREATE_WRITTEN}; INSERT INTO written VALUES ('k', 'new', '')"));
     std::fs::rename(&other.url, &database.url).unwrap();
     for log in ["-wal", "-shm"] {
         let error = load(&origin, "k").await.unwrap_err().to_string();
         assert!(error.contains("delete the files that have -wal and -shm"), "{error}");
-        let error = make(&origin, put(&key("k"), "mixed", 2)).await.unwrap_err();
+        let error = apply(&origin, put(&key("k"), "mixed", 2)).await.unwrap_err();
         assert!(matches!(&error, UpdateError::Unreached(_)) && error.to_string().contains("-wal"), "{error}");
         std::fs::remove_file(format!("{}{log}", database.url)).unwrap();
     }
     assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("new"));
-    make(&origin, put(&key("k"), "newer", 3)).await.unwrap();
+    apply(&origin, put(&key("k"), "newer", 3)).await.unwrap();
     assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("newer"));
 }
 
 /// One row that no statement can make a value of must not make the whole database pass for failing.
 #[tokio::test]
-async fn an_error_of_one_row_concerns_its_key_and_one_of_the_table_all() {
+async fn row_error_affects_one_key_and_table_error_affects_all() {
     let database = Database::users();
     let name = "SELECT json_extract(body, '$.name') FROM users WHERE id = $1";
     let names = "SELECT id, json_extract(body, '$.name') FROM users WHERE id IN (SELECT value FROM json_each($1))";
@@ -440,7 +445,7 @@ async fn an_error_of_one_row_concerns_its_key_and_one_of_the_table_all() {
 }
 
 #[test]
-fn an_empty_batch_is_refused() {
+fn batch_size_of_zero_is_rejected() {
     let database = Database::users();
     let error = SqliteOrigin::open(SqliteConfig::new(&database.url, SELECT).batch_len_max(0)).unwrap_err();
     assert_eq!(error.setting(), "batch_len_max");
@@ -452,12 +457,12 @@ fn without_select_many_there_are_no_batches() {
 }
 
 /// A table of keys, values and versions, and how it is written.
-struct Written {
+struct SqliteWriteFixture {
     database: Database,
     origin: SqliteOrigin,
 }
 
-const WRITTEN: &str = "CREATE TABLE written (key PRIMARY KEY, value, version TEXT) WITHOUT ROWID";
+const CREATE_WRITTEN: &str = "CREATE TABLE written (key PRIMARY KEY, value, version TEXT) WITHOUT ROWID";
 const SELECT_WRITTEN: &str = "SELECT value FROM written WHERE key = $1";
 const UPSERT: &str = "INSERT INTO written VALUES ($1, $2, '') ON CONFLICT DO UPDATE SET value = excluded.value";
 const DELETE: &str = "DELETE FROM written WHERE key = $1";
@@ -470,7 +475,7 @@ const FENCED_UPSERT_MANY: &str =
     "INSERT INTO written SELECT value, $2 ->> key, $3 ->> key FROM json_each($1) WHERE true
     ON CONFLICT DO UPDATE SET value = excluded.value, version = excluded.version WHERE excluded.version >= version";
 
-impl Written {
+impl SqliteWriteFixture {
     fn plain() -> Self {
         Self::new(|config| config.upsert(UPSERT).delete(DELETE))
     }
@@ -484,32 +489,32 @@ impl Written {
     }
 
     fn new(configure: impl FnOnce(SqliteConfig) -> SqliteConfig) -> Self {
-        let database = Database::new(&format!("PRAGMA journal_mode = WAL; {WRITTEN}"));
+        let database = Database::new(&format!("PRAGMA journal_mode = WAL; {CREATE_WRITTEN}"));
         let config = configure(SqliteConfig::new(&database.url, SELECT_WRITTEN));
         Self { origin: SqliteOrigin::open(config).unwrap(), database }
     }
 
     /// Has something happen whenever `key` is written.
-    fn on(&self, key: &Key, what: &str) -> bool {
+    fn on_write(&self, key: &Key, fragment: &str) -> bool {
         let key = str::from_utf8(key.as_bytes()).unwrap();
         for (name, event) in [("inserted", "INSERT"), ("updated", "UPDATE")] {
             let trigger = format!(
-                "CREATE TRIGGER IF NOT EXISTS {name} BEFORE {event} ON written WHEN NEW.key = '{key}' BEGIN {what}; END"
+                "CREATE TRIGGER IF NOT EXISTS {name} BEFORE {event} ON written WHEN NEW.key = '{key}' BEGIN {fragment}; END"
             );
             self.database.writer.execute_batch(&trigger).unwrap();
         }
         true
     }
 
-    async fn held(&self, key: &str) -> Found {
+    async fn stored(&self, key: &str) -> Found {
         load(&self.origin, key).await.unwrap().found
     }
 }
 
-const NEVER_ENDS: &str =
+const ENDLESS_QUERY: &str =
     "SELECT count(*) FROM (WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n) SELECT i FROM n)";
 
-impl store::Arrange for Written {
+impl store::StoreFixture for SqliteWriteFixture {
     fn store(&self) -> &dyn Store {
         &self.origin
     }
@@ -518,37 +523,37 @@ impl store::Arrange for Written {
         &self.origin
     }
 
-    fn refuse(&self, key: &Key) -> bool {
-        self.on(key, &format!("SELECT RAISE(ABORT, 'the password is {SECRET}')"))
+    fn reject(&self, key: &Key) -> bool {
+        self.on_write(key, &format!("SELECT RAISE(ABORT, 'the password is {SECRET}')"))
     }
 
-    fn keep_out(&self, _: &Key) -> bool {
+    fn fail_temporarily(&self, _: &Key) -> bool {
         false
     }
 
-    fn break_off(&self, _: &Key) -> bool {
+    fn disconnect_on_put(&self, _: &Key) -> bool {
         false
     }
 
     fn hang(&self, key: &Key) -> bool {
-        self.on(key, NEVER_ENDS)
+        self.on_write(key, ENDLESS_QUERY)
     }
 
-    fn is_one_after_another(&self) -> bool {
+    fn is_serial(&self) -> bool {
         true
     }
 }
 
-store_contract!(writes, Written::plain());
-store_contract!(writes_in_batches, Written::in_batches(500));
-store_contract!(writes_in_small_batches, Written::in_batches(7));
-store_contract!(writes_that_are_fenced, Written::fenced());
+store_contract!(writes, SqliteWriteFixture::plain());
+store_contract!(writes_in_batches, SqliteWriteFixture::in_batches(500));
+store_contract!(writes_in_small_batches, SqliteWriteFixture::in_batches(7));
+store_contract!(writes_that_are_fenced, SqliteWriteFixture::fenced());
 #[cfg(feature = "journal")]
-behind::behind_contract!(behind_writes, Written::plain());
+behind::behind_contract!(behind_writes, SqliteWriteFixture::plain());
 #[cfg(feature = "journal")]
-behind::behind_contract!(behind_writes_in_batches, Written::in_batches(7));
+behind::behind_contract!(behind_writes_in_batches, SqliteWriteFixture::in_batches(7));
 
-async fn make(origin: &SqliteOrigin, update: Update) -> Result<(), UpdateError> {
+async fn apply(origin: &SqliteOrigin, update: Update) -> Result<(), UpdateError> {
     origin.update(update).await
 }
 
@@ -556,25 +561,25 @@ fn key(name: &str) -> Key {
     Key::copy_from(name.as_bytes()).unwrap()
 }
 
-fn refusal(answer: Result<(), UpdateError>) -> String {
-    let Err(UpdateError::Refused(error) | UpdateError::Unreached(error)) = answer else { panic!("{answer:?}") };
+fn expect_refused(result: Result<(), UpdateError>) -> String {
+    let Err(UpdateError::Refused(error) | UpdateError::Unreached(error)) = result else { panic!("{result:?}") };
     error.to_string()
 }
 
 #[tokio::test]
-async fn what_was_deleted_with_its_version_kept_is_not_brought_back_by_an_older_write() {
+async fn older_write_does_not_resurrect_a_soft_deleted_row() {
     const KEEP: &str = "UPDATE written SET value = NULL, version = $3 WHERE key = $1 AND version <= $3";
-    let written = Written::new(|config| config.upsert(FENCED_UPSERT).delete(KEEP));
-    make(&written.origin, put(&key("k"), "v", 1)).await.unwrap();
-    make(&written.origin, delete(&key("k"), 3)).await.unwrap();
-    let late = make(&written.origin, put(&key("k"), "late", 2)).await;
+    let written = SqliteWriteFixture::new(|config| config.upsert(FENCED_UPSERT).delete(KEEP));
+    apply(&written.origin, put(&key("k"), "v", 1)).await.unwrap();
+    apply(&written.origin, delete(&key("k"), 3)).await.unwrap();
+    let late = apply(&written.origin, put(&key("k"), "late", 2)).await;
     assert!(matches!(late, Err(UpdateError::Conflict)), "{late:?}");
-    assert_eq!(written.held("k").await, Found::Nothing);
+    assert_eq!(written.stored("k").await, Found::Nothing);
 }
 
 #[tokio::test]
 async fn text_is_written_as_text_and_all_else_as_a_blob() {
-    let written = Written::in_batches(10);
+    let written = SqliteWriteFixture::in_batches(10);
     let values: [(&str, &[u8], &str); 5] = [
         ("text", "é".as_bytes(), "text"),
         ("number", b"042", "text"),
@@ -590,7 +595,7 @@ async fn text_is_written_as_text_and_all_else_as_a_blob() {
             written.database.writer.query_row(sql, [name], |row| row.get(0)).unwrap()
         };
         assert_eq!(type_of(), in_batch, "{name}");
-        make(&written.origin, put(&key(name), value, 2)).await.unwrap();
+        apply(&written.origin, put(&key(name), value, 2)).await.unwrap();
         assert_eq!(type_of(), in_batch, "{name}");
     }
 }
@@ -599,113 +604,113 @@ async fn text_is_written_as_text_and_all_else_as_a_blob() {
 async fn a_batch_is_one_statement_and_one_transaction() {
     // The single statement fails for every key, so that only the other one can have answered.
     let refused = "INSERT INTO written VALUES ($1, json('{' || $2), '')";
-    let written = Written::new(|config| config.upsert(refused).delete(DELETE).upsert_many(UPSERT_MANY));
-    make(&written.origin, put(&key("a"), "1", 1)).await.unwrap_err();
+    let written = SqliteWriteFixture::new(|config| config.upsert(refused).delete(DELETE).upsert_many(UPSERT_MANY));
+    apply(&written.origin, put(&key("a"), "1", 1)).await.unwrap_err();
     let batch = vec![put(&key("a"), "1", 1), delete(&key("c"), 1), put(&key("b"), "2", 1)];
-    let answers = written.origin.update_many(batch).await;
-    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
-    assert_eq!(written.held("b").await, Found::Value("2".into()));
+    let results = written.origin.update_many(batch).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(written.stored("b").await, Found::Value("2".into()));
 }
 
 #[tokio::test]
-async fn a_constraint_is_a_refusal_also_one_that_is_checked_last() {
-    let written = Written::plain();
+async fn immediate_and_deferred_constraint_violations_are_refused() {
+    let written = SqliteWriteFixture::plain();
     let sql = "CREATE TABLE of (key PRIMARY KEY REFERENCES written DEFERRABLE INITIALLY DEFERRED);
                CREATE TABLE small (key PRIMARY KEY, value CHECK (length(value) < 3))";
     written.database.writer.execute_batch(sql).unwrap();
     let small = SqliteConfig::new(&written.database.url, "SELECT value FROM small WHERE key = $1")
         .upsert("INSERT INTO small VALUES ($1, $2)");
     let small = SqliteOrigin::open(small).unwrap();
-    let why = refusal(make(&small, put(&key("k"), "long", 1)).await);
-    assert!(why.contains("275"), "SQLITE_CONSTRAINT_CHECK: {why}");
-    let of = SqliteConfig::new(&written.database.url, "SELECT key FROM of WHERE key = $1")
+    let message = expect_refused(apply(&small, put(&key("k"), "long", 1)).await);
+    assert!(message.contains("275"), "SQLITE_CONSTRAINT_CHECK: {message}");
+    let referencing = SqliteConfig::new(&written.database.url, "SELECT key FROM of WHERE key = $1")
         .upsert("INSERT INTO of SELECT $1 WHERE $2 <> ''");
-    let of = SqliteOrigin::open(of).unwrap();
-    let why = refusal(make(&of, put(&key("k"), "v", 1)).await);
-    assert!(why.contains("787"), "SQLITE_CONSTRAINT_FOREIGNKEY: {why}");
-    assert_eq!(load(&of, "k").await.unwrap().found, Found::Nothing);
-    make(&written.origin, put(&key("k"), "v", 1)).await.unwrap();
-    make(&of, put(&key("k"), "v", 2)).await.unwrap();
+    let referencing = SqliteOrigin::open(referencing).unwrap();
+    let message = expect_refused(apply(&referencing, put(&key("k"), "v", 1)).await);
+    assert!(message.contains("787"), "SQLITE_CONSTRAINT_FOREIGNKEY: {message}");
+    assert_eq!(load(&referencing, "k").await.unwrap().found, Found::Nothing);
+    apply(&written.origin, put(&key("k"), "v", 1)).await.unwrap();
+    apply(&referencing, put(&key("k"), "v", 2)).await.unwrap();
 }
 
 #[tokio::test]
-async fn another_writers_lock_is_waited_for() {
-    let written = Written::plain();
+async fn write_waits_for_another_writers_lock() {
+    let written = SqliteWriteFixture::plain();
     written.database.writer.execute_batch("BEGIN IMMEDIATE").unwrap();
-    let mut waiting = Box::pin(make(&written.origin, put(&key("k"), "v", 1)));
+    let mut waiting = Box::pin(apply(&written.origin, put(&key("k"), "v", 1)));
     // Longer than one try, and long enough to fail in where nothing waited.
     timeout(Duration::from_millis(300), &mut waiting).await.unwrap_err();
-    assert_eq!(written.held("k").await, Found::Nothing);
+    assert_eq!(written.stored("k").await, Found::Nothing);
     written.database.writer.execute_batch("COMMIT").unwrap();
     waiting.await.unwrap();
-    assert_eq!(written.held("k").await, Found::Value("v".into()));
+    assert_eq!(written.stored("k").await, Found::Value("v".into()));
 }
 
 #[tokio::test]
-async fn a_write_that_is_given_up_while_it_waits_is_never_made() {
-    let written = Written::plain();
+async fn write_cancelled_while_waiting_is_never_applied() {
+    let written = SqliteWriteFixture::plain();
     written.database.writer.execute_batch("BEGIN IMMEDIATE").unwrap();
-    let given_up = make(&written.origin, put(&key("given up"), "v", 1));
-    timeout(Duration::from_millis(50), given_up).await.unwrap_err();
+    let cancelled = apply(&written.origin, put(&key("given up"), "v", 1));
+    timeout(Duration::from_millis(50), cancelled).await.unwrap_err();
     written.database.writer.execute_batch("COMMIT").unwrap();
     // Made after it, on the one connection that there is.
-    make(&written.origin, put(&key("k"), "v", 2)).await.unwrap();
-    assert_eq!(written.held("given up").await, Found::Nothing);
+    apply(&written.origin, put(&key("k"), "v", 2)).await.unwrap();
+    assert_eq!(written.stored("given up").await, Found::Nothing);
 }
 
 #[tokio::test]
-async fn a_statement_that_ends_its_transaction_is_a_refusal_and_holds_up_none_of_its_batch() {
-    let written = Written::in_batches(10);
-    written.on(&key("ends"), "SELECT RAISE(ROLLBACK, 'no')");
+async fn trigger_rollback_refuses_only_its_own_write() {
+    let written = SqliteWriteFixture::in_batches(10);
+    written.on_write(&key("ends"), "SELECT RAISE(ROLLBACK, 'no')");
     let batch = vec![put(&key("a"), "1", 1), put(&key("ends"), "2", 1), put(&key("b"), "3", 1)];
-    let mut answers = written.origin.update_many(batch).await;
-    refusal(answers.remove(1));
-    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
-    assert_eq!(written.held("a").await, Found::Value("1".into()));
+    let mut results = written.origin.update_many(batch).await;
+    expect_refused(results.remove(1));
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(written.stored("a").await, Found::Value("1".into()));
 }
 
 /// A file that has been changed counts that, so that it tells of how many transactions something was.
 #[tokio::test]
-async fn a_poison_change_is_found_in_few_transactions_and_holds_up_no_other() {
-    let database = Database::new(WRITTEN);
+async fn poison_write_is_isolated_in_few_transactions() {
+    let database = Database::new(CREATE_WRITTEN);
     let config = SqliteConfig::new(&database.url, SELECT_WRITTEN).upsert(UPSERT).upsert_many(UPSERT_MANY);
-    let written = Written { origin: SqliteOrigin::open(config).unwrap(), database };
-    written.on(&key("k17"), "SELECT RAISE(ABORT, 'no')");
+    let written = SqliteWriteFixture { origin: SqliteOrigin::open(config).unwrap(), database };
+    written.on_write(&key("k17"), "SELECT RAISE(ABORT, 'no')");
     let changes = || {
         let head = std::fs::read(&written.database.url).unwrap();
         u32::from_be_bytes(head[24..28].try_into().unwrap())
     };
     let before = changes();
-    let batch = (0..100).map(|at| put(&key(&format!("k{at}")), "v", 1)).collect();
-    for (at, answer) in written.origin.update_many(batch).await.into_iter().enumerate() {
-        match at == 17 {
-            true => drop(refusal(answer)),
-            false => assert!(answer.is_ok(), "{at}: {answer:?}"),
+    let batch = (0..100).map(|index| put(&key(&format!("k{index}")), "v", 1)).collect();
+    for (index, result) in written.origin.update_many(batch).await.into_iter().enumerate() {
+        match index == 17 {
+            true => drop(expect_refused(result)),
+            false => assert!(result.is_ok(), "{index}: {result:?}"),
         }
     }
-    let made = changes() - before;
-    assert!(made <= 12, "{made} transactions for one of a hundred");
+    let transactions = changes() - before;
+    assert!(transactions <= 12, "{transactions} transactions for one of a hundred");
 }
 
 #[tokio::test]
-async fn a_change_without_its_statement_is_refused() {
+async fn write_without_a_configured_statement_is_refused() {
     let database = Database::users();
-    let only_reads = database.open(SELECT).unwrap();
-    assert!(!only_reads.takes_writes());
-    let why = refusal(make(&only_reads, put(&key("42"), "v", 1)).await);
-    assert!(why.contains("set its upsert"), "{why}");
+    let read_only = database.open(SELECT).unwrap();
+    assert!(!read_only.takes_writes());
+    let message = expect_refused(apply(&read_only, put(&key("42"), "v", 1)).await);
+    assert!(message.contains("set its upsert"), "{message}");
     let config = SqliteConfig::new(&database.url, SELECT).upsert("UPDATE users SET body = $2 WHERE id = $1");
     let origin = SqliteOrigin::open(config).unwrap();
     assert!(origin.takes_writes() && !origin.fences());
-    let why = refusal(make(&origin, delete(&key("42"), 1)).await);
-    assert!(why.contains("set its delete"), "{why}");
-    make(&origin, put(&key("42"), "Eve", 1)).await.unwrap();
+    let message = expect_refused(apply(&origin, delete(&key("42"), 1)).await);
+    assert!(message.contains("set its delete"), "{message}");
+    apply(&origin, put(&key("42"), "Eve", 1)).await.unwrap();
     assert_eq!(load(&origin, "42").await.unwrap(), Loaded::value("Eve"));
 }
 
 #[test]
-fn a_mistaken_statement_that_writes_is_named() {
-    let database = Database::new(WRITTEN);
+fn invalid_write_statement_is_reported_with_its_setting() {
+    let database = Database::new(CREATE_WRITTEN);
     let open = |configure: &dyn Fn(SqliteConfig) -> SqliteConfig| {
         SqliteOrigin::open(configure(SqliteConfig::new(&database.url, SELECT_WRITTEN))).unwrap_err()
     };
@@ -733,8 +738,8 @@ fn a_mistaken_statement_that_writes_is_named() {
 }
 
 #[test]
-fn only_where_all_its_statements_name_the_version_does_it_fence() {
-    assert!(Written::fenced().origin.fences());
-    assert!(!Written::plain().origin.fences());
-    assert!(!Written::new(|config| config.upsert(FENCED_UPSERT).delete(DELETE)).origin.fences());
+fn origin_fences_only_if_all_statements_use_the_version() {
+    assert!(SqliteWriteFixture::fenced().origin.fences());
+    assert!(!SqliteWriteFixture::plain().origin.fences());
+    assert!(!SqliteWriteFixture::new(|config| config.upsert(FENCED_UPSERT).delete(DELETE)).origin.fences());
 }

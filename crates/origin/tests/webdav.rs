@@ -15,10 +15,10 @@ use std::{
     thread,
 };
 
-use files::Files;
+use files::FileFixture;
 use larder_core::{
     Key, Loader, Store, loader_contract, store_contract,
-    testing::{loader::Arrange, store},
+    testing::{loader::LoaderFixture, store},
 };
 use larder_origin::{ObjectConfig, ObjectOrigin};
 
@@ -27,31 +27,31 @@ const READY: &str = "WebDav Server started on ";
 
 /// A server of what is below a folder.
 struct WebDav {
-    files: Files<ObjectOrigin>,
+    files: FileFixture<ObjectOrigin>,
     server: Child,
 }
 
 impl WebDav {
     fn start() -> Self {
         let mut server = None;
-        let open = |folder: &Path| {
-            let (started, url) = serve(folder);
+        let open = |dir: &Path| {
+            let (started, url) = serve(dir);
             server = Some(started);
             ObjectOrigin::open(ObjectConfig::new(url)).unwrap()
         };
-        let is_name = |part: &[u8]| {
+        let is_valid_segment = |part: &[u8]| {
             str::from_utf8(part).is_ok_and(|part| !part.chars().any(|char| char.is_ascii_control()))
                 && part.len() <= 255
         };
-        let files = Files::new(open, is_name);
+        let files = FileFixture::new(open, is_valid_segment);
         Self { files, server: server.expect("it was started") }
     }
 }
 
 /// Starts a server, and gives its address.
-fn serve(folder: &Path) -> (Child, String) {
+fn serve(dir: &Path) -> (Child, String) {
     let mut command = Command::new("rclone");
-    command.args(["serve", "webdav", "--config", "", "--addr", "127.0.0.1:0", "--dir-cache-time", "0"]).arg(folder);
+    command.args(["serve", "webdav", "--config", "", "--addr", "127.0.0.1:0", "--dir-cache-time", "0"]).arg(dir);
     let mut server = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("rclone can be started");
     let mut lines = BufReader::new(server.stderr.take().unwrap()).lines().map_while(Result::ok);
     let url = lines.find_map(|line| line.split_once(READY).map(|(_, url)| url.to_owned())).expect("it serves");
@@ -68,9 +68,9 @@ impl Drop for WebDav {
     }
 }
 
-impl Arrange for WebDav {
+impl LoaderFixture for WebDav {
     fn loader(&self) -> &dyn Loader {
-        Arrange::loader(&self.files)
+        LoaderFixture::loader(&self.files)
     }
 
     fn put(&self, key: &Key, value: &[u8]) -> bool {
@@ -86,24 +86,24 @@ impl Arrange for WebDav {
     }
 }
 
-impl store::Arrange for WebDav {
+impl store::StoreFixture for WebDav {
     fn store(&self) -> &dyn Store {
         self.files.store()
     }
 
     fn loader(&self) -> &dyn Loader {
-        Arrange::loader(&self.files)
+        LoaderFixture::loader(&self.files)
     }
 
-    fn refuse(&self, _: &Key) -> bool {
+    fn reject(&self, _: &Key) -> bool {
         false
     }
 
-    fn keep_out(&self, _: &Key) -> bool {
+    fn fail_temporarily(&self, _: &Key) -> bool {
         false
     }
 
-    fn break_off(&self, _: &Key) -> bool {
+    fn disconnect_on_put(&self, _: &Key) -> bool {
         false
     }
 

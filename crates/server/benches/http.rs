@@ -37,9 +37,10 @@ fn main() {
     let daemon = Daemon::start();
     daemon.put();
 
-    let mut of_bare = || gets_per_second(bare);
-    let mut of_daemon = || gets_per_second(daemon.listen);
-    let spreads = interleave(ROUNDS.get(), &mut [("bare axum handler", &mut of_bare), ("larder hit", &mut of_daemon)]);
+    let mut measure_bare = || gets_per_second(bare);
+    let mut measure_daemon = || gets_per_second(daemon.listen);
+    let spreads =
+        interleave(ROUNDS.get(), &mut [("bare axum handler", &mut measure_bare), ("larder hit", &mut measure_daemon)]);
 
     let len = VALUE.len();
     let (rounds, seconds) = (ROUNDS.get(), ROUND_SECONDS.get());
@@ -89,15 +90,15 @@ impl Daemon {
         let len = VALUE.len();
         let head = format!("PUT {PATH} HTTP/1.1\r\nHost: larder\r\nContent-Length: {len}\r\nConnection: close\r\n\r\n");
         stream.write_all(&[head.as_bytes(), VALUE].concat()).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 204"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 204"), "{response}");
     }
 }
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        let ended = self.process.kill().and_then(|()| self.process.wait());
-        drop(ended);
+        let status = self.process.kill().and_then(|()| self.process.wait());
+        drop(status);
     }
 }

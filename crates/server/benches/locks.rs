@@ -37,26 +37,26 @@ const START_TIME_MAX: Duration = Duration::from_secs(30);
 const NAME: &str = "bench";
 
 /// What is measured, and its name.
-type Part = (&'static str, fn(&Runtime));
+type Benchmark = (&'static str, fn(&Runtime));
 
 /// One turn after the other.
-type Turn<'a> = Box<dyn Fn() + Send + Sync + 'a>;
+type LockCycle<'a> = Box<dyn Fn() + Send + Sync + 'a>;
 
-struct Way<'a> {
+struct Variant<'a> {
     name: &'static str,
-    turn: Turn<'a>,
+    cycle: LockCycle<'a>,
 }
 
 fn main() {
-    let asked: Vec<String> = env::args().skip(1).filter(|argument| !argument.starts_with("--")).collect();
+    let selected: Vec<String> = env::args().skip(1).filter(|argument| !argument.starts_with("--")).collect();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let parts: [Part; 4] = [("cluster", cluster), ("etcd", etcd), ("consul", consul), ("redis", redis)];
+    let parts: [Benchmark; 4] = [("cluster", cluster), ("etcd", etcd), ("consul", consul), ("redis", redis)];
     let (rounds, round) = (ROUNDS.get(), ROUND.get());
     println!("turns of a lock, {rounds} rounds of {round:?} a way; * starts a process for each turn");
     for (name, part) in parts {
-        let is_asked = asked.is_empty() || asked.iter().any(|asked| asked == name);
+        let is_selected = selected.is_empty() || selected.iter().any(|selected| selected == name);
         // Each but the cluster itself is a program of its own.
-        if is_asked && (name == "cluster" || needs(name)) {
+        if is_selected && (name == "cluster" || needs(name)) {
             part(&runtime);
         }
     }
@@ -64,7 +64,7 @@ fn main() {
 
 fn cluster(_runtime: &Runtime) {
     let daemon = Daemon::start("");
-    compare("cluster, one node", &[daemon.way()]);
+    compare("cluster, one node", &[daemon.cli_variant()]);
 }
 
 fn etcd(runtime: &Runtime) {
@@ -74,10 +74,10 @@ fn etcd(runtime: &Runtime) {
     let service = EtcdLocks::new(EtcdConfig::new([url.clone()]), SystemClock, 1).unwrap();
     let etcdctl = move || {
         let mut command = Command::new("etcdctl");
-        ended(command.env("ETCDCTL_API", "3").args(["--endpoints", &url, "lock", "plain", "true"]));
+        run_to_completion(command.env("ETCDCTL_API", "3").args(["--endpoints", &url, "lock", "plain", "true"]));
     };
-    let plain = Way { name: "etcdctl lock *", turn: Box::new(etcdctl) };
-    compare("etcd", &[guards(runtime, Locks::new(service, SystemClock)), daemon.way(), plain]);
+    let plain = Variant { name: "etcdctl lock *", cycle: Box::new(etcdctl) };
+    compare("etcd", &[library_variant(runtime, Locks::new(service, SystemClock)), daemon.cli_variant(), plain]);
 }
 
 fn consul(runtime: &Runtime) {
@@ -85,41 +85,46 @@ fn consul(runtime: &Runtime) {
     let url = server.url();
     let daemon = Daemon::start(&format!("locks = \"consul\"\nconsul = {url:?}"));
     let service = ConsulLocks::new(ConsulConfig::new(url), CONSUL_SESSION_TTL_MIN, SystemClock, 1).unwrap();
-    compare("Consul", &[guards(runtime, Locks::new(service, SystemClock)), daemon.way()]);
+    compare("Consul", &[library_variant(runtime, Locks::new(service, SystemClock)), daemon.cli_variant()]);
 }
 
 fn redis(runtime: &Runtime) {
     let server = RedisServer::start();
     let url = server.url();
     let daemon = Daemon::start(&format!("locks = \"redis\"\nredis = {url:?}"));
-    let _enters = runtime.enter();
+    let _guard = runtime.enter();
     let service = RedisLocks::new(RedisConfig::new(url), SystemClock, 1).unwrap();
     let cli = format!("redis-cli -h {} -p {}", server.address().ip(), server.address().port());
     let script = format!(
         "until [ \"$({cli} SET plain $$ NX PX {})\" = OK ]; do sleep 0.01; done; {cli} DEL plain > /dev/null",
         TTL.as_millis()
     );
-    let plain =
-        Way { name: "redis-cli loop *", turn: Box::new(move || ended(Command::new("sh").args(["-c", &script]))) };
-    compare("Redis, each write synced", &[guards(runtime, Locks::new(service, SystemClock)), daemon.way(), plain]);
+    let plain = Variant {
+        name: "redis-cli loop *",
+        cycle: Box::new(move || run_to_completion(Command::new("sh").args(["-c", &script]))),
+    };
+    compare(
+        "Redis, each write synced",
+        &[library_variant(runtime, Locks::new(service, SystemClock)), daemon.cli_variant(), plain],
+    );
 }
 
 /// Guards in this process.
-fn guards(runtime: &Runtime, locks: Locks) -> Way<'_> {
-    let turn = move || {
+fn library_variant(runtime: &Runtime, locks: Locks) -> Variant<'_> {
+    let cycle = move || {
         runtime.block_on(async {
             let guard = locks.lock(NAME).ttl(TTL).wait(WAIT).acquire().await.unwrap();
             assert!(guard.release().await.unwrap());
         });
     };
-    Way { name: "guards", turn: Box::new(turn) }
+    Variant { name: "guards", cycle: Box::new(cycle) }
 }
 
 /// A daemon that keeps its locks by somebody.
 struct Daemon {
     child: Child,
     clients: String,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Daemon {
@@ -129,17 +134,17 @@ impl Daemon {
         for line in cluster.lines() {
             command.args(["--set", &format!("cluster.{}", line.replace(" = ", "="))]);
         }
-        let folder = tempfile::tempdir().unwrap();
-        command.args(["--set", &format!("node.data_dir={}", folder.path().display())]);
+        let dir = tempfile::tempdir().unwrap();
+        command.args(["--set", &format!("node.data_dir={}", dir.path().display())]);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let clients =
             lines.map(Result::unwrap).find_map(|line| Some(line.trim().strip_prefix("clients")?.trim().to_owned()));
-        let daemon = Self { child, clients: clients.unwrap(), _folder: folder };
+        let daemon = Self { child, clients: clients.unwrap(), _dir: dir };
         // Who keeps the locks may not be up yet.
-        let until = Instant::now() + START_TIME_MAX;
+        let deadline = Instant::now() + START_TIME_MAX;
         while !daemon.lock(&["--wait", "0s"]).status().unwrap().success() {
-            assert!(Instant::now() < until, "no lock is to be had");
+            assert!(Instant::now() < deadline, "no lock is to be had");
             thread::sleep(Duration::from_millis(50));
         }
         daemon
@@ -152,8 +157,8 @@ impl Daemon {
         command
     }
 
-    fn way(&self) -> Way<'_> {
-        Way { name: "larder lock *", turn: Box::new(|| ended(&mut self.lock(&["--wait", "60s"]))) }
+    fn cli_variant(&self) -> Variant<'_> {
+        Variant { name: "larder lock *", cycle: Box::new(|| run_to_completion(&mut self.lock(&["--wait", "60s"]))) }
     }
 }
 
@@ -164,40 +169,40 @@ impl Drop for Daemon {
     }
 }
 
-fn ended(command: &mut Command) {
+fn run_to_completion(command: &mut Command) {
     assert!(command.stdin(Stdio::null()).stdout(Stdio::null()).status().unwrap().success(), "{command:?}");
 }
 
 /// Has each way take turns, and prints what came of it.
-fn compare(service: &str, ways: &[Way<'_>]) {
+fn compare(service: &str, variants: &[Variant<'_>]) {
     println!("\n{service:<26} contenders    turns/s    p50 ms    p99 ms    max ms");
     for contenders in CONTENDERS {
-        let mut taken = vec![(0.0, Vec::new()); ways.len()];
+        let mut results = vec![(0.0, Vec::new()); variants.len()];
         for _ in 0..ROUNDS.get() {
-            for (way, (rate, times)) in ways.iter().zip(&mut taken) {
-                let begun = Instant::now();
-                let more = round(&way.turn, contenders, begun + ROUND.get());
-                *rate += more.len() as f64 / begun.elapsed().as_secs_f64() / ROUNDS.get() as f64;
+            for (variant, (rate, times)) in variants.iter().zip(&mut results) {
+                let started = Instant::now();
+                let more = run_round(&variant.cycle, contenders, started + ROUND.get());
+                *rate += more.len() as f64 / started.elapsed().as_secs_f64() / ROUNDS.get() as f64;
                 times.extend(more);
             }
         }
-        for (way, (rate, mut times)) in ways.iter().zip(taken) {
+        for (variant, (rate, mut times)) in variants.iter().zip(results) {
             times.sort();
             let at = |share: f64| ms(times[((times.len() - 1) as f64 * share) as usize]);
             let (p50, p99, max) = (at(0.5), at(0.99), at(1.0));
-            println!("  {:<24} {contenders:>10} {rate:>10.1} {p50:>9.2} {p99:>9.2} {max:>9.2}", way.name);
+            println!("  {:<24} {contenders:>10} {rate:>10.1} {p50:>9.2} {p99:>9.2} {max:>9.2}", variant.name);
         }
     }
 }
 
 /// How long each turn took, of this many contenders.
-fn round(turn: &Turn<'_>, contenders: usize, until: Instant) -> Vec<Duration> {
+fn run_round(cycle: &LockCycle<'_>, contenders: usize, deadline: Instant) -> Vec<Duration> {
     let contend = || {
         let mut times = Vec::new();
-        while Instant::now() < until {
-            let begun = Instant::now();
-            turn();
-            times.push(begun.elapsed());
+        while Instant::now() < deadline {
+            let started = Instant::now();
+            cycle();
+            times.push(started.elapsed());
         }
         times
     };

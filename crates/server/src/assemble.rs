@@ -36,19 +36,19 @@ use tokio::{
 
 use crate::{
     commands::Failure,
-    config::{self, ClusterConfig, Config, DATA_DIR, Discovery, LockKeeper, Transport, WriteMode},
+    config::{self, ClusterConfig, Config, DATA_DIR, Discovery, LockBackend, Transport, WriteMode},
     http::{Api, ApiConfig, HttpLimits},
-    lock_note::{Note, Noted},
-    reach,
+    lock_note::{ExpiryRecordingLocks, LockExpiryFile},
+    reachability,
     reload::Reload,
 };
 
 mod origins;
 mod run;
 
-use run::StopTimes;
+use run::DrainBudget;
 
-pub(crate) use origins::lack;
+pub(crate) use origins::missing_resource;
 pub use origins::{Origin, origin};
 
 /// The sockets of a daemon, bound before anything else is done: a port that is taken is the first thing to know.
@@ -71,11 +71,11 @@ impl Listeners {
     /// If one can't be bound.
     pub async fn bind(config: &Config) -> Result<Self, Failure> {
         let Config { node, cluster, .. } = config;
-        let taken = |address: SocketAddr, key: &str, error: io::Error| {
+        let bind_error = |address: SocketAddr, key: &str, error: io::Error| {
             Failure::failed(format!("can't listen on {address}: {error}; set {key} to another address, or port 0"))
         };
         let bind = async |address: SocketAddr, key: &str| {
-            TcpListener::bind(address).await.map_err(|error| taken(address, key, error))
+            TcpListener::bind(address).await.map_err(|error| bind_error(address, key, error))
         };
         let peers = match node.transport {
             Transport::Grpc => Some(bind(node.peer, "node.peer").await?),
@@ -84,7 +84,7 @@ impl Listeners {
         let gossip = match cluster.discovery {
             Discovery::Gossip => {
                 let bound = UdpSocket::bind(cluster.gossip).await;
-                Some(bound.map_err(|error| taken(cluster.gossip, "cluster.gossip", error))?)
+                Some(bound.map_err(|error| bind_error(cluster.gossip, "cluster.gossip", error))?)
             }
             Discovery::None | Discovery::Static | Discovery::Dns | Discovery::Etcd | Discovery::Consul => None,
         };
@@ -118,21 +118,21 @@ pub struct Addresses {
 }
 
 /// A group, and what tells of changes that others make at its origin.
-type Followed = (larder::core::Group, Arc<dyn ChangeFeed>);
+type GroupFeed = (larder::core::Group, Arc<dyn ChangeFeed>);
 
 /// A node with its groups, its API and its sockets, ready to [`run`](Self::run).
 pub struct Daemon {
     node: larder::Node,
-    followed: Vec<Followed>,
+    feeds: Vec<GroupFeed>,
     membership: Arc<dyn Membership>,
     addresses: Addresses,
     listeners: Listeners,
     api: Api,
     locks: Locks,
-    note: Option<Arc<Note>>,
+    expiry_file: Option<Arc<LockExpiryFile>>,
     limits: HttpLimits,
     draining: watch::Sender<bool>,
-    stop_times: StopTimes,
+    drain_budget: DrainBudget,
     reload: Reload,
     /// Where the node keeps what must survive, if anything must.
     journal: Option<Journal>,
@@ -172,7 +172,7 @@ pub async fn assemble_unless(
     Ok(daemon.map(|daemon| Daemon { reload: daemon.reload.reading(read), ..daemon }))
 }
 
-/// As [`assemble`], with each origin as `around` makes it of the one that the configuration names, and a configuration that stays.
+/// As [`assemble`], with each origin as `wrap_loader` makes it of the one that the configuration names, and a configuration that stays.
 ///
 /// # Errors
 ///
@@ -181,9 +181,9 @@ pub async fn assemble_around(
     config: &Config,
     listeners: Listeners,
     is_first_start: bool,
-    around: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
+    wrap_loader: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
 ) -> Result<Daemon, Failure> {
-    let daemon = assemble_parts(config, listeners, is_first_start, around, pending()).await?;
+    let daemon = assemble_parts(config, listeners, is_first_start, wrap_loader, pending()).await?;
     daemon.ok_or_else(|| Failure::failed("the start was given up"))
 }
 
@@ -191,10 +191,10 @@ async fn assemble_parts(
     config: &Config,
     mut listeners: Listeners,
     is_first_start: bool,
-    around: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
+    wrap_loader: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
     stop: impl Future<Output = ()>,
 ) -> Result<Option<Daemon>, Failure> {
-    let wrong = |error: larder::Error| Failure::failed(error.to_string());
+    let to_failure = |error: larder::Error| Failure::failed(error.to_string());
     let mut stop = pin!(stop);
     let addresses = listeners.addresses().map_err(|error| Failure::failed(format!("no address: {error}")))?;
     let http = config.node.advertised(addresses.clients);
@@ -204,8 +204,8 @@ async fn assemble_parts(
         (Discovery::Dns, None) => address.as_str().into(),
         _ => config.node.name(addresses.peers.unwrap_or(config.node.peer).port()).into(),
     };
-    let mut chance = machine_chance();
-    let incarnation = chance.u32(1..);
+    let mut rng = new_rng();
+    let incarnation = rng.u32(1..);
     let me = Member {
         incarnation,
         http: http.clone().into(),
@@ -216,15 +216,15 @@ async fn assemble_parts(
 
     // All that can fail here or at an origin comes before anybody hears of this node: the others wait for who has announced itself. The
     // journal, because the node's clock goes on above what is in there.
-    let seed = chance.u64(..);
+    let seed = rng.u64(..);
     let prepare = async {
-        let (journal, origins) = (open_journal(config).await?, open_origins(config, around).await?);
-        let note = lock_note(config, &name)?.map(Arc::new);
-        let service = lock_service(&config.cluster, seed).map_err(wrong)?;
-        let (membership, list) = membership(config, me, &mut listeners, chance.u64(..)).await?;
-        Ok::<_, Failure>((journal, origins, note, service, membership, list))
+        let (journal, origins) = (open_journal(config).await?, open_origins(config, wrap_loader).await?);
+        let expiry_file = open_lock_expiry_file(config, &name)?.map(Arc::new);
+        let service = lock_service(&config.cluster, seed).map_err(to_failure)?;
+        let (membership, list) = membership(config, me, &mut listeners, rng.u64(..)).await?;
+        Ok::<_, Failure>((journal, origins, expiry_file, service, membership, list))
     };
-    let (journal, origins, note, service, membership, list) = tokio::select! {
+    let (journal, origins, expiry_file, service, membership, list) = tokio::select! {
         prepared = Box::pin(prepare) => prepared?,
         () = &mut stop => return Ok(None),
     };
@@ -238,8 +238,8 @@ async fn assemble_parts(
     if let Some(journal) = &journal {
         builder = builder.clock_journal(journal.clone());
     }
-    let goes_behind = config.groups.values().any(|group| group.write == WriteMode::Behind);
-    let behind = journal.clone().filter(|_| goes_behind).map(Behind::over);
+    let has_write_behind = config.groups.values().any(|group| group.write == WriteMode::Behind);
+    let behind = journal.clone().filter(|_| has_write_behind).map(Behind::from_journal);
     if let Some(behind) = &behind {
         builder = builder.journal(behind.clone());
     }
@@ -248,48 +248,50 @@ async fn assemble_parts(
     if let Some(service) = service {
         builder = builder.locks(service);
     }
-    if is_first_start || note.as_ref().is_some_and(|note| note.is_over()) {
+    if is_first_start || expiry_file.as_ref().is_some_and(|expiry_file| expiry_file.is_over()) {
         builder = builder.first_start();
     }
     let start = async {
         let node = builder.start().await?;
         node.core().limit_handoffs(config.node.handoff);
-        let followed = open_groups(config, &node, origins)?;
-        Ok((node, followed))
+        let feeds = open_groups(config, &node, origins)?;
+        Ok((node, feeds))
     };
     let joined = Box::pin(join(&*membership, config.node.drain_timeout, start, stop)).await;
-    let Ok(Some((node, followed))) = joined else {
+    let Ok(Some((node, feeds))) = joined else {
         if let Some(journal) = journal {
             // One that can't be closed in time is checked at the next start.
             let _in_time = timeout(config.node.drain_timeout, journal.close()).await;
         }
-        return joined.map(|_| None).map_err(wrong);
+        return joined.map(|_| None).map_err(to_failure);
     };
 
-    let (draining, watched) = watch::channel(false);
-    let locks = note.as_ref().map_or_else(|| node.locks().clone(), |note| noted(&node, note.clone()));
+    let (draining, draining_rx) = watch::channel(false);
+    let locks = expiry_file
+        .as_ref()
+        .map_or_else(|| node.locks().clone(), |expiry_file| locks_with_expiry_file(&node, expiry_file.clone()));
     let max_ages: HashMap<_, _> =
         config.groups.iter().map(|(name, group)| (name.clone(), group.downstream_max_age)).collect();
-    let api = Api::new(ApiConfig { node: node.core().clone(), locks: locks.clone(), max_ages, draining: watched });
+    let api = Api::new(ApiConfig { node: node.core().clone(), locks: locks.clone(), max_ages, draining: draining_rx });
     let limits = HttpLimits { drain_time_max: config.node.drain_timeout, ..HttpLimits::default() };
     let reload = Reload::new(config.clone(), list, api.clone());
     let is_registered = match config.cluster.discovery {
         Discovery::Gossip | Discovery::Etcd | Discovery::Consul => true,
         Discovery::None | Discovery::Static | Discovery::Dns => false,
     };
-    let stop_times = StopTimes::new(config.node.drain_timeout, is_registered, behind.is_some());
+    let drain_budget = DrainBudget::new(config.node.drain_timeout, is_registered, behind.is_some());
     Ok(Some(Daemon {
         node,
-        followed,
+        feeds,
         membership,
         addresses,
         listeners,
         api,
         locks,
-        note,
+        expiry_file,
         limits,
         draining,
-        stop_times,
+        drain_budget,
         reload,
         journal,
         behind,
@@ -318,20 +320,20 @@ async fn join<T>(
     joined
 }
 
-/// The origins of all groups, each as `around` makes it.
+/// The origins of all groups, each as `wrap_loader` makes it.
 async fn open_origins(
     config: &Config,
-    around: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
+    wrap_loader: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
 ) -> Result<BTreeMap<String, Origin>, Failure> {
     let mut origins = BTreeMap::new();
     for (name, group) in &config.groups {
-        let made = origin(&group.origin).await;
+        let opened = origin(&group.origin).await;
         let Origin { loader, store, changes } =
-            made.map_err(|error| Failure::failed(format!("groups.{name}.origin: {error}")))?;
+            opened.map_err(|error| Failure::failed(format!("groups.{name}.origin: {error}")))?;
         if group.write != WriteMode::None && store.is_none() {
             return Err(Failure::failed(format!("groups.{name}.write: the origin takes no writes")));
         }
-        origins.insert(name.clone(), Origin { loader: loader.map(&around), store, changes });
+        origins.insert(name.clone(), Origin { loader: loader.map(&wrap_loader), store, changes });
     }
     Ok(origins)
 }
@@ -341,8 +343,8 @@ fn open_groups(
     config: &Config,
     node: &larder::Node,
     mut origins: BTreeMap<String, Origin>,
-) -> Result<Vec<Followed>, larder::Error> {
-    let mut followed = Vec::new();
+) -> Result<Vec<GroupFeed>, larder::Error> {
+    let mut feeds = Vec::new();
     for (name, group) in &config.groups {
         let Origin { loader, store, changes } = origins.remove(name).unwrap_or_default();
         let (core, settings) = (node.core(), group.settings());
@@ -355,15 +357,15 @@ fn open_groups(
             }
             (_, loader, _) => core.open_group(name, settings, loader)?,
         };
-        followed.extend(changes.map(|changes| (group, changes)));
+        feeds.extend(changes.map(|changes| (group, changes)));
     }
-    Ok(followed)
+    Ok(feeds)
 }
 
 /// The journal in the data folder, where a group writes to its origin or the node keeps locks.
 async fn open_journal(config: &Config) -> Result<Option<Journal>, Failure> {
-    let Some(folder) = config.data_dir() else { return Ok(None) };
-    let storage = DiskStorage::new(journal::path_in(folder));
+    let Some(dir) = config.data_dir() else { return Ok(None) };
+    let storage = DiskStorage::new(journal::path_in(dir));
     let opened = Journal::open(storage, JournalConfig::default(), SystemClock).await;
     opened.map(Some).map_err(|error| Failure::failed(format!("node.data_dir: {error}")))
 }
@@ -376,38 +378,38 @@ async fn membership(
     listeners: &mut Listeners,
     seed: u64,
 ) -> Result<(Arc<dyn Membership>, Option<Static>), Failure> {
-    let wrong = |error: larder::Error| Failure::failed(error.to_string());
+    let to_failure = |error: larder::Error| Failure::failed(error.to_string());
     let Config { node, cluster, .. } = config;
     let membership: Arc<dyn Membership> = match cluster.discovery {
         Discovery::None => {
             // This is the only list there is, so that nothing needs to tell this run of the node from another.
-            Arc::new(Static::new([Member { incarnation: 0, ..me }]).map_err(wrong)?)
+            Arc::new(Static::new([Member { incarnation: 0, ..me }]).map_err(to_failure)?)
         }
         Discovery::Static => {
-            let list = Static::new(static_members(config)).map_err(wrong)?;
+            let list = Static::new(static_members(config)).map_err(to_failure)?;
             return Ok((Arc::new(list.clone()), Some(list)));
         }
         Discovery::Dns => {
             let name = cluster.dns_name.clone().ok_or_else(|| Failure::failed("cluster.dns_name is missing"))?;
             let dns = DnsConfig { every: cluster.dns_interval, ..DnsConfig::new(name) };
-            Arc::new(Dns::start_as(dns, &*me.name).await.map_err(wrong)?)
+            Arc::new(Dns::start_as(dns, &*me.name).await.map_err(to_failure)?)
         }
         Discovery::Gossip => {
             let socket = listeners.gossip.take().ok_or_else(|| Failure::failed("there is no socket for gossip"))?;
             let bound = socket.local_addr().map_err(|error| Failure::failed(format!("no address: {error}")))?;
             let (seeds, key) = (cluster.seeds.clone(), cluster.gossip_key.as_ref().map(config::GossipKey::reveal));
-            let advertise = address_of(&node.advertised(bound), bound).await?;
+            let advertise = resolve_advertised(&node.advertised(bound), bound).await?;
             let gossip = GossipConfig { advertise, seeds, key, seed, ..GossipConfig::new(me, Arc::new(SystemClock)) };
             let started = match config.data_dir().or_else(|| node.data_dir.clone()) {
-                Some(folder) => Gossip::start_with_memory(gossip, socket, folder).await,
+                Some(dir) => Gossip::start_with_memory(gossip, socket, dir).await,
                 None => Gossip::start_on_own_thread(gossip, socket).await,
             };
-            Arc::new(started.map_err(wrong)?)
+            Arc::new(started.map_err(to_failure)?)
         }
-        Discovery::Etcd => Arc::new(Etcd::new(etcd(cluster), me, SystemClock, seed).map_err(wrong)?),
+        Discovery::Etcd => Arc::new(Etcd::new(etcd_config(cluster), me, SystemClock, seed).map_err(to_failure)?),
         Discovery::Consul => {
             let scope = consul_scope(cluster);
-            Arc::new(Consul::in_scope(consul(cluster), &scope, me, SystemClock, seed).map_err(wrong)?)
+            Arc::new(Consul::in_scope(consul_config(cluster), &scope, me, SystemClock, seed).map_err(to_failure)?)
         }
     };
     Ok((membership, None))
@@ -417,14 +419,14 @@ async fn membership(
 fn lock_service(cluster: &ClusterConfig, seed: u64) -> Result<Option<Arc<dyn LockService>>, larder::Error> {
     let clock = SystemClock;
     Ok(match cluster.locks {
-        LockKeeper::Cluster => None,
-        LockKeeper::Etcd => Some(Arc::new(EtcdLocks::new(etcd(cluster), clock, seed)?)),
-        LockKeeper::Consul => {
+        LockBackend::Cluster => None,
+        LockBackend::Etcd => Some(Arc::new(EtcdLocks::new(etcd_config(cluster), clock, seed)?)),
+        LockBackend::Consul => {
             let session_ttl_min = cluster.consul_session_ttl_min;
             let scope = consul_scope(cluster);
-            Some(Arc::new(ConsulLocks::in_scope(consul(cluster), scope, session_ttl_min, clock, seed)?))
+            Some(Arc::new(ConsulLocks::in_scope(consul_config(cluster), scope, session_ttl_min, clock, seed)?))
         }
-        LockKeeper::Redis => {
+        LockBackend::Redis => {
             let [ca, cert, key] = [&cluster.redis_ca, &cluster.redis_cert, &cluster.redis_key].map(Clone::clone);
             let config = LocksConfig::new(cluster.redis.reveal());
             Some(Arc::new(RedisLocks::with_tls(config, TlsFiles { ca, cert, key }, clock, seed)?))
@@ -433,19 +435,19 @@ fn lock_service(cluster: &ClusterConfig, seed: u64) -> Result<Option<Arc<dyn Loc
 }
 
 /// The note of what locks a node may have out that nobody else knows of.
-fn lock_note(config: &Config, name: &str) -> Result<Option<Note>, Failure> {
+fn open_lock_expiry_file(config: &Config, name: &str) -> Result<Option<LockExpiryFile>, Failure> {
     let Config { cluster, .. } = config;
-    if cluster.locks != LockKeeper::Cluster || cluster.discovery != Discovery::None {
+    if cluster.locks != LockBackend::Cluster || cluster.discovery != Discovery::None {
         return Ok(None);
     }
-    let folder = config.node.data_dir.as_deref().unwrap_or(Path::new(DATA_DIR));
-    let unread = |error| Failure::failed(format!("the note of locks in {} can't be read: {error}", folder.display()));
-    Note::open(folder, name).map(Some).map_err(unread)
+    let dir = config.node.data_dir.as_deref().unwrap_or(Path::new(DATA_DIR));
+    let read_error = |error| Failure::failed(format!("the note of locks in {} can't be read: {error}", dir.display()));
+    LockExpiryFile::open(dir, name).map(Some).map_err(read_error)
 }
 
 /// Locks that the node keeps, none of which is granted before it is noted.
-fn noted(node: &larder::Node, note: Arc<Note>) -> Locks {
-    let service = Noted::new(node.locks().service().clone(), note);
+fn locks_with_expiry_file(node: &larder::Node, expiry_file: Arc<LockExpiryFile>) -> Locks {
+    let service = ExpiryRecordingLocks::new(node.locks().service().clone(), expiry_file);
     Locks::at(node.core().name().clone(), service, SystemClock)
 }
 
@@ -457,7 +459,7 @@ pub(crate) fn static_members(config: &Config) -> impl Iterator<Item = Member> {
     })
 }
 
-fn etcd(cluster: &config::ClusterConfig) -> EtcdConfig {
+fn etcd_config(cluster: &config::ClusterConfig) -> EtcdConfig {
     let user = (cluster.etcd_user.clone(), cluster.etcd_password.reveal().to_owned());
     EtcdConfig {
         endpoints: cluster.etcd.clone(),
@@ -468,7 +470,7 @@ fn etcd(cluster: &config::ClusterConfig) -> EtcdConfig {
     }
 }
 
-fn consul(cluster: &config::ClusterConfig) -> ConsulConfig {
+fn consul_config(cluster: &config::ClusterConfig) -> ConsulConfig {
     let token = Some(cluster.consul_token.reveal().to_owned()).filter(|token| !token.is_empty());
     let service = cluster.consul_service.clone();
     let files = [&cluster.consul_ca, &cluster.consul_cert, &cluster.consul_key];
@@ -478,24 +480,24 @@ fn consul(cluster: &config::ClusterConfig) -> ConsulConfig {
 }
 
 fn consul_scope(cluster: &config::ClusterConfig) -> ConsulScope {
-    let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     ConsulScope {
-        datacenter: given(&cluster.consul_datacenter),
-        partition: given(&cluster.consul_partition),
-        namespace: given(&cluster.consul_namespace),
+        datacenter: non_empty(&cluster.consul_datacenter),
+        partition: non_empty(&cluster.consul_partition),
+        namespace: non_empty(&cluster.consul_namespace),
     }
 }
 
 /// The address behind a host and a port at which others reach what is bound there.
-async fn address_of(host: &str, bound: SocketAddr) -> Result<SocketAddr, Failure> {
+async fn resolve_advertised(host: &str, bound: SocketAddr) -> Result<SocketAddr, Failure> {
     let not_found =
-        |why: &str| Failure::failed(format!("can't look up {host}: {why}; set node.advertise to an IP address"));
+        |reason: &str| Failure::failed(format!("can't look up {host}: {reason}; set node.advertise to an IP address"));
     let found = lookup_host(host).await.map_err(|error| not_found(&error.to_string()))?;
-    reach::best(bound, found).ok_or_else(|| not_found("it has no address"))
+    reachability::best_address(bound, found).ok_or_else(|| not_found("it has no address"))
 }
 
 #[expect(clippy::disallowed_methods, reason = "this is where a daemon's chance begins")]
-fn machine_chance() -> fastrand::Rng {
+fn new_rng() -> fastrand::Rng {
     fastrand::Rng::with_seed(fastrand::u64(..))
 }
 
@@ -538,42 +540,42 @@ mod tests {
 
     /// Who is told what this node does.
     #[derive(Default)]
-    struct Others {
-        told: Mutex<Vec<&'static str>>,
-        are_away: bool,
+    struct FakeMembership {
+        events: Mutex<Vec<&'static str>>,
+        is_unreachable: bool,
     }
 
-    impl Membership for Others {
+    impl Membership for FakeMembership {
         fn members(&self) -> watch::Receiver<Members> {
             watch::channel(Members::default()).1
         }
 
         fn announce(&self, _: MemberState) -> BoxFuture<'_, Result<(), larder::Error>> {
-            self.told.lock().push("joins");
-            if self.are_away { Box::pin(pending()) } else { Box::pin(ready(Ok(()))) }
+            self.events.lock().push("joins");
+            if self.is_unreachable { Box::pin(pending()) } else { Box::pin(ready(Ok(()))) }
         }
 
         fn leave(&self) -> BoxFuture<'_, ()> {
-            self.told.lock().push("leaves");
-            if self.are_away { Box::pin(pending()) } else { Box::pin(ready(())) }
+            self.events.lock().push("leaves");
+            if self.is_unreachable { Box::pin(pending()) } else { Box::pin(ready(())) }
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_does_not_come_to_serve_leaves_again() {
+    async fn node_leaves_if_startup_fails_or_is_cancelled() {
         let second = Duration::from_secs(1);
-        let others = Others::default();
+        let registry = FakeMembership::default();
         let failed = async { Err::<(), _>(larder::Error::new(ErrorKind::Invalid, "no such thing")) };
-        assert!(join(&others, second, failed, pending()).await.is_err());
-        assert_eq!(others.told.lock().split_off(0), ["joins", "leaves"]);
-        assert_eq!(join(&others, second, async { Ok(()) }, pending()).await.unwrap(), Some(()));
-        assert_eq!(others.told.lock().split_off(0), ["joins"]);
+        assert!(join(&registry, second, failed, pending()).await.is_err());
+        assert_eq!(registry.events.lock().split_off(0), ["joins", "leaves"]);
+        assert_eq!(join(&registry, second, async { Ok(()) }, pending()).await.unwrap(), Some(()));
+        assert_eq!(registry.events.lock().split_off(0), ["joins"]);
 
-        let others = Others { are_away: true, ..Others::default() };
+        let registry = FakeMembership { is_unreachable: true, ..FakeMembership::default() };
         let stop = tokio::time::sleep(second);
-        let begun = tokio::time::Instant::now();
-        assert_eq!(join(&others, second, async { Ok(()) }, stop).await.unwrap(), None);
-        assert_eq!(others.told.lock().split_off(0), ["joins", "leaves"]);
-        assert_eq!(begun.elapsed(), 2 * second, "nobody waits longer for those who are away");
+        let started = tokio::time::Instant::now();
+        assert_eq!(join(&registry, second, async { Ok(()) }, stop).await.unwrap(), None);
+        assert_eq!(registry.events.lock().split_off(0), ["joins", "leaves"]);
+        assert_eq!(started.elapsed(), 2 * second, "nobody waits longer for those who are away");
     }
 }

@@ -13,7 +13,7 @@ use larder_core::{
 
 use crate::{
     commands::{self, NodeUrl},
-    config::{self, Config, Mistakes, NoDuration, Override},
+    config::{self, Config, DurationError, Override, ValidationErrors},
     logging::LogFormat,
 };
 
@@ -67,10 +67,10 @@ pub enum Command {
 /// Runs the command that the process was started with.
 #[must_use]
 pub fn main() -> ExitCode {
-    let done = match Cli::parse().command {
+    let result = match Cli::parse().command {
         Command::Serve(args) => match commands::serve::run(&args) {
             Ok(()) => return ExitCode::SUCCESS,
-            Err(failure) => return failure.report_at_once(),
+            Err(failure) => return failure.report_nonblocking(),
         },
         Command::Demo(args) => commands::demo::run(&args),
         Command::Check(args) => commands::check::run(&args),
@@ -95,7 +95,7 @@ pub fn main() -> ExitCode {
             DeadLettersCommand::Drop(args) => commands::dead_letters::drop_letter(&args),
         },
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }
@@ -151,7 +151,7 @@ impl ServeArgs {
     /// # Errors
     ///
     /// Every mistake in them.
-    pub fn load(&self) -> Result<Config, Mistakes> {
+    pub fn load(&self) -> Result<Config, ValidationErrors> {
         let flags = [
             ("--listen", "node.listen", &self.listen),
             ("--peer", "node.peer", &self.peer),
@@ -459,9 +459,9 @@ fn positive_duration(text: &str) -> Result<Duration, String> {
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    config::duration(text).map_err(|wrong| match wrong {
-        NoDuration::Ambiguous(why) => why.to_owned(),
-        NoDuration::Other => "expected a duration such as 500ms or 10s".to_owned(),
+    config::parse_duration(text).map_err(|error| match error {
+        DurationError::Ambiguous(reason) => reason.to_owned(),
+        DurationError::Invalid => "expected a duration such as 500ms or 10s".to_owned(),
     })
 }
 
@@ -503,7 +503,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn set_counts_more_than_the_other_flags_and_they_more_than_nothing() {
+    fn set_overrides_other_flags_which_override_defaults() {
         let line = "larder serve --listen 127.0.0.1:1 --peer [::1]:2 --admin localhost:3 --origin ./users --set node.listen=127.0.0.1:4";
         let Command::Serve(args) = Cli::parse_from(line.split(' ')).command else { panic!("not serve") };
         let config = args.load().unwrap();
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn the_definitions_of_the_command_line_agree() {
+    fn clap_definitions_are_consistent() {
         Cli::command().debug_assert();
     }
 }

@@ -23,5 +23,5 @@ pub mod lock_note;
 pub mod logging;
 mod memory;
 mod output;
-mod reach;
+mod reachability;
 pub mod reload;

@@ -1,4 +1,4 @@
-//! [`Noted`]: cluster locks at a node that is alone, and the note by which it knows after a restart whether anybody may hold one.
+//! [`ExpiryRecordingLocks`]: cluster locks at a node that is alone, and the note by which it knows after a restart whether anybody may hold one.
 //!
 //! A node that starts can't know which locks an earlier run of it granted, and so grants none for as long as a lock can last. In a cluster other nodes
 //! know, mostly. One that is alone writes down until when a lock may be held, before it grants any; at a start without such a note,
@@ -23,19 +23,19 @@ use larder_core::{
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 /// For how long a note holds at least when it is relied on: whoever waits for as long as may be, and is granted the longest lock then.
-const COVERED: Duration = Duration::from_secs(LOCK_WAIT_MAX.as_secs() + LOCK_TTL_MAX.as_secs());
+const COVERAGE_MIN: Duration = Duration::from_secs(LOCK_WAIT_MAX.as_secs() + LOCK_TTL_MAX.as_secs());
 
 /// For how much longer a note is written: so often a note costs a sync to disk, while locks are in use.
-const BEYOND: Duration = Duration::from_secs(60);
+const COVERAGE_MARGIN: Duration = Duration::from_secs(60);
 
 /// Where a node notes until when its locks may be held.
-pub struct Note {
+pub struct LockExpiryFile {
     path: PathBuf,
     /// Until when, in milliseconds of the wall clock; 0: there is none.
     until_ms: Mutex<u64>,
 }
 
-impl Note {
+impl LockExpiryFile {
     /// The note of the node of this name in a folder. Nothing is written yet.
     ///
     /// # Errors
@@ -45,14 +45,14 @@ impl Note {
     /// # Examples
     ///
     /// ```
-    /// use larder_server::lock_note::Note;
+    /// use larder_server::lock_note::LockExpiryFile;
     ///
     /// let folder = tempfile::tempdir()?;
     /// assert!(Note::open(folder.path(), "a")?.is_over(), "no lock was ever granted");
     /// # Ok::<(), std::io::Error>(())
     /// ```
-    pub fn open(folder: &Path, node: &str) -> io::Result<Self> {
-        let path = folder.join(format!("locks-{node}"));
+    pub fn open(dir: &Path, node: &str) -> io::Result<Self> {
+        let path = dir.join(format!("locks-{node}"));
         let until_ms = match fs::read_to_string(&path) {
             // What can't be read as a time may have been any.
             Ok(text) => text.trim().parse().unwrap_or(u64::MAX),
@@ -71,19 +71,19 @@ impl Note {
     /// Nobody holds a lock, and none will be granted any more: the next start need not wait.
     pub fn remove(&self) {
         // Where this fails, the next start waits all the same.
-        let _waits = fs::remove_file(&self.path);
+        let _ignored = fs::remove_file(&self.path);
     }
 
     /// Sees to it that what is granted from now on is noted.
-    async fn covers(&self) -> Result<(), Error> {
+    async fn extend_if_needed(&self) -> Result<(), Error> {
         // Held while it is written: who comes meanwhile needs it too.
         let mut until_ms = self.until_ms.lock().await;
         let now = SystemClock.wall_ms();
         let ahead = until_ms.saturating_sub(now);
-        if (millis(COVERED)..=millis(COVERED + BEYOND)).contains(&ahead) {
+        if (millis(COVERAGE_MIN)..=millis(COVERAGE_MIN + COVERAGE_MARGIN)).contains(&ahead) {
             return Ok(());
         }
-        let (path, new) = (self.path.clone(), now + millis(COVERED + BEYOND));
+        let (path, new) = (self.path.clone(), now + millis(COVERAGE_MIN + COVERAGE_MARGIN));
         let written =
             spawn_blocking(move || write(&path, new)).await.unwrap_or_else(|error| Err(io::Error::other(error)));
         written.map_err(|error| {
@@ -99,14 +99,14 @@ impl Note {
 
 /// Puts a new note in the place of the old one, in one step and for good.
 fn write(path: &Path, until_ms: u64) -> io::Result<()> {
-    let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    fs::create_dir_all(folder)?;
+    let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    fs::create_dir_all(dir)?;
     let new = path.with_extension("new");
     let mut file = File::create(&new)?;
     file.write_all(format!("{until_ms}\n").as_bytes())?;
     file.sync_all()?;
     fs::rename(&new, path)?;
-    File::open(folder)?.sync_all()
+    File::open(dir)?.sync_all()
 }
 
 fn millis(time: Duration) -> u64 {
@@ -114,29 +114,29 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Locks by a service, none of which is granted before it is noted.
-pub struct Noted<S> {
+pub struct ExpiryRecordingLocks<S> {
     service: S,
-    note: Arc<Note>,
+    expiry_file: Arc<LockExpiryFile>,
 }
 
-impl<S: LockService> Noted<S> {
+impl<S: LockService> ExpiryRecordingLocks<S> {
     /// Notes what this service grants.
-    pub fn new(service: S, note: Arc<Note>) -> Self {
-        Self { service, note }
+    pub fn new(service: S, expiry_file: Arc<LockExpiryFile>) -> Self {
+        Self { service, expiry_file }
     }
 }
 
-impl<S: LockService> LockService for Noted<S> {
+impl<S: LockService> LockService for ExpiryRecordingLocks<S> {
     fn acquire(&self, request: LockRequest) -> BoxFuture<'_, Result<Acquired, Error>> {
         Box::pin(async {
-            self.note.covers().await?;
+            self.expiry_file.extend_if_needed().await?;
             self.service.acquire(request).await
         })
     }
 
     fn renew<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<Option<Hold>, Error>> {
         Box::pin(async {
-            self.note.covers().await?;
+            self.expiry_file.extend_if_needed().await?;
             self.service.renew(name, token).await
         })
     }
@@ -160,31 +160,31 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_lock_is_noted_before_it_is_granted() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path().join("data");
+    async fn expiry_is_recorded_before_a_lock_is_granted() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().join("data");
         let clock = TokioClock::new();
-        let note = Arc::new(Note::open(&folder, "a").unwrap());
-        assert!(note.is_over() && !folder.exists(), "nothing is written before there is a lock");
-        let locks = Locks::new(Noted::new(FakeLocks::new(clock), note), clock);
+        let expiry_file = Arc::new(LockExpiryFile::open(&dir, "a").unwrap());
+        assert!(expiry_file.is_over() && !dir.exists(), "nothing is written before there is a lock");
+        let locks = Locks::new(ExpiryRecordingLocks::new(FakeLocks::new(clock), expiry_file), clock);
         let guard = locks.lock("job").acquire().await.unwrap();
-        assert!(!Note::open(&folder, "a").unwrap().is_over());
-        assert!(Note::open(&folder, "b").unwrap().is_over(), "another node has its own");
+        assert!(!LockExpiryFile::open(&dir, "a").unwrap().is_over());
+        assert!(LockExpiryFile::open(&dir, "b").unwrap().is_over(), "another node has its own");
         guard.release().await.unwrap();
-        fs::write(folder.join("locks-a"), (SystemClock.wall_ms() - 1).to_string()).unwrap();
-        assert!(Note::open(&folder, "a").unwrap().is_over());
-        fs::write(folder.join("locks-a"), "").unwrap();
-        assert!(!Note::open(&folder, "a").unwrap().is_over(), "it may have been any time");
+        fs::write(dir.join("locks-a"), (SystemClock.wall_ms() - 1).to_string()).unwrap();
+        assert!(LockExpiryFile::open(&dir, "a").unwrap().is_over());
+        fs::write(dir.join("locks-a"), "").unwrap();
+        assert!(!LockExpiryFile::open(&dir, "a").unwrap().is_over(), "it may have been any time");
     }
 
     #[tokio::test]
-    async fn what_can_not_be_noted_is_not_granted() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("file"), "").unwrap();
+    async fn lock_is_not_granted_if_expiry_cannot_be_recorded() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("file"), "").unwrap();
         let clock = TokioClock::new();
-        let note = Note { path: folder.path().join("file/locks-a"), until_ms: Mutex::default() };
+        let expiry_file = LockExpiryFile { path: dir.path().join("file/locks-a"), until_ms: Mutex::default() };
         let service = FakeLocks::new(clock);
-        let locks = Locks::new(Noted::new(service.clone(), Arc::new(note)), clock);
+        let locks = Locks::new(ExpiryRecordingLocks::new(service.clone(), Arc::new(expiry_file)), clock);
         let error = locks.lock("job").acquire().await.unwrap_err();
         assert!(error.kind() == ErrorKind::NoAuthority && error.message().contains("node.data_dir"), "{error}");
         assert_eq!(service.in_use(), 0);

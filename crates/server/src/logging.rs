@@ -39,18 +39,18 @@ pub fn start(level: &str, format: LogFormat) -> Result<(), Failure> {
         LogFormat::Json => logs.json().flatten_event(true).try_init(),
     }
     .map_err(|error| Failure::failed(format!("logs can't be written: {error}")))?;
-    tell_panics(stderr);
+    install_panic_hook(stderr);
     Ok(())
 }
 
 /// Has panics told there, too. The standard library's own hook waits until stderr takes what it says, and the thread with it.
-fn tell_panics(stderr: Arc<Output>) {
+fn install_panic_hook(stderr: Arc<Output>) {
     panic::set_hook(Box::new(move |panic| {
         let (thread, trace) = (thread::current(), Backtrace::capture());
-        let mut told = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
+        let mut message = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
         if trace.status() == BacktraceStatus::Captured {
-            told += &format!("{trace}\n");
+            message += &format!("{trace}\n");
         }
-        stderr.say(told.as_bytes());
+        stderr.write_lines(message.as_bytes());
     }));
 }

@@ -11,27 +11,27 @@ use crate::config::Config;
 
 /// The most memory that this process may use, and who says so.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Grant {
+struct MemoryLimit {
     bytes: u64,
     /// The file that says it.
     file: PathBuf,
 }
 
-impl fmt::Display for Grant {
+impl fmt::Display for MemoryLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({})", ByteSize(self.bytes), self.file.display())
     }
 }
 
 /// Why the node would be killed once its groups are full, if it would: in one sentence, with the figures and what to do.
-pub(crate) fn shortage(config: &Config) -> Option<String> {
-    shortage_at(Path::new("/"), config)
+pub(crate) fn capacity_warning(config: &Config) -> Option<String> {
+    capacity_warning_at(Path::new("/"), config)
 }
 
 /// The same with the system's files below `root`.
-fn shortage_at(root: &Path, config: &Config) -> Option<String> {
+fn capacity_warning_at(root: &Path, config: &Config) -> Option<String> {
     let wanted = config.groups.values().fold(0_u64, |sum, group| sum.saturating_add(group.capacity));
-    let grant = grant(root).filter(|grant| wanted > grant.bytes)?;
+    let grant = effective_limit(root).filter(|grant| wanted > grant.bytes)?;
     let (name, largest) = config.groups.iter().max_by_key(|(_, group)| group.capacity)?;
     let (wanted, most) = (ByteSize(wanted), ByteSize(largest.capacity));
     Some(format!(
@@ -41,18 +41,18 @@ fn shortage_at(root: &Path, config: &Config) -> Option<String> {
 }
 
 /// The least of what the machine has and what each cgroup around this process allows. `None` where no file tells.
-fn grant(root: &Path) -> Option<Grant> {
+fn effective_limit(root: &Path) -> Option<MemoryLimit> {
     let machine = root.join("proc/meminfo");
     let total = fs::read_to_string(&machine).ok().and_then(|text| {
         let kib = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?.trim().strip_suffix(" kB")?;
         kib.parse::<u64>().ok()?.checked_mul(1024)
     });
-    let machine = total.map(|bytes| Grant { bytes, file: machine });
+    let machine = total.map(|bytes| MemoryLimit { bytes, file: machine });
     machine.into_iter().chain(cgroup_limits(root)).min_by_key(|grant| grant.bytes)
 }
 
 /// The limits of this process's cgroup and of those around it, of both versions: systems may have one, the other, or both.
-fn cgroup_limits(root: &Path) -> Vec<Grant> {
+fn cgroup_limits(root: &Path) -> Vec<MemoryLimit> {
     // Absent where the system has no cgroups.
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let mut limits = Vec::new();
@@ -60,18 +60,18 @@ fn cgroup_limits(root: &Path) -> Vec<Grant> {
         // HIERARCHY:CONTROLLERS:PATH; version 2 has no controllers there.
         let mut parts = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
-        let (folder, name) = match controllers {
+        let (dir, name) = match controllers {
             "" => ("sys/fs/cgroup", "memory.max"),
             _ if controllers.split(',').any(|it| it == "memory") => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             _ => continue,
         };
         // In a container the path may be the host's, of which only the top is to be seen here: what isn't there is passed over.
         let path: PathBuf = Path::new(path).components().filter(|part| matches!(part, Component::Normal(_))).collect();
-        for around in path.ancestors() {
-            let file = root.join(folder).join(around).join(name);
+        for ancestor in path.ancestors() {
+            let file = root.join(dir).join(ancestor).join(name);
             // Version 2 says "max" where there is no limit, version 1 a number beyond any machine's memory.
             let bytes = fs::read_to_string(&file).ok().and_then(|text| text.trim().parse().ok());
-            limits.extend(bytes.map(|bytes| Grant { bytes, file }));
+            limits.extend(bytes.map(|bytes| MemoryLimit { bytes, file }));
         }
     }
     limits
@@ -84,10 +84,10 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     /// A file's path and what is in it.
-    type Written = (&'static str, &'static str);
+    type FakeFile = (&'static str, &'static str);
 
     /// A machine with 4 GiB and these files.
-    fn machine(files: &[Written]) -> tempfile::TempDir {
+    fn fake_root(files: &[FakeFile]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for (path, text) in [&[("proc/meminfo", "MemTotal:        4194304 kB\nMemFree: 1 kB\n")][..], files].concat() {
             let path = root.path().join(path);
@@ -98,11 +98,11 @@ mod tests {
     }
 
     #[test]
-    fn the_least_limit_counts_whoever_sets_it() {
+    fn lowest_limit_applies() {
         let v2 = ("proc/self/cgroup", "0::/a.slice/b.service\n");
         let v1 = ("proc/self/cgroup", "9:cpu,cpuacct:/x\n4:memory:/docker/1\n0::/\n");
         let unlimited = "9223372036854771712\n";
-        let cases: [(&[Written], u64, &str); 7] = [
+        let cases: [(&[FakeFile], u64, &str); 7] = [
             (&[], 4 * GIB, "proc/meminfo"),
             (&[v2, ("sys/fs/cgroup/a.slice/b.service/memory.max", "max\n")], 4 * GIB, "proc/meminfo"),
             (
@@ -133,20 +133,24 @@ mod tests {
             ),
         ];
         for (files, bytes, file) in cases {
-            let root = machine(files);
-            assert_eq!(grant(root.path()), Some(Grant { bytes, file: root.path().join(file) }), "{files:?}");
+            let root = fake_root(files);
+            assert_eq!(
+                effective_limit(root.path()),
+                Some(MemoryLimit { bytes, file: root.path().join(file) }),
+                "{files:?}"
+            );
         }
-        assert_eq!(grant(Path::new("/nowhere")), None);
+        assert_eq!(effective_limit(Path::new("/nowhere")), None);
     }
 
     #[test]
-    fn capacities_beyond_the_machine_are_told_with_the_figures() {
-        let root = machine(&[]);
-        let shortage = |text: &str| shortage_at(root.path(), &Config::parse(text, &[]).unwrap());
+    fn warning_states_total_capacity_and_limit() {
+        let root = fake_root(&[]);
+        let shortage = |text: &str| capacity_warning_at(root.path(), &Config::parse(text, &[]).unwrap());
         assert_eq!(shortage("[groups.a]\ncapacity = '3GiB'\n[groups.b]\ncapacity = '1GiB'"), None);
-        let told = shortage("[groups.a]\ncapacity = '3GiB'\n[groups.b]\ncapacity = '2GiB'").unwrap();
+        let warning = shortage("[groups.a]\ncapacity = '3GiB'\n[groups.b]\ncapacity = '2GiB'").unwrap();
         for part in ["may take 5.0 GiB", "granted 4.0 GiB", "proc/meminfo", "groups.a.capacity, which is 3.0 GiB"] {
-            assert!(told.contains(part), "no {part:?} in: {told}");
+            assert!(warning.contains(part), "no {part:?} in: {warning}");
         }
     }
 }

@@ -23,50 +23,50 @@ use rustix::fs::OFlags;
 const SOCKET_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// Where a process's lines go. Writing to it always succeeds.
-pub(crate) struct Output(Mutex<Lines>);
+pub(crate) struct Output(Mutex<LineSink>);
 
-struct Lines {
-    to: Box<dyn Write + Send>,
+struct LineSink {
+    writer: Box<dyn Write + Send>,
     /// The last line was written in part only.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
 impl Output {
     pub(crate) fn stdout() -> Self {
-        Self::of(io::stdout().as_fd())
+        Self::from_fd(io::stdout().as_fd())
     }
 
     pub(crate) fn stderr() -> Self {
-        Self::of(io::stderr().as_fd())
+        Self::from_fd(io::stderr().as_fd())
     }
 
-    fn of(fd: BorrowedFd<'_>) -> Self {
+    fn from_fd(fd: BorrowedFd<'_>) -> Self {
         // Without a descriptor there is nowhere to write to.
-        let to = without_wait(fd).unwrap_or_else(|_| Box::new(io::sink()));
-        Self(Mutex::new(Lines { to, is_cut: false }))
+        let writer = open_nonblocking(fd).unwrap_or_else(|_| Box::new(io::sink()));
+        Self(Mutex::new(LineSink { writer, is_truncated: false }))
     }
 
     /// Writes whole lines, or as much of them as goes out at once.
-    pub(crate) fn say(&self, lines: &[u8]) {
+    pub(crate) fn write_lines(&self, lines: &[u8]) {
         let mut output = self.0.lock();
-        if output.is_cut {
+        if output.is_truncated {
             // What comes next must not look like the end of the cut line.
-            if output.write_at_once(b"\n") == 0 {
+            if output.try_write(b"\n") == 0 {
                 return;
             }
-            output.is_cut = false;
+            output.is_truncated = false;
         }
-        let written = output.write_at_once(lines);
-        output.is_cut = (1..lines.len()).contains(&written);
+        let written = output.try_write(lines);
+        output.is_truncated = (1..lines.len()).contains(&written);
     }
 }
 
-impl Lines {
+impl LineSink {
     /// How many of the bytes were written.
-    fn write_at_once(&mut self, bytes: &[u8]) -> usize {
+    fn try_write(&mut self, bytes: &[u8]) -> usize {
         let mut written = 0;
         while written < bytes.len() {
-            match self.to.write(&bytes[written..]) {
+            match self.writer.write(&bytes[written..]) {
                 Ok(len @ 1..) => written += len,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 // The disk is full, or the reader has gone or does not read.
@@ -79,7 +79,7 @@ impl Lines {
 
 impl Write for &Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.say(bytes);
+        self.write_lines(bytes);
         Ok(bytes.len())
     }
 
@@ -90,7 +90,7 @@ impl Write for &Output {
 
 /// The same file, pipe, terminal or socket, written without waiting for a reader. Other processes that write there, such as the shell, keep
 /// descriptors that do wait: whether a descriptor waits is a property that all its copies share, hence a pipe is opened once more.
-fn without_wait(fd: BorrowedFd<'_>) -> io::Result<Box<dyn Write + Send>> {
+fn open_nonblocking(fd: BorrowedFd<'_>) -> io::Result<Box<dyn Write + Send>> {
     let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
     let file = File::from(fd.try_clone_to_owned()?);
     let kind = file.metadata()?.file_type();
@@ -102,8 +102,8 @@ fn without_wait(fd: BorrowedFd<'_>) -> io::Result<Box<dyn Write + Send>> {
     if kind.is_fifo() || kind.is_char_device() {
         let flags = (OFlags::NONBLOCK | OFlags::NOCTTY).bits().cast_signed();
         // It fails where the reader has gone, so that nothing waits for it, and on systems without this folder.
-        if let Ok(again) = OpenOptions::new().write(true).custom_flags(flags).open(path) {
-            return Ok(Box::new(again));
+        if let Ok(reopened) = OpenOptions::new().write(true).custom_flags(flags).open(path) {
+            return Ok(Box::new(reopened));
         }
     }
     Ok(Box::new(file))
@@ -116,17 +116,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_that_find_no_room_are_lost_and_later_ones_are_whole() {
+    fn full_pipe_drops_lines_and_later_lines_are_intact() {
         let (mut reader, writer) = io::pipe().unwrap();
-        let output = Output::of(writer.as_fd());
+        let output = Output::from_fd(writer.as_fd());
         let line = [&[b'x'; 999][..], b"\n"].concat();
         // More than any pipe holds.
         for _ in 0..2_000 {
-            output.say(&line);
+            output.write_lines(&line);
         }
         let mut part = vec![0; 20_000];
         reader.read_exact(&mut part).unwrap();
-        output.say(b"later\n");
+        output.write_lines(b"later\n");
         drop((output, writer));
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();
@@ -135,9 +135,9 @@ mod tests {
     }
 
     #[test]
-    fn other_writers_of_the_same_pipe_go_on_waiting() {
+    fn other_writers_of_the_pipe_stay_blocking() {
         let (_reader, writer) = io::pipe().unwrap();
-        let _output = Output::of(writer.as_fd());
+        let _output = Output::from_fd(writer.as_fd());
         assert!(!rustix::fs::fcntl_getfl(&writer).unwrap().contains(OFlags::NONBLOCK));
     }
 }

@@ -16,10 +16,11 @@ use crate::{
 };
 
 /// What another list of members can only be taken up with: they say which entry is this node's own, and what an address is.
-const MEMBERS_HANG_ON: [&str; 5] = ["cluster.discovery", "cluster.ring", "node.name", "node.peer", "node.transport"];
+const MEMBER_LIST_DEPENDENCIES: [&str; 5] =
+    ["cluster.discovery", "cluster.ring", "node.name", "node.peer", "node.transport"];
 
 /// Reads the configuration as it was read at the start.
-type Read = dyn Fn() -> Result<Config, Failure> + Send + Sync;
+type ReadConfigFn = dyn Fn() -> Result<Config, Failure> + Send + Sync;
 
 /// What came of reading the configuration anew.
 ///
@@ -55,12 +56,12 @@ pub struct Reloaded {
 /// ```
 #[derive(Clone)]
 pub struct Reload {
-    read: Arc<Read>,
-    running: Arc<Mutex<Running>>,
+    read: Arc<ReadConfigFn>,
+    running: Arc<Mutex<ReloadTarget>>,
 }
 
 /// What runs, and the configuration that it runs by.
-struct Running {
+struct ReloadTarget {
     config: Config,
     /// The list of members, if it is a written one.
     list: Option<Static>,
@@ -73,7 +74,7 @@ impl Reload {
     #[must_use]
     pub fn new(config: Config, list: Option<Static>, api: Api) -> Self {
         let unchanged = config.clone();
-        let running = Running { config, list, api };
+        let running = ReloadTarget { config, list, api };
         Self { read: Arc::new(move || Ok(unchanged.clone())), running: Arc::new(Mutex::new(running)) }
     }
 
@@ -91,15 +92,15 @@ impl Reload {
     pub fn reload(&self) -> Result<Reloaded, Failure> {
         // Held from here on: of two at once, the one that changes things later has read them later.
         let mut running = self.running.lock();
-        running.take_up(&(self.read)()?)
+        running.apply(&(self.read)()?)
     }
 }
 
-impl Running {
-    fn take_up(&mut self, new: &Config) -> Result<Reloaded, Failure> {
+impl ReloadTarget {
+    fn apply(&mut self, new: &Config) -> Result<Reloaded, Failure> {
         let mut config = self.config.clone();
         let mut differences = config.take_live(new);
-        if differences.iter().any(|it| MEMBERS_HANG_ON.contains(&it.key.as_str())) || self.list.is_none() {
+        if differences.iter().any(|it| MEMBER_LIST_DEPENDENCIES.contains(&it.key.as_str())) || self.list.is_none() {
             config.cluster.members.clone_from(&self.config.cluster.members);
             differences.iter_mut().filter(|it| it.key == "cluster.members").for_each(|it| it.live = false);
         }
@@ -108,8 +109,8 @@ impl Running {
         }
         self.api.limit_handoffs(config.node.handoff);
         for (name, group) in &config.groups {
-            let taken = self.api.set_group(name, group.settings(), group.downstream_max_age);
-            taken.map_err(|error| Failure::failed(format!("groups.{name}: {error}")))?;
+            let result = self.api.set_group(name, group.settings(), group.downstream_max_age);
+            result.map_err(|error| Failure::failed(format!("groups.{name}: {error}")))?;
         }
         self.config = config;
         let (changed, needs_restart): (Vec<Difference>, Vec<Difference>) =

@@ -14,7 +14,7 @@ use std::{
 
 /// What a node was asked.
 #[derive(Debug, PartialEq, Eq)]
-struct Asked {
+struct ReceivedRequest {
     line: String,
     body: Vec<u8>,
 }
@@ -22,11 +22,11 @@ struct Asked {
 /// A node that gives each answer once, byte for byte, and then is gone.
 struct FakeNode {
     address: SocketAddr,
-    asked: JoinHandle<Vec<Asked>>,
+    server_thread: JoinHandle<Vec<ReceivedRequest>>,
 }
 
 impl FakeNode {
-    fn with(answers: Vec<Vec<u8>>) -> Self {
+    fn with_responses(responses: Vec<Vec<u8>>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let asked = thread::spawn(move || {
@@ -36,28 +36,28 @@ impl FakeNode {
                 socket.write_all(&answer).unwrap();
                 asked
             };
-            answers.into_iter().map(answer).collect()
+            responses.into_iter().map(answer).collect()
         });
-        Self { address, asked }
+        Self { address, server_thread: asked }
     }
 
     /// Gives one answer with this status, type and body.
-    fn answering(status: u16, media_type: &str, body: &[u8]) -> Self {
-        Self::with(vec![answer(status, media_type, body)])
+    fn with_response(status: u16, media_type: &str, body: &[u8]) -> Self {
+        Self::with_responses(vec![encode_response(status, media_type, body)])
     }
 
     /// Answers with the problem of this type.
-    fn refusing(status: u16, problem: &str) -> Self {
+    fn with_problem(status: u16, problem: &str) -> Self {
         let body = format!(r#"{{"type":"{problem}","title":"The title.","detail":"The detail."}}"#);
-        Self::answering(status, "application/problem+json", body.as_bytes())
+        Self::with_response(status, "application/problem+json", body.as_bytes())
     }
 
-    fn asked(self) -> Vec<Asked> {
-        self.asked.join().unwrap()
+    fn into_requests(self) -> Vec<ReceivedRequest> {
+        self.server_thread.join().unwrap()
     }
 }
 
-fn answer(status: u16, media_type: &str, body: &[u8]) -> Vec<u8> {
+fn encode_response(status: u16, media_type: &str, body: &[u8]) -> Vec<u8> {
     let len = body.len();
     let head = format!(
         "HTTP/1.1 {status} x\r\nContent-Type: {media_type}\r\nContent-Length: {len}\r\nConnection: close\r\n\r\n"
@@ -65,7 +65,7 @@ fn answer(status: u16, media_type: &str, body: &[u8]) -> Vec<u8> {
     [head.as_bytes(), body].concat()
 }
 
-fn read_request(stream: &mut impl BufRead) -> Asked {
+fn read_request(stream: &mut impl BufRead) -> ReceivedRequest {
     let mut line = String::new();
     stream.read_line(&mut line).unwrap();
     let mut len = 0;
@@ -81,7 +81,7 @@ fn read_request(stream: &mut impl BufRead) -> Asked {
     }
     let mut body = vec![0; len];
     stream.read_exact(&mut body).unwrap();
-    Asked { line: line.trim_end().trim_end_matches(" HTTP/1.1").to_owned(), body }
+    ReceivedRequest { line: line.trim_end().trim_end_matches(" HTTP/1.1").to_owned(), body }
 }
 
 fn larder() -> Command {
@@ -91,7 +91,7 @@ fn larder() -> Command {
 }
 
 /// Runs `larder` against a node.
-fn ask(node: &FakeNode, args: &[&str]) -> Output {
+fn run_against(node: &FakeNode, args: &[&str]) -> Output {
     larder().args(args).env("LARDER_NODE", node.address.to_string()).output().unwrap()
 }
 
@@ -112,14 +112,14 @@ fn assert_prints(output: &Output, stdout: &str) {
 
 #[test]
 fn get_writes_the_bytes_and_nothing_else() {
-    let node = FakeNode::answering(200, "application/octet-stream", b"\0\xff\nx");
-    let output = ask(&node, &["get", "users", "42"]);
+    let node = FakeNode::with_response(200, "application/octet-stream", b"\0\xff\nx");
+    let output = run_against(&node, &["get", "users", "42"]);
     assert_eq!((output.status.code(), output.stdout.as_slice()), (Some(0), b"\0\xff\nx".as_slice()));
-    assert_eq!(node.asked(), [Asked { line: "GET /v1/groups/users/keys/42".into(), body: vec![] }]);
+    assert_eq!(node.into_requests(), [ReceivedRequest { line: "GET /v1/groups/users/keys/42".into(), body: vec![] }]);
 }
 
 #[test]
-fn a_key_of_odd_bytes_is_encoded_once() {
+fn special_bytes_in_a_key_are_encoded_once() {
     let cases: [(&[u8], &str); 6] = [
         (b"a b/c", "a%20b%2Fc"),
         (b"%2F+", "%252F%2B"),
@@ -129,16 +129,16 @@ fn a_key_of_odd_bytes_is_encoded_once() {
         (b"\xff\x01", "%FF%01"),
     ];
     for (key, path) in cases {
-        let node = FakeNode::answering(200, "x/y", b"");
+        let node = FakeNode::with_response(200, "x/y", b"");
         let url = format!("http://{}/", node.address);
         let output = larder().args(["get", "g", "--node", &url, "--"]).arg(OsStr::from_bytes(key)).output().unwrap();
         assert_prints(&output, "");
-        assert_eq!(node.asked()[0].line, format!("GET /v1/groups/g/keys/{path}"));
+        assert_eq!(node.into_requests()[0].line, format!("GET /v1/groups/g/keys/{path}"));
     }
 }
 
 #[test]
-fn each_refusal_has_its_exit_code() {
+fn problem_types_map_to_exit_codes() {
     let cases = [
         (404, "not-found", 3),
         (404, "unknown-group", 2),
@@ -164,7 +164,7 @@ fn each_refusal_has_its_exit_code() {
             (&["rm", "users", "42"], "users/42", &format!("{was_not} removed")),
             (&["owner", "users", "42"], "the owner of users/42", "could not be read"),
         ] {
-            let output = ask(&FakeNode::refusing(status, problem), args);
+            let output = run_against(&FakeNode::with_problem(status, problem), args);
             let fact = if problem == "not-found" { "was not found" } else { fact };
             assert_fails(&output, code, &format!("larder: {subject} {fact}: {advice}\n"));
         }
@@ -172,15 +172,16 @@ fn each_refusal_has_its_exit_code() {
 }
 
 #[test]
-fn what_is_no_larder_node_is_a_failure() {
-    let output = ask(&FakeNode::answering(404, "text/html", b"<h1>Not Found</h1>"), &["get", "users", "42"]);
+fn response_from_a_non_larder_server_is_a_failure() {
+    let output =
+        run_against(&FakeNode::with_response(404, "text/html", b"<h1>Not Found</h1>"), &["get", "users", "42"]);
     assert_fails(&output, 1, "larder: the node answered 404 Not Found, which no Larder node would: is it one?\n");
-    let output = ask(&FakeNode::answering(200, "text/html", b"<h1>Hello</h1>"), &["owner", "users", "42"]);
+    let output = run_against(&FakeNode::with_response(200, "text/html", b"<h1>Hello</h1>"), &["owner", "users", "42"]);
     assert_eq!(output.status.code(), Some(1));
 }
 
 #[test]
-fn a_node_that_is_not_there_is_told_from_one_that_refuses() {
+fn unreachable_node_exits_with_code_4() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);
@@ -193,13 +194,13 @@ fn a_node_that_is_not_there_is_told_from_one_that_refuses() {
         assert_fails(&output, 4, &message);
     }
     // It hangs up instead of answering.
-    assert_eq!(ask(&FakeNode::with(vec![vec![]]), &["get", "g", "k"]).status.code(), Some(4));
+    assert_eq!(run_against(&FakeNode::with_responses(vec![vec![]]), &["get", "g", "k"]).status.code(), Some(4));
 }
 
 #[test]
-fn a_value_that_breaks_off_is_a_failure() {
-    let node = FakeNode::with(vec![b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".to_vec()]);
-    let output = ask(&node, &["get", "users", "42"]);
+fn truncated_value_is_a_failure() {
+    let node = FakeNode::with_responses(vec![b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".to_vec()]);
+    let output = run_against(&node, &["get", "users", "42"]);
     assert_eq!((output.status.code(), output.stdout.as_slice()), (Some(1), b"half".as_slice()));
     assert!(String::from_utf8_lossy(&output.stderr).contains("what was written is not all"));
 }
@@ -212,50 +213,53 @@ fn set_takes_its_value_from_the_command_line_or_from_stdin() {
         (&["set", "g", "k", "-"], b"\0\xffx\n", b"\0\xffx\n"),
         (&["set", "g", "k"], b"y", b"y"),
     ] {
-        let node = FakeNode::with(vec![b"HTTP/1.1 204 No Content\r\nETag: \"1\"\r\n\r\n".to_vec()]);
+        let node = FakeNode::with_responses(vec![b"HTTP/1.1 204 No Content\r\nETag: \"1\"\r\n\r\n".to_vec()]);
         let mut command = larder();
         command.args(args).env("LARDER_NODE", node.address.to_string()).stdin(Stdio::piped());
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         // A command that takes its value from the command line may be gone before stdin is written.
         let _ = child.stdin.take().unwrap().write_all(stdin);
         assert_prints(&child.wait_with_output().unwrap(), "");
-        assert_eq!(node.asked(), [Asked { line: "PUT /v1/groups/g/keys/k".into(), body: value.to_vec() }]);
+        assert_eq!(
+            node.into_requests(),
+            [ReceivedRequest { line: "PUT /v1/groups/g/keys/k".into(), body: value.to_vec() }]
+        );
     }
 }
 
 #[test]
 fn set_names_the_groups_limit_when_a_node_hangs_up_on_a_long_value() {
     let groups = br#"{"groups":[{"name":"g","settings":{"max_value_bytes":1024}}]}"#;
-    let node = FakeNode::with(vec![vec![], answer(200, "application/json", groups)]);
+    let node = FakeNode::with_responses(vec![vec![], encode_response(200, "application/json", groups)]);
     let advice = "the value has 70000 bytes and the group takes 1024; shorten it, or raise groups.g.max_value";
-    let output = ask(&node, &["set", "g", "k", &"v".repeat(70_000)]);
+    let output = run_against(&node, &["set", "g", "k", &"v".repeat(70_000)]);
     assert_fails(&output, 1, &format!("larder: g/k was not set: {advice}\n"));
 }
 
 #[test]
 fn rm_deletes() {
-    let node = FakeNode::with(vec![b"HTTP/1.1 204 No Content\r\n\r\n".to_vec()]);
-    assert_prints(&ask(&node, &["rm", "g", "k"]), "");
-    assert_eq!(node.asked()[0].line, "DELETE /v1/groups/g/keys/k");
+    let node = FakeNode::with_responses(vec![b"HTTP/1.1 204 No Content\r\n\r\n".to_vec()]);
+    assert_prints(&run_against(&node, &["rm", "g", "k"]), "");
+    assert_eq!(node.into_requests()[0].line, "DELETE /v1/groups/g/keys/k");
 }
 
 #[test]
-fn owner_tells_who_owns_a_key_and_who_stands_in() {
+fn owner_prints_owner_stand_in_and_slot() {
     let json = br#"{"slot":123,"owner":"a","stand_in":"b"}"#;
-    let node = FakeNode::answering(200, "application/json", json);
-    assert_prints(&ask(&node, &["owner", "users", "a/b"]), "owner     a\nstand-in  b\nslot      123\n");
-    assert_eq!(node.asked()[0].line, "GET /v1/cluster/owner/users/a%2Fb");
+    let node = FakeNode::with_response(200, "application/json", json);
+    assert_prints(&run_against(&node, &["owner", "users", "a/b"]), "owner     a\nstand-in  b\nslot      123\n");
+    assert_eq!(node.into_requests()[0].line, "GET /v1/cluster/owner/users/a%2Fb");
 
-    let alone = FakeNode::answering(200, "application/json", br#"{"slot":0,"owner":"a","stand_in":null}"#);
-    assert_prints(&ask(&alone, &["owner", "g", "k"]), "owner     a\nstand-in  -\nslot      0\n");
+    let alone = FakeNode::with_response(200, "application/json", br#"{"slot":0,"owner":"a","stand_in":null}"#);
+    assert_prints(&run_against(&alone, &["owner", "g", "k"]), "owner     a\nstand-in  -\nslot      0\n");
 
-    let node = FakeNode::answering(200, "application/json", json);
-    let output = ask(&node, &["owner", "g", "k", "--json"]);
+    let node = FakeNode::with_response(200, "application/json", json);
+    let output = run_against(&node, &["owner", "g", "k", "--json"]);
     assert_eq!(serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()["slot"], 123);
 }
 
 #[test]
-fn wrong_usage_asks_nobody() {
+fn usage_errors_exit_without_contacting_a_node() {
     let long = "k".repeat(1025);
     let too_long = "k".repeat(1024);
     let cases: [&[&str]; 25] = [
@@ -294,17 +298,17 @@ fn wrong_usage_asks_nobody() {
 }
 
 /// Writes a configuration into a folder of its own.
-fn configuration(text: &str) -> (tempfile::TempDir, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("larder.toml");
+fn write_config(text: &str) -> (tempfile::TempDir, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("larder.toml");
     fs::write(&path, text).unwrap();
     let path = path.to_str().unwrap().to_owned();
-    (folder, path)
+    (dir, path)
 }
 
 #[test]
-fn check_names_every_mistake_with_its_line() {
-    let (_folder, path) = configuration("[node]\nworker = 2\n[groups.users]\nttl = 5\n");
+fn check_reports_every_error_with_its_line() {
+    let (_dir, path) = write_config("[node]\nworker = 2\n[groups.users]\nttl = 5\n");
     let expected = format!(
         "larder: {path}, line 2: node.worker: there is no such key; did you mean node.workers?
 larder: {path}, line 4: groups.users.ttl: expected a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1year, but found 5
@@ -315,8 +319,8 @@ larder: {path}, line 4: groups.users.ttl: expected a duration such as \"250ms\" 
 }
 
 #[test]
-fn check_says_what_a_right_configuration_makes() {
-    let (_folder, path) = configuration("[groups.users]\nttl = 'env:LARDER_TEST_TTL'\n[groups.sessions]");
+fn check_lists_the_groups_of_a_valid_configuration() {
+    let (_dir, path) = write_config("[groups.users]\nttl = 'env:LARDER_TEST_TTL'\n[groups.sessions]");
     let output = larder().args(["check", "--config", &path]).env("LARDER_TEST_TTL", "5m").output().unwrap();
     assert_prints(&output, &format!("{path} is right; its groups: sessions, users\n"));
     let output = larder().args(["check", "--config", &path]).env("LARDER_TEST_TTL", "hunter2").output().unwrap();
@@ -327,8 +331,8 @@ fn check_says_what_a_right_configuration_makes() {
 }
 
 #[test]
-fn check_takes_what_serve_would_be_given() {
-    let (_folder, path) = configuration("");
+fn check_accepts_the_same_overrides_as_serve() {
+    let (_dir, path) = write_config("");
     let output = larder().args(["check", "--config", &path, "--set", "node.workers=x"]).output().unwrap();
     assert_fails(&output, 2, "larder: --set: node.workers: expected a whole number from 0 to 1024, but found \"x\"\n");
     let output = larder().args(["check", "--config", &format!("{path}.not")]).output().unwrap();
@@ -358,7 +362,7 @@ const GROUPS: &str =
 const LOCKS: &str = r#"{"locks":[{"name":"nightly","node":"b","fence":7,"ttl_left_ms":9000,"waiters":2}]}"#;
 
 /// A node that answers the questions of `status`, whichever comes first.
-fn node_with_a_status() -> FakeNode {
+fn start_status_node() -> FakeNode {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let asked = thread::spawn(move || {
@@ -370,17 +374,17 @@ fn node_with_a_status() -> FakeNode {
                 Some("locks") => LOCKS,
                 _ => GROUPS,
             };
-            socket.write_all(&answer(200, "application/json", body.as_bytes())).unwrap();
+            socket.write_all(&encode_response(200, "application/json", body.as_bytes())).unwrap();
             asked
         };
         (0..3).map(serve).collect()
     });
-    FakeNode { address, asked }
+    FakeNode { address, server_thread: asked }
 }
 
 #[test]
 fn status_shows_the_members_and_the_groups() {
-    let output = ask(&node_with_a_status(), &["status"]);
+    let output = run_against(&start_status_node(), &["status"]);
     assert_eq!(output.status.code(), Some(0));
     let printed = String::from_utf8(output.stdout).unwrap();
     let rows: Vec<Vec<&str>> = printed.lines().map(|line| line.split_whitespace().collect()).collect();
@@ -392,8 +396,8 @@ fn status_shows_the_members_and_the_groups() {
 }
 
 #[test]
-fn status_gives_the_nodes_own_json_when_asked() {
-    let output = ask(&node_with_a_status(), &["status", "--json"]);
+fn status_json_prints_the_nodes_responses() {
+    let output = run_against(&start_status_node(), &["status", "--json"]);
     let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(json["cluster"]["members"][1]["zone"], "west");
     assert_eq!(json["groups"]["groups"][0]["counters"]["gets"], 10);
@@ -401,20 +405,20 @@ fn status_gives_the_nodes_own_json_when_asked() {
 }
 
 /// A data folder with a journal: two records, a mark and a dead letter.
-async fn with_a_journal(folder: &std::path::Path) {
+async fn create_journal(dir: &std::path::Path) {
     use larder::{
-        core::{Change, version::Reading},
+        core::{Change, version::HybridTime},
         origin::{
-            journal::{Holder, Journal, JournalConfig, Mark, Place, Record, path_in},
+            journal::{Holder, Journal, JournalConfig, Mark, Record, RecordKey, path_in},
             storage::DiskStorage,
         },
     };
 
     let clock = larder_core::testing::clock::TokioClock::new();
-    let journal = Journal::open(DiskStorage::new(path_in(folder)), JournalConfig::default(), clock).await.unwrap();
+    let journal = Journal::open(DiskStorage::new(path_in(dir)), JournalConfig::default(), clock).await.unwrap();
     let record = |key: &'static [u8], number| {
-        let id =
-            Place::new("users", larder::Key::new(key).unwrap()).at(larder::Version::new(Reading::from_bits(number), 7));
+        let id = RecordKey::new("users", larder::Key::new(key).unwrap())
+            .at(larder::Version::new(HybridTime::from_bits(number), 7));
         Record { written_ms: 1_750_000_000_000, ..Record::new(id, Change::Put("Zaphod".into())) }
     };
     let copy = Record { change: Change::Delete, ..record(b"\xff", 2).held_as(Holder::CopyFor("n2".into())) };
@@ -425,34 +429,34 @@ async fn with_a_journal(folder: &std::path::Path) {
     std::mem::forget(journal);
 }
 
-fn journal(folder: &std::path::Path, args: &[&str]) -> Output {
-    larder().arg("journal").args(args).arg("--data-dir").arg(folder).output().unwrap()
+fn run_journal_command(dir: &std::path::Path, args: &[&str]) -> Output {
+    larder().arg("journal").args(args).arg("--data-dir").arg(dir).output().unwrap()
 }
 
 #[tokio::test]
-async fn journal_shows_what_is_in_a_journal_that_no_node_has_open() {
-    let folder = tempfile::tempdir().unwrap();
-    with_a_journal(folder.path()).await;
-    let path = folder.path().join("journal.larder");
+async fn journal_command_reads_a_journal_only_if_no_node_has_it_open() {
+    let dir = tempfile::tempdir().unwrap();
+    create_journal(dir.path()).await;
+    let path = dir.path().join("journal.larder");
     let message =
         format!("larder: {} is open: end the node that runs on it, or ask it for its dead letters\n", path.display());
-    assert_fails(&journal(folder.path(), &["check"]), 1, &message);
+    assert_fails(&run_journal_command(dir.path(), &["check"]), 1, &message);
 
     // What a killed node leaves: the file as it is, and a lock that nobody holds.
     let copy = tempfile::tempdir().unwrap();
     let copied = copy.path().join("journal.larder");
     fs::copy(&path, &copied).unwrap();
     let before = fs::read(&copied).unwrap();
-    let output = journal(copy.path(), &["check"]);
+    let output = run_journal_command(copy.path(), &["check"]);
     assert_prints(&output, "commit 3: 2 records, 2 marks, 1 dead letters, 0 damaged\n");
-    let output = journal(copy.path(), &["list"]);
+    let output = run_journal_command(copy.path(), &["list"]);
     let lines = String::from_utf8(output.stdout).unwrap();
-    let wanted = "record         users/42  version 000000000000000100000007  put of 6 bytes  held as owner  written 2025-06-15T15:06:40.000Z\n";
-    assert!(lines.contains(wanted), "{lines}");
+    let expected = "record         users/42  version 000000000000000100000007  put of 6 bytes  held as owner  written 2025-06-15T15:06:40.000Z\n";
+    assert!(lines.contains(expected), "{lines}");
     assert!(lines.contains("users/\\xff  version 000000000000000200000007  delete  held as copy for n2"), "{lines}");
     assert!(lines.contains("dead letter 1  users/bad") && lines.contains(": no such table\n"), "{lines}");
 
-    let output = journal(copy.path(), &["list", "--json"]);
+    let output = run_journal_command(copy.path(), &["list", "--json"]);
     let objects: Vec<serde_json::Value> =
         output.stdout.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect();
     assert_eq!(objects.len(), 3);
@@ -463,10 +467,10 @@ async fn journal_shows_what_is_in_a_journal_that_no_node_has_open() {
 }
 
 #[tokio::test]
-async fn journal_says_what_is_damaged() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("journal.larder");
-    let output = journal(folder.path(), &["check"]);
+async fn journal_command_reports_corruption() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("journal.larder");
+    let output = run_journal_command(dir.path(), &["check"]);
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.code() == Some(1) && stderr.contains("can't be opened"), "{stderr}");
     fs::write(&path, "something else").unwrap();
@@ -474,36 +478,39 @@ async fn journal_says_what_is_damaged() {
         "larder: {} is damaged: it is cut short; see `larder journal check`, and take the file away only if what it holds may be lost\n",
         path.display()
     );
-    assert_fails(&journal(folder.path(), &["check", "--json"]), 1, &message);
+    assert_fails(&run_journal_command(dir.path(), &["check", "--json"]), 1, &message);
 }
 
 #[test]
-fn check_tells_capacities_beyond_the_machine() {
-    let (_folder, path) = configuration("[groups.users]\ncapacity = '16TiB'");
+fn check_warns_if_capacity_exceeds_available_memory() {
+    let (_dir, path) = write_config("[groups.users]\ncapacity = '16TiB'");
     let output = larder().args(["check", "--config", &path]).output().unwrap();
     assert_eq!(output.status.code(), Some(0), "it may be for another machine");
     assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("{path} is right; its groups: users\n"));
-    let told = String::from_utf8(output.stderr).unwrap();
-    assert!(told.starts_with("larder: warning: on this machine, the groups may take 16.0 TiB, but"), "{told}");
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(stderr.starts_with("larder: warning: on this machine, the groups may take 16.0 TiB, but"), "{stderr}");
 }
 
 #[test]
-fn an_address_that_nobody_reaches_is_refused_by_check_and_serve() {
+fn check_and_serve_reject_an_unreachable_advertised_address() {
     let node = "[node]\nadvertise = 'localhost'\npeer = '127.0.0.2:0'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
-    let (_folder, path) = configuration(&format!("{node}[cluster]\ndiscovery = 'gossip'\ngossip = '127.0.0.2:0'"));
+    let (_dir, path) = write_config(&format!("{node}[cluster]\ndiscovery = 'gossip'\ngossip = '127.0.0.2:0'"));
     for command in ["check", "serve"] {
         let output = larder().args([command, "--config", &path]).output().unwrap();
-        let told = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(1), "{told}");
-        assert!(told.starts_with("larder: node.advertise: \"localhost\" is "), "{told}");
-        assert!(told.ends_with("but node.peer listens on 127.0.0.2:0: set node.advertise = \"127.0.0.2\"\n"), "{told}");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        assert!(stderr.starts_with("larder: node.advertise: \"localhost\" is "), "{stderr}");
+        assert!(
+            stderr.ends_with("but node.peer listens on 127.0.0.2:0: set node.advertise = \"127.0.0.2\"\n"),
+            "{stderr}"
+        );
     }
 }
 
 #[test]
-fn check_refuses_what_serve_refuses() {
+fn check_and_serve_reject_the_same_configurations() {
     let origin = |lines: &str| format!("[groups.a.origin]\n{lines}");
-    let mistaken = [
+    let invalid_configs = [
         origin("kind = 'http'\nurl = 'http://127.0.0.1/{group}/{key}'"),
         origin("kind = 'http'\nurl = 'http://127.0.0.1:99999/{key}'"),
         origin(
@@ -513,23 +520,23 @@ fn check_refuses_what_serve_refuses() {
         origin("kind = 'redis'\nurl = 'redis://127.0.0.1/word'"),
         "[cluster]\nlocks = 'redis'\nredis = 'redis://127.0.0.1/word'".to_owned(),
     ];
-    for text in mistaken {
-        let (_folder, path) = configuration(&text);
+    for text in invalid_configs {
+        let (_dir, path) = write_config(&text);
         let [check, serve] =
             ["check", "serve"].map(|command| larder().args([command, "--config", &path]).output().unwrap());
-        let told = String::from_utf8(check.stderr.clone()).unwrap();
+        let stderr = String::from_utf8(check.stderr.clone()).unwrap();
         assert!(
-            told.starts_with(&format!("larder: {path}, line ")) && told.lines().count() == 1,
-            "{told}\nof:\n{text}"
+            stderr.starts_with(&format!("larder: {path}, line ")) && stderr.lines().count() == 1,
+            "{stderr}\nof:\n{text}"
         );
-        assert_fails(&check, 1, &told);
-        assert_fails(&serve, 1, &told);
+        assert_fails(&check, 1, &stderr);
+        assert_fails(&serve, 1, &stderr);
     }
 }
 
 #[test]
-fn check_tells_what_only_this_machine_lacks() {
-    let lacking = [
+fn check_warns_about_files_missing_on_this_machine() {
+    let cases = [
         ("kind = 'directory'\npath = 'FOLDER/none'", "path: FOLDER/none can't be opened as a folder: "),
         ("kind = 'sqlite'\nurl = 'FOLDER/none.db'\nselect = '$1'", "url: FOLDER/none.db can't be read: "),
         (
@@ -537,48 +544,48 @@ fn check_tells_what_only_this_machine_lacks() {
             "ca_file: FOLDER/ca.pem has no PEM ",
         ),
     ];
-    for (lines, lack) in lacking {
-        let folder = tempfile::tempdir().unwrap();
-        let filled = |text: &str| text.replace("FOLDER", folder.path().to_str().unwrap());
-        let (_folder, path) = configuration(&filled(&format!("[groups.a.origin]\n{lines}")));
+    for (lines, warning) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        let filled = |text: &str| text.replace("FOLDER", dir.path().to_str().unwrap());
+        let (_dir, path) = write_config(&filled(&format!("[groups.a.origin]\n{lines}")));
         let output = larder().args(["check", "--config", &path]).output().unwrap();
         assert_eq!(output.status.code(), Some(0), "it may be for another machine");
         assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("{path} is right; its groups: a\n"));
-        let told = String::from_utf8(output.stderr).unwrap();
+        let stderr = String::from_utf8(output.stderr).unwrap();
         let expected =
-            format!("larder: warning: on this machine, serve would not start: groups.a.origin.{}", filled(lack));
-        assert!(told.starts_with(&expected), "{told}");
+            format!("larder: warning: on this machine, serve would not start: groups.a.origin.{}", filled(warning));
+        assert!(stderr.starts_with(&expected), "{stderr}");
     }
 }
 
 #[test]
-fn check_tells_that_a_certificate_for_redis_is_missing() {
-    let (_folder, path) =
-        configuration("[cluster]\nlocks = 'redis'\nredis = 'rediss://127.0.0.1:1'\nredis_ca = '/no/ca.pem'");
-    let told = String::from_utf8(larder().args(["check", "--config", &path]).output().unwrap().stderr).unwrap();
-    assert!(told.contains("serve would not start: cluster.redis_ca: /no/ca.pem can't be read"), "{told}");
+fn check_warns_about_a_missing_redis_certificate() {
+    let (_dir, path) =
+        write_config("[cluster]\nlocks = 'redis'\nredis = 'rediss://127.0.0.1:1'\nredis_ca = '/no/ca.pem'");
+    let stderr = String::from_utf8(larder().args(["check", "--config", &path]).output().unwrap().stderr).unwrap();
+    assert!(stderr.contains("serve would not start: cluster.redis_ca: /no/ca.pem can't be read"), "{stderr}");
 }
 
 /// A node of its own process, which ends with the test.
-struct Serving {
+struct ServerProcess {
     process: std::process::Child,
-    clients: String,
+    client_address: String,
 }
 
-impl Serving {
+impl ServerProcess {
     fn start(config: &str) -> Self {
-        let (_folder, path) = configuration(config);
+        let (_dir, path) = write_config(config);
         let mut command = larder();
         command.args(["serve", "--log", "error", "--config", &path]).stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let clients =
             lines.map(Result::unwrap).find_map(|line| Some(line.trim().strip_prefix("clients")?.trim().to_owned()));
-        Self { process, clients: clients.unwrap() }
+        Self { process, client_address: clients.unwrap() }
     }
 }
 
-impl Drop for Serving {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
@@ -586,18 +593,18 @@ impl Drop for Serving {
 }
 
 #[test]
-fn what_was_not_found_is_named_with_advice_that_fits_its_group() {
-    let folder = tempfile::tempdir().unwrap();
+fn not_found_advice_depends_on_whether_the_group_has_an_origin() {
+    let dir = tempfile::tempdir().unwrap();
     let node = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
-    let folder = folder.path().display();
-    let groups = format!("[groups.plain]\n[groups.files.origin]\nkind = 'directory'\npath = '{folder}'");
-    let serving = Serving::start(&format!("{node}data_dir = '{folder}'\n{groups}"));
+    let dir = dir.path().display();
+    let groups = format!("[groups.plain]\n[groups.files.origin]\nkind = 'directory'\npath = '{dir}'");
+    let serving = ServerProcess::start(&format!("{node}data_dir = '{dir}'\n{groups}"));
     let advice = [
         ("plain", "check the key, or put a value there with `larder set`, as it may have expired or been evicted"),
         ("files", "check the key, or add it at the group's origin, which has none such"),
     ];
     for (group, advice) in advice {
-        let output = larder().args(["get", group, "a\u{7}b", "--node", &serving.clients]).output().unwrap();
+        let output = larder().args(["get", group, "a\u{7}b", "--node", &serving.client_address]).output().unwrap();
         assert_fails(&output, 3, &format!("larder: {group}/a\\u{{7}}b was not found: {advice}\n"));
     }
 }

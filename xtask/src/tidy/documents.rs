@@ -1,18 +1,18 @@
 //! Whether the links between the project's own documents lead somewhere.
 
-use super::Complaint;
+use super::Violation;
 use crate::workspace::Workspace;
 
-pub(super) fn links_lead_somewhere(workspace: &Workspace) -> Vec<Complaint> {
-    let mut complaints = Vec::new();
+pub(super) fn check_links(workspace: &Workspace) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for file in workspace.files.iter().filter(|file| file.path.ends_with(".md")) {
         for (line, link) in links(&file.text) {
-            if let Some(what) = broken(workspace, &file.path, link) {
-                complaints.push(Complaint::on_line(&file.path, line, format!("links to {link}: {what}")));
+            if let Some(reason) = link_error(workspace, &file.path, link) {
+                violations.push(Violation::on_line(&file.path, line, format!("links to {link}: {reason}")));
             }
         }
     }
-    complaints
+    violations
 }
 
 /// Targets of `[text](target)` and of `[name]: target`, outside fenced blocks, with their lines.
@@ -38,16 +38,16 @@ fn prose(markdown: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// What is wrong with a link in the document `from`. Links out of the project are not followed.
-fn broken(workspace: &Workspace, from: &str, link: &str) -> Option<&'static str> {
+fn link_error(workspace: &Workspace, from: &str, link: &str) -> Option<&'static str> {
     if link.contains("://") || link.starts_with("mailto:") {
         return None;
     }
     let (path, heading) = link.split_once('#').unwrap_or((link, ""));
-    let Some(path) = resolved(from, path) else { return Some("that is outside the project") };
+    let Some(path) = resolve_link(from, path) else { return Some("that is outside the project") };
     let target = workspace.file(&path);
-    let folder = format!("{path}/");
-    let is_folder = path.is_empty() || workspace.files.iter().any(|file| file.path.starts_with(&folder));
-    if target.is_none() && !is_folder {
+    let dir = format!("{path}/");
+    let is_dir = path.is_empty() || workspace.files.iter().any(|file| file.path.starts_with(&dir));
+    if target.is_none() && !is_dir {
         return Some("there is no such file");
     }
     let markdown = target.filter(|file| file.path.ends_with(".md") && !heading.is_empty())?;
@@ -56,7 +56,7 @@ fn broken(workspace: &Workspace, from: &str, link: &str) -> Option<&'static str>
 }
 
 /// The path from the root of `link` in `from`, if it stays below the root.
-fn resolved(from: &str, link: &str) -> Option<String> {
+fn resolve_link(from: &str, link: &str) -> Option<String> {
     if link.is_empty() {
         return Some(from.to_owned());
     }
@@ -82,21 +82,21 @@ fn anchor(heading: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workspace::File;
+    use crate::workspace::TextFile;
 
-    fn complaints(link: &str) -> Vec<String> {
-        let file = |path: &str, text: &str| File { path: path.into(), text: text.into() };
+    fn link_violations(link: &str) -> Vec<String> {
+        let file = |path: &str, text: &str| TextFile { path: path.into(), text: text.into() };
         let files = vec![
             file("docs/http.md", &format!("x\n\nsee [it]({link}).\n")),
             file("docs/config.md", "# The `[node]` table\n```\n# no heading\n```\n"),
             file("README.md", "# Larder\n"),
         ];
-        let complaints = links_lead_somewhere(&Workspace { files, ..Workspace::default() });
-        complaints.into_iter().map(|complaint| format!("{} {}", complaint.at, complaint.what)).collect()
+        let violations = check_links(&Workspace { files, ..Workspace::default() });
+        violations.into_iter().map(|violation| format!("{} {}", violation.location, violation.message)).collect()
     }
 
     #[test]
-    fn a_link_to_a_file_or_heading_that_is_there_is_fine() {
+    fn links_to_existing_files_and_headings_pass() {
         for link in [
             "config.md",
             "../README.md#larder",
@@ -106,17 +106,17 @@ mod tests {
             "https://example.org/no",
             "#",
         ] {
-            assert!(complaints(link).is_empty(), "{link}");
+            assert!(link_violations(link).is_empty(), "{link}");
         }
     }
 
     #[test]
-    fn a_link_that_leads_nowhere_is_refused_with_its_line() {
-        assert_eq!(complaints("no.md"), ["docs/http.md:3 links to no.md: there is no such file"]);
-        assert_eq!(complaints("#no"), ["docs/http.md:3 links to #no: there is no such heading"]);
-        assert_eq!(complaints("config.md#no-heading").len(), 1);
-        assert_eq!(complaints("../../README.md").len(), 1);
-        assert_eq!(complaints("config.md#no").len(), 1);
+    fn broken_link_is_reported_with_its_line() {
+        assert_eq!(link_violations("no.md"), ["docs/http.md:3 links to no.md: there is no such file"]);
+        assert_eq!(link_violations("#no"), ["docs/http.md:3 links to #no: there is no such heading"]);
+        assert_eq!(link_violations("config.md#no-heading").len(), 1);
+        assert_eq!(link_violations("../../README.md").len(), 1);
+        assert_eq!(link_violations("config.md#no").len(), 1);
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! Who may know whom: between crates by their manifests, within a crate by the paths it names.
 
-use super::{Complaint, rust};
+use super::{Violation, rust};
 use crate::workspace::{Dependency, Package, Workspace};
 
 /// Each member, and the members it may depend on, tests included. What isn't here may not be. Benchmarks may depend on
-/// [`LOAD`] besides.
+/// [`LOAD_GENERATOR`] besides.
 const LAYERS: &[(&str, &[&str])] = &[
     ("larder-core", &[]),
     ("larder-peer", &["larder-core"]),
@@ -18,19 +18,19 @@ const LAYERS: &[(&str, &[&str])] = &[
 ];
 
 /// The load generator, which depends on nothing of ours.
-const LOAD: &str = "larder-bench";
+const LOAD_GENERATOR: &str = "larder-bench";
 
 /// Paths that the code of a folder must not name.
-struct Fence {
-    within: &'static str,
-    paths: &'static [&'static str],
-    because: &'static str,
+struct ImportRule {
+    file_prefix: &'static str,
+    forbidden: &'static [&'static str],
+    reason: &'static str,
 }
 
-const FENCES: &[Fence] = &[
-    Fence {
-        within: "crates/core/src/",
-        paths: &[
+const IMPORT_RULES: &[ImportRule] = &[
+    ImportRule {
+        file_prefix: "crates/core/src/",
+        forbidden: &[
             "std::env",
             "std::fs",
             "std::net",
@@ -42,22 +42,22 @@ const FENCES: &[Fence] = &[
             "tokio::process",
             "tokio::signal",
         ],
-        because: "the core has no sockets, no files and no environment; they are handed in",
+        reason: "the core has no sockets, no files and no environment; they are handed in",
     },
-    Fence {
-        within: "crates/core/src/placement/",
-        paths: &["crate::store", "crate::flight", "crate::group", "crate::loader", "crate::peer"],
-        because: "placement is usable alone",
+    ImportRule {
+        file_prefix: "crates/core/src/placement/",
+        forbidden: &["crate::store", "crate::flight", "crate::group", "crate::loader", "crate::peer"],
+        reason: "placement is usable alone",
     },
-    Fence {
-        within: "crates/core/src/store/",
-        paths: &["crate::flight", "crate::group", "crate::loader", "crate::membership", "crate::peer"],
-        because: "the store is usable alone",
+    ImportRule {
+        file_prefix: "crates/core/src/store/",
+        forbidden: &["crate::flight", "crate::group", "crate::loader", "crate::membership", "crate::peer"],
+        reason: "the store is usable alone",
     },
-    Fence {
-        within: "crates/core/src/flight",
-        paths: &["crate::store", "crate::group", "crate::loader", "crate::membership", "crate::peer"],
-        because: "flights are usable alone",
+    ImportRule {
+        file_prefix: "crates/core/src/flight",
+        forbidden: &["crate::store", "crate::group", "crate::loader", "crate::membership", "crate::peer"],
+        reason: "flights are usable alone",
     },
 ];
 
@@ -65,49 +65,56 @@ const FENCES: &[Fence] = &[
 const TESTING: &str = "crates/core/src/testing/";
 
 /// Features of tokio that bring sockets, files or processes.
-const TOKIO_OUTSIDE: &[&str] = &["full", "fs", "io-std", "net", "process", "signal"];
+const TOKIO_IO_FEATURES: &[&str] = &["full", "fs", "io-std", "net", "process", "signal"];
 
-pub(super) fn manifests_point_downwards(workspace: &Workspace) -> Vec<Complaint> {
+pub(super) fn check_crate_dependencies(workspace: &Workspace) -> Vec<Violation> {
     let members: Vec<&Package> = workspace.graph.members().collect();
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for member in &members {
         let Some((_, allowed)) = LAYERS.iter().find(|(name, _)| *name == member.name) else {
-            complaints.push(Complaint::new(&member.name, "has no place in LAYERS: say what it may depend on"));
+            violations.push(Violation::new(&member.name, "has no place in LAYERS: say what it may depend on"));
             continue;
         };
         let ours = |name: &str| name == "larder" || name.starts_with("larder-") || name == "xtask";
-        let known = |other: &Dependency| {
+        let is_allowed = |other: &Dependency| {
             let name = other.name.as_str();
-            name == member.name || allowed.contains(&name) || name == LOAD && other.kind.as_deref() == Some("dev")
+            name == member.name
+                || allowed.contains(&name)
+                || name == LOAD_GENERATOR && other.kind.as_deref() == Some("dev")
         };
-        let wrong = member.dependencies.iter().filter(|other| ours(&other.name) && !known(other));
-        complaints
-            .extend(wrong.map(|other| Complaint::new(&member.name, format!("must not depend on {}", other.name))));
+        let wrong = member.dependencies.iter().filter(|other| ours(&other.name) && !is_allowed(other));
+        violations
+            .extend(wrong.map(|other| Violation::new(&member.name, format!("must not depend on {}", other.name))));
     }
-    complaints
+    violations
 }
 
-pub(super) fn core_takes_no_sockets_or_files_from_tokio(workspace: &Workspace) -> Vec<Complaint> {
+pub(super) fn check_core_tokio_features(workspace: &Workspace) -> Vec<Violation> {
     let core = workspace.graph.members().filter(|member| member.name == "larder-core");
     let tokio = core.flat_map(|core| &core.dependencies).filter(|other| other.name == "tokio" && other.kind.is_none());
-    let outside = tokio.flat_map(|tokio| &tokio.features).filter(|feature| TOKIO_OUTSIDE.contains(&feature.as_str()));
-    outside.map(|feature| Complaint::new("larder-core", format!("must not use tokio's feature `{feature}`"))).collect()
+    let forbidden =
+        tokio.flat_map(|tokio| &tokio.features).filter(|feature| TOKIO_IO_FEATURES.contains(&feature.as_str()));
+    forbidden
+        .map(|feature| Violation::new("larder-core", format!("must not use tokio's feature `{feature}`")))
+        .collect()
 }
 
-pub(super) fn paths_stay_within_their_layer(workspace: &Workspace) -> Vec<Complaint> {
-    let mut complaints = Vec::new();
+pub(super) fn check_imports(workspace: &Workspace) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for file in workspace.files.iter().filter(|file| file.is_rust() && !file.path.starts_with(TESTING)) {
-        let fences: Vec<&Fence> = FENCES.iter().filter(|fence| file.path.starts_with(fence.within)).collect();
-        if fences.is_empty() {
+        let rules: Vec<&ImportRule> =
+            IMPORT_RULES.iter().filter(|rule| file.path.starts_with(rule.file_prefix)).collect();
+        if rules.is_empty() {
             continue;
         }
-        for (line, path) in rust::paths(&file.text) {
-            let crossed = fences.iter().filter(|fence| fence.paths.iter().any(|outside| is_within(&path, outside)));
-            let complaint = |fence: &&Fence| format!("must not name {path}: {}", fence.because);
-            complaints.extend(crossed.map(|fence| Complaint::on_line(&file.path, line, complaint(fence))));
+        for (line, path) in rust::extract_paths(&file.text) {
+            let violated =
+                rules.iter().filter(|rule| rule.forbidden.iter().any(|forbidden| is_within(&path, forbidden)));
+            let message = |rule: &&ImportRule| format!("must not name {path}: {}", rule.reason);
+            violations.extend(violated.map(|rule| Violation::on_line(&file.path, line, message(rule))));
         }
     }
-    complaints
+    violations
 }
 
 fn is_within(path: &str, outer: &str) -> bool {
@@ -117,20 +124,21 @@ fn is_within(path: &str, outer: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tidy::testing::{places, with_file, with_member};
+    use crate::tidy::testing::{locations, with_file, with_member};
 
-    fn on(name: &str, kind: Option<&str>, features: &[&str]) -> Dependency {
+    fn dependency(name: &str, kind: Option<&str>, features: &[&str]) -> Dependency {
         let features = features.iter().map(|&feature| feature.to_owned()).collect();
         Dependency { name: name.into(), kind: kind.map(str::to_owned), features }
     }
 
     #[test]
     fn siblings_and_upper_layers_are_refused_in_tests_too() {
-        let complaints = |name, other, kind| manifests_point_downwards(&with_member(name, vec![on(other, kind, &[])]));
-        assert_eq!(complaints("larder-peer", "larder-core", None), []);
-        assert_eq!(complaints("larder-peer", "tokio", None), []);
-        assert_eq!(complaints("larder-core", "larder-core", Some("dev")), []);
-        assert_eq!(complaints("larder", "larder-bench", Some("dev")), []);
+        let violations =
+            |name, other, kind| check_crate_dependencies(&with_member(name, vec![dependency(other, kind, &[])]));
+        assert_eq!(violations("larder-peer", "larder-core", None), []);
+        assert_eq!(violations("larder-peer", "tokio", None), []);
+        assert_eq!(violations("larder-core", "larder-core", Some("dev")), []);
+        assert_eq!(violations("larder", "larder-bench", Some("dev")), []);
         for (name, other) in [
             ("larder-peer", "larder-origin"),
             ("larder-core", "larder-peer"),
@@ -138,32 +146,32 @@ mod tests {
             ("larder-bench", "larder"),
             ("xtask", "larder-core"),
         ] {
-            assert_eq!(places(&complaints(name, other, None)), [name], "{other}");
-            assert_eq!(places(&complaints(name, other, Some("dev"))), [name], "{other}");
+            assert_eq!(locations(&violations(name, other, None)), [name], "{other}");
+            assert_eq!(locations(&violations(name, other, Some("dev"))), [name], "{other}");
         }
-        assert_eq!(places(&complaints("larder", "larder-bench", None)), ["larder"]);
+        assert_eq!(locations(&violations("larder", "larder-bench", None)), ["larder"]);
     }
 
     #[test]
-    fn a_member_without_a_place_is_refused() {
-        assert_eq!(places(&manifests_point_downwards(&with_member("larder-new", vec![]))), ["larder-new"]);
+    fn member_missing_from_layers_is_rejected() {
+        assert_eq!(locations(&check_crate_dependencies(&with_member("larder-new", vec![]))), ["larder-new"]);
     }
 
     #[test]
     fn core_may_take_time_from_tokio_but_no_sockets() {
-        let complaints = |kind, features| {
-            core_takes_no_sockets_or_files_from_tokio(&with_member("larder-core", vec![on("tokio", kind, features)]))
+        let violations = |kind, features| {
+            check_core_tokio_features(&with_member("larder-core", vec![dependency("tokio", kind, features)]))
         };
-        assert_eq!(complaints(None, &["rt", "time"]), []);
-        assert_eq!(complaints(Some("dev"), &["net"]), []);
-        assert_eq!(complaints(None, &["time", "net", "fs"]).len(), 2);
+        assert_eq!(violations(None, &["rt", "time"]), []);
+        assert_eq!(violations(Some("dev"), &["net"]), []);
+        assert_eq!(violations(None, &["time", "net", "fs"]).len(), 2);
     }
 
     #[test]
-    fn core_may_not_name_files_or_sockets_however_they_are_written() {
-        let complaints = |text| paths_stay_within_their_layer(&with_file("crates/core/src/group.rs", text));
-        assert_eq!(complaints("use std::{fmt, time::Duration};\nuse tokio::sync::Mutex; // not std::fs\n"), []);
-        assert_eq!(complaints("use tokio::iota;"), []);
+    fn io_imports_in_core_are_detected_in_every_syntax() {
+        let violations = |text| check_imports(&with_file("crates/core/src/group.rs", text));
+        assert_eq!(violations("use std::{fmt, time::Duration};\nuse tokio::sync::Mutex; // not std::fs\n"), []);
+        assert_eq!(violations("use tokio::iota;"), []);
         for text in [
             "use std::fs;",
             "use std::{fmt, fs::File};",
@@ -171,23 +179,23 @@ mod tests {
             "fn f() { std::fs::read(\"x\"); }",
             "use tokio::{sync, net::{TcpStream}};",
         ] {
-            assert_eq!(places(&complaints(text)), ["crates/core/src/group.rs:1"], "{text}");
+            assert_eq!(locations(&violations(text)), ["crates/core/src/group.rs:1"], "{text}");
         }
     }
 
     #[test]
-    fn what_tests_share_may_read_the_environment() {
+    fn shared_test_helpers_may_read_the_environment() {
         let text = "use std::env;";
-        assert_eq!(paths_stay_within_their_layer(&with_file("crates/core/src/testing/needs.rs", text)), []);
-        assert_eq!(paths_stay_within_their_layer(&with_file("crates/core/src/needs.rs", text)).len(), 1);
+        assert_eq!(check_imports(&with_file("crates/core/src/testing/needs.rs", text)), []);
+        assert_eq!(check_imports(&with_file("crates/core/src/needs.rs", text)).len(), 1);
     }
 
     #[test]
-    fn the_leaves_of_the_core_know_nothing_of_its_root() {
-        let complaints = |path, text| paths_stay_within_their_layer(&with_file(path, text)).len();
-        assert_eq!(complaints("crates/core/src/store/shard.rs", "use crate::{Key, group::Group};"), 1);
-        assert_eq!(complaints("crates/core/src/flight.rs", "use crate::store::Store;"), 1);
-        assert_eq!(complaints("crates/core/src/placement/slot.rs", "use crate::peer::PeerClient;"), 1);
-        assert_eq!(complaints("crates/core/src/group.rs", "use crate::{store, flight, peer};"), 0);
+    fn leaf_modules_of_core_may_not_import_higher_layers() {
+        let violations = |path, text| check_imports(&with_file(path, text)).len();
+        assert_eq!(violations("crates/core/src/store/shard.rs", "use crate::{Key, group::Group};"), 1);
+        assert_eq!(violations("crates/core/src/flight.rs", "use crate::store::Store;"), 1);
+        assert_eq!(violations("crates/core/src/placement/slot.rs", "use crate::peer::PeerClient;"), 1);
+        assert_eq!(violations("crates/core/src/group.rs", "use crate::{store, flight, peer};"), 0);
     }
 }

@@ -10,47 +10,47 @@ mod manifests;
 mod rust;
 mod sizes;
 
-use crate::{Outcome, workspace::Workspace};
+use crate::{TaskResult, workspace::Workspace};
 
 /// Something that has to change: where it is, as `path:line` or a package's name, and what is wrong with it.
 #[derive(Debug, PartialEq)]
-struct Complaint {
-    at: String,
-    what: String,
+struct Violation {
+    location: String,
+    message: String,
 }
 
-impl Complaint {
-    fn new(at: impl Into<String>, what: impl Into<String>) -> Self {
-        Self { at: at.into(), what: what.into() }
+impl Violation {
+    fn new(location: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { location: location.into(), message: message.into() }
     }
 
     /// Lines count from 1.
-    fn on_line(path: &str, line: usize, what: impl Into<String>) -> Self {
-        Self::new(format!("{path}:{line}"), what)
+    fn on_line(path: &str, line: usize, message: impl Into<String>) -> Self {
+        Self::new(format!("{path}:{line}"), message)
     }
 }
 
-const RULES: &[fn(&Workspace) -> Vec<Complaint>] = &[
-    layering::manifests_point_downwards,
-    layering::core_takes_no_sockets_or_files_from_tokio,
-    layering::paths_stay_within_their_layer,
-    manifests::members_inherit_lints_and_licence,
-    leftovers::no_marks_of_unfinished_work,
-    leftovers::no_paths_of_one_machine,
-    rust::modules_open_with_what_they_are,
-    rust::libraries_print_nothing,
-    sizes::no_file_outgrows_its_limit,
-    documents::links_lead_somewhere,
+const RULES: &[fn(&Workspace) -> Vec<Violation>] = &[
+    layering::check_crate_dependencies,
+    layering::check_core_tokio_features,
+    layering::check_imports,
+    manifests::check_inherited_settings,
+    leftovers::check_unfinished_work,
+    leftovers::check_local_paths,
+    rust::check_module_docs,
+    rust::check_print_macros,
+    sizes::check_file_lengths,
+    documents::check_links,
 ];
 
-pub(crate) fn check(workspace: &Workspace) -> Outcome {
-    let complaints: Vec<Complaint> = RULES.iter().flat_map(|rule| rule(workspace)).collect();
-    if complaints.is_empty() {
+pub(crate) fn check(workspace: &Workspace) -> TaskResult {
+    let violations: Vec<Violation> = RULES.iter().flat_map(|rule| rule(workspace)).collect();
+    if violations.is_empty() {
         println!("{} files, {} rules.", workspace.files.len(), RULES.len());
         return Ok(());
     }
     let lines: Vec<String> =
-        complaints.iter().map(|complaint| format!("{}: {}", complaint.at, complaint.what)).collect();
+        violations.iter().map(|violation| format!("{}: {}", violation.location, violation.message)).collect();
     Err(format!("Complaints: {}.\n{}", lines.len(), lines.join("\n")).into())
 }
 
@@ -59,21 +59,25 @@ mod testing {
     //! Small projects to try rules on.
 
     use super::*;
-    use crate::workspace::{Dependency, File, Graph, Package};
+    use crate::workspace::{Dependency, DependencyGraph, Package, TextFile};
 
     pub(super) fn with_file(path: &str, text: &str) -> Workspace {
-        Workspace { files: vec![File { path: path.into(), text: text.into() }], ..Workspace::default() }
+        Workspace { files: vec![TextFile { path: path.into(), text: text.into() }], ..Workspace::default() }
     }
 
     /// A member `name` that depends on `dependencies` in the ordinary way.
     pub(super) fn with_member(name: &str, dependencies: Vec<Dependency>) -> Workspace {
         let package = Package { id: name.into(), name: name.into(), dependencies, ..Package::default() };
-        let graph = Graph { workspace_members: vec![name.into()], packages: vec![package], ..Graph::default() };
+        let graph = DependencyGraph {
+            workspace_members: vec![name.into()],
+            packages: vec![package],
+            ..DependencyGraph::default()
+        };
         Workspace { graph, ..Workspace::default() }
     }
 
-    pub(super) fn places(complaints: &[Complaint]) -> Vec<&str> {
-        complaints.iter().map(|complaint| complaint.at.as_str()).collect()
+    pub(super) fn locations(violations: &[Violation]) -> Vec<&str> {
+        violations.iter().map(|violation| violation.location.as_str()).collect()
     }
 }
 
@@ -82,7 +86,7 @@ mod tests {
     use super::{testing::with_file, *};
 
     #[test]
-    fn complaints_of_all_rules_fail_the_check_together() {
+    fn violations_of_all_rules_are_reported_together() {
         let text = format!("fn f() {{}} // {}\n", concat!("TO", "DO"));
         let failure = check(&with_file("crates/core/src/x.rs", &text)).unwrap_err().to_string();
         assert!(failure.starts_with("Complaints: 2.\n"), "{failure}");

@@ -1,11 +1,11 @@
 //! As much of Rust's grammar as the rules need: what is code and what is not, and which paths it names.
 
-use super::Complaint;
+use super::Violation;
 use crate::workspace::Workspace;
 
-pub(super) fn modules_open_with_what_they_are(workspace: &Workspace) -> Vec<Complaint> {
-    let silent = workspace.files.iter().filter(|file| file.is_rust_source() && !file.text.starts_with("//!"));
-    silent.map(|file| Complaint::new(&file.path, "must open with `//!`: what it is and why")).collect()
+pub(super) fn check_module_docs(workspace: &Workspace) -> Vec<Violation> {
+    let undocumented = workspace.files.iter().filter(|file| file.is_rust_source() && !file.text.starts_with("//!"));
+    undocumented.map(|file| Violation::new(&file.path, "must open with `//!`: what it is and why")).collect()
 }
 
 /// Folders whose code may print: it is no library's, or a test's.
@@ -13,39 +13,39 @@ const MAY_PRINT: &[&str] =
     &["crates/bench/compare/", "crates/core/src/testing/", "crates/count/", "crates/server/", "xtask/"];
 
 /// Clippy could tell too, but then every example would have to say that it prints.
-pub(super) fn libraries_print_nothing(workspace: &Workspace) -> Vec<Complaint> {
-    let may_print = |path: &str| MAY_PRINT.iter().any(|folder| path.starts_with(folder));
-    let mut complaints = Vec::new();
+pub(super) fn check_print_macros(workspace: &Workspace) -> Vec<Violation> {
+    let may_print = |path: &str| MAY_PRINT.iter().any(|dir| path.starts_with(dir));
+    let mut violations = Vec::new();
     for file in workspace.files.iter().filter(|file| file.is_rust_source() && !may_print(&file.path)) {
-        let code = code(&file.text);
-        for pair in tokens(&code).windows(2) {
+        let code = strip_comments_and_literals(&file.text);
+        for pair in tokenize(&code).windows(2) {
             if let [(line, name @ ("print" | "println" | "eprint" | "eprintln")), (_, "!")] = pair {
-                let what = format!("{name}! in a library: use tracing, or give the text back");
-                complaints.push(Complaint::on_line(&file.path, *line, what));
+                let message = format!("{name}! in a library: use tracing, or give the text back");
+                violations.push(Violation::on_line(&file.path, *line, message));
             }
         }
     }
-    complaints
+    violations
 }
 
 /// Every path that code names, with its line, with the groups of `use` spelt out: `use a::{b, c::d}` is `a::b` and
 /// `a::c::d`. A leading `::` is left away. Names without `::` are paths too.
-pub(super) fn paths(text: &str) -> Vec<(usize, String)> {
-    let code = code(text);
-    let tokens = tokens(&code);
+pub(super) fn extract_paths(text: &str) -> Vec<(usize, String)> {
+    let code = strip_comments_and_literals(text);
+    let tokens = tokenize(&code);
     let mut paths = Vec::new();
     let mut at = 0;
     while at < tokens.len() {
-        at = path(&tokens, at, "", &mut paths);
+        at = parse_path(&tokens, at, "", &mut paths);
     }
     paths
 }
 
 /// Reads the path that starts at token `at`, below `prefix`; gives back the token after it.
-fn path(tokens: &[(usize, &str)], mut at: usize, prefix: &str, paths: &mut Vec<(usize, String)>) -> usize {
+fn parse_path(tokens: &[(usize, &str)], mut at: usize, prefix: &str, paths: &mut Vec<(usize, String)>) -> usize {
     let (line, name) = tokens[at];
     at += 1;
-    if !name.starts_with(is_name) {
+    if !name.starts_with(is_identifier_char) {
         return at;
     }
     let path_so_far = if prefix.is_empty() { name.to_owned() } else { format!("{prefix}::{name}") };
@@ -58,12 +58,12 @@ fn path(tokens: &[(usize, &str)], mut at: usize, prefix: &str, paths: &mut Vec<(
     if next(at) == "{" {
         at += 1;
         while at < tokens.len() && next(at) != "}" {
-            at = path(tokens, at, &path_so_far, paths);
+            at = parse_path(tokens, at, &path_so_far, paths);
         }
         return at + 1;
     }
-    if next(at).starts_with(is_name) {
-        return path(tokens, at, &path_so_far, paths);
+    if next(at).starts_with(is_identifier_char) {
+        return parse_path(tokens, at, &path_so_far, paths);
     }
     // A glob, or the generic arguments of an expression.
     paths.push((line, path_so_far));
@@ -71,13 +71,13 @@ fn path(tokens: &[(usize, &str)], mut at: usize, prefix: &str, paths: &mut Vec<(
 }
 
 /// Names, `::`, and every other sign by itself, with their lines. A `::` after a space opens a path and is left away.
-fn tokens(code: &str) -> Vec<(usize, &str)> {
+fn tokenize(code: &str) -> Vec<(usize, &str)> {
     let mut tokens = Vec::new();
     for (number, line) in code.lines().enumerate() {
         let mut rest = line.trim_start();
         while let Some(first) = rest.chars().next() {
             let length = match first {
-                _ if is_name(first) => rest.find(|c| !is_name(c)).unwrap_or(rest.len()),
+                _ if is_identifier_char(first) => rest.find(|c| !is_identifier_char(c)).unwrap_or(rest.len()),
                 ':' if rest.starts_with("::") => 2,
                 _ => first.len_utf8(),
             };
@@ -92,16 +92,16 @@ fn tokens(code: &str) -> Vec<(usize, &str)> {
     tokens
 }
 
-fn is_name(c: char) -> bool {
+fn is_identifier_char(c: char) -> bool {
     c == '_' || c.is_alphanumeric()
 }
 
 /// The text with comments, strings and characters blanked out; lines stay where they are.
-pub(super) fn code(text: &str) -> String {
+pub(super) fn strip_comments_and_literals(text: &str) -> String {
     let mut code = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
-        let skipped = foreign_len(rest, code.chars().next_back().is_some_and(is_name));
+        let skipped = comment_or_literal_len(rest, code.chars().next_back().is_some_and(is_identifier_char));
         if skipped == 0 {
             code.push(first);
             rest = &rest[first.len_utf8()..];
@@ -114,7 +114,7 @@ pub(super) fn code(text: &str) -> String {
 }
 
 /// The length of the comment or literal that `rest` starts with, or 0. In the middle of a name no literal starts.
-fn foreign_len(rest: &str, in_name: bool) -> usize {
+fn comment_or_literal_len(rest: &str, in_name: bool) -> usize {
     if rest.starts_with("//") {
         return rest.find('\n').unwrap_or(rest.len());
     }
@@ -182,33 +182,33 @@ fn character_len(rest: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tidy::testing::{places, with_file};
+    use crate::tidy::testing::{locations, with_file};
 
     fn names(text: &str) -> Vec<String> {
-        paths(text).into_iter().map(|(_, path)| path).collect()
+        extract_paths(text).into_iter().map(|(_, path)| path).collect()
     }
 
     #[test]
-    fn a_module_that_does_not_say_what_it_is_is_refused() {
-        let silent = with_file("crates/core/src/key.rs", "use std::fmt;\n");
-        assert_eq!(places(&modules_open_with_what_they_are(&silent)), ["crates/core/src/key.rs"]);
-        assert!(modules_open_with_what_they_are(&with_file("crates/core/src/key.rs", "//! Keys.\n")).is_empty());
-        assert!(modules_open_with_what_they_are(&with_file("crates/core/tests/key.rs", "fn f() {}\n")).is_empty());
+    fn module_without_a_doc_comment_is_rejected() {
+        let undocumented = with_file("crates/core/src/key.rs", "use std::fmt;\n");
+        assert_eq!(locations(&check_module_docs(&undocumented)), ["crates/core/src/key.rs"]);
+        assert!(check_module_docs(&with_file("crates/core/src/key.rs", "//! Keys.\n")).is_empty());
+        assert!(check_module_docs(&with_file("crates/core/tests/key.rs", "fn f() {}\n")).is_empty());
     }
 
     #[test]
     fn a_library_that_prints_is_refused_and_a_program_is_not() {
-        let complaints = |path| {
+        let violations = |path| {
             let text = "/// println!(\"x\")\nfn f() {\n    println!(\"print!\");\n}\n";
-            places(&libraries_print_nothing(&with_file(path, text))).join(" ")
+            locations(&check_print_macros(&with_file(path, text))).join(" ")
         };
-        assert_eq!(complaints("crates/core/src/key.rs"), "crates/core/src/key.rs:3");
-        assert_eq!(complaints("crates/server/src/cli.rs"), "");
-        assert_eq!(complaints("crates/larder/examples/embed.rs"), "");
+        assert_eq!(violations("crates/core/src/key.rs"), "crates/core/src/key.rs:3");
+        assert_eq!(violations("crates/server/src/cli.rs"), "");
+        assert_eq!(violations("crates/larder/examples/embed.rs"), "");
     }
 
     #[test]
-    fn comments_and_literals_are_no_code() {
+    fn comments_and_literals_are_stripped() {
         for text in [
             "/* a /* b */ c */x",
             "\"a \\\" b\"x",
@@ -220,19 +220,19 @@ mod tests {
             "'\\u{22}'x",
             "b'\"'",
         ] {
-            let left: String = code(text).chars().filter(|c| !c.is_whitespace()).collect();
+            let left: String = strip_comments_and_literals(text).chars().filter(|c| !c.is_whitespace()).collect();
             assert!(left == "x" || left == "b", "{text} leaves {left}");
         }
-        assert_eq!(code("a // b\nc"), "a     \nc");
-        assert_eq!(code("fn f<'a>(x: &'a str) {}"), "fn f<'a>(x: &'a str) {}");
-        assert_eq!(code("for\"x\""), "for   ");
+        assert_eq!(strip_comments_and_literals("a // b\nc"), "a     \nc");
+        assert_eq!(strip_comments_and_literals("fn f<'a>(x: &'a str) {}"), "fn f<'a>(x: &'a str) {}");
+        assert_eq!(strip_comments_and_literals("for\"x\""), "for   ");
     }
 
     #[test]
-    fn groups_of_use_are_spelt_out() {
+    fn use_groups_are_expanded() {
         assert_eq!(names("use a::{b, c::{d, e::*}, self};"), ["use", "a::b", "a::c::d", "a::c::e", "a::self"]);
         assert_eq!(names("::a::b::<C>()"), ["a::b", "C"]);
-        assert_eq!(paths("x\n\n a::b"), [(1, "x".into()), (3, "a::b".into())]);
+        assert_eq!(extract_paths("x\n\n a::b"), [(1, "x".into()), (3, "a::b".into())]);
         assert_eq!(names("use a::{b"), ["use", "a::b"]);
     }
 }

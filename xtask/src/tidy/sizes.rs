@@ -1,7 +1,7 @@
 //! How long a file may be before it wants to be two.
 
-use super::Complaint;
-use crate::workspace::{File, Workspace};
+use super::Violation;
+use crate::workspace::{TextFile, Workspace};
 
 /// Lines of a source file, its tests apart: beyond that it is about more than one thing.
 const SOURCE_LINES_MAX: usize = 600;
@@ -10,17 +10,17 @@ const EXAMPLE_LINES_MAX: usize = 79;
 /// Lines of ARCHITECTURE.md: it is read before one starts.
 const ARCHITECTURE_LINES_MAX: usize = 250;
 
-pub(super) fn no_file_outgrows_its_limit(workspace: &Workspace) -> Vec<Complaint> {
-    let complaint = |file: &File| {
+pub(super) fn check_file_lengths(workspace: &Workspace) -> Vec<Violation> {
+    let violation = |file: &TextFile| {
         let (lines, lines_max) = size(file)?;
-        let what = format!("has {lines} lines, at most {lines_max} are allowed");
-        (lines > lines_max).then(|| Complaint::new(&file.path, what))
+        let message = format!("has {lines} lines, at most {lines_max} are allowed");
+        (lines > lines_max).then(|| Violation::new(&file.path, message))
     };
-    workspace.files.iter().filter_map(complaint).collect()
+    workspace.files.iter().filter_map(violation).collect()
 }
 
 /// A file's lines and their limit, if it has one.
-fn size(file: &File) -> Option<(usize, usize)> {
+fn size(file: &TextFile) -> Option<(usize, usize)> {
     if file.path == "ARCHITECTURE.md" {
         Some((file.text.lines().count(), ARCHITECTURE_LINES_MAX))
     } else if file.is_rust() && format!("/{}", file.path).contains("/examples/") {
@@ -40,11 +40,11 @@ fn lines_without_tests(text: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tidy::testing::{places, with_file};
+    use crate::tidy::testing::{locations, with_file};
 
-    fn refused(path: &str, lines: usize) -> bool {
-        let complaints = no_file_outgrows_its_limit(&with_file(path, &"x\n".repeat(lines)));
-        places(&complaints) == [path]
+    fn is_rejected(path: &str, lines: usize) -> bool {
+        let violations = check_file_lengths(&with_file(path, &"x\n".repeat(lines)));
+        locations(&violations) == [path]
     }
 
     #[test]
@@ -55,16 +55,16 @@ mod tests {
             ("examples/x.rs", 79),
             ("ARCHITECTURE.md", 250),
         ] {
-            assert!(!refused(path, lines_max), "{path}");
-            assert!(refused(path, lines_max + 1), "{path}");
+            assert!(!is_rejected(path, lines_max), "{path}");
+            assert!(is_rejected(path, lines_max + 1), "{path}");
         }
-        assert!(!refused("crates/core/tests/group.rs", 5000));
-        assert!(!refused("README.md", 5000));
+        assert!(!is_rejected("crates/core/tests/group.rs", 5000));
+        assert!(!is_rejected("README.md", 5000));
     }
 
     #[test]
     fn the_tests_at_the_end_of_a_file_do_not_count() {
         let text = format!("{}#[cfg(test)]\nmod tests {{\n{}}}\n", "x\n".repeat(600), "y\n".repeat(600));
-        assert!(no_file_outgrows_its_limit(&with_file("crates/core/src/group.rs", &text)).is_empty());
+        assert!(check_file_lengths(&with_file("crates/core/src/group.rs", &text)).is_empty());
     }
 }

@@ -11,30 +11,30 @@ use larder_bench::Scaled;
 use larder_core::{
     Moment, Value,
     placement::Slot,
-    store::{Mark, Meta, Store, StoreConfig, Tag, Tags},
-    version::Reading,
+    store::{Mark, MemoryStore, Meta, StoreConfig, Tag, Tags},
+    version::HybridTime,
 };
 use serde::Serialize;
 
 use crate::{
     clock::Stopwatch,
     speed::{KEY_LEN, key, value},
-    systems::{META, Room, entry_cost},
+    systems::{CacheSize, META, entry_cost},
 };
 
 /// Of all entries, one in so many goes.
-const GOING_PART: usize = 10;
+const REMOVED_ONE_IN: usize = 10;
 
-const GOING_SLOT: Slot = match Slot::new(2) {
+const DROPPED_SLOT: Slot = match Slot::new(2) {
     Some(slot) => slot,
     None => unreachable!(),
 };
 
 /// Entries a sweep looks at, as many as a group's housekeeping does at once; here the next one follows at once.
-const SWEPT_AT_ONCE: usize = 4_096;
+const SWEEP_BATCH_LEN: usize = 4_096;
 
 #[derive(clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct LatencyOptions {
     #[arg(long, default_value_t = Scaled::new(5_000_000, 20_000).get())]
     keys: usize,
     /// How long the control run is, in milliseconds; the others end when all entries are gone that have to.
@@ -46,7 +46,7 @@ pub(crate) struct Options {
 }
 
 #[derive(Serialize)]
-pub(crate) struct Row {
+pub(crate) struct LatencyRow {
     pub(crate) name: &'static str,
     pub(crate) round: usize,
     pub(crate) look_ups: usize,
@@ -60,9 +60,9 @@ pub(crate) struct Row {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Meanwhile {
+enum BackgroundWork {
     /// A second thread that keeps its core busy without the store, so that both runs share the machine alike.
-    Nothing,
+    Spin,
     /// The entries have expired, and are swept.
     Sweep,
     /// A tag of theirs is invalidated, and they are swept.
@@ -71,80 +71,92 @@ enum Meanwhile {
     DropSlot,
 }
 
-pub(crate) fn run(options: &Options) -> Vec<Row> {
+pub(crate) fn run(options: &LatencyOptions) -> Vec<LatencyRow> {
     let all = [
-        ("control", Meanwhile::Nothing),
-        ("sweep", Meanwhile::Sweep),
-        ("invalidate", Meanwhile::Invalidate),
-        ("drop slot", Meanwhile::DropSlot),
+        ("control", BackgroundWork::Spin),
+        ("sweep", BackgroundWork::Sweep),
+        ("invalidate", BackgroundWork::Invalidate),
+        ("drop slot", BackgroundWork::DropSlot),
     ];
-    let rounds = (0..options.rounds).flat_map(|round| all.map(|(name, meanwhile)| (round, name, meanwhile)));
-    rounds.map(|(round, name, meanwhile)| one(options, round, name, meanwhile)).collect()
+    let rounds = (0..options.rounds).flat_map(|round| all.map(|(name, work)| (round, name, work)));
+    rounds.map(|(round, name, work)| measure(options, round, name, work)).collect()
 }
 
-fn one(options: &Options, round: usize, name: &'static str, meanwhile: Meanwhile) -> Row {
-    let room = Room { items: options.keys as u64 * 5 / 4, key_len: KEY_LEN, value_len: value(0).len() };
-    let capacity_bytes = room.items * entry_cost(room);
-    let store = Store::new(StoreConfig { capacity_bytes, ..StoreConfig::default() });
+fn measure(options: &LatencyOptions, round: usize, name: &'static str, work: BackgroundWork) -> LatencyRow {
+    let size = CacheSize { items: options.keys as u64 * 5 / 4, key_len: KEY_LEN, value_len: value(0).len() };
+    let capacity_bytes = size.items * entry_cost(size);
+    let store = MemoryStore::new(StoreConfig { capacity_bytes, ..StoreConfig::default() });
     let soon = Moment::from_nanos(10);
     let tag = Tag::of(b"going");
     for rank in 0..options.keys {
         let value = Some(Value::from(value(rank).to_vec()));
-        let (meta, tags) = match meanwhile {
-            _ if !rank.is_multiple_of(GOING_PART) => (META, Tags::NONE),
-            Meanwhile::Nothing | Meanwhile::Sweep => (Meta { fresh_until: soon, keep_until: soon, ..META }, Tags::NONE),
-            Meanwhile::Invalidate => (META, Tags::from_iter([tag])),
-            Meanwhile::DropSlot => (Meta { slot: GOING_SLOT, ..META }, Tags::NONE),
+        let (meta, tags) = match work {
+            _ if !rank.is_multiple_of(REMOVED_ONE_IN) => (META, Tags::NONE),
+            BackgroundWork::Spin | BackgroundWork::Sweep => {
+                (Meta { fresh_until: soon, keep_until: soon, ..META }, Tags::NONE)
+            }
+            BackgroundWork::Invalidate => (META, Tags::from_iter([tag])),
+            BackgroundWork::DropSlot => (Meta { slot: DROPPED_SLOT, ..META }, Tags::NONE),
         };
         let _ = store.insert(&key(rank), value.map(|value| value.with_tags(tags)), meta);
     }
-    let going = options.keys.div_ceil(GOING_PART);
+    let to_remove = options.keys.div_ceil(REMOVED_ONE_IN);
     let swept = |now| {
         let mut gone = 0;
-        while gone < going {
-            gone += store.sweep(now, SWEPT_AT_ONCE);
+        while gone < to_remove {
+            gone += store.sweep(now, SWEEP_BATCH_LEN);
         }
         gone
     };
     let done = AtomicBool::new(false);
-    let (mut taken, gone) = thread::scope(|scope| {
+    let (mut latencies, gone) = thread::scope(|scope| {
         let other = scope.spawn(|| {
-            let gone = match meanwhile {
-                Meanwhile::Nothing => {
+            let gone = match work {
+                BackgroundWork::Spin => {
                     let run = Stopwatch::start();
                     while run.elapsed() < Duration::from_millis(options.run_ms) {
                         std::hint::spin_loop();
                     }
                     0
                 }
-                Meanwhile::Sweep => swept(soon),
-                Meanwhile::Invalidate => {
-                    let _ = store.raise_mark(Mark::Tag(tag), Reading::from_bits(1));
+                BackgroundWork::Sweep => swept(soon),
+                BackgroundWork::Invalidate => {
+                    let _ = store.raise_mark(Mark::Tag(tag), HybridTime::from_bits(1));
                     swept(Moment::from_nanos(1))
                 }
-                Meanwhile::DropSlot => store.drop_slots(|slot| slot == GOING_SLOT),
+                BackgroundWork::DropSlot => store.drop_slots(|slot| slot == DROPPED_SLOT),
             };
             done.store(true, Ordering::Relaxed);
             gone
         });
-        (look_up(&store, options.keys, &done), other.join().unwrap_or_default())
+        (time_lookups(&store, options.keys, &done), other.join().unwrap_or_default())
     });
-    taken.sort_unstable();
-    let at =
-        |share: f64| taken.get((taken.len() as f64 * share) as usize).or(taken.last()).copied().unwrap_or_default();
-    Row { name, round, look_ups: taken.len(), gone, p50: at(0.5), p99: at(0.99), p9999: at(0.9999), most: at(1.0) }
+    latencies.sort_unstable();
+    let quantile = |share: f64| {
+        latencies.get((latencies.len() as f64 * share) as usize).or(latencies.last()).copied().unwrap_or_default()
+    };
+    LatencyRow {
+        name,
+        round,
+        look_ups: latencies.len(),
+        gone,
+        p50: quantile(0.5),
+        p99: quantile(0.99),
+        p9999: quantile(0.9999),
+        most: quantile(1.0),
+    }
 }
 
 /// Looks keys up that stay, evenly, until the others are gone, and notes how long each takes, in nanoseconds.
-fn look_up(store: &Store, keys: usize, done: &AtomicBool) -> Vec<u64> {
+fn time_lookups(store: &MemoryStore, keys: usize, done: &AtomicBool) -> Vec<u64> {
     let mut random = fastrand::Rng::with_seed(9);
-    let mut taken = Vec::with_capacity(8 << 20);
+    let mut latencies = Vec::with_capacity(8 << 20);
     while !done.load(Ordering::Relaxed) {
-        let rank = random.usize(0..keys / GOING_PART) * GOING_PART + 1;
+        let rank = random.usize(0..keys / REMOVED_ONE_IN) * REMOVED_ONE_IN + 1;
         let key = key(rank);
-        let one = Stopwatch::start();
+        let watch = Stopwatch::start();
         std::hint::black_box(store.get(&key, Moment::from_nanos(1)));
-        taken.push(one.elapsed().as_nanos() as u64);
+        latencies.push(watch.elapsed().as_nanos() as u64);
     }
-    taken
+    latencies
 }

@@ -47,7 +47,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[command(name = "cargo xtask compare", about = "Larder beside what people use in its place")]
 struct Arguments {
     #[command(subcommand)]
-    what: What,
+    what: Comparison,
     /// Rows as JSON.
     #[arg(long, global = true)]
     json: bool,
@@ -60,26 +60,26 @@ struct Arguments {
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Comparison {
     /// Look-ups and writes a second.
-    Store(speed::Options),
+    Store(speed::SpeedOptions),
     /// Bytes an entry beside key and value.
-    Memory(memory::Options),
+    Memory(memory::MemoryOptions),
     /// How long look-ups take while entries are swept or dropped.
-    Latency(latency::Options),
+    Latency(latency::LatencyOptions),
     /// Hits in percent.
-    HitRatio(hit_ratio::Options),
+    HitRatio(hit_ratio::HitRatioOptions),
     /// Gets that another process answers.
-    Peer(peer::Options),
+    Peer(peer::PeerOptions),
     /// Loads at the origin while nodes come and go.
-    Churn(churn::Options),
+    Churn(churn::ChurnOptions),
     /// Each of these with --smoke.
     #[command(hide = true)]
     Smoke,
     #[command(hide = true)]
-    Weigh(memory::Weigh),
+    Weigh(memory::MeasureArgs),
     #[command(hide = true)]
-    PeerSide(peer::Side),
+    PeerSide(peer::SideArgs),
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -88,8 +88,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         eprintln!("a smoke run: what it measures says nothing");
     }
     let all: &[&str] = match what {
-        What::Peer(_) => &peer::NAMES,
-        What::Churn(_) => &churn::NAMES,
+        Comparison::Peer(_) => &peer::NAMES,
+        Comparison::Churn(_) => &churn::NAMES,
         _ => &systems::NAMES,
     };
     if let Some(unknown) = systems.iter().find(|name| !all.contains(&name.as_str())) {
@@ -98,30 +98,30 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let wanted = |name: &&str| systems.is_empty() || systems.iter().any(|wanted| wanted == name);
     let names: Vec<&str> = all.iter().copied().filter(wanted).collect();
     match &what {
-        What::Store(options) => print(&speed::run(options, &names)?, json, |row| {
+        Comparison::Store(options) => print(&speed::run(options, &names)?, json, |row| {
             let ratio = row.to_quick_cache.map_or_else(String::new, |ratio| format!("{ratio:.2} × quick_cache"));
             let own = row.to_reads.map_or_else(String::new, |ratio| format!("{ratio:.2} × its reads"));
-            let Row { name, keys, threads, load, value, least, most, .. } = row;
+            let SpeedRow { name, keys, threads, load, value, least, most, .. } = row;
             format!(
                 "{name:16} {keys:>8} keys {threads} threads {load:>6}  {value:6.2} M/s ({least:.2} to {most:.2})  {ratio}  {own}"
             )
         }),
-        What::Memory(options) => print(&memory::run(options, &names)?, json, |row| {
+        Comparison::Memory(options) => print(&memory::run(options, &names)?, json, |row| {
             let ratio = row.resident_to_budget.map_or_else(String::new, |r| format!("resident/budget {r:.3}"));
-            let memory::Row { name, value_len, value, churned, .. } = row;
+            let memory::MemoryRow { name, value_len, value, churned, .. } = row;
             format!("{name:16} 20 + {value_len:>6} bytes: {value:6.1} B full, {churned:6.1} B after churn  {ratio}")
         }),
-        What::HitRatio(options) => print(&hit_ratio::run(options, &names)?, json, |row| {
-            let hit_ratio::Row { name, trace, capacity, value } = row;
+        Comparison::HitRatio(options) => print(&hit_ratio::run(options, &names)?, json, |row| {
+            let hit_ratio::HitRatioRow { name, trace, capacity, value } = row;
             format!("{name:16} {trace:16} {capacity:>8} {value:6.2}%")
         }),
-        What::Latency(options) => print(&latency::run(options), json, |row| {
-            let latency::Row { name, round, look_ups, gone, p50, p99, p9999, most } = row;
+        Comparison::Latency(options) => print(&latency::run(options), json, |row| {
+            let latency::LatencyRow { name, round, look_ups, gone, p50, p99, p9999, most } = row;
             format!(
                 "{name:10} {round}: {look_ups} look-ups, {gone} entries gone; ns p50 {p50} p99 {p99} p99.99 {p9999} most {most}"
             )
         }),
-        What::Peer(options) => {
+        Comparison::Peer(options) => {
             let rows = peer::run(options, &names)?;
             if json {
                 println!("{}", serde_json::json!({ "suite": "peer", "rows": rows }));
@@ -129,23 +129,23 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 print!("{}", peer::Tables(&rows));
             }
         }
-        What::Churn(options) => {
+        Comparison::Churn(options) => {
             let rows = churn::run(options, &names)?;
             if json {
                 println!("{}", serde_json::json!({ "suite": "churn", "rows": rows }));
             } else {
-                print!("{}", churn::Table(&rows));
+                print!("{}", churn::ChurnTable(&rows));
             }
         }
-        What::Smoke => smoke()?,
-        What::PeerSide(options) => peer::side(options)?,
-        What::Weigh(options) => println!("{}", serde_json::to_string(&memory::weigh(options)?)?),
+        Comparison::Smoke => smoke()?,
+        Comparison::PeerSide(options) => peer::run_side(options)?,
+        Comparison::Weigh(options) => println!("{}", serde_json::to_string(&memory::measure(options)?)?),
     }
     Ok(())
 }
 
 /// Runs all comparisons, each in a process of its own, where [`larder_bench::Scaled`] finds that it is a smoke run.
-fn smoke() -> process::Outcome<()> {
+fn smoke() -> process::BenchResult<()> {
     let mut failed = Vec::new();
     for comparison in Arguments::command().get_subcommands().filter(|command| !command.is_hide_set()) {
         let name = comparison.get_name();
@@ -160,7 +160,7 @@ fn smoke() -> process::Outcome<()> {
     if failed.is_empty() { Ok(()) } else { Err(format!("failed: {}", failed.join(", ")).into()) }
 }
 
-use speed::Row;
+use speed::SpeedRow;
 
 fn print<R: Serialize>(rows: &[R], json: bool, line: impl Fn(&R) -> String) {
     if json {

@@ -7,12 +7,12 @@ use std::{env, fs, process::Command};
 use larder_bench::Scaled;
 use serde::{Deserialize, Serialize};
 
-use crate::systems::{self, Room};
+use crate::systems::{self, CacheSize};
 
 const KEY_LEN: usize = 20;
 
 #[derive(clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct MemoryOptions {
     /// How many entries.
     #[arg(long, default_value_t = Scaled::new(1_000_000, 2_000).get())]
     items: u64,
@@ -23,14 +23,14 @@ pub(crate) struct Options {
 
 /// One weighing, in a process of its own.
 #[derive(clap::Args)]
-pub(crate) struct Weigh {
+pub(crate) struct MeasureArgs {
     name: String,
     items: u64,
     value: String,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Row {
+pub(crate) struct MemoryRow {
     pub(crate) name: String,
     pub(crate) items: u64,
     pub(crate) value_len: String,
@@ -42,7 +42,10 @@ pub(crate) struct Row {
     pub(crate) resident_to_budget: Option<f64>,
 }
 
-pub(crate) fn run(options: &Options, names: &[&'static str]) -> Result<Vec<Row>, Box<dyn std::error::Error>> {
+pub(crate) fn run(
+    options: &MemoryOptions,
+    names: &[&'static str],
+) -> Result<Vec<MemoryRow>, Box<dyn std::error::Error>> {
     let mut rows = Vec::new();
     for value in &options.values {
         // As many entries of 4 KiB as take the memory of a million small ones.
@@ -59,39 +62,46 @@ pub(crate) fn run(options: &Options, names: &[&'static str]) -> Result<Vec<Row>,
 }
 
 fn bounds(value: &str) -> Result<(usize, usize), Box<dyn std::error::Error>> {
-    let (least, most) = value.split_once('-').unwrap_or((value, value));
-    Ok((least.parse()?, most.parse()?))
+    let (min, max) = value.split_once('-').unwrap_or((value, value));
+    Ok((min.parse()?, max.parse()?))
 }
 
 fn mean(value: &str) -> Result<u64, Box<dyn std::error::Error>> {
-    let (least, most) = bounds(value)?;
-    Ok((least + most) as u64 / 2)
+    let (min, max) = bounds(value)?;
+    Ok((min + max) as u64 / 2)
 }
 
-pub(crate) fn weigh(weigh: &Weigh) -> Result<Row, Box<dyn std::error::Error>> {
-    let Weigh { name, items, value } = weigh;
-    let (least, most) = bounds(value)?;
-    let room = Room { items: *items, key_len: KEY_LEN, value_len: usize::midpoint(least, most) };
-    let before = resident()?;
-    let cache = systems::build(name, room).ok_or("no such system")?;
+pub(crate) fn measure(args: &MeasureArgs) -> Result<MemoryRow, Box<dyn std::error::Error>> {
+    let MeasureArgs { name, items, value } = args;
+    let (min, max) = bounds(value)?;
+    let size = CacheSize { items: *items, key_len: KEY_LEN, value_len: usize::midpoint(min, max) };
+    let before = resident_bytes()?;
+    let cache = systems::build(name, size).ok_or("no such system")?;
     let mut random = fastrand::Rng::with_seed(5);
-    let content = vec![7u8; most];
+    let content = vec![7u8; max];
     let mut fill = |from: u64, to: u64| {
         for number in from..to {
-            cache.put(&key(number), &content[..random.usize(least..=most)]);
+            cache.put(&key(number), &content[..random.usize(min..=max)]);
         }
     };
     let sum = |from: u64, to: u64| (from..to).filter(|&number| cache.get(&key(number)).is_some()).count() as f64;
-    let beside = |held: f64| -> Result<f64, Box<dyn std::error::Error>> {
-        Ok((resident()? - before) / held - (KEY_LEN + room.value_len) as f64)
+    let overhead = |held: f64| -> Result<f64, Box<dyn std::error::Error>> {
+        Ok((resident_bytes()? - before) / held - (KEY_LEN + size.value_len) as f64)
     };
     fill(0, *items);
-    let filled = beside(sum(0, *items))?;
+    let filled = overhead(sum(0, *items))?;
     fill(*items, items * 3);
-    let churned = beside(sum(0, items * 3))?;
-    let budget = (*items * systems::entry_cost(room)) as f64;
-    let resident_to_budget = name.starts_with("larder").then_some((resident()? - before) / budget);
-    Ok(Row { name: name.clone(), items: *items, value_len: value.clone(), value: filled, churned, resident_to_budget })
+    let churned = overhead(sum(0, items * 3))?;
+    let budget = (*items * systems::entry_cost(size)) as f64;
+    let resident_to_budget = name.starts_with("larder").then_some((resident_bytes()? - before) / budget);
+    Ok(MemoryRow {
+        name: name.clone(),
+        items: *items,
+        value_len: value.clone(),
+        value: filled,
+        churned,
+        resident_to_budget,
+    })
 }
 
 fn key(number: u64) -> [u8; KEY_LEN] {
@@ -101,7 +111,7 @@ fn key(number: u64) -> [u8; KEY_LEN] {
 }
 
 /// Resident bytes of this process.
-fn resident() -> Result<f64, Box<dyn std::error::Error>> {
+fn resident_bytes() -> Result<f64, Box<dyn std::error::Error>> {
     let statm = fs::read_to_string("/proc/self/statm")?;
     let pages: f64 = statm.split_whitespace().nth(1).ok_or("no resident size")?.parse()?;
     Ok(pages * 4_096.0)

@@ -49,8 +49,8 @@ pub(crate) fn draw(path: &Path, panels: &[Panel], columns: usize) -> Result<(), 
         writeln!(svg, "<text x=\"{left:.0}\" y=\"{:.0}\" fill=\"{}\">● {name}</text>", height - 10.0, COLOURS[at % 8])?;
     }
     svg.push_str("</svg>\n");
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir)?;
     }
     fs::write(path, svg)?;
     Ok(())
@@ -60,9 +60,9 @@ fn draw_panel(svg: &mut String, left: f64, top: f64, panel: &Panel, names: &[&st
     let Panel { title, ticks, lines } = panel;
     let (first, last) = (ticks.first().map_or(0.0, |tick| tick.0), ticks.last().map_or(1.0, |tick| tick.0));
     let values = || lines.iter().flat_map(|line| &line.points).map(|point| point.1);
-    let (least, most) = (values().fold(100.0, f64::min).floor(), values().fold(0.0, f64::max).ceil());
+    let (min, max) = (values().fold(100.0, f64::min).floor(), values().fold(0.0, f64::max).ceil());
     let x = |at: f64| left + (at - first) * WIDTH / (last - first).max(f64::MIN_POSITIVE);
-    let y = |value: f64| top + HEIGHT - (value - least) / (most - least).max(1.0) * HEIGHT;
+    let y = |value: f64| top + HEIGHT - (value - min) / (max - min).max(1.0) * HEIGHT;
     writeln!(
         svg,
         "<rect x=\"{left}\" y=\"{top}\" width=\"{WIDTH}\" height=\"{HEIGHT}\" fill=\"none\" stroke=\"#adb5bd\"/>\n\
@@ -70,7 +70,7 @@ fn draw_panel(svg: &mut String, left: f64, top: f64, panel: &Panel, names: &[&st
         left + 6.0,
         top + 16.0
     )?;
-    for value in [least, f64::midpoint(least, most), most] {
+    for value in [min, f64::midpoint(min, max), max] {
         writeln!(svg, "<text x=\"{}\" y=\"{:.1}\" text-anchor=\"end\">{value:.0}</text>", left - 5.0, y(value) + 4.0)?;
     }
     for (at, mark) in ticks {
@@ -80,7 +80,7 @@ fn draw_panel(svg: &mut String, left: f64, top: f64, panel: &Panel, names: &[&st
     for Line { name, points } in lines {
         let points: Vec<String> = points.iter().map(|(at, value)| format!("{:.1},{:.1}", x(*at), y(*value))).collect();
         let weight = if name.starts_with("larder") { 2.5 } else { 1.2 };
-        let colour = names.iter().position(|its| its == name).unwrap_or_default();
+        let colour = names.iter().position(|other| other == name).unwrap_or_default();
         writeln!(
             svg,
             "<polyline points=\"{}\" fill=\"none\" stroke=\"{}\" stroke-width=\"{weight}\"/>",

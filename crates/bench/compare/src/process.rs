@@ -8,7 +8,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-pub(crate) type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+pub(crate) type BenchResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 /// Linux tells times in these, on every machine people have.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -20,7 +20,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn start(command: &mut Command) -> Outcome<Self> {
+    pub(crate) fn start(command: &mut Command) -> BenchResult<Self> {
         let program = command.get_program().to_string_lossy().into_owned();
         let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = started.map_err(|error| format!("{program} could not be started: {error}"))?;
@@ -29,16 +29,16 @@ impl Process {
     }
 
     /// This program in another part.
-    pub(crate) fn start_self(arguments: &[&str]) -> Outcome<Self> {
+    pub(crate) fn start_self(arguments: &[&str]) -> BenchResult<Self> {
         Self::start(Command::new(std::env::current_exe()?).args(arguments))
     }
 
-    pub(crate) fn say(&mut self, line: impl fmt::Display) -> Outcome<String> {
+    pub(crate) fn request(&mut self, line: impl fmt::Display) -> BenchResult<String> {
         writeln!(self.child.stdin.as_ref().ok_or("no input")?, "{line}")?;
-        self.line()
+        self.read_line()
     }
 
-    pub(crate) fn line(&mut self) -> Outcome<String> {
+    pub(crate) fn read_line(&mut self) -> BenchResult<String> {
         Ok(self.stdout.next().ok_or("a process ended early; see above")??)
     }
 
@@ -47,14 +47,14 @@ impl Process {
     }
 
     /// Asks it to end, and waits until it has.
-    pub(crate) fn terminate(&mut self) -> Outcome<()> {
+    pub(crate) fn terminate(&mut self) -> BenchResult<()> {
         kill_process(Pid::from_child(&self.child), Signal::TERM)?;
         self.child.wait()?;
         Ok(())
     }
 
     /// Ends it as `kill -9` does.
-    pub(crate) fn kill(&mut self) -> Outcome<()> {
+    pub(crate) fn kill(&mut self) -> BenchResult<()> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
@@ -64,12 +64,12 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         // This closes its input, so that it ends in order, and what it has started with it.
-        let _gone = self.child.wait();
+        let _status = self.child.wait();
     }
 }
 
 /// Processor time that all threads of a process have used, in and out of the kernel, as proc_pid_stat(5) has it.
-pub(crate) fn cpu_seconds(process: u32) -> Outcome<f64> {
+pub(crate) fn cpu_seconds(process: u32) -> BenchResult<f64> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat"))?;
     // The program's name stands in parentheses and may hold anything. Behind it, user and system time are the 12th and 13th.
     let (_, fields) = stat.rsplit_once(')').ok_or("no such process")?;
@@ -85,7 +85,7 @@ mod tests {
     use crate::clock::Stopwatch;
 
     #[test]
-    fn a_process_is_charged_for_its_work() {
+    fn cpu_seconds_counts_busy_time() {
         let before = cpu_seconds(process::id()).unwrap();
         let watch = Stopwatch::start();
         while watch.elapsed() < Duration::from_millis(200) {}

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::{
     clock::Stopwatch,
-    systems::{self, Cache, Room},
+    systems::{self, Cache, CacheSize},
     trace::Zipf,
 };
 
@@ -15,7 +15,7 @@ pub(crate) const KEY_LEN: usize = 20;
 const VALUE_LEN: usize = 100;
 
 /// Keys a thread draws beforehand, so that drawing isn't measured; a round goes through them again and again.
-const DRAWN: Scaled<usize> = Scaled::new(1 << 21, 1 << 14);
+const SAMPLED_KEYS: Scaled<usize> = Scaled::new(1 << 21, 1 << 14);
 
 /// A system's turn comes in so many slices, between which the others have theirs: what else the machine does comes and
 /// goes, and should hit all alike.
@@ -27,7 +27,7 @@ const STRIDE: usize = 1_024;
 const BATCH_LEN: usize = 16;
 
 #[derive(clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct SpeedOptions {
     /// How many keys; all fit.
     #[arg(long, value_delimiter = ',', default_values_t = Scaled::new(&[100_000, 5_000_000][..], &[10_000]).get().to_vec())]
     keys: Vec<usize>,
@@ -45,7 +45,7 @@ pub(crate) struct Options {
 }
 
 #[derive(Serialize)]
-pub(crate) struct Row {
+pub(crate) struct SpeedRow {
     pub(crate) name: String,
     pub(crate) keys: usize,
     pub(crate) threads: usize,
@@ -62,14 +62,14 @@ pub(crate) struct Row {
 
 /// One way to use a system.
 #[derive(Clone, Copy, PartialEq)]
-enum Load {
+enum Workload {
     Reads,
     Batch,
     /// Of a hundred operations, so many write.
     Mix(u8),
 }
 
-impl Load {
+impl Workload {
     fn parse(name: &str) -> Option<Self> {
         Some(match name {
             "reads" => Self::Reads,
@@ -81,35 +81,35 @@ impl Load {
     }
 }
 
-pub(crate) fn run(options: &Options, names: &[&'static str]) -> Result<Vec<Row>, Box<dyn std::error::Error>> {
+pub(crate) fn run(options: &SpeedOptions, names: &[&'static str]) -> Result<Vec<SpeedRow>, Box<dyn std::error::Error>> {
     let loads =
-        options.load.iter().map(|name| Load::parse(name).ok_or("no such load").map(|load| (name.as_str(), load)));
-    let loads: Vec<(&str, Load)> = loads.collect::<Result<_, _>>()?;
+        options.load.iter().map(|name| Workload::parse(name).ok_or("no such load").map(|load| (name.as_str(), load)));
+    let loads: Vec<(&str, Workload)> = loads.collect::<Result<_, _>>()?;
     let mut rows = Vec::new();
     for &keys in &options.keys {
-        let room = Room { items: keys as u64 * 5 / 4, key_len: KEY_LEN, value_len: VALUE_LEN };
-        let systems = names.iter().map(|name| systems::build(name, room).ok_or("no such system").map(|it| (*name, it)));
+        let size = CacheSize { items: keys as u64 * 5 / 4, key_len: KEY_LEN, value_len: VALUE_LEN };
+        let systems = names.iter().map(|name| systems::build(name, size).ok_or("no such system").map(|it| (*name, it)));
         let systems: Vec<(&str, Arc<dyn Cache>)> = systems.collect::<Result<_, _>>()?;
         for (_, cache) in &systems {
             for rank in shuffled(keys) {
                 cache.put(&key(rank), &value(rank));
             }
         }
-        let drawn = draw(keys, options.threads.iter().copied().max().unwrap_or(1));
+        let samples = sample_ranks(keys, options.threads.iter().copied().max().unwrap_or(1));
         for &threads in &options.threads {
-            let mut measured: Measured<'_> = BTreeMap::new();
+            let mut measured: RoundRates<'_> = BTreeMap::new();
             let slice = Duration::from_millis(options.turn_ms) / SLICES;
             for _ in 0..options.rounds {
                 let mut sums = BTreeMap::new();
                 for _ in 0..SLICES {
                     for (load_name, load) in &loads {
                         for (name, cache) in &systems {
-                            let rate = turn_of(cache.as_ref(), &drawn[..threads], *load, slice);
+                            let rate = measure_throughput(cache.as_ref(), &samples[..threads], *load, slice);
                             *sums.entry((*load_name, *name)).or_insert(0.0) += rate / f64::from(SLICES);
                         }
                     }
                 }
-                sums.into_iter().for_each(|(what, rate)| measured.entry(what).or_default().push(rate));
+                sums.into_iter().for_each(|(case, rate)| measured.entry(case).or_default().push(rate));
             }
             for (load_name, _) in &loads {
                 rows.extend(names.iter().map(|name| row(name, keys, threads, load_name, &measured)));
@@ -120,15 +120,15 @@ pub(crate) fn run(options: &Options, names: &[&'static str]) -> Result<Vec<Row>,
 }
 
 /// The rates of the rounds, by load and system.
-type Measured<'a> = BTreeMap<(&'a str, &'a str), Vec<f64>>;
+type RoundRates<'a> = BTreeMap<(&'a str, &'a str), Vec<f64>>;
 
-fn row(name: &str, keys: usize, threads: usize, load: &str, measured: &Measured<'_>) -> Row {
+fn row(name: &str, keys: usize, threads: usize, load: &str, measured: &RoundRates<'_>) -> SpeedRow {
     let mine = &measured[&(load, name)];
     let ratio = |load: &str, name: &str| {
         let theirs = measured.get(&(load, name))?;
         Some(median(mine.iter().zip(theirs).map(|(mine, theirs)| mine / theirs).collect()))
     };
-    Row {
+    SpeedRow {
         name: name.to_owned(),
         keys,
         threads,
@@ -141,9 +141,9 @@ fn row(name: &str, keys: usize, threads: usize, load: &str, measured: &Measured<
     }
 }
 
-pub(crate) fn median(mut of: Vec<f64>) -> f64 {
-    of.sort_by(f64::total_cmp);
-    of.get(of.len() / 2).copied().unwrap_or_default()
+pub(crate) fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
 /// The key of a rank: neighbours in rank are not neighbours in memory, as the numbers are scattered.
@@ -164,44 +164,44 @@ fn shuffled(keys: usize) -> Vec<usize> {
 }
 
 /// For each thread, the ranks that it asks for.
-fn draw(keys: usize, threads: usize) -> Vec<Vec<u32>> {
+fn sample_ranks(keys: usize, threads: usize) -> Vec<Vec<u32>> {
     let zipf = Zipf::new(keys, 0.99);
     (0..threads as u64)
         .map(|thread| {
             let mut random = fastrand::Rng::with_seed(100 + thread);
-            (0..DRAWN.get()).map(|_| zipf.draw(&mut random) as u32).collect()
+            (0..SAMPLED_KEYS.get()).map(|_| zipf.draw(&mut random) as u32).collect()
         })
         .collect()
 }
 
 /// Million operations a second, of all threads together.
-fn turn_of(cache: &dyn Cache, drawn: &[Vec<u32>], load: Load, turn: Duration) -> f64 {
+fn measure_throughput(cache: &dyn Cache, samples: &[Vec<u32>], load: Workload, duration: Duration) -> f64 {
     thread::scope(|scope| {
         let threads: Vec<_> =
-            drawn.iter().map(|ranks| scope.spawn(move || one_thread(cache, ranks, load, turn))).collect();
+            samples.iter().map(|ranks| scope.spawn(move || run_thread(cache, ranks, load, duration))).collect();
         threads.into_iter().map(|thread| thread.join().unwrap_or_default()).sum()
     })
 }
 
-fn one_thread(cache: &dyn Cache, ranks: &[u32], load: Load, turn: Duration) -> f64 {
+fn run_thread(cache: &dyn Cache, ranks: &[u32], load: Workload, duration: Duration) -> f64 {
     let watch = Stopwatch::start();
     let mut done = 0usize;
     let mut random = fastrand::Rng::with_seed(3);
     let start = random.usize(0..ranks.len());
     for stride in ranks.chunks_exact(STRIDE).cycle().skip(start / STRIDE) {
         match load {
-            Load::Reads => {
+            Workload::Reads => {
                 for &rank in stride {
                     black_box(cache.get(&key(rank as usize)));
                 }
             }
-            Load::Batch => {
+            Workload::Batch => {
                 for ranks in stride.chunks_exact(BATCH_LEN) {
                     let keys: [[u8; KEY_LEN]; BATCH_LEN] = std::array::from_fn(|at| key(ranks[at] as usize));
                     black_box(cache.get_many(&keys.each_ref().map(|key| &key[..])));
                 }
             }
-            Load::Mix(writes) => {
+            Workload::Mix(writes) => {
                 for &rank in stride {
                     let rank = rank as usize;
                     if random.u8(0..100) < writes {
@@ -213,7 +213,7 @@ fn one_thread(cache: &dyn Cache, ranks: &[u32], load: Load, turn: Duration) -> f
             }
         }
         done += STRIDE;
-        if watch.elapsed() >= turn {
+        if watch.elapsed() >= duration {
             break;
         }
     }

@@ -9,8 +9,8 @@ use foyer_memory::{Cache as Foyer, CacheBuilder, CacheProperties, EvictionConfig
 use larder_core::{
     Moment, Value, Version,
     placement::Slot,
-    store::{Meta, Policy, Store, StoreConfig, Tier},
-    version::Reading,
+    store::{MemoryStore, Meta, Policy, StoreConfig, Tier},
+    version::HybridTime,
 };
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -45,24 +45,24 @@ pub(crate) const NAMES: [&str; 8] = [
 
 /// What a cache is to hold.
 #[derive(Clone, Copy)]
-pub(crate) struct Room {
+pub(crate) struct CacheSize {
     pub(crate) items: u64,
     pub(crate) key_len: usize,
     pub(crate) value_len: usize,
 }
 
 /// The system of this name with room for so many entries.
-pub(crate) fn build(name: &str, room: Room) -> Option<Arc<dyn Cache>> {
-    let items = usize::try_from(room.items).ok()?;
+pub(crate) fn build(name: &str, size: CacheSize) -> Option<Arc<dyn Cache>> {
+    let items = usize::try_from(size.items).ok()?;
     Some(match name {
-        "larder s3-fifo" => Arc::new(larder(Policy::S3Fifo, room)),
-        "larder lru" => Arc::new(larder(Policy::Lru, room)),
-        "moka" => Arc::new(moka::sync::Cache::<Key, Bytes>::new(room.items)),
+        "larder s3-fifo" => Arc::new(larder(Policy::S3Fifo, size)),
+        "larder lru" => Arc::new(larder(Policy::Lru, size)),
+        "moka" => Arc::new(moka::sync::Cache::<Key, Bytes>::new(size.items)),
         "quick_cache" => Arc::new(quick_cache::sync::Cache::<Key, Bytes>::new(items)),
         "foyer lru" => Arc::new(foyer(LruConfig::default().into(), items)),
         "foyer s3-fifo" => Arc::new(foyer(S3FifoConfig::default().into(), items)),
         "foyer w-tinylfu" => Arc::new(foyer(LfuConfig::default().into(), items)),
-        "sharded lru" => Arc::new(Sharded::new(items)),
+        "sharded lru" => Arc::new(ShardedLru::new(items)),
         _ => return None,
     })
 }
@@ -74,19 +74,19 @@ pub(crate) const META: Meta = Meta {
     },
     tier: Tier::Main,
     version: Version::ZERO,
-    load_start: Reading::from_bits(0),
+    load_start: HybridTime::from_bits(0),
     fresh_until: Moment::NEVER,
     keep_until: Moment::NEVER,
 };
 
-fn larder(policy: Policy, room: Room) -> Store {
-    Store::new(StoreConfig { capacity_bytes: room.items * entry_cost(room), policy, ..StoreConfig::default() })
+fn larder(policy: Policy, size: CacheSize) -> MemoryStore {
+    MemoryStore::new(StoreConfig { capacity_bytes: size.items * entry_cost(size), policy, ..StoreConfig::default() })
 }
 
 /// What the store counts for an entry of these sizes.
-pub(crate) fn entry_cost(room: Room) -> u64 {
-    let store = Store::new(StoreConfig { shards: Some(1), ..StoreConfig::default() });
-    store.put(&vec![1; room.key_len], &vec![1; room.value_len]);
+pub(crate) fn entry_cost(size: CacheSize) -> u64 {
+    let store = MemoryStore::new(StoreConfig { shards: Some(1), ..StoreConfig::default() });
+    store.put(&vec![1; size.key_len], &vec![1; size.value_len]);
     store.stats().bytes()
 }
 
@@ -95,9 +95,9 @@ fn read(value: &[u8]) -> u64 {
     end(value.first()) + end(value.last())
 }
 
-impl Cache for Store {
+impl Cache for MemoryStore {
     fn get(&self, key: &[u8]) -> Option<u64> {
-        Store::get(self, key, Moment::from_nanos(1))?.bytes().map(read)
+        MemoryStore::get(self, key, Moment::from_nanos(1))?.bytes().map(read)
     }
 
     fn put(&self, key: &[u8], value: &[u8]) {
@@ -106,7 +106,7 @@ impl Cache for Store {
 
     fn get_many(&self, keys: &[&[u8]]) -> usize {
         let mut found = 0;
-        Store::get_many(self, keys, Moment::from_nanos(1), |_, hit| {
+        MemoryStore::get_many(self, keys, Moment::from_nanos(1), |_, hit| {
             found += usize::from(hit.is_some_and(|hit| hit.bytes().map(read) < Some(u64::MAX)));
         });
         found
@@ -148,12 +148,12 @@ impl Cache for Foyer<Key, Bytes> {
 }
 
 /// `lru` behind a lock a shard, as many do it by hand.
-struct Sharded {
+struct ShardedLru {
     shards: Vec<Mutex<LruCache<Key, Bytes>>>,
     hasher: std::hash::RandomState,
 }
 
-impl Sharded {
+impl ShardedLru {
     const SHARDS: usize = 16;
 
     fn new(items: usize) -> Self {
@@ -167,7 +167,7 @@ impl Sharded {
     }
 }
 
-impl Cache for Sharded {
+impl Cache for ShardedLru {
     fn get(&self, key: &[u8]) -> Option<u64> {
         let value = self.shard(key).lock().get(key).cloned();
         value.map(|value| read(&value))

@@ -47,13 +47,13 @@ impl Zipf {
 }
 
 /// How long a made-up trace is, and among how many keys it draws.
-const MADE_UP_LEN: Scaled<usize> = Scaled::new(2_000_000, 2_000);
-const MADE_UP_KEYS: Scaled<usize> = Scaled::new(100_000, 500);
+const SYNTHETIC_LEN: Scaled<usize> = Scaled::new(2_000_000, 2_000);
+const SYNTHETIC_KEYS: Scaled<usize> = Scaled::new(100_000, 500);
 
 /// Four traces, each with one trait of real ones.
-pub(crate) fn made_up() -> Vec<Trace> {
+pub(crate) fn generate_synthetic() -> Vec<Trace> {
     let mut random = fastrand::Rng::with_seed(1);
-    let (len, keys) = (MADE_UP_LEN.get(), MADE_UP_KEYS.get());
+    let (len, keys) = (SYNTHETIC_LEN.get(), SYNTHETIC_KEYS.get());
     let zipf = Zipf::new(keys, 0.9);
     let mut trace = |name: &str, mut key: Box<dyn FnMut(usize, u64) -> u64>| {
         let keys = (0..len).map(|at| key(at, zipf.draw(&mut random) as u64)).collect();

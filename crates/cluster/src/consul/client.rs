@@ -1,4 +1,4 @@
-//! [`Client`]: asks an agent of Consul over HTTP.
+//! [`ConsulClient`]: asks an agent of Consul over HTTP.
 
 use std::time::Duration;
 
@@ -14,29 +14,29 @@ use larder_core::{Error, ErrorKind};
 use rustls::ClientConfig;
 use tokio::time::timeout;
 
-use super::{ConsulScope, encoded};
-use crate::registry::{Failure, causes, connector};
+use super::{ConsulScope, encode_segment};
+use crate::registry::{RegistryError, connector, format_error_chain};
 
 /// The longest answer, in bytes: the health of 4,096 instances with the longest names and zones.
-const ANSWER_LEN_MAX: usize = 32 << 20;
+const RESPONSE_LEN_MAX: usize = 32 << 20;
 
 /// How much of an answer that is no success is repeated.
-const COMPLAINT_LEN_MAX: usize = 300;
+const ERROR_EXCERPT_LEN_MAX: usize = 300;
 
 /// How long an idle connection is kept: a little longer than the pause between two reads.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The header with the token.
-const TOKEN: &str = "x-consul-token";
+const TOKEN_HEADER: &str = "x-consul-token";
 
 /// The header with the index that an answer is as of.
-const INDEX: &str = "x-consul-index";
+const INDEX_HEADER: &str = "x-consul-index";
 
 /// The header that says whether something was left out of an answer because the token may not read it. Earlier versions of Consul don't have it.
-const IS_FILTERED: &str = "x-consul-results-filtered-by-acls";
+const FILTERED_HEADER: &str = "x-consul-results-filtered-by-acls";
 
 /// Asks one agent.
-pub(crate) struct Client {
+pub(crate) struct ConsulClient {
     http: legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     url: String,
     token: Option<HeaderValue>,
@@ -46,7 +46,7 @@ pub(crate) struct Client {
 
 /// What an agent answered.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ConsulResponse {
     pub(crate) status: StatusCode,
     /// 0 if it told none.
     pub(crate) index: u64,
@@ -55,7 +55,7 @@ pub(crate) struct Answer {
     pub(crate) body: Bytes,
 }
 
-impl Client {
+impl ConsulClient {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if the URL is none of an agent, or the token can't be sent.
@@ -66,12 +66,12 @@ impl Client {
         tls: ClientConfig,
         connect_time_max: Duration,
     ) -> Result<Self, Error> {
-        let bare = url.trim_end_matches('/');
-        let is_good = bare.parse::<Uri>().is_ok_and(|uri| {
+        let base_url = url.trim_end_matches('/');
+        let is_valid = base_url.parse::<Uri>().is_ok_and(|uri| {
             let has_no_path = uri.path_and_query().is_none_or(|path| path == "/");
             has_no_path && uri.host().is_some() && matches!(uri.scheme_str(), Some("http" | "https"))
         });
-        if !is_good {
+        if !is_valid {
             let message = format!("{url:?} is no agent of Consul: expected a URL such as \"http://127.0.0.1:8500\"");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
@@ -86,20 +86,21 @@ impl Client {
             .pool_idle_timeout(IDLE_TIME_MAX)
             .build(tls.wrap_connector(connector(connect_time_max)));
         let ConsulScope { datacenter, partition, namespace } = scope;
-        let named = [("dc", datacenter), ("partition", partition), ("ns", namespace)];
-        let scope = named.iter().filter_map(|(name, value)| Some(format!("{name}={}", encoded(value.as_deref()?))));
-        Ok(Self { http, url: bare.to_owned(), token, scope: scope.collect::<Vec<_>>().join("&") })
+        let parameters = [("dc", datacenter), ("partition", partition), ("ns", namespace)];
+        let scope =
+            parameters.iter().filter_map(|(name, value)| Some(format!("{name}={}", encode_segment(value.as_deref()?))));
+        Ok(Self { http, url: base_url.to_owned(), token, scope: scope.collect::<Vec<_>>().join("&") })
     }
 
     /// Asks, and waits for the whole answer for this long at most.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         method: Method,
         path: &str,
         body: Option<Vec<u8>>,
         time_max: Duration,
-    ) -> Result<Answer, Failure> {
-        let away = |why: String| Failure::Away(format!("{} {why}", self.url));
+    ) -> Result<ConsulResponse, RegistryError> {
+        let unavailable = |reason: String| RegistryError::Unavailable(format!("{} {reason}", self.url));
         let separator = match () {
             () if self.scope.is_empty() => "",
             () if path.contains('?') => "&",
@@ -108,35 +109,38 @@ impl Client {
         let uri = format!("{}{path}{separator}{}", self.url, self.scope);
         let mut request = Request::builder().method(method).uri(uri);
         if let Some(token) = &self.token {
-            request = request.header(TOKEN, token);
+            request = request.header(TOKEN_HEADER, token);
         }
-        let request = request.body(Full::from(body.unwrap_or_default())).map_err(|error| away(error.to_string()))?;
-        let asked = async {
-            let answer = self.http.request(request).await.map_err(|error| away(causes(&error)))?;
-            let index = answer.headers().get(INDEX).and_then(|index| index.to_str().ok()?.parse().ok());
-            let is_filtered = answer.headers().get(IS_FILTERED).is_some_and(|value| value == "true");
-            let (head, body) = answer.into_parts();
-            let body = Limited::new(body, ANSWER_LEN_MAX).collect().await;
-            let body = body.map_err(|error| away(causes(&*error)))?.to_bytes();
-            Ok(Answer { status: head.status, index: index.unwrap_or_default(), is_filtered, body })
+        let request =
+            request.body(Full::from(body.unwrap_or_default())).map_err(|error| unavailable(error.to_string()))?;
+        let exchange = async {
+            let response = self.http.request(request).await.map_err(|error| unavailable(format_error_chain(&error)))?;
+            let index = response.headers().get(INDEX_HEADER).and_then(|index| index.to_str().ok()?.parse().ok());
+            let is_filtered = response.headers().get(FILTERED_HEADER).is_some_and(|value| value == "true");
+            let (parts, body) = response.into_parts();
+            let body = Limited::new(body, RESPONSE_LEN_MAX).collect().await;
+            let body = body.map_err(|error| unavailable(format_error_chain(&*error)))?.to_bytes();
+            Ok(ConsulResponse { status: parts.status, index: index.unwrap_or_default(), is_filtered, body })
         };
-        timeout(time_max, asked)
+        timeout(time_max, exchange)
             .await
-            .unwrap_or_else(|_| Err(away(format!("gave no answer within {} ms", time_max.as_millis()))))
+            .unwrap_or_else(|_| Err(unavailable(format!("gave no answer within {} ms", time_max.as_millis()))))
     }
 }
 
-impl Answer {
+impl ConsulResponse {
     /// The answer, if it is a success.
-    pub(crate) fn good(self) -> Result<Self, Failure> {
+    pub(crate) fn error_for_status(self) -> Result<Self, RegistryError> {
         if self.status.is_success() {
             return Ok(self);
         }
-        let said = String::from_utf8_lossy(&self.body[..self.body.len().min(COMPLAINT_LEN_MAX)]);
-        let complaint = format!("Consul answers {}: {}", self.status, said.trim());
+        let excerpt = String::from_utf8_lossy(&self.body[..self.body.len().min(ERROR_EXCERPT_LEN_MAX)]);
+        let message = format!("Consul answers {}: {}", self.status, excerpt.trim());
         Err(match self.status {
-            StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED | StatusCode::BAD_REQUEST => Failure::Refused(complaint),
-            _ => Failure::Away(complaint),
+            StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED | StatusCode::BAD_REQUEST => {
+                RegistryError::Refused(message)
+            }
+            _ => RegistryError::Unavailable(message),
         })
     }
 
@@ -146,7 +150,7 @@ impl Answer {
     }
 
     /// Whether it is no success and says this.
-    pub(crate) fn says(&self, words: &str) -> bool {
-        !self.status.is_success() && self.body.windows(words.len()).any(|window| window == words.as_bytes())
+    pub(crate) fn is_error_containing(&self, text: &str) -> bool {
+        !self.status.is_success() && self.body.windows(text.len()).any(|window| window == text.as_bytes())
     }
 }

@@ -27,7 +27,7 @@ const QUERY_TIME: Duration = Duration::from_millis(500);
 
 /// What a token may read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum MayRead {
+pub(crate) enum ReadPermissions {
     All,
     NoNodes,
     NoServices,
@@ -36,37 +36,37 @@ pub(crate) enum MayRead {
 /// An agent that is its own server.
 pub(crate) struct FakeConsul {
     address: SocketAddr,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FakeConsulState>>,
     _task: JoinSet<()>,
 }
 
-struct State {
+struct FakeConsulState {
     index: u64,
     has_leader: bool,
-    may_read: MayRead,
+    permissions: ReadPermissions,
     /// Registrations with the index at which they came, and when their check passed last.
     instances: BTreeMap<String, (Value, u64, Instant)>,
     /// Until when the servers take the member of this name for critical, though its agent knows better.
-    late: HashMap<String, Instant>,
+    critical_until: HashMap<String, Instant>,
     /// Keys with the session that has them and their index.
     keys: BTreeMap<String, (String, u64)>,
     sessions: BTreeMap<String, String>,
-    asked: Vec<String>,
+    requests: Vec<String>,
 }
 
 impl FakeConsul {
     pub(crate) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let state = Arc::new(Mutex::new(State {
+        let state = Arc::new(Mutex::new(FakeConsulState {
             index: 10,
             has_leader: true,
-            may_read: MayRead::All,
+            permissions: ReadPermissions::All,
             instances: BTreeMap::new(),
-            late: HashMap::new(),
+            critical_until: HashMap::new(),
             keys: BTreeMap::new(),
             sessions: BTreeMap::new(),
-            asked: Vec::new(),
+            requests: Vec::new(),
         }));
         let mut task = JoinSet::new();
         task.spawn(serve(listener, state.clone()));
@@ -78,37 +78,40 @@ impl FakeConsul {
     }
 
     /// Loses its leader, or has one again.
-    pub(crate) fn has_leader(&self, has_leader: bool) {
+    pub(crate) fn set_has_leader(&self, has_leader: bool) {
         self.state.lock().has_leader = has_leader;
     }
 
     /// Has this member critical for some time, as servers have whose agent has not told them yet that it lives.
-    pub(crate) fn is_late_with(&self, name: &str, time: Duration) {
-        self.state.lock().late.insert(name.to_owned(), Instant::now() + time);
+    pub(crate) fn delay_sync(&self, name: &str, time: Duration) {
+        self.state.lock().critical_until.insert(name.to_owned(), Instant::now() + time);
     }
 
-    pub(crate) fn may_read(&self, may_read: MayRead) {
-        self.state.lock().may_read = may_read;
+    pub(crate) fn set_permissions(&self, permissions: ReadPermissions) {
+        self.state.lock().permissions = permissions;
     }
 
     /// The paths and queries of all requests so far.
-    pub(crate) fn asked(&self) -> Vec<String> {
-        self.state.lock().asked.clone()
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.state.lock().requests.clone()
     }
 }
 
-async fn serve(listener: TcpListener, state: Arc<Mutex<State>>) {
+async fn serve(listener: TcpListener, state: Arc<Mutex<FakeConsulState>>) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
         let state = state.clone();
-        let answer = service_fn(move |request: Request<Incoming>| answer(state.clone(), request));
+        let answer = service_fn(move |request: Request<Incoming>| handle_request(state.clone(), request));
         connections.spawn(async move {
             let _ended = http1::Builder::new().serve_connection(TokioIo::new(stream), answer).await;
         });
     }
 }
 
-async fn answer(state: Arc<Mutex<State>>, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn handle_request(
+    state: Arc<Mutex<FakeConsulState>>,
+    request: Request<Incoming>,
+) -> Result<Response<Full<Bytes>>, Infallible> {
     let path = percent_decode_str(request.uri().path()).decode_utf8_lossy().into_owned();
     let query = request.uri().query().unwrap_or_default().to_owned();
     let body = request.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
@@ -117,28 +120,28 @@ async fn answer(state: Arc<Mutex<State>>, request: Request<Incoming>) -> Result<
         sleep(QUERY_TIME).await;
     }
     let mut state = state.lock();
-    state.asked.push(format!("{path}?{query}"));
-    let (status, said) = state.answer(&path, &body);
-    let said = if let Value::String(text) = said { text } else { said.to_string() };
+    state.requests.push(format!("{path}?{query}"));
+    let (status, reply) = state.route(&path, &body);
+    let reply = if let Value::String(text) = reply { text } else { reply.to_string() };
     let answer = Response::builder()
         .status(status)
         .header("X-Consul-Index", state.index)
-        .header("X-Consul-Results-Filtered-By-ACLs", (state.may_read != MayRead::All).to_string());
-    Ok(answer.body(said.into()).unwrap())
+        .header("X-Consul-Results-Filtered-By-ACLs", (state.permissions != ReadPermissions::All).to_string());
+    Ok(answer.body(reply.into()).unwrap())
 }
 
-impl State {
-    fn answer(&mut self, path: &str, body: &Value) -> (StatusCode, Value) {
+impl FakeConsulState {
+    fn route(&mut self, path: &str, body: &Value) -> (StatusCode, Value) {
         let id = path.rsplit('/').next().unwrap_or_default().trim_start_matches("service:").to_owned();
         if path.starts_with("/v1/agent/") {
-            return self.answer_as_agent(path, &id, body);
+            return self.handle_agent_request(path, &id, body);
         }
         if !self.has_leader {
             return (StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader".into());
         }
         if let Some(key) = path.strip_prefix("/v1/kv/") {
-            let is_taken = |byte: u8| byte.is_ascii_alphanumeric() || b",_./-?&=".contains(&byte);
-            if !key.bytes().all(is_taken) {
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b",_./-?&=".contains(&byte);
+            if !key.bytes().all(is_allowed) {
                 return (StatusCode::INTERNAL_SERVER_ERROR, "invalid key name, keys should respect a format".into());
             }
             return match self.keys.get(key) {
@@ -152,10 +155,10 @@ impl State {
         if path == "/v1/txn" {
             return self.transact(body);
         }
-        self.answer_of_session(path, &id, body)
+        self.handle_session_request(path, &id, body)
     }
 
-    fn answer_as_agent(&mut self, path: &str, id: &str, body: &Value) -> (StatusCode, Value) {
+    fn handle_agent_request(&mut self, path: &str, id: &str, body: &Value) -> (StatusCode, Value) {
         let now = Instant::now();
         if path == "/v1/agent/service/register" {
             self.index += 1;
@@ -169,10 +172,10 @@ impl State {
             self.instances.remove(id);
             return (StatusCode::OK, "".into());
         }
-        let may_read = self.may_read;
+        let permissions = self.permissions;
         match self.instances.get_mut(id) {
             None => (StatusCode::NOT_FOUND, format!("unknown service ID: {id}").into()),
-            Some(_) if path.starts_with("/v1/agent/service/") && may_read == MayRead::NoServices => {
+            Some(_) if path.starts_with("/v1/agent/service/") && permissions == ReadPermissions::NoServices => {
                 (StatusCode::FORBIDDEN, "Permission denied".into())
             }
             Some((_, _, passed)) => {
@@ -184,24 +187,25 @@ impl State {
 
     fn health(&self) -> Value {
         let now = Instant::now();
-        let is_shown = self.may_read == MayRead::All;
-        let shown = self.instances.iter().filter(|_| is_shown).map(|(id, (entry, created, passed))| {
+        let is_visible = self.permissions == ReadPermissions::All;
+        let visible = self.instances.iter().filter(|_| is_visible).map(|(id, (entry, created, passed))| {
             let ttl = entry["Check"]["TTL"].as_str().unwrap().trim_end_matches("ms").parse().unwrap();
-            let is_late = self.late.get(entry["Meta"]["name"].as_str().unwrap()).is_some_and(|until| now < *until);
-            let is_well = now.duration_since(*passed) < Duration::from_millis(ttl) && !is_late;
+            let is_late =
+                self.critical_until.get(entry["Meta"]["name"].as_str().unwrap()).is_some_and(|until| now < *until);
+            let is_passing = now.duration_since(*passed) < Duration::from_millis(ttl) && !is_late;
             json!({
                 "Service": { "ID": id, "Meta": entry["Meta"], "CreateIndex": created },
-                "Checks": [{ "Status": if is_well { "passing" } else { "critical" }, "ModifyIndex": created }],
+                "Checks": [{ "Status": if is_passing { "passing" } else { "critical" }, "ModifyIndex": created }],
             })
         });
-        shown.collect()
+        visible.collect()
     }
 
     /// All or nothing, with an error for each operation that fails.
     fn transact(&mut self, operations: &Value) -> (StatusCode, Value) {
         let index = self.index + 1;
         let (mut keys, mut results, mut errors) = (self.keys.clone(), Vec::new(), Vec::new());
-        for (place, operation) in operations.as_array().unwrap().iter().enumerate() {
+        for (position, operation) in operations.as_array().unwrap().iter().enumerate() {
             let operation = &operation["KV"];
             let key = operation["Key"].as_str().unwrap();
             let session = operation["Session"].as_str().unwrap_or_default();
@@ -222,7 +226,7 @@ impl State {
             if is_done {
                 results.push(json!({ "KV": { "Key": key, "Session": holder, "ModifyIndex": index } }));
             } else {
-                errors.push(json!({ "OpIndex": place, "What": "lock is already held, or there is no such key" }));
+                errors.push(json!({ "OpIndex": position, "What": "lock is already held, or there is no such key" }));
             }
         }
         if !errors.is_empty() {
@@ -232,7 +236,7 @@ impl State {
         (StatusCode::OK, json!({ "Results": results, "Errors": null }))
     }
 
-    fn answer_of_session(&mut self, path: &str, id: &str, body: &Value) -> (StatusCode, Value) {
+    fn handle_session_request(&mut self, path: &str, id: &str, body: &Value) -> (StatusCode, Value) {
         if path == "/v1/session/create" {
             self.index += 1;
             let id = format!("00000000-0000-0000-0000-{:012x}", self.index);

@@ -6,30 +6,30 @@ use larder_core::Member;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::registry::Facts;
+use crate::registry::RegistryMetadata;
 
 /// An instance of the service that passes all its checks, those of its machine too.
 #[derive(Clone, PartialEq, Debug)]
-pub(super) struct Instance {
+pub(super) struct ServiceInstance {
     pub(super) id: String,
     pub(super) member: Member,
     /// Consul's index when it was registered.
     created: u64,
     /// Consul's index since when it has passed its checks, and those of its machine, without a break.
-    well_since: u64,
+    healthy_since: u64,
 }
 
 /// What a health query has of an instance, as far as it matters here.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Health {
-    service: Service,
-    checks: Vec<Check>,
+struct HealthEntry {
+    service: ServiceInfo,
+    checks: Vec<HealthCheck>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Service {
+struct ServiceInfo {
     #[serde(rename = "ID")]
     id: String,
     #[serde(default)]
@@ -40,7 +40,7 @@ struct Service {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Check {
+struct HealthCheck {
     status: String,
     /// When it last changed.
     #[serde(default)]
@@ -48,43 +48,43 @@ struct Check {
 }
 
 /// Reads the answer to a health query. Instances that fail a check, or are no nodes, are left out.
-pub(super) fn parse(body: &[u8]) -> Result<Vec<Instance>, serde_json::Error> {
-    let shown: Vec<Health> = serde_json::from_slice(body)?;
-    let is_well = |health: &Health| health.checks.iter().all(|check| check.status != "critical");
-    let instances = shown.into_iter().filter(is_well).filter_map(|Health { service, checks }| {
-        let Service { id, meta, create_index } = service;
-        let member = member(&meta);
+pub(super) fn parse(body: &[u8]) -> Result<Vec<ServiceInstance>, serde_json::Error> {
+    let entries: Vec<HealthEntry> = serde_json::from_slice(body)?;
+    let is_healthy = |health: &HealthEntry| health.checks.iter().all(|check| check.status != "critical");
+    let instances = entries.into_iter().filter(is_healthy).filter_map(|HealthEntry { service, checks }| {
+        let ServiceInfo { id, meta, create_index } = service;
+        let member = member_from_meta(&meta);
         if member.is_none() {
             tracing::debug!("the instance {id:?} in Consul can't be read");
         }
-        let well_since = checks.iter().map(|check| check.modify_index).fold(create_index, u64::max);
-        Some(Instance { id, member: member?, created: create_index, well_since })
+        let healthy_since = checks.iter().map(|check| check.modify_index).fold(create_index, u64::max);
+        Some(ServiceInstance { id, member: member?, created: create_index, healthy_since })
     });
     Ok(instances.collect())
 }
 
-fn member(meta: &BTreeMap<String, String>) -> Option<Member> {
-    let fact = |name: &str| meta.get(name).cloned();
-    let facts = Facts {
-        incarnation: fact("incarnation")?.parse().ok()?,
-        address: fact("address")?,
-        http: fact("http")?,
-        weight: fact("weight")?.parse().ok()?,
-        zone: fact("zone")?,
-        state: fact("state")?,
+fn member_from_meta(meta: &BTreeMap<String, String>) -> Option<Member> {
+    let field = |name: &str| meta.get(name).cloned();
+    let metadata = RegistryMetadata {
+        incarnation: field("incarnation")?.parse().ok()?,
+        address: field("address")?,
+        http: field("http")?,
+        weight: field("weight")?.parse().ok()?,
+        zone: field("zone")?,
+        state: field("state")?,
     };
-    let name = fact("name").filter(|name| !name.is_empty())?;
-    Some(facts.member(&name))
+    let name = field("name").filter(|name| !name.is_empty())?;
+    Some(metadata.into_member(&name))
 }
 
 /// Who has a name: the first that took it and has not been out since, or a later run of the same node, known by its address. Every
 /// reader of the same instances says the same.
-pub(super) fn holder<'a>(instances: &'a [Instance], name: &str) -> Option<&'a Instance> {
+pub(super) fn name_holder<'a>(instances: &'a [ServiceInstance], name: &str) -> Option<&'a ServiceInstance> {
     // Of the runs at each address, since when one has had the name, and the latest of them.
-    let mut nodes: BTreeMap<&str, (u64, &Instance)> = BTreeMap::new();
+    let mut nodes: BTreeMap<&str, (u64, &ServiceInstance)> = BTreeMap::new();
     for instance in instances.iter().filter(|instance| *instance.member.name == *name) {
-        let (since, latest) = nodes.entry(&instance.member.address).or_insert((instance.well_since, instance));
-        *since = instance.well_since.min(*since);
+        let (since, latest) = nodes.entry(&instance.member.address).or_insert((instance.healthy_since, instance));
+        *since = instance.healthy_since.min(*since);
         if (instance.created, &instance.id) > (latest.created, &latest.id) {
             *latest = instance;
         }
@@ -94,16 +94,17 @@ pub(super) fn holder<'a>(instances: &'a [Instance], name: &str) -> Option<&'a In
 }
 
 /// The members: of each name the one that has it.
-pub(super) fn members(instances: &[Instance]) -> impl Iterator<Item = Member> {
-    let is_holder =
-        |instance: &&Instance| holder(instances, &instance.member.name).is_some_and(|holder| holder.id == instance.id);
+pub(super) fn members(instances: &[ServiceInstance]) -> impl Iterator<Item = Member> {
+    let is_holder = |instance: &&ServiceInstance| {
+        name_holder(instances, &instance.member.name).is_some_and(|holder| holder.id == instance.id)
+    };
     instances.iter().filter(is_holder).map(|instance| instance.member.clone())
 }
 
 /// What an agent is told to register an instance, with a check that passes for `ttl` from now if the agent
 /// does not know it yet.
-pub(super) fn registration(id: &str, service: &str, me: &Member, ttl: Duration, remains: Duration) -> Vec<u8> {
-    let Facts { incarnation, address, http, weight, zone, state } = Facts::from(me);
+pub(super) fn registration(id: &str, service: &str, me: &Member, ttl: Duration, deregister_after: Duration) -> Vec<u8> {
+    let RegistryMetadata { incarnation, address, http, weight, zone, state } = RegistryMetadata::from(me);
     let (host, port) = address.rsplit_once(':').unwrap_or((&address, ""));
     json!({
         "ID": id,
@@ -124,7 +125,7 @@ pub(super) fn registration(id: &str, service: &str, me: &Member, ttl: Duration, 
             "Name": "the node renews its entry",
             "TTL": format!("{}ms", ttl.as_millis()),
             "Status": "passing",
-            "DeregisterCriticalServiceAfter": format!("{}s", remains.as_secs()),
+            "DeregisterCriticalServiceAfter": format!("{}s", deregister_after.as_secs()),
         },
     })
     .to_string()
@@ -137,7 +138,7 @@ mod tests {
 
     use super::*;
 
-    fn shown(id: &str, me: &Member, created: u64, statuses: &[&str]) -> serde_json::Value {
+    fn health_entry(id: &str, me: &Member, created: u64, statuses: &[&str]) -> serde_json::Value {
         let entry = registration(id, "larder", me, Duration::from_secs(5), Duration::from_secs(60));
         let entry: serde_json::Value = serde_json::from_slice(&entry).unwrap();
         json!({
@@ -151,13 +152,13 @@ mod tests {
         Member { incarnation, ..Member::new(name, address) }
     }
 
-    fn read(shown: &[serde_json::Value]) -> Vec<Member> {
-        let body = serde_json::to_vec(shown).unwrap();
+    fn read(entries: &[serde_json::Value]) -> Vec<Member> {
+        let body = serde_json::to_vec(entries).unwrap();
         members(&parse(&body).unwrap()).collect()
     }
 
     #[test]
-    fn a_member_comes_back_with_all_its_facts() {
+    fn member_round_trips_through_registration() {
         let member = Member {
             http: "10.0.0.1:5273".into(),
             weight: 0,
@@ -165,7 +166,7 @@ mod tests {
             state: MemberState::Draining,
             ..named("a:[1]", "[::1]:5274", u32::MAX)
         };
-        let read = read(&[shown("larder-a", &member, 7, &["passing", "passing"])]);
+        let read = read(&[health_entry("larder-a", &member, 7, &["passing", "passing"])]);
         assert_eq!(read.as_slice(), std::slice::from_ref(&member));
         let entry = registration("id", "larder", &member, Duration::from_millis(2500), Duration::from_secs(60));
         let entry: serde_json::Value = serde_json::from_slice(&entry).unwrap();
@@ -174,12 +175,12 @@ mod tests {
     }
 
     #[test]
-    fn who_is_critical_and_who_is_no_node_is_left_out() {
+    fn critical_and_foreign_instances_are_skipped() {
         let (a, b) = (named("a", "a:1", 1), named("b", "b:1", 2));
         let foreign = json!({ "Service": { "ID": "x", "Meta": { "name": "x" } }, "Checks": [] });
         let all = [
-            shown("a", &a, 1, &["passing", "warning"]),
-            shown("b", &b, 2, &["passing", "critical"]),
+            health_entry("a", &a, 1, &["passing", "warning"]),
+            health_entry("b", &b, 2, &["passing", "critical"]),
             foreign,
             json!({ "Service": { "ID": "y" }, "Checks": [] }),
         ];
@@ -188,26 +189,26 @@ mod tests {
     }
 
     #[test]
-    fn a_name_belongs_to_the_first_or_to_a_later_run_at_its_address() {
+    fn name_belongs_to_the_first_registrant_or_its_restart() {
         let (first, other) = (named("a", "one:1", 1), named("a", "two:1", 2));
-        let again = named("a", "one:1", 3);
-        let [first_shown, other_shown, again_shown] =
-            [("1", &first, 5), ("2", &other, 6), ("3", &again, 7)].map(|(id, me, at)| shown(id, me, at, &["passing"]));
-        assert_eq!(read(&[other_shown.clone(), first_shown.clone()]), [first]);
-        assert_eq!(read(&[again_shown, other_shown.clone(), first_shown]), [again]);
-        assert_eq!(read(&[other_shown]), [other]);
+        let restarted = named("a", "one:1", 3);
+        let [first_entry, other_entry, restarted_entry] = [("1", &first, 5), ("2", &other, 6), ("3", &restarted, 7)]
+            .map(|(id, me, at)| health_entry(id, me, at, &["passing"]));
+        assert_eq!(read(&[other_entry.clone(), first_entry.clone()]), [first]);
+        assert_eq!(read(&[restarted_entry, other_entry.clone(), first_entry]), [restarted]);
+        assert_eq!(read(&[other_entry]), [other]);
     }
 
     #[test]
-    fn who_was_critical_and_passes_again_leaves_the_name_to_who_took_it_meanwhile() {
+    fn recovered_instance_does_not_reclaim_a_name_taken_meanwhile() {
         let (first, second) = (named("a", "one:1", 1), named("a", "two:1", 2));
         for changed in 0..2 {
             // Its own check, or its machine's.
-            let mut back = shown("1", &first, 5, &["passing", "passing"]);
-            back["Checks"][changed]["ModifyIndex"] = json!(9);
-            let taken = shown("2", &second, 7, &["passing", "passing"]);
-            assert_eq!(read(&[back.clone(), taken]), std::slice::from_ref(&second));
-            assert_eq!(read(&[back]), std::slice::from_ref(&first));
+            let mut recovered = health_entry("1", &first, 5, &["passing", "passing"]);
+            recovered["Checks"][changed]["ModifyIndex"] = json!(9);
+            let taken = health_entry("2", &second, 7, &["passing", "passing"]);
+            assert_eq!(read(&[recovered.clone(), taken]), std::slice::from_ref(&second));
+            assert_eq!(read(&[recovered]), std::slice::from_ref(&first));
         }
     }
 }

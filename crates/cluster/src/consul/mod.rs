@@ -27,29 +27,29 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::{Instant, sleep};
 
 use self::{
-    client::{Answer, Client},
-    instances::Instance,
+    client::{ConsulClient, ConsulResponse},
+    instances::ServiceInstance,
 };
 use crate::{
     TlsFiles,
-    registry::{Failure, Registered, Registrant, Registry, request_time_max, tls_config},
+    registry::{RegisterOutcome, Registrant, Registry, RegistryError, request_time_max, tls_config},
 };
 
 /// How long a blocking query waits. Reads come once a second whatever it says.
-const HINT_TIME_MAX: Duration = Duration::from_secs(10);
+const BLOCKING_QUERY_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Consul adds up to a sixteenth to the time that a query asks for, so that not all end at once.
-const HINT_JITTER_SHARE: u32 = 16;
+const WAIT_JITTER_DIVISOR: u32 = 16;
 
 /// How often it is looked whether the agent has told its servers of an entry.
-const SETTLE_PAUSE: Duration = Duration::from_millis(20);
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long Consul keeps entries of nodes that are gone; it takes no less.
-const REMAINS_TIME: Duration = Duration::from_secs(60);
+const DEREGISTER_AFTER: Duration = Duration::from_secs(60);
 
 /// How long an agent may take to tell its servers of all checks after there was no leader: where it failed to compare what it has with
 /// what they have, it tries again after 15 to 30 s (`retryFailIntv` in Consul's `agent/ae/ae.go`; later with more than 128 machines).
-const TELLING_TIME_MAX: Duration = Duration::from_secs(30);
+const AGENT_SYNC_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The longest name of a service: it is a label in the names that Consul's DNS answers.
 const SERVICE_LEN_MAX: usize = 63;
@@ -156,13 +156,13 @@ impl Registrant<ConsulRegistry> {
     ) -> Result<Self, Error> {
         let lease_ttl = config.lease_ttl;
         let registry = ConsulRegistry::new(config, scope, &me)?;
-        Self::of(registry, "Consul", me, lease_ttl, Arc::new(clock), seed)
+        Self::spawn(registry, "Consul", me, lease_ttl, Arc::new(clock), seed)
     }
 }
 
 /// The instances of one service in Consul.
 pub struct ConsulRegistry {
-    client: Client,
+    client: ConsulClient,
     service: String,
     /// The id of this node's instance, which no other run has.
     id: String,
@@ -181,134 +181,139 @@ impl ConsulRegistry {
         }
         let request_time_max = request_time_max(lease_ttl);
         let tls = tls_config(url.starts_with("https:"), &tls)?;
-        let client = Client::new(&url, token.as_deref(), scope, tls, request_time_max)?;
+        let client = ConsulClient::new(&url, token.as_deref(), scope, tls, request_time_max)?;
         let id = format!("{service}-{}-{:08x}", me.name, me.incarnation);
         Ok(Self { client, service, id, lease_ttl, request_time_max })
     }
 }
 
 impl Registry for ConsulRegistry {
-    const LATE_MAX: Duration = TELLING_TIME_MAX;
+    const RECOVERY_LAG_MAX: Duration = AGENT_SYNC_TIME_MAX;
 
     async fn register(
         &self,
         me: &Member,
-        replaces: impl Fn(&Member) -> bool + Send + Sync,
-    ) -> Result<Registered, Failure> {
-        let (shown, _) = self.instances().await?;
-        let former = instances::holder(&shown, &me.name).filter(|holder| holder.id != self.id);
-        if let Some(former) = former
-            && !replaces(&former.member)
+        can_replace: impl Fn(&Member) -> bool + Send + Sync,
+    ) -> Result<RegisterOutcome, RegistryError> {
+        let (listed, _) = self.read_instances().await?;
+        let previous = instances::name_holder(&listed, &me.name).filter(|holder| holder.id != self.id);
+        if let Some(previous) = previous
+            && !can_replace(&previous.member)
         {
-            return self.give_way(former).await;
+            return self.yield_name(previous).await;
         }
         let ttl = self.lease_ttl;
-        let entry = instances::registration(&self.id, &self.service, me, ttl, REMAINS_TIME.max(ttl));
+        let entry = instances::registration(&self.id, &self.service, me, ttl, DEREGISTER_AFTER.max(ttl));
         let path = "/v1/agent/service/register?replace-existing-checks=true";
-        self.client.ask(Method::PUT, path, Some(entry), self.request_time_max).await?.good()?;
+        self.client.request(Method::PUT, path, Some(entry), self.request_time_max).await?.error_for_status()?;
         // An agent that knows the check keeps what it thought of it: one that had missed its ttl would stay critical.
         // Whether this counts is seen by the reads below.
         let _is_known = self.renew().await?;
-        if let Some(former) = former {
+        if let Some(previous) = previous {
             // Where another agent has it, it gives way to the later entry of the same address until it is critical.
-            let _gone = self.take_away(&former.id).await;
+            let _best_effort = self.deregister_instance(&previous.id).await;
         }
         let deadline = Instant::now() + self.request_time_max;
         while Instant::now() < deadline {
-            let (shown, _) = self.instances().await?;
-            match instances::holder(&shown, &me.name) {
-                Some(holder) if holder.member == *me => return Ok(Registered::Done),
-                Some(holder) if holder.id != self.id && !replaces(&holder.member) => {
+            let (listed, _) = self.read_instances().await?;
+            match instances::name_holder(&listed, &me.name) {
+                Some(holder) if holder.member == *me => return Ok(RegisterOutcome::Done),
+                Some(holder) if holder.id != self.id && !can_replace(&holder.member) => {
                     // Somebody was faster.
-                    return self.give_way(holder).await;
+                    return self.yield_name(holder).await;
                 }
-                _ => sleep(SETTLE_PAUSE).await,
+                _ => sleep(SYNC_POLL_INTERVAL).await,
             }
         }
-        Err(Failure::Away("the agent has not told its servers of this node yet".to_owned()))
+        Err(RegistryError::Unavailable("the agent has not told its servers of this node yet".to_owned()))
     }
 
-    async fn renew(&self) -> Result<bool, Failure> {
-        let path = format!("/v1/agent/check/pass/{}", encoded(&format!("service:{}", self.id)));
-        let answer = self.client.ask(Method::PUT, &path, None, self.request_time_max).await?;
-        match answer.status {
-            StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => answer.good().map(|_| true),
+    async fn renew(&self) -> Result<bool, RegistryError> {
+        let path = format!("/v1/agent/check/pass/{}", encode_segment(&format!("service:{}", self.id)));
+        let response = self.client.request(Method::PUT, &path, None, self.request_time_max).await?;
+        match response.status {
+            StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => response.error_for_status().map(|_| true),
             // An agent needs nobody else for this: what it can't do, it can't because it doesn't know the check.
             status => Ok(status.is_success()),
         }
     }
 
-    async fn deregister(&self) -> Result<(), Failure> {
-        self.take_away(&self.id).await
+    async fn deregister(&self) -> Result<(), RegistryError> {
+        self.deregister_instance(&self.id).await
     }
 
-    async fn read(&self) -> Result<Members, Failure> {
-        let (shown, index) = self.instances().await?;
-        let members = Members::new(instances::members(&shown));
-        Ok(members.map_err(|error| Failure::Away(error.message().to_owned()))?.ranked(index))
+    async fn read(&self) -> Result<Members, RegistryError> {
+        let (listed, index) = self.read_instances().await?;
+        let members = Members::new(instances::members(&listed));
+        Ok(members.map_err(|error| RegistryError::Unavailable(error.message().to_owned()))?.ranked(index))
     }
 
-    async fn changed(&self, since: u64) -> Result<(), Failure> {
+    async fn wait_for_change(&self, since: u64) -> Result<(), RegistryError> {
         // With the index 0 the query would not wait.
-        let (service, index, wait) = (&self.service, since.max(1), HINT_TIME_MAX.as_secs());
+        let (service, index, wait) = (&self.service, since.max(1), BLOCKING_QUERY_TIME_MAX.as_secs());
         let path = format!("/v1/health/service/{service}?index={index}&wait={wait}s");
-        let time_max = HINT_TIME_MAX + HINT_TIME_MAX / HINT_JITTER_SHARE + self.request_time_max;
+        let time_max = BLOCKING_QUERY_TIME_MAX + BLOCKING_QUERY_TIME_MAX / WAIT_JITTER_DIVISOR + self.request_time_max;
         // What changed, and whether it did, is for a read to say.
-        self.client.ask(Method::GET, &path, None, time_max).await?.good().map(|_| ())
+        self.client.request(Method::GET, &path, None, time_max).await?.error_for_status().map(|_| ())
     }
 }
 
 impl ConsulRegistry {
     /// Every instance of the service, and the index that this is as of.
-    async fn instances(&self) -> Result<(Vec<Instance>, u64), Failure> {
+    async fn read_instances(&self) -> Result<(Vec<ServiceInstance>, u64), RegistryError> {
         let path = format!("/v1/health/service/{}?consistent", self.service);
-        let answer = self.get(&path).await?.good()?;
+        let response = self.get(&path).await?.error_for_status()?;
         // A token that may not read them gets an answer like any other, without them.
-        if (answer.is_filtered || answer.is_empty_list())
-            && let Some(right) = self.missing_right(answer.is_filtered).await?
+        if (response.is_filtered || response.is_empty_list())
+            && let Some(permission) = self.find_missing_permission(response.is_filtered).await?
         {
-            return Err(Failure::Refused(format!("Consul hides members from this node, whose token needs {right}")));
+            return Err(RegistryError::Refused(format!(
+                "Consul hides members from this node, whose token needs {permission}"
+            )));
         }
-        let shown = instances::parse(&answer.body)
-            .map_err(|error| Failure::Away(format!("Consul's list of instances can't be read: {error}")))?;
-        Ok((shown, answer.index))
+        let listed = instances::parse(&response.body).map_err(|error| {
+            RegistryError::Unavailable(format!("Consul's list of instances can't be read: {error}"))
+        })?;
+        Ok((listed, response.index))
     }
 
     /// What the token lacks to read all members, where it lacks something. Earlier versions of Consul don't say whether anything was
     /// left out; there a list is missed only as a whole, and only where the agent has this node's instance.
-    async fn missing_right(&self, is_filtered: bool) -> Result<Option<String>, Failure> {
+    async fn find_missing_permission(&self, is_filtered: bool) -> Result<Option<String>, RegistryError> {
         let service = format!("service:read for the service {:?}", self.service);
         let node = "node:read for all nodes";
-        let own = self.get(&format!("/v1/agent/service/{}", encoded(&self.id))).await?;
-        Ok(match own.status {
+        let own_instance = self.get(&format!("/v1/agent/service/{}", encode_segment(&self.id))).await?;
+        Ok(match own_instance.status {
             StatusCode::FORBIDDEN => Some(service),
             StatusCode::OK if is_filtered => Some(node.to_owned()),
             // There is a machine at least, that of the agent.
-            StatusCode::OK => self.get("/v1/catalog/nodes").await?.good()?.is_empty_list().then(|| node.to_owned()),
+            StatusCode::OK => {
+                self.get("/v1/catalog/nodes").await?.error_for_status()?.is_empty_list().then(|| node.to_owned())
+            }
             _ => is_filtered.then(|| format!("{service} and {node}")),
         })
     }
 
-    async fn get(&self, path: &str) -> Result<Answer, Failure> {
-        self.client.ask(Method::GET, path, None, self.request_time_max).await
+    async fn get(&self, path: &str) -> Result<ConsulResponse, RegistryError> {
+        self.client.request(Method::GET, path, None, self.request_time_max).await
     }
 
     /// Leaves the name to somebody else.
-    async fn give_way(&self, holder: &Instance) -> Result<Registered, Failure> {
-        self.take_away(&self.id).await?;
-        Ok(Registered::Held(holder.member.clone()))
+    async fn yield_name(&self, holder: &ServiceInstance) -> Result<RegisterOutcome, RegistryError> {
+        self.deregister_instance(&self.id).await?;
+        Ok(RegisterOutcome::NameTaken(holder.member.clone()))
     }
 
     /// Takes an instance away from the agent, if it has it.
-    async fn take_away(&self, id: &str) -> Result<(), Failure> {
-        let path = format!("/v1/agent/service/deregister/{}", encoded(id));
-        let answer = self.client.ask(Method::PUT, &path, None, self.request_time_max).await?;
-        let is_unknown = answer.status == StatusCode::NOT_FOUND || answer.says("Unknown service");
-        if is_unknown { Ok(()) } else { answer.good().map(|_| ()) }
+    async fn deregister_instance(&self, id: &str) -> Result<(), RegistryError> {
+        let path = format!("/v1/agent/service/deregister/{}", encode_segment(id));
+        let response = self.client.request(Method::PUT, &path, None, self.request_time_max).await?;
+        let is_unknown = response.status == StatusCode::NOT_FOUND || response.is_error_containing("Unknown service");
+        if is_unknown { Ok(()) } else { response.error_for_status().map(|_| ()) }
     }
 }
 
 /// An id as a piece of a path.
-pub(crate) fn encoded(id: &str) -> String {
+pub(crate) fn encode_segment(id: &str) -> String {
     utf8_percent_encode(id, NON_ALPHANUMERIC).to_string()
 }

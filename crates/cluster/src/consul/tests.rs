@@ -4,33 +4,35 @@ use std::time::Duration;
 
 use larder_core::{
     MemberState, Membership, registered_membership_contract,
-    testing::{membership::registered::Cluster, needs::needs},
+    testing::{membership::registered::RegistryFixture, needs::needs},
 };
 
 use super::{
-    fake::{FakeConsul, MayRead},
+    fake::{FakeConsul, ReadPermissions},
     *,
 };
 use crate::{
-    registry::tests::{BootClock, Node, Registrar, SOON, each_scenario, member, refusal, within},
-    testing::{Authority, ConsulServer, Log, Proxy, Server},
+    registry::tests::{
+        BootClock, RegistryServer, TEST_TIMEOUT, TestNode, each_scenario, expect_refusal, member, within,
+    },
+    testing::{ConsulServer, LogCapture, Proxy, Server, TestCa},
 };
 
 /// Short, and still longer than a busy machine stands still.
 const TTL: Duration = Duration::from_secs(2);
 
-impl Registrar for ConsulServer {
+impl RegistryServer for ConsulServer {
     const TTL: Duration = TTL;
 
-    fn join(&self, me: Member, lease_ttl: Duration, by: Option<&str>) -> Arc<dyn Membership> {
-        let config = ConsulConfig { lease_ttl, ..ConsulConfig::new(by.unwrap_or(&self.url())) };
+    fn join(&self, me: Member, lease_ttl: Duration, via: Option<&str>) -> Arc<dyn Membership> {
+        let config = ConsulConfig { lease_ttl, ..ConsulConfig::new(via.unwrap_or(&self.url())) };
         Arc::new(consul(config, me))
     }
 }
 
-impl Cluster for ConsulServer {
+impl RegistryFixture for ConsulServer {
     async fn join(&self, me: Member) -> Result<Arc<dyn Membership>, Error> {
-        Ok(Registrar::join(self, me, TTL, None))
+        Ok(RegistryServer::join(self, me, TTL, None))
     }
 
     fn crash_time_max(&self) -> Duration {
@@ -51,17 +53,17 @@ fn registry(url: &str, token: Option<&str>, me: &Member) -> ConsulRegistry {
 }
 
 /// Asks an agent as an operator does.
-async fn operate(server: &ConsulServer, token: &str, path: &str, body: serde_json::Value) -> serde_json::Value {
+async fn admin_put(server: &ConsulServer, token: &str, path: &str, body: serde_json::Value) -> serde_json::Value {
     let tls = tls_config(false, &TlsFiles::default()).unwrap();
-    let client = Client::new(&server.url(), Some(token), &ConsulScope::default(), tls, SOON).unwrap();
+    let client = ConsulClient::new(&server.url(), Some(token), &ConsulScope::default(), tls, TEST_TIMEOUT).unwrap();
     let done = async {
         loop {
-            let answer = client.ask(Method::PUT, path, Some(body.to_string().into_bytes()), SOON).await;
-            if let Ok(answer) = answer.and_then(Answer::good) {
-                return serde_json::from_slice(&answer.body).unwrap();
+            let response = client.request(Method::PUT, path, Some(body.to_string().into_bytes()), TEST_TIMEOUT).await;
+            if let Ok(response) = response.and_then(ConsulResponse::error_for_status) {
+                return serde_json::from_slice(&response.body).unwrap();
             }
             // There is no leader yet.
-            sleep(SETTLE_PAUSE).await;
+            sleep(SYNC_POLL_INTERVAL).await;
         }
     };
     within(path, done).await
@@ -78,55 +80,55 @@ each_scenario!(ConsulServer, "consul");
 
 /// Nodes by different agents are one cluster; what its agent can't tell the servers any more is out.
 #[tokio::test]
-async fn nodes_by_two_agents_are_one_cluster() {
+async fn nodes_on_different_agents_form_one_cluster() {
     if !needs("consul") {
         return;
     }
     let server = ConsulServer::start();
-    let neighbour = server.start_neighbour();
-    let mut nodes = vec![Node::join(&server, member("a"), None).await];
+    let neighbour = server.start_client_agent();
+    let mut nodes = vec![TestNode::join(&server, member("a"), None).await];
     let url = neighbour.url();
-    nodes.push(Node::join(&server, member("b"), Some(&url)).await);
-    nodes.push(Node::join(&server, member("c"), Some(&url)).await);
+    nodes.push(TestNode::join(&server, member("b"), Some(&url)).await);
+    nodes.push(TestNode::join(&server, member("c"), Some(&url)).await);
     for node in &mut nodes {
-        node.lists("abc").await;
-        node.proves_anew().await;
+        node.wait_for_members("abc").await;
+        node.wait_for_new_proof().await;
     }
-    let twin = Member { incarnation: 9, address: "10.0.9.9:1".into(), ..member("a") };
-    let twin = Registrar::join(&server, twin, TTL, Some(&url));
-    let message = refusal(within("the refusal", twin.announce(MemberState::Serving)).await);
+    let duplicate = Member { incarnation: 9, address: "10.0.9.9:1".into(), ..member("a") };
+    let duplicate = RegistryServer::join(&server, duplicate, TTL, Some(&url));
+    let message = expect_refusal(within("the refusal", duplicate.announce(MemberState::Serving)).await);
     assert!(message.contains("is named \"a\" too"), "{message}");
     drop(nodes.remove(1));
     for node in &mut nodes {
-        node.lists("ac").await;
+        node.wait_for_members("ac").await;
     }
     nodes[1].membership.leave().await;
-    nodes[0].lists("a").await;
+    nodes[0].wait_for_members("a").await;
 }
 
 /// Renewals reach the agent all the while: a check that passes there proves nothing.
 #[tokio::test]
-async fn an_agent_that_lost_its_servers_lets_nobody_prove_anything() {
+async fn no_proof_while_the_agent_cannot_reach_its_servers() {
     if !needs("consul") {
         return;
     }
     let server = ConsulServer::start();
-    let neighbour = server.start_neighbour();
+    let neighbour = server.start_client_agent();
     let url = neighbour.url();
-    let mut node = Node::join(&server, member("a"), Some(&url)).await;
-    node.lists("a").await;
-    node.proves_anew().await;
-    let record = node.record();
+    let mut node = TestNode::join(&server, member("a"), Some(&url)).await;
+    node.wait_for_members("a").await;
+    node.wait_for_new_proof().await;
+    let record = node.record_lists();
     server.pause();
-    node.proves_nothing().await;
+    node.wait_for_proof_expiry().await;
     server.resume();
-    node.proves_anew().await;
+    node.wait_for_new_proof().await;
     drop(node);
     assert_eq!(within("the record", record).await.unwrap().len(), 1, "the last list stood");
 }
 
 #[tokio::test]
-async fn without_a_token_that_may_nothing_is_done() {
+async fn registration_requires_an_authorized_token() {
     if !needs("consul") {
         return;
     }
@@ -137,19 +139,19 @@ async fn without_a_token_that_may_nothing_is_done() {
         ConsulConfig { token, lease_ttl: TTL, ..ConsulConfig::new(server.url()) }
     };
     let good = Arc::new(consul(config(Some(master)), member("a")));
-    let mut node = Node::announce(good, member("a")).await;
-    node.lists("a").await;
-    node.proves_anew().await;
+    let mut node = TestNode::announce(good, member("a")).await;
+    node.wait_for_members("a").await;
+    node.wait_for_new_proof().await;
     for wrong in [None, Some("00000000-0000-0000-0000-000000000001")] {
         let stranger = consul(config(wrong), member("b"));
-        let message = refusal(within("the refusal", stranger.announce(MemberState::Serving)).await);
+        let message = expect_refusal(within("the refusal", stranger.announce(MemberState::Serving)).await);
         assert!(message.contains("403") || message.contains("ermission denied"), "{message}");
     }
 }
 
 /// As after the agent, or the node, stood still for longer than a lease.
 #[tokio::test]
-async fn an_entry_that_ran_out_is_back_once_it_is_registered_again() {
+async fn expired_registration_is_restored_by_registering_again() {
     if !needs("consul") {
         return;
     }
@@ -158,109 +160,112 @@ async fn an_entry_that_ran_out_is_back_once_it_is_registered_again() {
     let config = ConsulConfig { lease_ttl: Duration::from_secs(1), ..ConsulConfig::new(server.url()) };
     let registry = ConsulRegistry::new(config, &ConsulScope::default(), &me).unwrap();
     let register = async || {
-        while !matches!(registry.register(&me, |_| true).await, Ok(Registered::Done)) {
-            sleep(SETTLE_PAUSE).await;
+        while !matches!(registry.register(&me, |_| true).await, Ok(RegisterOutcome::Done)) {
+            sleep(SYNC_POLL_INTERVAL).await;
         }
     };
     within("the first entry", register()).await;
-    let runs_out = async {
+    let expiry = async {
         while !registry.read().await.unwrap().is_empty() {
-            sleep(SETTLE_PAUSE).await;
+            sleep(SYNC_POLL_INTERVAL).await;
         }
     };
-    within("the entry's end", runs_out).await;
+    within("the entry's end", expiry).await;
     within("the entry once more", register()).await;
     assert_eq!(registry.read().await.unwrap().len(), 1);
 }
 
 /// Changes are found by reads then, a second later.
 #[tokio::test]
-async fn hints_that_never_come_cost_a_second() {
+async fn changes_are_detected_without_hints() {
     if !needs("consul") {
         return;
     }
     let server = ConsulServer::start();
-    let mut node = Node::join(&server, member("a"), None).await;
-    node.lists("a").await;
+    let mut node = TestNode::join(&server, member("a"), None).await;
+    node.wait_for_members("a").await;
     let rank = node.list.borrow().rank();
     let registry = registry(&server.url(), None, &member("b"));
     let hint = tokio::spawn(async move {
         // An index that is ahead of Consul's, as after its data was lost: nothing comes of it but the end of the wait.
-        registry.changed(rank + 1_000_000).await
+        registry.wait_for_change(rank + 1_000_000).await
     });
-    let _other = Node::join(&server, member("b"), None).await;
-    node.lists("ab").await;
+    let _other = TestNode::join(&server, member("b"), None).await;
+    node.wait_for_members("ab").await;
     assert_eq!(within("the end of the wait", hint).await.unwrap(), Ok(()));
 }
 
 #[tokio::test]
-async fn a_name_or_a_url_that_can_not_be_is_refused() {
-    for (config, said) in [
+async fn invalid_configuration_is_rejected() {
+    for (config, expected) in [
         (ConsulConfig::new("127.0.0.1:8500"), "such as"),
         (ConsulConfig::new("http://127.0.0.1:8500/v1"), "such as"),
         (ConsulConfig { service: "a/b".into(), ..ConsulConfig::new("http://a:1") }, "letters, digits"),
         (ConsulConfig { token: Some("a\nb".into()), ..ConsulConfig::new("http://a:1") }, "token"),
     ] {
-        let message = refusal(Consul::new(config, member("a"), BootClock, 1).map(|_| ()));
-        assert!(message.contains(said), "{message}");
+        let message = expect_refusal(Consul::new(config, member("a"), BootClock, 1).map(|_| ()));
+        assert!(message.contains(expected), "{message}");
     }
-    let way = Proxy::to("127.0.0.1:9".parse().unwrap()).await;
-    let alone = consul(ConsulConfig { lease_ttl: TTL, ..ConsulConfig::new(way.url()) }, member("a"));
+    let proxy = Proxy::to("127.0.0.1:9".parse().unwrap()).await;
+    let alone = consul(ConsulConfig { lease_ttl: TTL, ..ConsulConfig::new(proxy.url()) }, member("a"));
     assert_eq!(alone.members().borrow().len(), 1, "it needs nobody to be there");
     alone.leave().await;
 }
 
 /// It answers again, but for some leases its servers have not been told that one of the nodes lives.
 #[tokio::test]
-async fn who_lives_stays_though_consul_is_told_late() {
+async fn live_node_stays_listed_while_consul_syncs_late() {
     let consul = FakeConsul::start().await;
     let ttl = Duration::from_secs(1);
     let join = |name: &str| {
         let config = ConsulConfig { lease_ttl: ttl, ..ConsulConfig::new(consul.url()) };
         Arc::new(Consul::new(config, member(name), BootClock, 1).unwrap())
     };
-    let mut nodes = [Node::announce(join("a"), member("a")).await, Node::announce(join("b"), member("b")).await];
+    let mut nodes =
+        [TestNode::announce(join("a"), member("a")).await, TestNode::announce(join("b"), member("b")).await];
     for node in &mut nodes {
-        node.lists("ab").await;
+        node.wait_for_members("ab").await;
     }
-    let record = nodes[0].record();
-    consul.has_leader(false);
-    nodes[0].proves_nothing().await;
+    let record = nodes[0].record_lists();
+    consul.set_has_leader(false);
+    nodes[0].wait_for_proof_expiry().await;
     sleep(ttl).await;
-    consul.is_late_with("b", 4 * ttl);
-    consul.has_leader(true);
+    consul.delay_sync("b", 4 * ttl);
+    consul.set_has_leader(true);
     for node in &nodes {
-        node.proves_anew().await;
+        node.wait_for_new_proof().await;
     }
     drop(nodes);
     assert_eq!(within("the record", record).await.unwrap().len(), 1, "the last list stood");
 }
 
 #[tokio::test]
-async fn a_token_that_may_not_read_all_costs_no_member_and_the_missing_right_is_said() {
-    let log = Log::begin();
+async fn acl_filtering_keeps_members_and_logs_the_missing_permission() {
+    let log = LogCapture::start();
     let consul = FakeConsul::start().await;
     let join = |name: &str| {
         let config = ConsulConfig { lease_ttl: TTL, ..ConsulConfig::new(consul.url()) };
         Arc::new(Consul::new(config, member(name), BootClock, 1).unwrap())
     };
-    let mut node = Node::announce(join("a"), member("a")).await;
-    node.lists("a").await;
-    for (may_read, right) in [(MayRead::NoNodes, "node:read"), (MayRead::NoServices, "service:read")] {
-        consul.may_read(may_read);
-        within("the word in the log", log.says(&format!("needs {right}"))).await;
+    let mut node = TestNode::announce(join("a"), member("a")).await;
+    node.wait_for_members("a").await;
+    for (permissions, permission) in
+        [(ReadPermissions::NoNodes, "node:read"), (ReadPermissions::NoServices, "service:read")]
+    {
+        consul.set_permissions(permissions);
+        within("the word in the log", log.wait_for(&format!("needs {permission}"))).await;
         assert_eq!(node.list.borrow().len(), 1, "the last list stands");
         let newcomer = join("b");
-        let message = refusal(within("the refusal", newcomer.announce(MemberState::Serving)).await);
-        assert!(message.contains(right), "{message}");
-        consul.may_read(MayRead::All);
-        node.proves_anew().await;
+        let message = expect_refusal(within("the refusal", newcomer.announce(MemberState::Serving)).await);
+        assert!(message.contains(permission), "{message}");
+        consul.set_permissions(ReadPermissions::All);
+        node.wait_for_new_proof().await;
     }
 }
 
 /// Earlier versions don't say that they left something out.
 #[tokio::test]
-async fn a_real_agent_hides_what_a_token_may_not_read_and_the_missing_right_is_said() {
+async fn missing_permission_is_detected_with_a_real_agent() {
     if !needs("consul") {
         return;
     }
@@ -268,34 +273,35 @@ async fn a_real_agent_hides_what_a_token_may_not_read_and_the_missing_right_is_s
     let server = ConsulServer::start_with_master(master);
     let token = async |name: &str, rules: &str| {
         let policy = serde_json::json!({ "Name": name, "Rules": rules });
-        let _made = operate(&server, master, "/v1/acl/policy", policy).await;
+        let _made = admin_put(&server, master, "/v1/acl/policy", policy).await;
         let token = serde_json::json!({ "Policies": [{ "Name": name }] });
-        let made = operate(&server, master, "/v1/acl/token", token).await;
-        made["SecretID"].as_str().unwrap().to_owned()
+        let created = admin_put(&server, master, "/v1/acl/token", token).await;
+        created["SecretID"].as_str().unwrap().to_owned()
     };
     let writer = token("writer", "service \"larder\" { policy = \"write\" }").await;
     let reader = token("reader", "node_prefix \"\" { policy = \"read\" }").await;
-    let by =
+    let via =
         |token: &str| ConsulConfig { token: Some(token.to_owned()), lease_ttl: TTL, ..ConsulConfig::new(server.url()) };
-    let message = refusal(within("the refusal", consul(by(&writer), member("b")).announce(MemberState::Serving)).await);
+    let message =
+        expect_refusal(within("the refusal", consul(via(&writer), member("b")).announce(MemberState::Serving)).await);
     assert!(message.contains("needs node:read"), "{message}");
-    let good = Arc::new(consul(by(master), member("a")));
-    let _node = Node::announce(good, member("a")).await;
+    let good = Arc::new(consul(via(master), member("a")));
+    let _node = TestNode::announce(good, member("a")).await;
     let failure = registry(&server.url(), Some(&reader), &member("a")).read().await.unwrap_err();
     assert!(failure.to_string().contains("needs service:read"), "{failure}");
 }
 
 #[tokio::test]
-async fn requests_say_which_datacenter_partition_and_namespace_they_are_for() {
+async fn requests_include_datacenter_partition_and_namespace() {
     let fake = FakeConsul::start().await;
     let config = |url: String| ConsulConfig { lease_ttl: TTL, ..ConsulConfig::new(url) };
     let scope =
         ConsulScope { datacenter: Some("dc2".into()), partition: Some("shops".into()), namespace: Some("a b".into()) };
     let membership = Consul::in_scope(config(fake.url()), &scope, member("a"), BootClock, 1).unwrap();
-    let node = Node::announce(Arc::new(membership), member("a")).await;
+    let node = TestNode::announce(Arc::new(membership), member("a")).await;
     node.membership.leave().await;
-    let asked = fake.asked();
-    assert!(asked.iter().all(|asked| asked.ends_with("dc=dc2&partition=shops&ns=a%20b")), "{asked:?}");
+    let requests = fake.requests();
+    assert!(requests.iter().all(|requests| requests.ends_with("dc=dc2&partition=shops&ns=a%20b")), "{requests:?}");
 
     if !needs("consul") {
         return;
@@ -303,18 +309,18 @@ async fn requests_say_which_datacenter_partition_and_namespace_they_are_for() {
     let server = ConsulServer::start();
     let here = ConsulScope { datacenter: Some("dc1".into()), ..ConsulScope::default() };
     let membership = Consul::in_scope(config(server.url()), &here, member("a"), BootClock, 1).unwrap();
-    let _node = Node::announce(Arc::new(membership), member("a")).await;
+    let _node = TestNode::announce(Arc::new(membership), member("a")).await;
     let nowhere = Consul::in_scope(config(server.url()), &scope, member("b"), BootClock, 1).unwrap();
-    let message = refusal(within("the refusal", nowhere.announce(MemberState::Serving)).await);
+    let message = expect_refusal(within("the refusal", nowhere.announce(MemberState::Serving)).await);
     assert!(message.contains("Enterprise"), "{message}");
 }
 
 #[tokio::test]
-async fn by_tls_both_ends_prove_who_they_are() {
+async fn mutual_tls_authenticates_both_ends() {
     if !needs("consul") {
         return;
     }
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let server = ConsulServer::start_secured(|address| {
         let [cert, key] = authority.issue(&address.ip().to_string());
         [cert, key, authority.ca()]
@@ -322,14 +328,14 @@ async fn by_tls_both_ends_prove_who_they_are() {
     let [cert, key] = authority.issue("client");
     let tls = TlsFiles { ca: Some(authority.ca()), cert: Some(cert), key: Some(key) };
     let config = |tls: &TlsFiles| ConsulConfig { tls: tls.clone(), lease_ttl: TTL, ..ConsulConfig::new(server.url()) };
-    let mut node = Node::announce(Arc::new(consul(config(&tls), member("a"))), member("a")).await;
-    node.lists("a").await;
-    let stranger = Authority::new();
+    let mut node = TestNode::announce(Arc::new(consul(config(&tls), member("a"))), member("a")).await;
+    node.wait_for_members("a").await;
+    let stranger = TestCa::new();
     for wrong in
         [TlsFiles { ca: Some(stranger.ca()), ..tls.clone() }, TlsFiles { cert: None, key: None, ..tls.clone() }]
     {
         let registry = ConsulRegistry::new(config(&wrong), &ConsulScope::default(), &member("b")).unwrap();
         let failure = registry.read().await.unwrap_err();
-        assert!(matches!(failure, Failure::Away(_)), "{failure}");
+        assert!(matches!(failure, RegistryError::Unavailable(_)), "{failure}");
     }
 }

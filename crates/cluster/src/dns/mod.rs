@@ -42,7 +42,7 @@ use tokio::{
 mod tests;
 
 /// How long one answer may take before the question is asked again.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
+const QUERY_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// How often a question is asked in all.
 const ATTEMPTS_MAX: usize = 2;
@@ -51,10 +51,10 @@ const ATTEMPTS_MAX: usize = 2;
 const TCP_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How long TCP is left alone after UDP had an answer and TCP had none.
-const TCP_PAUSE: Duration = Duration::from_secs(600);
+const PROTOCOL_STICKY_TIME: Duration = Duration::from_secs(600);
 
 /// How long a node that starts waits for the first answer.
-const FIRST_ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
+const FIRST_LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A name to look the members up under.
 ///
@@ -114,8 +114,8 @@ impl fmt::Display for DnsName {
 }
 
 fn is_host(text: &str) -> bool {
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    (1..=253).contains(&text.len()) && text.bytes().all(fits)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=253).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 /// What a [`Dns`] looks up, and how.
@@ -160,24 +160,24 @@ impl DnsConfig {
 /// # Ok(()) }
 /// ```
 pub struct Dns {
-    lookup: Arc<Lookup>,
+    lookup: Arc<MemberResolver>,
     /// Ended when the membership is dropped.
     _tasks: JoinSet<()>,
 }
 
-struct Lookup {
+struct MemberResolver {
     name: DnsName,
-    by_tcp: TokioResolver,
-    by_udp: TokioResolver,
+    tcp_resolver: TokioResolver,
+    udp_resolver: TokioResolver,
     /// When there was an answer over TCP last.
-    answered_by_tcp: Mutex<Option<Instant>>,
+    last_tcp_response: Mutex<Option<Instant>>,
     /// When TCP is tried again, if it is left alone.
-    tcp_rests_until: Mutex<Option<Instant>>,
+    retry_tcp_at: Mutex<Option<Instant>>,
     members: watch::Sender<Members>,
     /// This node's name, if the list has to have it.
-    me: Option<String>,
+    local_name: Option<String>,
     /// Whether this node was missing from the last answer.
-    misses_me: AtomicBool,
+    is_self_missing: AtomicBool,
 }
 
 impl Dns {
@@ -188,7 +188,7 @@ impl Dns {
     ///
     /// [`ErrorKind::Invalid`] if the system's name servers can't be found out.
     pub async fn start(config: DnsConfig) -> Result<Self, Error> {
-        Self::begin(config, None).await
+        Self::spawn(config, None).await
     }
 
     /// The same for the node of this name, which is the address that the zone has to have for it. It is logged when an answer lacks it:
@@ -198,10 +198,10 @@ impl Dns {
     ///
     /// As [`start`](Self::start).
     pub async fn start_as(config: DnsConfig, me: impl Into<String>) -> Result<Self, Error> {
-        Self::begin(config, Some(me.into())).await
+        Self::spawn(config, Some(me.into())).await
     }
 
-    async fn begin(config: DnsConfig, me: Option<String>) -> Result<Self, Error> {
+    async fn spawn(config: DnsConfig, me: Option<String>) -> Result<Self, Error> {
         let DnsConfig { name, every, server } = config;
         let no_resolver = |error: NetError| {
             Error::new(
@@ -209,29 +209,29 @@ impl Dns {
                 format!("the name servers can't be found out: {error}; check /etc/resolv.conf"),
             )
         };
-        let [by_tcp, by_udp] = resolvers(server).map_err(no_resolver)?;
-        let lookup = Arc::new(Lookup {
+        let [tcp_resolver, udp_resolver] = build_resolvers(server).map_err(no_resolver)?;
+        let lookup = Arc::new(MemberResolver {
             name,
-            by_tcp,
-            by_udp,
-            answered_by_tcp: Mutex::default(),
-            tcp_rests_until: Mutex::default(),
+            tcp_resolver,
+            udp_resolver,
+            last_tcp_response: Mutex::default(),
+            retry_tcp_at: Mutex::default(),
             members: watch::Sender::new(Members::default()),
-            me,
-            misses_me: AtomicBool::new(false),
+            local_name: me,
+            is_self_missing: AtomicBool::new(false),
         });
-        let first = timeout(FIRST_ANSWER_TIME_MAX, lookup.look()).await;
+        let first = timeout(FIRST_LOOKUP_TIME_MAX, lookup.refresh()).await;
         if first.is_err() || lookup.members.borrow().is_empty() {
             tracing::warn!(name = %lookup.name, "no members are found yet; this node has no part in the cluster until they are");
         }
         let mut tasks = JoinSet::new();
-        tasks.spawn(go_on(lookup.clone(), every));
+        tasks.spawn(refresh_periodically(lookup.clone(), every));
         Ok(Self { lookup, _tasks: tasks })
     }
 }
 
 /// Resolvers that ask these name servers, or the system's, over TCP and over UDP.
-fn resolvers(server: Option<SocketAddr>) -> Result<[TokioResolver; 2], NetError> {
+fn build_resolvers(server: Option<SocketAddr>) -> Result<[TokioResolver; 2], NetError> {
     let (config, mut options) = match server {
         None => read_system_conf()?,
         Some(server) => {
@@ -244,7 +244,7 @@ fn resolvers(server: Option<SocketAddr>) -> Result<[TokioResolver; 2], NetError>
             (ResolverConfig::from_parts(None, Vec::new(), vec![server]), ResolverOpts::default())
         }
     };
-    options.timeout = ANSWER_TIME_MAX;
+    options.timeout = QUERY_TIME_MAX;
     options.attempts = ATTEMPTS_MAX;
     // How long an answer counts is said by the configuration.
     options.cache_size = 0;
@@ -262,14 +262,14 @@ fn resolvers(server: Option<SocketAddr>) -> Result<[TokioResolver; 2], NetError>
     Ok([build(ResolverConfig::from_parts(domain, search, servers))?, build(config)?])
 }
 
-async fn go_on(lookup: Arc<Lookup>, every: Duration) {
-    let mut times = interval(every);
-    times.set_missed_tick_behavior(MissedTickBehavior::Delay);
+async fn refresh_periodically(lookup: Arc<MemberResolver>, every: Duration) {
+    let mut ticker = interval(every);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The first one comes at once, and was made before.
-    times.tick().await;
+    ticker.tick().await;
     loop {
-        times.tick().await;
-        lookup.look().await;
+        ticker.tick().await;
+        lookup.refresh().await;
     }
 }
 
@@ -281,13 +281,13 @@ impl Membership for Dns {
     fn look(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             // Whoever asked goes on with the list that there is.
-            let _in_time = timeout(LOOK_TIME_MAX, self.lookup.look()).await;
+            let _in_time = timeout(LOOK_TIME_MAX, self.lookup.refresh()).await;
         })
     }
 }
 
-impl Lookup {
-    async fn look(&self) {
+impl MemberResolver {
+    async fn refresh(&self) {
         let name = &self.name;
         let addresses = match self.addresses().await {
             Ok(addresses) if addresses.is_empty() => {
@@ -296,14 +296,14 @@ impl Lookup {
             Ok(addresses) => addresses,
             Err(error) => return tracing::warn!(%name, %error, "the name can't be looked up; the list stays as it is"),
         };
-        self.note_own(&addresses);
+        self.log_own_presence(&addresses);
         let members = addresses.into_iter().map(|address| Member::new(address.as_str(), address.as_str()));
         match Members::new(members) {
             Ok(members) => {
-                self.members.send_if_modified(|present| {
-                    let is_change = *present != members;
-                    *present = members;
-                    is_change
+                self.members.send_if_modified(|current| {
+                    let has_changed = *current != members;
+                    *current = members;
+                    has_changed
                 });
             }
             Err(error) => {
@@ -313,10 +313,10 @@ impl Lookup {
     }
 
     /// Says so when this node is missing from what the name has, and when it is there again.
-    fn note_own(&self, addresses: &BTreeSet<String>) {
-        let Some(me) = &self.me else { return };
+    fn log_own_presence(&self, addresses: &BTreeSet<String>) {
+        let Some(me) = &self.local_name else { return };
         let is_missing = !addresses.contains(me);
-        let was_missing = self.misses_me.swap(is_missing, Ordering::Relaxed);
+        let was_missing = self.is_self_missing.swap(is_missing, Ordering::Relaxed);
         let (name, len) = (&self.name, addresses.len());
         if is_missing && !was_missing {
             tracing::warn!(
@@ -330,49 +330,49 @@ impl Lookup {
     }
 
     /// Asks over TCP, and over UDP if that fails and has for long.
-    async fn ask(&self, name: &str, kind: RecordType) -> Result<hickory_resolver::lookup::Lookup, NetError> {
-        if self.answered_by_tcp.lock().is_some_and(|answered| answered.elapsed() < TCP_PAUSE) {
+    async fn query(&self, name: &str, kind: RecordType) -> Result<hickory_resolver::lookup::Lookup, NetError> {
+        if self.last_tcp_response.lock().is_some_and(|answered| answered.elapsed() < PROTOCOL_STICKY_TIME) {
             // A cut answer over UDP would throw members out that are alive; without an answer the list stays as it is.
-            let answer = self.by_tcp.lookup(name, kind).await;
-            if answer.as_ref().map_or_else(NetError::is_no_records_found, |_| true) {
-                *self.answered_by_tcp.lock() = Some(Instant::now());
+            let response = self.tcp_resolver.lookup(name, kind).await;
+            if response.as_ref().map_or_else(NetError::is_no_records_found, |_| true) {
+                *self.last_tcp_response.lock() = Some(Instant::now());
             }
-            return answer;
+            return response;
         }
-        let rests = self.tcp_rests_until.lock().is_some_and(|until| Instant::now() < until);
-        if !rests && let Ok(answer) = timeout(TCP_TIME_MAX, self.by_tcp.lookup(name, kind)).await {
-            match answer {
+        let skip_tcp = self.retry_tcp_at.lock().is_some_and(|until| Instant::now() < until);
+        if !skip_tcp && let Ok(response) = timeout(TCP_TIME_MAX, self.tcp_resolver.lookup(name, kind)).await {
+            match response {
                 Err(error) if !error.is_no_records_found() => {}
-                answer => {
-                    *self.answered_by_tcp.lock() = Some(Instant::now());
-                    return answer;
+                response => {
+                    *self.last_tcp_response.lock() = Some(Instant::now());
+                    return response;
                 }
             }
         }
-        let answer = self.by_udp.lookup(name, kind).await;
-        if !rests && answer.is_ok() {
-            *self.tcp_rests_until.lock() = Some(Instant::now() + TCP_PAUSE);
+        let response = self.udp_resolver.lookup(name, kind).await;
+        if !skip_tcp && response.is_ok() {
+            *self.retry_tcp_at.lock() = Some(Instant::now() + PROTOCOL_STICKY_TIME);
         }
-        answer
+        response
     }
 
     async fn addresses(&self) -> Result<BTreeSet<String>, NetError> {
         match &self.name {
             DnsName::Addresses { host, port } => {
                 let at_port = |address: std::net::IpAddr| SocketAddr::new(address, *port).to_string();
-                let found = records(self.ask(host, RecordType::A).await, |data| match data {
+                let found = extract_addresses(self.query(host, RecordType::A).await, |data| match data {
                     RData::A(address) => Some(at_port(address.0.into())),
                     _ => None,
                 })?;
                 if !found.is_empty() {
                     return Ok(found);
                 }
-                records(self.ask(host, RecordType::AAAA).await, |data| match data {
+                extract_addresses(self.query(host, RecordType::AAAA).await, |data| match data {
                     RData::AAAA(address) => Some(at_port(address.0.into())),
                     _ => None,
                 })
             }
-            DnsName::Services(name) => records(self.ask(name, RecordType::SRV).await, |data| match data {
+            DnsName::Services(name) => extract_addresses(self.query(name, RecordType::SRV).await, |data| match data {
                 // A target that is the root says that there is no such service (RFC 2782).
                 RData::SRV(service) if !service.target.is_root() => {
                     let target = service.target.to_utf8();
@@ -385,12 +385,12 @@ impl Lookup {
 }
 
 /// What an answer has. One that there is no such record has nothing, which is no failure.
-fn records(
-    answer: Result<hickory_resolver::lookup::Lookup, NetError>,
+fn extract_addresses(
+    response: Result<hickory_resolver::lookup::Lookup, NetError>,
     read: impl Fn(&RData) -> Option<String>,
 ) -> Result<BTreeSet<String>, NetError> {
-    match answer {
-        Ok(answer) => Ok(answer.answers().iter().filter_map(|record| read(&record.data)).collect()),
+    match response {
+        Ok(response) => Ok(response.answers().iter().filter_map(|record| read(&record.data)).collect()),
         Err(error) if error.is_no_records_found() => Ok(BTreeSet::new()),
         Err(error) => Err(error),
     }

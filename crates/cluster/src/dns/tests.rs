@@ -14,38 +14,38 @@ use tokio::{
 };
 
 use super::*;
-use crate::testing::Log;
+use crate::testing::LogCapture;
 
 /// How long an answer may take to show on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a name server says to a question.
 #[derive(Clone)]
-enum Says {
+enum ScriptedReply {
     Records(Vec<RData>),
     Code(ResponseCode),
-    Nothing,
+    NoReply,
     Garbage,
 }
 
 /// A name server, which knows what a test has told it. Of everything else it says that there is no such name.
 #[derive(Clone)]
-struct NameServer {
+struct FakeNameServer {
     address: SocketAddr,
-    answers: Arc<Mutex<HashMap<RecordType, Says>>>,
-    asked: watch::Sender<u64>,
+    replies: Arc<Mutex<HashMap<RecordType, ScriptedReply>>>,
+    query_count: watch::Sender<u64>,
     /// Whether this name server hangs up on clients that ask over TCP.
-    hangs_up: Arc<AtomicBool>,
+    closes_tcp: Arc<AtomicBool>,
 }
 
-impl NameServer {
+impl FakeNameServer {
     async fn start() -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let server = Self {
             address: socket.local_addr().unwrap(),
-            answers: Arc::default(),
-            asked: watch::Sender::new(0),
-            hangs_up: Arc::default(),
+            replies: Arc::default(),
+            query_count: watch::Sender::new(0),
+            closes_tcp: Arc::default(),
         };
         tokio::spawn(server.clone().serve(socket));
         server
@@ -55,41 +55,44 @@ impl NameServer {
         let mut bytes = [0; 4096];
         loop {
             let (len, from) = socket.recv_from(&mut bytes).await.unwrap();
-            let question = Message::from_bytes(&bytes[..len]).unwrap();
-            let answer = self.answer(&question).map(|answer| cut(&question, answer));
-            self.asked.send_modify(|asked| *asked += 1);
-            if let Some(answer) = answer {
-                socket.send_to(&answer, from).await.unwrap();
+            let request = Message::from_bytes(&bytes[..len]).unwrap();
+            let response = self.respond(&request).map(|response| truncate_like_consul(&request, response));
+            self.query_count.send_modify(|queries| *queries += 1);
+            if let Some(response) = response {
+                socket.send_to(&response, from).await.unwrap();
             }
         }
     }
 
-    fn answer(&self, question: &Message) -> Option<Vec<u8>> {
-        let query = question.queries[0].clone();
-        let mut answer = Message::response(question.metadata.id, question.metadata.op_code);
-        answer.add_query(query.clone());
-        match self.answers.lock().get(&query.query_type()).cloned() {
-            Some(Says::Records(records)) => {
-                answer.add_answers(records.into_iter().map(|data| {
+    fn respond(&self, request: &Message) -> Option<Vec<u8>> {
+        let query = request.queries[0].clone();
+        let mut response = Message::response(request.metadata.id, request.metadata.op_code);
+        response.add_query(query.clone());
+        match self.replies.lock().get(&query.query_type()).cloned() {
+            Some(ScriptedReply::Records(records)) => {
+                response.add_answers(records.into_iter().map(|data| {
                     let mut record = Record::from_rdata(query.name().clone(), 60, data);
                     record.dns_class = DNSClass::IN;
                     record
                 }));
             }
-            Some(Says::Code(code)) => answer.metadata.response_code = code,
-            Some(Says::Nothing) => return None,
-            Some(Says::Garbage) => return Some(vec![7; 40]),
-            None => answer.metadata.response_code = ResponseCode::NXDomain,
+            Some(ScriptedReply::Code(code)) => response.metadata.response_code = code,
+            Some(ScriptedReply::NoReply) => return None,
+            Some(ScriptedReply::Garbage) => return Some(vec![7; 40]),
+            None => response.metadata.response_code = ResponseCode::NXDomain,
         }
-        Some(answer.to_bytes().unwrap())
+        Some(response.to_bytes().unwrap())
     }
 
-    fn says(&self, kind: RecordType, says: Says) {
-        self.answers.lock().insert(kind, says);
+    fn set_reply(&self, kind: RecordType, reply: ScriptedReply) {
+        self.replies.lock().insert(kind, reply);
     }
 
-    fn addresses(&self, last: &[u8]) {
-        self.says(RecordType::A, Says::Records(last.iter().map(|last| RData::A(A::new(10, 0, 0, *last))).collect()));
+    fn set_addresses(&self, last: &[u8]) {
+        self.set_reply(
+            RecordType::A,
+            ScriptedReply::Records(last.iter().map(|last| RData::A(A::new(10, 0, 0, *last))).collect()),
+        );
     }
 
     /// Answers over TCP too.
@@ -103,13 +106,13 @@ impl NameServer {
                     while let Ok(len) = stream.read_u16().await {
                         let mut bytes = vec![0; len.into()];
                         stream.read_exact(&mut bytes).await.unwrap();
-                        server.asked.send_modify(|asked| *asked += 1);
-                        if server.hangs_up.load(Ordering::Relaxed) {
+                        server.query_count.send_modify(|queries| *queries += 1);
+                        if server.closes_tcp.load(Ordering::Relaxed) {
                             return;
                         }
-                        let answer = server.answer(&Message::from_bytes(&bytes).unwrap()).unwrap();
-                        stream.write_u16(answer.len().try_into().unwrap()).await.unwrap();
-                        stream.write_all(&answer).await.unwrap();
+                        let response = server.respond(&Message::from_bytes(&bytes).unwrap()).unwrap();
+                        stream.write_u16(response.len().try_into().unwrap()).await.unwrap();
+                        stream.write_all(&response).await.unwrap();
                     }
                 });
             }
@@ -117,26 +120,26 @@ impl NameServer {
         self
     }
 
-    async fn look_up(&self, name: &str) -> Dns {
+    async fn start_membership(&self, name: &str) -> Dns {
         let name = name.parse().unwrap();
         let every = Duration::from_millis(20);
         Dns::start(DnsConfig { every, server: Some(self.address), ..DnsConfig::new(name) }).await.unwrap()
     }
 
     /// Waits until it has been asked anew.
-    async fn is_asked(&self) {
-        let mut asked = self.asked.subscribe();
-        let enough = *asked.borrow_and_update() + 2;
-        timeout(PATIENCE, asked.wait_for(|asked| *asked >= enough)).await.expect("it is asked").unwrap();
+    async fn wait_for_queries(&self) {
+        let mut queries = self.query_count.subscribe();
+        let target = *queries.borrow_and_update() + 2;
+        timeout(TEST_TIMEOUT, queries.wait_for(|queries| *queries >= target)).await.expect("it is asked").unwrap();
     }
 }
 
 /// What Consul sends over UDP of an answer: what fits, and three records at most to those who don't say what fits; and never that it is
 /// cut.
-fn cut(question: &Message, answer: Vec<u8>) -> Vec<u8> {
-    let len_max = question.edns.as_ref().map_or(512, |edns| usize::from(edns.max_payload()));
-    let Ok(mut message) = Message::from_bytes(&answer) else { return answer };
-    if question.edns.is_none() {
+fn truncate_like_consul(request: &Message, response: Vec<u8>) -> Vec<u8> {
+    let len_max = request.edns.as_ref().map_or(512, |edns| usize::from(edns.max_payload()));
+    let Ok(mut message) = Message::from_bytes(&response) else { return response };
+    if request.edns.is_none() {
         message.answers.truncate(3);
     }
     while message.to_bytes().unwrap().len() > len_max {
@@ -149,131 +152,131 @@ fn list(dns: &Dns) -> Vec<String> {
     dns.members().borrow().iter().map(|member| member.address.to_string()).collect()
 }
 
-async fn becomes(dns: &Dns, expected: &[&str]) {
+async fn wait_for_members(dns: &Dns, expected: &[&str]) {
     let mut members = dns.members();
     let same = |members: &Members| members.iter().map(|member| &*member.address).eq(expected.iter().copied());
-    let arrived = timeout(PATIENCE, members.wait_for(same)).await.is_ok();
+    let arrived = timeout(TEST_TIMEOUT, members.wait_for(same)).await.is_ok();
     assert!(arrived, "{expected:?} awaited, but {:?}", list(dns));
 }
 
 #[tokio::test]
-async fn members_are_the_addresses_of_a_name_and_are_named_by_them() {
-    let server = NameServer::start().await;
-    server.addresses(&[2, 1]);
-    let dns = server.look_up("larder.test:5274").await;
+async fn each_address_becomes_a_member_named_after_it() {
+    let server = FakeNameServer::start().await;
+    server.set_addresses(&[2, 1]);
+    let dns = server.start_membership("larder.test:5274").await;
     let members = dns.members().borrow().clone();
     let named = [Member::new("10.0.0.1:5274", "10.0.0.1:5274"), Member::new("10.0.0.2:5274", "10.0.0.2:5274")];
     assert_eq!(members, Members::new(named).unwrap());
-    server.addresses(&[3, 1, 2]);
-    becomes(&dns, &["10.0.0.1:5274", "10.0.0.2:5274", "10.0.0.3:5274"]).await;
-    server.addresses(&[3]);
-    becomes(&dns, &["10.0.0.3:5274"]).await;
+    server.set_addresses(&[3, 1, 2]);
+    wait_for_members(&dns, &["10.0.0.1:5274", "10.0.0.2:5274", "10.0.0.3:5274"]).await;
+    server.set_addresses(&[3]);
+    wait_for_members(&dns, &["10.0.0.3:5274"]).await;
 }
 
 #[tokio::test]
-async fn where_there_is_no_ipv4_address_those_of_ipv6_count() {
-    let server = NameServer::start().await;
-    server.says(RecordType::A, Says::Records(Vec::new()));
+async fn ipv6_is_used_only_without_ipv4_records() {
+    let server = FakeNameServer::start().await;
+    server.set_reply(RecordType::A, ScriptedReply::Records(Vec::new()));
     let address = RData::AAAA(AAAA::new(0xfd00, 0, 0, 0, 0, 0, 0, 1));
-    server.says(RecordType::AAAA, Says::Records(vec![address]));
-    let dns = server.look_up("larder.test:5274").await;
-    becomes(&dns, &["[fd00::1]:5274"]).await;
+    server.set_reply(RecordType::AAAA, ScriptedReply::Records(vec![address]));
+    let dns = server.start_membership("larder.test:5274").await;
+    wait_for_members(&dns, &["[fd00::1]:5274"]).await;
     // A node with both is one member.
-    server.addresses(&[1]);
-    becomes(&dns, &["10.0.0.1:5274"]).await;
+    server.set_addresses(&[1]);
+    wait_for_members(&dns, &["10.0.0.1:5274"]).await;
     // A failure is no word that there is none.
-    server.says(RecordType::A, Says::Code(ResponseCode::ServFail));
-    server.is_asked().await;
+    server.set_reply(RecordType::A, ScriptedReply::Code(ResponseCode::ServFail));
+    server.wait_for_queries().await;
     assert_eq!(list(&dns), ["10.0.0.1:5274"]);
 }
 
 #[tokio::test]
-async fn members_are_the_targets_of_a_service_each_at_its_port() {
-    let server = NameServer::start().await;
+async fn srv_targets_become_members_with_their_own_ports() {
+    let server = FakeNameServer::start().await;
     let service = |host: &str, port| RData::SRV(SRV::new(1, 2, port, Name::from_ascii(host).unwrap()));
-    server.says(RecordType::SRV, Says::Records(vec![service("b.test.", 2), service("a.test.", 1)]));
-    let dns = server.look_up("_larder._tcp.test").await;
-    becomes(&dns, &["a.test:1", "b.test:2"]).await;
+    server.set_reply(RecordType::SRV, ScriptedReply::Records(vec![service("b.test.", 2), service("a.test.", 1)]));
+    let dns = server.start_membership("_larder._tcp.test").await;
+    wait_for_members(&dns, &["a.test:1", "b.test:2"]).await;
     // RFC 2782: the service is decidedly not available, which is an empty answer.
-    server.says(RecordType::SRV, Says::Records(vec![service(".", 0)]));
-    server.is_asked().await;
+    server.set_reply(RecordType::SRV, ScriptedReply::Records(vec![service(".", 0)]));
+    server.wait_for_queries().await;
     assert_eq!(list(&dns), ["a.test:1", "b.test:2"]);
 }
 
 #[tokio::test]
-async fn an_answer_that_is_empty_or_fails_or_does_not_come_changes_nothing() {
-    let server = NameServer::start().await;
-    server.addresses(&[1, 2]);
-    let dns = server.look_up("larder.test:5274").await;
+async fn empty_failed_or_missing_response_keeps_the_list() {
+    let server = FakeNameServer::start().await;
+    server.set_addresses(&[1, 2]);
+    let dns = server.start_membership("larder.test:5274").await;
     let mut members = dns.members();
     members.mark_unchanged();
-    for says in [
-        Says::Records(Vec::new()),
-        Says::Code(ResponseCode::NXDomain),
-        Says::Code(ResponseCode::ServFail),
-        Says::Code(ResponseCode::Refused),
-        Says::Garbage,
-        Says::Nothing,
+    for reply in [
+        ScriptedReply::Records(Vec::new()),
+        ScriptedReply::Code(ResponseCode::NXDomain),
+        ScriptedReply::Code(ResponseCode::ServFail),
+        ScriptedReply::Code(ResponseCode::Refused),
+        ScriptedReply::Garbage,
+        ScriptedReply::NoReply,
     ] {
-        server.says(RecordType::A, says);
-        server.is_asked().await;
+        server.set_reply(RecordType::A, reply);
+        server.wait_for_queries().await;
         assert!(!members.has_changed().unwrap(), "now it is {:?}", list(&dns));
     }
-    server.addresses(&[1, 2, 3]);
-    becomes(&dns, &["10.0.0.1:5274", "10.0.0.2:5274", "10.0.0.3:5274"]).await;
+    server.set_addresses(&[1, 2, 3]);
+    wait_for_members(&dns, &["10.0.0.1:5274", "10.0.0.2:5274", "10.0.0.3:5274"]).await;
 }
 
 #[tokio::test]
-async fn the_same_answer_in_another_order_wakes_nobody() {
-    let server = NameServer::start().await;
-    server.addresses(&[1, 2, 3]);
-    let dns = server.look_up("larder.test:5274").await;
+async fn reordered_records_do_not_notify_watchers() {
+    let server = FakeNameServer::start().await;
+    server.set_addresses(&[1, 2, 3]);
+    let dns = server.start_membership("larder.test:5274").await;
     let mut members = dns.members();
     members.mark_unchanged();
     for order in [[3, 2, 1], [2, 1, 3]] {
-        server.addresses(&order);
-        server.is_asked().await;
+        server.set_addresses(&order);
+        server.wait_for_queries().await;
         assert!(!members.has_changed().unwrap());
     }
 }
 
 #[tokio::test]
-async fn a_look_asks_at_once_and_ends_in_time() {
-    let server = NameServer::start().await;
-    server.addresses(&[1]);
+async fn refresh_queries_immediately_and_has_a_timeout() {
+    let server = FakeNameServer::start().await;
+    server.set_addresses(&[1]);
     let name = "larder.test:5274".parse().unwrap();
     let every = Duration::from_secs(3_600);
     let dns = Dns::start(DnsConfig { every, server: Some(server.address), ..DnsConfig::new(name) }).await.unwrap();
-    server.addresses(&[1, 2]);
+    server.set_addresses(&[1, 2]);
     dns.look().await;
-    becomes(&dns, &["10.0.0.1:5274", "10.0.0.2:5274"]).await;
-    server.says(RecordType::A, Says::Nothing);
-    timeout(PATIENCE, dns.look()).await.unwrap();
+    wait_for_members(&dns, &["10.0.0.1:5274", "10.0.0.2:5274"]).await;
+    server.set_reply(RecordType::A, ScriptedReply::NoReply);
+    timeout(TEST_TIMEOUT, dns.look()).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_node_starts_without_members_where_no_answer_comes_and_finds_them_later() {
-    let server = NameServer::start().await;
-    server.says(RecordType::A, Says::Code(ResponseCode::ServFail));
-    let dns = server.look_up("larder.test:5274").await;
+async fn node_starts_despite_dns_failure_and_finds_members_later() {
+    let server = FakeNameServer::start().await;
+    server.set_reply(RecordType::A, ScriptedReply::Code(ResponseCode::ServFail));
+    let dns = server.start_membership("larder.test:5274").await;
     assert_eq!(list(&dns), [""; 0]);
-    server.addresses(&[1]);
-    becomes(&dns, &["10.0.0.1:5274"]).await;
+    server.set_addresses(&[1]);
+    wait_for_members(&dns, &["10.0.0.1:5274"]).await;
 }
 
 #[tokio::test]
-async fn a_dropped_membership_asks_no_more() {
-    let server = NameServer::start().await;
-    server.addresses(&[1]);
-    let dns = server.look_up("larder.test:5274").await;
+async fn dropping_the_membership_stops_lookups() {
+    let server = FakeNameServer::start().await;
+    server.set_addresses(&[1]);
+    let dns = server.start_membership("larder.test:5274").await;
     let mut members = dns.members();
     drop(dns);
-    let ended = timeout(PATIENCE, async { while members.changed().await.is_ok() {} });
+    let ended = timeout(TEST_TIMEOUT, async { while members.changed().await.is_ok() {} });
     assert!(ended.await.is_ok(), "it still looks names up");
 }
 
 #[test]
-fn what_is_no_name_is_refused() {
+fn invalid_dns_name_is_rejected() {
     for text in ["", "larder", "larder:", "larder:0", "larder:x", ":5274", "_larder._tcp.x:y", "a b:1", "[::1]:1"] {
         let error = text.parse::<DnsName>().unwrap_err();
         assert!(error.is_invalid() && error.message().contains("HOST:PORT"), "{text}: {error}");
@@ -284,44 +287,47 @@ fn what_is_no_name_is_refused() {
 }
 
 #[tokio::test]
-async fn answers_that_are_too_long_for_udp_are_whole() {
-    let server = NameServer::start().await.with_tcp().await;
-    server.addresses(&(0..200).collect::<Vec<_>>());
-    let dns = server.look_up("larder.test:5274").await;
+async fn response_too_long_for_udp_arrives_complete_over_tcp() {
+    let server = FakeNameServer::start().await.with_tcp().await;
+    server.set_addresses(&(0..200).collect::<Vec<_>>());
+    let dns = server.start_membership("larder.test:5274").await;
     assert_eq!(list(&dns).len(), 200);
 }
 
 #[tokio::test]
-async fn once_tcp_has_answered_a_cut_answer_over_udp_throws_nobody_out() {
-    let server = NameServer::start().await.with_tcp().await;
-    server.addresses(&(0..200).collect::<Vec<_>>());
-    let dns = server.look_up("larder.test:5274").await;
+async fn no_fallback_to_udp_after_tcp_has_worked() {
+    let server = FakeNameServer::start().await.with_tcp().await;
+    server.set_addresses(&(0..200).collect::<Vec<_>>());
+    let dns = server.start_membership("larder.test:5274").await;
     let mut members = dns.members();
     members.mark_unchanged();
-    server.hangs_up.store(true, Ordering::Relaxed);
+    server.closes_tcp.store(true, Ordering::Relaxed);
     for _ in 0..3 {
-        server.is_asked().await;
+        server.wait_for_queries().await;
     }
     assert!(!members.has_changed().unwrap(), "now there are {}", list(&dns).len());
-    server.hangs_up.store(false, Ordering::Relaxed);
-    server.addresses(&[1]);
-    becomes(&dns, &["10.0.0.1:5274"]).await;
+    server.closes_tcp.store(false, Ordering::Relaxed);
+    server.set_addresses(&[1]);
+    wait_for_members(&dns, &["10.0.0.1:5274"]).await;
 }
 
 #[tokio::test]
-async fn where_there_is_only_udp_answers_may_be_longer_than_they_once_were() {
-    let server = NameServer::start().await;
-    server.addresses(&(0..40).collect::<Vec<_>>());
-    let dns = server.look_up("larder.test:5274").await;
+async fn udp_uses_edns_for_responses_over_512_bytes() {
+    let server = FakeNameServer::start().await;
+    server.set_addresses(&(0..40).collect::<Vec<_>>());
+    let dns = server.start_membership("larder.test:5274").await;
     assert_eq!(list(&dns).len(), 40);
-    assert!(resolvers(None).unwrap().iter().all(|resolver| resolver.options().edns0), "the system's are asked so too");
+    assert!(
+        build_resolvers(None).unwrap().iter().all(|resolver| resolver.options().edns0),
+        "the system's are asked so too"
+    );
 }
 
 #[tokio::test]
-async fn a_node_that_the_name_does_not_have_is_told_so_once() {
-    let log = Log::begin();
-    let server = NameServer::start().await;
-    server.addresses(&[1, 2]);
+async fn node_missing_from_dns_logs_one_warning() {
+    let log = LogCapture::start();
+    let server = FakeNameServer::start().await;
+    server.set_addresses(&[1, 2]);
     let config = DnsConfig {
         every: Duration::from_millis(20),
         server: Some(server.address),
@@ -329,8 +335,8 @@ async fn a_node_that_the_name_does_not_have_is_told_so_once() {
     };
     let dns = Dns::start_as(config, "10.0.0.3:5274").await.unwrap();
     assert_eq!(log.count("but not this node"), 1);
-    server.is_asked().await;
-    server.addresses(&[1, 2, 3]);
-    becomes(&dns, &["10.0.0.1:5274", "10.0.0.2:5274", "10.0.0.3:5274"]).await;
+    server.wait_for_queries().await;
+    server.set_addresses(&[1, 2, 3]);
+    wait_for_members(&dns, &["10.0.0.1:5274", "10.0.0.2:5274", "10.0.0.3:5274"]).await;
     assert_eq!((log.count("but not this node"), log.count("has this node")), (1, 1));
 }

@@ -1,4 +1,4 @@
-//! [`Client`]: calls etcd, at whichever of its endpoints answers.
+//! [`EtcdClient`]: calls etcd, at whichever of its endpoints answers.
 
 use std::{
     error::Error as StdError,
@@ -22,57 +22,57 @@ use tonic::{Code, Status, body::Body};
 use tower_service::Service;
 
 use super::proto::{AuthenticateRequest, auth_client::AuthClient};
-use crate::registry::{Failure, causes, connector};
+use crate::registry::{RegistryError, connector, format_error_chain};
 
 /// A connection on which nothing has been heard for so long is asked whether it still stands: a paused etcd must not hold up a
 /// watch for ever. etcd ends connections that are asked again within 5 s (its `--grpc-keepalive-min-time`), by its own clock.
-const SILENCE_MAX: Duration = Duration::from_secs(6);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(6);
 
 /// How long the answer to that may take.
 const PING_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// How many times longer than another request a user's authentication may take: passwords are hashed so that it takes long.
-const AUTHENTICATION_REQUESTS: u32 = 3;
+const AUTH_TIMEOUT_FACTOR: u32 = 3;
 
 /// The most endpoints of etcd: a cluster of it has seven members at most.
 pub const ENDPOINTS_MAX: usize = 16;
 
 /// The header in which etcd wants tokens.
-const TOKEN: &str = "token";
+const TOKEN_HEADER: &str = "token";
 
 /// Asks for an error instead of silence from a member of etcd that has lost its leader.
-const HAS_LEADER: &str = "hasleader";
+const REQUIRE_LEADER_HEADER: &str = "hasleader";
 
 /// What went wrong in making a request.
 type BoxError = Box<dyn StdError + Send + Sync>;
 
 /// Calls etcd at one endpoint at a time. One that fails is left for the next.
-pub(crate) struct Client {
+pub(crate) struct EtcdClient {
     endpoints: Vec<Uri>,
     tls: ClientConfig,
     user: Option<(String, String)>,
     request_time_max: Duration,
-    current: Mutex<Current>,
+    current: Mutex<ActiveConnection>,
 }
 
 /// Where calls go.
-struct Current {
+struct ActiveConnection {
     /// Of this connection, among all that were made.
-    number: usize,
-    connection: Connection,
+    generation: usize,
+    connection: EtcdConnection,
 }
 
 /// HTTP/2 to one endpoint, with the token that is sent along. It connects, and connects again, when something is sent.
 #[derive(Clone)]
-pub(crate) struct Connection {
+pub(crate) struct EtcdConnection {
     http: legacy::Client<HttpsConnector<HttpConnector>, Body>,
     endpoint: Uri,
     token: Option<HeaderValue>,
     /// etcd said that it has no authentication switched on, and so gives no tokens.
-    needs_no_token: bool,
+    is_auth_disabled: bool,
 }
 
-impl Client {
+impl EtcdClient {
     /// A client that begins with the endpoint of this number.
     ///
     /// # Errors
@@ -89,9 +89,9 @@ impl Client {
             let message = format!("{} endpoints of etcd: expected 1 to {ENDPOINTS_MAX}", endpoints.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let endpoints = endpoints.iter().map(|url| endpoint(url)).collect::<Result<Vec<_>, _>>()?;
-        let connection = Connection::new(endpoints[first % endpoints.len()].clone(), &tls, request_time_max);
-        let current = Mutex::new(Current { number: first, connection });
+        let endpoints = endpoints.iter().map(|url| parse_endpoint(url)).collect::<Result<Vec<_>, _>>()?;
+        let connection = EtcdConnection::new(endpoints[first % endpoints.len()].clone(), &tls, request_time_max);
+        let current = Mutex::new(ActiveConnection { generation: first, connection });
         Ok(Self { endpoints, tls, user, request_time_max, current })
     }
 
@@ -100,102 +100,103 @@ impl Client {
     /// # Errors
     ///
     /// As etcd has it; without an answer, [`Code::Unavailable`] or [`Code::DeadlineExceeded`].
-    pub(crate) async fn call<T, F>(&self, ask: impl Fn(Connection) -> F) -> Result<T, Status>
+    pub(crate) async fn call<T, F>(&self, rpc: impl Fn(EtcdConnection) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
         let mut was_refreshed = false;
         loop {
-            let (number, connection) = self.connection();
-            let asked = async {
-                let authenticated = self.with_token(number, connection);
-                let connection = in_time(self.request_time_max * AUTHENTICATION_REQUESTS, authenticated).await?;
-                in_time(self.request_time_max, ask(connection)).await
+            let (generation, connection) = self.connection();
+            let attempt = async {
+                let authenticated = self.with_token(generation, connection);
+                let connection = with_timeout(self.request_time_max * AUTH_TIMEOUT_FACTOR, authenticated).await?;
+                with_timeout(self.request_time_max, rpc(connection)).await
             };
-            match asked.await {
-                Err(status) if self.user.is_some() && !was_refreshed && wants_another_token(&status) => {
-                    self.forget_token(number);
+            match attempt.await {
+                Err(status) if self.user.is_some() && !was_refreshed && is_stale_token_error(&status) => {
+                    self.forget_token(generation);
                     was_refreshed = true;
                 }
-                Err(status) if is_of_the_endpoint(status.code()) => {
-                    self.leave(number);
+                Err(status) if is_endpoint_error(status.code()) => {
+                    self.fail_over(generation);
                     return Err(status);
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }
 
-    fn connection(&self) -> (usize, Connection) {
+    fn connection(&self) -> (usize, EtcdConnection) {
         let current = self.current.lock();
-        (current.number, current.connection.clone())
+        (current.generation, current.connection.clone())
     }
 
     /// The connection with a token, if there is a user to have one.
-    async fn with_token(&self, number: usize, connection: Connection) -> Result<Connection, Status> {
+    async fn with_token(&self, generation: usize, connection: EtcdConnection) -> Result<EtcdConnection, Status> {
         let Some((name, password)) = &self.user else { return Ok(connection) };
-        if connection.token.is_some() || connection.needs_no_token {
+        if connection.token.is_some() || connection.is_auth_disabled {
             return Ok(connection);
         }
         let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
         let token = match AuthClient::new(connection.clone()).authenticate(request).await {
-            Ok(answer) => {
-                let token = HeaderValue::try_from(answer.into_inner().token);
+            Ok(response) => {
+                let token = HeaderValue::try_from(response.into_inner().token);
                 Some(token.map_err(|_| Status::internal("etcd gave a token that is no header"))?)
             }
             // As etcd's own client does. Once authentication is switched on, etcd refuses calls without a token.
-            Err(status) if is_without_authentication(&status) => None,
+            Err(status) if is_auth_disabled_error(&status) => None,
             Err(status) if status.code() == Code::InvalidArgument => {
                 let message = format!("etcd takes neither the user {name:?} nor its password: {}", status.message());
                 return Err(Status::unauthenticated(message));
             }
             Err(status) => return Err(status),
         };
-        let connection = Connection { needs_no_token: token.is_none(), token, ..connection };
+        let connection = EtcdConnection { is_auth_disabled: token.is_none(), token, ..connection };
         let mut current = self.current.lock();
-        if current.number == number {
+        if current.generation == generation {
             current.connection.clone_from(&connection);
         }
         Ok(connection)
     }
 
-    fn forget_token(&self, number: usize) {
+    fn forget_token(&self, generation: usize) {
         let mut current = self.current.lock();
-        if current.number == number {
-            (current.connection.token, current.connection.needs_no_token) = (None, false);
+        if current.generation == generation {
+            (current.connection.token, current.connection.is_auth_disabled) = (None, false);
         }
     }
 
     /// Goes on to the next endpoint, unless somebody has already.
-    fn leave(&self, number: usize) {
+    fn fail_over(&self, generation: usize) {
         let mut current = self.current.lock();
-        if current.number == number {
-            let number = number.wrapping_add(1);
-            let endpoint = self.endpoints[number % self.endpoints.len()].clone();
+        if current.generation == generation {
+            let generation = generation.wrapping_add(1);
+            let endpoint = self.endpoints[generation % self.endpoints.len()].clone();
             // Tokens are good at every endpoint, most often; if not, it is told.
             let token = current.connection.token.take();
-            let connection = Connection { token, ..Connection::new(endpoint, &self.tls, self.request_time_max) };
-            *current = Current { number, connection };
+            let connection =
+                EtcdConnection { token, ..EtcdConnection::new(endpoint, &self.tls, self.request_time_max) };
+            *current = ActiveConnection { generation, connection };
         }
     }
 }
 
-impl Connection {
+impl EtcdConnection {
     fn new(endpoint: Uri, tls: &ClientConfig, connect_time_max: Duration) -> Self {
         let tls = HttpsConnectorBuilder::new().with_tls_config(tls.clone()).https_or_http().enable_http2();
         let http = legacy::Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
             .http2_only(true)
-            .http2_keep_alive_interval(SILENCE_MAX)
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .http2_keep_alive_timeout(PING_TIME_MAX)
             .build(tls.wrap_connector(connector(connect_time_max)));
-        Self { http, endpoint, token: None, needs_no_token: false }
+        Self { http, endpoint, token: None, is_auth_disabled: false }
     }
 }
 
 /// What the generated clients need of a connection.
-impl Service<Request<Body>> for Connection {
+impl Service<Request<Body>> for EtcdConnection {
     type Response = Response<Incoming>;
     type Error = BoxError;
     type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
@@ -212,35 +213,35 @@ impl Service<Request<Body>> for Connection {
             Err(error) => return std::future::ready(Err(error.into())).boxed(),
         };
         *request.uri_mut() = uri;
-        request.headers_mut().insert(HAS_LEADER, HeaderValue::from_static("true"));
+        request.headers_mut().insert(REQUIRE_LEADER_HEADER, HeaderValue::from_static("true"));
         if let Some(token) = &self.token {
-            request.headers_mut().insert(TOKEN, token.clone());
+            request.headers_mut().insert(TOKEN_HEADER, token.clone());
         }
         let endpoint = self.endpoint.clone();
-        let unavailable = move |error| Status::unavailable(format!("{endpoint} {}", causes(&error))).into();
+        let unavailable = move |error| Status::unavailable(format!("{endpoint} {}", format_error_chain(&error))).into();
         self.http.request(request).map_err(unavailable).boxed()
     }
 }
 
-impl From<Status> for Failure {
+impl From<Status> for RegistryError {
     fn from(status: Status) -> Self {
         let message = status.message().to_owned();
         match status.code() {
             Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument => Self::Refused(message),
-            _ => Self::Away(message),
+            _ => Self::Unavailable(message),
         }
     }
 }
 
 /// The answer, if it comes within this time.
-async fn in_time<T>(time_max: Duration, asked: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = || Status::deadline_exceeded(format!("no answer within {} ms", time_max.as_millis()));
-    timeout(time_max, asked).await.unwrap_or_else(|_| Err(late()))
+async fn with_timeout<T>(time_max: Duration, attempt: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let timed_out = || Status::deadline_exceeded(format!("no answer within {} ms", time_max.as_millis()));
+    timeout(time_max, attempt).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
 /// Whether a failure is the endpoint's: another may do better. What etcd as a whole says is the same everywhere.
-fn is_of_the_endpoint(code: Code) -> bool {
-    let of_etcd = [
+fn is_endpoint_error(code: Code) -> bool {
+    let cluster_wide = [
         Code::NotFound,
         Code::AlreadyExists,
         Code::InvalidArgument,
@@ -249,26 +250,26 @@ fn is_of_the_endpoint(code: Code) -> bool {
         Code::PermissionDenied,
         Code::Unauthenticated,
     ];
-    !of_etcd.contains(&code)
+    !cluster_wide.contains(&code)
 }
 
 /// Whether etcd has no authentication switched on.
-fn is_without_authentication(status: &Status) -> bool {
+fn is_auth_disabled_error(status: &Status) -> bool {
     status.code() == Code::FailedPrecondition && status.message().contains("authentication is not enabled")
 }
 
 /// Tokens run out, and are worth nothing after a restart or a change of users.
-fn wants_another_token(status: &Status) -> bool {
-    let is_outdated = ["revision of auth store is old", "user name is empty"];
+fn is_stale_token_error(status: &Status) -> bool {
+    let stale_token_messages = ["revision of auth store is old", "user name is empty"];
     match status.code() {
         Code::Unauthenticated => status.message().contains("invalid auth token"),
-        Code::InvalidArgument => is_outdated.iter().any(|text| status.message().contains(text)),
+        Code::InvalidArgument => stale_token_messages.iter().any(|text| status.message().contains(text)),
         _ => false,
     }
 }
 
 /// Reads an endpoint: a scheme, a host, and most often a port.
-fn endpoint(url: &str) -> Result<Uri, Error> {
+fn parse_endpoint(url: &str) -> Result<Uri, Error> {
     let uri = url.trim_end_matches('/').parse::<Uri>().ok();
     uri.filter(|uri| {
         let is_bare = uri.path_and_query().is_none_or(|path| path == "/");
@@ -292,10 +293,10 @@ mod tests {
     #[test]
     fn an_endpoint_is_a_url_without_a_path() {
         for good in ["http://127.0.0.1:2379", "https://etcd.example:2379/", "http://[::1]:2379"] {
-            assert!(endpoint(good).is_ok(), "{good}");
+            assert!(parse_endpoint(good).is_ok(), "{good}");
         }
         for bad in ["", "127.0.0.1:2379", "etcd", "http://", "http://a:2379/v3", "ftp://a:1"] {
-            let error = endpoint(bad).unwrap_err();
+            let error = parse_endpoint(bad).unwrap_err();
             assert!(error.is_invalid() && error.message().contains("such as"), "{bad}: {error}");
         }
     }

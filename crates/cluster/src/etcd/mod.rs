@@ -21,7 +21,7 @@ use tonic::{Code, Status};
 
 pub use self::client::ENDPOINTS_MAX;
 use self::{
-    client::{Client, is_https},
+    client::{EtcdClient, is_https},
     proto::{
         Compare, KeyValue, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
         compare::{CompareResult, CompareTarget, TargetUnion},
@@ -31,7 +31,7 @@ use self::{
 };
 use crate::{
     TlsFiles,
-    registry::{Facts, Failure, Registered, Registrant, Registry, request_time_max, tls_config},
+    registry::{RegisterOutcome, Registrant, Registry, RegistryError, RegistryMetadata, request_time_max, tls_config},
 };
 
 /// The messages and the clients of etcd's API, as `proto/etcd/etcd.proto` describes them.
@@ -51,7 +51,7 @@ pub(crate) mod proto {
 }
 
 /// How often an entry that others write at the same moment is tried.
-const TRIES_MAX: usize = 4;
+const REGISTER_ATTEMPTS_MAX: usize = 4;
 
 /// The longest list of entries, in bytes: 4,096 members with the longest names and zones.
 const LIST_LEN_MAX: usize = 16 << 20;
@@ -130,20 +130,20 @@ impl Registrant<EtcdRegistry> {
         // Nodes begin with different endpoints.
         let first = usize::try_from(seed % ENDPOINTS_MAX as u64).unwrap_or_default();
         let registry = EtcdRegistry {
-            client: Client::new(&endpoints, first, tls, user, request_time_max)?,
-            members: format!("{prefix}members/").into(),
+            client: EtcdClient::new(&endpoints, first, tls, user, request_time_max)?,
+            members_prefix: format!("{prefix}members/").into(),
             lease_ttl,
             lease: Mutex::default(),
         };
-        Self::of(registry, "etcd", me, lease_ttl, Arc::new(clock), seed)
+        Self::spawn(registry, "etcd", me, lease_ttl, Arc::new(clock), seed)
     }
 }
 
 /// The entries of one cluster in etcd.
 pub struct EtcdRegistry {
-    client: Client,
+    client: EtcdClient,
     /// What the keys of entries begin with.
-    members: Vec<u8>,
+    members_prefix: Vec<u8>,
     lease_ttl: Duration,
     /// The lease that this node's entry is under.
     lease: Mutex<Option<i64>>,
@@ -153,18 +153,19 @@ impl Registry for EtcdRegistry {
     async fn register(
         &self,
         me: &Member,
-        replaces: impl Fn(&Member) -> bool + Send + Sync,
-    ) -> Result<Registered, Failure> {
-        let key = [&*self.members, me.name.as_bytes()].concat();
-        let value = serde_json::to_vec(&Facts::from(me)).map_err(|error| Failure::Refused(error.to_string()))?;
+        can_replace: impl Fn(&Member) -> bool + Send + Sync,
+    ) -> Result<RegisterOutcome, RegistryError> {
+        let key = [&*self.members_prefix, me.name.as_bytes()].concat();
+        let value = serde_json::to_vec(&RegistryMetadata::from(me))
+            .map_err(|error| RegistryError::Refused(error.to_string()))?;
         // What the key must still be for the entry to be put there: at first, nothing.
         let mut expected = TargetUnion::CreateRevision(0);
-        for _ in 0..TRIES_MAX {
-            let lease = self.lease().await?;
+        for _ in 0..REGISTER_ATTEMPTS_MAX {
+            let lease = self.ensure_lease().await?;
             let put = PutRequest { key: key.clone(), value: value.clone(), lease };
-            let present = match self.put_if(expected, put).await {
-                Ok(None) => return Ok(Registered::Done),
-                Ok(Some(present)) => present,
+            let existing = match self.put_if(expected, put).await {
+                Ok(None) => return Ok(RegisterOutcome::Done),
+                Ok(Some(existing)) => existing,
                 Err(status) if status.code() == Code::NotFound => {
                     self.forget_lease(lease);
                     continue;
@@ -172,50 +173,53 @@ impl Registry for EtcdRegistry {
                 Err(status) => return Err(status.into()),
             };
             // Gone again: it is tried as if nothing had been there.
-            let Some(present) = present else {
+            let Some(existing) = existing else {
                 expected = TargetUnion::CreateRevision(0);
                 continue;
             };
-            let Some(other) = self.member(&present) else {
+            let Some(other) = self.parse_entry(&existing) else {
                 let key = String::from_utf8_lossy(&key).into_owned();
-                return Err(Failure::Refused(format!("the key {key} in etcd is not Larder's: delete it")));
+                return Err(RegistryError::Refused(format!("the key {key} in etcd is not Larder's: delete it")));
             };
-            if !replaces(&other) {
-                return Ok(Registered::Held(other));
+            if !can_replace(&other) {
+                return Ok(RegisterOutcome::NameTaken(other));
             }
-            expected = TargetUnion::ModRevision(present.mod_revision);
+            expected = TargetUnion::ModRevision(existing.mod_revision);
         }
-        Err(Failure::Away(format!("others write the entry {:?} all the time", me.name)))
+        Err(RegistryError::Unavailable(format!("others write the entry {:?} all the time", me.name)))
     }
 
-    async fn renew(&self) -> Result<bool, Failure> {
+    async fn renew(&self) -> Result<bool, RegistryError> {
         let Some(lease) = *self.lease.lock() else { return Ok(false) };
-        let is_there = self.client.keep_alive(lease).await?.is_some();
-        if !is_there {
+        let is_alive = self.client.keep_alive(lease).await?.is_some();
+        if !is_alive {
             self.forget_lease(lease);
         }
-        Ok(is_there)
+        Ok(is_alive)
     }
 
-    async fn deregister(&self) -> Result<(), Failure> {
+    async fn deregister(&self) -> Result<(), RegistryError> {
         let Some(lease) = *self.lease.lock() else { return Ok(()) };
         self.client.revoke(lease).await?;
         self.forget_lease(lease);
         Ok(())
     }
 
-    async fn read(&self) -> Result<Members, Failure> {
-        let request = RangeRequest { range_end: end_of(&self.members), ..self.range(self.members.clone()) };
-        let answer = self.client.range(request, LIST_LEN_MAX).await?;
-        let rank = answer.header.map_or(0, |header| header.revision).unsigned_abs();
-        let members = Members::new(answer.kvs.iter().filter_map(|entry| self.member(entry)));
-        Ok(members.map_err(|error| Failure::Away(error.message().to_owned()))?.ranked(rank))
+    async fn read(&self) -> Result<Members, RegistryError> {
+        let request = RangeRequest {
+            range_end: prefix_range_end(&self.members_prefix),
+            ..self.range(self.members_prefix.clone())
+        };
+        let response = self.client.range(request, LIST_LEN_MAX).await?;
+        let rank = response.header.map_or(0, |header| header.revision).unsigned_abs();
+        let members = Members::new(response.kvs.iter().filter_map(|entry| self.parse_entry(entry)));
+        Ok(members.map_err(|error| RegistryError::Unavailable(error.message().to_owned()))?.ranked(rank))
     }
 
-    async fn changed(&self, since: u64) -> Result<(), Failure> {
+    async fn wait_for_change(&self, since: u64) -> Result<(), RegistryError> {
         let create = WatchCreateRequest {
-            key: self.members.clone(),
-            range_end: end_of(&self.members),
+            key: self.members_prefix.clone(),
+            range_end: prefix_range_end(&self.members_prefix),
             start_revision: i64::try_from(since.saturating_add(1)).unwrap_or(i64::MAX),
         };
         Ok(self.client.watch(create, |_| true).await?)
@@ -224,7 +228,7 @@ impl Registry for EtcdRegistry {
 
 impl EtcdRegistry {
     /// The lease of this node, made if there is none.
-    async fn lease(&self) -> Result<i64, Status> {
+    async fn ensure_lease(&self) -> Result<i64, Status> {
         if let Some(lease) = *self.lease.lock() {
             return Ok(lease);
         }
@@ -233,8 +237,8 @@ impl EtcdRegistry {
         Ok(lease)
     }
 
-    fn forget_lease(&self, ended: i64) {
-        self.lease.lock().take_if(|lease| *lease == ended);
+    fn forget_lease(&self, expired: i64) {
+        self.lease.lock().take_if(|lease| *lease == expired);
     }
 
     /// Puts it if the key is as expected, in one step. `Some`: it is not, and this is what is there.
@@ -253,11 +257,11 @@ impl EtcdRegistry {
             failure: vec![RequestOp { request: Some(Request::RequestRange(self.range(put.key.clone()))) }],
             success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
         };
-        let answer = self.client.txn(request).await?;
-        if answer.succeeded {
+        let response = self.client.txn(request).await?;
+        if response.succeeded {
             return Ok(None);
         }
-        let first = answer.responses.into_iter().next().and_then(|answer| answer.response);
+        let first = response.responses.into_iter().next().and_then(|response| response.response);
         let Some(Response::ResponseRange(found)) = first else { return Ok(Some(None)) };
         Ok(Some(found.kvs.into_iter().next()))
     }
@@ -268,10 +272,11 @@ impl EtcdRegistry {
     }
 
     /// The member whose entry this is; `None`: it is none that can be read.
-    fn member(&self, entry: &KeyValue) -> Option<Member> {
-        let name = std::str::from_utf8(entry.key.strip_prefix(&*self.members)?).ok().filter(|name| !name.is_empty())?;
-        match serde_json::from_slice::<Facts>(&entry.value) {
-            Ok(facts) => Some(facts.member(name)),
+    fn parse_entry(&self, entry: &KeyValue) -> Option<Member> {
+        let name =
+            std::str::from_utf8(entry.key.strip_prefix(&*self.members_prefix)?).ok().filter(|name| !name.is_empty())?;
+        match serde_json::from_slice::<RegistryMetadata>(&entry.value) {
+            Ok(metadata) => Some(metadata.into_member(name)),
             Err(error) => {
                 tracing::debug!("the entry {name:?} in etcd can't be read: {error}");
                 None
@@ -281,7 +286,7 @@ impl EtcdRegistry {
 }
 
 /// The first key behind all that begin with `prefix`, which doesn't end with the greatest byte.
-pub(crate) fn end_of(prefix: &[u8]) -> Vec<u8> {
+pub(crate) fn prefix_range_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     if let Some(last) = end.last_mut() {
         *last = last.saturating_add(1);

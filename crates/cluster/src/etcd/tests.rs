@@ -12,34 +12,35 @@ use hyper_util::{
 };
 use larder_core::{
     MemberState, Membership, registered_membership_contract,
-    testing::{membership::registered::Cluster, needs::needs},
+    testing::{membership::registered::RegistryFixture, needs::needs},
 };
 use tokio::{net::TcpListener, task::JoinSet, time::sleep};
 
 use super::*;
 use crate::{
     registry::tests::{
-        BootClock, Node, Registrar, SOON, each_scenario, leases_run_out, member, nodes, refusal, within,
+        BootClock, RegistryServer, TEST_TIMEOUT, TestNode, each_scenario, expect_refusal, member, start_nodes,
+        wait_for_lease_expiry, within,
     },
-    testing::{Authority, EtcdServer, Log, Server},
+    testing::{EtcdServer, LogCapture, Server, TestCa},
 };
 
 /// Short, and still longer than a busy machine stands still.
 const TTL: Duration = Duration::from_secs(2);
 
-impl Registrar for EtcdServer {
+impl RegistryServer for EtcdServer {
     const TTL: Duration = TTL;
 
-    fn join(&self, me: Member, lease_ttl: Duration, by: Option<&str>) -> Arc<dyn Membership> {
-        let config = EtcdConfig { lease_ttl, ..EtcdConfig::new([by.unwrap_or(&self.url())]) };
+    fn join(&self, me: Member, lease_ttl: Duration, via: Option<&str>) -> Arc<dyn Membership> {
+        let config = EtcdConfig { lease_ttl, ..EtcdConfig::new([via.unwrap_or(&self.url())]) };
         let seed = u64::from(me.incarnation);
         Arc::new(Etcd::new(config, me, BootClock, seed).unwrap())
     }
 }
 
-impl Cluster for EtcdServer {
+impl RegistryFixture for EtcdServer {
     async fn join(&self, me: Member) -> Result<Arc<dyn Membership>, Error> {
-        Ok(Registrar::join(self, me, TTL, None))
+        Ok(RegistryServer::join(self, me, TTL, None))
     }
 
     fn crash_time_max(&self) -> Duration {
@@ -54,8 +55,8 @@ fn etcd(urls: &[&str], me: Member) -> Etcd {
     Etcd::new(config, me, BootClock, seed).unwrap()
 }
 
-async fn joined(membership: Etcd, me: Member) -> Node {
-    Node::announce(Arc::new(membership), me).await
+async fn join_cluster(membership: Etcd, me: Member) -> TestNode {
+    TestNode::announce(Arc::new(membership), me).await
 }
 
 registered_membership_contract!(contract, {
@@ -68,74 +69,74 @@ registered_membership_contract!(contract, {
 each_scenario!(EtcdServer, "etcd");
 
 #[tokio::test]
-async fn an_entry_or_a_lease_that_somebody_deletes_is_made_anew() {
+async fn deleted_key_or_revoked_lease_is_recreated() {
     if !needs("etcd") {
         return;
     }
     let server = EtcdServer::start();
-    let mut nodes = nodes(&server, "ab").await;
+    let mut nodes = start_nodes(&server, "ab").await;
     assert_eq!(server.ctl(&["del", "/larder/members/a"]).trim(), "1");
     while server.ctl(&["get", "/larder/members/a"]).is_empty() {
         // What the server is asked with keeps this thread from all else.
         sleep(Duration::from_millis(50)).await;
     }
-    nodes[1].lists("ab").await;
+    nodes[1].wait_for_members("ab").await;
     let leases = server.ctl(&["lease", "list"]);
     let lease = |leases: &str| leases.lines().skip(1).map(str::to_owned).collect::<Vec<_>>();
     for lease in lease(&leases) {
         let _revoked = server.ctl(&["lease", "revoke", &lease]);
     }
     for node in &mut nodes {
-        node.lists("ab").await;
-        node.proves_anew().await;
+        node.wait_for_members("ab").await;
+        node.wait_for_new_proof().await;
     }
     assert!(lease(&server.ctl(&["lease", "list"])).iter().all(|new| !leases.contains(new)));
 }
 
 #[tokio::test]
-async fn what_others_keep_under_the_prefix_harms_nobody() {
+async fn foreign_keys_under_the_prefix_are_ignored() {
     if !needs("etcd") {
         return;
     }
     let server = EtcdServer::start();
-    let mut nodes = nodes(&server, "ab").await;
+    let mut nodes = start_nodes(&server, "ab").await;
     for key in ["/larder/members/odd", "/larder/members/", "/larder/members0", "/larder/other"] {
         let _put = server.ctl(&["put", key, "{\"not\": \"a member\"}"]);
     }
     nodes[0].membership.announce(MemberState::Draining).await.unwrap();
     within("the change", nodes[1].list.wait_for(|list| list[0].state == MemberState::Draining)).await.unwrap();
-    nodes[1].lists("ab").await;
+    nodes[1].wait_for_members("ab").await;
     let squatted = etcd(&[&server.url()], Member { incarnation: 9, ..Member::new("odd", "x:1") });
-    let message = refusal(within("the refusal", squatted.announce(MemberState::Serving)).await);
+    let message = expect_refusal(within("the refusal", squatted.announce(MemberState::Serving)).await);
     assert_eq!(message, "the key /larder/members/odd in etcd is not Larder's: delete it");
 }
 
 /// Whoever watches from a revision that etcd has compacted away looks at what there is.
 #[tokio::test]
-async fn a_history_that_was_compacted_is_a_change() {
+async fn compacted_history_counts_as_a_change() {
     if !needs("etcd") {
         return;
     }
     let server = EtcdServer::start();
-    let way = crate::testing::Proxy::to(server.address()).await;
-    let mut away = joined(etcd(&[&way.url()], member("a")), member("a")).await;
-    away.lists("a").await;
-    let began = away.list.borrow().rank();
-    way.cut();
-    away.proves_nothing().await;
-    let _others = nodes::<EtcdServer>(&server, "bc").await;
+    let proxy = crate::testing::Proxy::to(server.address()).await;
+    let mut partitioned = join_cluster(etcd(&[&proxy.url()], member("a")), member("a")).await;
+    partitioned.wait_for_members("a").await;
+    let start_rank = partitioned.list.borrow().rank();
+    proxy.cut();
+    partitioned.wait_for_proof_expiry().await;
+    let _others = start_nodes::<EtcdServer>(&server, "bc").await;
     let put = server.ctl(&["put", "elsewhere", "1", "-w", "json"]);
     let revision = serde_json::from_str::<serde_json::Value>(&put).unwrap()["header"]["revision"].to_string();
     let _compacted = server.ctl(&["compaction", &revision]);
     let registry = registry(&[server.url()], &TlsFiles::default());
-    within("the word of the compaction", registry.changed(began)).await.unwrap();
-    way.mend();
-    away.lists("abc").await;
-    away.proves_anew().await;
+    within("the word of the compaction", registry.wait_for_change(start_rank)).await.unwrap();
+    proxy.heal();
+    partitioned.wait_for_members("abc").await;
+    partitioned.wait_for_new_proof().await;
 }
 
 #[tokio::test]
-async fn a_killed_leader_costs_nothing() {
+async fn killing_the_etcd_leader_does_not_change_the_members() {
     if !needs("etcd") {
         return;
     }
@@ -143,25 +144,25 @@ async fn a_killed_leader_costs_nothing() {
     let urls: Vec<String> = servers.iter().map(EtcdServer::url).collect();
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
     // Room for an election: the lease is what a crash takes to be noticed, and leases are longer with a new leader.
-    let by_all = |name: &str| {
+    let connect = |name: &str| {
         let config = EtcdConfig { lease_ttl: 3 * TTL, ..EtcdConfig::new(urls.iter().copied()) };
         Etcd::new(config, member(name), BootClock, u64::from(name.as_bytes()[0])).unwrap()
     };
     let mut nodes = Vec::new();
     for name in ["a", "b", "c"] {
-        nodes.push(joined(by_all(name), member(name)).await);
+        nodes.push(join_cluster(connect(name), member(name)).await);
     }
     for node in &mut nodes {
-        node.lists("abc").await;
+        node.wait_for_members("abc").await;
     }
-    let records: Vec<_> = nodes.iter().map(Node::record).collect();
+    let records: Vec<_> = nodes.iter().map(TestNode::record_lists).collect();
     servers.iter_mut().find(|server| server.is_leader()).unwrap().kill();
     for node in &nodes {
-        node.proves_anew().await;
+        node.wait_for_new_proof().await;
     }
-    nodes.push(joined(by_all("d"), member("d")).await);
+    nodes.push(join_cluster(connect("d"), member("d")).await);
     for node in &mut nodes {
-        node.lists("abcd").await;
+        node.wait_for_members("abcd").await;
     }
     drop(nodes);
     for record in records {
@@ -170,7 +171,7 @@ async fn a_killed_leader_costs_nothing() {
 }
 
 #[tokio::test]
-async fn of_several_endpoints_those_that_are_away_are_passed_over() {
+async fn client_skips_unavailable_endpoints() {
     if !needs("etcd") {
         return;
     }
@@ -180,103 +181,103 @@ async fn of_several_endpoints_those_that_are_away_are_passed_over() {
     for first in 0..3 {
         let mut urls = ["http://127.0.0.1:9", &silent, &server.url()];
         urls.rotate_left(first);
-        let _node = joined(etcd(&urls, member("a")), member("a")).await;
+        let _node = join_cluster(etcd(&urls, member("a")), member("a")).await;
     }
 }
 
 /// Changes are found by reads then, a second later.
 #[tokio::test]
-async fn a_watch_that_says_nothing_while_all_else_goes_on_costs_a_second() {
+async fn changes_are_detected_when_the_watch_is_silent() {
     if !needs("etcd") {
         return;
     }
     let server = EtcdServer::start();
-    let way = WayWithoutWatches::to(server.address()).await;
-    let mut nodes = vec![joined(etcd(&[&way.url], member("a")), member("a")).await];
-    nodes.push(Node::join(&server, member("b"), None).await);
-    nodes[0].lists("ab").await;
-    let record = nodes[0].record();
+    let proxy = WatchDroppingProxy::start(server.address()).await;
+    let mut nodes = vec![join_cluster(etcd(&[&proxy.url], member("a")), member("a")).await];
+    nodes.push(TestNode::join(&server, member("b"), None).await);
+    nodes[0].wait_for_members("ab").await;
+    let record = nodes[0].record_lists();
     for state in [MemberState::Draining, MemberState::Serving, MemberState::Draining] {
         let start = BootClock.now();
         nodes[1].membership.announce(state).await.unwrap();
         within("the change", nodes[0].list.wait_for(|list| list[1].state == state)).await.unwrap();
         assert!(BootClock.now().since(start) < Duration::from_secs(5));
-        nodes[0].proves_anew().await;
+        nodes[0].wait_for_new_proof().await;
     }
     drop(nodes);
     assert_eq!(within("the record", record).await.unwrap().len(), 4);
 }
 
 #[tokio::test]
-async fn a_user_has_a_password_and_tokens_that_are_renewed() {
+async fn client_authenticates_and_refreshes_its_token() {
     if !needs("etcd") {
         return;
     }
     let mut server = EtcdServer::start();
-    for words in ["user add root:secret", "role add root", "user grant-role root root", "user add larder:pantry"] {
-        let _done = server.ctl(&words.split(' ').collect::<Vec<_>>());
+    for command in ["user add root:secret", "role add root", "user grant-role root root", "user add larder:pantry"] {
+        let _done = server.ctl(&command.split(' ').collect::<Vec<_>>());
     }
-    for words in [
+    for command in [
         "role add members",
         "role grant-permission members --prefix=true readwrite /larder/",
         "user grant-role larder members",
         "auth enable",
     ] {
-        let _done = server.ctl(&words.split(' ').collect::<Vec<_>>());
+        let _done = server.ctl(&command.split(' ').collect::<Vec<_>>());
     }
-    let by = |name: &str, password: &str, prefix: &str| {
+    let via = |name: &str, password: &str, prefix: &str| {
         let user = Some((name.to_owned(), password.to_owned()));
         let config = EtcdConfig { user, lease_ttl: TTL, prefix: prefix.into(), ..EtcdConfig::new([server.url()]) };
         Etcd::new(config, member("a"), BootClock, 1).unwrap()
     };
-    for (wrong, said) in [
-        (by("larder", "larder", "/larder/"), "etcd takes neither the user \"larder\" nor its password"),
-        (by("nobody", "x", "/larder/"), "etcd takes neither the user \"nobody\""),
-        (by("larder", "pantry", "/elsewhere/"), "permission denied"),
+    for (wrong, expected) in [
+        (via("larder", "larder", "/larder/"), "etcd takes neither the user \"larder\" nor its password"),
+        (via("nobody", "x", "/larder/"), "etcd takes neither the user \"nobody\""),
+        (via("larder", "pantry", "/elsewhere/"), "permission denied"),
         (etcd(&[&server.url()], member("a")), "user name is empty"),
     ] {
-        let message = refusal(within("the refusal", wrong.announce(MemberState::Serving)).await);
-        assert!(message.contains(said), "{message}");
+        let message = expect_refusal(within("the refusal", wrong.announce(MemberState::Serving)).await);
+        assert!(message.contains(expected), "{message}");
     }
-    let mut node = joined(by("larder", "pantry", "/larder/"), member("a")).await;
-    node.lists("a").await;
+    let mut node = join_cluster(via("larder", "pantry", "/larder/"), member("a")).await;
+    node.wait_for_members("a").await;
     // Tokens don't outlive a server.
     server.stop();
-    leases_run_out::<EtcdServer>(std::slice::from_ref(&node)).await;
+    wait_for_lease_expiry::<EtcdServer>(std::slice::from_ref(&node)).await;
     server.restart();
-    node.proves_anew().await;
+    node.wait_for_new_proof().await;
 }
 
 /// As etcd's own client has it.
 #[tokio::test]
-async fn a_user_is_no_hindrance_while_authentication_is_off_and_counts_once_it_is_on() {
+async fn credentials_work_before_and_after_authentication_is_enabled() {
     if !needs("etcd") {
         return;
     }
     let server = EtcdServer::start();
     let user = Some(("root".to_owned(), "secret".to_owned()));
     let config = EtcdConfig { user, lease_ttl: TTL, ..EtcdConfig::new([server.url()]) };
-    let mut node = joined(Etcd::new(config, member("a"), BootClock, 1).unwrap(), member("a")).await;
-    node.lists("a").await;
-    for words in ["user add root:secret", "role add root", "user grant-role root root", "auth enable"] {
-        let _done = server.ctl(&words.split(' ').collect::<Vec<_>>());
+    let mut node = join_cluster(Etcd::new(config, member("a"), BootClock, 1).unwrap(), member("a")).await;
+    node.wait_for_members("a").await;
+    for command in ["user add root:secret", "role add root", "user grant-role root root", "auth enable"] {
+        let _done = server.ctl(&command.split(' ').collect::<Vec<_>>());
     }
-    node.proves_anew().await;
+    node.wait_for_new_proof().await;
     node.membership.announce(MemberState::Draining).await.unwrap();
 }
 
 #[tokio::test]
-async fn why_a_node_can_not_be_registered_is_logged_and_not_at_each_try() {
+async fn repeated_registration_failure_is_logged_once() {
     if !needs("etcd") {
         return;
     }
-    let log = Log::begin();
+    let log = LogCapture::start();
     let server = EtcdServer::start_with_quota(1);
     let full = etcd(&[&server.url()], member("a"));
     let announced = full.announce(MemberState::Serving);
     tokio::select! {
         _ = announced => panic!("there is no room for it"),
-        () = within("the reason", log.says("database space exceeded")) => {}
+        () = within("the reason", log.wait_for("database space exceeded")) => {}
     }
     sleep(TTL).await;
     assert_eq!(log.count("database space exceeded"), 1);
@@ -284,7 +285,7 @@ async fn why_a_node_can_not_be_registered_is_logged_and_not_at_each_try() {
 
 /// etcd ends connections that are asked too often whether they stand.
 #[tokio::test]
-async fn a_connection_on_which_nothing_happens_stands() {
+async fn idle_connection_stays_open() {
     if !needs("etcd") {
         return;
     }
@@ -292,51 +293,51 @@ async fn a_connection_on_which_nothing_happens_stands() {
     let _is_there = server.ctl(&["endpoint", "status"]);
     let registry = registry(&[server.url()], &TlsFiles::default());
     let rank = within("a read", registry.read()).await.unwrap().rank();
-    let changed = tokio::time::timeout(Duration::from_secs(16), registry.changed(rank)).await;
+    let changed = tokio::time::timeout(Duration::from_secs(16), registry.wait_for_change(rank)).await;
     assert!(changed.is_err(), "{changed:?}");
 }
 
 #[tokio::test]
-async fn by_tls_both_ends_prove_who_they_are() {
+async fn mutual_tls_authenticates_both_ends() {
     if !needs("etcd") {
         return;
     }
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let server = EtcdServer::start_secured(|address| {
         let [cert, key] = authority.issue(&address.ip().to_string());
         [cert, key, authority.ca()]
     });
     let [cert, key] = authority.issue("client");
-    let (ca, stranger) = (authority.ca(), Authority::new());
+    let (ca, stranger) = (authority.ca(), TestCa::new());
     let tls = TlsFiles { ca: Some(ca), cert: Some(cert), key: Some(key) };
     let config = EtcdConfig { tls: tls.clone(), lease_ttl: TTL, ..EtcdConfig::new([server.url()]) };
-    let mut node = joined(Etcd::new(config, member("a"), BootClock, 1).unwrap(), member("a")).await;
-    node.lists("a").await;
-    node.proves_anew().await;
+    let mut node = join_cluster(Etcd::new(config, member("a"), BootClock, 1).unwrap(), member("a")).await;
+    node.wait_for_members("a").await;
+    node.wait_for_new_proof().await;
     for wrong in [TlsFiles { ca: Some(stranger.ca()), ..tls.clone() }, TlsFiles { cert: None, key: None, ..tls }] {
         let failure = registry(&[server.url()], &wrong).read().await.unwrap_err();
-        assert!(matches!(failure, Failure::Away(_)), "{failure}");
+        assert!(matches!(failure, RegistryError::Unavailable(_)), "{failure}");
     }
 }
 
 /// What a membership asks etcd, without the membership.
 fn registry(urls: &[String], tls: &TlsFiles) -> EtcdRegistry {
     EtcdRegistry {
-        client: Client::new(urls, 0, tls_config(is_https(urls), tls).unwrap(), None, SOON).unwrap(),
-        members: b"/larder/members/".to_vec(),
+        client: EtcdClient::new(urls, 0, tls_config(is_https(urls), tls).unwrap(), None, TEST_TIMEOUT).unwrap(),
+        members_prefix: b"/larder/members/".to_vec(),
         lease_ttl: TTL,
         lease: Mutex::default(),
     }
 }
 
 /// A way to etcd on which everything passes but what watches say.
-struct WayWithoutWatches {
+struct WatchDroppingProxy {
     url: String,
     _task: JoinSet<()>,
 }
 
-impl WayWithoutWatches {
-    async fn to(server: SocketAddr) -> Self {
+impl WatchDroppingProxy {
+    async fn start(server: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let client: legacy::Client<_, Incoming> =
@@ -346,23 +347,23 @@ impl WayWithoutWatches {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
                 let client = client.clone();
-                let pass = service_fn(move |mut request: Request<Incoming>| {
+                let forward = service_fn(move |mut request: Request<Incoming>| {
                     let client = client.clone();
                     let path = request.uri().path().to_owned();
                     *request.uri_mut() = format!("http://{server}{path}").parse().unwrap();
                     async move {
-                        let answer = client.request(request).await?;
+                        let response = client.request(request).await?;
                         if path.contains("Watch") {
-                            let (head, _silent) = answer.into_parts();
+                            let (parts, _silent) = response.into_parts();
                             let silence = http_body_util::StreamBody::new(stream::pending());
-                            return Ok(Response::from_parts(head, BoxBody::new(silence)));
+                            return Ok(Response::from_parts(parts, BoxBody::new(silence)));
                         }
-                        Ok::<_, legacy::Error>(answer.map(BoxBody::new))
+                        Ok::<_, legacy::Error>(response.map(BoxBody::new))
                     }
                 });
                 connections.spawn(async move {
                     let serve = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-                    let _ended = serve.serve_connection(TokioIo::new(stream), pass).await;
+                    let _ended = serve.serve_connection(TokioIo::new(stream), forward).await;
                 });
             }
         });

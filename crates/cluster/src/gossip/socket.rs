@@ -1,4 +1,4 @@
-//! [`SealedUdp`]: what chitchat sends and receives through: UDP, each datagram [sealed](Seal).
+//! [`EncryptedUdp`]: what chitchat sends and receives through: UDP, each datagram [sealed](DatagramCipher).
 
 use std::{
     io,
@@ -25,24 +25,24 @@ use tokio::{
 
 use super::{
     GossipTraffic,
-    seal::{OVERHEAD, Refusal, Seal},
+    cipher::{DatagramCipher, DatagramError, OVERHEAD},
 };
 
 /// The longest payload of a UDP datagram over IPv4, in bytes.
 const DATAGRAM_LEN_MAX: usize = 65_507;
 
 /// How long to wait after the system failed to receive, so that an error that stays doesn't keep a processor busy.
-const RECEIVE_PAUSE: Duration = Duration::from_millis(50);
+const RECEIVE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// How often, at most, each kind of trouble is logged: whoever reaches the port can make any number of it.
-const WARN_EVERY: Duration = Duration::from_secs(60);
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Decides which datagrams get through, by where they go; tests cut nodes off with it, and look at what they send.
-pub(super) type Filter = Arc<dyn Fn(SocketAddr, &[u8]) -> bool + Send + Sync>;
+pub(super) type SendFilter = Arc<dyn Fn(SocketAddr, &[u8]) -> bool + Send + Sync>;
 
 /// What is counted at the socket, for others to look at.
 #[derive(Default)]
-pub(super) struct Counters {
+pub(super) struct SocketCounters {
     sent: AtomicU64,
     sent_bytes: AtomicU64,
     received: AtomicU64,
@@ -53,7 +53,7 @@ pub(super) struct Counters {
     pub(super) exchanges: watch::Sender<u64>,
 }
 
-impl Counters {
+impl SocketCounters {
     pub(super) fn traffic(&self) -> GossipTraffic {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         GossipTraffic {
@@ -68,23 +68,23 @@ impl Counters {
 }
 
 /// A socket that is bound already, for chitchat to open once.
-pub(super) struct SealedUdp(Mutex<Option<SealedSocket>>);
+pub(super) struct EncryptedUdp(Mutex<Option<EncryptedSocket>>);
 
-impl SealedUdp {
+impl EncryptedUdp {
     pub(super) fn new(
         udp: UdpSocket,
-        seal: Seal,
+        cipher: DatagramCipher,
         clock: Arc<dyn Clock>,
-        filter: Option<Filter>,
-    ) -> (Self, Arc<Counters>) {
-        let counters = Arc::new(Counters::default());
-        let socket = SealedSocket {
+        filter: Option<SendFilter>,
+    ) -> (Self, Arc<SocketCounters>) {
+        let counters = Arc::new(SocketCounters::default());
+        let socket = EncryptedSocket {
             udp,
-            seal,
+            cipher,
             clock,
             filter,
             counters: counters.clone(),
-            text: Vec::new(),
+            plaintext: Vec::new(),
             outgoing: Vec::new(),
             incoming: vec![0; DATAGRAM_LEN_MAX + 1].into(),
             warned: [None; 3],
@@ -94,48 +94,48 @@ impl SealedUdp {
 }
 
 #[async_trait]
-impl Transport for SealedUdp {
+impl Transport for EncryptedUdp {
     async fn open(&self, _bound: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let socket = self.0.lock().take();
         Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("the socket is opened once"))?))
     }
 }
 
-struct SealedSocket {
+struct EncryptedSocket {
     udp: UdpSocket,
-    seal: Seal,
+    cipher: DatagramCipher,
     clock: Arc<dyn Clock>,
-    filter: Option<Filter>,
-    counters: Arc<Counters>,
-    text: Vec<u8>,
+    filter: Option<SendFilter>,
+    counters: Arc<SocketCounters>,
+    plaintext: Vec<u8>,
     outgoing: Vec<u8>,
     incoming: Box<[u8]>,
-    /// When each [`Trouble`] was last logged.
+    /// When each [`WarningKind`] was last logged.
     warned: [Option<Instant>; 3],
 }
 
 /// What an operator should know of.
 #[derive(Clone, Copy)]
-enum Trouble {
-    Foreign,
-    Stamp,
+enum WarningKind {
+    Unauthenticated,
+    ClockSkew,
     TooLong,
 }
 
 #[async_trait]
-impl Socket for SealedSocket {
+impl Socket for EncryptedSocket {
     /// Never fails: an error would end the gossip, and no datagram is sure to arrive anyway.
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        self.text.clear();
-        message.serialize(&mut self.text);
-        if self.text.len() + OVERHEAD > DATAGRAM_LEN_MAX {
-            let len = self.text.len();
-            self.warn(Trouble::TooLong, || {
+        self.plaintext.clear();
+        message.serialize(&mut self.plaintext);
+        if self.plaintext.len() + OVERHEAD > DATAGRAM_LEN_MAX {
+            let len = self.plaintext.len();
+            self.warn(WarningKind::TooLong, || {
                 tracing::error!(len, "the gossip of so many members fits no datagram: use etcd or Consul");
             });
             return Ok(());
         }
-        self.seal.seal(&self.text, self.clock.wall_ms(), &mut self.outgoing);
+        self.cipher.seal(&self.plaintext, self.clock.wall_ms(), &mut self.outgoing);
         if self.filter.as_ref().is_none_or(|filter| filter(to, &self.outgoing)) {
             match self.udp.send_to(&self.outgoing, to).await {
                 Ok(len) => {
@@ -158,7 +158,7 @@ impl Socket for SealedSocket {
         loop {
             match self.udp.recv_from(&mut self.incoming).await {
                 Ok((len, from)) => {
-                    if let Some(message) = self.take(len, from) {
+                    if let Some(message) = self.decode_incoming(len, from) {
                         return Ok((from, message));
                     }
                 }
@@ -166,46 +166,46 @@ impl Socket for SealedSocket {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
                 Err(error) => {
                     tracing::debug!(%error, "gossip can't be received");
-                    sleep(RECEIVE_PAUSE).await;
+                    sleep(RECEIVE_RETRY_DELAY).await;
                 }
             }
         }
     }
 }
 
-impl SealedSocket {
-    fn take(&mut self, len: usize, from: SocketAddr) -> Option<ChitchatMessage> {
+impl EncryptedSocket {
+    fn decode_incoming(&mut self, len: usize, from: SocketAddr) -> Option<ChitchatMessage> {
         self.counters.received.fetch_add(1, Ordering::Relaxed);
         self.counters.received_bytes.fetch_add(len as u64, Ordering::Relaxed);
-        let opened = self.seal.open(&mut self.incoming[..len], self.clock.wall_ms(), Instant::now());
+        let opened = self.cipher.open(&mut self.incoming[..len], self.clock.wall_ms(), Instant::now());
         let message = match opened {
-            Ok(mut text) => {
-                let message = ChitchatMessage::deserialize(&mut text).ok();
-                message.filter(|_| text.is_empty()).ok_or(Refusal::Foreign)
+            Ok(mut plaintext) => {
+                let message = ChitchatMessage::deserialize(&mut plaintext).ok();
+                message.filter(|_| plaintext.is_empty()).ok_or(DatagramError::Unauthenticated)
             }
-            Err(refusal) => Err(refusal),
+            Err(error) => Err(error),
         };
-        let refusal = match message {
+        let error = match message {
             Ok(message) => return Some(message),
-            Err(refusal) => refusal,
+            Err(error) => error,
         };
         self.counters.refused.fetch_add(1, Ordering::Relaxed);
-        match refusal {
-            Refusal::Foreign => self.warn(Trouble::Foreign, || {
+        match error {
+            DatagramError::Unauthenticated => self.warn(WarningKind::Unauthenticated, || {
                 tracing::warn!(%from, "gossip that can't be opened: all nodes need the same cluster.gossip_key");
             }),
-            Refusal::Stamp => self.warn(Trouble::Stamp, || {
+            DatagramError::ClockSkew => self.warn(WarningKind::ClockSkew, || {
                 tracing::warn!(%from, "gossip whose time stamp is far from this node's clock: set the nodes' clocks");
             }),
-            Refusal::Replay => tracing::debug!(%from, "gossip that has been taken already"),
+            DatagramError::Replay => tracing::debug!(%from, "gossip that has been taken already"),
         }
         None
     }
 
-    fn warn(&mut self, trouble: Trouble, log: impl FnOnce()) {
+    fn warn(&mut self, kind: WarningKind, log: impl FnOnce()) {
         let now = Instant::now();
-        let last = &mut self.warned[trouble as usize];
-        if last.is_none_or(|last| now - last >= WARN_EVERY) {
+        let last = &mut self.warned[kind as usize];
+        if last.is_none_or(|last| now - last >= WARN_INTERVAL) {
             *last = Some(now);
             log();
         }

@@ -2,18 +2,18 @@ use std::sync::OnceLock;
 
 use larder_core::{
     registered_membership_contract,
-    testing::{clock::TokioClock, membership::registered::Cluster},
+    testing::{clock::TokioClock, membership::registered::RegistryFixture},
 };
 
 use super::*;
 
 /// Nodes on loopback that have the first one as their seed.
-struct Nodes {
+struct TestCluster {
     clock: Arc<TokioClock>,
     seed: OnceLock<SocketAddr>,
 }
 
-impl Nodes {
+impl TestCluster {
     /// In a time that is only as long as what happens in it.
     fn new() -> Self {
         tokio::time::pause();
@@ -29,7 +29,7 @@ impl Nodes {
     }
 }
 
-impl Cluster for Nodes {
+impl RegistryFixture for TestCluster {
     async fn join(&self, me: Member) -> Result<Arc<dyn Membership>, Error> {
         Ok(Arc::new(self.start(me).await?))
     }
@@ -39,60 +39,60 @@ impl Cluster for Nodes {
     }
 }
 
-registered_membership_contract!(contract, Nodes::new());
+registered_membership_contract!(contract, TestCluster::new());
 
 /// Which datagrams get lost on a network, and what went over it.
 #[derive(Clone, Default)]
-struct Network(Arc<Mutex<NetworkState>>);
+struct FaultyNetwork(Arc<Mutex<NetworkState>>);
 
 #[derive(Default)]
 struct NetworkState {
     /// By whom they can't be reached, from where.
-    cuts: Vec<(SocketAddr, SocketAddr)>,
+    blocked_links: Vec<(SocketAddr, SocketAddr)>,
     lost_percent: u8,
-    chance: fastrand::Rng,
+    rng: fastrand::Rng,
     recorded: Vec<Vec<u8>>,
 }
 
 /// How many datagrams a network records.
 const RECORDED_LEN: usize = 200;
 
-impl Network {
-    fn filter(&self, from: SocketAddr) -> Filter {
+impl FaultyNetwork {
+    fn filter(&self, from: SocketAddr) -> SendFilter {
         let network = self.clone();
         Arc::new(move |to, datagram| {
             let mut state = network.0.lock();
             if state.recorded.len() < RECORDED_LEN {
                 state.recorded.push(datagram.to_vec());
             }
-            let lost = state.chance.u8(..100) < state.lost_percent;
-            !lost && !state.cuts.contains(&(from, to))
+            let lost = state.rng.u8(..100) < state.lost_percent;
+            !lost && !state.blocked_links.contains(&(from, to))
         })
     }
 
     /// Nothing gets from any of these to any of those, or back.
-    fn cut(&self, these: &[&Gossip], those: &[&Gossip]) {
-        let pairs = these.iter().flat_map(|this| those.iter().map(|that| (this.address(), that.address())));
-        self.0.lock().cuts = pairs.flat_map(|(this, that)| [(this, that), (that, this)]).collect();
+    fn partition(&self, left: &[&Gossip], right: &[&Gossip]) {
+        let pairs = left.iter().flat_map(|this| right.iter().map(|that| (this.address(), that.address())));
+        self.0.lock().blocked_links = pairs.flat_map(|(this, that)| [(this, that), (that, this)]).collect();
     }
 
     fn heal(&self) {
-        self.0.lock().cuts.clear();
+        self.0.lock().blocked_links.clear();
     }
 }
 
-impl Nodes {
-    async fn serving(&self, network: &Network, name: &str) -> Gossip {
-        let node = self.on(network, name, Some([1; KEY_LEN])).await;
+impl TestCluster {
+    async fn start_serving(&self, network: &FaultyNetwork, name: &str) -> Gossip {
+        let node = self.start_named(network, name, Some([1; KEY_LEN])).await;
         node.announce(MemberState::Serving).await.unwrap();
         node
     }
 
-    async fn on(&self, network: &Network, name: &str, key: Option<[u8; KEY_LEN]>) -> Gossip {
-        self.at(network, Member::new(name, name), key).await
+    async fn start_named(&self, network: &FaultyNetwork, name: &str, key: Option<[u8; KEY_LEN]>) -> Gossip {
+        self.start_member(network, Member::new(name, name), key).await
     }
 
-    async fn at(&self, network: &Network, me: Member, key: Option<[u8; KEY_LEN]>) -> Gossip {
+    async fn start_member(&self, network: &FaultyNetwork, me: Member, key: Option<[u8; KEY_LEN]>) -> Gossip {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
         let seeds = vec![self.seed.get_or_init(|| address).to_string()];
@@ -106,7 +106,7 @@ fn names(node: &Gossip) -> String {
 }
 
 /// Waits until each of these nodes has this list, and says how long that took.
-async fn agree(nodes: &[&Gossip], expected: &str) -> Duration {
+async fn wait_for_members(nodes: &[&Gossip], expected: &str) -> Duration {
     let start = Instant::now();
     let agrees = async {
         while !nodes.iter().all(|node| names(node) == expected) {
@@ -119,7 +119,7 @@ async fn agree(nodes: &[&Gossip], expected: &str) -> Duration {
 }
 
 /// Lets time pass in which nobody's list may change.
-async fn stays(nodes: &[&Gossip], time: Duration) {
+async fn assert_stable(nodes: &[&Gossip], time: Duration) {
     let mut lists: Vec<_> = nodes.iter().map(|node| node.members()).collect();
     lists.iter_mut().for_each(watch::Receiver::mark_unchanged);
     sleep(time).await;
@@ -128,141 +128,141 @@ async fn stays(nodes: &[&Gossip], time: Duration) {
     }
 }
 
-async fn six(nodes: &Nodes, network: &Network) -> Vec<Gossip> {
+async fn start_six_nodes(nodes: &TestCluster, network: &FaultyNetwork) -> Vec<Gossip> {
     let mut all = Vec::new();
     for name in ["a", "b", "c", "d", "e", "f"] {
-        all.push(nodes.serving(network, name).await);
+        all.push(nodes.start_serving(network, name).await);
     }
-    agree(&all.iter().collect::<Vec<_>>(), "a b c d e f").await;
+    wait_for_members(&all.iter().collect::<Vec<_>>(), "a b c d e f").await;
     all
 }
 
 #[tokio::test]
-async fn two_halves_go_on_alone_and_agree_when_they_meet_again() {
-    let (nodes, network) = (Nodes::new(), Network::default());
-    let all = six(&nodes, &network).await;
+async fn partitioned_halves_continue_and_converge_after_healing() {
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let all = start_six_nodes(&nodes, &network).await;
     let all: Vec<&Gossip> = all.iter().collect();
     let (one, other) = all.split_at(2);
     for time in [Duration::ZERO, Duration::from_secs(60)] {
-        network.cut(one, other);
-        let halves = tokio::join!(agree(one, "a b"), agree(other, "c d e f"));
+        network.partition(one, other);
+        let halves = tokio::join!(wait_for_members(one, "a b"), wait_for_members(other, "c d e f"));
         assert!(halves.0.max(halves.1) <= Duration::from_secs(5), "{halves:?}");
-        stays(&all, time).await;
+        assert_stable(&all, time).await;
         network.heal();
-        let healed = agree(&all, "a b c d e f").await;
+        let healed = wait_for_members(&all, "a b c d e f").await;
         assert!(healed <= Duration::from_secs(10), "{healed:?}");
     }
 }
 
 #[tokio::test]
-async fn halves_that_have_forgotten_each_other_meet_again_by_their_seeds() {
-    let (nodes, network) = (Nodes::new(), Network::default());
-    let (a, b) = (nodes.serving(&network, "a").await, nodes.serving(&network, "b").await);
-    agree(&[&a, &b], "a b").await;
-    network.cut(&[&a], &[&b]);
-    sleep(OUT_REMEMBERED_FOR * 2).await;
+async fn seeds_reunite_halves_that_have_forgotten_each_other() {
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (a, b) = (nodes.start_serving(&network, "a").await, nodes.start_serving(&network, "b").await);
+    wait_for_members(&[&a, &b], "a b").await;
+    network.partition(&[&a], &[&b]);
+    sleep(DEAD_NODE_RETENTION * 2).await;
     assert_eq!((&*names(&a), &*names(&b)), ("a", "b"));
     network.heal();
-    let healed = agree(&[&a, &b], "a b").await;
+    let healed = wait_for_members(&[&a, &b], "a b").await;
     assert!(healed <= Duration::from_secs(10), "{healed:?}");
 }
 
 #[tokio::test]
-async fn a_pause_of_two_seconds_is_no_crash_and_a_longer_one_is_until_it_ends() {
-    let (nodes, network) = (Nodes::new(), Network::default());
-    let all = six(&nodes, &network).await;
+async fn two_second_pause_is_tolerated_and_a_longer_one_removes_the_node() {
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let all = start_six_nodes(&nodes, &network).await;
     let all: Vec<&Gossip> = all.iter().collect();
     let (paused, others) = all.split_at(1);
     for _ in 0..10 {
-        network.cut(paused, others);
-        stays(&all, Duration::from_secs(2)).await;
+        network.partition(paused, others);
+        assert_stable(&all, Duration::from_secs(2)).await;
         network.heal();
-        stays(&all, Duration::from_millis(500)).await;
+        assert_stable(&all, Duration::from_millis(500)).await;
     }
-    network.cut(paused, others);
-    assert!(agree(others, "b c d e f").await <= Duration::from_secs(5));
+    network.partition(paused, others);
+    assert!(wait_for_members(others, "b c d e f").await <= Duration::from_secs(5));
     network.heal();
-    assert!(agree(&all, "a b c d e f").await <= Duration::from_secs(5));
+    assert!(wait_for_members(&all, "a b c d e f").await <= Duration::from_secs(5));
 }
 
 /// One way is enough for nobody: a node that is heard by some is heard of by all, whichever link is cut.
 #[tokio::test]
-async fn a_link_that_is_cut_in_one_direction_throws_nobody_out() {
-    let (nodes, network) = (Nodes::new(), Network::default());
-    let all = six(&nodes, &network).await;
+async fn one_way_link_failure_removes_no_members() {
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let all = start_six_nodes(&nodes, &network).await;
     let all: Vec<&Gossip> = all.iter().collect();
-    network.0.lock().cuts = vec![(all[0].address(), all[1].address()), (all[3].address(), all[2].address())];
-    stays(&all, Duration::from_secs(60)).await;
+    network.0.lock().blocked_links = vec![(all[0].address(), all[1].address()), (all[3].address(), all[2].address())];
+    assert_stable(&all, Duration::from_secs(60)).await;
 }
 
 #[tokio::test]
-async fn a_network_that_loses_every_third_datagram_throws_nobody_out() {
-    let (nodes, network) = (Nodes::new(), Network::default());
-    network.0.lock().chance = fastrand::Rng::with_seed(7);
-    let all = six(&nodes, &network).await;
+async fn one_third_packet_loss_removes_no_members() {
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    network.0.lock().rng = fastrand::Rng::with_seed(7);
+    let all = start_six_nodes(&nodes, &network).await;
     let all: Vec<&Gossip> = all.iter().collect();
     network.0.lock().lost_percent = 33;
-    stays(&all, Duration::from_secs(60)).await;
+    assert_stable(&all, Duration::from_secs(60)).await;
     all[2].announce(MemberState::Draining).await.unwrap();
     all[2].leave().await;
-    assert!(agree(&all, "a b d e f").await <= Duration::from_secs(3));
+    assert!(wait_for_members(&all, "a b d e f").await <= Duration::from_secs(3));
 }
 
 #[tokio::test]
-async fn who_has_another_key_or_none_stays_outside() {
-    let (nodes, network) = (Nodes::new(), Network::default());
-    let (a, b) = (nodes.serving(&network, "a").await, nodes.serving(&network, "b").await);
-    let foreign = nodes.on(&network, "foreign", Some([2; KEY_LEN])).await;
-    let keyless = nodes.on(&network, "keyless", None).await;
-    agree(&[&a, &b], "a b").await;
+async fn node_with_a_wrong_or_missing_key_cannot_join() {
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let (a, b) = (nodes.start_serving(&network, "a").await, nodes.start_serving(&network, "b").await);
+    let foreign = nodes.start_named(&network, "foreign", Some([2; KEY_LEN])).await;
+    let keyless = nodes.start_named(&network, "keyless", None).await;
+    wait_for_members(&[&a, &b], "a b").await;
     for outside in [&foreign, &keyless] {
         outside.announce(MemberState::Serving).await.unwrap();
     }
-    stays(&[&a, &b, &foreign, &keyless], Duration::from_secs(10)).await;
+    assert_stable(&[&a, &b, &foreign, &keyless], Duration::from_secs(10)).await;
     assert_eq!((&*names(&a), &*names(&foreign), &*names(&keyless)), ("a b", "foreign", "keyless"));
     assert!(a.traffic().refused > 0);
 }
 
 #[tokio::test]
-async fn a_node_whose_seeds_are_away_goes_on_alone_and_finds_them_later() {
-    let (nodes, network) = (Nodes::new(), Network::default());
-    let place = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    nodes.seed.set(place).unwrap();
-    let b = nodes.serving(&network, "b").await;
+async fn node_with_unreachable_seeds_starts_alone_and_joins_later() {
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let location = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    nodes.seed.set(location).unwrap();
+    let b = nodes.start_serving(&network, "b").await;
     assert_eq!(names(&b), "b");
     let config =
         GossipConfig { key: Some([1; KEY_LEN]), ..GossipConfig::new(Member::new("a", "a"), nodes.clock.clone()) };
-    let a = Gossip::start(config, UdpSocket::bind(place).await.unwrap()).await.unwrap();
+    let a = Gossip::start(config, UdpSocket::bind(location).await.unwrap()).await.unwrap();
     a.announce(MemberState::Serving).await.unwrap();
-    assert!(agree(&[&a, &b], "a b").await <= Duration::from_secs(2));
+    assert!(wait_for_members(&[&a, &b], "a b").await <= Duration::from_secs(2));
 }
 
 /// It has no seeds: nobody was there when it was started for the first time.
 #[tokio::test]
-async fn the_first_node_is_among_the_others_again_before_it_says_anything() {
-    let (nodes, folder) = (Nodes::new(), tempfile::tempdir().unwrap());
-    let place = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+async fn restarted_first_node_rejoins_before_it_announces_itself() {
+    let (nodes, directory) = (TestCluster::new(), tempfile::tempdir().unwrap());
+    let location = UdpSocket::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let first = async || {
         let mut config = GossipConfig::new(Member::new("a", "a"), nodes.clock.clone());
         config.key = Some([1; KEY_LEN]);
-        let known = recall(&mut config, folder.path().to_owned()).await.unwrap();
+        let saved = load_saved_peers(&mut config, directory.path().to_owned()).await.unwrap();
         // Its former run lets go of the place when its tasks have ended.
         let socket = loop {
-            match UdpSocket::bind(place).await {
+            match UdpSocket::bind(location).await {
                 Ok(socket) => break socket,
                 Err(_) => sleep(Duration::from_millis(1)).await,
             }
         };
-        let node = Gossip::start(config, socket).await.unwrap().remembering(known);
+        let node = Gossip::start(config, socket).await.unwrap().with_saved_peers(saved);
         node.announce(MemberState::Joining).await.unwrap();
         node
     };
-    nodes.seed.set(place).unwrap();
+    nodes.seed.set(location).unwrap();
     let a = first().await;
-    let b = nodes.serving(&Network::default(), "b").await;
-    agree(&[&a, &b], "a b").await;
+    let b = nodes.start_serving(&FaultyNetwork::default(), "b").await;
+    wait_for_members(&[&a, &b], "a b").await;
     let is_written = async {
-        while Known::read(folder.path()).seeds().next().is_none() {
+        while SavedPeers::read(directory.path()).seeds().next().is_none() {
             sleep(Duration::from_millis(10)).await;
         }
     };
@@ -273,16 +273,16 @@ async fn the_first_node_is_among_the_others_again_before_it_says_anything() {
 
 /// Each has taken the name while it could not know of the other.
 #[tokio::test]
-async fn when_two_clusters_meet_the_first_node_of_a_name_stays() {
-    let (nodes, network) = (Nodes::new(), Network::default());
-    let first = nodes.serving(&network, "a").await;
+async fn older_node_keeps_a_duplicate_name_when_clusters_merge() {
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let first = nodes.start_serving(&network, "a").await;
     sleep(Duration::from_millis(1)).await;
-    let second = nodes.on(&network, "a", Some([1; KEY_LEN])).await;
-    network.cut(&[&first], &[&second]);
+    let second = nodes.start_named(&network, "a", Some([1; KEY_LEN])).await;
+    network.partition(&[&first], &[&second]);
     second.announce(MemberState::Serving).await.unwrap();
     network.heal();
-    let b = nodes.serving(&network, "b").await;
-    agree(&[&first, &second, &b], "a b").await;
+    let b = nodes.start_serving(&network, "b").await;
+    wait_for_members(&[&first, &second, &b], "a b").await;
     sleep(Duration::from_secs(3)).await;
     assert!(second.announce(MemberState::Draining).await.unwrap_err().is_invalid());
     first.announce(MemberState::Draining).await.unwrap();
@@ -293,7 +293,7 @@ async fn when_two_clusters_meet_the_first_node_of_a_name_stays() {
 }
 
 /// Waits until each of these nodes lists the `a` of this address.
-async fn agree_on_a(nodes: &[&Gossip], address: &str) {
+async fn wait_for_address_of_a(nodes: &[&Gossip], address: &str) {
     let lists =
         |node: &Gossip| node.members().borrow().first().is_some_and(|a| (&*a.name, &*a.address) == ("a", address));
     let agree = async {
@@ -305,96 +305,96 @@ async fn agree_on_a(nodes: &[&Gossip], address: &str) {
 }
 
 /// Two nodes, and a third whose name another takes while it is cut off for so long.
-async fn replaced_after(nodes: &Nodes, network: &Network, time: Duration) -> [Gossip; 4] {
-    let (b, c) = (nodes.serving(network, "b").await, nodes.serving(network, "c").await);
-    let first = nodes.at(network, Member::new("a", "first"), Some([1; KEY_LEN])).await;
+async fn replace_partitioned_node(nodes: &TestCluster, network: &FaultyNetwork, time: Duration) -> [Gossip; 4] {
+    let (b, c) = (nodes.start_serving(network, "b").await, nodes.start_serving(network, "c").await);
+    let first = nodes.start_member(network, Member::new("a", "first"), Some([1; KEY_LEN])).await;
     first.announce(MemberState::Serving).await.unwrap();
-    agree(&[&first, &b, &c], "a b c").await;
-    network.cut(&[&first], &[&b, &c]);
-    agree(&[&b, &c], "b c").await;
+    wait_for_members(&[&first, &b, &c], "a b c").await;
+    network.partition(&[&first], &[&b, &c]);
+    wait_for_members(&[&b, &c], "b c").await;
     sleep(time).await;
-    let second = nodes.at(network, Member::new("a", "second"), Some([1; KEY_LEN])).await;
-    network.cut(&[&first], &[&b, &c, &second]);
+    let second = nodes.start_member(network, Member::new("a", "second"), Some([1; KEY_LEN])).await;
+    network.partition(&[&first], &[&b, &c, &second]);
     second.announce(MemberState::Serving).await.unwrap();
-    agree_on_a(&[&b, &c, &second], "second").await;
+    wait_for_address_of_a(&[&b, &c, &second], "second").await;
     [first, second, b, c]
 }
 
 /// To the others the second one has acted in its place.
-async fn the_first_loses_its_name(out_for: Duration) {
-    let (nodes, network) = (Nodes::new(), Network::default());
-    let [first, second, b, c] = replaced_after(&nodes, &network, out_for).await;
+async fn assert_original_loses_its_name(partitioned_for: Duration) {
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let [first, second, b, c] = replace_partitioned_node(&nodes, &network, partitioned_for).await;
     network.heal();
-    let others = async { stays(&[&second, &b, &c], Duration::from_secs(10)).await };
-    tokio::join!(others, async { agree_on_a(&[&first], "second").await });
+    let others = async { assert_stable(&[&second, &b, &c], Duration::from_secs(10)).await };
+    tokio::join!(others, async { wait_for_address_of_a(&[&first], "second").await });
     let error = first.announce(MemberState::Serving).await.unwrap_err();
     assert!(error.is_invalid() && error.message().contains("the node at second"), "{error}");
     second.leave().await;
     drop(second);
-    agree(&[&first, &b, &c], "b c").await;
+    wait_for_members(&[&first, &b, &c], "b c").await;
     assert!(first.announce(MemberState::Serving).await.is_err(), "it has what was so before the second one");
-    stays(&[&first, &b, &c], Duration::from_secs(10)).await;
+    assert_stable(&[&first, &b, &c], Duration::from_secs(10)).await;
 }
 
 #[tokio::test]
-async fn who_comes_back_to_a_name_that_another_took_loses_it() {
-    the_first_loses_its_name(Duration::ZERO).await;
+async fn returning_node_loses_its_name_to_the_replacement() {
+    assert_original_loses_its_name(Duration::ZERO).await;
 }
 
 #[tokio::test]
-async fn who_comes_back_when_nobody_remembers_it_loses_its_name_too() {
-    the_first_loses_its_name(OUT_REMEMBERED_FOR * 2).await;
+async fn returning_node_loses_its_name_even_after_peers_forgot_it() {
+    assert_original_loses_its_name(DEAD_NODE_RETENTION * 2).await;
 }
 
 #[tokio::test]
-async fn who_comes_back_when_its_successor_is_out_succeeds_it() {
-    let (nodes, network) = (Nodes::new(), Network::default());
-    let [first, second, b, c] = replaced_after(&nodes, &network, Duration::ZERO).await;
-    network.cut(&[&first, &second], &[&b, &c]);
+async fn returning_node_regains_its_name_if_the_replacement_is_dead() {
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let [first, second, b, c] = replace_partitioned_node(&nodes, &network, Duration::ZERO).await;
+    network.partition(&[&first, &second], &[&b, &c]);
     let both = (second.address(), first.address());
-    network.0.lock().cuts.extend([both, (both.1, both.0)]);
-    agree(&[&b, &c], "b c").await;
-    network.cut(&[&second], &[&first, &b, &c]);
-    agree_on_a(&[&first, &b, &c], "first").await;
+    network.0.lock().blocked_links.extend([both, (both.1, both.0)]);
+    wait_for_members(&[&b, &c], "b c").await;
+    network.partition(&[&second], &[&first, &b, &c]);
+    wait_for_address_of_a(&[&first, &b, &c], "first").await;
     // It has to hear of the second one, and that it is out.
     sleep(Duration::from_secs(10)).await;
     network.heal();
-    let others = async { stays(&[&first, &b, &c], Duration::from_secs(10)).await };
-    tokio::join!(others, async { agree_on_a(&[&second], "first").await });
+    let others = async { assert_stable(&[&first, &b, &c], Duration::from_secs(10)).await };
+    tokio::join!(others, async { wait_for_address_of_a(&[&second], "first").await });
     assert!(second.announce(MemberState::Serving).await.is_err());
 }
 
 #[tokio::test]
 async fn hostile_datagrams_do_no_harm() {
-    let (nodes, network) = (Nodes::new(), Network::default());
-    let all = six(&nodes, &network).await;
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let all = start_six_nodes(&nodes, &network).await;
     let all: Vec<&Gossip> = all.iter().collect();
     // They may agree before they have said so much.
     while network.0.lock().recorded.len() < RECORDED_LEN {
-        sleep(GOSSIP_EVERY).await;
+        sleep(GOSSIP_INTERVAL).await;
     }
     let recorded = network.0.lock().recorded.clone();
     let attacker = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let mut chance = fastrand::Rng::with_seed(3);
+    let mut rng = fastrand::Rng::with_seed(3);
     let mut lists: Vec<_> = all.iter().map(|node| node.members()).collect();
     lists.iter_mut().for_each(watch::Receiver::mark_unchanged);
     let mut sent = 0;
     for _ in 0..2_000 {
-        let mut datagram = recorded[chance.usize(..recorded.len())].clone();
-        match chance.u8(..6) {
+        let mut datagram = recorded[rng.usize(..recorded.len())].clone();
+        match rng.u8(..6) {
             0 => {}
-            1 => datagram.truncate(chance.usize(..datagram.len())),
+            1 => datagram.truncate(rng.usize(..datagram.len())),
             2 => {
-                let place = chance.usize(..datagram.len());
-                datagram[place] ^= 1 << chance.u8(..8);
+                let location = rng.usize(..datagram.len());
+                datagram[location] ^= 1 << rng.u8(..8);
             }
             3 => datagram.extend_from_within(..),
-            4 => datagram = (0..chance.usize(..2_000)).map(|_| chance.u8(..)).collect(),
+            4 => datagram = (0..rng.usize(..2_000)).map(|_| rng.u8(..)).collect(),
             _ => datagram.resize(65_507, 0),
         }
-        attacker.send_to(&datagram, all[chance.usize(..all.len())].address()).await.unwrap();
+        attacker.send_to(&datagram, all[rng.usize(..all.len())].address()).await.unwrap();
         sent += 1;
-        if chance.u8(..20) == 0 {
+        if rng.u8(..20) == 0 {
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -404,12 +404,15 @@ async fn hostile_datagrams_do_no_harm() {
     }
     let refused: u64 = all.iter().map(|node| node.traffic().refused).sum();
     assert!(refused > sent / 2 && refused <= sent, "{refused} of {sent}");
-    let late = nodes.serving(&network, "g").await;
-    assert!(agree(&[&late, all[0], all[5]], "a b c d e f g").await < Duration::from_secs(5), "they still gossip");
+    let late = nodes.start_serving(&network, "g").await;
+    assert!(
+        wait_for_members(&[&late, all[0], all[5]], "a b c d e f g").await < Duration::from_secs(5),
+        "they still gossip"
+    );
 }
 
 #[tokio::test]
-async fn the_facts_of_a_node_are_checked_before_it_gossips() {
+async fn oversized_metadata_is_rejected_at_startup() {
     let me = Member { zone: "x".repeat(5_000).into(), ..Member::new("a", "a:1") };
     let config = GossipConfig::new(me, Arc::new(TokioClock::new()));
     let started = Gossip::start(config, UdpSocket::bind("127.0.0.1:0").await.unwrap()).await;
@@ -418,7 +421,7 @@ async fn the_facts_of_a_node_are_checked_before_it_gossips() {
 
 /// In real time: there is no other on which two threads agree.
 #[test]
-fn gossip_goes_on_while_requests_keep_every_worker_busy() {
+fn gossip_continues_while_all_workers_are_busy() {
     let requests = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let clock = Arc::new(TokioClock::new());
     let start = async |name: &str, seeds: Vec<String>| {

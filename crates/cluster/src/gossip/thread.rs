@@ -1,4 +1,4 @@
-//! [`OwnThread`]: a thread that does nothing but gossip.
+//! [`GossipThread`]: a thread that does nothing but gossip.
 //!
 //! Whose heartbeats come late may be taken for dead, and who looks late learns late of the dead. Among the tasks that serve requests, gossip
 //! waits for its turn while they keep every worker busy. A thread of its own sleeps most of the time, and such get a processor as soon as they
@@ -26,38 +26,38 @@ use tokio::{
 pub(super) const HUNG_AFTER: Duration = Duration::from_secs(10);
 
 /// How many pulses there are in that time.
-const PULSES: u32 = 10;
+const PULSES_PER_TIMEOUT: u32 = 10;
 
 /// Ends, with all that runs on it, when this is dropped, and when the runtime of the workers is.
-pub(super) struct OwnThread {
+pub(super) struct GossipThread {
     runtime: Handle,
-    _ends: Sender<Infallible>,
+    _shutdown: Sender<Infallible>,
 }
 
-impl OwnThread {
+impl GossipThread {
     /// Starts the thread. It goes on for as long as the runtime that this is called on takes its turns.
     pub(super) async fn start(hung_after: Duration) -> io::Result<Self> {
-        let (ends, ended) = oneshot::channel();
-        let (tells, told) = oneshot::channel();
+        let (shutdown_tx, shutdown_rx) = oneshot::channel();
+        let (handle_tx, handle_rx) = oneshot::channel();
         let (beat, pulse) = sync_channel(1);
         // The runtime is made there and ends there: among tasks none may be dropped.
         let work = move || match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
                 // A caller that has given up by now has closed `ended` too, so that the runtime ends at once.
-                let _told = tells.send(Ok(runtime.handle().clone()));
-                runtime.block_on(go_on_while(pulse, hung_after, ended));
+                let _sent = handle_tx.send(Ok(runtime.handle().clone()));
+                runtime.block_on(run_watchdog(pulse, hung_after, shutdown_rx));
             }
-            Err(error) => drop(tells.send(Err(error))),
+            Err(error) => drop(handle_tx.send(Err(error))),
         };
         thread::Builder::new().name("gossip".to_owned()).spawn(work)?;
-        let runtime = told.await.map_err(io::Error::other)??;
+        let runtime = handle_rx.await.map_err(io::Error::other)??;
         tokio::spawn(async move {
-            let mut beats = interval(hung_after / PULSES);
+            let mut beats = interval(hung_after / PULSES_PER_TIMEOUT);
             while !matches!(beat.try_send(()), Err(TrySendError::Disconnected(()))) {
                 beats.tick().await;
             }
         });
-        Ok(Self { runtime, _ends: ends })
+        Ok(Self { runtime, _shutdown: shutdown_tx })
     }
 
     /// Runs this there, with all that it spawns. It is given up with the future.
@@ -66,7 +66,7 @@ impl OwnThread {
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, JoinError> {
         let running = self.runtime.spawn(work);
-        let _given_up = AbortOnDrop(running.abort_handle());
+        let _abort_guard = AbortOnDrop(running.abort_handle());
         running.await
     }
 }
@@ -80,9 +80,9 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// Keeps the thread's runtime going until it is `ended` or the workers are, and blocks it while they send no pulse.
-async fn go_on_while(pulse: Receiver<()>, hung_after: Duration, mut ended: oneshot::Receiver<Infallible>) {
-    let (step, mut last) = (hung_after / PULSES, Instant::now());
+/// Keeps the thread's runtime going until it is `shutdown_rx` or the workers are, and blocks it while they send no pulse.
+async fn run_watchdog(pulse: Receiver<()>, hung_after: Duration, mut shutdown_rx: oneshot::Receiver<Infallible>) {
+    let (step, mut last) = (hung_after / PULSES_PER_TIMEOUT, Instant::now());
     loop {
         match pulse.try_recv() {
             Ok(()) => last = Instant::now(),
@@ -90,7 +90,7 @@ async fn go_on_while(pulse: Receiver<()>, hung_after: Duration, mut ended: onesh
             Err(TryRecvError::Empty) => {
                 while let Err(error) = pulse.recv_timeout(step) {
                     if error == RecvTimeoutError::Disconnected
-                        || ended.try_recv() == Err(oneshot::error::TryRecvError::Closed)
+                        || shutdown_rx.try_recv() == Err(oneshot::error::TryRecvError::Closed)
                     {
                         return;
                     }
@@ -102,7 +102,7 @@ async fn go_on_while(pulse: Receiver<()>, hung_after: Duration, mut ended: onesh
             }
             Err(TryRecvError::Disconnected) => return,
         }
-        if timeout(step, &mut ended).await.is_ok() {
+        if timeout(step, &mut shutdown_rx).await.is_ok() {
             return;
         }
     }
@@ -118,11 +118,11 @@ mod tests {
 
     /// In real time: there is no other on which two threads agree.
     #[test]
-    fn the_thread_stands_still_while_the_workers_hang() {
+    fn gossip_thread_blocks_while_the_workers_hang() {
         let hung_after = Duration::from_millis(200);
         let workers = Builder::new_current_thread().enable_time().build().unwrap();
         let (beat, beats) = channel();
-        let thread = workers.block_on(async { OwnThread::start(hung_after).await.unwrap() });
+        let thread = workers.block_on(async { GossipThread::start(hung_after).await.unwrap() });
         thread.runtime.spawn(async move {
             while beat.send(()).is_ok() {
                 sleep(Duration::from_millis(1)).await;

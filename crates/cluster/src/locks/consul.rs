@@ -47,14 +47,17 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{sync::Mutex, time::sleep};
 
-use super::{Acquisitions, Keeper, PAUSE_MAX, Patience, REQUEST_TIME_MAX, away, refused, waiting::kept_while_waiting};
+use super::{
+    Acquisitions, BACKOFF_MAX, LockDriver, REQUEST_TIME_MAX, WaitLimit, keep_alive::renew_until_expired, refused_error,
+    unavailable_error,
+};
 use crate::{
     backoff::Backoff,
     consul::{
         ConsulConfig, ConsulScope,
-        client::{Answer, Client},
+        client::{ConsulClient, ConsulResponse},
     },
-    registry::{Failure, tls_config},
+    registry::{RegistryError, tls_config},
 };
 
 /// The shortest ttl of a session that agents take unless they are told another, as `session_ttl_min`.
@@ -67,14 +70,14 @@ const ACQUISITIONS_MAX: usize = 128;
 const QUERY_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Consul adds up to a sixteenth to the time that a query asks for, so that not all end at once.
-const QUERY_JITTER_SHARE: u32 = 16;
+const WAIT_JITTER_DIVISOR: u32 = 16;
 
 /// How often a key is tried whose end wakes nobody: one that a lock-delay keeps from everybody, after a holder that did not release its
 /// lock, and one that a node of an earlier version has, which agents may not let be waited for.
-const DELAYED_PAUSE: Duration = Duration::from_millis(500);
+const DELAYED_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// For how long a session has notes put under it. They last for so long at least after that: what they tell of has changed by then.
-const NOTES_TIME: Duration = Duration::from_secs(60);
+const NOTE_SESSION_REUSE_TIME: Duration = Duration::from_secs(60);
 
 /// How people call it in messages.
 const CONSUL: &str = "Consul";
@@ -100,7 +103,7 @@ const CONSUL: &str = "Consul";
 /// # Ok(()) }
 /// ```
 pub struct ConsulLocks {
-    consul: Arc<Sessions>,
+    consul: Arc<ConsulLockDriver>,
     acquisitions: Acquisitions,
 }
 
@@ -135,14 +138,14 @@ impl ConsulLocks {
         }
         let ConsulConfig { url, service, token, tls, lease_ttl: _ } = config;
         let tls = tls_config(url.starts_with("https:"), &tls)?;
-        let consul = Sessions {
-            client: Client::new(&url, token.as_deref(), &scope, tls, REQUEST_TIME_MAX)?,
+        let consul = ConsulLockDriver {
+            client: ConsulClient::new(&url, token.as_deref(), &scope, tls, REQUEST_TIME_MAX)?,
             scope,
-            folder: format!("{service}/locks/"),
+            prefix: format!("{service}/locks/"),
             session_ttl_min,
             clock: Arc::new(clock),
             seed: AtomicU64::new(seed),
-            notes: Mutex::default(),
+            note_session: Mutex::default(),
         };
         Ok(Self { consul: Arc::new(consul), acquisitions: Acquisitions::new(ACQUISITIONS_MAX) })
     }
@@ -155,99 +158,99 @@ impl LockService for ConsulLocks {
 
     fn renew<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<Option<Hold>, Error>> {
         Box::pin(async {
-            let Some(session) = session_of(token) else { return Ok(None) };
-            self.consul.renew(&self.consul.keys(name), session).await.map_err(failure)
+            let Some(session) = parse_session_id(token) else { return Ok(None) };
+            self.consul.renew(&self.consul.keys(name), session).await.map_err(to_lock_error)
         })
     }
 
     fn release<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<bool, Error>> {
-        Box::pin(self.consul.free(name, token))
+        Box::pin(self.consul.release(name, token))
     }
 }
 
 /// Sessions and the keys that they have.
-struct Sessions {
-    client: Client,
+struct ConsulLockDriver {
+    client: ConsulClient,
     scope: ConsulScope,
     /// What the keys of all locks begin with.
-    folder: String,
+    prefix: String,
     session_ttl_min: Duration,
     clock: Arc<dyn Clock>,
     seed: AtomicU64,
     /// The session of this node's notes, and since when it is.
-    notes: Mutex<Option<(String, Moment)>>,
+    note_session: Mutex<Option<(String, Moment)>>,
 }
 
 /// The keys of one lock.
-struct Keys {
+struct LockKeys {
     key: String,
     /// The one by which nodes of earlier versions know it, if that is another.
-    former: Option<String>,
+    legacy: Option<String>,
 }
 
-impl Keys {
+impl LockKeys {
     fn all(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(&*self.key).chain(self.former.as_deref())
+        std::iter::once(&*self.key).chain(self.legacy.as_deref())
     }
 }
 
 /// What became of an attempt to lock a key.
-enum Locked {
+enum ConsulAttempt {
     /// It is this session's, since this index.
-    Done(u64),
+    Granted(u64),
     /// Another session has it, or had it a moment ago.
-    ByAnother,
+    HeldByOther,
     /// Nobody has it, nor may anybody, because its last session ended out of turn; or a node of an earlier version has it.
     Delayed,
     /// This session is gone.
     SessionLost,
 }
 
-impl Keeper for Sessions {
-    async fn take(&self, request: &LockRequest, patience: &mut Patience<'_>) -> Result<Acquired, Error> {
+impl LockDriver for ConsulLockDriver {
+    async fn acquire(&self, request: &LockRequest, wait_limit: &mut WaitLimit<'_>) -> Result<Acquired, Error> {
         let keys = self.keys(request.name());
         let ttl = request.ttl().max(self.session_ttl_min);
         loop {
             let sent = self.clock.now();
-            let session = self.begin(ttl, ttl).await.map_err(failure)?;
-            let locked = self.lock_in_time(&keys, &session, ttl, patience).await;
-            let granted = match locked {
-                Ok(Locked::Done(index)) => self.granted(&keys, &session, index, Hold { sent, ttl }).await,
-                Ok(Locked::SessionLost) => Ok(None),
-                Ok(Locked::ByAnother | Locked::Delayed) => {
-                    self.end(&session).await;
+            let session = self.create_session(ttl, ttl).await.map_err(to_lock_error)?;
+            let attempt = self.wait_for_lock(&keys, &session, ttl, wait_limit).await;
+            let granted = match attempt {
+                Ok(ConsulAttempt::Granted(index)) => self.build_grant(&keys, &session, index, Hold { sent, ttl }).await,
+                Ok(ConsulAttempt::SessionLost) => Ok(None),
+                Ok(ConsulAttempt::HeldByOther | ConsulAttempt::Delayed) => {
+                    self.destroy_session(&session).await;
                     return Ok(Acquired::Held);
                 }
                 Err(failure) => Err(failure),
             };
             match granted {
                 Ok(Some(grant)) => {
-                    let note_before = self.pass_note(request).await;
+                    let note_before = self.swap_note(request).await;
                     return Ok(Acquired::Granted(Grant { note_before, ..grant }));
                 }
                 // The session ended, because Consul was away for longer.
-                Ok(None) if !patience.is_over() => {}
-                Ok(None) => return Err(away(CONSUL, "the session ended while the lock was waited for")),
+                Ok(None) if !wait_limit.is_reached() => {}
+                Ok(None) => return Err(unavailable_error(CONSUL, "the session ended while the lock was waited for")),
                 Err(error) => {
                     // What was sent may have been done. Where this fails too, the session ends by itself.
                     let _unlocked = self.unlock(keys.all(), &session).await;
-                    self.end(&session).await;
-                    return Err(failure(error));
+                    self.destroy_session(&session).await;
+                    return Err(to_lock_error(error));
                 }
             }
         }
     }
 
-    async fn free(&self, name: &LockName, token: &LockToken) -> Result<bool, Error> {
-        let Some(session) = session_of(token) else { return Ok(false) };
+    async fn release(&self, name: &LockName, token: &LockToken) -> Result<bool, Error> {
+        let Some(session) = parse_session_id(token) else { return Ok(false) };
         let keys = self.keys(name);
-        let mut was_held = self.unlock(keys.all(), session).await.map_err(failure)?;
-        if !was_held && let Some(former) = &keys.former {
+        let mut was_held = self.unlock(keys.all(), session).await.map_err(to_lock_error)?;
+        if !was_held && let Some(legacy) = &keys.legacy {
             // A node of an earlier version may have taken it.
-            was_held = self.unlock([former.as_str()], session).await.map_err(failure)?;
+            was_held = self.unlock([legacy.as_str()], session).await.map_err(to_lock_error)?;
         }
         if was_held {
-            self.end(session).await;
+            self.destroy_session(session).await;
         }
         Ok(was_held)
     }
@@ -255,7 +258,7 @@ impl Keeper for Sessions {
 
 /// A session, as Consul tells of it.
 #[derive(Deserialize)]
-struct Session {
+struct SessionInfo {
     #[serde(rename = "ID", default)]
     id: String,
     #[serde(rename = "TTL", default)]
@@ -264,14 +267,14 @@ struct Session {
 
 /// A key, as Consul tells of it.
 #[derive(Deserialize)]
-struct Entry {
+struct KvEntry {
     #[serde(rename = "Session", default)]
     session: Option<String>,
 }
 
-impl Sessions {
+impl ConsulLockDriver {
     /// A new session, which has nothing yet.
-    async fn begin(&self, ttl: Duration, lock_delay: Duration) -> Result<String, Failure> {
+    async fn create_session(&self, ttl: Duration, lock_delay: Duration) -> Result<String, RegistryError> {
         let [ttl, lock_delay] = [ttl, lock_delay].map(|time| format!("{}ms", time.as_millis()));
         let body = json!({
             "Name": "Larder lock",
@@ -283,81 +286,83 @@ impl Sessions {
             "NodeChecks": [],
             "ServiceChecks": [],
         });
-        let answer = self.ask(Method::PUT, "/v1/session/create", Some(body)).await?.good()?;
-        Ok(read::<Session>(&answer)?.id)
+        let response = self.request(Method::PUT, "/v1/session/create", Some(body)).await?.error_for_status()?;
+        Ok(parse_response::<SessionInfo>(&response)?.id)
     }
 
     /// Ends a session. Where that fails, it ends by itself.
-    async fn end(&self, session: &str) {
-        let _ended = self.ask(Method::PUT, &format!("/v1/session/destroy/{session}"), None).await;
+    async fn destroy_session(&self, session: &str) {
+        let _ended = self.request(Method::PUT, &format!("/v1/session/destroy/{session}"), None).await;
     }
 
     /// Tries to lock a key until it is done, or patience is over. A look that fails is made again as long as patience lasts:
     /// Consul elects a leader now and then, and that must not send all waiters away.
-    async fn lock_in_time(
+    async fn wait_for_lock(
         &self,
-        keys: &Keys,
+        keys: &LockKeys,
         session: &str,
         ttl: Duration,
-        patience: &mut Patience<'_>,
-    ) -> Result<Locked, Failure> {
-        let mut locked = self.lock(keys, session).await?;
+        wait_limit: &mut WaitLimit<'_>,
+    ) -> Result<ConsulAttempt, RegistryError> {
+        let mut attempt = self.try_lock(keys, session).await?;
         let renew = || async { self.renew_session(session).await.ok().map(|ttl| ttl.is_some()) };
-        let mut kept = pin!(kept_while_waiting(ttl, renew));
+        let mut keep_alive = pin!(renew_until_expired(ttl, renew));
         let mut backoff = self.backoff();
-        while matches!(locked, Locked::ByAnother | Locked::Delayed) && !patience.is_over() {
+        while matches!(attempt, ConsulAttempt::HeldByOther | ConsulAttempt::Delayed) && !wait_limit.is_reached() {
             let is_free = async {
-                if matches!(locked, Locked::Delayed) {
-                    sleep(DELAYED_PAUSE).await;
+                if matches!(attempt, ConsulAttempt::Delayed) {
+                    sleep(DELAYED_RETRY_INTERVAL).await;
                     return;
                 }
-                while let Err(_away) = self.is_free(&keys.key).await {
+                while let Err(_unavailable) = self.wait_until_free(&keys.key).await {
                     sleep(backoff.next()).await;
                 }
             };
             tokio::select! {
                 () = is_free => {}
-                () = &mut kept => return Ok(Locked::SessionLost),
-                () = patience.over() => return Ok(locked),
+                () = &mut keep_alive => return Ok(ConsulAttempt::SessionLost),
+                () = wait_limit.reached() => return Ok(attempt),
             }
             // What a failure leaves open is seen next time.
-            locked = match self.lock(keys, session).await {
-                Ok(locked) => locked,
-                Err(failure) if patience.is_over() => return Err(failure),
-                Err(_) => Locked::ByAnother,
+            attempt = match self.try_lock(keys, session).await {
+                Ok(attempt) => attempt,
+                Err(failure) if wait_limit.is_reached() => return Err(failure),
+                Err(_) => ConsulAttempt::HeldByOther,
             };
         }
-        Ok(locked)
+        Ok(attempt)
     }
 
     /// Locks the keys of a lock, if nobody has any, or this session already.
-    async fn lock(&self, keys: &Keys, session: &str) -> Result<Locked, Failure> {
-        let answer = self.transact(keys.all().map(|key| self.operation("lock", key, Some((session, ""))))).await?;
-        if answer.status == StatusCode::CONFLICT {
-            let told: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-            let mut refused = told["Errors"].as_array().into_iter().flatten();
-            return Ok(if answer.says("invalid session") {
-                Locked::SessionLost
-            } else if answer.says("lock delay") || refused.all(|operation| operation["OpIndex"] == 1) {
-                Locked::Delayed
+    async fn try_lock(&self, keys: &LockKeys, session: &str) -> Result<ConsulAttempt, RegistryError> {
+        let response = self.transact(keys.all().map(|key| self.operation("lock", key, Some((session, ""))))).await?;
+        if response.status == StatusCode::CONFLICT {
+            let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+            let mut refused = body["Errors"].as_array().into_iter().flatten();
+            return Ok(if response.is_error_containing("invalid session") {
+                ConsulAttempt::SessionLost
+            } else if response.is_error_containing("lock delay") || refused.all(|operation| operation["OpIndex"] == 1) {
+                ConsulAttempt::Delayed
             } else {
-                Locked::ByAnother
+                ConsulAttempt::HeldByOther
             });
         }
-        let answer: Value = read(&answer.good()?)?;
-        let index = answer["Results"][0]["KV"]["ModifyIndex"].as_u64();
-        index.map(Locked::Done).ok_or_else(|| Failure::Away("Consul told no index of a key".to_owned()))
+        let response: Value = parse_response(&response.error_for_status()?)?;
+        let index = response["Results"][0]["KV"]["ModifyIndex"].as_u64();
+        index
+            .map(ConsulAttempt::Granted)
+            .ok_or_else(|| RegistryError::Unavailable("Consul told no index of a key".to_owned()))
     }
 
     /// Frees keys, if this session has them all.
-    async fn unlock<'a>(&self, keys: impl IntoIterator<Item = &'a str>, session: &str) -> Result<bool, Failure> {
+    async fn unlock<'a>(&self, keys: impl IntoIterator<Item = &'a str>, session: &str) -> Result<bool, RegistryError> {
         // In one step, so that nobody gets a key between and loses it again.
         let free = |key| [self.operation("unlock", key, Some((session, ""))), self.operation("delete", key, None)];
-        let answer = self.transact(keys.into_iter().flat_map(free)).await?;
-        if answer.status == StatusCode::CONFLICT {
+        let response = self.transact(keys.into_iter().flat_map(free)).await?;
+        if response.status == StatusCode::CONFLICT {
             return Ok(false);
         }
-        answer.good().map(|_| true)
+        response.error_for_status().map(|_| true)
     }
 
     /// A part of a transaction; `held` is a session and a value in base64.
@@ -375,96 +380,103 @@ impl Sessions {
         json!({ "KV": operation })
     }
 
-    async fn transact(&self, operations: impl Iterator<Item = Value>) -> Result<Answer, Failure> {
-        self.ask(Method::PUT, "/v1/txn?consistent", Some(operations.collect())).await
+    async fn transact(&self, operations: impl Iterator<Item = Value>) -> Result<ConsulResponse, RegistryError> {
+        self.request(Method::PUT, "/v1/txn?consistent", Some(operations.collect())).await
     }
 
     /// Waits until no session has a key.
-    async fn is_free(&self, key: &str) -> Result<(), Failure> {
-        let mut how = "consistent".to_owned();
+    async fn wait_until_free(&self, key: &str) -> Result<(), RegistryError> {
+        let mut query = "consistent".to_owned();
         loop {
-            let (entry, index) = self.look(key, &how).await?;
+            let (entry, index) = self.read_key(key, &query).await?;
             if entry.is_none_or(|entry| entry.session.is_none()) {
                 return Ok(());
             }
             // With the index 0 the query would not wait.
-            how = format!("index={}&wait={}s", index.max(1), QUERY_TIME_MAX.as_secs());
+            query = format!("index={}&wait={}s", index.max(1), QUERY_TIME_MAX.as_secs());
         }
     }
 
     /// What is known of a key, and the index that this is as of.
-    async fn look(&self, key: &str, how: &str) -> Result<(Option<Entry>, u64), Failure> {
-        let path = format!("/v1/kv/{key}?{how}");
-        let time_max = QUERY_TIME_MAX + QUERY_TIME_MAX / QUERY_JITTER_SHARE + REQUEST_TIME_MAX;
-        let time_max = if how.contains("wait=") { time_max } else { REQUEST_TIME_MAX };
-        let answer = self.client.ask(Method::GET, &path, None, time_max).await?;
-        if answer.status == StatusCode::NOT_FOUND {
-            return Ok((None, answer.index));
+    async fn read_key(&self, key: &str, query: &str) -> Result<(Option<KvEntry>, u64), RegistryError> {
+        let path = format!("/v1/kv/{key}?{query}");
+        let time_max = QUERY_TIME_MAX + QUERY_TIME_MAX / WAIT_JITTER_DIVISOR + REQUEST_TIME_MAX;
+        let time_max = if query.contains("wait=") { time_max } else { REQUEST_TIME_MAX };
+        let response = self.client.request(Method::GET, &path, None, time_max).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            return Ok((None, response.index));
         }
-        let answer = answer.good()?;
-        Ok((Some(read(&answer)?), answer.index))
+        let response = response.error_for_status()?;
+        Ok((Some(parse_response(&response)?), response.index))
     }
 
     /// The grant of a key that has been locked. A session that was waited with has been renewed meanwhile, and its hold is that of
     /// one more renewal.
-    async fn granted(&self, keys: &Keys, session: &str, index: u64, first: Hold) -> Result<Option<Grant>, Failure> {
+    async fn build_grant(
+        &self,
+        keys: &LockKeys,
+        session: &str,
+        index: u64,
+        first: Hold,
+    ) -> Result<Option<Grant>, RegistryError> {
         let is_fresh = self.clock.now().since(first.sent) < first.ttl / 10;
         let hold = if is_fresh { Some(first) } else { self.renew(keys, session).await? };
         let Some(hold) = hold else { return Ok(None) };
         if !(1..=FENCE_MAX).contains(&index) {
-            return Err(Failure::Away("Consul's indexes are greater than fences may be".to_owned()));
+            return Err(RegistryError::Unavailable("Consul's indexes are greater than fences may be".to_owned()));
         }
-        let token = LockToken::new(session).map_err(|error| Failure::Away(error.message().to_owned()))?;
+        let token = LockToken::new(session).map_err(|error| RegistryError::Unavailable(error.message().to_owned()))?;
         Ok(Some(Grant { token, fence: index, hold, note_before: Bytes::new() }))
     }
 
     /// Renews a session, and sees that it has the key; `None`: it hasn't.
-    async fn renew(&self, keys: &Keys, session: &str) -> Result<Option<Hold>, Failure> {
+    async fn renew(&self, keys: &LockKeys, session: &str) -> Result<Option<Hold>, RegistryError> {
         let sent = self.clock.now();
         let Some(ttl) = self.renew_session(session).await? else { return Ok(None) };
-        let (entry, _) = self.look(&keys.key, "consistent").await?;
-        let mut is_mine = entry.is_some_and(|entry| entry.session.as_deref() == Some(session));
-        if !is_mine && let Some(former) = &keys.former {
+        let (entry, _) = self.read_key(&keys.key, "consistent").await?;
+        let mut is_held = entry.is_some_and(|entry| entry.session.as_deref() == Some(session));
+        if !is_held && let Some(legacy) = &keys.legacy {
             // A node of an earlier version may have taken it.
-            is_mine = self.holder(former).await?.as_deref() == Some(session);
+            is_held = self.holder(legacy).await?.as_deref() == Some(session);
         }
-        Ok(is_mine.then_some(Hold { sent, ttl }))
+        Ok(is_held.then_some(Hold { sent, ttl }))
     }
 
     /// The session that has a key, also one that agents take in transactions alone.
-    async fn holder(&self, key: &str) -> Result<Option<String>, Failure> {
-        let answer = self.transact(std::iter::once(self.operation("get", key, None))).await?;
-        if answer.status == StatusCode::CONFLICT {
+    async fn holder(&self, key: &str) -> Result<Option<String>, RegistryError> {
+        let response = self.transact(std::iter::once(self.operation("get", key, None))).await?;
+        if response.status == StatusCode::CONFLICT {
             // There is no such key.
             return Ok(None);
         }
-        let answer: Value = read(&answer.good()?)?;
-        Ok(answer["Results"][0]["KV"]["Session"].as_str().map(str::to_owned))
+        let response: Value = parse_response(&response.error_for_status()?)?;
+        Ok(response["Results"][0]["KV"]["Session"].as_str().map(str::to_owned))
     }
 
     /// Has a session last for its ttl once more, which is told; `None`: it is gone.
-    async fn renew_session(&self, session: &str) -> Result<Option<Duration>, Failure> {
-        let answer = self.ask(Method::PUT, &format!("/v1/session/renew/{session}"), None).await?;
-        if answer.status == StatusCode::NOT_FOUND {
+    async fn renew_session(&self, session: &str) -> Result<Option<Duration>, RegistryError> {
+        let response = self.request(Method::PUT, &format!("/v1/session/renew/{session}"), None).await?;
+        if response.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
-        let ttl = read::<Session>(&answer.good()?)?.ttl;
+        let ttl = parse_response::<SessionInfo>(&response.error_for_status()?)?.ttl;
         let millis = ttl.strip_suffix("ms").and_then(|millis| millis.parse().ok());
-        let unknown = || Failure::Away(format!("a session in Consul has the ttl {ttl:?}: it is not Larder's"));
+        let unknown =
+            || RegistryError::Unavailable(format!("a session in Consul has the ttl {ttl:?}: it is not Larder's"));
         millis.map(|millis| Some(Duration::from_millis(millis))).ok_or_else(unknown)
     }
 
     /// Leaves a note for the next holder, and tells what the one before had to say. The lock is worth more than that: what fails is as if there
     /// were none.
-    async fn pass_note(&self, request: &LockRequest) -> Bytes {
+    async fn swap_note(&self, request: &LockRequest) -> Bytes {
         if request.note().is_empty() {
             return Bytes::new();
         }
-        self.exchange(request.name(), request.note()).await.ok().flatten().unwrap_or_default()
+        self.try_swap_note(request.name(), request.note()).await.ok().flatten().unwrap_or_default()
     }
 
-    async fn exchange(&self, name: &LockName, note: &Bytes) -> Result<Option<Bytes>, Failure> {
-        let (session, key) = (self.notes_session().await?, self.note_key(name));
+    async fn try_swap_note(&self, name: &LockName, note: &Bytes) -> Result<Option<Bytes>, RegistryError> {
+        let (session, key) = (self.ensure_note_session().await?, self.note_key(name));
         let value = STANDARD.encode(note);
         let exchange = [
             self.operation("get-tree", &key, None),
@@ -472,57 +484,58 @@ impl Sessions {
             self.operation("delete", &key, None),
             self.operation("lock", &key, Some((session.as_str(), value.as_str()))),
         ];
-        let answer = self.transact(exchange.into_iter()).await?;
-        if answer.status == StatusCode::CONFLICT {
+        let response = self.transact(exchange.into_iter()).await?;
+        if response.status == StatusCode::CONFLICT {
             // Somebody has ended the session.
-            self.notes.lock().await.take_if(|(id, _)| *id == session);
+            self.note_session.lock().await.take_if(|(id, _)| *id == session);
             return Ok(None);
         }
-        let answer: Value = read(&answer.good()?)?;
+        let response: Value = parse_response(&response.error_for_status()?)?;
         // What was written comes without its value.
-        let mut entries = answer["Results"].as_array().into_iter().flatten();
-        let before = entries.find_map(|entry| entry["KV"]["Value"].as_str());
-        Ok(before.and_then(|value| STANDARD.decode(value).ok()).map(Bytes::from))
+        let mut entries = response["Results"].as_array().into_iter().flatten();
+        let previous = entries.find_map(|entry| entry["KV"]["Value"].as_str());
+        Ok(previous.and_then(|value| STANDARD.decode(value).ok()).map(Bytes::from))
     }
 
-    async fn notes_session(&self) -> Result<String, Failure> {
-        let mut notes = self.notes.lock().await;
+    async fn ensure_note_session(&self) -> Result<String, RegistryError> {
+        let mut notes = self.note_session.lock().await;
         let now = self.clock.now();
         if let Some((session, since)) = &*notes
-            && now.since(*since) < NOTES_TIME
+            && now.since(*since) < NOTE_SESSION_REUSE_TIME
         {
             return Ok(session.clone());
         }
         // Whoever comes after it takes the keys from it, so that there is nothing to keep them from.
-        let session = self.begin(NOTES_TIME * 2, Duration::ZERO).await?;
+        let session = self.create_session(NOTE_SESSION_REUSE_TIME * 2, Duration::ZERO).await?;
         *notes = Some((session.clone(), now));
         Ok(session)
     }
 
-    async fn ask(&self, method: Method, path: &str, body: Option<Value>) -> Result<Answer, Failure> {
+    async fn request(&self, method: Method, path: &str, body: Option<Value>) -> Result<ConsulResponse, RegistryError> {
         let body = body.map(|body| body.to_string().into_bytes());
-        self.client.ask(method, path, body, REQUEST_TIME_MAX).await
+        self.client.request(method, path, body, REQUEST_TIME_MAX).await
     }
 
-    fn keys(&self, name: &LockName) -> Keys {
-        let [key, former] = [escaped(name.as_bytes()), percent_encode(name.as_bytes(), NON_ALPHANUMERIC).to_string()]
-            .map(|name| format!("{}{name}", self.folder));
-        Keys { former: Some(former).filter(|former| *former != key), key }
+    fn keys(&self, name: &LockName) -> LockKeys {
+        let [key, legacy] =
+            [escape_name(name.as_bytes()), percent_encode(name.as_bytes(), NON_ALPHANUMERIC).to_string()]
+                .map(|name| format!("{}{name}", self.prefix));
+        LockKeys { legacy: Some(legacy).filter(|legacy| *legacy != key), key }
     }
 
     /// The key of the note to the next holder of a lock. No key of a lock has such letters, and no other begins with it.
     fn note_key(&self, name: &LockName) -> String {
-        format!("{}note/{}/", self.folder, escaped(name.as_bytes()))
+        format!("{}note/{}/", self.prefix, escape_name(name.as_bytes()))
     }
 
     /// Waits for the next try, in each task from another start of chance.
     fn backoff(&self) -> Backoff {
-        Backoff::new(PAUSE_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
+        Backoff::new(BACKOFF_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
     }
 }
 
 /// A name in letters that agents take in keys: letters, digits and `-` are themselves, all else is `_` and two hexadecimal digits.
-fn escaped(name: &[u8]) -> String {
+fn escape_name(name: &[u8]) -> String {
     let mut escaped = String::with_capacity(name.len());
     for byte in name {
         if byte.is_ascii_alphanumeric() || *byte == b'-' {
@@ -536,7 +549,7 @@ fn escaped(name: &[u8]) -> String {
 }
 
 /// The session that a token is; `None`: it is none, and must not become a part of a path.
-fn session_of(token: &LockToken) -> Option<&str> {
+fn parse_session_id(token: &LockToken) -> Option<&str> {
     const GROUPS: [usize; 5] = [8, 4, 4, 4, 12];
     let is_hex = |group: &str| group.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     let groups: Vec<&str> = token.as_str().split('-').collect();
@@ -545,19 +558,20 @@ fn session_of(token: &LockToken) -> Option<&str> {
 }
 
 /// Reads an answer: what Consul tells of one thing it puts into a list, or not.
-fn read<T: for<'a> Deserialize<'a>>(answer: &Answer) -> Result<T, Failure> {
-    let parsed = match serde_json::from_slice(&answer.body) {
+fn parse_response<T: for<'a> Deserialize<'a>>(response: &ConsulResponse) -> Result<T, RegistryError> {
+    let parsed = match serde_json::from_slice(&response.body) {
         Ok(Value::Array(list)) => list.into_iter().next().unwrap_or_default(),
         Ok(value) => value,
-        Err(error) => return Err(Failure::Away(format!("Consul's answer can't be read: {error}"))),
+        Err(error) => return Err(RegistryError::Unavailable(format!("Consul's answer can't be read: {error}"))),
     };
-    serde_json::from_value(parsed).map_err(|error| Failure::Away(format!("Consul's answer can't be read: {error}")))
+    serde_json::from_value(parsed)
+        .map_err(|error| RegistryError::Unavailable(format!("Consul's answer can't be read: {error}")))
 }
 
-fn failure(failure: Failure) -> Error {
+fn to_lock_error(failure: RegistryError) -> Error {
     match failure {
-        Failure::Away(why) => away(CONSUL, why),
-        Failure::Refused(why) => refused(CONSUL, why),
+        RegistryError::Unavailable(cause) => unavailable_error(CONSUL, cause),
+        RegistryError::Refused(cause) => refused_error(CONSUL, cause),
     }
 }
 
@@ -566,8 +580,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_that_is_no_session_is_not_asked_for() {
-        let session = |text: &str| session_of(&LockToken::new(text).unwrap()).is_some();
+    fn token_that_is_not_a_session_id_is_rejected() {
+        let session = |text: &str| parse_session_id(&LockToken::new(text).unwrap()).is_some();
         assert!(session("adf4238a-882b-9ddc-4a9d-5b6758e4159e"));
         for bad in [
             "a",
@@ -581,9 +595,9 @@ mod tests {
     }
 
     #[test]
-    fn names_are_escaped_with_letters_that_agents_take_and_stay_apart() {
-        assert_eq!(escaped(b"nightly-job"), "nightly-job");
-        assert_eq!(escaped("a_b/ü %".as_bytes()), "a_5Fb_2F_C3_BC_20_25");
-        assert_ne!(escaped(b"a/b"), escaped(b"a_2Fb"));
+    fn escaped_names_are_valid_keys_and_do_not_collide() {
+        assert_eq!(escape_name(b"nightly-job"), "nightly-job");
+        assert_eq!(escape_name("a_b/ü %".as_bytes()), "a_5Fb_2F_C3_BC_20_25");
+        assert_ne!(escape_name(b"a/b"), escape_name(b"a_2Fb"));
     }
 }

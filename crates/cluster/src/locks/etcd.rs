@@ -38,13 +38,16 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
-use super::{Acquisitions, Keeper, PAUSE_MAX, Patience, REQUEST_TIME_MAX, away, refused, waiting::kept_while_waiting};
+use super::{
+    Acquisitions, BACKOFF_MAX, LockDriver, REQUEST_TIME_MAX, WaitLimit, keep_alive::renew_until_expired, refused_error,
+    unavailable_error,
+};
 use crate::{
     backoff::Backoff,
     etcd::{
         ENDPOINTS_MAX, EtcdConfig,
-        client::{Client, is_https},
-        end_of,
+        client::{EtcdClient, is_https},
+        prefix_range_end,
         proto::{
             Compare, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
             TxnRequest, TxnResponse, WatchCreateRequest,
@@ -62,10 +65,10 @@ use crate::{
 const ACQUISITIONS_MAX: usize = 1024;
 
 /// How often the pair of a keep-alive and a read is tried: etcd had an election in between, and has a leader now.
-const PROOF_TRIES_MAX: usize = 3;
+const PROOF_ATTEMPTS_MAX: usize = 3;
 
 /// The longest answer to a read of one key, in bytes: the key, and nothing of it.
-const KEY_LEN_MAX: usize = 64 << 10;
+const RESPONSE_LEN_MAX: usize = 64 << 10;
 
 /// How people call it in messages.
 const ETCD: &str = "etcd";
@@ -90,7 +93,7 @@ const ETCD: &str = "etcd";
 /// # Ok(()) }
 /// ```
 pub struct EtcdLocks {
-    etcd: Arc<Queues>,
+    etcd: Arc<EtcdLockDriver>,
     acquisitions: Acquisitions,
 }
 
@@ -107,10 +110,10 @@ impl EtcdLocks {
         let tls = tls_config(is_https(&endpoints), &tls)?;
         // Nodes begin with different endpoints.
         let first = usize::try_from(seed % ENDPOINTS_MAX as u64).unwrap_or_default();
-        let etcd = Queues {
-            client: Client::new(&endpoints, first, tls, user, REQUEST_TIME_MAX)?,
+        let etcd = EtcdLockDriver {
+            client: EtcdClient::new(&endpoints, first, tls, user, REQUEST_TIME_MAX)?,
             prefix: format!("{prefix}locks/"),
-            notes: format!("{prefix}lock-notes/"),
+            notes_prefix: format!("{prefix}lock-notes/"),
             clock: Arc::new(clock),
             seed: AtomicU64::new(seed),
         };
@@ -125,21 +128,21 @@ impl LockService for EtcdLocks {
 
     fn renew<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<Option<Hold>, Error>> {
         Box::pin(async {
-            let Some(place) = self.etcd.place_of(name, token) else { return Ok(None) };
-            self.etcd.prove(&place).await.map_err(|status| failure(&status))
+            let Some(queue_entry) = self.etcd.parse_token(name, token) else { return Ok(None) };
+            self.etcd.renew_and_verify(&queue_entry).await.map_err(|status| to_lock_error(&status))
         })
     }
 
     fn release<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<bool, Error>> {
-        Box::pin(self.etcd.free(name, token))
+        Box::pin(self.etcd.release(name, token))
     }
 
     fn gone<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, ()> {
         Box::pin(async {
-            let Some(place) = self.etcd.place_of(name, token) else { return };
+            let Some(queue_entry) = self.etcd.parse_token(name, token) else { return };
             let mut backoff = self.etcd.backoff();
             loop {
-                match self.etcd.stands(&place).await {
+                match self.etcd.watch_entry(&queue_entry).await {
                     Ok(false) => return,
                     Ok(true) => backoff.reset(),
                     Err(_) => sleep(backoff.next()).await,
@@ -150,63 +153,65 @@ impl LockService for EtcdLocks {
 }
 
 /// The queues for locks in etcd.
-struct Queues {
-    client: Client,
+struct EtcdLockDriver {
+    client: EtcdClient,
     /// What the keys of all queues begin with.
     prefix: String,
     /// What the keys of all notes begin with.
-    notes: String,
+    notes_prefix: String,
     clock: Arc<dyn Clock>,
     seed: AtomicU64,
 }
 
 /// A place in a queue.
-struct Place {
+struct QueueEntry {
     key: Vec<u8>,
     lease: i64,
     /// The revision in which the key was made.
-    created: i64,
+    create_revision: i64,
 }
 
 /// What became of a place in a queue.
-enum Taken {
+enum EtcdAttempt {
     Granted(Grant),
     /// Others were before it until patience was over.
     Held,
     /// Its lease ended, because etcd was away for longer.
-    PlaceLost,
+    EntryLost,
 }
 
-impl Keeper for Queues {
-    async fn take(&self, request: &LockRequest, patience: &mut Patience<'_>) -> Result<Acquired, Error> {
+impl LockDriver for EtcdLockDriver {
+    async fn acquire(&self, request: &LockRequest, wait_limit: &mut WaitLimit<'_>) -> Result<Acquired, Error> {
         loop {
-            let lease = self.client.grant(request.ttl()).await.map_err(|status| failure(&status))?;
-            let taken = self.line_up(request, lease.id, seconds(lease.ttl), patience).await;
-            if let Ok(Taken::Granted(grant)) = taken {
+            let lease = self.client.grant(request.ttl()).await.map_err(|status| to_lock_error(&status))?;
+            let attempt = self.enqueue_and_wait(request, lease.id, seconds(lease.ttl), wait_limit).await;
+            if let Ok(EtcdAttempt::Granted(grant)) = attempt {
                 return Ok(Acquired::Granted(grant));
             }
             // Where this fails, the lease ends by itself.
             let _revoked = self.client.revoke(lease.id).await;
-            match taken {
-                Ok(Taken::PlaceLost) if !patience.is_over() => {}
-                Ok(Taken::PlaceLost) => return Err(away(ETCD, "the lease ended while the lock was waited for")),
+            match attempt {
+                Ok(EtcdAttempt::EntryLost) if !wait_limit.is_reached() => {}
+                Ok(EtcdAttempt::EntryLost) => {
+                    return Err(unavailable_error(ETCD, "the lease ended while the lock was waited for"));
+                }
                 Ok(_) => return Ok(Acquired::Held),
-                Err(status) => return Err(failure(&status)),
+                Err(status) => return Err(to_lock_error(&status)),
             }
         }
     }
 
-    async fn free(&self, name: &LockName, token: &LockToken) -> Result<bool, Error> {
-        let Some(Place { key, lease, created }) = self.place_of(name, token) else { return Ok(false) };
-        let compare = vec![is_of(&key, created)];
+    async fn release(&self, name: &LockName, token: &LockToken) -> Result<bool, Error> {
+        let Some(QueueEntry { key, lease, create_revision }) = self.parse_token(name, token) else { return Ok(false) };
+        let compare = vec![compare_create_revision(&key, create_revision)];
         let delete = Request::RequestDeleteRange(DeleteRangeRequest { key, range_end: Vec::new() });
-        let success = vec![op(delete), op(Request::RequestRange(all_of(self.note(name))))];
+        let success = vec![op(delete), op(Request::RequestRange(read_request(self.note_key(name))))];
         let request = TxnRequest { compare, success, failure: Vec::new() };
-        let answer = self.client.txn(request).await.map_err(|status| failure(&status))?;
-        if !answer.succeeded {
+        let response = self.client.txn(request).await.map_err(|status| to_lock_error(&status))?;
+        if !response.succeeded {
             return Ok(false);
         }
-        if found(answer).is_none_or(|note| note.lease != lease) {
+        if first_read_key(response).is_none_or(|note| note.lease != lease) {
             // The lock is free already, and the lease holds nothing any more.
             let _revoked = self.client.revoke(lease).await;
         }
@@ -214,80 +219,85 @@ impl Keeper for Queues {
     }
 }
 
-impl Queues {
-    async fn line_up(
+impl EtcdLockDriver {
+    async fn enqueue_and_wait(
         &self,
         request: &LockRequest,
         lease: i64,
         ttl: Duration,
-        patience: &mut Patience<'_>,
-    ) -> Result<Taken, Status> {
-        let queue = self.queue(request.name());
-        let key = key_in(&queue, lease);
-        let created = self.put(&key, lease).await?;
-        let place = Place { key, lease, created };
-        let turn = self.turn(&queue, &place, ttl, patience).await?;
-        if !matches!(turn, Turn::Mine) {
-            return Ok(if matches!(turn, Turn::Never) { Taken::PlaceLost } else { Taken::Held });
+        wait_limit: &mut WaitLimit<'_>,
+    ) -> Result<EtcdAttempt, Status> {
+        let queue = self.queue_prefix(request.name());
+        let key = entry_key(&queue, lease);
+        let create_revision = self.put(&key, lease).await?;
+        let queue_entry = QueueEntry { key, lease, create_revision };
+        let position = self.wait_until_first(&queue, &queue_entry, ttl, wait_limit).await?;
+        if !matches!(position, QueuePosition::First) {
+            return Ok(if matches!(position, QueuePosition::Expired) {
+                EtcdAttempt::EntryLost
+            } else {
+                EtcdAttempt::Held
+            });
         }
-        let Some(hold) = self.prove(&place).await? else { return Ok(Taken::PlaceLost) };
-        let fence = u64::try_from(created).ok().filter(|fence| *fence <= FENCE_MAX);
+        let Some(hold) = self.renew_and_verify(&queue_entry).await? else { return Ok(EtcdAttempt::EntryLost) };
+        let fence = u64::try_from(create_revision).ok().filter(|fence| *fence <= FENCE_MAX);
         let fence = fence.ok_or_else(|| Status::internal("etcd's revisions are greater than fences may be"))?;
         let token = format!("{:x}.{fence:x}", lease.cast_unsigned());
         let token = LockToken::new(token).map_err(|error| Status::internal(error.message()))?;
-        let note_before = self.pass_note(request, &place).await;
-        Ok(Taken::Granted(Grant { token, fence, hold, note_before }))
+        let note_before = self.swap_note(request, &queue_entry).await;
+        Ok(EtcdAttempt::Granted(Grant { token, fence, hold, note_before }))
     }
 
     /// Leaves a note for the next holder, and tells what the one before had to say. The lock is worth more than that: what fails is as if there
     /// were none.
-    async fn pass_note(&self, request: &LockRequest, place: &Place) -> Bytes {
+    async fn swap_note(&self, request: &LockRequest, queue_entry: &QueueEntry) -> Bytes {
         if request.note().is_empty() {
             return Bytes::new();
         }
-        let (key, value) = (self.note(request.name()), request.note().to_vec());
-        let read = Request::RequestRange(all_of(key.clone()));
-        let write = Request::RequestPut(PutRequest { key, value, lease: place.lease });
-        let compare = vec![is_of(&place.key, place.created)];
+        let (key, value) = (self.note_key(request.name()), request.note().to_vec());
+        let read = Request::RequestRange(read_request(key.clone()));
+        let write = Request::RequestPut(PutRequest { key, value, lease: queue_entry.lease });
+        let compare = vec![compare_create_revision(&queue_entry.key, queue_entry.create_revision)];
         let exchange = TxnRequest { compare, success: vec![op(read), op(write)], failure: Vec::new() };
-        let before = self.client.txn(exchange).await.ok().and_then(found);
-        before.map_or_else(Bytes::new, |entry| entry.value.into())
+        let previous = self.client.txn(exchange).await.ok().and_then(first_read_key);
+        previous.map_or_else(Bytes::new, |entry| entry.value.into())
     }
 
     /// Waits until nobody is before this place. A look or a watch that fails is made again as long as patience lasts: etcd elects
     /// a leader now and then, and that must not send all waiters away.
-    async fn turn(
+    async fn wait_until_first(
         &self,
         queue: &[u8],
-        place: &Place,
+        queue_entry: &QueueEntry,
         ttl: Duration,
-        patience: &mut Patience<'_>,
-    ) -> Result<Turn, Status> {
-        let renew = || async { self.client.keep_alive(place.lease).await.ok().map(|kept| kept.is_some()) };
-        let mut kept = pin!(kept_while_waiting(ttl, renew));
+        wait_limit: &mut WaitLimit<'_>,
+    ) -> Result<QueuePosition, Status> {
+        let renew =
+            || async { self.client.keep_alive(queue_entry.lease).await.ok().map(|keep_alive| keep_alive.is_some()) };
+        let mut keep_alive = pin!(renew_until_expired(ttl, renew));
         let mut backoff = self.backoff();
         loop {
-            let ahead = match self.ahead(queue, place).await {
-                Ok(None) => return Ok(Turn::Mine),
-                Err(status) if patience.is_over() => return Err(status),
-                Ok(_) if patience.is_over() => return Ok(Turn::NotYet),
+            let ahead = match self.find_predecessor(queue, queue_entry).await {
+                Ok(None) => return Ok(QueuePosition::First),
+                Err(status) if wait_limit.is_reached() => return Err(status),
+                Ok(_) if wait_limit.is_reached() => return Ok(QueuePosition::Behind),
                 ahead => ahead,
             };
             let next = async {
-                let gone = match ahead {
-                    Ok(Some((key, revision))) => self.deleted(key, revision).await,
+                let deleted = match ahead {
+                    Ok(Some((key, revision))) => self.wait_for_delete(key, revision).await,
                     Ok(None) => Ok(()),
                     Err(status) => Err(status),
                 };
-                match gone {
+                match deleted {
                     Ok(()) => backoff.reset(),
                     Err(_) => sleep(backoff.next()).await,
                 }
             };
             tokio::select! {
                 () = next => {}
-                () = &mut kept => return Ok(Turn::Never),
-                () = patience.over() => {}
+                () = &mut keep_alive => return Ok(QueuePosition::Expired),
+                () = wait_limit.reached() => {}
             }
         }
     }
@@ -301,91 +311,93 @@ impl Queues {
     }
 
     /// The key right before this one in its queue, and the revision of the look; `None`: this is the first.
-    async fn ahead(&self, queue: &[u8], place: &Place) -> Result<Option<(Vec<u8>, i64)>, Status> {
+    async fn find_predecessor(&self, queue: &[u8], queue_entry: &QueueEntry) -> Result<Option<(Vec<u8>, i64)>, Status> {
         let request = RangeRequest {
             key: queue.to_vec(),
-            range_end: end_of(queue),
+            range_end: prefix_range_end(queue),
             limit: 1,
             sort_order: SortOrder::Descend.into(),
             sort_target: SortTarget::Create.into(),
-            max_create_revision: place.created - 1,
+            max_create_revision: queue_entry.create_revision - 1,
             ..RangeRequest::default()
         };
-        let answer = self.client.range(request, KEY_LEN_MAX).await?;
-        let revision = answer.header.map_or(0, |header| header.revision);
-        Ok(answer.kvs.into_iter().next().map(|entry| (entry.key, revision)))
+        let response = self.client.range(request, RESPONSE_LEN_MAX).await?;
+        let revision = response.header.map_or(0, |header| header.revision);
+        Ok(response.kvs.into_iter().next().map(|entry| (entry.key, revision)))
     }
 
     /// Waits until a key is deleted after this revision.
-    async fn deleted(&self, key: Vec<u8>, since: i64) -> Result<(), Status> {
+    async fn wait_for_delete(&self, key: Vec<u8>, since: i64) -> Result<(), Status> {
         let create = WatchCreateRequest { key, start_revision: since + 1, ..WatchCreateRequest::default() };
         self.client.watch(create, |event| event.r#type() == EventType::Delete).await
     }
 
     /// Has a lease last for its ttl once more, so that no failure of etcd can make that untrue; `None`: the place is gone. Why it
     /// takes two steps is told at the top.
-    async fn prove(&self, place: &Place) -> Result<Option<Hold>, Status> {
-        for _ in 0..PROOF_TRIES_MAX {
+    async fn renew_and_verify(&self, queue_entry: &QueueEntry) -> Result<Option<Hold>, Status> {
+        for _ in 0..PROOF_ATTEMPTS_MAX {
             let sent = self.clock.now();
-            let Some(kept) = self.client.keep_alive(place.lease).await? else { return Ok(None) };
-            let found = self.find(place).await?;
-            if !is_at(&found, place) {
+            let Some(keep_alive) = self.client.keep_alive(queue_entry.lease).await? else { return Ok(None) };
+            let found = self.read_entry(queue_entry).await?;
+            if !contains_entry(&found, queue_entry) {
                 return Ok(None);
             }
-            if term(kept.header).is_some_and(|term| found.header.is_some_and(|header| header.raft_term == term)) {
-                return Ok(Some(Hold { sent, ttl: seconds(kept.ttl) }));
+            if raft_term(keep_alive.header)
+                .is_some_and(|term| found.header.is_some_and(|header| header.raft_term == term))
+            {
+                return Ok(Some(Hold { sent, ttl: seconds(keep_alive.ttl) }));
             }
         }
         Err(Status::unavailable("etcd changes its leader all the time"))
     }
 
     /// Whether the place was there until now: `true` after something happened to its key, `false` if it is gone.
-    async fn stands(&self, place: &Place) -> Result<bool, Status> {
-        let found = self.find(place).await?;
-        if !is_at(&found, place) {
+    async fn watch_entry(&self, queue_entry: &QueueEntry) -> Result<bool, Status> {
+        let found = self.read_entry(queue_entry).await?;
+        if !contains_entry(&found, queue_entry) {
             return Ok(false);
         }
-        self.deleted(place.key.clone(), found.header.map_or(0, |header| header.revision)).await?;
+        self.wait_for_delete(queue_entry.key.clone(), found.header.map_or(0, |header| header.revision)).await?;
         Ok(true)
     }
 
     /// A linearizable read of a place's key.
-    async fn find(&self, place: &Place) -> Result<RangeResponse, Status> {
-        self.client.range(all_of(place.key.clone()), KEY_LEN_MAX).await
+    async fn read_entry(&self, queue_entry: &QueueEntry) -> Result<RangeResponse, Status> {
+        self.client.range(read_request(queue_entry.key.clone()), RESPONSE_LEN_MAX).await
     }
 
     /// What the keys of a lock's queue begin with.
-    fn queue(&self, name: &LockName) -> Vec<u8> {
+    fn queue_prefix(&self, name: &LockName) -> Vec<u8> {
         format!("{}{}/", self.prefix, percent_encode(name.as_bytes(), NON_ALPHANUMERIC)).into_bytes()
     }
 
     /// The key of the note to the next holder of a lock.
-    fn note(&self, name: &LockName) -> Vec<u8> {
-        format!("{}{}", self.notes, percent_encode(name.as_bytes(), NON_ALPHANUMERIC)).into_bytes()
+    fn note_key(&self, name: &LockName) -> Vec<u8> {
+        format!("{}{}", self.notes_prefix, percent_encode(name.as_bytes(), NON_ALPHANUMERIC)).into_bytes()
     }
 
     /// The place that a token is for; `None`: it is no token of ours.
-    fn place_of(&self, name: &LockName, token: &LockToken) -> Option<Place> {
-        let (lease, created) = token.as_str().split_once('.')?;
-        let (lease, created) = (hexadecimal(lease)?, i64::try_from(hexadecimal(created)?).ok()?);
+    fn parse_token(&self, name: &LockName, token: &LockToken) -> Option<QueueEntry> {
+        let (lease, create_revision) = token.as_str().split_once('.')?;
+        let (lease, create_revision) = (parse_hex(lease)?, i64::try_from(parse_hex(create_revision)?).ok()?);
         let lease = lease.cast_signed();
-        Some(Place { key: key_in(&self.queue(name), lease), lease, created })
+        Some(QueueEntry { key: entry_key(&self.queue_prefix(name), lease), lease, create_revision })
     }
 
     /// Waits for the next try, in each task from another start of chance.
     fn backoff(&self) -> Backoff {
-        Backoff::new(PAUSE_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
+        Backoff::new(BACKOFF_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
     }
 }
 
 /// What came of waiting for one's turn.
-enum Turn {
-    Mine,
-    NotYet,
-    Never,
+enum QueuePosition {
+    First,
+    Behind,
+    Expired,
 }
 
-fn key_in(queue: &[u8], lease: i64) -> Vec<u8> {
+fn entry_key(queue: &[u8], lease: i64) -> Vec<u8> {
     [queue, format!("{:016x}", lease.cast_unsigned()).as_bytes()].concat()
 }
 
@@ -394,12 +406,12 @@ fn op(request: Request) -> RequestOp {
 }
 
 /// What there is of one key.
-fn all_of(key: Vec<u8>) -> RangeRequest {
+fn read_request(key: Vec<u8>) -> RangeRequest {
     RangeRequest { key, ..RangeRequest::default() }
 }
 
 /// The key that a transaction's read found.
-fn found(answer: TxnResponse) -> Option<KeyValue> {
+fn first_read_key(answer: TxnResponse) -> Option<KeyValue> {
     answer.responses.into_iter().find_map(|response| match response.response {
         Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
         _ => None,
@@ -407,27 +419,30 @@ fn found(answer: TxnResponse) -> Option<KeyValue> {
 }
 
 /// Reads a number as it was written, and in no other form.
-fn hexadecimal(text: &str) -> Option<u64> {
+fn parse_hex(text: &str) -> Option<u64> {
     u64::from_str_radix(text, 16).ok().filter(|number| format!("{number:x}") == text)
 }
 
 /// That a key is the one that was made in this revision.
-fn is_of(key: &[u8], created: i64) -> Compare {
+fn compare_create_revision(key: &[u8], create_revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Create.into(),
         key: key.to_vec(),
-        target_union: Some(TargetUnion::CreateRevision(created)),
+        target_union: Some(TargetUnion::CreateRevision(create_revision)),
     }
 }
 
 /// Whether a place's key is what was found.
-fn is_at(found: &RangeResponse, place: &Place) -> bool {
-    found.kvs.first().is_some_and(|entry| entry.create_revision == place.created && entry.lease == place.lease)
+fn contains_entry(found: &RangeResponse, queue_entry: &QueueEntry) -> bool {
+    found
+        .kvs
+        .first()
+        .is_some_and(|entry| entry.create_revision == queue_entry.create_revision && entry.lease == queue_entry.lease)
 }
 
 /// 0 is what an etcd without a leader has had, or one that tells none.
-fn term(header: Option<ResponseHeader>) -> Option<u64> {
+fn raft_term(header: Option<ResponseHeader>) -> Option<u64> {
     header.map(|header| header.raft_term).filter(|term| *term > 0)
 }
 
@@ -435,9 +450,9 @@ fn seconds(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or_default())
 }
 
-fn failure(status: &Status) -> Error {
+fn to_lock_error(status: &Status) -> Error {
     match status.code() {
-        Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument => refused(ETCD, status.message()),
-        _ => away(ETCD, status.message()),
+        Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument => refused_error(ETCD, status.message()),
+        _ => unavailable_error(ETCD, status.message()),
     }
 }

@@ -11,12 +11,12 @@
 mod consul;
 #[cfg(feature = "etcd")]
 mod etcd;
+#[cfg(any(feature = "consul", feature = "etcd"))]
+mod keep_alive;
 #[cfg(feature = "redis")]
 mod redis;
 #[cfg(test)]
 mod tests;
-#[cfg(any(feature = "consul", feature = "etcd"))]
-mod waiting;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -42,37 +42,37 @@ pub use self::redis::{RedisConfig, RedisLocks};
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The longest pause after a failure while a lock is waited for.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 /// A lock service, as far as acquisitions need it.
-trait Keeper: Send + Sync + 'static {
+trait LockDriver: Send + Sync + 'static {
     /// Takes the lock, or gives up when patience is over. It is not dropped on the way; what it began and didn't get it takes
     /// back itself.
-    fn take(
+    fn acquire(
         &self,
         request: &LockRequest,
-        patience: &mut Patience<'_>,
+        wait_limit: &mut WaitLimit<'_>,
     ) -> impl Future<Output = Result<Acquired, Error>> + Send;
 
     /// Frees a lock.
-    fn free(&self, name: &LockName, token: &LockToken) -> impl Future<Output = Result<bool, Error>> + Send;
+    fn release(&self, name: &LockName, token: &LockToken) -> impl Future<Output = Result<bool, Error>> + Send;
 }
 
 /// How long a lock is waited for: as long as the request says, and somebody still wants it.
-struct Patience<'a> {
+struct WaitLimit<'a> {
     deadline: Instant,
-    answer: &'a mut oneshot::Sender<Result<Acquired, Error>>,
+    reply: &'a mut oneshot::Sender<Result<Acquired, Error>>,
 }
 
-impl Patience<'_> {
-    fn is_over(&self) -> bool {
-        self.answer.is_closed() || self.deadline <= Instant::now()
+impl WaitLimit<'_> {
+    fn is_reached(&self) -> bool {
+        self.reply.is_closed() || self.deadline <= Instant::now()
     }
 
     /// Waits until it is over.
-    async fn over(&mut self) {
+    async fn reached(&mut self) {
         tokio::select! {
-            () = self.answer.closed() => {}
+            () = self.reply.closed() => {}
             () = sleep_until(self.deadline) => {}
         }
     }
@@ -91,35 +91,39 @@ impl Acquisitions {
 
     /// Acquires in a task of its own: whoever drops the future must not drop what was sent and not answered yet, because the
     /// answer may be a lock. The task ends soon after, and takes back what nobody wants.
-    fn acquire<K: Keeper>(&self, keeper: Arc<K>, request: LockRequest) -> BoxFuture<'static, Result<Acquired, Error>> {
+    fn acquire<K: LockDriver>(
+        &self,
+        driver: Arc<K>,
+        request: LockRequest,
+    ) -> BoxFuture<'static, Result<Acquired, Error>> {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             let message = "too many locks are waited for at this node: try again later";
             return Box::pin(ready(Err(Error::new(ErrorKind::Overloaded, message))));
         };
         let deadline = Instant::now() + request.wait();
         Box::pin(async move {
-            let (mut answer, answered) = oneshot::channel();
+            let (mut reply, reply_rx) = oneshot::channel();
             tokio::spawn(async move {
                 let _permit = permit;
-                let mut patience = Patience { deadline, answer: &mut answer };
-                let acquired = keeper.take(&request, &mut patience).await;
-                if let Err(Ok(Acquired::Granted(grant))) = answer.send(acquired) {
+                let mut wait_limit = WaitLimit { deadline, reply: &mut reply };
+                let acquired = driver.acquire(&request, &mut wait_limit).await;
+                if let Err(Ok(Acquired::Granted(grant))) = reply.send(acquired) {
                     // Where this fails, the ttl frees it.
-                    let _freed = keeper.free(request.name(), &grant.token).await;
+                    let _released = driver.release(request.name(), &grant.token).await;
                 }
             });
-            let ended = || Error::new(ErrorKind::Draining, "the lock was not waited for: the node is ending");
-            answered.await.unwrap_or_else(|_| Err(ended()))
+            let shutting_down = || Error::new(ErrorKind::Draining, "the lock was not waited for: the node is ending");
+            reply_rx.await.unwrap_or_else(|_| Err(shutting_down()))
         })
     }
 }
 
 /// A service that can't be reached, doesn't answer, or can't do it now.
-fn away(service: &str, why: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::OwnerUnreachable, format!("{service} gives no locks, try again later: {why}"))
+fn unavailable_error(service: &str, cause: impl std::fmt::Display) -> Error {
+    Error::new(ErrorKind::OwnerUnreachable, format!("{service} gives no locks, try again later: {cause}"))
 }
 
 /// A service that will not do it, now or later, unless somebody changes something.
-fn refused(service: &str, why: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::NoAuthority, format!("{service} refuses this node, which needs other settings: {why}"))
+fn refused_error(service: &str, cause: impl std::fmt::Display) -> Error {
+    Error::new(ErrorKind::NoAuthority, format!("{service} refuses this node, which needs other settings: {cause}"))
 }

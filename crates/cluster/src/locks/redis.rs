@@ -44,10 +44,10 @@ use tokio::{
 };
 
 use self::{
-    connector::Connector,
-    scripts::{FREE, GIVE_UP, RENEW, TAKE},
+    connector::RedisConnector,
+    scripts::{ACQUIRE, CANCEL, RELEASE, RENEW},
 };
-use super::{Acquisitions, Keeper, PAUSE_MAX, Patience, REQUEST_TIME_MAX, away, refused};
+use super::{Acquisitions, BACKOFF_MAX, LockDriver, REQUEST_TIME_MAX, WaitLimit, refused_error, unavailable_error};
 use crate::{TlsFiles, backoff::Backoff};
 
 /// The most acquisitions under way at one node: each costs some hundred bytes here, and all of one lock ask when it is released.
@@ -57,19 +57,19 @@ const ACQUISITIONS_MAX: usize = 1024;
 const EXPIRY_WAIT_MIN: Duration = Duration::from_millis(10);
 
 /// How long a place in a queue lasts that its waiter doesn't keep up: so long a waiter that vanished holds up others, once.
-const PLACE_TIME: Duration = Duration::from_secs(6);
+const QUEUE_ENTRY_TTL: Duration = Duration::from_secs(6);
 
 /// How often a place is kept up within that time.
-const PLACE_RENEWALS: u32 = 3;
+const QUEUE_RENEWALS_PER_TTL: u32 = 3;
 
 /// How often a subscription is asked whether it still stands; one that doesn't costs waiters the rest of a ttl.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const PING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long to leave it at that where Redis refuses a subscription: until somebody gives the right. Waiters ask by themselves meanwhile.
-const REFUSAL_TIME: Duration = Duration::from_secs(60);
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// For how long a note to the next holder is kept: what it tells of has changed by then.
-const NOTE_TIME: Duration = Duration::from_secs(60);
+const NOTE_TTL: Duration = Duration::from_secs(60);
 
 /// How people call it in messages.
 const REDIS: &str = "Redis";
@@ -139,7 +139,7 @@ impl std::fmt::Debug for RedisConfig {
 /// # Ok(()) }
 /// ```
 pub struct RedisLocks {
-    redis: Arc<Keys>,
+    redis: Arc<RedisLockDriver>,
     acquisitions: Acquisitions,
     _tasks: JoinSet<()>,
 }
@@ -161,14 +161,14 @@ impl RedisLocks {
     ///
     /// [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) also if a file can't be used, or is given for a URL without TLS.
     pub fn with_tls(config: RedisConfig, tls: TlsFiles, clock: impl Clock, seed: u64) -> Result<Self, Error> {
-        let redis = Arc::new(Keys {
-            connector: Connector::new(config.client()?, tls)?,
+        let redis = Arc::new(RedisLockDriver {
+            connector: RedisConnector::new(config.client()?, tls)?,
             connection: AsyncMutex::default(),
             prefix: config.prefix,
             clock: Arc::new(clock),
-            chance: Mutex::new(fastrand::Rng::with_seed(seed)),
+            rng: Mutex::new(fastrand::Rng::with_seed(seed)),
             seed: AtomicU64::new(seed),
-            bells: Bells::default(),
+            notifier: ReleaseNotifier::default(),
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(redis.clone().listen());
@@ -183,111 +183,111 @@ impl LockService for RedisLocks {
 
     fn renew<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<Option<Hold>, Error>> {
         Box::pin(async {
-            let Some(ttl) = ttl_of(token) else { return Ok(None) };
+            let Some(ttl) = parse_token_ttl(token) else { return Ok(None) };
             let sent = self.redis.clock.now();
             let mut command = script(RENEW, &[&self.redis.key("lock", name)]);
             command.arg(token.as_str()).arg(millis(ttl));
-            let is_held: bool = self.redis.ask(&command).await?;
+            let is_held: bool = self.redis.query(&command).await?;
             Ok(is_held.then_some(Hold { sent, ttl }))
         })
     }
 
     fn release<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<bool, Error>> {
-        Box::pin(self.redis.free(name, token))
+        Box::pin(self.redis.release(name, token))
     }
 }
 
 /// The keys of locks in a Redis.
-struct Keys {
-    connector: Connector,
+struct RedisLockDriver {
+    connector: RedisConnector,
     /// The connection that there is, and its number among all that were made.
     connection: AsyncMutex<(u64, Option<MultiplexedConnection>)>,
     prefix: String,
     clock: Arc<dyn Clock>,
-    chance: Mutex<fastrand::Rng>,
+    rng: Mutex<fastrand::Rng>,
     seed: AtomicU64,
-    bells: Bells,
+    notifier: ReleaseNotifier,
 }
 
 /// What became of an attempt to take a lock.
-enum Taken {
+enum RedisAttempt {
     Granted(Grant),
     /// Another has it, for so long unless something happens.
     Busy(Duration),
 }
 
-impl Keeper for Keys {
-    async fn take(&self, request: &LockRequest, patience: &mut Patience<'_>) -> Result<Acquired, Error> {
-        let nonce = self.chance.lock().u128(..);
-        let start = format!("{nonce:032x}.{}.", millis(request.ttl()));
-        let taken = self.take_as(&start, request, patience).await;
-        let leaves_a_trace = match &taken {
+impl LockDriver for RedisLockDriver {
+    async fn acquire(&self, request: &LockRequest, wait_limit: &mut WaitLimit<'_>) -> Result<Acquired, Error> {
+        let nonce = self.rng.lock().u128(..);
+        let token_prefix = format!("{nonce:032x}.{}.", millis(request.ttl()));
+        let attempt = self.wait_for_lock(&token_prefix, request, wait_limit).await;
+        let needs_cleanup = match &attempt {
             Ok(Acquired::Granted(_)) => false,
             Ok(Acquired::Held) => !request.wait().is_zero(),
             Err(_) => true,
         };
-        if leaves_a_trace {
+        if needs_cleanup {
             let name = request.name();
             let mut command =
-                script(GIVE_UP, &[&self.key("lock", name), &self.key("queue", name), &self.key("places", name)]);
-            command.arg(&start).arg(self.channel()).arg(name.as_bytes());
+                script(CANCEL, &[&self.key("lock", name), &self.key("queue", name), &self.key("places", name)]);
+            command.arg(&token_prefix).arg(self.channel()).arg(name.as_bytes());
             // Where this fails, what is there ends by itself.
-            let _given_up = self.ask::<bool>(&command).await;
+            let _cancelled = self.query::<bool>(&command).await;
         }
-        taken
+        attempt
     }
 
-    async fn free(&self, name: &LockName, token: &LockToken) -> Result<bool, Error> {
-        let mut command = script(FREE, &[&self.key("lock", name)]);
+    async fn release(&self, name: &LockName, token: &LockToken) -> Result<bool, Error> {
+        let mut command = script(RELEASE, &[&self.key("lock", name)]);
         command.arg(token.as_str()).arg(self.channel()).arg(name.as_bytes());
-        let first = match self.ask_once(&command).await {
-            Err(error) if is_useless(&error) => error,
-            answer => return answer.map_err(|error| failure(&error)),
+        let first = match self.query_once(&command).await {
+            Err(error) if is_stale_connection(&error) => error,
+            result => return result.map_err(|error| to_lock_error(&error)),
         };
-        match self.ask_once(&command).await {
+        match self.query_once(&command).await {
             Ok(true) => Ok(true),
             // The first request may have freed it, of which only its answer would have told.
-            _ => Err(failure(&first)),
+            _ => Err(to_lock_error(&first)),
         }
     }
 }
 
-impl Keys {
+impl RedisLockDriver {
     /// Takes the lock with a token that begins like this.
-    async fn take_as(
+    async fn wait_for_lock(
         &self,
-        start: &str,
+        token_prefix: &str,
         request: &LockRequest,
-        patience: &mut Patience<'_>,
+        wait_limit: &mut WaitLimit<'_>,
     ) -> Result<Acquired, Error> {
-        let mut bell = self.bells.hang(request.name());
+        let mut listener = self.notifier.register(request.name());
         // At first a failure is the answer. Later it is waited out, as far as patience goes.
-        let mut taken = Ok(self.take_at_once(start, request).await?);
+        let mut attempt = Ok(self.try_acquire(token_prefix, request).await?);
         let mut backoff = self.backoff();
         loop {
-            let pause = match &taken {
-                Ok(Taken::Busy(time)) => {
+            let delay = match &attempt {
+                Ok(RedisAttempt::Busy(time)) => {
                     backoff.reset();
-                    (*time).clamp(EXPIRY_WAIT_MIN, PLACE_TIME / PLACE_RENEWALS)
+                    (*time).clamp(EXPIRY_WAIT_MIN, QUEUE_ENTRY_TTL / QUEUE_RENEWALS_PER_TTL)
                 }
                 _ => backoff.next(),
             };
-            match taken {
-                Ok(Taken::Granted(grant)) => return Ok(Acquired::Granted(grant)),
-                Ok(Taken::Busy(_)) if patience.is_over() => return Ok(Acquired::Held),
-                Err(error) if patience.is_over() => return Err(error),
-                Ok(Taken::Busy(_)) | Err(_) => {}
+            match attempt {
+                Ok(RedisAttempt::Granted(grant)) => return Ok(Acquired::Granted(grant)),
+                Ok(RedisAttempt::Busy(_)) if wait_limit.is_reached() => return Ok(Acquired::Held),
+                Err(error) if wait_limit.is_reached() => return Err(error),
+                Ok(RedisAttempt::Busy(_)) | Err(_) => {}
             }
             tokio::select! {
-                () = bell.rung() => {}
-                () = sleep(pause) => {}
-                () = patience.over() => {}
+                () = listener.notified() => {}
+                () = sleep(delay) => {}
+                () = wait_limit.reached() => {}
             }
-            taken = self.take_at_once(start, request).await;
+            attempt = self.try_acquire(token_prefix, request).await;
         }
     }
 
-    async fn take_at_once(&self, start: &str, request: &LockRequest) -> Result<Taken, Error> {
+    async fn try_acquire(&self, token_prefix: &str, request: &LockRequest) -> Result<RedisAttempt, Error> {
         let (name, ttl) = (request.name(), request.ttl());
         let note_key = self.key("note", name);
         let keys = [
@@ -297,36 +297,41 @@ impl Keys {
             &self.key("places", name),
             &note_key,
         ];
-        let mut command = script(TAKE, &keys.map(Vec::as_slice));
-        let place_time = if request.wait().is_zero() { Duration::ZERO } else { PLACE_TIME };
-        command.arg(start).arg(millis(ttl)).arg(millis(place_time)).arg(&request.note()[..]).arg(millis(NOTE_TIME));
+        let mut command = script(ACQUIRE, &keys.map(Vec::as_slice));
+        let entry_ttl = if request.wait().is_zero() { Duration::ZERO } else { QUEUE_ENTRY_TTL };
+        command
+            .arg(token_prefix)
+            .arg(millis(ttl))
+            .arg(millis(entry_ttl))
+            .arg(&request.note()[..])
+            .arg(millis(NOTE_TTL));
         let sent = self.clock.now();
-        let (is_granted, number, note_before): (bool, i64, Vec<u8>) = self.ask(&command).await?;
+        let (is_granted, number, note_before): (bool, i64, Vec<u8>) = self.query(&command).await?;
         if !is_granted {
             // A key without an end is not Larder's.
-            return Ok(Taken::Busy(u64::try_from(number).map_or(PLACE_TIME, Duration::from_millis)));
+            return Ok(RedisAttempt::Busy(u64::try_from(number).map_or(QUEUE_ENTRY_TTL, Duration::from_millis)));
         }
         let fence = u64::try_from(number).unwrap_or_default();
-        let token = LockToken::new(format!("{start}{fence}"))?;
-        Ok(Taken::Granted(Grant { token, fence, hold: Hold { sent, ttl }, note_before: note_before.into() }))
+        let token = LockToken::new(format!("{token_prefix}{fence}"))?;
+        Ok(RedisAttempt::Granted(Grant { token, fence, hold: Hold { sent, ttl }, note_before: note_before.into() }))
     }
 
     /// Asks, within the time that a request may take, and once more if the connection turns out to be of no use. It is for scripts that may
     /// run twice.
-    async fn ask<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, Error> {
-        let answer = match self.ask_once(command).await {
-            Err(error) if is_useless(&error) => self.ask_once(command).await,
-            answer => answer,
+    async fn query<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, Error> {
+        let result = match self.query_once(command).await {
+            Err(error) if is_stale_connection(&error) => self.query_once(command).await,
+            result => result,
         };
-        answer.map_err(|error| failure(&error))
+        result.map_err(|error| to_lock_error(&error))
     }
 
-    async fn ask_once<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, RedisError> {
+    async fn query_once<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, RedisError> {
         let (number, mut connection) = self.connection().await?;
-        let answer = command.query_async(&mut connection).await;
-        answer.inspect_err(|error: &RedisError| {
+        let result = command.query_async(&mut connection).await;
+        result.inspect_err(|error: &RedisError| {
             if error.is_timeout() || error.is_io_error() || error.is_unrecoverable_error() || is_replica(error) {
-                self.leave(number);
+                self.discard_connection(number);
             }
         })
     }
@@ -346,7 +351,7 @@ impl Keys {
     }
 
     /// Has the next connection made anew, unless somebody has already.
-    fn leave(&self, number: u64) {
+    fn discard_connection(&self, number: u64) {
         // Who holds the lock makes a new connection already.
         if let Ok(mut current) = self.connection.try_lock()
             && current.0 == number
@@ -359,15 +364,15 @@ impl Keys {
     async fn listen(self: Arc<Self>) {
         let mut backoff = self.backoff();
         loop {
-            self.bells.are_hung().await;
+            self.notifier.wait_for_waiters().await;
             match self.subscribe().await {
                 Ok(subscription) => {
                     backoff.reset();
                     // What was released before is not told.
-                    self.bells.ring_all();
-                    self.follow(subscription).await;
+                    self.notifier.notify_all();
+                    self.forward_releases(subscription).await;
                 }
-                Err(error) if is_refusal(&error) => sleep(REFUSAL_TIME).await,
+                Err(error) if is_permission_denied(&error) => sleep(DENIED_RETRY_DELAY).await,
                 Err(_) => {}
             }
             sleep(backoff.next()).await;
@@ -386,16 +391,16 @@ impl Keys {
     }
 
     /// Rings for each message until the subscription ends.
-    async fn follow(&self, subscription: PubSub) {
-        let (mut asks, mut messages) = subscription.split();
+    async fn forward_releases(&self, subscription: PubSub) {
+        let (mut sink, mut messages) = subscription.split();
         loop {
             tokio::select! {
                 message = messages.next() => match message {
-                    Some(message) => self.bells.ring(message.get_payload_bytes()),
+                    Some(message) => self.notifier.notify(message.get_payload_bytes()),
                     None => return,
                 },
-                () = sleep(SILENCE_MAX) => {
-                    if !matches!(timeout(REQUEST_TIME_MAX, asks.ping::<redis::Value>()).await, Ok(Ok(_))) {
+                () = sleep(PING_INTERVAL) => {
+                    if !matches!(timeout(REQUEST_TIME_MAX, sink.ping::<redis::Value>()).await, Ok(Ok(_))) {
                         return;
                     }
                 }
@@ -404,8 +409,8 @@ impl Keys {
     }
 
     /// One of the keys of a lock.
-    fn key(&self, which: &str, name: &LockName) -> Vec<u8> {
-        [self.prefix.as_bytes(), which.as_bytes(), b":", name.as_bytes()].concat()
+    fn key(&self, kind: &str, name: &LockName) -> Vec<u8> {
+        [self.prefix.as_bytes(), kind.as_bytes(), b":", name.as_bytes()].concat()
     }
 
     fn fence_key(&self) -> Vec<u8> {
@@ -418,81 +423,81 @@ impl Keys {
 
     /// Waits for the next try, in each task from another start of chance.
     fn backoff(&self) -> Backoff {
-        Backoff::new(PAUSE_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
+        Backoff::new(BACKOFF_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
     }
 }
 
 /// What wakes who waits for a lock, by its name. There is one for each that is waited for.
 #[derive(Default)]
-struct Bells {
-    bells: Mutex<HashMap<Vec<u8>, Hung>>,
+struct ReleaseNotifier {
+    channels: Mutex<HashMap<Vec<u8>, ReleaseChannel>>,
     /// Whether anybody waits, or did since this was last looked at.
-    are_hung: watch::Sender<bool>,
+    has_waiters: watch::Sender<bool>,
 }
 
 #[derive(Default)]
-struct Hung {
+struct ReleaseChannel {
     waiters: usize,
-    rings: watch::Sender<()>,
+    sender: watch::Sender<()>,
 }
 
-impl Bells {
-    fn hang(&self, name: &LockName) -> Bell<'_> {
+impl ReleaseNotifier {
+    fn register(&self, name: &LockName) -> ReleaseListener<'_> {
         let name = name.as_bytes().to_vec();
-        let mut bells = self.bells.lock();
-        let hung = bells.entry(name.clone()).or_default();
-        hung.waiters += 1;
-        let rings = hung.rings.subscribe();
-        self.are_hung.send_replace(true);
-        Bell { bells: self, name, rings }
+        let mut channels = self.channels.lock();
+        let channel = channels.entry(name.clone()).or_default();
+        channel.waiters += 1;
+        let releases = channel.sender.subscribe();
+        self.has_waiters.send_replace(true);
+        ReleaseListener { notifier: self, name, releases }
     }
 
     /// Waits until somebody waits.
-    async fn are_hung(&self) {
-        let mut are_hung = self.are_hung.subscribe();
+    async fn wait_for_waiters(&self) {
+        let mut has_waiters = self.has_waiters.subscribe();
         {
-            let bells = self.bells.lock();
-            self.are_hung.send_replace(!bells.is_empty());
+            let channels = self.channels.lock();
+            self.has_waiters.send_replace(!channels.is_empty());
         }
         // The sender is here.
-        let _hung = are_hung.wait_for(|are_hung| *are_hung).await;
+        let _result = has_waiters.wait_for(|has_waiters| *has_waiters).await;
     }
 
-    fn ring(&self, name: &[u8]) {
-        if let Some(hung) = self.bells.lock().get(name) {
-            hung.rings.send_replace(());
+    fn notify(&self, name: &[u8]) {
+        if let Some(channel) = self.channels.lock().get(name) {
+            channel.sender.send_replace(());
         }
     }
 
-    fn ring_all(&self) {
-        for hung in self.bells.lock().values() {
-            hung.rings.send_replace(());
+    fn notify_all(&self) {
+        for channel in self.channels.lock().values() {
+            channel.sender.send_replace(());
         }
     }
 }
 
 /// One waiter's hold on a bell.
-struct Bell<'a> {
-    bells: &'a Bells,
+struct ReleaseListener<'a> {
+    notifier: &'a ReleaseNotifier,
     name: Vec<u8>,
-    rings: watch::Receiver<()>,
+    releases: watch::Receiver<()>,
 }
 
-impl Bell<'_> {
+impl ReleaseListener<'_> {
     /// Waits until it has rung since this was last waited for.
-    async fn rung(&mut self) {
+    async fn notified(&mut self) {
         // The sender is in the table as long as this is.
-        let _rung = self.rings.changed().await;
+        let _result = self.releases.changed().await;
     }
 }
 
-impl Drop for Bell<'_> {
+impl Drop for ReleaseListener<'_> {
     fn drop(&mut self) {
-        let mut bells = self.bells.bells.lock();
-        if let Some(hung) = bells.get_mut(&self.name) {
-            hung.waiters -= 1;
-            if hung.waiters == 0 {
-                bells.remove(&self.name);
+        let mut channels = self.notifier.channels.lock();
+        if let Some(channel) = channels.get_mut(&self.name) {
+            channel.waiters -= 1;
+            if channel.waiters == 0 {
+                channels.remove(&self.name);
             }
         }
     }
@@ -509,7 +514,7 @@ fn script(text: &str, keys: &[&[u8]]) -> Cmd {
 }
 
 /// The ttl that stands in a token; `None`: it is no token of ours.
-fn ttl_of(token: &LockToken) -> Option<Duration> {
+fn parse_token_ttl(token: &LockToken) -> Option<Duration> {
     let millis = token.as_str().split('.').nth(1)?.parse().ok()?;
     Some(Duration::from_millis(millis))
 }
@@ -519,30 +524,31 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Whether a connection was closed, as servers do with those that are idle, or leads to a server that takes no locks any more.
-fn is_useless(error: &RedisError) -> bool {
+fn is_stale_connection(error: &RedisError) -> bool {
     error.is_connection_dropped() || is_replica(error)
 }
 
 /// Whether the server has become a replica. Before Redis 7, what a script met stands within an error of the script.
 fn is_replica(error: &RedisError) -> bool {
-    let is_said = |code: &str| error.code() == Some(code) || error.detail().is_some_and(|detail| detail.contains(code));
-    is_said("READONLY") || is_said("MASTERDOWN")
+    let has_code =
+        |code: &str| error.code() == Some(code) || error.detail().is_some_and(|detail| detail.contains(code));
+    has_code("READONLY") || has_code("MASTERDOWN")
 }
 
 /// Whether the user lacks a right, be it only for a command within a script.
-fn is_refusal(error: &RedisError) -> bool {
+fn is_permission_denied(error: &RedisError) -> bool {
     const IN_SCRIPTS: [&str; 2] = ["ACL failure in script", "The user executing the script can't"];
-    let is_in_script = |detail: &str| IN_SCRIPTS.iter().any(|said| detail.contains(said));
+    let is_in_script = |detail: &str| IN_SCRIPTS.iter().any(|text| detail.contains(text));
     error.kind() == ErrorKind::Server(ServerErrorKind::NoPerm) || error.detail().is_some_and(is_in_script)
 }
 
 /// Errors of Redis, the socket and TLS are shown. The client's own are not, as they may name the URL and with it a password.
-fn failure(error: &RedisError) -> Error {
+fn to_lock_error(error: &RedisError) -> Error {
     match error.kind() {
-        ErrorKind::AuthenticationFailed => refused(REDIS, "it takes neither the user nor the password"),
-        _ if is_refusal(error) => refused(REDIS, error.detail().unwrap_or("NOPERM")),
-        ErrorKind::Io => away(REDIS, error),
-        _ => away(REDIS, error.detail().unwrap_or(error.category())),
+        ErrorKind::AuthenticationFailed => refused_error(REDIS, "it takes neither the user nor the password"),
+        _ if is_permission_denied(error) => refused_error(REDIS, error.detail().unwrap_or("NOPERM")),
+        ErrorKind::Io => unavailable_error(REDIS, error),
+        _ => unavailable_error(REDIS, error.detail().unwrap_or(error.category())),
     }
 }
 
@@ -554,15 +560,19 @@ mod tests {
 
     /// As Redis 6 and 7 say it.
     #[test]
-    fn what_a_script_met_is_found_within_its_error() {
-        let told = |detail: &str| make_extension_error("ERR".to_owned(), Some(detail.to_owned()));
+    fn errors_nested_in_script_errors_are_recognized() {
+        let script_error = |detail: &str| make_extension_error("ERR".to_owned(), Some(detail.to_owned()));
         let replica = "Error running script (call to f_1): @user_script:1: @user_script: 1: -READONLY You can't write against a read only replica.";
-        assert!(is_replica(&told(replica)) && is_useless(&told(replica)) && !is_refusal(&told(replica)));
+        assert!(
+            is_replica(&script_error(replica))
+                && is_stale_connection(&script_error(replica))
+                && !is_permission_denied(&script_error(replica))
+        );
         for refusal in [
             "ACL failure in script: User larder has no permissions to run the 'set' command script: 1, on @user_script:1.",
             "The user executing the script can't run this command or subcommand script: 1, on @user_script:1.",
         ] {
-            assert!(is_refusal(&told(refusal)) && !is_useless(&told(refusal)));
+            assert!(is_permission_denied(&script_error(refusal)) && !is_stale_connection(&script_error(refusal)));
         }
     }
 }

@@ -27,12 +27,12 @@ use crate::testing::{BootClock, Server};
 const TTL: Duration = Duration::from_secs(2);
 
 /// How long anything may take that happens in milliseconds on a machine that does nothing else, or in some ttls.
-const SOON: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How many contend, on how many nodes, and how often the lock is had in all.
-const CONTENDERS_LEN: usize = 9;
-const NODES_LEN: usize = 3;
-const TURNS_LEN: usize = 500;
+const CONTENDER_COUNT: usize = 9;
+const NODE_COUNT: usize = 3;
+const ACQUISITION_COUNT: usize = 500;
 
 /// A server that keeps locks, and does harm to them.
 trait LockServer: Server {
@@ -57,9 +57,9 @@ fn next_seed() -> u64 {
 }
 
 /// A server, for the suite.
-struct Backend<S>(S);
+struct ContractBackend<S>(S);
 
-impl<S: LockServer> LockBackend for Backend<S> {
+impl<S: LockServer> LockBackend for ContractBackend<S> {
     fn service(&self) -> Arc<dyn LockService> {
         self.0.service(next_seed())
     }
@@ -72,36 +72,36 @@ impl<S: LockServer> LockBackend for Backend<S> {
         TTL
     }
 
-    fn vanish_time_max(&self) -> Duration {
+    fn expiry_time_max(&self) -> Duration {
         TTL * S::TTLS_UNTIL_FREE + Duration::from_secs(8)
     }
 }
 
 /// What a lock protects: it takes no fence below one that it has seen.
 #[derive(Default)]
-struct Resource {
-    seen: Mutex<u64>,
+struct FencedResource {
+    highest_fence: Mutex<u64>,
 }
 
-impl Resource {
+impl FencedResource {
     /// Whether the work was taken.
-    fn takes(&self, fence: u64) -> bool {
-        let mut seen = self.seen.lock();
-        let is_taken = *seen <= fence;
+    fn try_write(&self, fence: u64) -> bool {
+        let mut seen = self.highest_fence.lock();
+        let is_accepted = *seen <= fence;
         *seen = fence.max(*seen);
-        is_taken
+        is_accepted
     }
 }
 
 async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
-    timeout(SOON, work).await.unwrap_or_else(|_| panic!("{what} takes too long"))
+    timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("{what} takes too long"))
 }
 
 /// The lock, however often it has to be asked for: a server that was just started or stopped may be away.
-async fn had(locks: &Locks, name: &'static str) -> LockGuard {
+async fn acquire_with_retry(locks: &Locks, name: &'static str) -> LockGuard {
     let tries = async {
         loop {
-            match locks.lock(name).ttl(TTL).wait(SOON).acquire().await {
+            match locks.lock(name).ttl(TTL).wait(TEST_TIMEOUT).acquire().await {
                 Ok(guard) => return guard,
                 Err(error) => assert!(error.is_retryable(), "{error}"),
             }
@@ -112,21 +112,21 @@ async fn had(locks: &Locks, name: &'static str) -> LockGuard {
 }
 
 /// One that wants the lock, and gets it when it is free.
-fn contender(locks: &Locks, name: &'static str) -> JoinHandle<LockGuard> {
+fn spawn_contender(locks: &Locks, name: &'static str) -> JoinHandle<LockGuard> {
     let locks = locks.clone();
-    tokio::spawn(async move { had(&locks, name).await })
+    tokio::spawn(async move { acquire_with_retry(&locks, name).await })
 }
 
 /// Makes a module of tests for a server: the contract, and each scenario, where its program is.
 macro_rules! each_lock_scenario {
     ($module:ident, $server:ty, $program:literal) => {
         each_lock_scenario! { @ $module, $server, $program:
-            five_hundred_turns_of_nine_contenders_on_three_nodes
-            a_server_that_is_stopped_and_started_gives_no_lock_twice
-            a_server_that_stands_still_has_holders_told_before_others_get_the_lock
-            a_holder_that_stood_still_knows_it_before_it_can_do_harm
-            who_gets_no_answer_is_told_so_and_leaves_nothing_behind
-            the_next_holder_is_told_what_the_one_before_had_to_say
+            contended_lock_is_exclusive_and_fair
+            server_restart_never_grants_a_lock_twice
+            holder_notices_loss_before_a_paused_server_regrants_the_lock
+            paused_holder_detects_the_loss_and_is_fenced
+            timed_out_calls_are_retryable_and_leak_no_locks
+            next_holder_receives_the_previous_holders_note
         }
     };
     (@ $module:ident, $server:ty, $program:literal: $($name:ident)+) => {
@@ -137,7 +137,7 @@ macro_rules! each_lock_scenario {
                 if !needs($program) {
                     return;
                 }
-                Backend(<$server>::start())
+                ContractBackend(<$server>::start())
             });
 
             $(
@@ -152,54 +152,54 @@ macro_rules! each_lock_scenario {
     };
 }
 
-async fn five_hundred_turns_of_nine_contenders_on_three_nodes<S: LockServer>(server: S) {
-    let nodes: Vec<Locks> = (0..NODES_LEN).map(|_| server.locks()).collect();
-    drop(had(&nodes[0], "warm").await);
-    let (turns, holder, resource) =
-        (Arc::new(AtomicUsize::new(0)), Arc::new(Mutex::new(0)), Arc::new(Resource::default()));
+async fn contended_lock_is_exclusive_and_fair<S: LockServer>(server: S) {
+    let nodes: Vec<Locks> = (0..NODE_COUNT).map(|_| server.locks()).collect();
+    drop(acquire_with_retry(&nodes[0], "warm").await);
+    let (acquisitions, holder, resource) =
+        (Arc::new(AtomicUsize::new(0)), Arc::new(Mutex::new(0)), Arc::new(FencedResource::default()));
     let mut contenders = JoinSet::new();
-    for number in 0..CONTENDERS_LEN {
-        let (locks, turns, holder, resource) =
-            (nodes[number % NODES_LEN].clone(), turns.clone(), holder.clone(), resource.clone());
+    for number in 0..CONTENDER_COUNT {
+        let (locks, acquisitions, holder, resource) =
+            (nodes[number % NODE_COUNT].clone(), acquisitions.clone(), holder.clone(), resource.clone());
         contenders.spawn(async move {
-            let mut mine = 0;
-            while turns.load(Ordering::SeqCst) < TURNS_LEN {
-                let guard = locks.lock("contended").wait(SOON).acquire().await.expect("everybody gets a turn");
+            let mut own_count = 0;
+            while acquisitions.load(Ordering::SeqCst) < ACQUISITION_COUNT {
+                let guard = locks.lock("contended").wait(TEST_TIMEOUT).acquire().await.expect("everybody gets a turn");
                 {
                     let before = std::mem::replace(&mut *holder.lock(), guard.fence());
                     assert_eq!(before, 0, "two hold it");
                 }
-                assert!(resource.takes(guard.fence()), "fences don't grow");
+                assert!(resource.try_write(guard.fence()), "fences don't grow");
                 tokio::task::yield_now().await;
                 assert_eq!(std::mem::take(&mut *holder.lock()), guard.fence());
-                turns.fetch_add(1, Ordering::SeqCst);
-                mine += 1;
+                acquisitions.fetch_add(1, Ordering::SeqCst);
+                own_count += 1;
                 assert!(guard.release().await.expect("the server is there"));
             }
-            mine
+            own_count
         });
     }
-    let mut had_turns = Vec::new();
-    while let Some(mine) = within("all turns", contenders.join_next()).await {
-        had_turns.push(mine.expect("a contender does not fail"));
+    let mut counts = Vec::new();
+    while let Some(own_count) = within("all turns", contenders.join_next()).await {
+        counts.push(own_count.expect("a contender does not fail"));
     }
-    let fair_share = TURNS_LEN / CONTENDERS_LEN;
+    let fair_share = ACQUISITION_COUNT / CONTENDER_COUNT;
     let share_min = if S::HAS_QUEUE { fair_share / 2 } else { 1 };
-    assert!(had_turns.iter().all(|mine| *mine >= share_min), "{had_turns:?}");
+    assert!(counts.iter().all(|own_count| *own_count >= share_min), "{counts:?}");
 }
 
 /// Whoever holds a lock goes on holding it or is told, and nobody else has it meanwhile.
-async fn a_server_that_is_stopped_and_started_gives_no_lock_twice<S: LockServer>(mut server: S) {
+async fn server_restart_never_grants_a_lock_twice<S: LockServer>(mut server: S) {
     let (one, other) = (server.locks(), server.locks());
-    let guard = had(&one, "a").await;
-    let contender = contender(&other, "a");
+    let guard = acquire_with_retry(&one, "a").await;
+    let contender = spawn_contender(&other, "a");
     server.kill();
     server.restart();
-    let began = BootClock.now();
-    while BootClock.now().since(began) < TTL * 2 {
+    let start = BootClock.now();
+    while BootClock.now().since(start) < TTL * 2 {
         // In this order: it may be lost in between, and be had by the other right after.
-        let is_had = contender.is_finished();
-        assert!(!(is_had && guard.is_held()), "two hold it");
+        let is_acquired = contender.is_finished();
+        assert!(!(is_acquired && guard.is_held()), "two hold it");
         sleep(TTL / 100).await;
     }
     let fence = guard.fence();
@@ -208,10 +208,10 @@ async fn a_server_that_is_stopped_and_started_gives_no_lock_twice<S: LockServer>
     assert!(next.fence() > fence && next.is_held());
 }
 
-async fn a_server_that_stands_still_has_holders_told_before_others_get_the_lock<S: LockServer>(server: S) {
+async fn holder_notices_loss_before_a_paused_server_regrants_the_lock<S: LockServer>(server: S) {
     let (one, other) = (server.locks(), server.locks());
-    let guard = had(&one, "a").await;
-    let contender = contender(&other, "a");
+    let guard = acquire_with_retry(&one, "a").await;
+    let contender = spawn_contender(&other, "a");
     sleep(TTL).await;
     assert!(guard.is_held() && !contender.is_finished());
     server.pause();
@@ -223,39 +223,39 @@ async fn a_server_that_stands_still_has_holders_told_before_others_get_the_lock<
 }
 
 /// Its thread stands still while the lock runs out: timers and renewals, all but the clock.
-async fn a_holder_that_stood_still_knows_it_before_it_can_do_harm<S: LockServer>(server: S) {
-    let resource = Arc::new(Resource::default());
+async fn paused_holder_detects_the_loss_and_is_fenced<S: LockServer>(server: S) {
+    let resource = Arc::new(FencedResource::default());
     let (one, other) = (server.locks(), server.locks());
-    let (goes_on, is_still) = mpsc::channel::<()>();
-    let (tells, told) = oneshot::channel();
-    let its = resource.clone();
+    let (resume_tx, resume_rx) = mpsc::channel::<()>();
+    let (fence_tx, reply) = oneshot::channel();
+    let holder_resource = resource.clone();
     // Its services live in a runtime of their own, so that what stands still is all of it.
     let service = server.service(next_seed());
     drop(one);
     let holder = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async move {
-            let guard = had(&Locks::new(service, BootClock), "a").await;
-            assert!(its.takes(guard.fence()));
+            let guard = acquire_with_retry(&Locks::new(service, BootClock), "a").await;
+            assert!(holder_resource.try_write(guard.fence()));
             let lost = guard.lost();
-            tells.send(guard.fence()).unwrap();
-            is_still.recv().unwrap();
+            fence_tx.send(guard.fence()).unwrap();
+            resume_rx.recv().unwrap();
             assert!(!guard.is_held(), "it is known at once");
             within("the loss", lost).await;
-            assert!(!its.takes(guard.fence()), "its late work is refused");
+            assert!(!holder_resource.try_write(guard.fence()), "its late work is refused");
         });
     });
-    let fence = within("the first holder", told).await.unwrap();
-    let next = had(&other, "a").await;
-    assert!(next.fence() > fence && resource.takes(next.fence()));
-    goes_on.send(()).unwrap();
+    let fence = within("the first holder", reply).await.unwrap();
+    let next = acquire_with_retry(&other, "a").await;
+    assert!(next.fence() > fence && resource.try_write(next.fence()));
+    resume_tx.send(()).unwrap();
     tokio::task::spawn_blocking(|| holder.join().unwrap()).await.unwrap();
     assert!(next.is_held(), "who comes back takes nothing away");
 }
 
-async fn who_gets_no_answer_is_told_so_and_leaves_nothing_behind<S: LockServer>(server: S) {
+async fn timed_out_calls_are_retryable_and_leak_no_locks<S: LockServer>(server: S) {
     let locks = server.locks();
-    let guard = had(&locks, "a").await;
+    let guard = acquire_with_retry(&locks, "a").await;
     server.pause();
     let error = within("an answer", locks.lock("b").wait(Duration::ZERO).try_acquire()).await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
@@ -263,21 +263,22 @@ async fn who_gets_no_answer_is_told_so_and_leaves_nothing_behind<S: LockServer>(
     assert!(released.unwrap_err().is_retryable());
     server.resume();
     for name in ["a", "b"] {
-        let next = had(&locks, name).await;
+        let next = acquire_with_retry(&locks, name).await;
         assert!(next.is_held());
     }
 }
 
-async fn the_next_holder_is_told_what_the_one_before_had_to_say<S: LockServer>(server: S) {
+async fn next_holder_receives_the_previous_holders_note<S: LockServer>(server: S) {
     let nodes = [server.locks(), server.locks()];
-    drop(had(&nodes[0], "warm").await);
-    let take = async |place: usize, name: &'static str, note: &'static str| {
-        nodes[place].lock(name).note(note).wait(SOON).acquire().await.unwrap()
+    drop(acquire_with_retry(&nodes[0], "warm").await);
+    let take = async |index: usize, name: &'static str, note: &'static str| {
+        nodes[index].lock(name).note(note).wait(TEST_TIMEOUT).acquire().await.unwrap()
     };
-    let says = [(0, "a\n10.0.0.1:5274", ""), (1, "b\n10.0.0.2:5274", "a\n10.0.0.1:5274"), (1, "c", "b\n10.0.0.2:5274")];
-    for (place, said, heard) in says {
-        let guard = take(place, "a", said).await;
-        assert_eq!(guard.note_before(), heard);
+    let cases =
+        [(0, "a\n10.0.0.1:5274", ""), (1, "b\n10.0.0.2:5274", "a\n10.0.0.1:5274"), (1, "c", "b\n10.0.0.2:5274")];
+    for (index, said, expected) in cases {
+        let guard = take(index, "a", said).await;
+        assert_eq!(guard.note_before(), expected);
         // Who only wants it and doesn't get it says nothing.
         assert!(nodes[0].lock("a").wait(Duration::ZERO).note("nobody").try_acquire().await.unwrap().is_none());
         assert!(guard.release().await.unwrap());
@@ -312,12 +313,12 @@ mod by_etcd {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn waiters_are_served_in_order_of_arrival_and_a_queue_leaves_nothing_behind() {
+    async fn waiters_are_served_in_order_and_the_queue_is_cleaned_up() {
         if !needs("etcd") {
             return;
         }
         let server = EtcdServer::start();
-        served_in_order(&server, || queue_len(&server)).await;
+        assert_served_in_order(&server, || queue_len(&server)).await;
         within("an empty queue", async {
             while queue_len(&server) > 0 {
                 sleep(Duration::from_millis(50)).await;
@@ -327,15 +328,15 @@ mod by_etcd {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_lock_that_an_operator_takes_away_is_lost_at_once() {
+    async fn holder_notices_immediately_when_an_operator_deletes_the_lock() {
         if !needs("etcd") {
             return;
         }
         let server = EtcdServer::start();
         let locks = server.locks();
-        drop(had(&locks, "warm").await);
+        drop(acquire_with_retry(&locks, "warm").await);
         // It would be renewed in 20 s.
-        let guard = locks.lock("a/b").ttl(SOON).acquire().await.unwrap();
+        let guard = locks.lock("a/b").ttl(TEST_TIMEOUT).acquire().await.unwrap();
         let key = server.ctl(&["get", "--prefix", "--keys-only", "/larder/locks/a%2Fb/"]);
         assert_eq!(server.ctl(&["del", key.trim()]).trim(), "1");
         timeout(Duration::from_secs(10), guard.lost()).await.expect("the holder is told");
@@ -353,7 +354,7 @@ mod by_consul {
     use crate::{
         ConsulConfig, ConsulScope,
         consul::{
-            client::{Answer, Client},
+            client::{ConsulClient, ConsulResponse},
             fake::FakeConsul,
         },
         registry::tls_config,
@@ -373,26 +374,26 @@ mod by_consul {
 
     each_lock_scenario!(all, ConsulServer, "consul");
 
-    fn client(url: &str) -> Client {
+    fn client(url: &str) -> ConsulClient {
         let tls = tls_config(false, &Default::default()).unwrap();
-        Client::new(url, None, &ConsulScope::default(), tls, SOON).unwrap()
+        ConsulClient::new(url, None, &ConsulScope::default(), tls, TEST_TIMEOUT).unwrap()
     }
 
     /// A session of a node of an earlier version, which escapes names with `%`.
-    struct EarlierNode {
-        client: Client,
+    struct LegacyNode {
+        client: ConsulClient,
         session: String,
     }
 
-    impl EarlierNode {
-        async fn at(url: &str) -> Self {
+    impl LegacyNode {
+        async fn connect(url: &str) -> Self {
             let client = client(url);
             let create = async {
                 loop {
                     let body = json!({ "TTL": "10000ms", "LockDelay": "0ms", "Behavior": "delete", "NodeChecks": [] });
                     let body = Some(body.to_string().into_bytes());
-                    let answer = client.ask(Method::PUT, "/v1/session/create", body, SOON).await;
-                    if let Ok(answer) = answer.and_then(Answer::good) {
+                    let answer = client.request(Method::PUT, "/v1/session/create", body, TEST_TIMEOUT).await;
+                    if let Ok(answer) = answer.and_then(ConsulResponse::error_for_status) {
                         let session: Value = serde_json::from_slice(&answer.body).unwrap();
                         return session["ID"].as_str().unwrap().to_owned();
                     }
@@ -403,71 +404,76 @@ mod by_consul {
             Self { client, session }
         }
 
-        async fn locks(&self) -> bool {
+        async fn try_lock(&self) -> bool {
             let key = "larder/locks/nightly%2Djob";
             let lock = json!([{ "KV": { "Verb": "lock", "Key": key, "Value": "", "Session": self.session } }]);
             let body = Some(lock.to_string().into_bytes());
-            self.client.ask(Method::PUT, "/v1/txn", body, SOON).await.unwrap().status.is_success()
+            self.client.request(Method::PUT, "/v1/txn", body, TEST_TIMEOUT).await.unwrap().status.is_success()
         }
     }
 
-    async fn a_name_that_was_escaped_otherwise_is_one_lock_to_all(url: &str) {
+    async fn assert_mutual_exclusion_with_legacy_node(url: &str) {
         let service = || ConsulLocks::new(ConsulConfig::new(url), Duration::from_secs(1), BootClock, 1).unwrap();
         let (service, locks) = (service(), Locks::new(service(), BootClock));
-        let earlier = EarlierNode::at(url).await;
-        assert!(earlier.locks().await);
+        let legacy = LegacyNode::connect(url).await;
+        assert!(legacy.try_lock().await);
         assert!(locks.lock("nightly-job").ttl(TTL).wait(Duration::ZERO).try_acquire().await.unwrap().is_none());
         // The holder of a token may go to another node with it.
-        let (name, token) = (LockName::new("nightly-job").unwrap(), LockToken::new(earlier.session.clone()).unwrap());
+        let (name, token) = (LockName::new("nightly-job").unwrap(), LockToken::new(legacy.session.clone()).unwrap());
         assert!(service.renew(&name, &token).await.unwrap().is_some());
         assert!(service.release(&name, &token).await.unwrap());
         assert!(service.renew(&name, &token).await.unwrap().is_none());
 
-        let guard = had(&locks, "nightly-job").await;
-        let earlier = EarlierNode::at(url).await;
-        assert!(!earlier.locks().await);
+        let guard = acquire_with_retry(&locks, "nightly-job").await;
+        let legacy = LegacyNode::connect(url).await;
+        assert!(!legacy.try_lock().await);
         sleep(TTL * 2).await;
         assert!(guard.is_held(), "it is renewed");
         assert!(guard.release().await.unwrap());
-        assert!(earlier.locks().await);
+        assert!(legacy.try_lock().await);
     }
 
     #[tokio::test]
-    async fn nodes_of_earlier_versions_exclude_and_are_excluded() {
+    async fn legacy_and_current_nodes_exclude_each_other() {
         if needs("consul") {
-            a_name_that_was_escaped_otherwise_is_one_lock_to_all(&ConsulServer::start().url()).await;
+            assert_mutual_exclusion_with_legacy_node(&ConsulServer::start().url()).await;
         }
     }
 
     /// Consul 1.21.5 answers requests for such keys with an error.
     #[tokio::test]
-    async fn nodes_of_earlier_versions_exclude_and_are_excluded_where_agents_refuse_their_keys() {
-        a_name_that_was_escaped_otherwise_is_one_lock_to_all(&FakeConsul::start().await.url()).await;
+    async fn legacy_nodes_are_excluded_even_if_the_agent_rejects_their_keys() {
+        assert_mutual_exclusion_with_legacy_node(&FakeConsul::start().await.url()).await;
     }
 
     /// Whatever ends a session, its holder has given the lock up before another gets it.
     #[tokio::test]
-    async fn a_session_that_an_operator_ends_costs_its_holder_the_lock_before_another_has_it() {
+    async fn holder_notices_a_destroyed_session_before_the_lock_is_regranted() {
         if !needs("consul") {
             return;
         }
         let server = ConsulServer::start();
         let (one, other) = (server.locks(), server.locks());
-        let guard = had(&one, "a").await;
-        let contender = contender(&other, "a");
+        let guard = acquire_with_retry(&one, "a").await;
+        let contender = spawn_contender(&other, "a");
         let client = client(&server.url());
         let session = |what: &str| format!("/v1/session/{what}/{}", guard.token().as_str());
-        let told = client.ask(Method::GET, &session("info"), None, SOON).await.unwrap().good().unwrap();
-        let told = String::from_utf8_lossy(&told.body).into_owned();
-        assert!(!told.contains("serfHealth"), "what others think of a machine ends no session: {told}");
-        client.ask(Method::PUT, &session("destroy"), None, SOON).await.unwrap().good().unwrap();
+        let reply = client
+            .request(Method::GET, &session("info"), None, TEST_TIMEOUT)
+            .await
+            .unwrap()
+            .error_for_status()
+            .unwrap();
+        let reply = String::from_utf8_lossy(&reply.body).into_owned();
+        assert!(!reply.contains("serfHealth"), "what others think of a machine ends no session: {reply}");
+        client.request(Method::PUT, &session("destroy"), None, TEST_TIMEOUT).await.unwrap().error_for_status().unwrap();
         within("the loss", guard.lost()).await;
         assert!(!contender.is_finished(), "the lock-delay is not over");
         assert!(within("the other's turn", contender).await.unwrap().fence() > guard.fence());
     }
 
     #[test]
-    fn a_ttl_that_no_lock_may_have_is_refused() {
+    fn out_of_range_session_ttl_is_rejected() {
         let config = ConsulConfig::new("http://127.0.0.1:8500");
         assert!(ConsulLocks::new(config.clone(), Duration::from_secs(61), BootClock, 1).is_err());
         assert!(ConsulLocks::new(config, CONSUL_SESSION_TTL_MIN, BootClock, 1).is_ok());
@@ -479,7 +485,7 @@ mod by_redis {
     use super::*;
     use crate::{
         TlsFiles,
-        testing::{Authority, RedisServer},
+        testing::{RedisServer, TestCa},
     };
 
     impl LockServer for RedisServer {
@@ -504,63 +510,63 @@ mod by_redis {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn waiters_are_served_in_order_of_arrival_and_a_queue_leaves_nothing_behind() {
+    async fn waiters_are_served_in_order_and_the_queue_is_cleaned_up() {
         if !needs("redis") {
             return;
         }
         let server = RedisServer::start();
-        served_in_order(&server, || waiters_len(&server) + 1).await;
+        assert_served_in_order(&server, || waiters_len(&server) + 1).await;
         assert_eq!(server.cli(&["KEYS", "*"]).trim(), "larder:fence");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_waits_does_not_ask_again_and_again() {
+    async fn waiter_does_not_poll() {
         if !needs("redis") {
             return;
         }
         let server = RedisServer::start();
         let locks = server.locks();
-        drop(had(&locks, "warm").await);
-        let guard = locks.lock("a").ttl(SOON).acquire().await.unwrap();
+        drop(acquire_with_retry(&locks, "warm").await);
+        let guard = locks.lock("a").ttl(TEST_TIMEOUT).acquire().await.unwrap();
         let before = scripts_run(&server);
         let waited = locks.lock("a").wait(Duration::from_secs(1)).try_acquire().await.unwrap();
         assert!(waited.is_none() && guard.is_held());
-        let asked = scripts_run(&server) - before;
+        let script_calls = scripts_run(&server) - before;
         // At first, when the subscription stands, at the end, and to give up the place.
-        assert!(asked <= 4, "{asked} scripts in a second");
+        assert!(script_calls <= 4, "{script_calls} scripts in a second");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn fences_go_on_growing_where_the_server_lost_them() {
+    async fn fences_keep_increasing_after_the_server_loses_its_data() {
         if !needs("redis") {
             return;
         }
         let mut server = RedisServer::start();
         let locks = server.locks();
-        let before = had(&locks, "a").await;
+        let before = acquire_with_retry(&locks, "a").await;
         server.kill();
-        server.forget();
+        server.wipe_data();
         server.restart();
         within("the loss", before.lost()).await;
-        assert!(had(&locks, "a").await.fence() > before.fence());
+        assert!(acquire_with_retry(&locks, "a").await.fence() > before.fence());
     }
 
     /// The rights that `docs/locks.md` names, without the one for the channel, which Redis 7 gives to nobody unasked.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_user_without_channels_has_locks_too() {
+    async fn locks_work_without_channel_permissions() {
         if !needs("redis") {
             return;
         }
         let server = RedisServer::start();
-        let rights = "on >secret ~larder:* resetchannels -@all +eval +time +get +set +del +incr +pexpire +pttl +zadd +zrem +zrange \
+        let permissions = "on >secret ~larder:* resetchannels -@all +eval +time +get +set +del +incr +pexpire +pttl +zadd +zrem +zrange \
                       +zrangebyscore +zscore +publish +subscribe +ping";
-        let words: Vec<&str> = ["ACL", "SETUSER", "larder"].into_iter().chain(rights.split_whitespace()).collect();
+        let words: Vec<&str> = ["ACL", "SETUSER", "larder"].into_iter().chain(permissions.split_whitespace()).collect();
         assert_eq!(server.cli(&words).trim(), "OK");
         let url = server.url().replace("redis://", "redis://larder:secret@");
         let service = || Arc::new(RedisLocks::new(RedisConfig::new(&*url), BootClock, next_seed()).unwrap());
         let nodes = [Locks::new(service(), BootClock), Locks::new(service(), BootClock)];
-        let guard = had(&nodes[0], "a").await;
-        let contender = contender(&nodes[1], "a");
+        let guard = acquire_with_retry(&nodes[0], "a").await;
+        let contender = spawn_contender(&nodes[1], "a");
         within("a place", async {
             while waiters_len(&server) == 0 {
                 sleep(Duration::from_millis(10)).await;
@@ -576,11 +582,11 @@ mod by_redis {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn tls_trusts_a_private_ca_and_shows_the_certificate_that_is_in_the_files() {
+    async fn tls_trusts_a_private_ca_and_reloads_the_client_certificate() {
         if !needs("redis") {
             return;
         }
-        let (server, ours, foreign) = (RedisServer::start(), Authority::new(), Authority::new());
+        let (server, ours, foreign) = (RedisServer::start(), TestCa::new(), TestCa::new());
         let [server_cert, server_key] = ours.issue(&server.address().ip().to_string());
         let url = server.serve_tls(&ours.ca(), &server_cert, &server_key);
         let open = |url: &str, tls: TlsFiles| {
@@ -612,13 +618,13 @@ mod by_redis {
 
     /// After a failover the address leads to the new primary, and open connections still lead to the old one.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_server_that_has_become_a_replica_is_left() {
+    async fn client_reconnects_when_the_server_becomes_a_replica() {
         if !needs("redis") {
             return;
         }
         let (old, new) = (RedisServer::start(), RedisServer::start());
         let locks = old.locks();
-        assert!(had(&locks, "a").await.release().await.unwrap());
+        assert!(acquire_with_retry(&locks, "a").await.release().await.unwrap());
         let [(old_host, old_port), (new_host, new_port)] =
             [&old, &new].map(|server| (server.address().ip().to_string(), server.address().port().to_string()));
         assert_eq!(old.cli(&["REPLICAOF", &new_host, &new_port]).trim(), "OK");
@@ -629,25 +635,31 @@ mod by_redis {
 
     /// As `timeout` does it, which managed services set.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_connection_that_was_closed_while_it_was_idle_costs_no_request() {
+    async fn closed_idle_connection_does_not_fail_a_request() {
         if !needs("redis") {
             return;
         }
         let server = RedisServer::start();
         let locks = server.locks();
-        drop(had(&locks, "warm").await);
+        drop(acquire_with_retry(&locks, "warm").await);
         for _ in 0..10 {
             let close = || assert_ne!(server.cli(&["CLIENT", "KILL", "TYPE", "normal"]).trim(), "0");
             close();
-            let guard =
-                locks.lock("a").ttl(SOON).wait(Duration::ZERO).try_acquire().await.unwrap().expect("it is free");
+            let guard = locks
+                .lock("a")
+                .ttl(TEST_TIMEOUT)
+                .wait(Duration::ZERO)
+                .try_acquire()
+                .await
+                .unwrap()
+                .expect("it is free");
             close();
             assert!(guard.release().await.unwrap());
         }
     }
 
     #[tokio::test]
-    async fn a_url_that_can_not_be_is_refused_without_being_repeated() {
+    async fn invalid_url_is_rejected_without_leaking_the_password() {
         for url in ["", "127.0.0.1", "http://:secret@127.0.0.1:6379", "redis://:secret@"] {
             let error = RedisLocks::new(RedisConfig::new(url), BootClock, 1).map(|_| ()).unwrap_err();
             assert!(error.is_invalid() && !error.message().contains("secret"), "{url}: {error}");
@@ -658,15 +670,15 @@ mod by_redis {
 
 /// Waiters come one by one, each when the one before has its place, and are served so.
 #[cfg(any(feature = "etcd", feature = "redis"))]
-async fn served_in_order<S: LockServer>(server: &S, queue_len: impl Fn() -> usize) {
-    let nodes: Vec<Locks> = (0..NODES_LEN).map(|_| server.locks()).collect();
-    let first = had(&nodes[0], "a").await;
+async fn assert_served_in_order<S: LockServer>(server: &S, queue_len: impl Fn() -> usize) {
+    let nodes: Vec<Locks> = (0..NODE_COUNT).map(|_| server.locks()).collect();
+    let first = acquire_with_retry(&nodes[0], "a").await;
     let served = Arc::new(Mutex::new(Vec::new()));
     let mut waiters = JoinSet::new();
-    for number in 0..CONTENDERS_LEN {
-        let (locks, served) = (nodes[number % NODES_LEN].clone(), served.clone());
+    for number in 0..CONTENDER_COUNT {
+        let (locks, served) = (nodes[number % NODE_COUNT].clone(), served.clone());
         waiters.spawn(async move {
-            let guard = locks.lock("a").wait(SOON).acquire().await.unwrap();
+            let guard = locks.lock("a").wait(TEST_TIMEOUT).acquire().await.unwrap();
             served.lock().push(number);
             assert!(guard.release().await.unwrap());
         });
@@ -681,5 +693,5 @@ async fn served_in_order<S: LockServer>(server: &S, queue_len: impl Fn() -> usiz
     while let Some(ended) = within("all turns", waiters.join_next()).await {
         ended.unwrap();
     }
-    assert_eq!(*served.lock(), (0..CONTENDERS_LEN).collect::<Vec<_>>());
+    assert_eq!(*served.lock(), (0..CONTENDER_COUNT).collect::<Vec<_>>());
 }

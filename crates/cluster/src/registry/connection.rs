@@ -19,7 +19,7 @@ use rustls::{
     sign::CertifiedKey,
 };
 
-use crate::tls::{TlsFiles, certified_key, invalid, roots};
+use crate::tls::{TlsFiles, invalid, load_certified_key, load_roots};
 
 /// How connections are made.
 pub(crate) fn connector(connect_time_max: Duration) -> HttpConnector {
@@ -31,7 +31,7 @@ pub(crate) fn connector(connect_time_max: Duration) -> HttpConnector {
 }
 
 /// An error and what it came of, in one sentence.
-pub(crate) fn causes(error: &dyn StdError) -> String {
+pub(crate) fn format_error_chain(error: &dyn StdError) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -57,7 +57,7 @@ pub(crate) fn tls_config(is_https: bool, files: &TlsFiles) -> Result<ClientConfi
         return Ok(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth());
     }
     let builder = match &files.ca {
-        Some(file) => builder.with_root_certificates(roots(file)?),
+        Some(file) => builder.with_root_certificates(load_roots(file)?),
         None => builder.with_native_roots().map_err(|error| {
             invalid(format!(
                 "this system has no certificates to check an https URL against ({error}): install them \
@@ -66,7 +66,7 @@ pub(crate) fn tls_config(is_https: bool, files: &TlsFiles) -> Result<ClientConfi
         })?,
     };
     let Some((cert, key)) = files.identity()? else { return Ok(builder.with_no_client_auth()) };
-    let mut config = builder.with_client_cert_resolver(Arc::new(ShownCertificate::read(cert, key, provider)?));
+    let mut config = builder.with_client_cert_resolver(Arc::new(ReloadingCertificate::read(cert, key, provider)?));
     // A session that is resumed is still the one of the certificate that began it.
     config.resumption = Resumption::disabled();
     Ok(config)
@@ -74,7 +74,7 @@ pub(crate) fn tls_config(is_https: bool, files: &TlsFiles) -> Result<ClientConfi
 
 /// The certificate that this node shows, as its files have it when a connection is made.
 #[derive(Debug)]
-struct ShownCertificate {
+struct ReloadingCertificate {
     cert: PathBuf,
     key: PathBuf,
     provider: Arc<CryptoProvider>,
@@ -82,17 +82,17 @@ struct ShownCertificate {
     last: Mutex<Arc<CertifiedKey>>,
 }
 
-impl ShownCertificate {
+impl ReloadingCertificate {
     fn read(cert: &Path, key: &Path, provider: Arc<CryptoProvider>) -> Result<Self, Error> {
-        let last = Mutex::new(certified_key(cert, key, &provider)?);
+        let last = Mutex::new(load_certified_key(cert, key, &provider)?);
         Ok(Self { cert: cert.to_owned(), key: key.to_owned(), provider, last })
     }
 }
 
-impl ResolvesClientCert for ShownCertificate {
+impl ResolvesClientCert for ReloadingCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        match certified_key(&self.cert, &self.key, &self.provider) {
-            Ok(present) => *self.last.lock() = present,
+        match load_certified_key(&self.cert, &self.key, &self.provider) {
+            Ok(reloaded) => *self.last.lock() = reloaded,
             Err(error) => tracing::warn!("the certificate that was read last is shown again: {}", error.message()),
         }
         Some(self.last.lock().clone())
@@ -108,35 +108,35 @@ mod tests {
     use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 
     use super::*;
-    use crate::{testing::Authority, tls::certificates};
+    use crate::{testing::TestCa, tls::load_certificates};
 
     #[test]
-    fn what_is_wrong_with_a_file_is_said_with_its_name() {
-        let folder = tempfile::tempdir().unwrap();
+    fn error_names_the_invalid_file() {
+        let directory = tempfile::tempdir().unwrap();
         let file = |name: &str, text: &str| {
-            let path = folder.path().join(name);
+            let path = directory.path().join(name);
             std::fs::write(&path, text).unwrap();
             Some(path)
         };
-        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        let ca = file("ca.pem", &made.cert.pem());
-        let key = file("key.pem", &made.signing_key.serialize_pem());
+        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let ca = file("ca.pem", &generated.cert.pem());
+        let key = file("key.pem", &generated.signing_key.serialize_pem());
         let empty = file("empty.pem", "");
-        for (files, what) in [
+        for (files, expected) in [
             (TlsFiles { ca: empty.clone(), ..TlsFiles::default() }, "empty.pem has no PEM certificate"),
             (TlsFiles { ca: Some("/nowhere.pem".into()), ..TlsFiles::default() }, "/nowhere.pem has no PEM"),
             (TlsFiles { ca: ca.clone(), cert: ca.clone(), key: None }, "go together"),
             (TlsFiles { ca: ca.clone(), cert: ca.clone(), key: empty }, "empty.pem has no PEM private key"),
         ] {
             let error = tls_config(true, &files).unwrap_err();
-            assert!(error.is_invalid() && error.message().contains(what), "{error}");
+            assert!(error.is_invalid() && error.message().contains(expected), "{error}");
             assert!(tls_config(false, &files).is_ok(), "nothing is read");
         }
         assert!(tls_config(true, &TlsFiles { ca: ca.clone(), cert: ca, key }).is_ok());
     }
 
     /// What a server sees of a client that connects with this configuration: its certificate.
-    fn shown_to_a_server(config: &ClientConfig, server: &Arc<rustls::ServerConfig>) -> CertificateDer<'static> {
+    fn presented_certificate(config: &ClientConfig, server: &Arc<rustls::ServerConfig>) -> CertificateDer<'static> {
         let name = "localhost".try_into().unwrap();
         let mut client = rustls::ClientConnection::new(Arc::new(config.clone()), name).unwrap();
         let mut server = rustls::ServerConnection::new(server.clone()).unwrap();
@@ -154,28 +154,31 @@ mod tests {
     }
 
     #[test]
-    fn each_connection_shows_the_certificate_that_is_in_the_files_then() {
-        let authority = Authority::new();
+    fn client_certificate_is_reloaded_for_each_connection() {
+        let authority = TestCa::new();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let [own, own_key] = authority.issue("localhost");
-        let trusted = Arc::new(roots(&authority.ca()).unwrap());
+        let [server_cert, server_key] = authority.issue("localhost");
+        let trusted = Arc::new(load_roots(&authority.ca()).unwrap());
         let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(trusted, provider.clone());
         let server = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_client_cert_verifier(verifier.build().unwrap())
-            .with_single_cert(certificates(&own).unwrap(), PrivateKeyDer::from_pem_file(own_key).unwrap());
+            .with_single_cert(
+                load_certificates(&server_cert).unwrap(),
+                PrivateKeyDer::from_pem_file(server_key).unwrap(),
+            );
         let server = Arc::new(server.unwrap());
 
         let [cert, key] = authority.issue("client");
-        let first = certificates(&cert).unwrap();
+        let first = load_certificates(&cert).unwrap();
         let files = TlsFiles { ca: Some(authority.ca()), cert: Some(cert.clone()), key: Some(key.clone()) };
         let config = tls_config(true, &files).unwrap();
-        assert_eq!(shown_to_a_server(&config, &server), first[0]);
+        assert_eq!(presented_certificate(&config, &server), first[0]);
         let [new_cert, new_key] = authority.issue("replaced");
         std::fs::rename(new_cert, &cert).unwrap();
-        assert_eq!(shown_to_a_server(&config, &server), first[0], "its key is not there yet");
+        assert_eq!(presented_certificate(&config, &server), first[0], "its key is not there yet");
         std::fs::rename(new_key, &key).unwrap();
-        assert_eq!(shown_to_a_server(&config, &server), certificates(&cert).unwrap()[0]);
+        assert_eq!(presented_certificate(&config, &server), load_certificates(&cert).unwrap()[0]);
     }
 }

@@ -8,16 +8,16 @@
 //!
 //! - [`Registry`] is what etcd and Consul have to do. Each call of it is bounded in time by itself.
 //! - [`Registrant`] is a membership made of one: the tasks that keep the entry, read, and wait for hints.
-//! - [`Listing`] judges reads: what becomes the list, and what proves what. It does no I/O.
+//! - [`MemberTracker`] judges reads: what becomes the list, and what proves what. It does no I/O.
 //!
 //! A registry that is away costs nothing: the last list stands. When it is back it may have lost entries of nodes that
-//! live, because nobody could keep them alive; why that throws out nobody is told in `listing.rs`.
+//! live, because nobody could keep them alive; why that throws out nobody is told in `member_tracker.rs`.
 
 mod connection;
-mod facts;
-mod keeper;
-mod listing;
+mod member_tracker;
+mod metadata;
 mod registrant;
+mod registration;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -25,8 +25,8 @@ use std::{fmt, future::Future, time::Duration};
 
 use larder_core::{Member, Members};
 
-pub(crate) use connection::{causes, connector, tls_config};
-pub(crate) use facts::Facts;
+pub(crate) use connection::{connector, format_error_chain, tls_config};
+pub(crate) use metadata::RegistryMetadata;
 pub use registrant::Registrant;
 
 /// The shortest lease: registries count in seconds, and a lease is renewed three times within it.
@@ -49,51 +49,51 @@ pub(crate) fn request_time_max(lease_ttl: Duration) -> Duration {
 
 /// Why something could not be done.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Failure {
+pub enum RegistryError {
     /// The registry can't be reached, doesn't answer, or can't do it now.
-    Away(String),
+    Unavailable(String),
     /// It will not do it, now or later, unless somebody changes something.
     Refused(String),
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for RegistryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Away(why) | Self::Refused(why)) = self;
-        f.write_str(why)
+        let (Self::Unavailable(reason) | Self::Refused(reason)) = self;
+        f.write_str(reason)
     }
 }
 
 /// What became of an attempt to register.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Registered {
+pub enum RegisterOutcome {
     /// The entry is there.
     Done,
     /// This other member has the name.
-    Held(Member),
+    NameTaken(Member),
 }
 
 /// Somebody who keeps entries of members, and ends those that nobody keeps alive. Every call is bounded in time.
 pub trait Registry: Send + Sync + 'static {
     /// How long after it was away it may still show members as gone that live, because it has not been told of them yet.
-    const LATE_MAX: Duration = Duration::ZERO;
+    const RECOVERY_LAG_MAX: Duration = Duration::ZERO;
 
-    /// Makes this node's entry say this, under the lease that is there or a new one. `replaces` tells which entry of the
+    /// Makes this node's entry say this, under the lease that is there or a new one. `can_replace` tells which entry of the
     /// same name may give way.
     fn register(
         &self,
         me: &Member,
-        replaces: impl Fn(&Member) -> bool + Send + Sync,
-    ) -> impl Future<Output = Result<Registered, Failure>> + Send;
+        can_replace: impl Fn(&Member) -> bool + Send + Sync,
+    ) -> impl Future<Output = Result<RegisterOutcome, RegistryError>> + Send;
 
     /// Keeps the entry alive. `false`: it is gone, and so is its lease.
-    fn renew(&self) -> impl Future<Output = Result<bool, Failure>> + Send;
+    fn renew(&self) -> impl Future<Output = Result<bool, RegistryError>> + Send;
 
     /// Takes the entry away.
-    fn deregister(&self) -> impl Future<Output = Result<(), Failure>> + Send;
+    fn deregister(&self) -> impl Future<Output = Result<(), RegistryError>> + Send;
 
     /// Reads all members, as of a moment between the call and its answer.
-    fn read(&self) -> impl Future<Output = Result<Members, Failure>> + Send;
+    fn read(&self) -> impl Future<Output = Result<Members, RegistryError>> + Send;
 
     /// Waits until something may have changed since a read of this rank. It may say so too often.
-    fn changed(&self, since: u64) -> impl Future<Output = Result<(), Failure>> + Send;
+    fn wait_for_change(&self, since: u64) -> impl Future<Output = Result<(), RegistryError>> + Send;
 }

@@ -19,30 +19,30 @@ use crate::testing::Server;
 
 /// How long anything may take that happens in milliseconds on a machine that does nothing else, or by an agent of Consul that
 /// found no leader: it waits up to half a minute then.
-pub(crate) const SOON: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A registry that the scenarios do harm to.
-pub(crate) trait Registrar: Server {
+pub(crate) trait RegistryServer: Server {
     /// How long leases are.
     const TTL: Duration;
 
     /// The membership of a node with leases this long, on the way that this URL begins with, or straight.
-    fn join(&self, me: Member, lease_ttl: Duration, by: Option<&str>) -> Arc<dyn Membership>;
+    fn join(&self, me: Member, lease_ttl: Duration, via: Option<&str>) -> Arc<dyn Membership>;
 }
 
 /// Makes a test of each scenario, with a server of this kind, where its program is.
 macro_rules! each_scenario {
     ($server:ty, $program:literal) => {
         $crate::registry::tests::each_scenario! { @ $server, $program:
-            stopped_and_started_it_costs_nothing
-            killed_and_emptied_it_costs_nothing
-            emptied_in_an_instant_it_costs_nothing
-            paused_for_longer_than_a_lease_it_costs_nothing
-            who_crashes_meanwhile_is_out_when_it_is_back
-            a_new_run_at_the_same_address_takes_over_at_once
-            who_comes_back_to_a_name_that_another_took_loses_it
-            while_it_is_away_authority_ends_in_time_and_goes_to_nobody_else
-            no_slot_has_two_owners_with_authority_under_a_cut
+            members_survive_a_registry_restart
+            members_survive_a_long_outage_with_data_loss
+            members_survive_a_quick_restart_with_data_loss
+            members_survive_a_registry_pause_longer_than_a_lease
+            node_that_crashes_during_an_outage_is_removed_afterwards
+            restart_at_the_same_address_takes_over_immediately
+            returning_node_loses_its_name_to_the_replacement
+            authority_expires_during_an_outage_and_does_not_move
+            partition_never_gives_two_owners_authority_over_a_slot
         }
     };
     (@ $server:ty, $program:literal: $($name:ident)+) => {
@@ -71,15 +71,15 @@ pub(crate) fn member(name: &str) -> Member {
 }
 
 /// A node that serves.
-pub(crate) struct Node {
+pub(crate) struct TestNode {
     pub(crate) membership: Arc<dyn Membership>,
     pub(crate) list: watch::Receiver<Members>,
     pub(crate) me: Member,
 }
 
-impl Node {
-    pub(crate) async fn join<S: Registrar>(server: &S, me: Member, by: Option<&str>) -> Self {
-        Self::announce(server.join(me.clone(), S::TTL, by), me).await
+impl TestNode {
+    pub(crate) async fn join<S: RegistryServer>(server: &S, me: Member, via: Option<&str>) -> Self {
+        Self::announce(server.join(me.clone(), S::TTL, via), me).await
     }
 
     pub(crate) async fn announce(membership: Arc<dyn Membership>, me: Member) -> Self {
@@ -88,14 +88,14 @@ impl Node {
     }
 
     /// Waits until its list is that of these nodes.
-    pub(crate) async fn lists(&mut self, names: &str) {
-        let is_it = |members: &Members| members.iter().flat_map(|member| member.name.chars()).eq(names.chars());
-        let listed = timeout(SOON, self.list.wait_for(is_it)).await.is_ok();
+    pub(crate) async fn wait_for_members(&mut self, names: &str) {
+        let is_expected = |members: &Members| members.iter().flat_map(|member| member.name.chars()).eq(names.chars());
+        let listed = timeout(TEST_TIMEOUT, self.list.wait_for(is_expected)).await.is_ok();
         assert!(listed, "{} lists {:?} and not {names}", self.me.name, *self.list.borrow());
     }
 
     /// Waits for a proof from a read that is sent from now on.
-    pub(crate) async fn proves_anew(&self) {
+    pub(crate) async fn wait_for_new_proof(&self) {
         let now = BootClock.now();
         let mut proofs = self.membership.authority().unwrap();
         let is_new = |proof: &Option<larder_core::Proof>| proof.as_ref().is_some_and(|proof| proof.sent > now);
@@ -103,7 +103,7 @@ impl Node {
     }
 
     /// Waits until nothing is proved any more.
-    pub(crate) async fn proves_nothing(&self) {
+    pub(crate) async fn wait_for_proof_expiry(&self) {
         let proofs = self.membership.authority().unwrap();
         let holds = || proofs.borrow().as_ref().is_some_and(|proof| proof.holds_at(BootClock.now()));
         within("the end of a proof", async {
@@ -115,7 +115,7 @@ impl Node {
     }
 
     /// Every list that it has from now on, until it is dropped.
-    pub(crate) fn record(&self) -> JoinHandle<Vec<Members>> {
+    pub(crate) fn record_lists(&self) -> JoinHandle<Vec<Members>> {
         let mut list = self.list.clone();
         tokio::spawn(async move {
             let mut lists = vec![list.borrow_and_update().clone()];
@@ -127,46 +127,46 @@ impl Node {
     }
 }
 
-pub(crate) async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
-    timeout(SOON, work).await.unwrap_or_else(|_| panic!("{what} takes too long"))
+pub(crate) async fn within<T>(step: &str, work: impl Future<Output = T>) -> T {
+    timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("{step} takes too long"))
 }
 
 /// Nodes that all list one another.
-pub(crate) async fn nodes<S: Registrar>(server: &S, names: &str) -> Vec<Node> {
+pub(crate) async fn start_nodes<S: RegistryServer>(server: &S, names: &str) -> Vec<TestNode> {
     let mut nodes = Vec::new();
     for name in names.chars() {
-        nodes.push(Node::join(server, member(&name.to_string()), None).await);
+        nodes.push(TestNode::join(server, member(&name.to_string()), None).await);
     }
     for node in &mut nodes {
-        node.lists(names).await;
+        node.wait_for_members(names).await;
     }
     nodes
 }
 
 /// Waits until leases have run out that nobody renewed from now on, proofs before them.
-pub(crate) async fn leases_run_out<S: Registrar>(nodes: &[Node]) {
+pub(crate) async fn wait_for_lease_expiry<S: RegistryServer>(nodes: &[TestNode]) {
     for node in nodes {
-        node.proves_nothing().await;
+        node.wait_for_proof_expiry().await;
     }
     sleep(S::TTL).await;
 }
 
-/// What every node lists stays what it is, whatever `harm` does to the registry; and all heals.
-async fn costs_nothing<S: Registrar>(server: &mut S, harm: impl AsyncFnOnce(&mut S, &[Node])) {
-    let mut nodes = nodes(server, "abc").await;
-    let records: Vec<_> = nodes.iter().map(Node::record).collect();
-    harm(server, &nodes).await;
+/// What every node lists stays what it is, whatever `fault` does to the registry; and all heals.
+async fn assert_members_survive<S: RegistryServer>(server: &mut S, fault: impl AsyncFnOnce(&mut S, &[TestNode])) {
+    let mut nodes = start_nodes(server, "abc").await;
+    let histories: Vec<_> = nodes.iter().map(TestNode::record_lists).collect();
+    fault(server, &nodes).await;
     for node in &mut nodes {
-        node.proves_anew().await;
+        node.wait_for_new_proof().await;
     }
     // A newcomer sees all of them, and they see it.
-    nodes.push(Node::join(server, member("d"), None).await);
+    nodes.push(TestNode::join(server, member("d"), None).await);
     for node in &mut nodes {
-        node.lists("abcd").await;
+        node.wait_for_members("abcd").await;
     }
     drop(nodes);
-    for record in records {
-        let lists = within("the end of a record", record).await.unwrap();
+    for history in histories {
+        let lists = within("the end of a record", history).await.unwrap();
         let names = |members: &Members| members.iter().map(|member| member.name.to_string()).collect::<String>();
         assert!(
             lists.iter().all(|list| names(list).starts_with("abc")),
@@ -176,60 +176,60 @@ async fn costs_nothing<S: Registrar>(server: &mut S, harm: impl AsyncFnOnce(&mut
     }
 }
 
-pub(crate) async fn stopped_and_started_it_costs_nothing<S: Registrar>(mut server: S) {
-    costs_nothing(&mut server, async |server, nodes| {
+pub(crate) async fn members_survive_a_registry_restart<S: RegistryServer>(mut server: S) {
+    assert_members_survive(&mut server, async |server, nodes| {
         server.stop();
-        leases_run_out::<S>(nodes).await;
+        wait_for_lease_expiry::<S>(nodes).await;
         server.restart();
     })
     .await;
 }
 
-pub(crate) async fn killed_and_emptied_it_costs_nothing<S: Registrar>(mut server: S) {
-    costs_nothing(&mut server, async |server, nodes| {
+pub(crate) async fn members_survive_a_long_outage_with_data_loss<S: RegistryServer>(mut server: S) {
+    assert_members_survive(&mut server, async |server, nodes| {
         server.kill();
-        leases_run_out::<S>(nodes).await;
-        server.forget();
+        wait_for_lease_expiry::<S>(nodes).await;
+        server.wipe_data();
         server.restart();
     })
     .await;
 }
 
-pub(crate) async fn emptied_in_an_instant_it_costs_nothing<S: Registrar>(mut server: S) {
-    costs_nothing(&mut server, async |server, _| {
+pub(crate) async fn members_survive_a_quick_restart_with_data_loss<S: RegistryServer>(mut server: S) {
+    assert_members_survive(&mut server, async |server, _| {
         server.kill();
-        server.forget();
+        server.wipe_data();
         server.restart();
     })
     .await;
 }
 
-pub(crate) async fn paused_for_longer_than_a_lease_it_costs_nothing<S: Registrar>(mut server: S) {
-    costs_nothing(&mut server, async |server, nodes| {
+pub(crate) async fn members_survive_a_registry_pause_longer_than_a_lease<S: RegistryServer>(mut server: S) {
+    assert_members_survive(&mut server, async |server, nodes| {
         server.pause();
-        leases_run_out::<S>(nodes).await;
+        wait_for_lease_expiry::<S>(nodes).await;
         server.resume();
     })
     .await;
 }
 
 /// Who crashed while it was away is out soon after, and nobody else ever.
-pub(crate) async fn who_crashes_meanwhile_is_out_when_it_is_back<S: Registrar>(mut server: S) {
-    let mut nodes = nodes(&server, "abc").await;
+pub(crate) async fn node_that_crashes_during_an_outage_is_removed_afterwards<S: RegistryServer>(mut server: S) {
+    let mut nodes = start_nodes(&server, "abc").await;
     server.kill();
-    leases_run_out::<S>(&nodes[1..]).await;
-    let records: Vec<_> = nodes[1..].iter().map(Node::record).collect();
+    wait_for_lease_expiry::<S>(&nodes[1..]).await;
+    let histories: Vec<_> = nodes[1..].iter().map(TestNode::record_lists).collect();
     drop(nodes.remove(0));
     assert!(nodes.iter().all(|node| node.list.borrow().len() == 3), "the last list stands");
     server.restart();
     for node in &mut nodes {
-        node.lists("bc").await;
-        node.proves_anew().await;
+        node.wait_for_members("bc").await;
+        node.wait_for_new_proof().await;
     }
     drop(nodes);
-    for record in records {
+    for history in histories {
         assert_eq!(
-            within("the end of a record", record).await.unwrap().len(),
+            within("the end of a record", history).await.unwrap().len(),
             2,
             "the list with it and the one without"
         );
@@ -237,47 +237,47 @@ pub(crate) async fn who_crashes_meanwhile_is_out_when_it_is_back<S: Registrar>(m
 }
 
 /// A former run of the same node is not waited for.
-pub(crate) async fn a_new_run_at_the_same_address_takes_over_at_once<S: Registrar>(server: S) {
-    let mut watcher = Node::join(&server, member("b"), None).await;
-    let former = Node::announce(server.join(member("a"), 5 * SOON, None), member("a")).await;
-    watcher.lists("ab").await;
-    drop(former);
-    let again = Member { incarnation: 7, weight: 3, ..member("a") };
-    let _node = Node::join(&server, again.clone(), None).await;
-    let expected = Members::new([again, watcher.me.clone()]).unwrap();
+pub(crate) async fn restart_at_the_same_address_takes_over_immediately<S: RegistryServer>(server: S) {
+    let mut watcher = TestNode::join(&server, member("b"), None).await;
+    let previous = TestNode::announce(server.join(member("a"), 5 * TEST_TIMEOUT, None), member("a")).await;
+    watcher.wait_for_members("ab").await;
+    drop(previous);
+    let restarted = Member { incarnation: 7, weight: 3, ..member("a") };
+    let _node = TestNode::join(&server, restarted.clone(), None).await;
+    let expected = Members::new([restarted, watcher.me.clone()]).unwrap();
     within("the new run", watcher.list.wait_for(|members| *members == expected)).await.unwrap();
 }
 
 /// To the others the second one has acted in its place.
-pub(crate) async fn who_comes_back_to_a_name_that_another_took_loses_it<S: Registrar>(server: S) {
-    let way = crate::testing::Proxy::to(server.address()).await;
-    let mut first = Node::join(&server, member("a"), Some(&way.url())).await;
-    let mut other = Node::join(&server, member("b"), None).await;
-    other.lists("ab").await;
-    way.cut();
-    other.lists("b").await;
+pub(crate) async fn returning_node_loses_its_name_to_the_replacement<S: RegistryServer>(server: S) {
+    let proxy = crate::testing::Proxy::to(server.address()).await;
+    let mut first = TestNode::join(&server, member("a"), Some(&proxy.url())).await;
+    let mut other = TestNode::join(&server, member("b"), None).await;
+    other.wait_for_members("ab").await;
+    proxy.cut();
+    other.wait_for_members("b").await;
     let successor = Member { incarnation: 9, address: "10.0.9.9:1".into(), ..member("a") };
-    let second = Node::join(&server, successor.clone(), None).await;
-    other.lists("ab").await;
-    let record = other.record();
-    way.mend();
+    let second = TestNode::join(&server, successor.clone(), None).await;
+    other.wait_for_members("ab").await;
+    let history = other.record_lists();
+    proxy.heal();
     let expected = Members::new([successor.clone(), other.me.clone()]).unwrap();
     within("the news", first.list.wait_for(|members| *members == expected)).await.unwrap();
-    let message = refusal(within("the refusal", first.membership.announce(MemberState::Serving)).await);
+    let message = expect_refusal(within("the refusal", first.membership.announce(MemberState::Serving)).await);
     assert!(message.contains("10.0.9.9:1 has taken the name \"a\""), "{message}");
     second.membership.leave().await;
-    other.lists("b").await;
-    refusal(within("the refusal", first.membership.announce(MemberState::Serving)).await);
-    other.proves_anew().await;
+    other.wait_for_members("b").await;
+    expect_refusal(within("the refusal", first.membership.announce(MemberState::Serving)).await);
+    other.wait_for_new_proof().await;
     drop(other);
-    for list in within("the end of the record", record).await.unwrap() {
+    for list in within("the end of the record", history).await.unwrap() {
         assert!(list.iter().all(|member| *member.name != *"a" || *member == successor), "{list:?}");
     }
 }
 
 /// Somebody who held a slot, by which run, from when until when.
 #[derive(Clone, PartialEq, Debug)]
-struct Holding {
+struct OwnershipSpan {
     name: String,
     from: Moment,
     until: Moment,
@@ -286,15 +286,15 @@ struct Holding {
 /// Notes while this node may act as the owner of the slot. It needs a proof of a list that makes it the owner. Who gained the
 /// slot, or was without proof for a moment and may have been replaced meanwhile, waits a lease from then and acts on a proof
 /// that was sent after the wait (rule C6); a founder has nobody to wait for the first time.
-async fn note_holdings<S: Registrar>(
+async fn record_ownership<S: RegistryServer>(
     node: Arc<dyn Membership>,
     name: String,
     slot: Slot,
-    is_founder: bool,
-    holdings: watch::Sender<Vec<Holding>>,
+    is_first_owner: bool,
+    spans: watch::Sender<Vec<OwnershipSpan>>,
 ) {
     let proofs = node.authority().unwrap();
-    let mut waits_until = is_founder.then(Moment::default);
+    let mut waits_until = is_first_owner.then(Moment::default);
     let mut was_owner = false;
     loop {
         let now = BootClock.now();
@@ -307,9 +307,9 @@ async fn note_holdings<S: Registrar>(
         if let Some(proof) = proof
             && proof.sent >= *waits_until.get_or_insert(now + S::TTL)
         {
-            holdings.send_modify(|holdings| match holdings.last_mut() {
+            spans.send_modify(|spans| match spans.last_mut() {
                 Some(last) if last.name == name => last.until = now,
-                _ => holdings.push(Holding { name: name.clone(), from: now, until: now }),
+                _ => spans.push(OwnershipSpan { name: name.clone(), from: now, until: now }),
             });
         }
         sleep(Duration::from_millis(3)).await;
@@ -317,111 +317,111 @@ async fn note_holdings<S: Registrar>(
 }
 
 fn owner(members: &Members, slot: Slot) -> Option<String> {
-    let takers: Vec<&Member> = members.iter().filter(|member| member.takes_keys()).collect();
-    let named: Vec<(&str, u32)> = takers.iter().map(|member| (&*member.name, member.weight)).collect();
-    SlotTable::new(&named).owner(slot).map(|taker| takers[taker].name.to_string())
+    let owners: Vec<&Member> = members.iter().filter(|member| member.takes_keys()).collect();
+    let named: Vec<(&str, u32)> = owners.iter().map(|member| (&*member.name, member.weight)).collect();
+    SlotTable::new(&named).owner(slot).map(|index| owners[index].name.to_string())
 }
 
 /// A node that is cut from the registry stops in time: before anybody else may act in its place.
-pub(crate) async fn no_slot_has_two_owners_with_authority_under_a_cut<S: Registrar>(server: S) {
-    let way = crate::testing::Proxy::to(server.address()).await;
-    let url = way.url();
-    let mut cut_off = Node::join(&server, member("a"), Some(&url)).await;
-    let mut other = Node::join(&server, member("b"), None).await;
-    cut_off.lists("ab").await;
-    other.lists("ab").await;
-    let mut record = Record::of::<S>(&cut_off, &other);
-    record.shows("a").await;
-    way.cut();
-    cut_off.proves_nothing().await;
-    other.lists("b").await;
-    record.shows("ab").await;
-    assert_eq!(cut_off.list.borrow().len(), 2, "it can't know better");
-    way.mend();
-    cut_off.lists("ab").await;
-    other.lists("ab").await;
-    record.shows("aba").await;
-    cut_off.proves_anew().await;
-    for pair in record.end().windows(2) {
+pub(crate) async fn partition_never_gives_two_owners_authority_over_a_slot<S: RegistryServer>(server: S) {
+    let proxy = crate::testing::Proxy::to(server.address()).await;
+    let url = proxy.url();
+    let mut partitioned = TestNode::join(&server, member("a"), Some(&url)).await;
+    let mut other = TestNode::join(&server, member("b"), None).await;
+    partitioned.wait_for_members("ab").await;
+    other.wait_for_members("ab").await;
+    let mut history = OwnershipHistory::start::<S>(&partitioned, &other);
+    history.wait_for_owners("a").await;
+    proxy.cut();
+    partitioned.wait_for_proof_expiry().await;
+    other.wait_for_members("b").await;
+    history.wait_for_owners("ab").await;
+    assert_eq!(partitioned.list.borrow().len(), 2, "it can't know better");
+    proxy.heal();
+    partitioned.wait_for_members("ab").await;
+    other.wait_for_members("ab").await;
+    history.wait_for_owners("aba").await;
+    partitioned.wait_for_new_proof().await;
+    for pair in history.finish().windows(2) {
         assert!(pair[0].until < pair[1].from, "both act: {pair:?}");
     }
 }
 
 /// While the registry is away, its last word counts for 0.9 leases, and for nobody else than before.
-pub(crate) async fn while_it_is_away_authority_ends_in_time_and_goes_to_nobody_else<S: Registrar>(mut server: S) {
-    let nodes = nodes(&server, "ab").await;
-    let mut record = Record::of::<S>(&nodes[0], &nodes[1]);
-    record.shows("a").await;
+pub(crate) async fn authority_expires_during_an_outage_and_does_not_move<S: RegistryServer>(mut server: S) {
+    let nodes = start_nodes(&server, "ab").await;
+    let mut history = OwnershipHistory::start::<S>(&nodes[0], &nodes[1]);
+    history.wait_for_owners("a").await;
     for is_paused in [true, false] {
         if is_paused {
             server.pause();
         } else {
             server.stop();
         }
-        let away = BootClock.now();
+        let outage_start = BootClock.now();
         for node in &nodes {
-            node.proves_nothing().await;
+            node.wait_for_proof_expiry().await;
         }
-        let last = record.last();
-        assert!(last.until <= away + S::TTL.mul_f64(0.9), "{last:?}, away since {away:?}");
+        let last = history.last();
+        assert!(last.until <= outage_start + S::TTL.mul_f64(0.9), "{last:?}, away since {outage_start:?}");
         if is_paused {
             server.resume();
         } else {
             server.restart();
         }
         for node in &nodes {
-            node.proves_anew().await;
+            node.wait_for_new_proof().await;
         }
-        record.goes_on_after(BootClock.now()).await;
+        history.wait_for_owner_after(BootClock.now()).await;
     }
-    let holdings = record.end();
-    assert_eq!(holdings.len(), 1, "{holdings:?}");
+    let spans = history.finish();
+    assert_eq!(spans.len(), 1, "{spans:?}");
 }
 
 /// Who acted as the owner of a slot that is the first node's, and when.
-struct Record {
-    holdings: watch::Receiver<Vec<Holding>>,
-    notes: JoinSet<()>,
+struct OwnershipHistory {
+    spans: watch::Receiver<Vec<OwnershipSpan>>,
+    tasks: JoinSet<()>,
 }
 
-impl Record {
-    fn of<S: Registrar>(owner_now: &Node, other: &Node) -> Self {
+impl OwnershipHistory {
+    fn start<S: RegistryServer>(owner_now: &TestNode, other: &TestNode) -> Self {
         let list = other.list.borrow().clone();
         let slot = Slot::all().find(|slot| owner(&list, *slot).as_deref() == Some(&*owner_now.me.name)).unwrap();
-        let holdings = watch::Sender::new(Vec::new());
-        let mut notes = JoinSet::new();
-        for (node, is_founder) in [(owner_now, true), (other, false)] {
+        let spans = watch::Sender::new(Vec::new());
+        let mut tasks = JoinSet::new();
+        for (node, is_first_owner) in [(owner_now, true), (other, false)] {
             let (node, name) = (node.membership.clone(), node.me.name.to_string());
-            notes.spawn(note_holdings::<S>(node, name, slot, is_founder, holdings.clone()));
+            tasks.spawn(record_ownership::<S>(node, name, slot, is_first_owner, spans.clone()));
         }
-        Self { holdings: holdings.subscribe(), notes }
+        Self { spans: spans.subscribe(), tasks }
     }
 
     /// Waits until these have acted, by turns.
-    async fn shows(&mut self, names: &str) {
-        let by_these = |holdings: &Vec<Holding>| holdings.iter().flat_map(|it| it.name.chars()).eq(names.chars());
-        let shown = timeout(SOON, self.holdings.wait_for(by_these)).await.is_ok();
-        assert!(shown, "{:?} is not by {names}", self.holdings.borrow());
+    async fn wait_for_owners(&mut self, names: &str) {
+        let is_expected = |spans: &Vec<OwnershipSpan>| spans.iter().flat_map(|it| it.name.chars()).eq(names.chars());
+        let is_reached = timeout(TEST_TIMEOUT, self.spans.wait_for(is_expected)).await.is_ok();
+        assert!(is_reached, "{:?} is not by {names}", self.spans.borrow());
     }
 
-    fn last(&self) -> Holding {
-        self.holdings.borrow().last().expect("somebody acted").clone()
+    fn last(&self) -> OwnershipSpan {
+        self.spans.borrow().last().expect("somebody acted").clone()
     }
 
     /// Waits until whoever acted last acts at this moment or later.
-    async fn goes_on_after(&mut self, moment: Moment) {
-        let acts = |holdings: &Vec<Holding>| holdings.last().is_some_and(|last| last.until >= moment);
-        within("somebody to act", self.holdings.wait_for(acts)).await.unwrap();
+    async fn wait_for_owner_after(&mut self, moment: Moment) {
+        let is_active = |spans: &Vec<OwnershipSpan>| spans.last().is_some_and(|last| last.until >= moment);
+        within("somebody to act", self.spans.wait_for(is_active)).await.unwrap();
     }
 
-    fn end(self) -> Vec<Holding> {
-        drop(self.notes);
-        self.holdings.borrow().clone()
+    fn finish(self) -> Vec<OwnershipSpan> {
+        drop(self.tasks);
+        self.spans.borrow().clone()
     }
 }
 
 /// What the outcome of a refused call says.
-pub(crate) fn refusal<T: Debug>(result: Result<T, larder_core::Error>) -> String {
+pub(crate) fn expect_refusal<T: Debug>(result: Result<T, larder_core::Error>) -> String {
     let error = result.unwrap_err();
     assert!(error.is_invalid(), "{error}");
     error.message().to_owned()

@@ -9,10 +9,10 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::process::{DATA, Process, Server, free_addresses};
+use super::process::{DATA_DIR, Process, Server, free_addresses};
 
 /// Where `cargo xtask test` puts the program if the machine has none, from the root of the project.
-const UNPACKED: &str = "../../target/needs/consul";
+const UNPACKED_BINARY: &str = "../../target/needs/consul";
 
 /// An agent of Consul as a process, with its data in a temporary folder: a server that is a cluster on its own, or an agent
 /// that knows one. It takes sessions of 1 s and more.
@@ -59,30 +59,30 @@ impl ConsulServer {
         Self::start_agent_at(addresses, settings)
     }
 
-    fn start_with(more: Value) -> Self {
+    fn start_with(overrides: Value) -> Self {
         let mut settings = json!({ "server": true, "bootstrap_expect": 1 });
-        merge(&mut settings, more);
+        merge(&mut settings, overrides);
         Self::start_agent(settings)
     }
 
     /// An agent beside this server, on a machine of its own as far as Consul is concerned.
     #[must_use]
-    pub fn start_neighbour(&self) -> Self {
+    pub fn start_client_agent(&self) -> Self {
         Self::start_agent(json!({ "retry_join": [self.gossip.to_string()], "retry_interval": "100ms" }))
     }
 
-    fn start_agent(more: Value) -> Self {
-        Self::start_agent_at(free_addresses(), more)
+    fn start_agent(overrides: Value) -> Self {
+        Self::start_agent_at(free_addresses(), overrides)
     }
 
-    fn start_agent_at([http, server, gossip]: [SocketAddr; 3], more: Value) -> Self {
-        let is_secured = more.get("cert_file").is_some();
+    fn start_agent_at([http, server, gossip]: [SocketAddr; 3], overrides: Value) -> Self {
+        let is_secured = overrides.get("cert_file").is_some();
         let (plain_port, secured_port) =
             if is_secured { (-1, i32::from(http.port())) } else { (i32::from(http.port()), -1) };
         let host = http.ip().to_string();
         let mut settings = json!({
             "node_name": format!("machine-{}", host.replace('.', "-")),
-            "data_dir": DATA,
+            "data_dir": DATA_DIR,
             "bind_addr": host,
             "client_addr": host,
             "ports": {
@@ -100,9 +100,9 @@ impl ConsulServer {
             "leave_on_terminate": false,
             "log_level": "WARN",
         });
-        merge(&mut settings, more);
+        merge(&mut settings, overrides);
         let mut agent = Self { process: Process::new(), http, gossip, is_secured };
-        fs::write(agent.process.folder().join("agent.json"), settings.to_string()).expect("settings can be written");
+        fs::write(agent.process.directory().join("agent.json"), settings.to_string()).expect("settings can be written");
         agent.restart();
         agent
     }
@@ -131,13 +131,13 @@ impl Server for ConsulServer {
     }
 }
 
-fn merge(settings: &mut Value, more: Value) {
-    if let (Value::Object(settings), Value::Object(more)) = (settings, more) {
-        settings.extend(more);
+fn merge(settings: &mut Value, overrides: Value) {
+    if let (Value::Object(settings), Value::Object(overrides)) = (settings, overrides) {
+        settings.extend(overrides);
     }
 }
 
 fn program() -> PathBuf {
-    let unpacked = Path::new(env!("CARGO_MANIFEST_DIR")).join(UNPACKED);
+    let unpacked = Path::new(env!("CARGO_MANIFEST_DIR")).join(UNPACKED_BINARY);
     if unpacked.exists() { unpacked } else { "consul".into() }
 }

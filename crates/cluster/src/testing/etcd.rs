@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, path::PathBuf, process::Command};
 
-use super::process::{DATA, Process, Server, free_addresses};
+use super::process::{DATA_DIR, Process, Server, free_addresses};
 
 /// How often `etcdctl` is tried while etcd has not answered.
 const TRIES_MAX: usize = 20;
@@ -23,8 +23,8 @@ pub struct EtcdServer {
     /// The server's certificate, its key, and the certificates that clients must have theirs from: PEM files.
     tls: Option<[PathBuf; 3]>,
     name: String,
-    clients: SocketAddr,
-    peers: SocketAddr,
+    client_address: SocketAddr,
+    peer_address: SocketAddr,
     /// Every member with where its peers reach it.
     cluster: String,
     /// How much it stores, in bytes, if not as much as it does by itself.
@@ -52,7 +52,7 @@ impl EtcdServer {
     #[must_use]
     pub fn start_secured(files: impl FnOnce(SocketAddr) -> [PathBuf; 3]) -> Self {
         let [mut server] = Self::prepare();
-        server.tls = Some(files(server.clients));
+        server.tls = Some(files(server.client_address));
         server.restart();
         server
     }
@@ -72,27 +72,35 @@ impl EtcdServer {
             number += 1;
             let [clients, peers] = free_addresses();
             let name = format!("etcd-{number}");
-            Self { process: Process::new(), tls: None, name, clients, peers, cluster: String::new(), quota: None }
+            Self {
+                process: Process::new(),
+                tls: None,
+                name,
+                client_address: clients,
+                peer_address: peers,
+                cluster: String::new(),
+                quota: None,
+            }
         });
-        let members: Vec<String> = servers.iter().map(|it| format!("{}=http://{}", it.name, it.peers)).collect();
+        let members: Vec<String> = servers.iter().map(|it| format!("{}=http://{}", it.name, it.peer_address)).collect();
         servers.iter_mut().for_each(|server| server.cluster = members.join(","));
         servers
     }
 
     /// Runs `etcdctl` with these words, once etcd answers; what it says.
     #[must_use]
-    pub fn ctl(&self, words: &[&str]) -> String {
-        let mut said = String::new();
+    pub fn ctl(&self, args: &[&str]) -> String {
+        let mut stderr = String::new();
         for _ in 0..TRIES_MAX {
             let mut command = Command::new("etcdctl");
             command.env("ETCDCTL_API", "3").args(["--endpoints", &self.url(), "--dial-timeout", "1s"]);
-            let output = command.args(["--command-timeout", "3s"]).args(words).output().expect("etcdctl runs");
+            let output = command.args(["--command-timeout", "3s"]).args(args).output().expect("etcdctl runs");
             if output.status.success() {
                 return String::from_utf8_lossy(&output.stdout).into_owned();
             }
-            said = String::from_utf8_lossy(&output.stderr).into_owned();
+            stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         }
-        panic!("etcdctl {words:?} fails: {said}");
+        panic!("etcdctl {args:?} fails: {stderr}");
     }
 
     /// Whether it leads its cluster.
@@ -106,18 +114,18 @@ impl EtcdServer {
 impl Server for EtcdServer {
     fn url(&self) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}", self.clients)
+        format!("{scheme}://{}", self.client_address)
     }
 
     fn address(&self) -> SocketAddr {
-        self.clients
+        self.client_address
     }
 
     fn restart(&mut self) {
         let mut command = Command::new("etcd");
-        let peers = format!("http://{}", self.peers);
+        let peers = format!("http://{}", self.peer_address);
         command
-            .args(["--name", &self.name, "--data-dir", DATA, "--log-level", "warn"])
+            .args(["--name", &self.name, "--data-dir", DATA_DIR, "--log-level", "warn"])
             .args(["--logger", "zap", "--log-outputs", "stderr"])
             .args(["--listen-client-urls", &self.url(), "--advertise-client-urls", &self.url()])
             .args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers])

@@ -1,4 +1,4 @@
-//! [`Log`]: what is logged while a test runs.
+//! [`LogCapture`]: what is logged while a test runs.
 
 use std::fmt::Debug;
 
@@ -10,32 +10,32 @@ use tracing::{
 };
 
 /// What is logged on this thread, until it is dropped.
-pub(crate) struct Log {
+pub(crate) struct LogCapture {
     lines: watch::Sender<Vec<String>>,
-    _logs: tracing::subscriber::DefaultGuard,
+    _guard: tracing::subscriber::DefaultGuard,
 }
 
-impl Log {
-    pub(crate) fn begin() -> Self {
+impl LogCapture {
+    pub(crate) fn start() -> Self {
         let lines = watch::Sender::new(Vec::new());
-        Self { _logs: tracing::subscriber::set_default(Lines(lines.clone())), lines }
+        Self { _guard: tracing::subscriber::set_default(CapturingSubscriber(lines.clone())), lines }
     }
 
     /// Waits until a line with these words has been logged.
-    pub(crate) async fn says(&self, words: &str) {
+    pub(crate) async fn wait_for(&self, text: &str) {
         let mut lines = self.lines.subscribe();
-        lines.wait_for(|lines| lines.iter().any(|line| line.contains(words))).await.unwrap();
+        lines.wait_for(|lines| lines.iter().any(|line| line.contains(text))).await.unwrap();
     }
 
     /// How many lines with these words have been logged.
-    pub(crate) fn count(&self, words: &str) -> usize {
-        self.lines.borrow().iter().filter(|line| line.contains(words)).count()
+    pub(crate) fn count(&self, text: &str) -> usize {
+        self.lines.borrow().iter().filter(|line| line.contains(text)).count()
     }
 }
 
-struct Lines(watch::Sender<Vec<String>>);
+struct CapturingSubscriber(watch::Sender<Vec<String>>);
 
-impl Subscriber for Lines {
+impl Subscriber for CapturingSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= Level::INFO
     }
@@ -49,15 +49,15 @@ impl Subscriber for Lines {
     fn record_follows_from(&self, _: &Id, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        struct Words(String);
-        impl Visit for Words {
+        struct LineBuilder(String);
+        impl Visit for LineBuilder {
             fn record_debug(&mut self, _: &Field, value: &dyn Debug) {
                 self.0 += &format!("{value:?} ");
             }
         }
-        let mut words = Words(String::new());
-        event.record(&mut words);
-        self.0.send_modify(|lines| lines.push(words.0));
+        let mut text = LineBuilder(String::new());
+        event.record(&mut text);
+        self.0.send_modify(|lines| lines.push(text.0));
     }
 
     fn enter(&self, _: &Id) {}

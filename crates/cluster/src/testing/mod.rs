@@ -10,8 +10,6 @@
     reason = "what tests start has to work, and without one of the features some of it is not used"
 )]
 
-#[cfg(all(test, any(feature = "registry", feature = "redis")))]
-mod authority;
 mod clock;
 #[cfg(feature = "consul")]
 mod consul;
@@ -24,18 +22,20 @@ mod process;
 mod proxy;
 #[cfg(feature = "redis")]
 mod redis;
-
 #[cfg(all(test, any(feature = "registry", feature = "redis")))]
-pub(crate) use authority::Authority;
+mod test_ca;
+
 pub use clock::BootClock;
 #[cfg(feature = "consul")]
 pub use consul::ConsulServer;
 #[cfg(feature = "etcd")]
 pub use etcd::EtcdServer;
 #[cfg(test)]
-pub(crate) use log::Log;
+pub(crate) use log::LogCapture;
 pub use process::Server;
 #[cfg(feature = "registry")]
 pub use proxy::Proxy;
 #[cfg(feature = "redis")]
 pub use redis::RedisServer;
+#[cfg(all(test, any(feature = "registry", feature = "redis")))]
+pub(crate) use test_ca::TestCa;

@@ -14,13 +14,13 @@ use tempfile::TempDir;
 
 /// Where there is memory to write to. A registry syncs all it does to disk, and on a machine whose disks are busy that takes
 /// longer than the leases of tests.
-const MEMORY: &str = "/dev/shm";
+const TMPFS_PATH: &str = "/dev/shm";
 
 /// What a server's data is called in its folder.
-pub(super) const DATA: &str = "data";
+pub(super) const DATA_DIR: &str = "data";
 
 /// How much of what a program said is shown after a test that failed.
-const SHOWN_LINES_MAX: usize = 30;
+const LOG_TAIL_LINES_MAX: usize = 30;
 
 /// A server of a registry, as a process with its data in a temporary folder.
 ///
@@ -54,23 +54,23 @@ pub trait Server: Send + 'static {
 
     /// Stops it as its operator would.
     fn stop(&mut self) {
-        self.process_mut().end(Signal::TERM);
+        self.process_mut().terminate(Signal::TERM);
     }
 
     /// Kills it at once.
     fn kill(&mut self) {
-        self.process_mut().end(Signal::KILL);
+        self.process_mut().terminate(Signal::KILL);
     }
 
     /// Has it lose its data while it is stopped.
-    fn forget(&mut self) {
-        fs::remove_dir_all(self.process().folder().join(DATA)).expect("the data can be removed");
+    fn wipe_data(&mut self) {
+        fs::remove_dir_all(self.process().directory().join(DATA_DIR)).expect("the data can be removed");
     }
 
     /// Has it do nothing until it is [continued](Self::resume).
     fn pause(&self) {
         self.process().signal(Signal::STOP);
-        self.process().has_stopped();
+        self.process().wait_until_stopped();
     }
 
     /// Has it go on.
@@ -83,33 +83,33 @@ pub trait Server: Send + 'static {
 /// what it said is shown.
 #[derive(Debug)]
 pub struct Process {
-    folder: TempDir,
+    directory: TempDir,
     child: Option<Child>,
 }
 
 impl Process {
     /// A program that has not been started.
     pub(super) fn new() -> Self {
-        let folder = tempfile::tempdir_in(MEMORY).or_else(|_| tempfile::tempdir());
-        Self { folder: folder.expect("a folder can be made"), child: None }
+        let directory = tempfile::tempdir_in(TMPFS_PATH).or_else(|_| tempfile::tempdir());
+        Self { directory: directory.expect("a folder can be made"), child: None }
     }
 
-    pub(super) fn folder(&self) -> &Path {
-        self.folder.path()
+    pub(super) fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Starts it; what it says goes to a file.
     pub(super) fn start(&mut self, command: &mut Command) {
         assert!(self.child.is_none(), "it runs already");
-        let log = File::options().create(true).append(true).open(self.log()).expect("a log can be made");
-        let both = log.try_clone().expect("a log has two ends");
-        let child = command.current_dir(self.folder()).stdin(Stdio::null()).stdout(log).stderr(both).spawn();
+        let log = File::options().create(true).append(true).open(self.log_path()).expect("a log can be made");
+        let stderr = log.try_clone().expect("a log has two ends");
+        let child = command.current_dir(self.directory()).stdin(Stdio::null()).stdout(log).stderr(stderr).spawn();
         let name = command.get_program().to_string_lossy();
         self.child = Some(child.unwrap_or_else(|error| panic!("{name} can't be started: {error}")));
     }
 
     /// Ends it with this signal, and waits until it has ended.
-    pub(super) fn end(&mut self, signal: Signal) {
+    pub(super) fn terminate(&mut self, signal: Signal) {
         self.signal(signal);
         let mut child = self.child.take().expect("it runs");
         child.wait().expect("a child can be waited for");
@@ -120,7 +120,7 @@ impl Process {
     }
 
     /// Waits until all of its threads stand still: a signal takes them one by one.
-    fn has_stopped(&self) {
+    fn wait_until_stopped(&self) {
         waitpid(Some(self.pid()), WaitOptions::UNTRACED).expect("a child can be waited for");
     }
 
@@ -129,22 +129,22 @@ impl Process {
         Pid::from_raw(child.id().cast_signed()).expect("a process has a number")
     }
 
-    fn log(&self) -> std::path::PathBuf {
-        self.folder().join("log")
+    fn log_path(&self) -> std::path::PathBuf {
+        self.directory().join("log")
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
         if self.child.is_some() {
-            self.end(Signal::KILL);
+            self.terminate(Signal::KILL);
         }
         if std::thread::panicking() {
-            let log = std::fs::read_to_string(self.log()).unwrap_or_default();
+            let log = std::fs::read_to_string(self.log_path()).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
-            let end = lines[lines.len().saturating_sub(SHOWN_LINES_MAX)..].join("\n");
+            let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES_MAX)..].join("\n");
             // Who can't be told it can't be helped.
-            let _shown = writeln!(std::io::stderr(), "── what a server said ──\n{end}");
+            let _shown = writeln!(std::io::stderr(), "── what a server said ──\n{tail}");
         }
     }
 }

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 /// The most that is on its way at once, in bytes.
-const PIECE_LEN_MAX: usize = 16 * 1024;
+const BUFFER_LEN: usize = 16 * 1024;
 
 /// A way to a server. Cut, it is silent: nothing arrives in either direction, and no connection ends. Its tasks end with it.
 ///
@@ -59,7 +59,7 @@ impl Proxy {
     }
 
     /// Lets through what has waited and what comes.
-    pub fn mend(&self) {
+    pub fn heal(&self) {
         self.is_open.send_replace(true);
     }
 }
@@ -76,17 +76,17 @@ async fn accept(listener: TcpListener, server: SocketAddr, gate: watch::Receiver
             let ((client_reads, client_writes), (server_reads, server_writes)) =
                 (client.into_split(), server.into_split());
             tokio::select! {
-                () = pass(client_reads, server_writes, gate.clone()) => {}
-                () = pass(server_reads, client_writes, gate) => {}
+                () = forward(client_reads, server_writes, gate.clone()) => {}
+                () = forward(server_reads, client_writes, gate) => {}
             }
         });
     }
 }
 
-async fn pass(mut from: tcp::OwnedReadHalf, mut to: tcp::OwnedWriteHalf, mut gate: watch::Receiver<bool>) {
-    let mut piece = vec![0; PIECE_LEN_MAX];
-    while let Ok(len @ 1..) = from.read(&mut piece).await {
-        if gate.wait_for(|is_open| *is_open).await.is_err() || to.write_all(&piece[..len]).await.is_err() {
+async fn forward(mut from: tcp::OwnedReadHalf, mut to: tcp::OwnedWriteHalf, mut gate: watch::Receiver<bool>) {
+    let mut buffer = vec![0; BUFFER_LEN];
+    while let Ok(len @ 1..) = from.read(&mut buffer).await {
+        if gate.wait_for(|is_open| *is_open).await.is_err() || to.write_all(&buffer[..len]).await.is_err() {
             return;
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, path::Path, process::Command};
 
-use super::process::{DATA, Process, Server, free_addresses};
+use super::process::{DATA_DIR, Process, Server, free_addresses};
 
 /// How often `redis-cli` is tried while Redis has not answered.
 const TRIES_MAX: usize = 100;
@@ -50,19 +50,19 @@ impl RedisServer {
 
     /// Runs `redis-cli` with these words, once Redis answers; what it says.
     #[must_use]
-    pub fn cli(&self, words: &[&str]) -> String {
-        let mut said = String::new();
+    pub fn cli(&self, args: &[&str]) -> String {
+        let mut stdout = String::new();
         for _ in 0..TRIES_MAX {
             let (host, port) = (self.address.ip().to_string(), self.address.port().to_string());
             let mut command = Command::new("redis-cli");
-            command.args(["-h", &host, "-p", &port, "-e"]).args(words);
+            command.args(["-h", &host, "-p", &port, "-e"]).args(args);
             let output = command.output().expect("redis-cli runs");
-            said = String::from_utf8_lossy(&output.stdout).into_owned();
+            stdout = String::from_utf8_lossy(&output.stdout).into_owned();
             if output.status.success() {
-                return said;
+                return stdout;
             }
         }
-        panic!("redis-cli {words:?} fails: {said}");
+        panic!("redis-cli {args:?} fails: {stdout}");
     }
 }
 
@@ -76,10 +76,10 @@ impl Server for RedisServer {
     }
 
     fn restart(&mut self) {
-        std::fs::create_dir_all(self.process.folder().join(DATA)).expect("a folder can be made");
+        std::fs::create_dir_all(self.process.directory().join(DATA_DIR)).expect("a folder can be made");
         let (host, port) = (self.address.ip().to_string(), self.address.port().to_string());
         let mut command = Command::new("redis-server");
-        command.args(["--bind", &host, "--port", &port, "--dir", DATA]);
+        command.args(["--bind", &host, "--port", &port, "--dir", DATA_DIR]);
         command.args(["--save", "", "--appendonly", "yes", "--appendfsync", "always"]);
         self.process.start(&mut command);
     }

@@ -13,94 +13,95 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    Custody,
-    message::{AboutRecords, After, RecordsReply},
+    ReplicaTracker,
+    message::{FetchCursor, RecordsOp, RecordsReply},
 };
 use crate::{Error, ErrorKind, Node, View, membership::MEMBERS_MAX, peer::PeerError, placement::SlotSet};
 
 /// How long a member delays its answer while it makes copies, so that the asker hears at once when they are made.
-const COPIES_WAIT: Duration = Duration::from_millis(500);
+const REPLICATION_WAIT: Duration = Duration::from_millis(500);
 
 /// How long the asker waits for that answer.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause before a member is asked again; it doubles. Views mostly differ for milliseconds.
-const ASK_PAUSE_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
 
 /// The longest such pause.
-const ASK_PAUSE_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// How many members are asked at once.
-const ASKED_MAX: usize = 32;
+const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 impl Node {
     /// Whether this node has all records of its slots, each with a second copy within the view.
-    fn is_replicated(&self, custody: &Custody, view: &View) -> bool {
+    fn is_replicated(&self, tracker: &ReplicaTracker, view: &View) -> bool {
         // In this order: a gathering unsettles the copies before its records count.
-        self.has_all_records(view) && custody.is_settled(view.number())
+        self.has_all_records(view) && tracker.is_settled(view.number())
     }
 
     /// Drops members that have left from the journal, once this node does not need them for its own slots: a restart would wait for them.
     /// Gatherings go on asking them.
-    pub(super) async fn forget_departed(&self, custody: &Custody) -> Result<(), Error> {
-        let (view, remembered) = (self.view(), custody.records.members().unwrap_or_default());
+    pub(super) async fn forget_departed(&self, tracker: &ReplicaTracker) -> Result<(), Error> {
+        let (view, remembered) = (self.view(), tracker.records.members().unwrap_or_default());
         let (present, departed): (Vec<_>, Vec<_>) =
             remembered.into_iter().partition(|name| view.members().position(name).is_some());
         if departed.is_empty() {
             return Ok(());
         }
-        let groups = self.groups_behind();
-        let has_heard_all = !groups.is_empty() && custody.have_begun(&groups) && custody.missing().is_empty();
-        if has_heard_all && self.is_replicated(custody, &view) {
+        let groups = self.write_behind_groups();
+        let is_recovered =
+            !groups.is_empty() && tracker.is_startup_recovery_done(&groups) && tracker.missing_members().is_empty();
+        if is_recovered && self.is_replicated(tracker, &view) {
             {
-                let mut all = custody.departed.lock();
+                let mut all = tracker.departed.lock();
                 let room = MEMBERS_MAX.saturating_sub(all.len());
                 all.extend(departed.into_iter().take(room));
             }
-            custody.records.remember_members(present).await?;
+            tracker.records.remember_members(present).await?;
         }
         Ok(())
     }
 
     /// The departed members on which only peers may still rely. None while this node takes slots over: their last owner may have relied on them.
-    pub(super) fn unneeded_members(&self, custody: &Custody, view: &View) -> Vec<Arc<str>> {
-        custody.departed.lock().retain(|name| view.members().position(name).is_none());
-        let departed: Vec<Arc<str>> = custody.departed.lock().iter().cloned().collect();
-        if !departed.is_empty() && self.is_replicated(custody, view) { departed } else { Vec::new() }
+    pub(super) fn unneeded_members(&self, tracker: &ReplicaTracker, view: &View) -> Vec<Arc<str>> {
+        tracker.departed.lock().retain(|name| view.members().position(name).is_none());
+        let departed: Vec<Arc<str>> = tracker.departed.lock().iter().cloned().collect();
+        if !departed.is_empty() && self.is_replicated(tracker, view) { departed } else { Vec::new() }
     }
 
     /// Waits until no member of the view relies on the departed ones. The keeper cancels the wait when the view changes.
-    pub(super) async fn until_peers_do_without(&self, view: &View, departed: &[Arc<str>]) {
-        let Some(group) = self.groups_behind().first().map(|group| group.name().clone()) else { return };
+    pub(super) async fn wait_until_peers_replicated(&self, view: &View, departed: &[Arc<str>]) {
+        let Some(group) = self.write_behind_groups().first().map(|group| group.name().clone()) else { return };
         let peers: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
-        let ask = |peer| self.until_peer_does_without(peer, &group, departed);
-        stream::iter(peers).for_each_concurrent(ASKED_MAX, ask).await;
+        let wait_for_peer = |peer| self.wait_until_peer_replicated(peer, &group, departed);
+        stream::iter(peers).for_each_concurrent(CONCURRENT_REQUESTS_MAX, wait_for_peer).await;
     }
 
-    async fn until_peer_does_without(&self, peer: Arc<str>, group: &Arc<str>, departed: &[Arc<str>]) {
-        let mut pause = ASK_PAUSE_MIN;
+    async fn wait_until_peer_replicated(&self, peer: Arc<str>, group: &Arc<str>, departed: &[Arc<str>]) {
+        let mut backoff = BACKOFF_MIN;
         loop {
-            let about = AboutRecords::Tell { slots: SlotSet::default(), after: After::Nothing };
-            match self.say_of_records(&peer, group, about, Instant::now() + ANSWER_WAIT).await {
-                Ok(RecordsReply::Told { unheard, .. }) if !departed.iter().any(|name| unheard.contains(name)) => return,
+            let request = RecordsOp::Fetch { slots: SlotSet::default(), after: FetchCursor::Start };
+            match self.send_records_op(&peer, group, request, Instant::now() + REPLY_TIMEOUT).await {
+                Ok(RecordsReply::Page { missing, .. }) if !departed.iter().any(|name| missing.contains(name)) => return,
                 // It has no journal.
-                Err(PeerError::Answered(error)) if error.kind() == ErrorKind::Invalid => return,
+                Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return,
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%peer, %error, "a member does not say where its copies of writes are"),
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(ASK_PAUSE_MAX);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
     /// The members that may have one of the two copies of a record of this node's slots.
-    pub(super) async fn members_relied_on(&self, custody: &Custody) -> Vec<Arc<str>> {
-        let is_done = |view: &View| self.groups_behind().is_empty() || self.is_replicated(custody, view);
-        let is_in_time = timeout(COPIES_WAIT, self.until_records(|| is_done(&self.view()))).await.is_ok();
+    pub(super) async fn members_relied_on(&self, tracker: &ReplicaTracker) -> Vec<Arc<str>> {
+        let is_done = |view: &View| self.write_behind_groups().is_empty() || self.is_replicated(tracker, view);
+        let is_in_time = timeout(REPLICATION_WAIT, self.wait_for_records(|| is_done(&self.view()))).await.is_ok();
         let view = self.view();
         let mut members: BTreeSet<Arc<str>> = view.members().iter().map(|member| member.name.clone()).collect();
         if !(is_in_time && is_done(&view)) {
-            members.extend(custody.records.members().into_iter().flatten());
+            members.extend(tracker.records.members().into_iter().flatten());
         }
         members.into_iter().collect()
     }

@@ -1,7 +1,7 @@
 //! Every state that three journals can reach with one key while they forget marks (rule B5).
 //!
 //! The real [`AgeCheck`] and [`Witness`] decide which records are flushed and which become dead letters. Journals and messages are a model, in
-//! which a gathering is one step. Only writes are bounded: one of the key, and one more, before or after it ([`Scope`]). Any number of
+//! which a gathering is one step. Only writes are bounded: one of the key, and one more, before or after it ([`SecondWrite`]). Any number of
 //! times, in any order, the owner flushes, hands the slot over, restarts, crashes or is paused and replaced; members leave and return; a journal
 //! forgets a mark; copies and marks go to either member; a member is not heard; `Forget` is lost. One node fails at a time.
 
@@ -12,13 +12,13 @@ use std::{
 };
 
 use super::{
-    Holder, Place,
+    Holder, RecordKey,
     horizon::{AgeCheck, OwnRecords, Witness},
 };
 use crate::{
     Key, Version,
-    rules::{Rule, without},
-    version::Reading,
+    rules::{Rule, without_rule},
+    version::HybridTime,
 };
 
 /// Writes of the key: an old one, and the newer one that it could overwrite.
@@ -29,7 +29,7 @@ const OWNER: usize = 0;
 
 /// Where the other write goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Scope {
+enum SecondWrite {
     SameKey,
     SameGroup,
     OtherGroup,
@@ -37,7 +37,7 @@ enum Scope {
 
 /// A rule that is taken out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Without {
+enum DisabledHorizonRule {
     Nothing,
     /// A rule of the real code.
     Code(Rule),
@@ -46,23 +46,23 @@ enum Without {
     /// In the model: members report their horizon to a node that gathers.
     HorizonWithRecords,
     /// In the model: an owner sends its horizon when it makes copies anew.
-    HorizonWithCopies,
+    HorizonWithReplicas,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Violation {
+enum HorizonViolation {
     /// The owner would answer with, and flush, a record that is older than the origin's value.
     Stale,
     /// The last write is neither at the origin, nor with the owner, nor a dead letter.
     Lost,
     /// A pending write became a dead letter in a planned step, or though its group has forgotten no mark.
-    NeedlessLetter,
+    NeedlessDeadLetter,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum HeldAs {
     Owner,
-    Copy,
+    Replica,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -76,7 +76,7 @@ enum Presence {
 
 /// A node's journal. Versions are the times of their writes, from 1; 0 is none.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-struct Disk {
+struct ModelJournal {
     presence: Presence,
     records: [Option<HeldAs>; WRITES],
     mark: u8,
@@ -85,13 +85,13 @@ struct Disk {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
-struct World {
-    disks: [Disk; 3],
+struct JournalCluster {
+    disks: [ModelJournal; 3],
     now: u8,
     versions: [u8; WRITES],
     origin: u8,
     /// The newest dead letter.
-    letter: u8,
+    dead_letter: u8,
     has_other_write: bool,
     /// Whether a mark of the key's group was forgotten anywhere.
     has_forgotten: bool,
@@ -99,36 +99,36 @@ struct World {
 
 /// The circumstances under which a node gathers.
 #[derive(Clone, Copy)]
-struct Gain {
-    by: usize,
+struct RecoveryCase {
+    node: usize,
     own: OwnRecords,
     released_by: Option<usize>,
     is_split: bool,
     is_planned: bool,
 }
 
-impl Gain {
-    fn by(by: usize) -> Self {
-        Self { by, own: OwnRecords::InDoubt, released_by: None, is_split: false, is_planned: false }
+impl RecoveryCase {
+    fn for_node(by: usize) -> Self {
+        Self { node: by, own: OwnRecords::InDoubt, released_by: None, is_split: false, is_planned: false }
     }
 }
 
 fn version(time: u8) -> Version {
-    Version::new(Reading::from_bits(time.into()), 0)
+    Version::new(HybridTime::from_bits(time.into()), 0)
 }
 
-impl World {
+impl JournalCluster {
     fn peers_of(&self, node: usize) -> Vec<usize> {
         (0..3).filter(|peer| *peer != node && self.disks[*peer].presence == Presence::Member).collect()
     }
 
     /// The nodes that may get the owner's second copy: the owner itself if it is alone.
-    fn keepers(&self) -> Vec<usize> {
+    fn replica_targets(&self) -> Vec<usize> {
         let peers = self.peers_of(OWNER);
         if peers.is_empty() { vec![OWNER] } else { peers }
     }
 
-    fn with(mut self, node: usize, presence: Presence) -> Self {
+    fn with_presence(mut self, node: usize, presence: Presence) -> Self {
         self.disks[node].presence = presence;
         self
     }
@@ -155,38 +155,38 @@ impl World {
         }
     }
 
-    fn raise(&mut self, node: usize, horizon: u8) {
+    fn raise_horizon(&mut self, node: usize, horizon: u8) {
         self.disks[node].horizon = self.disks[node].horizon.max(horizon);
     }
 }
 
-struct Explorer {
-    without: Without,
-    scope: Scope,
-    place: Place,
-    copy: Holder,
-    seen: HashSet<World>,
-    queue: VecDeque<World>,
-    gatherings: usize,
-    violations: BTreeSet<Violation>,
+struct HorizonExplorer {
+    disabled: DisabledHorizonRule,
+    scope: SecondWrite,
+    key: RecordKey,
+    replica_holder: Holder,
+    seen: HashSet<JournalCluster>,
+    queue: VecDeque<JournalCluster>,
+    recoveries: usize,
+    violations: BTreeSet<HorizonViolation>,
 }
 
-impl Explorer {
+impl HorizonExplorer {
     /// Goes through all states, or up to the first that breaks a promise.
-    fn run(taken_out: Without, scope: Scope) -> Self {
+    fn run(disabled: DisabledHorizonRule, scope: SecondWrite) -> Self {
         let mut explorer = Self {
-            without: taken_out,
+            disabled,
             scope,
-            place: Place::new("g", Key::new("k").unwrap()),
-            copy: Holder::CopyFor(Arc::from("peer")),
+            key: RecordKey::new("g", Key::new("k").unwrap()),
+            replica_holder: Holder::CopyFor(Arc::from("peer")),
             seen: HashSet::new(),
             queue: VecDeque::new(),
-            gatherings: 0,
+            recoveries: 0,
             violations: BTreeSet::new(),
         };
-        explorer.reach(World::default());
-        let rule = if let Without::Code(rule) = taken_out { Some(rule) } else { None };
-        without(rule, || {
+        explorer.visit(JournalCluster::default());
+        let rule = if let DisabledHorizonRule::Code(rule) = disabled { Some(rule) } else { None };
+        without_rule(rule, || {
             while let Some(world) = explorer.queue.pop_front().filter(|_| explorer.violations.is_empty()) {
                 explorer.write_and_flush(world);
                 explorer.forget_marks(world);
@@ -197,200 +197,215 @@ impl Explorer {
         explorer
     }
 
-    fn reach(&mut self, mut world: World) {
+    fn visit(&mut self, mut world: JournalCluster) {
         world.disks[1..].sort_unstable();
         if !self.seen.insert(world) {
             return;
         }
-        let answered = world.newest(OWNER).unwrap_or(world.origin);
-        if answered < world.origin {
-            self.violations.insert(Violation::Stale);
-        } else if world.versions.iter().any(|written| *written > answered.max(world.letter)) {
-            self.violations.insert(Violation::Lost);
+        let served = world.newest(OWNER).unwrap_or(world.origin);
+        if served < world.origin {
+            self.violations.insert(HorizonViolation::Stale);
+        } else if world.versions.iter().any(|written| *written > served.max(world.dead_letter)) {
+            self.violations.insert(HorizonViolation::Lost);
         }
         self.queue.push_back(world);
     }
 
-    fn write_and_flush(&mut self, world: World) {
+    fn write_and_flush(&mut self, world: JournalCluster) {
         let now = world.now + 1;
-        let writes = if self.scope == Scope::SameKey { WRITES } else { 1 };
-        for keeper in world.keepers() {
+        let writes = if self.scope == SecondWrite::SameKey { WRITES } else { 1 };
+        for target in world.replica_targets() {
             if let Some(write) = world.versions[..writes].iter().position(|version| *version == 0) {
-                let mut next = World { now, ..world };
+                let mut next = JournalCluster { now, ..world };
                 next.versions[write] = now;
-                next.append(keeper, write, HeldAs::Copy);
+                next.append(target, write, HeldAs::Replica);
                 next.append(OWNER, write, HeldAs::Owner);
-                self.reach(next);
+                self.visit(next);
             }
             if let Some(origin) = world.newest(OWNER) {
-                let mut next = World { origin, ..world };
-                next.settle(keeper, origin);
+                let mut next = JournalCluster { origin, ..world };
+                next.settle(target, origin);
                 next.settle(OWNER, origin);
-                self.reach(next);
+                self.visit(next);
             }
-            if self.scope != Scope::SameKey && !world.has_other_write {
-                let mut next = World { now, has_other_write: true, ..world };
-                (next.disks[keeper].other_mark, next.disks[OWNER].other_mark) = (now, now);
-                self.reach(next);
+            if self.scope != SecondWrite::SameKey && !world.has_other_write {
+                let mut next = JournalCluster { now, has_other_write: true, ..world };
+                (next.disks[target].other_mark, next.disks[OWNER].other_mark) = (now, now);
+                self.visit(next);
             }
         }
     }
 
-    fn forget_marks(&mut self, world: World) {
+    fn forget_marks(&mut self, world: JournalCluster) {
         for (node, disk) in world.disks.iter().enumerate().filter(|(_, disk)| disk.presence == Presence::Member) {
             if disk.mark > 0 {
-                let mut next = World { has_forgotten: true, ..world };
+                let mut next = JournalCluster { has_forgotten: true, ..world };
                 next.disks[node].mark = 0;
-                next.raise(node, disk.mark);
-                self.reach(next);
+                next.raise_horizon(node, disk.mark);
+                self.visit(next);
             }
             if disk.other_mark > 0 {
                 let mut next = world;
                 next.disks[node].other_mark = 0;
-                next.has_forgotten |= self.scope == Scope::SameGroup;
-                if self.scope == Scope::SameGroup || self.without == Without::HorizonPerGroup {
-                    next.raise(node, disk.other_mark);
+                next.has_forgotten |= self.scope == SecondWrite::SameGroup;
+                if self.scope == SecondWrite::SameGroup || self.disabled == DisabledHorizonRule::HorizonPerGroup {
+                    next.raise_horizon(node, disk.other_mark);
                 }
-                self.reach(next);
+                self.visit(next);
             }
         }
     }
 
     /// The owner restarts: with a fixed list it does without any member, otherwise it hears all (rule B6).
-    fn restart(&mut self, world: World) {
+    fn restart(&mut self, world: JournalCluster) {
         let own = OwnRecords::PendingAt(version(world.now).reading());
-        self.gather(world, Gain { own, is_planned: true, ..Gain::by(OWNER) }, 2);
+        self.recover(world, RecoveryCase { own, is_planned: true, ..RecoveryCase::for_node(OWNER) }, 2);
         if !world.peers_of(OWNER).is_empty() {
-            self.gather(world, Gain::by(OWNER), 0);
+            self.recover(world, RecoveryCase::for_node(OWNER), 0);
         }
     }
 
-    fn change_members(&mut self, world: World, node: usize) {
-        let joined = world.with(node, Presence::Member);
+    fn change_members(&mut self, world: JournalCluster, node: usize) {
+        let joined = world.with_presence(node, Presence::Member);
         match world.disks[node].presence {
             Presence::Member => {
-                self.copy_anew(world.with(node, Presence::Left));
-                self.gather(world, Gain { released_by: Some(OWNER), is_planned: true, ..Gain::by(node) }, 1);
-                self.gather(world.with(OWNER, Presence::Replaced(world.now)), Gain::by(node), 0);
+                self.restore_replicas(world.with_presence(node, Presence::Left));
+                self.recover(
+                    world,
+                    RecoveryCase { released_by: Some(OWNER), is_planned: true, ..RecoveryCase::for_node(node) },
+                    1,
+                );
+                self.recover(
+                    world.with_presence(OWNER, Presence::Replaced(world.now)),
+                    RecoveryCase::for_node(node),
+                    0,
+                );
             }
-            Presence::Left => self.copy_anew(joined),
+            Presence::Left => self.restore_replicas(joined),
             Presence::Replaced(stopped) => {
-                self.copy_anew(joined);
+                self.restore_replicas(joined);
                 // It starts with its former list, which names it the owner.
                 let own = OwnRecords::PendingAt(version(stopped).reading());
                 for released_by in [None, Some(OWNER)] {
-                    self.gather(joined, Gain { own, released_by, ..Gain::by(node) }, 0);
+                    self.recover(joined, RecoveryCase { own, released_by, ..RecoveryCase::for_node(node) }, 0);
                 }
                 // It wakes, and either of the two owners claims the slot from the other.
                 for (by, from) in [(node, OWNER), (OWNER, node)] {
-                    self.gather(joined, Gain { released_by: Some(from), is_split: true, ..Gain::by(by) }, 1);
+                    self.recover(
+                        joined,
+                        RecoveryCase { released_by: Some(from), is_split: true, ..RecoveryCase::for_node(by) },
+                        1,
+                    );
                 }
             }
         }
     }
 
-    /// A node hears its peers in every order, and misses up to `may_miss` of them, but not one that released the slot.
-    fn gather(&mut self, world: World, gain: Gain, may_miss: usize) {
-        let peers = world.peers_of(gain.by);
+    /// A node hears its peers in every order, and misses up to `missing_max` of them, but not one that released the slot.
+    fn recover(&mut self, world: JournalCluster, case: RecoveryCase, missing_max: usize) {
+        let peers = world.peers_of(case.node);
         let orders: &[&[usize]] = match peers[..] {
             [one, other] => &[&[one, other], &[other, one], &[one], &[other], &[]],
             [one] => &[&[one], &[]],
             _ => &[&[]],
         };
-        for heard in orders {
-            if peers.len() - heard.len() > may_miss || gain.released_by.is_some_and(|from| !heard.contains(&from)) {
+        for responders in orders {
+            if peers.len() - responders.len() > missing_max
+                || case.released_by.is_some_and(|from| !responders.contains(&from))
+            {
                 continue;
             }
-            self.gatherings += 1;
-            let (mut next, mut check) = (world, AgeCheck::new(gain.own));
-            heard.iter().for_each(|from| self.hear(&mut next, &mut check, gain, *from));
-            self.take_over(&mut next, &check, gain);
+            self.recoveries += 1;
+            let (mut next, mut check) = (world, AgeCheck::new(case.own));
+            responders.iter().for_each(|from| self.receive_records(&mut next, &mut check, case, *from));
+            self.take_over(&mut next, &check, case);
             let mut forgotten = next;
-            heard.iter().for_each(|from| forgotten.disks[*from].records = [None; WRITES]);
+            responders.iter().for_each(|from| forgotten.disks[*from].records = [None; WRITES]);
             for mut next in [next, forgotten] {
-                next.disks.swap(OWNER, gain.by);
-                self.copy_anew(next);
+                next.disks.swap(OWNER, case.node);
+                self.restore_replicas(next);
             }
         }
     }
 
-    fn hear(&self, world: &mut World, check: &mut AgeCheck, gain: Gain, from: usize) {
-        let witness = Witness { has_released: gain.released_by == Some(from), is_split: gain.is_split };
+    fn receive_records(&self, world: &mut JournalCluster, check: &mut AgeCheck, case: RecoveryCase, from: usize) {
+        let witness = Witness { has_released: case.released_by == Some(from), is_split: case.is_split };
         for (write, _) in world.records(from) {
-            if witness.vouches() {
-                check.add_pending([self.place.clone()]);
-                world.append(gain.by, write, HeldAs::Owner);
-            } else if !(check.prefers_own() && world.disks[gain.by].records[write] == Some(HeldAs::Owner)) {
-                world.append(gain.by, write, HeldAs::Copy);
+            if witness.confirms_pending() {
+                check.add_pending([self.key.clone()]);
+                world.append(case.node, write, HeldAs::Owner);
+            } else if !(check.prefers_own() && world.disks[case.node].records[write] == Some(HeldAs::Owner)) {
+                world.append(case.node, write, HeldAs::Replica);
             }
         }
-        let Disk { mark, horizon, .. } = world.disks[from];
-        world.settle(gain.by, mark);
-        if self.without != Without::HorizonWithRecords {
-            check.add_horizon(&self.place.group, version(horizon));
-            world.raise(gain.by, horizon);
+        let ModelJournal { mark, horizon, .. } = world.disks[from];
+        world.settle(case.node, mark);
+        if self.disabled != DisabledHorizonRule::HorizonWithRecords {
+            check.add_horizon(&self.key.group, version(horizon));
+            world.raise_horizon(case.node, horizon);
         }
     }
 
-    fn take_over(&mut self, world: &mut World, check: &AgeCheck, gain: Gain) {
-        let (newest, horizon) = (world.newest(gain.by).unwrap_or(0), world.disks[gain.by].horizon);
-        for (write, held) in world.records(gain.by) {
+    fn take_over(&mut self, world: &mut JournalCluster, check: &AgeCheck, case: RecoveryCase) {
+        let (newest, horizon) = (world.newest(case.node).unwrap_or(0), world.disks[case.node].horizon);
+        for (write, held) in world.records(case.node) {
             let written = world.versions[write];
-            let holder = if held == HeldAs::Owner { &Holder::Owner } else { &self.copy };
-            if !check.is_too_old(&self.place.clone().at(version(written)), holder, version(newest), version(horizon)) {
-                world.append(gain.by, write, HeldAs::Owner);
+            let holder = if held == HeldAs::Owner { &Holder::Owner } else { &self.replica_holder };
+            if !check.is_too_old(&self.key.clone().at(version(written)), holder, version(newest), version(horizon)) {
+                world.append(case.node, write, HeldAs::Owner);
                 continue;
             }
-            if written > world.origin.max(world.letter) && (gain.is_planned || !world.has_forgotten) {
-                self.violations.insert(Violation::NeedlessLetter);
+            if written > world.origin.max(world.dead_letter) && (case.is_planned || !world.has_forgotten) {
+                self.violations.insert(HorizonViolation::NeedlessDeadLetter);
             }
-            world.letter = world.letter.max(written);
-            world.settle(gain.by, written);
+            world.dead_letter = world.dead_letter.max(written);
+            world.settle(case.node, written);
         }
     }
 
     /// The owner brings its records, its mark and its horizon to either member (rule B1).
-    fn copy_anew(&mut self, world: World) {
-        for keeper in world.keepers() {
+    fn restore_replicas(&mut self, world: JournalCluster) {
+        for target in world.replica_targets() {
             let mut next = world;
-            if keeper != OWNER {
-                world.records(OWNER).for_each(|(write, _)| next.append(keeper, write, HeldAs::Copy));
-                next.settle(keeper, world.disks[OWNER].mark);
-                if self.without != Without::HorizonWithCopies {
-                    next.raise(keeper, world.disks[OWNER].horizon);
+            if target != OWNER {
+                world.records(OWNER).for_each(|(write, _)| next.append(target, write, HeldAs::Replica));
+                next.settle(target, world.disks[OWNER].mark);
+                if self.disabled != DisabledHorizonRule::HorizonWithReplicas {
+                    next.raise_horizon(target, world.disks[OWNER].horizon);
                 }
             }
-            self.reach(next);
+            self.visit(next);
         }
     }
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "it takes ten seconds where nothing is optimized: `cargo xtask explore`")]
-fn forgotten_marks_undo_no_write_and_planned_steps_give_none_up() {
-    for scope in [Scope::SameKey, Scope::SameGroup, Scope::OtherGroup] {
-        let Explorer { seen, gatherings, violations, .. } = Explorer::run(Without::Nothing, scope);
+fn dropped_marks_undo_no_write_and_planned_changes_lose_none() {
+    for scope in [SecondWrite::SameKey, SecondWrite::SameGroup, SecondWrite::OtherGroup] {
+        let HorizonExplorer { seen, recoveries: gatherings, violations, .. } =
+            HorizonExplorer::run(DisabledHorizonRule::Nothing, scope);
         writeln!(stdout(), "horizons, {scope:?}: {} states, {gatherings} gatherings", seen.len()).unwrap();
         assert_eq!(violations, BTreeSet::new());
-        assert!(seen.iter().any(|world| world.letter > 0), "the scope reaches no dead letter");
+        assert!(seen.iter().any(|world| world.dead_letter > 0), "the scope reaches no dead letter");
     }
 }
 
 #[test]
-fn each_rule_of_horizons_is_needed() {
-    for (taken_out, scope, expected) in [
-        (Without::Code(Rule::B5Bury), Scope::SameKey, Violation::Stale),
-        (Without::Code(Rule::B5Doubt), Scope::SameKey, Violation::Stale),
-        (Without::Code(Rule::B5Split), Scope::SameKey, Violation::Stale),
-        (Without::Code(Rule::B5Vouch), Scope::SameGroup, Violation::NeedlessLetter),
-        (Without::Code(Rule::B5Own), Scope::SameGroup, Violation::NeedlessLetter),
-        (Without::Code(Rule::B5Floor), Scope::SameGroup, Violation::NeedlessLetter),
-        (Without::HorizonPerGroup, Scope::OtherGroup, Violation::NeedlessLetter),
-        (Without::HorizonWithRecords, Scope::SameKey, Violation::Stale),
-        (Without::HorizonWithCopies, Scope::SameKey, Violation::Stale),
+fn each_horizon_rule_is_needed() {
+    for (disabled, scope, expected) in [
+        (DisabledHorizonRule::Code(Rule::B5Bury), SecondWrite::SameKey, HorizonViolation::Stale),
+        (DisabledHorizonRule::Code(Rule::B5Doubt), SecondWrite::SameKey, HorizonViolation::Stale),
+        (DisabledHorizonRule::Code(Rule::B5Split), SecondWrite::SameKey, HorizonViolation::Stale),
+        (DisabledHorizonRule::Code(Rule::B5Vouch), SecondWrite::SameGroup, HorizonViolation::NeedlessDeadLetter),
+        (DisabledHorizonRule::Code(Rule::B5Own), SecondWrite::SameGroup, HorizonViolation::NeedlessDeadLetter),
+        (DisabledHorizonRule::Code(Rule::B5Floor), SecondWrite::SameGroup, HorizonViolation::NeedlessDeadLetter),
+        (DisabledHorizonRule::HorizonPerGroup, SecondWrite::OtherGroup, HorizonViolation::NeedlessDeadLetter),
+        (DisabledHorizonRule::HorizonWithRecords, SecondWrite::SameKey, HorizonViolation::Stale),
+        (DisabledHorizonRule::HorizonWithReplicas, SecondWrite::SameKey, HorizonViolation::Stale),
     ] {
-        let Explorer { seen, violations, .. } = Explorer::run(taken_out, scope);
-        writeln!(stdout(), "without {taken_out:?}: {violations:?} after {} states", seen.len()).unwrap();
-        assert!(violations.contains(&expected), "without {taken_out:?}: {violations:?}");
+        let HorizonExplorer { seen, violations, .. } = HorizonExplorer::run(disabled, scope);
+        writeln!(stdout(), "without {disabled:?}: {violations:?} after {} states", seen.len()).unwrap();
+        assert!(violations.contains(&expected), "without {disabled:?}: {violations:?}");
     }
 }

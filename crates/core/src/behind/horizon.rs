@@ -9,11 +9,11 @@ use std::{
     sync::Arc,
 };
 
-use super::{Holder, Place, RecordId};
+use super::{Holder, RecordId, RecordKey};
 use crate::{
     Version,
-    rules::{Rule, keeps},
-    version::Reading,
+    rules::{Rule, is_enabled},
+    version::HybridTime,
 };
 
 /// Whether another node may have flushed the records that this node's journal holds as their owner.
@@ -23,7 +23,7 @@ pub(super) enum OwnRecords {
     #[default]
     InDoubt,
     /// Not before this clock reading, at which the node's last run ended: it has no peers, or starts with the same fixed list.
-    PendingAt(Reading),
+    PendingAt(HybridTime),
 }
 
 /// The relation of a member to a slot whose records it reports.
@@ -37,8 +37,8 @@ pub(super) struct Witness {
 
 impl Witness {
     /// Whether the member knows that its records are still pending.
-    pub(super) fn vouches(self) -> bool {
-        self.has_released && keeps(Rule::B5Vouch) && !(self.is_split && keeps(Rule::B5Split))
+    pub(super) fn confirms_pending(self) -> bool {
+        self.has_released && is_enabled(Rule::B5Vouch) && !(self.is_split && is_enabled(Rule::B5Split))
     }
 }
 
@@ -47,7 +47,7 @@ impl Witness {
 pub(super) struct AgeCheck {
     own: OwnRecords,
     /// Keys that a [`Witness`] vouched for: no more than fit in the members' journals.
-    pending: HashSet<Place>,
+    pending: HashSet<RecordKey>,
     /// The members' horizons that put this node's own records in doubt, by group.
     horizons: BTreeMap<Arc<str>, Version>,
 }
@@ -59,19 +59,19 @@ impl AgeCheck {
 
     /// Whether a record that this node holds as owner counts more than a copy. A member's copy must not replace it then.
     pub(super) fn prefers_own(&self) -> bool {
-        self.own != OwnRecords::InDoubt && keeps(Rule::B5Own)
+        self.own != OwnRecords::InDoubt && is_enabled(Rule::B5Own)
     }
 
     /// A [`Witness`] vouches for these keys.
-    pub(super) fn add_pending(&mut self, places: impl IntoIterator<Item = Place>) {
-        self.pending.extend(places);
+    pub(super) fn add_pending(&mut self, keys: impl IntoIterator<Item = RecordKey>) {
+        self.pending.extend(keys);
     }
 
     /// A member reports its horizon of a group.
     pub(super) fn add_horizon(&mut self, group: &Arc<str>, horizon: Version) {
         // Marks from before this node stopped say nothing about the records that were still pending here.
         let is_earlier = matches!(self.own, OwnRecords::PendingAt(stopped) if horizon.reading() <= stopped);
-        if !(is_earlier && keeps(Rule::B5Floor)) {
+        if !(is_earlier && is_enabled(Rule::B5Floor)) {
             let known = self.horizons.entry(group.clone()).or_default();
             *known = horizon.max(*known);
         }
@@ -80,8 +80,8 @@ impl AgeCheck {
     /// Whether a record has to become a dead letter. `newest` is the newest record of its key, which decides because only it is flushed.
     /// `horizon` is the journal's, raised to those of all members that were heard.
     pub(super) fn is_too_old(&self, id: &RecordId, holder: &Holder, newest: Version, horizon: Version) -> bool {
-        let is_own = *holder == Holder::Owner && (self.own != OwnRecords::InDoubt || !keeps(Rule::B5Doubt));
+        let is_own = *holder == Holder::Owner && (self.own != OwnRecords::InDoubt || !is_enabled(Rule::B5Doubt));
         let horizon = if is_own { self.horizons.get(&id.place.group).copied().unwrap_or_default() } else { horizon };
-        keeps(Rule::B5Bury) && newest.max(id.version) <= horizon && !self.pending.contains(&id.place)
+        is_enabled(Rule::B5Bury) && newest.max(id.version) <= horizon && !self.pending.contains(&id.place)
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Mark, Place, Record, RecordId};
+use super::{Mark, Record, RecordId, RecordKey};
 use crate::{Version, placement::SlotSet};
 
 /// The most records, and the most marks, of one message.
@@ -23,7 +23,7 @@ pub struct SentRecord {
     pub record: Record,
     /// More than 0: the value, of so many bytes, is not with it and comes in pieces: before it to who keeps it, and as they are asked for
     /// to who was told of it.
-    pub long_len: u64,
+    pub large_value_len: u64,
 }
 
 /// Something about the records of a group.
@@ -32,14 +32,14 @@ pub struct RecordsCall {
     /// The group's name.
     pub group: Arc<str>,
     /// What.
-    pub about: AboutRecords,
+    pub op: RecordsOp,
 }
 
 /// What is said about records.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum AboutRecords {
+pub enum RecordsOp {
     /// They are to be kept as the second copies of who says it; the marks are to be taken down (rules B1 and B5).
-    Keep {
+    Replicate {
         /// At most [`RECORDS_MAX`], and [`RECORDS_LEN`] bytes unless it is one.
         records: Vec<SentRecord>,
         /// At most [`RECORDS_MAX`].
@@ -52,25 +52,25 @@ pub enum AboutRecords {
         /// The record.
         id: RecordId,
         /// Where in the value it begins.
-        at: u64,
+        offset: u64,
         /// At most [`PIECE_LEN`].
         bytes: Bytes,
     },
     /// Asks for all that the other has of slots, which it must have let go of; from after this record, or this mark (rule B4).
     ///
-    /// With no slots it asks which members the receiver relies on for its own records, of all groups. The answer names them in `unheard`.
-    Tell {
+    /// With no slots it asks which members the receiver relies on for its own records, of all groups. The answer names them in `missing`.
+    Fetch {
         /// Which slots.
         slots: SlotSet,
         /// The last that is known: records come first.
-        after: After,
+        after: FetchCursor,
     },
     /// Asks for a piece of a value of which was told.
-    TellPiece {
+    FetchPiece {
         /// The record.
         id: RecordId,
         /// Where in the value it begins.
-        at: u64,
+        offset: u64,
     },
     /// All that was told of these slots is where it has to be: what the other has of it need not be kept, but for second copies for who
     /// says it.
@@ -79,7 +79,7 @@ pub enum AboutRecords {
         slots: SlotSet,
     },
     /// Who says it could not take a record down itself: the copy that the other keeps for it goes.
-    TakeBack {
+    RollBack {
         /// The record.
         id: RecordId,
     },
@@ -87,14 +87,14 @@ pub enum AboutRecords {
 
 /// How far the telling has come.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub enum After {
+pub enum FetchCursor {
     /// It begins.
     #[default]
-    Nothing,
+    Start,
     /// This record.
     Record(RecordId),
     /// This key's mark.
-    Mark(Place),
+    Mark(RecordKey),
 }
 
 /// What a node answers to what is said about records.
@@ -103,15 +103,15 @@ pub enum RecordsReply {
     /// It is done, and outlasts the machine.
     Done,
     /// Some of what there is, in order. Nothing more is left when nothing comes.
-    Told {
-        /// As in [`AboutRecords::Keep`].
+    Page {
+        /// As in [`RecordsOp::Replicate`].
         records: Vec<SentRecord>,
         /// After the last record: at most [`RECORDS_MAX`].
         marks: Vec<Mark>,
         /// Members that the other itself has asked for records of these slots without an answer. Its own name is among them where it did not
         /// have all records of theirs when it let go of them, so that it can't say whether they still wait.
-        unheard: Vec<Arc<str>>,
-        /// As in [`AboutRecords::Keep`].
+        missing: Vec<Arc<str>>,
+        /// As in [`RecordsOp::Replicate`].
         horizon: Version,
     },
     /// A piece of a value; nothing, where it ends or the record is gone.

@@ -1,41 +1,41 @@
 //! Write-behind: writes that are acknowledged once they are on disks, and reach their origin later (rules B1 to B7).
 //!
 //! [`Records`] is the seam to what keeps them on this node's disk and brings them to the origin; `record.rs` says what they are. What
-//! a group does about them is in `group/behind.rs`. `custody.rs` says of which slots this node has all the records that there are, and
-//! `keeper.rs` sees to it that it does: `gather.rs` gets them from other nodes, and `replicas.rs` sees to second copies.
+//! a group does about them is in `group/behind.rs`. `replica_tracker.rs` says of which slots this node has all the records that there are, and
+//! `maintenance.rs` sees to it that it does: `recovery.rs` gets them from other nodes, and `replicas.rs` sees to second copies.
 //!
 //! **Who keeps records decides nothing**: which of them are this node's to flush, when a slot is answered for, where the second copy is
 //! and what becomes of cached values is decided here.
 
-mod complete;
-mod custody;
+mod coverage;
 mod departed;
 #[cfg(test)]
 mod explore;
-mod gather;
 mod horizon;
-mod keeper;
+mod maintenance;
 mod message;
-#[cfg(all(test, feature = "testing"))]
-#[expect(clippy::expect_used, reason = "a test that can't go on fails")]
-mod needed;
 mod pieces;
 mod record;
+mod recovery;
+mod replica_tracker;
 mod replicas;
+#[cfg(all(test, feature = "testing"))]
+#[expect(clippy::expect_used, reason = "a test that can't go on fails")]
+mod rule_tests;
 
 use std::{future::ready, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-pub(crate) use complete::Covers;
-pub(crate) use custody::Custody;
-pub use gather::Takeover;
-pub use message::{AboutRecords, After, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsReply, SentRecord};
-pub use record::{Appended, Holder, Mark, Place, Record, RecordId, Settled, Settlement};
-pub(crate) use replicas::{TakenDown, unknown_copy};
+pub(crate) use coverage::CoverageLease;
+pub use message::{FetchCursor, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply, SentRecord};
+pub use record::{Appended, Holder, Mark, Record, RecordId, RecordKey, Settled, Settlement};
+pub use recovery::Takeover;
+pub(crate) use replica_tracker::ReplicaTracker;
+pub(crate) use replicas::{RecordDurability, unconfirmed_replica_error};
 
-use crate::{Error, Group, Store, Version, placement::SlotSet, version::Reading};
+use crate::{Error, Group, Store, Version, placement::SlotSet, version::HybridTime};
 
 /// Which part of a group's capacity its unflushed writes may take at a node: one in so many (rule B3). They can't be evicted, so that
 /// the rest of the cache would have to make room.
@@ -68,7 +68,7 @@ pub struct RecordStats {
 /// journal; the feature `testing` has one in memory.
 pub trait Records: Send + Sync + 'static {
     /// The greatest clock reading in it: this node's versions go on above.
-    fn floor(&self) -> Reading;
+    fn floor(&self) -> HybridTime;
 
     /// The members that it was last told of; nothing where it never was.
     fn members(&self) -> Option<Vec<Arc<str>>>;
@@ -111,13 +111,13 @@ pub trait Records: Send + Sync + 'static {
     fn discard(&self, ids: Vec<RecordId>) -> BoxFuture<'_, Result<(), Error>>;
 
     /// The version of the newest record of a key, whatever it is held for. Nothing is waited for.
-    fn newest_version(&self, place: &Place) -> Option<Version>;
+    fn newest_version(&self, place: &RecordKey) -> Option<Version>;
 
     /// This record.
     fn record(&self, id: RecordId) -> BoxFuture<'_, Result<Option<Record>, Error>>;
 
     /// The newest record of a key.
-    fn newest(&self, place: Place) -> BoxFuture<'_, Result<Option<Record>, Error>>;
+    fn newest(&self, place: RecordKey) -> BoxFuture<'_, Result<Option<Record>, Error>>;
 
     /// Records of a group in these slots, by slot and key, those of a key by version; from after the one given, as many as are
     /// convenient, and about so many bytes of them. None are left when none come.
@@ -134,7 +134,7 @@ pub trait Records: Send + Sync + 'static {
         &self,
         group: Arc<str>,
         slots: Arc<SlotSet>,
-        after: Option<Place>,
+        after: Option<RecordKey>,
     ) -> BoxFuture<'_, Result<Vec<Mark>, Error>>;
 
     /// What a group has in it.

@@ -8,7 +8,7 @@ use crate::{Change, Key, Version, placement::Slot};
 
 /// A key of a group.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct RecordKey {
     /// The group.
     pub group: Arc<str>,
     /// The key's slot.
@@ -17,7 +17,7 @@ pub struct Place {
     pub key: Key,
 }
 
-impl Place {
+impl RecordKey {
     /// The place of a group's key.
     pub fn new(group: impl Into<Arc<str>>, key: Key) -> Self {
         let group = group.into();
@@ -32,13 +32,13 @@ impl Place {
 }
 
 /// Keys may be secrets, so that only their length and first bytes are shown.
-impl fmt::Display for Place {
+impl fmt::Display for RecordKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {:?}", self.group, self.key)
     }
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for RecordKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -48,7 +48,7 @@ impl fmt::Debug for Place {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RecordId {
     /// Where.
-    pub place: Place,
+    pub place: RecordKey,
     /// Which.
     pub version: Version,
 }
@@ -79,7 +79,7 @@ pub enum Holder {
 /// # Examples
 ///
 /// ```
-/// use larder_core::{Change, Key, Version, behind::{Place, Record}};
+/// use larder_core::{Change, Key, Version, behind::{RecordKey, Record}};
 ///
 /// let id = Place::new("users", Key::new("42")?).at(Version::ZERO);
 /// let record = Record::new(id, Change::Put("Zaphod".into()));
@@ -135,7 +135,7 @@ impl Record {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mark {
     /// The key.
-    pub place: Place,
+    pub place: RecordKey,
     /// The newest version that is settled.
     pub version: Version,
     /// When it was settled, by the wall clock, in milliseconds since 1970; 0 has who keeps it fill it in.
@@ -145,7 +145,7 @@ pub struct Mark {
 impl Mark {
     /// That everything up to `version` is settled, now.
     #[must_use]
-    pub const fn new(place: Place, version: Version) -> Self {
+    pub const fn new(place: RecordKey, version: Version) -> Self {
         Self { place, version, written_ms: 0 }
     }
 }

@@ -12,53 +12,53 @@ use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration}
 use futures_util::StreamExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ChangeFeed, Changed, Changes, SILENCE_MAX, untold::Untold};
+use super::{ChangeFeed, Changed, Changes, SILENCE_MAX, invalidation_queue::InvalidationQueue};
 use crate::{Error, Group, KeyPlace, LoadError, LockGuard, Locks};
 
 /// How long a place stays taken whose node has vanished, where the service counts so finely: until then changes are told to nobody, and
 /// remembered by the standby.
-const PLACE_TTL: Duration = Duration::from_secs(5);
+const ROLE_TTL: Duration = Duration::from_secs(5);
 
 /// How many ttls that may take where the service counts in longer ones, as Consul does: two, and one in which nobody gets the lock.
 const COARSE_TTLS: u32 = 3;
 
 /// How long the standby waits for the teller's place at a time. It is woken when the place is free.
-const TURN_WAIT: Duration = Duration::from_secs(2);
+const PRIMARY_LOCK_WAIT: Duration = Duration::from_secs(2);
 
 /// How often those without a place look whether one is free, on average.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const ROLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// For how long the lock service may be away until nodes without a place listen all the same. Those that have one go on.
-const LOCKS_AWAY_MAX: Duration = Duration::from_secs(15);
+const LOCK_OUTAGE_MAX: Duration = Duration::from_secs(15);
 
 /// How long an origin may take until it is listened to.
-const LISTEN_TIME_MAX: Duration = Duration::from_secs(10);
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the standby must have heard everything if its own connection broke before: the teller's may have broken too, and it may not have come to
 /// tell what both have missed.
-const DISTRUST: Duration = Duration::from_secs(60);
+const RECONNECT_OVERLAP: Duration = Duration::from_secs(60);
 
 /// The most changes that the standby remembers. With more, the whole group is invalidated when it takes over.
-const MEMORY_LEN_MAX: usize = 65_536;
+const REPLAY_LEN_MAX: usize = 65_536;
 
 /// The pause before an origin that can't be heard is listened to again; it doubles.
-const PAUSE: Duration = Duration::from_millis(100);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
 /// The longest such pause.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// What a node does for a feed.
-enum Place {
+enum FeedRole {
     /// Tells; with a lock, unless the lock service is away.
-    Tells(Option<LockGuard>),
-    StandsBy(LockGuard),
+    Primary(Option<LockGuard>),
+    Standby(LockGuard),
 }
 
-struct Follower {
+struct FeedFollower {
     group: Group,
     feed: Arc<dyn ChangeFeed>,
     locks: Locks,
-    untold: Untold,
+    queue: InvalidationQueue,
 }
 
 impl Group {
@@ -67,160 +67,160 @@ impl Group {
     ///
     /// What was missed while nobody listened is not known: the whole group is invalidated then. That needs nodes that speak gRPC.
     pub async fn follow_changes(self, feed: Arc<dyn ChangeFeed>, locks: Locks) -> Infallible {
-        let follower = Follower { group: self, feed, locks, untold: Untold::default() };
+        let follower = FeedFollower { group: self, feed, locks, queue: InvalidationQueue::default() };
         tokio::select! {
-            never = follower.untold.tell(&follower.group) => never,
+            never = follower.queue.run(&follower.group) => never,
             never = follower.follow() => never,
         }
     }
 }
 
-impl Follower {
+impl FeedFollower {
     async fn follow(&self) -> Infallible {
-        let (mut pause, mut has_broken, mut is_first) = (PAUSE, false, true);
+        let (mut backoff, mut was_disconnected, mut is_first) = (BACKOFF_MIN, false, true);
         let mut logged = String::new();
         loop {
-            let place = self.place(is_first || has_broken).await;
+            let role = self.acquire_role(is_first || was_disconnected).await;
             is_first = false;
-            let began = Instant::now();
-            let ended = self.listen(place, has_broken).await;
-            has_broken = ended.is_err();
-            if let Err(error) = ended {
+            let started = Instant::now();
+            let result = self.listen(role, was_disconnected).await;
+            was_disconnected = result.is_err();
+            if let Err(error) = result {
                 // A new reason is logged too: a closed connection may be followed by a missing right.
                 let error = error.to_string();
-                if pause == PAUSE || began.elapsed() > PAUSE_MAX || error != logged {
+                if backoff == BACKOFF_MIN || started.elapsed() > BACKOFF_MAX || error != logged {
                     tracing::warn!(group = %self.group.name(), %error, "changes at the origin can't be heard");
                     logged = error;
                 }
-                pause = if began.elapsed() > PAUSE_MAX { PAUSE } else { (pause * 2).min(PAUSE_MAX) };
-                sleep(self.some(pause)).await;
+                backoff = if started.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
+                sleep(self.jitter(backoff)).await;
             }
         }
     }
 
     /// Half of a time to all of it: nodes that ask at once don't go on doing so.
-    fn some(&self, time: Duration) -> Duration {
-        time.mul_f64(self.group.node().chance(|chance| 0.5 + chance.f64() / 2.0))
+    fn jitter(&self, time: Duration) -> Duration {
+        time.mul_f64(self.group.node().with_rng(|rng| 0.5 + rng.f64() / 2.0))
     }
 
     /// Waits until there is something to do for this node. `is_urgent`: no other node may be listening, so it does not wait for a
     /// lock service that is away.
-    async fn place(&self, is_urgent: bool) -> Place {
-        let mut away_since = None;
+    async fn acquire_role(&self, is_urgent: bool) -> FeedRole {
+        let mut outage_start = None;
         loop {
             match self.try_lock("tells", Duration::ZERO).await {
-                Ok(Some(lock)) => return Place::Tells(Some(lock)),
+                Ok(Some(lock)) => return FeedRole::Primary(Some(lock)),
                 Ok(None) => {
-                    away_since = None;
+                    outage_start = None;
                     if let Ok(Some(lock)) = self.try_lock("stands-by", Duration::ZERO).await {
-                        return Place::StandsBy(lock);
+                        return FeedRole::Standby(lock);
                     }
                 }
                 Err(_) => {
-                    let since = *away_since.get_or_insert_with(Instant::now);
-                    if self.is_near() && (is_urgent || since.elapsed() > LOCKS_AWAY_MAX) {
-                        return Place::Tells(None);
+                    let since = *outage_start.get_or_insert_with(Instant::now);
+                    if self.is_fallback_listener() && (is_urgent || since.elapsed() > LOCK_OUTAGE_MAX) {
+                        return FeedRole::Primary(None);
                     }
                 }
             }
-            sleep(self.some(LOOK_EVERY)).await;
+            sleep(self.jitter(ROLE_POLL_INTERVAL)).await;
         }
     }
 
     /// Whether this node is one of the two that listen where there are no locks to choose them.
-    fn is_near(&self) -> bool {
+    fn is_fallback_listener(&self) -> bool {
         let (node, name) = (self.group.node(), self.group.name());
         let KeyPlace { owner, stand_in, .. } = node.place(name, name.as_bytes());
-        [owner, stand_in].iter().flatten().any(|near| near == node.name())
+        [owner, stand_in].iter().flatten().any(|candidate| candidate == node.name())
     }
 
-    async fn try_lock(&self, place: &str, wait: Duration) -> Result<Option<LockGuard>, Error> {
-        let name = format!("larder-changes/{}/{place}", self.group.name());
-        self.locks.lock(name).ttl(PLACE_TTL).wait(wait).try_acquire().await
+    async fn try_lock(&self, role: &str, wait: Duration) -> Result<Option<LockGuard>, Error> {
+        let name = format!("larder-changes/{}/{role}", self.group.name());
+        self.locks.lock(name).ttl(ROLE_TTL).wait(wait).try_acquire().await
     }
 
     /// Listens until the origin can't be heard any more, or the place is lost.
-    async fn listen(&self, place: Place, has_broken: bool) -> Result<(), LoadError> {
-        let Ok(listening) = timeout(LISTEN_TIME_MAX, self.feed.listen()).await else {
-            return Err(format!("the origin did not answer within {LISTEN_TIME_MAX:?}").into());
+    async fn listen(&self, role: FeedRole, was_disconnected: bool) -> Result<(), LoadError> {
+        let Ok(listening) = timeout(SUBSCRIBE_TIMEOUT, self.feed.listen()).await else {
+            return Err(format!("the origin did not answer within {SUBSCRIBE_TIMEOUT:?}").into());
         };
         let mut changes = listening?;
-        let turn = match place {
-            Place::Tells(turn) => {
-                self.untold.add(Changed::Everything);
-                turn
+        let primary_lock = match role {
+            FeedRole::Primary(primary_lock) => {
+                self.queue.add(Changed::Everything);
+                primary_lock
             }
-            Place::StandsBy(lock) => match self.stand_by(&mut changes, lock, has_broken).await? {
-                Some(turn) => turn,
+            FeedRole::Standby(lock) => match self.run_standby(&mut changes, lock, was_disconnected).await? {
+                Some(primary_lock) => primary_lock,
                 None => return Ok(()),
             },
         };
         tracing::info!(group = %self.group.name(), "this node hears what changes at the origin, and tells the others");
-        self.tell(changes, turn).await
+        self.run_primary(changes, primary_lock).await
     }
 
     /// Remembers what is heard until the teller is gone, and tells it then. `None`: this node has lost its own place.
-    async fn stand_by(
+    async fn run_standby(
         &self,
         changes: &mut Changes,
         lock: LockGuard,
-        has_broken: bool,
+        was_disconnected: bool,
     ) -> Result<Option<Option<LockGuard>>, LoadError> {
         let gap = gap_max(lock.ttl());
-        let overlap = if has_broken { DISTRUST.max(gap) } else { gap };
-        let (since, mut memory, mut has_overlap) = (Instant::now(), Memory::over(2 * gap), false);
+        let overlap = if was_disconnected { RECONNECT_OVERLAP.max(gap) } else { gap };
+        let (since, mut buffer, mut has_overlap) = (Instant::now(), ReplayBuffer::new(2 * gap), false);
         loop {
-            let turn = self.try_lock("tells", TURN_WAIT);
-            tokio::pin!(turn);
-            let turn = loop {
+            let primary_lock = self.try_lock("tells", PRIMARY_LOCK_WAIT);
+            tokio::pin!(primary_lock);
+            let primary_lock = loop {
                 tokio::select! {
                     biased;
-                    changed = changes.next() => memory.add(heard(changed)?),
-                    turn = &mut turn => break turn,
+                    changed = changes.next() => buffer.add(fail_if_closed(changed)?),
+                    primary_lock = &mut primary_lock => break primary_lock,
                     () = lock.lost() => return Ok(None),
                 }
             };
-            match turn {
+            match primary_lock {
                 // The teller was there a moment ago.
                 Ok(None) => {
                     has_overlap = since.elapsed() > overlap;
                     // While a member is away, the teller may still be retrying changes of any age.
                     if self.group.node().view().peers().all(|peer| peer.unreached_for().is_none()) {
-                        memory.forget_old();
+                        buffer.remove_expired();
                     }
                 }
-                turn => {
-                    memory.recall(has_overlap).for_each(|changed| self.untold.add(changed));
-                    return Ok(Some(turn.ok().flatten()));
+                primary_lock => {
+                    buffer.replay(has_overlap).for_each(|changed| self.queue.add(changed));
+                    return Ok(Some(primary_lock.ok().flatten()));
                 }
             }
         }
     }
 
     /// Invalidates what is heard until another node does it, or the origin can't be heard any more.
-    async fn tell(&self, mut changes: Changes, turn: Option<LockGuard>) -> Result<(), LoadError> {
-        let outdone = self.outdone(turn);
-        tokio::pin!(outdone);
+    async fn run_primary(&self, mut changes: Changes, primary_lock: Option<LockGuard>) -> Result<(), LoadError> {
+        let replaced = self.wait_until_replaced(primary_lock);
+        tokio::pin!(replaced);
         loop {
             tokio::select! {
                 biased;
-                changed = changes.next() => self.untold.add(heard(changed)?),
-                () = &mut outdone => return Ok(()),
+                changed = changes.next() => self.queue.add(fail_if_closed(changed)?),
+                () = &mut replaced => return Ok(()),
             }
         }
     }
 
     /// Keeps the teller's lock, as far as there are locks. Ends when another node has it.
-    async fn outdone(&self, mut turn: Option<LockGuard>) {
+    async fn wait_until_replaced(&self, mut primary_lock: Option<LockGuard>) {
         loop {
-            match &turn {
+            match &primary_lock {
                 Some(lock) => lock.lost().await,
-                None => sleep(self.some(LOOK_EVERY)).await,
+                None => sleep(self.jitter(ROLE_POLL_INTERVAL)).await,
             }
             // A lock that was lost here may last a moment yet where it is kept.
-            turn = match self.try_lock("tells", TURN_WAIT).await {
+            primary_lock = match self.try_lock("tells", PRIMARY_LOCK_WAIT).await {
                 Ok(None) => return,
-                answer => answer.ok().flatten(),
+                result => result.ok().flatten(),
             };
         }
     }
@@ -229,47 +229,47 @@ impl Follower {
 /// For how long a teller may have told nothing when its place is free, as far as the standby can know: since its node vanished, and
 /// before that since it heard nothing.
 fn gap_max(ttl: Duration) -> Duration {
-    SILENCE_MAX + if ttl > PLACE_TTL { ttl * COARSE_TTLS } else { PLACE_TTL }
+    SILENCE_MAX + if ttl > ROLE_TTL { ttl * COARSE_TTLS } else { ROLE_TTL }
 }
 
-fn heard(changed: Option<Result<Changed, LoadError>>) -> Result<Changed, LoadError> {
+fn fail_if_closed(changed: Option<Result<Changed, LoadError>>) -> Result<Changed, LoadError> {
     changed.unwrap_or_else(|| Err("the origin has closed the connection".into()))
 }
 
 /// What was heard lately.
-struct Memory {
-    time: Duration,
-    heard: VecDeque<(Instant, Changed)>,
+struct ReplayBuffer {
+    retention: Duration,
+    changes: VecDeque<(Instant, Changed)>,
     /// When something was forgotten too early, last.
-    forgot_at: Option<Instant>,
+    overflowed_at: Option<Instant>,
 }
 
-impl Memory {
+impl ReplayBuffer {
     /// Of so long.
-    fn over(time: Duration) -> Self {
-        Self { time, heard: VecDeque::new(), forgot_at: None }
+    fn new(time: Duration) -> Self {
+        Self { retention: time, changes: VecDeque::new(), overflowed_at: None }
     }
 
-    fn forget_old(&mut self) {
-        while self.heard.front().is_some_and(|(at, _)| at.elapsed() > self.time) {
-            self.heard.pop_front();
+    fn remove_expired(&mut self) {
+        while self.changes.front().is_some_and(|(at, _)| at.elapsed() > self.retention) {
+            self.changes.pop_front();
         }
-        self.forgot_at.take_if(|at| at.elapsed() > self.time);
+        self.overflowed_at.take_if(|at| at.elapsed() > self.retention);
     }
 
     fn add(&mut self, changed: Changed) {
         let now = Instant::now();
-        if self.heard.len() == MEMORY_LEN_MAX {
-            self.heard.pop_front();
-            self.forgot_at = Some(now);
+        if self.changes.len() == REPLAY_LEN_MAX {
+            self.changes.pop_front();
+            self.overflowed_at = Some(now);
         }
-        self.heard.push_back((now, changed));
+        self.changes.push_back((now, changed));
     }
 
     /// What is to be told once more; everything, where that may not be all that was changed.
-    fn recall(self, has_overlap: bool) -> Box<dyn Iterator<Item = Changed> + Send> {
-        if has_overlap && self.forgot_at.is_none() {
-            return Box::new(self.heard.into_iter().map(|(_, changed)| changed));
+    fn replay(self, has_overlap: bool) -> Box<dyn Iterator<Item = Changed> + Send> {
+        if has_overlap && self.overflowed_at.is_none() {
+            return Box::new(self.changes.into_iter().map(|(_, changed)| changed));
         }
         Box::new([Changed::Everything].into_iter())
     }

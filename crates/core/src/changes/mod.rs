@@ -1,10 +1,10 @@
 //! [`ChangeFeed`]: the seam to an origin that tells what others change in it, behind the cache's back.
 //!
 //! One node of the cluster listens and invalidates, on every node, what it hears; a second one listens too and takes its place when it is
-//! gone: [`Group::follow_changes`](crate::Group::follow_changes) in `follow.rs`. What was heard and is not yet invalidated waits in `untold.rs`.
+//! gone: [`Group::follow_changes`](crate::Group::follow_changes) in `follow.rs`. What was heard and is not yet invalidated waits in `invalidation_queue.rs`.
 
 mod follow;
-mod untold;
+mod invalidation_queue;
 
 use std::time::Duration;
 

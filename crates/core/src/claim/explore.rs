@@ -4,40 +4,40 @@
 //! never: so they are lost, doubled and reordered, and nodes pause. Views come to each node when they like, and some not at
 //! all. What is bounded is how many fresh terms each node takes.
 
+mod concurrent_start;
 #[cfg(feature = "testing")]
-mod news;
-mod together;
+mod view_changes;
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 
-use super::state::{Answer, Ask, NodeId, Outcome, Role, SlotState};
-use crate::{Version, version::Reading};
+use super::state::{ClaimDecision, ClaimRequest, ClaimStep, NodeId, SlotRole, SlotState};
+use crate::{Version, version::HybridTime};
 
 const NODES: usize = 3;
 const VIEWS: u8 = 3;
 /// How far the worlds are followed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Scope {
+struct ClaimSearchBounds {
     /// The fresh terms of all nodes together: a claim for each change of the view, and more for who is refused or claims back.
     terms: u8,
     /// Whether a node crashes, and restarts or not.
     has_crash: bool,
     /// Whether the owner may find out at any time that another acted as well, and claims from it (rule W5).
-    has_recall: bool,
+    has_reconciliation: bool,
 }
 
 /// Without a crash there is more to follow of everything else.
-const SCOPES: [Scope; 3] = [
-    Scope { terms: 4, has_crash: false, has_recall: false },
-    Scope { terms: 3, has_crash: false, has_recall: true },
-    Scope { terms: 2, has_crash: true, has_recall: true },
+const SEARCH_BOUNDS: [ClaimSearchBounds; 3] = [
+    ClaimSearchBounds { terms: 4, has_crash: false, has_reconciliation: false },
+    ClaimSearchBounds { terms: 3, has_crash: false, has_reconciliation: true },
+    ClaimSearchBounds { terms: 2, has_crash: true, has_reconciliation: true },
 ];
 /// In how many steps a cluster whose messages flow again has to settle.
 const STEPS_MAX: usize = 40;
 
 /// A rule that is taken out, to see that it is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Without {
+enum DisabledClaimRule {
     Nothing,
     /// C2: who is claimed from stops acting.
     Stopping,
@@ -46,60 +46,64 @@ enum Without {
     /// C3: who is claiming gives its claim up when another claims the slot from it.
     GivingUp,
     /// C3: who does not act for the slot names who may.
-    Naming,
+    Redirecting,
     /// C2: what was released is kept until it is confirmed, and goes to who claims after a claim that was given up.
-    Keeping,
+    Retaining,
     /// C5: who released a slot that is its own by its view claims it back.
     ClaimingBack,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-enum Message {
-    Claim { claimer: usize, to: usize, ask: Ask },
-    Answer { from: usize, to: usize, term: Version, answer: Answer },
+enum ClaimModelMessage {
+    Claim { claimer: usize, to: usize, request: ClaimRequest },
+    Response { from: usize, to: usize, term: Version, answer: ClaimDecision },
     Confirm { claimer: usize, to: usize, term: Version },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-struct Member {
+struct ClaimModelNode {
     slot: SlotState,
     /// The view that it has; 0: none.
     view: u8,
-    is_gone: bool,
+    is_down: bool,
     clock: u64,
     incarnation: u32,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-struct World {
-    members: [Member; NODES],
-    sent: BTreeSet<Message>,
+struct ClaimModelState {
+    members: [ClaimModelNode; NODES],
+    sent: BTreeSet<ClaimModelMessage>,
     has_crashed: bool,
     terms: u8,
 }
 
 #[derive(Clone, Copy)]
-struct Rules {
+struct ClaimModel {
     /// The owner in each view.
     owners: [usize; VIEWS as usize],
-    scope: Scope,
-    without: Without,
+    bounds: ClaimSearchBounds,
+    without: DisabledClaimRule,
 }
 
-impl World {
+impl ClaimModelState {
     /// Lets go of the messages that change nothing any more, whenever they come: answers that nobody waits for, and
     /// whatever goes to who is gone.
-    fn forget_the_dead_letters(&mut self) {
+    fn prune_obsolete_messages(&mut self) {
         let members = &self.members;
         self.sent.retain(|message| match *message {
-            Message::Claim { to, .. } => !members[to].is_gone,
-            Message::Answer { to, term, .. } => members[to].slot.ask().is_some_and(|(_, ask)| ask.term == term),
-            Message::Confirm { claimer, to, term } => members[to].slot.waits_for_confirmation(id(claimer), term),
+            ClaimModelMessage::Claim { to, .. } => !members[to].is_down,
+            ClaimModelMessage::Response { to, term, .. } => {
+                members[to].slot.pending_request().is_some_and(|(_, request)| request.term == term)
+            }
+            ClaimModelMessage::Confirm { claimer, to, term } => {
+                members[to].slot.waits_for_confirmation(id(claimer), term)
+            }
         });
     }
 
     /// What a world settles into depends on its members alone.
-    fn members(&self) -> u64 {
+    fn members_fingerprint(&self) -> u64 {
         fingerprint(&self.members)
     }
 }
@@ -108,11 +112,11 @@ fn id(node: usize) -> NodeId {
     NodeId::try_from(node).unwrap()
 }
 
-fn place(node: NodeId) -> usize {
+fn node_index(node: NodeId) -> usize {
     node as usize
 }
 
-impl Rules {
+impl ClaimModel {
     fn owner(&self, view: u8) -> Option<usize> {
         (view > 0).then(|| self.owners[usize::from(view) - 1])
     }
@@ -122,198 +126,213 @@ impl Rules {
     }
 
     /// The first owner acts; the others have the same view.
-    fn begin(&self) -> World {
-        let member = Member { slot: SlotState::NEW, view: 1, is_gone: false, clock: 0, incarnation: 0 };
+    fn initial_state(&self) -> ClaimModelState {
+        let member = ClaimModelNode { slot: SlotState::NEW, view: 1, is_down: false, clock: 0, incarnation: 0 };
         let mut members = [member; NODES];
         let owner = self.owners[0];
-        members[owner].slot.gained(None, version(&mut members[owner].clock, owner, 0));
-        World { members, sent: BTreeSet::new(), has_crashed: !self.scope.has_crash, terms: self.scope.terms }
+        members[owner].slot.on_gained(None, version(&mut members[owner].clock, owner, 0));
+        ClaimModelState {
+            members,
+            sent: BTreeSet::new(),
+            has_crashed: !self.bounds.has_crash,
+            terms: self.bounds.terms,
+        }
     }
 
-    fn fresh(&self, world: &mut World, node: usize) -> Option<Version> {
-        world.terms = world.terms.checked_sub(1)?;
-        let member = &mut world.members[node];
+    fn next_term(&self, state: &mut ClaimModelState, node: usize) -> Option<Version> {
+        state.terms = state.terms.checked_sub(1)?;
+        let member = &mut state.members[node];
         Some(version(&mut member.clock, node, member.incarnation))
     }
 
-    fn view_comes(&self, world: &mut World, node: usize, view: u8) -> Option<()> {
-        let before = world.members[node].view;
+    fn deliver_view(&self, state: &mut ClaimModelState, node: usize, view: u8) -> Option<()> {
+        let before = state.members[node].view;
         // One that was away may find its own name there, and then it is its stand-in that was the owner meanwhile.
         let previous = self.owner(if before == 0 { view - 1 } else { before });
         let previous = if before == 0 && previous == Some(node) { Some((node + 1) % NODES) } else { previous };
-        world.members[node].view = view;
+        state.members[node].view = view;
         if self.is_mine(node, view) {
-            let needs_term = !matches!(world.members[node].slot.role(), Role::Acting { .. } | Role::Claiming(_));
-            let term = if needs_term { self.fresh(world, node)? } else { Version::ZERO };
+            let needs_term =
+                !matches!(state.members[node].slot.role(), SlotRole::Active { .. } | SlotRole::Claiming(_));
+            let term = if needs_term { self.next_term(state, node)? } else { Version::ZERO };
             let previous = previous.filter(|previous| *previous != node).map(id);
-            world.members[node].slot.gained(previous, term);
-            self.send_ask(world, node);
+            state.members[node].slot.on_gained(previous, term);
+            self.send_claim(state, node);
         } else {
-            world.members[node].slot.lost(false);
+            state.members[node].slot.on_lost(false);
         }
         Some(())
     }
 
-    fn send_ask(&self, world: &mut World, node: usize) {
-        let Member { slot, .. } = world.members[node];
-        if let Some((to, mut ask)) = slot.ask() {
-            if self.without == Without::Keeping {
-                ask.gave_up = None;
+    fn send_claim(&self, state: &mut ClaimModelState, node: usize) {
+        let ClaimModelNode { slot, .. } = state.members[node];
+        if let Some((to, mut request)) = slot.pending_request() {
+            if self.without == DisabledClaimRule::Retaining {
+                request.redirected_by = None;
             }
-            world.sent.insert(Message::Claim { claimer: node, to: place(to), ask });
+            state.sent.insert(ClaimModelMessage::Claim { claimer: node, to: node_index(to), request });
         }
     }
 
-    fn deliver(&self, world: &mut World, message: &Message) -> Option<()> {
+    fn deliver(&self, state: &mut ClaimModelState, message: &ClaimModelMessage) -> Option<()> {
         match *message {
-            Message::Claim { claimer, to, ask } => {
-                let Member { slot, view: mine, .. } = world.members[to];
-                if world.members[to].is_gone {
+            ClaimModelMessage::Claim { claimer, to, request } => {
+                let ClaimModelNode { slot, view: mine, .. } = state.members[to];
+                if state.members[to].is_down {
                     return None;
                 }
-                let member = &mut world.members[to];
-                member.clock = member.clock.max(ask.term.reading().to_bits());
-                if self.without == Without::Refusing {
+                let member = &mut state.members[to];
+                member.clock = member.clock.max(request.term.reading().to_bits());
+                if self.without == DisabledClaimRule::Refusing {
                     member.slot.forget_term();
                 }
-                let answer = member.slot.claimed(id(claimer), ask, self.is_mine(to, mine));
+                let answer = member.slot.handle_claim(id(claimer), request, self.is_mine(to, mine));
                 match (self.without, answer) {
-                    (Without::Stopping, Answer::Released { .. }) if matches!(slot.role(), Role::Acting { .. }) => {
+                    (DisabledClaimRule::Stopping, ClaimDecision::Released { .. })
+                        if matches!(slot.role(), SlotRole::Active { .. }) =>
+                    {
                         member.slot = slot;
                     }
-                    (Without::GivingUp, Answer::Elsewhere { .. }) if matches!(slot.role(), Role::Claiming(_)) => {
+                    (DisabledClaimRule::GivingUp, ClaimDecision::Redirect { .. })
+                        if matches!(slot.role(), SlotRole::Claiming(_)) =>
+                    {
                         member.slot = slot;
                     }
-                    (Without::Naming, Answer::Elsewhere { .. }) => {
+                    (DisabledClaimRule::Redirecting, ClaimDecision::Redirect { .. }) => {
                         member.slot = slot;
                         return None;
                     }
                     _ => {}
                 }
-                world.sent.insert(Message::Answer { from: to, to: claimer, term: ask.term, answer });
+                state.sent.insert(ClaimModelMessage::Response { from: to, to: claimer, term: request.term, answer });
             }
-            Message::Answer { from, to, term, answer } => {
-                if world.members[to].is_gone {
+            ClaimModelMessage::Response { from, to, term, answer } => {
+                if state.members[to].is_down {
                     return None;
                 }
-                let waits = world.members[to].slot.ask().is_some_and(|(at, ask)| place(at) == from && ask.term == term);
+                let waits = state.members[to]
+                    .slot
+                    .pending_request()
+                    .is_some_and(|(at, request)| node_index(at) == from && request.term == term);
                 if !waits {
                     return None;
                 }
                 let mut fresh = Version::ZERO;
-                if let Answer::Refused { known, .. } = answer {
-                    let member = &mut world.members[to];
+                if let ClaimDecision::Refused { known, .. } = answer {
+                    let member = &mut state.members[to];
                     member.clock = member.clock.max(known.reading().to_bits());
-                    fresh = self.fresh(world, to)?;
+                    fresh = self.next_term(state, to)?;
                 }
-                let outcome = world.members[to].slot.answered(id(to), id(from), term, answer, fresh);
-                if matches!(outcome, Outcome::Acts | Outcome::Resumes) {
-                    world.sent.insert(Message::Confirm { claimer: to, to: from, term });
+                let outcome = state.members[to].slot.handle_response(id(to), id(from), term, answer, fresh);
+                if matches!(outcome, ClaimStep::Activate | ClaimStep::Resume) {
+                    state.sent.insert(ClaimModelMessage::Confirm { claimer: to, to: from, term });
                 }
-                self.send_ask(world, to);
+                self.send_claim(state, to);
             }
-            Message::Confirm { claimer, to, term } => {
-                if world.members[to].is_gone {
+            ClaimModelMessage::Confirm { claimer, to, term } => {
+                if state.members[to].is_down {
                     return None;
                 }
-                world.members[to].slot.confirmed(id(claimer), term);
+                state.members[to].slot.handle_confirm(id(claimer), term);
             }
         }
         Some(())
     }
 
-    fn give_up(&self, world: &mut World, node: usize) -> Option<()> {
-        let (from, _) = world.members[node].slot.ask()?;
-        if !world.members[place(from)].is_gone {
+    fn give_up(&self, state: &mut ClaimModelState, node: usize) -> Option<()> {
+        let (from, _) = state.members[node].slot.pending_request()?;
+        if !state.members[node_index(from)].is_down {
             return None;
         }
-        world.members[node].slot.given_up();
+        state.members[node].slot.take_over();
         Some(())
     }
 
-    fn claim_back(&self, world: &mut World, node: usize, is_unreachable: bool) -> Option<()> {
-        let Member { slot, view, is_gone, .. } = world.members[node];
+    fn claim_back(&self, state: &mut ClaimModelState, node: usize, is_unreachable: bool) -> Option<()> {
+        let ClaimModelNode { slot, view, is_down: is_gone, .. } = state.members[node];
         let released = match slot.role() {
-            Role::Released { .. } | Role::GaveUp { to: Some(_), .. } => true,
-            Role::Claiming(claim) => claim.is_polite && is_unreachable && world.members[place(claim.from)].is_gone,
+            SlotRole::Released { .. } | SlotRole::GaveUp { to: Some(_), .. } => true,
+            SlotRole::Claiming(claim) => {
+                claim.is_polite && is_unreachable && state.members[node_index(claim.from)].is_down
+            }
             _ => false,
         };
-        if is_gone || !released || !self.is_mine(node, view) || self.without == Without::ClaimingBack {
+        if is_gone || !released || !self.is_mine(node, view) || self.without == DisabledClaimRule::ClaimingBack {
             return None;
         }
-        let term = self.fresh(world, node)?;
-        world.members[node].slot.claims_back(is_unreachable, term);
-        self.send_ask(world, node);
+        let term = self.next_term(state, node)?;
+        state.members[node].slot.claim_back(is_unreachable, term);
+        self.send_claim(state, node);
         Some(())
     }
 
     /// The owner hears that `from` acts or acted.
-    fn recall(&self, world: &mut World, node: usize, from: usize) -> Option<()> {
-        let Member { slot, view, is_gone, .. } = world.members[node];
-        let acts = |slot: &SlotState| matches!(slot.role(), Role::Acting { .. });
-        let other = world.members[from].slot;
-        let acted = acts(&other) || matches!(other.role(), Role::Lost);
-        if is_gone || node == from || !acts(&slot) || !acted || !self.is_mine(node, view) {
+    fn reconcile(&self, state: &mut ClaimModelState, node: usize, from: usize) -> Option<()> {
+        let ClaimModelNode { slot, view, is_down: is_gone, .. } = state.members[node];
+        let is_active = |slot: &SlotState| matches!(slot.role(), SlotRole::Active { .. });
+        let other = state.members[from].slot;
+        let acted = is_active(&other) || matches!(other.role(), SlotRole::Lost);
+        if is_gone || node == from || !is_active(&slot) || !acted || !self.is_mine(node, view) {
             return None;
         }
-        let term = self.fresh(world, node)?;
-        world.members[node].slot.recalled(id(from), false, false, term);
-        self.send_ask(world, node);
+        let term = self.next_term(state, node)?;
+        state.members[node].slot.on_contested(id(from), false, false, term);
+        self.send_claim(state, node);
         Some(())
     }
 
-    fn crash(&self, world: &mut World, node: usize, restarts: bool) {
-        world.has_crashed = true;
-        let member = &mut world.members[node];
-        *member = Member { slot: SlotState::NEW, view: 0, is_gone: !restarts, clock: member.clock, incarnation: 1 };
+    fn crash(&self, state: &mut ClaimModelState, node: usize, restarts: bool) {
+        state.has_crashed = true;
+        let member = &mut state.members[node];
+        *member =
+            ClaimModelNode { slot: SlotState::NEW, view: 0, is_down: !restarts, clock: member.clock, incarnation: 1 };
     }
 
     /// Every world that can come next.
-    fn next(&self, world: &World) -> Vec<World> {
-        let mut worlds = Vec::new();
-        let mut step = |step: &dyn Fn(&mut World) -> Option<()>| {
-            let mut next = world.clone();
+    fn successors(&self, state: &ClaimModelState) -> Vec<ClaimModelState> {
+        let mut states = Vec::new();
+        let mut step = |step: &dyn Fn(&mut ClaimModelState) -> Option<()>| {
+            let mut next = state.clone();
             if step(&mut next).is_some() {
-                next.forget_the_dead_letters();
-                if next != *world {
-                    worlds.push(next);
+                next.prune_obsolete_messages();
+                if next != *state {
+                    states.push(next);
                 }
             }
         };
         for node in 0..NODES {
-            if !world.members[node].is_gone {
-                for view in world.members[node].view + 1..=VIEWS {
-                    step(&|world| self.view_comes(world, node, view));
+            if !state.members[node].is_down {
+                for view in state.members[node].view + 1..=VIEWS {
+                    step(&|state| self.deliver_view(state, node, view));
                 }
                 for is_unreachable in [false, true] {
-                    step(&|world| self.claim_back(world, node, is_unreachable));
+                    step(&|state| self.claim_back(state, node, is_unreachable));
                 }
-                step(&|world| self.give_up(world, node));
-                for from in (0..NODES).filter(|_| self.scope.has_recall) {
-                    step(&|world| self.recall(world, node, from));
+                step(&|state| self.give_up(state, node));
+                for from in (0..NODES).filter(|_| self.bounds.has_reconciliation) {
+                    step(&|state| self.reconcile(state, node, from));
                 }
             }
-            if !world.has_crashed {
+            if !state.has_crashed {
                 for restarts in [false, true] {
-                    step(&|world| {
-                        self.crash(world, node, restarts);
+                    step(&|state| {
+                        self.crash(state, node, restarts);
                         Some(())
                     });
                 }
             }
         }
-        for message in &world.sent {
-            step(&|world| self.deliver(world, message));
+        for message in &state.sent {
+            step(&|state| self.deliver(state, message));
         }
-        worlds
+        states
     }
 
     /// What is wrong with a world at once.
-    fn judge(&self, world: &World) -> Result<(), String> {
+    fn check_safety(&self, state: &ClaimModelState) -> Result<(), String> {
         let acting = |alone: bool| {
-            let acts =
-                move |member: &&Member| matches!(member.slot.role(), Role::Acting { alone: it } if alone || !*it);
-            world.members.iter().filter(acts)
+            let is_active = move |member: &&ClaimModelNode| matches!(member.slot.role(), SlotRole::Active { unilateral: value } if alone || !*value);
+            state.members.iter().filter(is_active)
         };
         let terms: HashSet<Version> = acting(true).map(|member| member.slot.term()).collect();
         if terms.len() < acting(true).count() {
@@ -327,39 +346,40 @@ impl Rules {
     }
 
     /// What is wrong with a world once all have the last view and messages flow.
-    fn judge_settled(&self, world: &World) -> Result<(), String> {
-        let mut world = World { sent: BTreeSet::new(), ..world.clone() };
+    fn check_convergence(&self, state: &ClaimModelState) -> Result<(), String> {
+        let mut state = ClaimModelState { sent: BTreeSet::new(), ..state.clone() };
         let owner = self.owners[usize::from(VIEWS) - 1];
-        if world.members[owner].is_gone {
+        if state.members[owner].is_down {
             return Ok(());
         }
-        world.terms = u8::MAX;
+        state.terms = u8::MAX;
         for node in 0..NODES {
-            if !world.members[node].is_gone && world.members[node].view < VIEWS {
-                self.view_comes(&mut world, node, VIEWS).ok_or("no term")?;
+            if !state.members[node].is_down && state.members[node].view < VIEWS {
+                self.deliver_view(&mut state, node, VIEWS).ok_or("no term")?;
             }
         }
-        let acts = |world: &World, node: usize| matches!(world.members[node].slot.role(), Role::Acting { .. });
+        let is_active =
+            |state: &ClaimModelState, node: usize| matches!(state.members[node].slot.role(), SlotRole::Active { .. });
         for _ in 0..STEPS_MAX {
-            let others = (0..NODES).filter(|node| *node != owner && !world.members[*node].is_gone);
-            if acts(&world, owner) && others.clone().all(|node| !acts(&world, node)) {
+            let others = (0..NODES).filter(|node| *node != owner && !state.members[*node].is_down);
+            if is_active(&state, owner) && others.clone().all(|node| !is_active(&state, node)) {
                 return Ok(());
             }
-            world.sent.clear();
+            state.sent.clear();
             for node in 0..NODES {
-                self.send_ask(&mut world, node);
-                self.give_up(&mut world, node);
-                let to = match *world.members[node].slot.role() {
-                    Role::Released { to, .. } | Role::GaveUp { to: Some(to), .. } => Some(place(to)),
-                    Role::Claiming(claim) if claim.is_polite => Some(place(claim.from)),
+                self.send_claim(&mut state, node);
+                self.give_up(&mut state, node);
+                let to = match *state.members[node].slot.role() {
+                    SlotRole::Released { to, .. } | SlotRole::GaveUp { to: Some(to), .. } => Some(node_index(to)),
+                    SlotRole::Claiming(claim) if claim.is_polite => Some(node_index(claim.from)),
                     _ => None,
                 };
-                let is_unreachable = to.is_some_and(|to| world.members[to].is_gone);
-                self.claim_back(&mut world, node, is_unreachable);
+                let is_unreachable = to.is_some_and(|to| state.members[to].is_down);
+                self.claim_back(&mut state, node, is_unreachable);
             }
             for _ in 0..STEPS_MAX {
-                let Some(message) = world.sent.pop_first() else { break };
-                self.deliver(&mut world, &message);
+                let Some(message) = state.sent.pop_first() else { break };
+                self.deliver(&mut state, &message);
             }
         }
         Err("the slot finds no owner".into())
@@ -368,30 +388,30 @@ impl Rules {
 
 fn version(clock: &mut u64, node: usize, incarnation: u32) -> Version {
     *clock += 1;
-    Version::new(Reading::from_bits(*clock), incarnation * 8 + u32::try_from(node).unwrap() + 1)
+    Version::new(HybridTime::from_bits(*clock), incarnation * 8 + u32::try_from(node).unwrap() + 1)
 }
 
 /// Goes through all worlds; says how many there are, or what is wrong with the first that is.
-fn explore(rules: Rules) -> Result<usize, String> {
-    let begin = rules.begin();
+fn explore(model: ClaimModel) -> Result<usize, String> {
+    let initial = model.initial_state();
     let mut settled = HashSet::new();
-    let mut seen = HashSet::from([fingerprint(&begin)]);
-    let mut queue = VecDeque::from([begin]);
-    while let Some(world) = queue.pop_front() {
-        let wrong = |what: String| format!("{what}: owners {:?}, {world:#?}", rules.owners);
-        rules.judge(&world).map_err(wrong)?;
-        if settled.insert(world.members()) {
-            rules.judge_settled(&world).map_err(wrong)?;
+    let mut seen = HashSet::from([fingerprint(&initial)]);
+    let mut queue = VecDeque::from([initial]);
+    while let Some(state) = queue.pop_front() {
+        let violation = |what: String| format!("{what}: owners {:?}, {state:#?}", model.owners);
+        model.check_safety(&state).map_err(violation)?;
+        if settled.insert(state.members_fingerprint()) {
+            model.check_convergence(&state).map_err(violation)?;
         }
-        queue.extend(rules.next(&world).into_iter().filter(|next| seen.insert(fingerprint(next))));
+        queue.extend(model.successors(&state).into_iter().filter(|next| seen.insert(fingerprint(next))));
     }
     Ok(seen.len())
 }
 
 /// Two worlds of a million with one fingerprint of 64 bits would be a marvel.
-fn fingerprint(it: &impl std::hash::Hash) -> u64 {
+fn fingerprint(value: &impl std::hash::Hash) -> u64 {
     use std::hash::BuildHasher;
-    foldhash::fast::FixedState::with_seed(7).hash_one(it)
+    foldhash::fast::FixedState::with_seed(7).hash_one(value)
 }
 
 /// The owners of three views, but for the names of the nodes.
@@ -399,27 +419,29 @@ const OWNERS: [[usize; 3]; 5] = [[0, 0, 1], [0, 1, 1], [0, 1, 0], [0, 1, 2], [0,
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "it takes minutes where nothing is optimized: `cargo xtask explore`")]
-fn no_two_act_and_every_slot_finds_its_owner() {
-    let worlds = SCOPES.map(|scope| {
-        let explored = OWNERS.map(|owners| explore(Rules { owners, scope, without: Without::Nothing }));
-        explored.map(|worlds| worlds.unwrap_or_else(|wrong| panic!("{wrong}"))).iter().sum::<usize>()
+fn claims_are_exclusive_and_converge_on_the_owner() {
+    let states = SEARCH_BOUNDS.map(|scope| {
+        let explored =
+            OWNERS.map(|owners| explore(ClaimModel { owners, bounds: scope, without: DisabledClaimRule::Nothing }));
+        explored.map(|states| states.unwrap_or_else(|violation| panic!("{violation}"))).iter().sum::<usize>()
     });
-    assert_eq!(worlds, [147_796, 18_416, 28_172], "as many as there were when this was written");
+    assert_eq!(states, [147_796, 18_416, 28_172], "as many as there were when this was written");
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "it takes minutes where nothing is optimized: `cargo xtask explore`")]
 fn each_rule_is_needed() {
     for without in [
-        Without::Stopping,
-        Without::Refusing,
-        Without::GivingUp,
-        Without::Naming,
-        Without::Keeping,
-        Without::ClaimingBack,
+        DisabledClaimRule::Stopping,
+        DisabledClaimRule::Refusing,
+        DisabledClaimRule::GivingUp,
+        DisabledClaimRule::Redirecting,
+        DisabledClaimRule::Retaining,
+        DisabledClaimRule::ClaimingBack,
     ] {
-        let mut scopes = SCOPES.iter().flat_map(|scope| OWNERS.map(|owners| Rules { owners, scope: *scope, without }));
-        let wrong = scopes.find_map(|rules| explore(rules).err());
-        assert!(wrong.is_some(), "nothing goes wrong without {without:?}");
+        let mut scopes =
+            SEARCH_BOUNDS.iter().flat_map(|scope| OWNERS.map(|owners| ClaimModel { owners, bounds: *scope, without }));
+        let violation = scopes.find_map(|model| explore(model).err());
+        assert!(violation.is_some(), "nothing goes wrong without {without:?}");
     }
 }

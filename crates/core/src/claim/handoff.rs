@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::message::{PUSH_ENTRIES_MAX, PUSH_LEN, PushedEntry, SlotCall, SlotReply};
 use crate::{
     Group, Key, Moment, Node, Version,
-    group::HandedOver,
+    group::HandoffItem,
     peer::PeerError,
     placement::{SLOT_COUNT, Slot, SlotSet},
     stats::Direction,
@@ -24,10 +24,10 @@ pub(crate) const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// For how long entries are pushed again that nobody else has: longer than a node stands still that is a member all the same, by the leases that
 /// nodes mostly have, and a third of the time for which they are taken.
-const PUSHED_AGAIN_FOR: Duration = Duration::from_secs(10);
+const PUSH_RETRY_PERIOD: Duration = Duration::from_secs(10);
 
 /// The pause before that: whoever claimed them is about to hear of it, or is not there for a while.
-const PUSH_PAUSE: Duration = Duration::from_millis(500);
+const PUSH_BACKOFF: Duration = Duration::from_millis(500);
 
 /// How long the claimer's confirmation is waited for: it takes milliseconds, but it may get lost.
 pub(crate) const CONFIRM_WAIT: Duration = Duration::from_millis(200);
@@ -37,10 +37,10 @@ pub(crate) const CONFIRM_WAIT: Duration = Duration::from_millis(200);
 pub(crate) const PINNED_FOR: Duration = Duration::from_secs(2);
 
 /// How many long values a claimer fetches at once.
-const FETCHED_AT_ONCE_MAX: usize = 4;
+const PULL_CONCURRENCY_MAX: usize = 4;
 
 /// How many entries are looked at between two turns of everybody else's.
-const LOOKED_AT_MAX: usize = 512;
+const SCAN_BATCH_MAX: usize = 512;
 
 /// Slots that were released together.
 pub(crate) struct Handoff {
@@ -49,16 +49,16 @@ pub(crate) struct Handoff {
     pub(crate) term: Version,
     pub(crate) slots: SlotSet,
     /// When it begins: once the claimer has confirmed, before which it takes nothing, or as if it had.
-    pub(crate) from: Moment,
+    pub(crate) starts_at: Moment,
 }
 
 /// What goes to one of those who claimed.
-struct Parcel {
+struct PushBuffer {
     handoff: Handoff,
     entries: Vec<PushedEntry>,
     len: usize,
     /// Keys whose values are too long for that, and how long those are.
-    long: Vec<(Group, Key, usize)>,
+    large: Vec<(Group, Key, usize)>,
     /// When the first of the entries was taken from the store.
     since: Moment,
     /// What may still go.
@@ -68,32 +68,32 @@ struct Parcel {
     /// It takes nothing more of this group.
     is_refused: bool,
     /// Something did not arrive that nobody else has.
-    is_missed: bool,
+    needs_retry: bool,
 }
 
 /// What a push has left of a handoff, and nobody else has.
-pub(crate) struct Left {
+pub(crate) struct HandoffRemainder {
     handoff: Handoff,
     /// Keys whose values are too long to be pushed.
-    long: Vec<(Group, Key)>,
+    large: Vec<(Group, Key)>,
     /// Something did not arrive.
-    is_missed: bool,
+    needs_retry: bool,
 }
 
 /// Pushes the entries of slots that were released, to all nodes that claimed them, in one walk through each store. What that leaves is to be
-/// [brought](bring_rest) while others get theirs.
-pub(crate) async fn push(node: Node, handoffs: Vec<Handoff>) -> Vec<Left> {
-    let walked = walk(&node, handoffs, |_| true).await;
-    let (left, done): (Vec<Left>, Vec<Left>) =
-        walked.into_iter().partition(|left| left.is_missed || !left.long.is_empty());
-    join_all(done.into_iter().map(|done| end(&node, done.handoff))).await;
-    left
+/// [brought](deliver_remainder) while others get theirs.
+pub(crate) async fn push(node: Node, handoffs: Vec<Handoff>) -> Vec<HandoffRemainder> {
+    let remainders = push_groups(&node, handoffs, |_| true).await;
+    let (remaining, done): (Vec<HandoffRemainder>, Vec<HandoffRemainder>) =
+        remainders.into_iter().partition(|remaining| remaining.needs_retry || !remaining.large.is_empty());
+    join_all(done.into_iter().map(|done| send_handoff_end(&node, done.handoff))).await;
+    remaining
 }
 
 /// Tells the claimer that no more entries are coming, so that the slots may move on.
-async fn end(node: &Node, Handoff { to, term, slots, .. }: Handoff) {
-    node.tenure().end_push(&slots, term);
-    if let Err(error) = node.say(&to, SlotCall::HandedOver { term, slots }, Instant::now() + CONFIRM_WAIT).await {
+async fn send_handoff_end(node: &Node, Handoff { to, term, slots, .. }: Handoff) {
+    node.ownership().end_push(&slots, term);
+    if let Err(error) = node.call_peer(&to, SlotCall::HandedOver { term, slots }, Instant::now() + CONFIRM_WAIT).await {
         // The claimer keeps the slots for `PINNED_FOR` then.
         tracing::debug!(%to, %error, "the end of a handoff was not confirmed");
     }
@@ -101,112 +101,117 @@ async fn end(node: &Node, Handoff { to, term, slots, .. }: Handoff) {
 
 /// Has the claimer fetch long values, and pushes what groups without an origin hold until it arrives, or for a while: the claimer may stand
 /// still, or not have heard yet that it has the slots.
-pub(crate) async fn bring_rest(node: Node, Left { mut handoff, mut long, mut is_missed }: Left) {
-    let gives_up_at = Instant::now() + PUSHED_AGAIN_FOR;
+pub(crate) async fn deliver_remainder(
+    node: Node,
+    HandoffRemainder { mut handoff, mut large, mut needs_retry }: HandoffRemainder,
+) {
+    let deadline = Instant::now() + PUSH_RETRY_PERIOD;
     loop {
-        if is_missed {
-            sleep(PUSH_PAUSE).await;
+        if needs_retry {
+            sleep(PUSH_BACKOFF).await;
             // Where the claimer has given up, another node may have claimed them, by a handoff of its own.
             handoff.slots =
-                handoff.slots.iter().filter(|slot| node.tenure().released_under(*slot, handoff.term)).collect();
-            let Some(left) = walk(&node, vec![handoff], |group| !group.has_origin()).await.pop() else { return };
-            (handoff, is_missed) = (left.handoff, left.is_missed);
+                handoff.slots.iter().filter(|slot| node.ownership().was_released_under(*slot, handoff.term)).collect();
+            let Some(remaining) = push_groups(&node, vec![handoff], |group| !group.has_origin()).await.pop() else {
+                return;
+            };
+            (handoff, needs_retry) = (remaining.handoff, remaining.needs_retry);
         }
         let to = &handoff.to;
-        let fetch = async |(group, key): (Group, Key)| (!group.is_fetched(to, &key).await).then_some((group, key));
-        long = stream::iter(long).map(fetch).buffer_unordered(FETCHED_AT_ONCE_MAX).filter_map(ready).collect().await;
-        if (long.is_empty() && !is_missed) || Instant::now() >= gives_up_at {
-            return end(&node, handoff).await;
+        let fetch = async |(group, key): (Group, Key)| (!group.trigger_pull(to, &key).await).then_some((group, key));
+        large = stream::iter(large).map(fetch).buffer_unordered(PULL_CONCURRENCY_MAX).filter_map(ready).collect().await;
+        if (large.is_empty() && !needs_retry) || Instant::now() >= deadline {
+            return send_handoff_end(&node, handoff).await;
         }
-        if !is_missed {
-            sleep(PUSH_PAUSE).await;
+        if !needs_retry {
+            sleep(PUSH_BACKOFF).await;
         }
     }
 }
 
 /// Pushes what such groups hold. Gives back what is left of each handoff.
-async fn walk(node: &Node, handoffs: Vec<Handoff>, is_such: impl Fn(&Group) -> bool) -> Vec<Left> {
+async fn push_groups(node: &Node, handoffs: Vec<Handoff>, filter: impl Fn(&Group) -> bool) -> Vec<HandoffRemainder> {
     const NONE: usize = usize::MAX;
-    let mut parcel_of = vec![NONE; usize::from(SLOT_COUNT)];
+    let mut buffer_by_slot = vec![NONE; usize::from(SLOT_COUNT)];
     for (index, handoff) in handoffs.iter().enumerate() {
         for slot in handoff.slots.iter() {
-            parcel_of[usize::from(slot.number())] = index;
+            buffer_by_slot[usize::from(slot.number())] = index;
         }
     }
     let len_max = node.handoff_len_max();
-    let parcel = |handoff| Parcel {
+    let buffer = |handoff| PushBuffer {
         handoff,
         entries: Vec::new(),
         len: 0,
-        long: Vec::new(),
+        large: Vec::new(),
         since: Moment::default(),
         len_left: len_max,
         is_closed: len_max == 0,
         is_refused: false,
-        is_missed: false,
+        needs_retry: false,
     };
-    let mut parcels: Vec<Parcel> = handoffs.into_iter().map(parcel).collect();
+    let mut buffers: Vec<PushBuffer> = handoffs.into_iter().map(buffer).collect();
     let mut groups = node.groups();
     // Nobody else has what those without an origin hold: they come first, while there is room.
     groups.sort_by_key(Group::has_origin);
-    for group in groups.iter().filter(|group| is_such(group)) {
-        let mut from = Hottest::start();
+    for group in groups.iter().filter(|group| filter(group)) {
+        let mut cursor = Hottest::start();
         let mut more = true;
         while more {
             let mut full = HashSet::new();
-            let is_wanted = |slot: Slot| parcel_of[usize::from(slot.number())] != NONE;
-            more = group.hottest(&mut from, LOOKED_AT_MAX, is_wanted, |slot, entry| {
-                let index = parcel_of[usize::from(slot.number())];
-                let parcel = &mut parcels[index];
-                if parcel.entries.is_empty() {
-                    parcel.since = node.clock().now();
+            let is_wanted = |slot: Slot| buffer_by_slot[usize::from(slot.number())] != NONE;
+            more = group.scan_for_handoff(&mut cursor, SCAN_BATCH_MAX, is_wanted, |slot, entry| {
+                let index = buffer_by_slot[usize::from(slot.number())];
+                let buffer = &mut buffers[index];
+                if buffer.entries.is_empty() {
+                    buffer.since = node.clock().now();
                 }
                 match entry {
-                    HandedOver::Entry(entry) => {
-                        parcel.len += entry.key.as_bytes().len() + entry.value.as_ref().map_or(0, |value| value.len());
-                        parcel.entries.push(entry);
+                    HandoffItem::Entry(entry) => {
+                        buffer.len += entry.key.as_bytes().len() + entry.value.as_ref().map_or(0, |value| value.len());
+                        buffer.entries.push(entry);
                     }
-                    HandedOver::Long(key, len) => parcel.long.push((group.clone(), key, len)),
+                    HandoffItem::Large(key, len) => buffer.large.push((group.clone(), key, len)),
                 }
-                if parcel.len >= PUSH_LEN || parcel.entries.len() >= PUSH_ENTRIES_MAX {
+                if buffer.len >= PUSH_LEN || buffer.entries.len() >= PUSH_ENTRIES_MAX {
                     full.insert(index);
                 }
             });
             for index in full {
-                parcels[index].send(node, group).await;
+                buffers[index].send(node, group).await;
             }
             tokio::task::yield_now().await;
         }
-        for parcel in &mut parcels {
-            parcel.send(node, group).await;
-            parcel.is_refused = false;
+        for buffer in &mut buffers {
+            buffer.send(node, group).await;
+            buffer.is_refused = false;
         }
     }
-    parcels.into_iter().map(Parcel::into_left).collect()
+    buffers.into_iter().map(PushBuffer::into_remainder).collect()
 }
 
-impl Parcel {
+impl PushBuffer {
     async fn send(&mut self, node: &Node, group: &Group) {
         let (mut entries, len) = (std::mem::take(&mut self.entries), std::mem::take(&mut self.len));
         // However long it takes to arrive, nothing is kept past its ttl for it.
         let waited = node.clock().now().since(self.since);
         entries.retain_mut(|entry| {
             entry.meta.age += waited;
-            let left = entry.meta.ttl_left.map(|left| left.checked_sub(waited + PUSH_TIMEOUT));
-            entry.meta.ttl_left = left.flatten();
-            left.is_none_or(|left| left.is_some())
+            let remaining = entry.meta.ttl_left.map(|remaining| remaining.checked_sub(waited + PUSH_TIMEOUT));
+            entry.meta.ttl_left = remaining.flatten();
+            remaining.is_none_or(|remaining| remaining.is_some())
         });
         while !entries.is_empty() && !self.is_closed && !self.is_refused {
             let rest = entries.split_off(entries.len().min(PUSH_ENTRIES_MAX));
             let count = entries.len() as u64;
             let call = SlotCall::Push { term: self.handoff.term, group: group.name().clone(), entries };
             entries = rest;
-            match node.say(&self.handoff.to, call, Instant::now() + PUSH_TIMEOUT).await {
+            match node.call_peer(&self.handoff.to, call, Instant::now() + PUSH_TIMEOUT).await {
                 Ok(SlotReply::Pushed { wants_more: true }) => group.stats().handoffs.of(Direction::Out).add(count),
                 // Some of it has not arrived. The rest may.
-                Ok(SlotReply::Pushed { .. }) if !group.has_origin() => self.is_missed |= self.len_left > 0,
+                Ok(SlotReply::Pushed { .. }) if !group.has_origin() => self.needs_retry |= self.len_left > 0,
                 // The claimer may be about to open the group, or never have it.
-                Ok(_) | Err(PeerError::Answered(_)) => self.is_refused = true,
+                Ok(_) | Err(PeerError::Remote(_)) => self.is_refused = true,
                 Err(error) => {
                     tracing::debug!(to = %self.handoff.to, %error, "entries were not handed over");
                     self.is_closed = true;
@@ -214,21 +219,21 @@ impl Parcel {
             }
         }
         // What was not sent as something else was not taken counts as well.
-        let is_left = self.is_closed || self.is_refused;
-        self.is_missed |= is_left && self.len_left > 0 && !group.has_origin() && len > 0;
+        let is_stopped = self.is_closed || self.is_refused;
+        self.needs_retry |= is_stopped && self.len_left > 0 && !group.has_origin() && len > 0;
         self.len_left = self.len_left.saturating_sub(len);
         self.is_closed |= self.len_left == 0;
     }
 
     /// Long values get what room the others have left.
-    fn into_left(mut self) -> Left {
-        let mut long = Vec::new();
-        for (group, key, len) in self.long {
+    fn into_remainder(mut self) -> HandoffRemainder {
+        let mut large = Vec::new();
+        for (group, key, len) in self.large {
             if len <= self.len_left {
                 self.len_left -= len;
-                long.push((group, key));
+                large.push((group, key));
             }
         }
-        Left { handoff: self.handoff, long, is_missed: self.is_missed }
+        HandoffRemainder { handoff: self.handoff, large, needs_retry: self.needs_retry }
     }
 }

@@ -9,7 +9,7 @@ use crate::{
     peer::PeerMeta,
     placement::SlotSet,
     store::{Mark, TAG_COUNT},
-    version::Reading,
+    version::HybridTime,
 };
 
 /// The most entries of one [`SlotCall::Push`].
@@ -57,12 +57,12 @@ pub enum SlotCall {
         slots: SlotSet,
     },
     /// Asks which slots the other acted for, and since when the asker has been a member without a break (rules W5 and A1).
-    Recall {
+    Reconcile {
         /// The asker acted for slots that the other owns by the asker's view, and nobody has claimed them from it: it is to be asked in
         /// turn.
-        has_yours: bool,
+        served_your_slots: bool,
         /// Nobody gave the asker its slots, and it has answered for none of them yet.
-        begins: bool,
+        is_starting: bool,
     },
     /// The asker is another run of the receiver's node. It acted for these slots until the lists gave its name to the receiver, which is to claim
     /// them from it.
@@ -70,7 +70,7 @@ pub enum SlotCall {
         /// Where the asker is reached, as it is no member any more.
         address: Arc<str>,
         /// The term under which it acted for them last.
-        acted: Version,
+        last_active_term: Version,
         /// Nobody has claimed them from it.
         slots: SlotSet,
     },
@@ -108,7 +108,7 @@ pub enum SlotCall {
         /// At most [`MARKS_MAX`].
         marks: Vec<Mark>,
         /// How high.
-        to: Reading,
+        to: HybridTime,
     },
     /// Asks about a lock of its owner.
     Lock(LockCall),
@@ -117,7 +117,7 @@ pub enum SlotCall {
         /// The group's name.
         group: Arc<str>,
         /// At most [`MARKS_MAX`]; those that were never raised are left out.
-        marks: Vec<(Mark, Reading)>,
+        marks: Vec<(Mark, HybridTime)>,
     },
     /// Something about records of writes.
     Records(RecordsCall),
@@ -136,9 +136,9 @@ pub struct SlotsClaim {
     /// Under which the claimer will act.
     pub term: Version,
     /// The term under which it acted for them last, since it started; zero: none.
-    pub acted: Version,
+    pub last_active_term: Version,
     /// Who sent the claimer here, and what that one has given up.
-    pub gave_up: Option<(Arc<str>, GivenUp)>,
+    pub redirected_by: Option<(Arc<str>, ClaimWaiver)>,
     /// Only those are claimed that the other does not own by its own view (rule C5).
     pub is_polite: bool,
     /// Which.
@@ -147,20 +147,20 @@ pub struct SlotsClaim {
 
 /// What a node that does not act for a slot has to say for itself.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub struct GivenUp {
+pub struct ClaimWaiver {
     /// Of what it claims, or claimed before it started anew, it will act under nothing until this term.
     pub until: Version,
     /// The term that it acted under last, since it started. If there is none: a zero reading with the node's incarnation, or zero.
-    pub acted: Version,
+    pub last_active_term: Version,
 }
 
 /// What a node says to a claim.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum ClaimAnswer {
+pub enum ClaimResponse {
     /// It does not act for the slots any more.
     Released {
         /// It did, since it started.
-        had: bool,
+        was_active: bool,
     },
     /// It knows a later term, or the claimer is no member of its view.
     Refused {
@@ -170,11 +170,11 @@ pub enum ClaimAnswer {
         owner: Option<Arc<str>>,
     },
     /// It does not act for the slots, and gives up what claim it has to them: ask there.
-    Elsewhere {
+    Redirect {
         /// A node's name.
         at: Arc<str>,
         /// What it gives up.
-        given_up: GivenUp,
+        waiver: ClaimWaiver,
     },
 }
 
@@ -193,7 +193,7 @@ pub struct PushedEntry {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SlotReply {
     /// To a claim: what it says of which slots, and what goes with those that it releases.
-    Claimed(Vec<(SlotSet, ClaimAnswer)>, Carried),
+    Claimed(Vec<(SlotSet, ClaimResponse)>, ReleasedState),
     /// To a confirmation, to the end of a handoff, and to slots that are given back.
     Confirmed,
     /// To the question which slots it holds.
@@ -204,7 +204,7 @@ pub enum SlotReply {
         in_transit: SlotSet,
     },
     /// To a recall.
-    Recalled {
+    Reconciled {
         /// For how long the asker has been a member of the other's view, without a break; `None`: it was sent away. No time is
         /// too long for one that never was a member: lists that somebody writes may differ.
         member_for: Option<Duration>,
@@ -227,19 +227,19 @@ pub enum SlotReply {
     /// To a question for the clock.
     Clock {
         /// Later than all that it gave or heard of, and not behind its wall clock.
-        reading: Reading,
+        reading: HybridTime,
     },
     /// To marks that are to be raised.
     Raised {
         /// How high the highest of them was before: as high or higher, and the raise counts for nothing.
-        known: Reading,
+        known: HybridTime,
     },
     /// To what was asked about a lock.
     Lock(LockReply),
     /// To marks that were told.
     Marks {
         /// Its own, at most [`MARKS_MAX`].
-        marks: Vec<(Mark, Reading)>,
+        marks: Vec<(Mark, HybridTime)>,
     },
     /// To what was said about records.
     Records(RecordsReply),
@@ -252,9 +252,9 @@ pub enum SlotReply {
 
 /// What goes with slots that are released beside their entries (rule C2).
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Carried {
+pub struct ReleasedState {
     /// Slots that the releaser could prove to have, for groups with strong consistency (rule C6).
-    pub vouched: SlotSet,
+    pub proven: SlotSet,
     /// Slots of which others may hold copies.
     pub leased: SlotSet,
     /// For how long yet, at most.
@@ -262,14 +262,14 @@ pub struct Carried {
     /// Keys that are being written to their origin, by group: at most [`GUARDS_MAX`]. Others end by their writers' word alone.
     pub guards: Vec<(Arc<str>, Key)>,
     /// Answers to writes with an idempotency key, at most [`REMEMBERED_MAX`].
-    pub remembered: Vec<Remembered>,
+    pub write_outcomes: Vec<PastWrite>,
     /// Locks. `None`: the releaser knows of none such.
     pub locks: Option<CarriedLocks>,
 }
 
 /// What came of a write with an idempotency key; or that nobody knows what came of one, which may still arrive at the origin.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Remembered {
+pub struct PastWrite {
     /// Of which group the key is.
     pub group: Arc<str>,
     /// The key that was written.
@@ -279,7 +279,7 @@ pub struct Remembered {
     pub idempotency_key: Arc<str>,
     /// The write's version; `None`: its condition was not met. Where nobody knows what came of it: any version if that is so of more keys of the
     /// group than are told, so that nothing of the group is kept.
-    pub came_to: Option<Version>,
+    pub version: Option<Version>,
     /// What tells the write from others under the same idempotency key; zero: not known.
     pub fingerprint: u64,
     /// How long ago that was.

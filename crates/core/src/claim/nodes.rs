@@ -1,4 +1,4 @@
-//! [`Nodes`]: numbers for the names of nodes, as each of the slots refers to some.
+//! [`NodeNames`]: numbers for the names of nodes, as each of the slots refers to some.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -6,12 +6,12 @@ use super::state::NodeId;
 
 /// The numbers of nodes. Names are few: those of the members that there ever were.
 #[derive(Default)]
-pub(super) struct Nodes {
+pub(super) struct NodeNames {
     names: Vec<Arc<str>>,
     ids: HashMap<Arc<str>, NodeId>,
 }
 
-impl Nodes {
+impl NodeNames {
     pub(super) fn id(&mut self, name: &Arc<str>) -> NodeId {
         if let Some(id) = self.ids.get(name) {
             return *id;
@@ -23,10 +23,10 @@ impl Nodes {
     }
 
     pub(super) fn name(&self, id: NodeId) -> Arc<str> {
-        self.known(id).clone()
+        self.name_ref(id).clone()
     }
 
-    pub(super) fn known(&self, id: NodeId) -> &Arc<str> {
+    pub(super) fn name_ref(&self, id: NodeId) -> &Arc<str> {
         &self.names[id as usize]
     }
 }

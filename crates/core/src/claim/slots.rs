@@ -1,16 +1,16 @@
-//! [`Slots`]: what a node knows of each slot, and which slots there is something to do about.
+//! [`SlotStates`]: what a node knows of each slot, and which slots there is something to do about.
 //!
 //! Slots are gained, claimed and released by the thousand, and of all that went the same way the node knows the same. So it keeps that once, as an
-//! [`Entry`], with the set of slots that it is true of, and changes it once for all of them.
+//! [`SlotEntry`], with the set of slots that it is true of, and changes it once for all of them.
 //!
 //! Timers and requests ask the sets, so that what they cost goes by what there is to do and not by how many slots there are.
-//! **Entries change in [`Slots::change_all`] alone**, which moves the slots from set to set: none of them can miss a change.
+//! **Entries change in [`SlotStates::change_all`] alone**, which moves the slots from set to set: none of them can miss a change.
 
 use std::collections::HashMap;
 
 use foldhash::quality::RandomState;
 
-use super::state::{Ask, NodeId, Role, SlotState};
+use super::state::{ClaimRequest, NodeId, SlotRole, SlotState};
 use crate::{
     Moment, Version,
     placement::{SLOT_COUNT, Slot, SlotSet, SlotsBy},
@@ -18,69 +18,69 @@ use crate::{
 
 /// Whether a node answers for a slot that its view says is its own.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) enum Phase {
+pub(crate) enum SlotPhase {
     /// It does not act: another has it.
-    Away,
+    Inactive,
     /// It claims it and waits for the answer.
-    Waits,
+    Claiming,
     /// It claims it, and the answer takes so long that reads begin.
-    Reads,
+    ReadOnly,
     /// It acts.
-    Acts,
+    Active,
     /// It acted, and its view says that another node does; but that one has not claimed the slot, and may not have heard.
-    Lingers,
+    GracePeriod,
 }
 
 /// What a node knows of a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Entry {
+pub(super) struct SlotEntry {
     pub(super) state: SlotState,
     /// The node's view names it the owner.
     pub(super) is_mine: bool,
     /// The phase that requests go by. It follows the state once the stores are ready for it.
-    pub(super) shown: Phase,
+    pub(super) published: SlotPhase,
     /// When the slot was gained, for a claim.
-    pub(super) gained: Moment,
+    pub(super) gained_at: Moment,
     /// The claim is the first since the node started, of a stand-in, which took no writes; or it was refused by one that does not know this node.
     pub(super) is_first: bool,
     /// The window in which the slot's former owner hands over what it holds. It stays open when the slot goes on to another: what comes then
-    /// is [passed on](super::table::Claims::passes).
-    pub(super) warms: Option<Window>,
+    /// is [passed on](super::table::ClaimTable::relay_route).
+    pub(super) handoff_window: Option<HandoffWindow>,
     /// How many are about to rid the stores of what they hold of the slot: before that it is not claimed.
-    pub(super) dirty: u8,
+    pub(super) pending_purges: u8,
     /// Nobody has claimed the slot from this node since it acted for it: what it holds is still all that there is.
-    pub(super) is_whole: bool,
+    pub(super) is_intact: bool,
     /// Whom it was claimed from had acted for it at the same time as this node: what that one holds may be older than what was written
     /// here (rule H2).
     pub(super) is_split: bool,
     /// The node goes on answering though its view gives the slot to another; or has requests wait for a slot that is
-    /// [on its way back](super::table::Claims::expect_back). Until when.
-    pub(super) lingers: Option<Moment>,
+    /// [on its way back](super::table::ClaimTable::expect_back). Until when.
+    pub(super) grace_until: Option<Moment>,
     /// Until when others may hold copies that were lent before this node had the slot.
-    pub(super) lent: Moment,
+    pub(super) leased_until: Moment,
     /// Who released the slot to this node could prove that it had it: when that was heard (rule C6).
-    pub(super) vouched: Option<Moment>,
+    pub(super) proven_release_at: Option<Moment>,
     /// Until when this node knows of a slot that its view took from it that nobody else has acted for it since; the clock's start: it doesn't.
-    pub(super) proven: Moment,
+    pub(super) proven_until: Moment,
     /// Until when no locks of the slot are granted, as nobody has said which there are (rule C4); the clock's start: there is nothing to
     /// wait for.
-    pub(super) quiet: Moment,
+    pub(super) quiet_until: Moment,
     /// What that was before a claim whose answer may lift it.
     pub(super) quiet_before: Moment,
     /// The store may hold entries of the slot though the node does not act for it, for who claimed it under this term, or will
     /// (zero). Until when.
-    pub(super) kept: Option<(Version, Moment)>,
+    pub(super) retained: Option<(Version, Moment)>,
     /// This node is still pushing those entries to the claimer.
     pub(super) is_pushing: bool,
-    /// The term of the slot's last [renewal](super::table::Claims::renew), and the term under which the node had got it.
+    /// The term of the slot's last [renewal](super::table::ClaimTable::renew), and the term under which the node had got it.
     pub(super) renewal: Option<(Version, Version)>,
     /// The term under which this node has gathered all records of writes of the slot (rule B4).
-    pub(super) gathered: Version,
+    pub(super) recovered_term: Version,
 }
 
 /// The time in which what a slot's former owner holds is of use to this node (rule H1).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(super) struct Window {
+pub(super) struct HandoffWindow {
     /// The former owner.
     pub(super) from: NodeId,
     /// Under which it released the slot to this node.
@@ -90,72 +90,75 @@ pub(super) struct Window {
     pub(super) pinned_until: Moment,
 }
 
-impl Entry {
+impl SlotEntry {
     /// A slot that the node knows nothing of.
     const NEW: Self = Self {
         state: SlotState::NEW,
         is_mine: false,
-        shown: Phase::Away,
-        gained: Moment::from_nanos(0),
+        published: SlotPhase::Inactive,
+        gained_at: Moment::from_nanos(0),
         is_first: false,
-        warms: None,
-        dirty: 0,
-        is_whole: false,
+        handoff_window: None,
+        pending_purges: 0,
+        is_intact: false,
         is_split: false,
-        lingers: None,
-        lent: Moment::from_nanos(0),
-        vouched: None,
-        proven: Moment::from_nanos(0),
-        quiet: Moment::from_nanos(0),
+        grace_until: None,
+        leased_until: Moment::from_nanos(0),
+        proven_release_at: None,
+        proven_until: Moment::from_nanos(0),
+        quiet_until: Moment::from_nanos(0),
         quiet_before: Moment::from_nanos(0),
-        kept: None,
+        retained: None,
         is_pushing: false,
         renewal: None,
-        gathered: Version::ZERO,
+        recovered_term: Version::ZERO,
     };
 
     /// Whether the node answers for the slot, by its state.
-    pub(super) fn phase(&self) -> Phase {
+    pub(super) fn phase(&self) -> SlotPhase {
         match self.state.role() {
-            Role::Acting { .. } => Phase::Acts,
-            Role::Released { .. } | Role::Claiming(_) if self.is_mine && self.lingers.is_some() => Phase::Waits,
-            Role::Claiming(claim) if claim.is_polite => Phase::Away,
-            Role::Claiming(claim) if claim.is_late => Phase::Reads,
-            Role::Claiming(_) => Phase::Waits,
-            Role::Lost if self.lingers.is_some() => Phase::Lingers,
-            _ => Phase::Away,
+            SlotRole::Active { .. } => SlotPhase::Active,
+            SlotRole::Released { .. } | SlotRole::Claiming(_) if self.is_mine && self.grace_until.is_some() => {
+                SlotPhase::Claiming
+            }
+            SlotRole::Claiming(claim) if claim.is_polite => SlotPhase::Inactive,
+            SlotRole::Claiming(claim) if claim.is_late => SlotPhase::ReadOnly,
+            SlotRole::Claiming(_) => SlotPhase::Claiming,
+            SlotRole::Lost if self.grace_until.is_some() => SlotPhase::GracePeriod,
+            _ => SlotPhase::Inactive,
         }
     }
 
     /// The window of the handoff by which the node holds the slot.
-    pub(super) fn handoff(&self) -> Option<Window> {
-        self.warms.filter(|window| self.held_term() == Some(window.term))
+    pub(super) fn handoff(&self) -> Option<HandoffWindow> {
+        self.handoff_window.filter(|window| self.held_term() == Some(window.term))
     }
 
     /// Whether entries that no origin has are still arriving.
     pub(super) fn is_pinned(&self, now: Moment) -> bool {
-        self.warms.is_some_and(|window| now < window.pinned_until)
+        self.handoff_window.is_some_and(|window| now < window.pinned_until)
     }
 
     /// The term under which the node got the slot last. A renewal brings no newer values, and does not count.
-    pub(super) fn acquired(&self) -> Version {
+    pub(super) fn acquired_term(&self) -> Version {
         match self.renewal {
-            Some((renewed, acquired)) if renewed == self.state.acted() => acquired,
-            _ => self.state.acted(),
+            Some((renewed, acquired)) if renewed == self.state.last_active_term() => acquired,
+            _ => self.state.last_active_term(),
         }
     }
 
     /// Forgets what says nothing any more of a slot that another has, so that slots that went different ways become alike again.
-    pub(super) fn forget_past(&mut self, now: Moment) {
-        let over = |until: Moment| if until <= now { Moment::default() } else { until };
-        (self.gained, self.is_first, self.vouched) = (Moment::default(), false, None);
-        (self.lent, self.quiet, self.quiet_before) = (over(self.lent), over(self.quiet), over(self.quiet_before));
-        (self.proven, self.renewal) = (over(self.proven), None);
+    pub(super) fn clear_history(&mut self, now: Moment) {
+        let clear_if_past = |until: Moment| if until <= now { Moment::default() } else { until };
+        (self.gained_at, self.is_first, self.proven_release_at) = (Moment::default(), false, None);
+        (self.leased_until, self.quiet_until, self.quiet_before) =
+            (clear_if_past(self.leased_until), clear_if_past(self.quiet_until), clear_if_past(self.quiet_before));
+        (self.proven_until, self.renewal) = (clear_if_past(self.proven_until), None);
     }
 
     /// The term under which the node acts for the slot, or did until its view gave it to another that has not claimed it.
     pub(super) fn held_term(&self) -> Option<Version> {
-        matches!(self.state.role(), Role::Acting { .. } | Role::Lost).then(|| self.state.acted())
+        matches!(self.state.role(), SlotRole::Active { .. } | SlotRole::Lost).then(|| self.state.last_active_term())
     }
 }
 
@@ -164,8 +167,8 @@ impl Entry {
 pub(super) struct PendingClaim {
     /// Who is asked.
     pub(super) from: NodeId,
-    pub(super) ask: Ask,
-    pub(super) gained: Moment,
+    pub(super) request: ClaimRequest,
+    pub(super) gained_at: Moment,
     pub(super) is_first: bool,
     pub(super) is_dirty: bool,
     /// Reads have begun.
@@ -174,104 +177,106 @@ pub(super) struct PendingClaim {
 
 /// The sets that a slot belongs to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Place {
+struct SlotIndexKeys {
     is_held: bool,
     is_lost: bool,
     is_served: bool,
     has_records: bool,
     taken_by: Option<NodeId>,
     claim: Option<PendingClaim>,
-    lingers: Option<Moment>,
-    warms: Option<Moment>,
-    kept: Option<Moment>,
+    grace_until: Option<Moment>,
+    handoff_until: Option<Moment>,
+    retained_until: Option<Moment>,
 }
 
-impl Place {
-    fn of(entry: &Entry) -> Self {
-        let Entry { state, is_mine, shown, gained, is_first, dirty, .. } = *entry;
+impl SlotIndexKeys {
+    fn from_entry(entry: &SlotEntry) -> Self {
+        let SlotEntry { state, is_mine, published: shown, gained_at: gained, is_first, pending_purges: dirty, .. } =
+            *entry;
         let held_term = entry.held_term();
         let taken_by = match state.role() {
-            Role::Released { to } | Role::GaveUp { to: Some(to), .. } if is_mine => Some(*to),
+            SlotRole::Released { to } | SlotRole::GaveUp { to: Some(to), .. } if is_mine => Some(*to),
             _ => None,
         };
-        let is_late = matches!(state.role(), Role::Claiming(claim) if claim.is_late);
-        let pending = |(from, ask)| PendingClaim { from, ask, gained, is_first, is_dirty: dirty > 0, is_late };
+        let is_late = matches!(state.role(), SlotRole::Claiming(claim) if claim.is_late);
+        let pending =
+            |(from, request)| PendingClaim { from, request, gained_at: gained, is_first, is_dirty: dirty > 0, is_late };
         Self {
             is_held: held_term.is_some(),
-            is_lost: matches!(state.role(), Role::Lost),
-            is_served: shown == Phase::Acts,
-            has_records: held_term == Some(entry.gathered),
+            is_lost: matches!(state.role(), SlotRole::Lost),
+            is_served: shown == SlotPhase::Active,
+            has_records: held_term == Some(entry.recovered_term),
             taken_by,
-            claim: state.ask().map(pending),
-            lingers: entry.lingers,
-            warms: entry.warms.map(|window| window.until),
-            kept: entry.kept.map(|(_, until)| until),
+            claim: state.pending_request().map(pending),
+            grace_until: entry.grace_until,
+            handoff_until: entry.handoff_window.map(|window| window.until),
+            retained_until: entry.retained.map(|(_, until)| until),
         }
     }
 }
 
 /// Slots of which the node knows the same.
-struct Alike {
-    entry: Entry,
+struct SlotClass {
+    entry: SlotEntry,
     slots: SlotSet,
 }
 
 /// The slots of one node.
-pub(super) struct Slots {
+pub(super) struct SlotStates {
     /// Each slot is in one of them, and no two that have any have the same entry. An empty one is free to be used anew.
-    alike: Vec<Alike>,
-    /// Where in `alike` each slot is.
+    classes: Vec<SlotClass>,
+    /// Where in `classes` each slot is.
     indices: Box<[u16]>,
-    /// Where in `alike` each entry is.
-    by_entry: HashMap<Entry, u16, RandomState>,
+    /// Where in `classes` each entry is.
+    by_entry: HashMap<SlotEntry, u16, RandomState>,
     free: Vec<u16>,
-    /// Those with a [held term](Entry::held_term).
+    /// Those with a [held term](SlotEntry::held_term).
     pub(super) held: SlotSet,
     /// Those that the node acted for until its view gave them to others, who have not claimed them.
     pub(super) lost: SlotSet,
     /// Those that requests are told the node acts for.
     pub(super) served: SlotSet,
     /// Those that are held and of which it has gathered all records under the present term.
-    pub(super) recorded: SlotSet,
+    pub(super) recovered: SlotSet,
     /// Those of the node's own that others have and that it doesn't claim back yet, by who has them (rule C5).
     pub(super) taken: SlotsBy<NodeId>,
     pub(super) claims: SlotsBy<PendingClaim>,
     /// By when they end.
-    pub(super) lingering: SlotsBy<Moment>,
-    pub(super) warming: SlotsBy<Moment>,
-    pub(super) kept: SlotsBy<Moment>,
+    pub(super) grace_periods: SlotsBy<Moment>,
+    pub(super) handoff_windows: SlotsBy<Moment>,
+    pub(super) retained: SlotsBy<Moment>,
     /// How many entries were looked at.
     #[cfg(test)]
-    pub(super) looks: std::cell::Cell<usize>,
+    pub(super) lookups: std::cell::Cell<usize>,
 }
 
-impl Default for Slots {
+impl Default for SlotStates {
     fn default() -> Self {
         Self {
-            alike: vec![Alike { entry: Entry::NEW, slots: Slot::all().collect() }],
+            classes: vec![SlotClass { entry: SlotEntry::NEW, slots: Slot::all().collect() }],
             indices: vec![0; usize::from(SLOT_COUNT)].into(),
-            by_entry: [(Entry::NEW, 0)].into_iter().collect(),
+            by_entry: [(SlotEntry::NEW, 0)].into_iter().collect(),
             free: Vec::new(),
             held: SlotSet::default(),
             lost: SlotSet::default(),
             served: SlotSet::default(),
-            recorded: SlotSet::default(),
+            recovered: SlotSet::default(),
             taken: SlotsBy::default(),
             claims: SlotsBy::default(),
-            lingering: SlotsBy::default(),
-            warming: SlotsBy::default(),
-            kept: SlotsBy::default(),
+            grace_periods: SlotsBy::default(),
+            handoff_windows: SlotsBy::default(),
+            retained: SlotsBy::default(),
             #[cfg(test)]
-            looks: std::cell::Cell::default(),
+            lookups: std::cell::Cell::default(),
         }
     }
 }
 
-impl Slots {
-    pub(super) fn get(&self, slot: Slot) -> &Entry {
+impl SlotStates {
+    pub(super) fn get(&self, slot: Slot) -> &SlotEntry {
         #[cfg(test)]
-        self.looks.set(self.looks.get() + 1);
-        &self.alike[self.index(slot)].entry
+        self.lookups.set(self.lookups.get() + 1);
+        &self.classes[self.index(slot)].entry
     }
 
     fn index(&self, slot: Slot) -> usize {
@@ -279,73 +284,73 @@ impl Slots {
     }
 
     /// Takes slots of which the same is known out of these. `None`: there are none left.
-    fn take_alike(&self, left: &mut SlotSet) -> Option<(&Alike, SlotSet)> {
-        let alike = &self.alike[self.index(left.first()?)];
+    fn take_class(&self, remaining: &mut SlotSet) -> Option<(&SlotClass, SlotSet)> {
+        let class = &self.classes[self.index(remaining.first()?)];
         #[cfg(test)]
-        self.looks.set(self.looks.get() + 1);
-        let slots = alike.slots.intersection(left);
-        *left = left.difference(&slots);
-        Some((alike, slots))
+        self.lookups.set(self.lookups.get() + 1);
+        let slots = class.slots.intersection(remaining);
+        *remaining = remaining.difference(&slots);
+        Some((class, slots))
     }
 
     /// What is known of these slots, and of which of them.
-    pub(super) fn of(&self, slots: &SlotSet) -> impl Iterator<Item = (&Entry, SlotSet)> {
-        let mut left = slots.clone();
-        std::iter::from_fn(move || self.take_alike(&mut left).map(|(alike, slots)| (&alike.entry, slots)))
+    pub(super) fn entries(&self, slots: &SlotSet) -> impl Iterator<Item = (&SlotEntry, SlotSet)> {
+        let mut remaining = slots.clone();
+        std::iter::from_fn(move || self.take_class(&mut remaining).map(|(class, slots)| (&class.entry, slots)))
     }
 
     /// Changes what is known of some slots, and sees to the sets. `change` is called once for those of which the same was known.
-    pub(super) fn change_all(&mut self, slots: &SlotSet, mut change: impl FnMut(&SlotSet, &mut Entry)) {
-        let mut left = slots.clone();
-        while let Some((alike, slots)) = self.take_alike(&mut left) {
-            let before = alike.entry;
+    pub(super) fn change_all(&mut self, slots: &SlotSet, mut change: impl FnMut(&SlotSet, &mut SlotEntry)) {
+        let mut remaining = slots.clone();
+        while let Some((class, slots)) = self.take_class(&mut remaining) {
+            let before = class.entry;
             let mut after = before;
             change(&slots, &mut after);
             if after != before {
-                self.shift(&slots, &Place::of(&before), &Place::of(&after));
-                self.put(slots, &before, after);
+                self.update_indexes(&slots, &SlotIndexKeys::from_entry(&before), &SlotIndexKeys::from_entry(&after));
+                self.reassign(slots, &before, after);
             }
         }
     }
 
     /// From now on this is known of these slots, and not any more what was known of them and maybe others.
-    fn put(&mut self, slots: SlotSet, before: &Entry, entry: Entry) {
+    fn reassign(&mut self, slots: SlotSet, before: &SlotEntry, entry: SlotEntry) {
         let Some(from) = slots.first().map(|slot| self.index(slot)) else { return };
-        let is_all = self.alike[from].slots.len() == slots.len();
-        if is_all {
+        let is_whole_class = self.classes[from].slots.len() == slots.len();
+        if is_whole_class {
             self.by_entry.remove(before);
         }
         let to = match self.by_entry.get(&entry) {
             Some(to) => *to,
-            None if is_all => {
+            None if is_whole_class => {
                 self.by_entry.insert(entry, from as u16);
-                self.alike[from].entry = entry;
+                self.classes[from].entry = entry;
                 return;
             }
             None => {
                 // There are no more of them than slots.
-                let to = self.free.pop().unwrap_or(self.alike.len() as u16);
+                let to = self.free.pop().unwrap_or(self.classes.len() as u16);
                 self.by_entry.insert(entry, to);
                 to
             }
         };
-        self.alike[from].slots = self.alike[from].slots.difference(&slots);
-        if is_all {
+        self.classes[from].slots = self.classes[from].slots.difference(&slots);
+        if is_whole_class {
             self.free.push(from as u16);
         }
         slots.iter().for_each(|slot| self.indices[usize::from(slot.number())] = to);
-        match self.alike.get_mut(usize::from(to)) {
-            Some(alike) => *alike = Alike { entry, slots: alike.slots.union(&slots) },
-            None => self.alike.push(Alike { entry, slots }),
+        match self.classes.get_mut(usize::from(to)) {
+            Some(class) => *class = SlotClass { entry, slots: class.slots.union(&slots) },
+            None => self.classes.push(SlotClass { entry, slots }),
         }
     }
 
-    fn shift(&mut self, slots: &SlotSet, before: &Place, after: &Place) {
+    fn update_indexes(&mut self, slots: &SlotSet, before: &SlotIndexKeys, after: &SlotIndexKeys) {
         for (set, before, after) in [
             (&mut self.held, before.is_held, after.is_held),
             (&mut self.lost, before.is_lost, after.is_lost),
             (&mut self.served, before.is_served, after.is_served),
-            (&mut self.recorded, before.has_records, after.has_records),
+            (&mut self.recovered, before.has_records, after.has_records),
         ] {
             match (before, after) {
                 (false, true) => *set = set.union(slots),
@@ -353,16 +358,20 @@ impl Slots {
                 _ => {}
             }
         }
-        self.taken.shift(slots, before.taken_by, after.taken_by);
-        self.claims.shift(slots, before.claim, after.claim);
-        self.lingering.shift(slots, before.lingers, after.lingers);
-        self.warming.shift(slots, before.warms, after.warms);
-        self.kept.shift(slots, before.kept, after.kept);
+        self.taken.move_slots(slots, before.taken_by, after.taken_by);
+        self.claims.move_slots(slots, before.claim, after.claim);
+        self.grace_periods.move_slots(slots, before.grace_until, after.grace_until);
+        self.handoff_windows.move_slots(slots, before.handoff_until, after.handoff_until);
+        self.retained.move_slots(slots, before.retained_until, after.retained_until);
     }
 
     /// When the next of the windows ends.
-    pub(super) fn next_end(&self) -> Option<Moment> {
-        [&self.lingering, &self.warming, &self.kept].into_iter().filter_map(SlotsBy::first).min().copied()
+    pub(super) fn next_deadline(&self) -> Option<Moment> {
+        [&self.grace_periods, &self.handoff_windows, &self.retained]
+            .into_iter()
+            .filter_map(SlotsBy::first)
+            .min()
+            .copied()
     }
 }
 
@@ -370,36 +379,38 @@ impl Slots {
 mod tests {
     use super::*;
 
-    fn some(random: &mut fastrand::Rng) -> SlotSet {
+    fn random_slots(random: &mut fastrand::Rng) -> SlotSet {
         let (every, from) = (random.usize(1..2_000), random.usize(..16_000));
         Slot::all().skip(from).step_by(every).collect()
     }
 
     /// Beside a table that has an entry for each slot.
     #[test]
-    fn each_slot_has_the_entry_that_it_was_given_last() {
+    fn random_updates_match_a_naive_model() {
         let mut random = fastrand::Rng::with_seed(7);
-        let (mut slots, mut plain) = (Slots::default(), vec![Entry::NEW; usize::from(SLOT_COUNT)]);
+        let (mut slots, mut model) = (SlotStates::default(), vec![SlotEntry::NEW; usize::from(SLOT_COUNT)]);
         for _ in 0..300 {
-            let (changed, until) = (some(&mut random), Moment::from_nanos(random.u64(..5)));
-            let is_shown = random.bool();
-            let change = |entry: &mut Entry| {
-                entry.kept = (until != Moment::default()).then_some((Version::ZERO, until));
-                entry.shown = if is_shown { Phase::Acts } else { entry.shown };
-                entry.lent = entry.lent.max(until);
+            let (changed, until) = (random_slots(&mut random), Moment::from_nanos(random.u64(..5)));
+            let is_published = random.bool();
+            let change = |entry: &mut SlotEntry| {
+                entry.retained = (until != Moment::default()).then_some((Version::ZERO, until));
+                entry.published = if is_published { SlotPhase::Active } else { entry.published };
+                entry.leased_until = entry.leased_until.max(until);
             };
             slots.change_all(&changed, |_, entry| change(entry));
-            changed.iter().for_each(|slot| change(&mut plain[usize::from(slot.number())]));
+            changed.iter().for_each(|slot| change(&mut model[usize::from(slot.number())]));
         }
-        let entry = |slot: &Slot| &plain[usize::from(slot.number())];
+        let entry = |slot: &Slot| &model[usize::from(slot.number())];
         assert!(Slot::all().all(|slot| slots.get(slot) == entry(&slot)));
-        let served: SlotSet = Slot::all().filter(|slot| entry(slot).shown == Phase::Acts).collect();
+        let served: SlotSet = Slot::all().filter(|slot| entry(slot).published == SlotPhase::Active).collect();
         assert!(slots.served == served && !served.is_empty());
-        for (until, kept) in slots.kept.iter() {
-            assert!(*kept == Slot::all().filter(|slot| entry(slot).kept == Some((Version::ZERO, *until))).collect());
+        for (until, kept) in slots.retained.iter() {
+            assert!(
+                *kept == Slot::all().filter(|slot| entry(slot).retained == Some((Version::ZERO, *until))).collect()
+            );
         }
-        let in_use = slots.alike.len() - slots.free.len();
+        let in_use = slots.classes.len() - slots.free.len();
         assert!(in_use == slots.by_entry.len() && in_use < 100, "{in_use}");
-        assert_eq!(slots.alike.iter().map(|alike| alike.slots.len()).sum::<usize>(), usize::from(SLOT_COUNT));
+        assert_eq!(slots.classes.iter().map(|class| class.slots.len()).sum::<usize>(), usize::from(SLOT_COUNT));
     }
 }

@@ -14,16 +14,16 @@ use tokio::time::Instant;
 use super::Flight;
 use crate::Key;
 
-/// The one who does a flight's work. Dropped without [`land`](Self::land), it leaves its waiters with
+/// The one who does a flight's work. Dropped without [`complete`](Self::complete), it leaves its waiters with
 /// [`WaitError::LeaderLost`](super::WaitError::LeaderLost).
 pub struct Leader<T: Clone> {
     flight: Arc<Flight<T>>,
-    has_landed: bool,
+    is_complete: bool,
 }
 
 impl<T: Clone> Leader<T> {
     pub(super) fn new(flight: Arc<Flight<T>>) -> Self {
-        Self { flight, has_landed: false }
+        Self { flight, is_complete: false }
     }
 
     /// The key that the flight is of.
@@ -40,19 +40,19 @@ impl<T: Clone> Leader<T> {
 
     /// Waits until the flight may begin: fewer than [`UNDER_WAY_MAX`](super::UNDER_WAY_MAX) others of its key are under way.
     pub async fn cleared(&self) {
-        self.until(&self.flight.is_cleared).await;
+        self.wait_for_flag(&self.flight.is_cleared).await;
     }
 
     /// Waits until nobody waits for the result any more.
     pub async fn abandoned(&self) {
-        self.until(&self.flight.is_abandoned).await;
+        self.wait_for_flag(&self.flight.is_abandoned).await;
     }
 
     /// Only the leader's own task may wait.
-    async fn until(&self, it_is: &AtomicBool) {
+    async fn wait_for_flag(&self, flag: &AtomicBool) {
         std::future::poll_fn(|cx| {
             self.flight.leader.register(cx.waker());
-            if it_is.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
+            if flag.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
@@ -69,14 +69,14 @@ impl<T: Clone> Leader<T> {
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let flight = &self.flight;
-        flight.state(&mut flight.keys()).and_then(|state| state.deadline(flight.id))
+        flight.state(&mut flight.lock_shard()).and_then(|state| state.deadline(flight.id))
     }
 
     /// Goes on though everybody may leave: others can still join, and what it brings is kept. False if everybody has left already.
     #[must_use]
-    pub fn stay(&self) -> bool {
+    pub fn keep_alive(&self) -> bool {
         let flight = &self.flight;
-        flight.state(&mut flight.keys()).is_some_and(|state| state.stay(flight.id))
+        flight.state(&mut flight.lock_shard()).is_some_and(|state| state.keep_alive(flight.id))
     }
 
     /// Seals the flight.
@@ -91,25 +91,25 @@ impl<T: Clone> Leader<T> {
     }
 
     /// Ends the flight. `install` makes the result and is told whether it may be kept: whether the flight is still
-    /// attached. Nothing can [overtake](super::Flights::overtake) the key between that and the end of `install`.
-    pub fn land(mut self, install: impl FnOnce(bool) -> T) {
+    /// attached. Nothing can [overtake](super::Flights::try_write) the key between that and the end of `install`.
+    pub fn complete(mut self, install: impl FnOnce(bool) -> T) {
         // If `install` panics, the leader is dropped before it has landed.
-        self.flight.land(install);
-        self.has_landed = true;
+        self.flight.complete(install);
+        self.is_complete = true;
     }
 
     /// Ends the flight with a result that is only for its waiters: nothing is installed.
     #[inline]
     pub(crate) fn deliver(mut self, result: T) {
-        self.has_landed = true;
-        self.flight.finish(self.flight.keys(), Some(result));
+        self.is_complete = true;
+        self.flight.finish(self.flight.lock_shard(), Some(result));
     }
 }
 
 impl<T: Clone> Drop for Leader<T> {
     fn drop(&mut self) {
-        if !self.has_landed {
-            self.flight.finish(self.flight.keys(), None);
+        if !self.is_complete {
+            self.flight.finish(self.flight.lock_shard(), None);
         }
     }
 }
@@ -124,7 +124,7 @@ pub enum Sealed {
 }
 
 fn seal<T>(flight: &Flight<T>) -> Sealed {
-    match flight.state(&mut flight.keys()).and_then(|state| state.seal(flight.id)) {
+    match flight.state(&mut flight.lock_shard()).and_then(|state| state.seal(flight.id)) {
         Some(deadline) => Sealed::Until(deadline),
         None => Sealed::Abandoned,
     }

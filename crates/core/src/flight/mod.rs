@@ -1,13 +1,13 @@
 //! Flights: however many callers miss a key at the same moment, one of them does the work and all get its result.
 //!
-//! The first caller to [`board`](Flights::board) a key becomes its *leader*, later ones join. The leader's work runs in a
+//! The first caller to [`join`](Flights::join) a key becomes its *leader*, later ones join. The leader's work runs in a
 //! task of its own, so that a caller who gives up, or panics, takes nobody along. A flight lives while any of its waiters
 //! lives; when the last one leaves, the leader is told and its work is dropped.
 //!
 //! Two things end the right to join before the result is there. A flight is *sealed* when it has asked its question
 //! elsewhere: whoever comes later must ask again, or it could get the answer to a question that was put before a write
 //! it knows of. A flight is *detached* when its key was written, invalidated or given away: its waiters still get
-//! what it brings, but it may not be installed anywhere. [`Leader::land`] tells, in one step with the end of the flight,
+//! what it brings, but it may not be installed anywhere. [`Leader::complete`] tells, in one step with the end of the flight,
 //! whether it may.
 //!
 //! Who writes a key has a place in its queue of writers, a [`Writer`]. While there is any, the key is guarded: nothing that is
@@ -41,7 +41,7 @@ mod leader;
 mod rows;
 mod shard;
 mod waiter;
-mod waiting;
+mod waker_list;
 mod writer;
 
 use std::{
@@ -59,14 +59,14 @@ use futures_util::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::oneshot, time::Instant};
 
-use alarm::{Alarm, Due, Watched};
-use key_state::{Era, FlightId, KeyState};
+use alarm::{Alarm, AlarmTarget, ShardDeadline};
+use key_state::{FlightId, KeyState, SealEpoch};
 pub use key_state::{UNDER_WAY_MAX, WRITERS_MAX};
 pub use leader::{Leader, Sealed, Sealer};
-use rows::{RowNumber, Rows};
-use shard::{Keys, Shard};
+use rows::{KeyRows, RowIndex};
+use shard::{FlightShard, FlightShardState};
 pub use waiter::Waiter;
-use waiting::WaitingList;
+use waker_list::WakerList;
 pub use writer::Writer;
 
 use crate::Key;
@@ -81,26 +81,26 @@ const SHARD_COUNT: usize = 64;
 /// The most flights of a shard. Keys are spread by chance, so that some shards have more of [`FLIGHTS_MAX`] than others.
 const SHARD_FLIGHTS_MAX: usize = FLIGHTS_MAX / SHARD_COUNT * 5 / 4;
 
-type State<T> = KeyState<Arc<Flight<T>>, oneshot::Sender<()>>;
+type RowState<T> = KeyState<Arc<Flight<T>>, oneshot::Sender<()>>;
 
 /// A table of flights. Cheap to clone.
-pub struct Flights<T>(Arc<Table<T>>);
+pub struct Flights<T>(Arc<FlightTable<T>>);
 
-struct Table<T> {
-    shards: Box<[Shard<T>]>,
+struct FlightTable<T> {
+    shards: Box<[FlightShard<T>]>,
     hasher: RandomState,
-    era: AtomicU64,
+    seal_epoch: AtomicU64,
     alarm: Arc<Alarm>,
 }
 
 /// What those who are in a flight share.
 struct Flight<T> {
-    table: Arc<Table<T>>,
+    table: Arc<FlightTable<T>>,
     key: Key,
     hash: u64,
-    row: RowNumber,
+    row: RowIndex,
     id: FlightId,
-    end: Mutex<End<T>>,
+    completion: Mutex<FlightCompletion<T>>,
     is_cleared: AtomicBool,
     is_abandoned: AtomicBool,
     /// Woken when either becomes true.
@@ -108,10 +108,10 @@ struct Flight<T> {
 }
 
 /// A flight's end, and who is to hear of it.
-struct End<T> {
+struct FlightCompletion<T> {
     /// `Some(None)`: the leader went without a result.
     result: Option<Option<T>>,
-    waiting: WaitingList,
+    wakers: WakerList,
 }
 
 /// What a caller becomes.
@@ -135,7 +135,7 @@ struct End<T> {
 /// # Ok(())
 /// # }
 /// ```
-pub enum Boarding<T: Clone> {
+pub enum JoinOutcome<T: Clone> {
     /// One of those who wait.
     Joined(Waiter<T>),
     /// The one who does the work, and waits like the others.
@@ -174,10 +174,10 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
     /// An empty table.
     #[must_use]
     pub fn new() -> Self {
-        Self(Arc::new(Table {
-            shards: std::iter::repeat_with(Shard::new).take(SHARD_COUNT).collect(),
+        Self(Arc::new(FlightTable {
+            shards: std::iter::repeat_with(FlightShard::new).take(SHARD_COUNT).collect(),
             hasher: RandomState::default(),
-            era: AtomicU64::new(0),
+            seal_epoch: AtomicU64::new(0),
             alarm: Alarm::new(),
         }))
     }
@@ -185,7 +185,7 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
     /// How many flights are under way or queued.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.shards.iter().map(|shard| shard.look().flights).sum()
+        self.0.shards.iter().map(|shard| shard.lock_for_reading().flight_count).sum()
     }
 
     /// Whether no flight is under way.
@@ -196,18 +196,18 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
 
     /// Joins the key's open flight, or becomes the leader of a new one. Waits until `deadline` at most.
     #[inline]
-    pub fn board(&self, key: &Key, deadline: Instant) -> Boarding<T> {
+    pub fn join(&self, key: &Key, deadline: Instant) -> JoinOutcome<T> {
         let hash = self.0.hash(key);
-        let mut keys = self.0.keys(hash);
-        let Keys { rows, next_id, flights, .. } = &mut *keys;
+        let mut locked = self.0.lock_shard(hash);
+        let FlightShardState { rows, next_id, flight_count: flights, .. } = &mut *locked;
         let (row, state) = match rows.find(hash, key) {
             Some(found) => found,
-            None if *flights >= SHARD_FLIGHTS_MAX => return Boarding::Full,
+            None if *flights >= SHARD_FLIGHTS_MAX => return JoinOutcome::Full,
             None => rows.add(hash, key, |key| self.0.hash(key)),
         };
-        let era = self.0.era();
-        if let Some(flight) = state.join(deadline, era) {
-            return Boarding::Joined(Waiter::new(flight, deadline));
+        let epoch = self.0.seal_epoch();
+        if let Some(flight) = state.join(deadline, epoch) {
+            return JoinOutcome::Joined(Waiter::new(flight, deadline));
         }
         let is_cleared = state.has_room();
         let id = FlightId(*next_id);
@@ -219,28 +219,28 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
             hash,
             row,
             id,
-            end: Mutex::new(End { result: None, waiting: WaitingList::default() }),
+            completion: Mutex::new(FlightCompletion { result: None, wakers: WakerList::default() }),
             is_cleared: AtomicBool::new(is_cleared),
             is_abandoned: AtomicBool::new(false),
             leader: AtomicWaker::new(),
         });
-        state.lead(id, deadline, flight.clone(), era);
-        drop(keys);
-        Boarding::Leads(Leader::new(flight.clone()), Waiter::new(flight, deadline))
+        state.lead(id, deadline, flight.clone(), epoch);
+        drop(locked);
+        JoinOutcome::Leads(Leader::new(flight.clone()), Waiter::new(flight, deadline))
     }
 
-    /// Detaches what is under way for `key`, runs `overtake`, and lets no flight of the key land or begin meanwhile: a write that
+    /// Detaches what is under way for `key`, runs `write`, and lets no flight of the key land or begin meanwhile: a write that
     /// takes one step. `None`, and nothing was done, while somebody else writes it: who wants to has to [queue](Self::write).
-    pub fn overtake<R>(&self, key: &Key, overtake: impl FnOnce() -> R) -> Option<R> {
+    pub fn try_write<R>(&self, key: &Key, write: impl FnOnce() -> R) -> Option<R> {
         let hash = self.0.hash(key);
-        let mut keys = self.0.keys(hash);
-        if let Some((_, state)) = keys.rows.find(hash, key) {
+        let mut locked = self.0.lock_shard(hash);
+        if let Some((_, state)) = locked.rows.find(hash, key) {
             if state.is_guarded() {
                 return None;
             }
             state.detach();
         }
-        Some(self.0.shard(hash).work(&mut keys, hash, overtake))
+        Some(self.0.shard(hash).with_key_busy(&mut locked, hash, write))
     }
 
     /// Comes to write `key`: detaches what is under way, and lets nothing begin or be installed until it has ended. `None`: too
@@ -248,17 +248,17 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
     #[must_use]
     pub fn write(&self, key: &Key) -> Option<Writer<T>> {
         let hash = self.0.hash(key);
-        let mut keys = self.0.keys(hash);
-        let Keys { rows, next_id, .. } = &mut *keys;
+        let mut locked = self.0.lock_shard(hash);
+        let FlightShardState { rows, next_id, .. } = &mut *locked;
         let (row, state) = match rows.find(hash, key) {
             Some(found) => found,
             None => rows.add(hash, key, |key| self.0.hash(key)),
         };
         let id = FlightId(*next_id);
         *next_id += 1;
-        let (tell, told) = oneshot::channel();
-        let has_turn = state.queue(id, tell)?;
-        let turn = if has_turn { None } else { Some(told) };
+        let (turn_tx, turn_rx) = oneshot::channel();
+        let is_first = state.enqueue_writer(id, turn_tx)?;
+        let turn = if is_first { None } else { Some(turn_rx) };
         Some(Writer { table: self.0.clone(), row, hash, id, turn })
     }
 
@@ -266,54 +266,54 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
     /// does. Other keys may wait for the work: it must be short.
     pub fn unless_guarded<R>(&self, key: &Key, work: impl FnOnce() -> R) -> Option<R> {
         let hash = self.0.hash(key);
-        let mut keys = self.0.keys(hash);
-        let is_guarded = keys.rows.find(hash, key).is_some_and(|(_, state)| state.holds_up());
+        let mut locked = self.0.lock_shard(hash);
+        let is_guarded = locked.rows.find(hash, key).is_some_and(|(_, state)| state.is_blocked());
         (!is_guarded).then(work)
     }
 
-    /// Runs `work` while no flight of `key` lands or begins and nothing [overtakes](Self::overtake) it.
-    pub fn hold<R>(&self, key: &Key, work: impl FnOnce() -> R) -> R {
+    /// Runs `work` while no flight of `key` lands or begins and nothing [overtakes](Self::try_write) it.
+    pub fn with_key_locked<R>(&self, key: &Key, work: impl FnOnce() -> R) -> R {
         let hash = self.0.hash(key);
-        self.0.shard(hash).work(&mut self.0.keys(hash), hash, work)
+        self.0.shard(hash).with_key_busy(&mut self.0.lock_shard(hash), hash, work)
     }
 
     /// Tells states of a key apart that may go on differently, and how many flights of it work that may be installed.
     #[cfg(test)]
-    pub(crate) fn sketch(&self, key: &Key) -> (String, usize) {
+    pub(crate) fn state_key(&self, key: &Key) -> (String, usize) {
         let hash = self.0.hash(key);
-        let mut keys = self.0.keys(hash);
-        let state = keys.rows.find(hash, key).map(|(_, state)| state);
-        state.map_or_else(Default::default, |state| (state.sketch(), state.attached_under_way()))
+        let mut locked = self.0.lock_shard(hash);
+        let state = locked.rows.find(hash, key).map(|(_, state)| state);
+        state.map_or_else(Default::default, |state| (state.state_key(), state.attached_running_count()))
     }
 
-    /// The keys of those that `chosen` picks whose writers do what [can't be undone](Writer::goes_out).
-    pub fn written_outside(&self, chosen: impl Fn(&Key) -> bool) -> Vec<Key> {
+    /// The keys of those that `filter` picks whose writers do what [can't be undone](Writer::begin_commit).
+    pub fn committing_keys(&self, filter: impl Fn(&Key) -> bool) -> Vec<Key> {
         let mut written = Vec::new();
         for shard in &self.0.shards {
-            let keys = shard.lock_all();
-            let outside = keys.rows.iter().filter(|row| row.state.is_outside() && chosen(&row.key));
-            written.extend(outside.map(|row| row.key.clone()));
+            let locked = shard.lock_all();
+            let committing = locked.rows.iter().filter(|row| row.state.is_committing() && filter(&row.key));
+            written.extend(committing.map(|row| row.key.clone()));
         }
         written
     }
 
-    /// Whether a writer of `key` does what [can't be undone](Writer::goes_out).
+    /// Whether a writer of `key` does what [can't be undone](Writer::begin_commit).
     #[must_use]
-    pub fn is_written_outside(&self, key: &Key) -> bool {
+    pub fn is_committing(&self, key: &Key) -> bool {
         let hash = self.0.hash(key);
-        self.0.keys(hash).rows.find(hash, key).is_some_and(|(_, state)| state.is_outside())
+        self.0.lock_shard(hash).rows.find(hash, key).is_some_and(|(_, state)| state.is_committing())
     }
 
     /// Seals all flights that are under way: a caller that comes from here on gets nothing that was asked for before. In one step, whatever
     /// their number.
     pub fn seal_all(&self) {
-        self.0.era.fetch_add(1, Ordering::Release);
+        self.0.seal_epoch.fetch_add(1, Ordering::Release);
     }
 
-    /// Detaches the flights of every key that `chosen` picks.
-    pub fn detach_all(&self, chosen: impl Fn(&Key) -> bool) {
+    /// Detaches the flights of every key that `filter` picks.
+    pub fn detach_all(&self, filter: impl Fn(&Key) -> bool) {
         for shard in &self.0.shards {
-            for row in shard.lock_all().rows.iter_mut().filter(|row| chosen(&row.key)) {
+            for row in shard.lock_all().rows.iter_mut().filter(|row| filter(&row.key)) {
                 row.state.detach();
             }
         }
@@ -329,10 +329,10 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         F: FnOnce() -> W,
         W: Future<Output = T> + Send + 'static,
     {
-        let waiter = match self.board(key, deadline) {
-            Boarding::Joined(waiter) => waiter,
-            Boarding::Full => return Err(WaitError::Full),
-            Boarding::Leads(leader, waiter) => {
+        let waiter = match self.join(key, deadline) {
+            JoinOutcome::Joined(waiter) => waiter,
+            JoinOutcome::Full => return Err(WaitError::Full),
+            JoinOutcome::Leads(leader, waiter) => {
                 let work = work();
                 tokio::spawn(async move {
                     if let Some(result) = leader.unless_abandoned(work).await {
@@ -346,34 +346,34 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
     }
 }
 
-impl<T> Table<T> {
+impl<T> FlightTable<T> {
     fn hash(&self, key: &Key) -> u64 {
         self.hasher.hash_one(key.as_bytes())
     }
 
-    fn era(&self) -> Era {
-        Era(self.era.load(Ordering::Acquire))
+    fn seal_epoch(&self) -> SealEpoch {
+        SealEpoch(self.seal_epoch.load(Ordering::Acquire))
     }
 
-    fn shard(&self, hash: u64) -> &Shard<T> {
+    fn shard(&self, hash: u64) -> &FlightShard<T> {
         // The table takes the top bits and the lowest ones for itself.
         &self.shards[(hash >> 32) as usize % SHARD_COUNT]
     }
 
-    /// What there is of a key's shard, once nobody [works](Shard::work) on the key.
-    fn keys(&self, hash: u64) -> MutexGuard<'_, Keys<T>> {
+    /// What there is of a key's shard, once nobody [works](FlightShard::with_key_busy) on the key.
+    fn lock_shard(&self, hash: u64) -> MutexGuard<'_, FlightShardState<T>> {
         self.shard(hash).lock(hash)
     }
 }
 
-impl<T> Shard<T> {
-    /// Adds those whose deadline is not after `now` to `late`; returns the earliest deadline of the others.
-    fn find_late(&self, now: Instant, late: &mut Vec<Waker>) -> Option<Instant> {
+impl<T> FlightShard<T> {
+    /// Adds those whose deadline is not after `now` to `expired`; returns the earliest deadline of the others.
+    fn collect_expired(&self, now: Instant, expired: &mut Vec<Waker>) -> Option<Instant> {
         let mut next = None::<Instant>;
-        for flight in self.look().rows.iter().flat_map(|row| row.state.flights()) {
-            for (deadline, waker) in flight.end.lock().waiting.iter() {
+        for flight in self.lock_for_reading().rows.iter().flat_map(|row| row.state.flights()) {
+            for (deadline, waker) in flight.completion.lock().wakers.iter() {
                 if deadline <= now {
-                    late.push(waker.clone());
+                    expired.push(waker.clone());
                 } else {
                     next = Some(next.map_or(deadline, |next| next.min(deadline)));
                 }
@@ -383,74 +383,74 @@ impl<T> Shard<T> {
     }
 }
 
-impl<T: Send + Sync + 'static> Watched for Table<T> {
+impl<T: Send + Sync + 'static> AlarmTarget for FlightTable<T> {
     fn alarm(&self) -> &Arc<Alarm> {
         &self.alarm
     }
 
-    fn wake_late(&self, now: Instant) -> Option<Instant> {
-        let (mut late, mut next) = (Vec::new(), None::<Instant>);
+    fn wake_expired(&self, now: Instant) -> Option<Instant> {
+        let (mut expired, mut next) = (Vec::new(), None::<Instant>);
         for shard in &self.shards {
             // Only where a deadline has passed: most shards have none.
-            let due = self.alarm.look(&shard.due, now, || shard.find_late(now, &mut late));
+            let due = self.alarm.scan_if_due(&shard.due, now, || shard.collect_expired(now, &mut expired));
             next = next.into_iter().chain(due).min();
         }
-        late.into_iter().for_each(Waker::wake);
+        expired.into_iter().for_each(Waker::wake);
         next
     }
 
     fn wake_all(&self) {
-        let mut waiting = Vec::new();
+        let mut wakers = Vec::new();
         for shard in &self.shards {
-            shard.due.take_back();
-            for flight in shard.look().rows.iter().flat_map(|row| row.state.flights()) {
-                waiting.extend(flight.end.lock().waiting.iter().map(|(_, waker)| waker.clone()));
+            shard.due.clear();
+            for flight in shard.lock_for_reading().rows.iter().flat_map(|row| row.state.flights()) {
+                wakers.extend(flight.completion.lock().wakers.iter().map(|(_, waker)| waker.clone()));
             }
         }
-        waiting.into_iter().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
     }
 }
 
 impl<T> Flight<T> {
-    fn keys(&self) -> MutexGuard<'_, Keys<T>> {
-        self.table.keys(self.hash)
+    fn lock_shard(&self) -> MutexGuard<'_, FlightShardState<T>> {
+        self.table.lock_shard(self.hash)
     }
 
     /// What the table knows of the key.
-    fn state<'a>(&self, keys: &'a mut Keys<T>) -> Option<&'a mut State<T>> {
-        keys.rows.at(self.row)
+    fn state<'a>(&self, locked: &'a mut FlightShardState<T>) -> Option<&'a mut RowState<T>> {
+        locked.rows.get_mut(self.row)
     }
 
     /// Ends the flight. `install` makes the result and is told whether the flight is attached.
-    fn land(&self, install: impl FnOnce(bool) -> T) {
-        let mut keys = self.keys();
-        let Some(is_attached) = self.state(&mut keys).map(|state| state.is_attached(self.id)) else { return };
-        let result = self.table.shard(self.hash).work(&mut keys, self.hash, || install(is_attached));
-        self.finish(keys, Some(result));
+    fn complete(&self, install: impl FnOnce(bool) -> T) {
+        let mut locked = self.lock_shard();
+        let Some(is_attached) = self.state(&mut locked).map(|state| state.is_attached(self.id)) else { return };
+        let result = self.table.shard(self.hash).with_key_busy(&mut locked, self.hash, || install(is_attached));
+        self.finish(locked, Some(result));
     }
 
     /// Takes the flight out of the table and wakes its waiters. `None`: the leader went without a result.
     #[inline]
-    fn finish(&self, mut keys: MutexGuard<'_, Keys<T>>, result: Option<T>) {
-        let brought = result.is_some();
-        let Keys { rows, flights, .. } = &mut *keys;
-        let Some(state) = rows.at(self.row) else { return };
+    fn finish(&self, mut locked: MutexGuard<'_, FlightShardState<T>>, result: Option<T>) {
+        let has_result = result.is_some();
+        let FlightShardState { rows, flight_count: flights, .. } = &mut *locked;
+        let Some(state) = rows.get_mut(self.row) else { return };
         // The result is set before the flight leaves the table, so that who finds none there finds it in the store.
-        let waiting = {
-            let mut end = self.end.lock();
-            end.result = Some(result);
-            std::mem::take(&mut end.waiting)
+        let wakers = {
+            let mut completion = self.completion.lock();
+            completion.result = Some(result);
+            std::mem::take(&mut completion.wakers)
         };
         *flights -= 1;
-        if let Some(next) = state.end(self.id, brought, self.table.era()) {
+        if let Some(next) = state.finish(self.id, has_result, self.table.seal_epoch()) {
             next.is_cleared.store(true, Ordering::Release);
             next.leader.wake();
         }
         if state.is_empty() {
             rows.remove(self.hash, self.row);
         }
-        drop(keys);
-        waiting.wake();
+        drop(locked);
+        wakers.wake_all();
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`Rows`]: the keys of a shard that have flights or writers.
+//! [`KeyRows`]: the keys of a shard that have flights or writers.
 //!
 //! A row lives for about one round trip, and a hash table would spread the rows over all of its memory. Here the table holds only
 //! their numbers: a new row takes the place that was vacated last, which is still in the processor's cache, and a flight finds
@@ -7,62 +7,62 @@
 use hashbrown::HashTable;
 use slab::Slab;
 
-use super::State;
+use super::RowState;
 use crate::Key;
 
 /// Where a row is. Another key may get the number once the row is removed; its flights and writers have other ids.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct RowNumber(u32);
+pub(super) struct RowIndex(u32);
 
-pub(super) struct Row<T> {
+pub(super) struct KeyRow<T> {
     pub(super) key: Key,
-    pub(super) state: State<T>,
+    pub(super) state: RowState<T>,
 }
 
-pub(super) struct Rows<T> {
-    numbers: HashTable<RowNumber>,
-    rows: Slab<Row<T>>,
+pub(super) struct KeyRows<T> {
+    indices: HashTable<RowIndex>,
+    rows: Slab<KeyRow<T>>,
 }
 
-impl<T> Rows<T> {
+impl<T> KeyRows<T> {
     pub(super) fn new() -> Self {
-        Self { numbers: HashTable::new(), rows: Slab::new() }
+        Self { indices: HashTable::new(), rows: Slab::new() }
     }
 
     #[inline]
-    pub(super) fn find(&mut self, hash: u64, key: &Key) -> Option<(RowNumber, &mut State<T>)> {
-        let number = *self.numbers.find(hash, |number| self.rows[number.0 as usize].key == *key)?;
-        Some((number, self.at(number)?))
+    pub(super) fn find(&mut self, hash: u64, key: &Key) -> Option<(RowIndex, &mut RowState<T>)> {
+        let row_index = *self.indices.find(hash, |row_index| self.rows[row_index.0 as usize].key == *key)?;
+        Some((row_index, self.get_mut(row_index)?))
     }
 
     /// Adds a row for a key that has none. `hash_of` hashes the other keys if the table grows.
     #[inline]
-    pub(super) fn add(&mut self, hash: u64, key: &Key, hash_of: impl Fn(&Key) -> u64) -> (RowNumber, &mut State<T>) {
-        let index = self.rows.insert(Row { key: key.clone(), state: State::new() });
+    pub(super) fn add(&mut self, hash: u64, key: &Key, hash_of: impl Fn(&Key) -> u64) -> (RowIndex, &mut RowState<T>) {
+        let index = self.rows.insert(KeyRow { key: key.clone(), state: RowState::new() });
         // Each row stands for an open request: there are far fewer than the type holds.
-        let number = RowNumber(index as u32);
-        self.numbers.insert_unique(hash, number, |number| hash_of(&self.rows[number.0 as usize].key));
-        (number, &mut self.rows[index].state)
+        let row_index = RowIndex(index as u32);
+        self.indices.insert_unique(hash, row_index, |row_index| hash_of(&self.rows[row_index.0 as usize].key));
+        (row_index, &mut self.rows[index].state)
     }
 
     #[inline]
-    pub(super) fn at(&mut self, number: RowNumber) -> Option<&mut State<T>> {
-        self.rows.get_mut(number.0 as usize).map(|row| &mut row.state)
+    pub(super) fn get_mut(&mut self, row_index: RowIndex) -> Option<&mut RowState<T>> {
+        self.rows.get_mut(row_index.0 as usize).map(|row| &mut row.state)
     }
 
     #[inline]
-    pub(super) fn remove(&mut self, hash: u64, number: RowNumber) {
-        if let Ok(entry) = self.numbers.find_entry(hash, |other| *other == number) {
+    pub(super) fn remove(&mut self, hash: u64, row_index: RowIndex) {
+        if let Ok(entry) = self.indices.find_entry(hash, |other| *other == row_index) {
             entry.remove();
-            self.rows.remove(number.0 as usize);
+            self.rows.remove(row_index.0 as usize);
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Row<T>> {
-        self.numbers.iter().map(|number| &self.rows[number.0 as usize])
+    pub(super) fn iter(&self) -> impl Iterator<Item = &KeyRow<T>> {
+        self.indices.iter().map(|row_index| &self.rows[row_index.0 as usize])
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Row<T>> {
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut KeyRow<T>> {
         self.rows.iter_mut().map(|(_, row)| row)
     }
 }

@@ -19,21 +19,21 @@ fn in_secs(secs: u64) -> Instant {
 }
 
 fn lead(flights: &Flights<u32>) -> (Leader<u32>, Waiter<u32>) {
-    match flights.board(&key(), in_secs(10)) {
-        Boarding::Leads(leader, waiter) => (leader, waiter),
+    match flights.join(&key(), in_secs(10)) {
+        JoinOutcome::Leads(leader, waiter) => (leader, waiter),
         _ => panic!("should lead"),
     }
 }
 
 fn join(flights: &Flights<u32>) -> Waiter<u32> {
-    match flights.board(&key(), in_secs(10)) {
-        Boarding::Joined(waiter) => waiter,
+    match flights.join(&key(), in_secs(10)) {
+        JoinOutcome::Joined(waiter) => waiter,
         _ => panic!("should join"),
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_hundred_callers_cost_one_piece_of_work() {
+async fn concurrent_callers_share_one_execution() {
     let flights: Flights<u32> = Flights::new();
     let done = Arc::new(AtomicUsize::new(0));
     let mut callers = tokio::task::JoinSet::new();
@@ -68,7 +68,7 @@ async fn the_first_caller_may_leave_and_the_others_get_the_result() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_nobody_waits_for_any_more_is_dropped() {
+async fn work_is_dropped_when_all_waiters_leave() {
     let flights: Flights<u32> = Flights::new();
     let (mut go, gate) = oneshot::channel::<u32>();
     let result = flights.run(&key(), in_secs(1), || async { gate.await.unwrap() }).await;
@@ -77,7 +77,7 @@ async fn work_that_nobody_waits_for_any_more_is_dropped() {
 }
 
 #[tokio::test]
-async fn work_that_panics_leaves_its_waiters_with_an_error_and_the_key_usable() {
+async fn panicking_work_fails_its_waiters_and_leaves_the_key_usable() {
     let flights: Flights<u32> = Flights::new();
     let key = key();
     let broken = flights.run(&key, in_secs(10), || async { panic!("a loader's mistake") });
@@ -101,16 +101,16 @@ async fn a_flight_whose_last_waiter_left_is_abandoned() {
 }
 
 #[tokio::test]
-async fn what_was_overtaken_reaches_its_waiters_and_may_not_be_kept() {
+async fn detached_flight_delivers_its_result_but_may_not_cache_it() {
     let flights: Flights<u32> = Flights::new();
     let (leader, waiter) = lead(&flights);
-    flights.overtake(&key(), || ());
+    flights.try_write(&key(), || ());
     let (second, second_waiter) = lead(&flights);
-    leader.land(|attached| {
+    leader.complete(|attached| {
         assert!(!attached);
         1
     });
-    second.land(|attached| {
+    second.complete(|attached| {
         assert!(attached);
         2
     });
@@ -118,7 +118,7 @@ async fn what_was_overtaken_reaches_its_waiters_and_may_not_be_kept() {
 }
 
 #[tokio::test]
-async fn nobody_joins_a_sealed_flight_and_a_third_one_waits_for_clearance() {
+async fn sealed_flights_cannot_be_joined_and_a_third_flight_is_queued() {
     let flights: Flights<u32> = Flights::new();
     let (first, _w1) = lead(&flights);
     first.cleared().await;
@@ -128,12 +128,12 @@ async fn nobody_joins_a_sealed_flight_and_a_third_one_waits_for_clearance() {
     let (third, w3) = lead(&flights);
     let mut cleared = Box::pin(third.cleared());
     assert!((&mut cleared).now_or_never().is_none());
-    second.land(|attached| {
+    second.complete(|attached| {
         assert!(attached, "sealing does not detach");
         2
     });
     cleared.await;
-    third.land(|_| 3);
+    third.complete(|_| 3);
     assert_eq!(w3.wait().await, Ok(3));
 }
 
@@ -144,22 +144,22 @@ async fn detach_all_picks_by_key() {
     flights.detach_all(|key| key.as_bytes() == b"other");
     let _joined = join(&flights);
     flights.detach_all(|key| key.as_bytes() == b"k");
-    leader.land(|attached| {
+    leader.complete(|attached| {
         assert!(!attached);
         0
     });
 }
 
 #[tokio::test]
-async fn what_was_under_way_when_all_were_sealed_is_kept_and_not_joined() {
+async fn seal_all_closes_running_flights_without_detaching_them() {
     let flights: Flights<u32> = Flights::new();
     let (first, early) = lead(&flights);
     flights.seal_all();
     let (second, late) = lead(&flights);
-    for (leader, brings) in [(first, 1), (second, 2)] {
-        leader.land(|attached| {
+    for (leader, result) in [(first, 1), (second, 2)] {
+        leader.complete(|attached| {
             assert!(attached);
-            brings
+            result
         });
     }
     assert_eq!((early.wait().await, late.wait().await), (Ok(1), Ok(2)));
@@ -168,14 +168,14 @@ async fn what_was_under_way_when_all_were_sealed_is_kept_and_not_joined() {
 #[tokio::test]
 async fn the_table_is_bounded() {
     let flights: Flights<u32> = Flights::new();
-    let board = |number: u32| flights.board(&Key::copy_from(&number.to_le_bytes()).unwrap(), in_secs(1));
-    let boarded: Vec<Boarding<u32>> = (0..FLIGHTS_MAX as u32).map(board).collect();
-    assert!(boarded.iter().all(|boarding| matches!(boarding, Boarding::Leads(..))), "however the keys are spread");
+    let join_key = |number: u32| flights.join(&Key::copy_from(&number.to_le_bytes()).unwrap(), in_secs(1));
+    let joined: Vec<JoinOutcome<u32>> = (0..FLIGHTS_MAX as u32).map(join_key).collect();
+    assert!(joined.iter().all(|outcome| matches!(outcome, JoinOutcome::Leads(..))), "however the keys are spread");
     assert_eq!(flights.len(), FLIGHTS_MAX);
-    let more = (0..).map(|number| board(FLIGHTS_MAX as u32 + number));
-    let more: Vec<Boarding<u32>> = more.take_while(|boarding| !matches!(boarding, Boarding::Full)).collect();
+    let more = (0..).map(|number| join_key(FLIGHTS_MAX as u32 + number));
+    let more: Vec<JoinOutcome<u32>> = more.take_while(|outcome| !matches!(outcome, JoinOutcome::Full)).collect();
     assert!(flights.len() <= SHARD_COUNT * SHARD_FLIGHTS_MAX);
-    drop((boarded, more));
+    drop((joined, more));
     assert!(flights.is_empty());
 }
 
@@ -201,7 +201,7 @@ async fn each_caller_is_woken_at_its_own_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deadline_that_has_passed_is_not_waited_for() {
+async fn expired_deadline_times_out_immediately() {
     let flights: Flights<u32> = Flights::new();
     let start = Instant::now();
     assert_eq!(flights.run(&key(), start, std::future::pending).await, Err(WaitError::TimedOut));
@@ -213,7 +213,7 @@ async fn a_deadline_that_has_passed_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn deadlines_are_kept_when_the_runtime_of_another_caller_has_ended() {
+async fn deadlines_still_fire_after_the_alarm_runtime_shuts_down() {
     let flights: Flights<u32> = Flights::new();
     let (_leader, mut waiter) = lead(&flights);
     let soon = Instant::now() + Duration::from_millis(100);
@@ -234,25 +234,25 @@ async fn deadlines_are_kept_when_the_runtime_of_another_caller_has_ended() {
     assert_eq!(waits.await.unwrap(), Err(WaitError::TimedOut));
 }
 
-/// Does `what` in a thread of its own. Whether it is done `within` this time.
-fn is_done(within: Duration, what: impl FnOnce() + Send + 'static) -> bool {
+/// Does `work` in a thread of its own. Whether it is done `timeout` this time.
+fn finishes_within(timeout: Duration, work: impl FnOnce() + Send + 'static) -> bool {
     let (done, is_done) = mpsc::channel();
     thread::spawn(move || {
-        what();
+        work();
         done.send(())
     });
-    is_done.recv_timeout(within).is_ok()
+    is_done.recv_timeout(timeout).is_ok()
 }
 
 /// Does `work` by each way in which a value may be installed.
-fn install_by_all_ways(flights: &Flights<u32>, work: impl Fn()) {
+fn for_each_install_path(flights: &Flights<u32>, work: impl Fn()) {
     let (leader, _waiter) = lead(flights);
-    leader.land(|_| {
+    leader.complete(|_| {
         work();
         1
     });
-    flights.overtake(&key(), &work).unwrap();
-    flights.hold(&key(), &work);
+    flights.try_write(&key(), &work).unwrap();
+    flights.with_key_locked(&key(), &work);
     flights.write(&key()).unwrap().end(&work);
 }
 
@@ -264,41 +264,41 @@ fn neighbour(flights: &Flights<u32>) -> Key {
 }
 
 #[tokio::test]
-async fn a_flight_that_has_landed_does_not_seal_the_key_that_got_its_row() {
+async fn completed_flight_does_not_seal_a_key_that_reuses_its_row() {
     let flights: Flights<u32> = Flights::new();
     let (leader, waiter) = lead(&flights);
     let sealer = leader.sealer();
     leader.deliver(1);
-    let _next = flights.board(&neighbour(&flights), in_secs(10));
+    let _next = flights.join(&neighbour(&flights), in_secs(10));
     assert_eq!(sealer.seal(), Sealed::Abandoned);
-    assert!(matches!(flights.board(&neighbour(&flights), in_secs(10)), Boarding::Joined(_)));
+    assert!(matches!(flights.join(&neighbour(&flights), in_secs(10)), JoinOutcome::Joined(_)));
     assert_eq!(waiter.wait().await, Ok(1));
 }
 
 /// What is installed may take milliseconds to copy.
 #[tokio::test]
-async fn while_a_value_is_installed_other_keys_do_not_wait() {
+async fn installing_a_value_does_not_block_other_keys() {
     let flights: Flights<u32> = Flights::new();
     let neighbour = neighbour(&flights);
-    install_by_all_ways(&flights, || {
+    for_each_install_path(&flights, || {
         let (flights, neighbour) = (flights.clone(), neighbour.clone());
-        assert!(is_done(Duration::from_secs(30), move || flights.overtake(&neighbour, || ()).unwrap()));
+        assert!(finishes_within(Duration::from_secs(30), move || flights.try_write(&neighbour, || ()).unwrap()));
     });
 }
 
 #[tokio::test]
-async fn while_a_value_is_installed_nothing_else_happens_to_its_key() {
+async fn installing_a_value_blocks_other_operations_on_its_key() {
     let others: [fn(&Flights<u32>); 4] = [
-        |flights| drop(flights.board(&key(), in_secs(10))),
-        |flights| flights.overtake(&key(), || ()).unwrap_or_default(),
-        |flights| drop(flights.written_outside(|_| true)),
+        |flights| drop(flights.join(&key(), in_secs(10))),
+        |flights| flights.try_write(&key(), || ()).unwrap_or_default(),
+        |flights| drop(flights.committing_keys(|_| true)),
         |flights| flights.detach_all(|_| true),
     ];
     for other in others {
         let flights: Flights<u32> = Flights::new();
-        install_by_all_ways(&flights, || {
+        for_each_install_path(&flights, || {
             let flights = flights.clone();
-            assert!(!is_done(Duration::from_millis(20), move || other(&flights)), "it waits");
+            assert!(!finishes_within(Duration::from_millis(20), move || other(&flights)), "it waits");
         });
     }
 }
@@ -307,7 +307,7 @@ async fn while_a_value_is_installed_nothing_else_happens_to_its_key() {
 async fn a_key_whose_installation_panics_stays_usable() {
     let flights: Flights<u32> = Flights::new();
     let (leader, waiter) = lead(&flights);
-    assert!(catch_unwind(AssertUnwindSafe(|| leader.land(|_| panic!("a mistake")))).is_err());
+    assert!(catch_unwind(AssertUnwindSafe(|| leader.complete(|_| panic!("a mistake")))).is_err());
     assert_eq!(waiter.wait().await, Err(WaitError::LeaderLost));
     assert_eq!(flights.run(&key(), in_secs(10), || async { 1 }).await, Ok(1));
 }

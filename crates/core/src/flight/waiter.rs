@@ -15,13 +15,13 @@ pub struct Waiter<T: Clone> {
     flight: Arc<Flight<T>>,
     deadline: Instant,
     /// Of its place among those who wait.
-    number: Option<u32>,
+    waker_index: Option<u32>,
     has_result: bool,
 }
 
 impl<T: Clone> Waiter<T> {
     pub(super) fn new(flight: Arc<Flight<T>>, deadline: Instant) -> Self {
-        Self { flight, deadline, number: None, has_result: false }
+        Self { flight, deadline, waker_index: None, has_result: false }
     }
 }
 
@@ -35,42 +35,47 @@ impl<T: Clone + Send + Sync + 'static> Waiter<T> {
         self.wait_until(self.deadline).await
     }
 
-    /// Waits until `pause` only, and may be asked again after.
+    /// Waits until `deadline` only, and may be asked again after.
     ///
     /// # Errors
     ///
     /// [`WaitError::TimedOut`] if there is no result by then.
-    pub fn wait_until(&mut self, pause: Instant) -> impl Future<Output = Result<T, WaitError>> + Send {
-        std::future::poll_fn(move |cx| self.poll(cx, pause, |result| result.cloned()))
+    pub fn wait_until(&mut self, deadline: Instant) -> impl Future<Output = Result<T, WaitError>> + Send {
+        std::future::poll_fn(move |cx| self.poll(cx, deadline, |result| result.cloned()))
     }
 
-    /// Waits as [`wait`](Self::wait) does, and lends the result to `read`, which must be short. May be asked again after.
-    pub(crate) fn read<R>(&mut self, read: impl Fn(Result<&T, WaitError>) -> R) -> impl Future<Output = R> {
+    /// Waits as [`wait`](Self::wait) does, and lends the result to `wait_with`, which must be short. May be asked again after.
+    pub(crate) fn wait_with<R>(&mut self, read: impl Fn(Result<&T, WaitError>) -> R) -> impl Future<Output = R> {
         std::future::poll_fn(move |cx| self.poll(cx, self.deadline, &read))
     }
 
     #[inline]
-    fn poll<R>(&mut self, cx: &Context<'_>, pause: Instant, read: impl FnOnce(Result<&T, WaitError>) -> R) -> Poll<R> {
+    fn poll<R>(
+        &mut self,
+        cx: &Context<'_>,
+        deadline: Instant,
+        read: impl FnOnce(Result<&T, WaitError>) -> R,
+    ) -> Poll<R> {
         let table = &self.flight.table;
-        let mut end = self.flight.end.lock();
-        if let Some(result) = &end.result {
+        let mut completion = self.flight.completion.lock();
+        if let Some(result) = &completion.result {
             self.has_result = true;
             return Poll::Ready(read(result.as_ref().ok_or(WaitError::LeaderLost)));
         }
-        let is_new = self.number.is_none();
-        match self.number {
-            Some(number) => end.waiting.renew(number, pause, cx.waker().clone()),
-            None => self.number = Some(end.waiting.add(pause, cx.waker().clone())),
+        let is_first_poll = self.waker_index.is_none();
+        match self.waker_index {
+            Some(index) => completion.wakers.update(index, deadline, cx.waker().clone()),
+            None => self.waker_index = Some(completion.wakers.add(deadline, cx.waker().clone())),
         }
         let due = &table.shard(self.flight.hash).due;
-        let is_watched = table.alarm.is_set_for(due, pause);
-        drop(end);
+        let is_alarm_set = table.alarm.is_set_for(due, deadline);
+        drop(completion);
         // Who begins to wait need not look at the clock: a deadline that has passed sets off the alarm.
-        if !is_new && pause <= Instant::now() {
+        if !is_first_poll && deadline <= Instant::now() {
             return Poll::Ready(read(Err(WaitError::TimedOut)));
         }
-        if !is_watched {
-            table.alarm.set_for(due, pause, table);
+        if !is_alarm_set {
+            table.alarm.set_for(due, deadline, table);
         }
         Poll::Pending
     }
@@ -83,15 +88,15 @@ impl<T: Clone> Drop for Waiter<T> {
         }
         let flight = &self.flight;
         {
-            let mut end = flight.end.lock();
-            if end.result.is_some() {
+            let mut completion = flight.completion.lock();
+            if completion.result.is_some() {
                 return;
             }
-            if let Some(number) = self.number {
-                end.waiting.remove(number);
+            if let Some(index) = self.waker_index {
+                completion.wakers.remove(index);
             }
         }
-        if flight.state(&mut flight.keys()).is_some_and(|state| state.leave(flight.id)) {
+        if flight.state(&mut flight.lock_shard()).is_some_and(|state| state.leave(flight.id)) {
             flight.is_abandoned.store(true, Ordering::Release);
             flight.leader.wake();
         }

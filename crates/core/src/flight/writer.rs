@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use tokio::sync::oneshot;
 
-use super::{FlightId, RowNumber, Table};
+use super::{FlightId, FlightTable, RowIndex};
 
 /// A place in a key's queue of writers. While it is there the key is guarded; dropped, it leaves the queue.
 ///
@@ -30,8 +30,8 @@ use super::{FlightId, RowNumber, Table};
 /// # }
 /// ```
 pub struct Writer<T> {
-    pub(super) table: Arc<Table<T>>,
-    pub(super) row: RowNumber,
+    pub(super) table: Arc<FlightTable<T>>,
+    pub(super) row: RowIndex,
     pub(super) hash: u64,
     pub(super) id: FlightId,
     /// `None`: it has its turn.
@@ -48,42 +48,42 @@ impl<T> Writer<T> {
         }
     }
 
-    /// Says that it does from here on what can't be undone, if `may` agrees, which is asked in one step with that. Whether it
+    /// Says that it does from here on what can't be undone, if `check` agrees, which is asked in one step with that. Whether it
     /// does.
-    pub fn goes_out(&self, may: impl FnOnce() -> bool) -> bool {
-        let mut keys = self.table.keys(self.hash);
-        if !may() {
+    pub fn begin_commit(&self, check: impl FnOnce() -> bool) -> bool {
+        let mut locked = self.table.lock_shard(self.hash);
+        if !check() {
             return false;
         }
-        if let Some(state) = keys.rows.at(self.row) {
-            state.goes_out(self.id);
+        if let Some(state) = locked.rows.get_mut(self.row) {
+            state.begin_commit(self.id);
         }
         true
     }
 
     /// Ends the write: runs `work` while nothing of the key lands or begins, and leaves the queue.
     pub fn end<R>(self, work: impl FnOnce() -> R) -> R {
-        self.table.shard(self.hash).work(&mut self.table.keys(self.hash), self.hash, work)
+        self.table.shard(self.hash).with_key_busy(&mut self.table.lock_shard(self.hash), self.hash, work)
         // The lock goes first, then the place in the queue.
     }
 }
 
 impl<T> Drop for Writer<T> {
     fn drop(&mut self) {
-        let mut keys = self.table.keys(self.hash);
-        let Some(state) = keys.rows.at(self.row) else { return };
-        let (next, begins) = state.write_ends(self.id, self.table.era());
-        for flight in begins {
+        let mut locked = self.table.lock_shard(self.hash);
+        let Some(state) = locked.rows.get_mut(self.row) else { return };
+        let (next, started) = state.remove_writer(self.id, self.table.seal_epoch());
+        for flight in started {
             flight.is_cleared.store(true, Ordering::Release);
             flight.leader.wake();
         }
         if state.is_empty() {
-            keys.rows.remove(self.hash, self.row);
+            locked.rows.remove(self.hash, self.row);
         }
-        drop(keys);
+        drop(locked);
         if let Some(next) = next {
             // Who has gone meanwhile passes the turn on as it goes.
-            let _gone = next.send(());
+            let _ignored = next.send(());
         }
     }
 }

@@ -4,10 +4,10 @@ use std::{borrow::Cow, time::Duration};
 
 use crate::{
     Clock, Moment, Value, Version,
-    peer::{PeerAnswer, PeerMeta},
+    peer::{PeerMeta, PeerResponse},
     stats::Source,
     store::{Hit, Tier},
-    version::Reading,
+    version::HybridTime,
 };
 
 /// How an answer was come by.
@@ -51,7 +51,7 @@ pub struct Answer {
     /// Its version; golang/groupcache's nodes tell none.
     pub version: Option<Version>,
     /// When its load began, on its owner's hybrid clock.
-    pub load_start: Reading,
+    pub load_start: HybridTime,
     /// What is left of its ttl, zero if it is stale; `None`: it has none.
     pub ttl_left: Option<Duration>,
     /// How it was come by.
@@ -71,9 +71,9 @@ impl Answer {
     }
 
     #[inline]
-    pub(super) fn from_flight(fetched: Fetched, collapsed: bool, now: impl FnOnce() -> Moment) -> Self {
-        let Fetched { value, version, load_start, fresh_until, source, stored } = fetched;
-        let outcome = if fresh_until == Fetched::STALE {
+    pub(super) fn from_flight(fetched: FetchedValue, collapsed: bool, now: impl FnOnce() -> Moment) -> Self {
+        let FetchedValue { value, version, load_start, fresh_until, source, stored } = fetched;
+        let outcome = if fresh_until == FetchedValue::STALE {
             Outcome::Stale { by: Duration::ZERO }
         } else {
             Outcome::Miss { source, collapsed, stored }
@@ -82,7 +82,7 @@ impl Answer {
         Self { value, version, load_start, ttl_left, outcome }
     }
 
-    pub(super) fn nothing(load_start: Reading) -> Self {
+    pub(super) fn not_found(load_start: HybridTime) -> Self {
         let outcome = Outcome::Miss { source: Source::Origin, collapsed: false, stored: false };
         Self { value: None, version: None, load_start, ttl_left: None, outcome }
     }
@@ -102,7 +102,7 @@ impl Answer {
     /// ```
     /// use larder_core::Answer;
     ///
-    /// fn was_kept(answer: &Answer) -> bool {
+    /// fn was_cached(answer: &Answer) -> bool {
     ///     answer.cache_status().starts_with("larder; hit")
     /// }
     /// ```
@@ -126,13 +126,13 @@ impl Answer {
     }
 
     /// As another node is told, at this time of the wall clock.
-    pub(super) fn for_peer(self, wall_ms: u64) -> PeerAnswer {
+    pub(super) fn into_peer_response(self, wall_ms: u64) -> PeerResponse {
         let age = self.age_at(wall_ms);
         // Nothing is left of a stale value's ttl; of any other's there is, be it ever so little.
         let is_stale = matches!(self.outcome, Outcome::Stale { .. });
         let ttl_left = self.ttl_left.map(|left| if is_stale { Duration::ZERO } else { left.max(TTL_LEFT_MIN) });
         let meta = self.version.map(|version| PeerMeta { version, age, ttl_left, load_start: self.load_start });
-        PeerAnswer::Found { value: self.value, meta, lease: None }
+        PeerResponse::Found { value: self.value, meta, lease: None }
     }
 }
 
@@ -141,16 +141,16 @@ const TTL_LEFT_MIN: Duration = Duration::from_nanos(1);
 
 /// What a flight brings to all who wait for it.
 #[derive(Clone, Debug)]
-pub(super) struct Fetched {
+pub(super) struct FetchedValue {
     pub(super) value: Option<Value>,
     pub(super) version: Option<Version>,
-    pub(super) load_start: Reading,
+    pub(super) load_start: HybridTime,
     pub(super) fresh_until: Moment,
     pub(super) source: Source,
     pub(super) stored: bool,
 }
 
-impl Fetched {
+impl FetchedValue {
     /// Until when a value was fresh that another node answered with though it was stale: only that node knows.
     pub(super) const STALE: Moment = Moment::from_nanos(0);
 }

@@ -103,12 +103,12 @@ impl GroupConfig {
     ///
     /// [`ErrorKind::Invalid`] names the first that can't.
     pub fn check(&self) -> Result<(), Error> {
-        let part = |value: f64| (0.0..=1.0).contains(&value);
-        let wrong = if self.capacity_bytes == 0 {
+        let is_fraction = |value: f64| (0.0..=1.0).contains(&value);
+        let message = if self.capacity_bytes == 0 {
             "capacity must be more than 0 bytes"
-        } else if !part(self.ttl_jitter) {
+        } else if !is_fraction(self.ttl_jitter) {
             "ttl_jitter must be from 0 to 1"
-        } else if !part(self.refresh_ahead) {
+        } else if !is_fraction(self.refresh_ahead) {
             "refresh_ahead must be from 0 to 1"
         } else if self.ttl == Some(Duration::ZERO) {
             "ttl must be more than 0; leave it out to keep values until they are evicted"
@@ -123,7 +123,7 @@ impl GroupConfig {
         } else {
             return Ok(());
         };
-        Err(Error::new(ErrorKind::Invalid, wrong))
+        Err(Error::new(ErrorKind::Invalid, message))
     }
 
     /// Says whether an open group may go from these settings to `new` ones.

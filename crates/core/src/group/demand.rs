@@ -1,13 +1,13 @@
-//! [`Demand`]: which keys other nodes ask for so often that they are worth a copy there.
+//! [`HotKeySketch`]: which keys other nodes ask for so often that they are worth a copy there.
 //!
 //! It tracks frequent keys as Misra and Gries do ("Finding repeated elements", 1982), in small lines: a key's hash names one line of
-//! [`PLACES`] keys, and a key that is not among them takes one off the least frequent, whose place it gets once nothing is left. So a
+//! [`BUCKET_LEN`] keys, and a key that is not among them takes one off the least frequent, whose place it gets once nothing is left. So a
 //! count never includes another key's requests, however many keys are asked for at once. A rare key is not counted for long; a
 //! frequent one stays. Each request touches one line, and nothing is ever swept: a count is halved for each window that has passed
 //! when it is next looked at. A window is as long as a lease, so that a count tells the requests of about the last one and a half.
 //!
 //! A copy costs the other node memory and a later write a message; it saves the other node as many requests as it would have
-//! made within the lease. So a key is *hot* once each other node, if all ask alike, asks for it [`WORTH`] times a lease. Where copies
+//! made within the lease. So a key is *hot* once each other node, if all ask alike, asks for it [`HOT_THRESHOLD`] times a lease. Where copies
 //! take more than their share of the capacity, that number is doubled, and halved again as they take less.
 
 use std::{
@@ -21,54 +21,54 @@ use foldhash::quality::RandomState;
 use crate::Moment;
 
 /// The lines of a group: 64 KiB. Together they track 8,192 keys, half of those that [leases](super::leases) have room for.
-const LINES: usize = 2_048;
+const BUCKET_COUNT: usize = 2_048;
 
 /// The keys of a line. Three of four stay while rare keys contend for the last.
-const PLACES: usize = 4;
+const BUCKET_LEN: usize = 4;
 
 /// How many requests a copy has to save.
-const WORTH: u32 = 4;
+const HOT_THRESHOLD: u32 = 4;
 
 /// How many windows late a thread's clock reading may be. A count that seems to be of a later window than that is as old as the numbers
 /// of windows can tell.
-const WINDOWS_LATE_MAX: u16 = 8;
+const WINDOW_LAG_MAX: u16 = 8;
 
 /// By how much more a key has to be asked for at most where copies take too much.
-const STRICTNESS_MAX: u32 = 10;
+const THRESHOLD_SHIFT_MAX: u32 = 10;
 
-pub(super) struct Demand {
-    lines: Box<[Line]>,
+pub(super) struct HotKeySketch {
+    buckets: Box<[SketchBucket]>,
     hasher: RandomState,
     /// The window that began last.
     window: AtomicU64,
     /// What was lent since it began, in bytes. A copy is lent anew in each window in which it is used.
-    lent_len: AtomicU64,
+    leased_bytes: AtomicU64,
     /// A key must be asked for two to the power of this times as often.
-    strictness: AtomicU32,
+    threshold_shift: AtomicU32,
 }
 
 /// Half a line of the processor's cache, so that no request touches two.
 #[derive(Default)]
 #[repr(align(32))]
-struct Line([AtomicU64; PLACES]);
+struct SketchBucket([AtomicU64; BUCKET_LEN]);
 
 /// A stretch of time as long as a lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Window(u16);
+pub(super) struct SketchWindow(u16);
 
 /// A key that is tracked.
 #[derive(Clone, Copy)]
-struct Tracked {
+struct KeyCounter {
     /// The half of the key's hash that did not choose the line.
     fingerprint: u32,
     /// When it was last counted.
-    window: Window,
+    window: SketchWindow,
     count: u16,
 }
 
-impl Tracked {
+impl KeyCounter {
     fn from_bits(bits: u64) -> Self {
-        Self { fingerprint: (bits >> 32) as u32, window: Window((bits >> 16) as u16), count: bits as u16 }
+        Self { fingerprint: (bits >> 32) as u32, window: SketchWindow((bits >> 16) as u16), count: bits as u16 }
     }
 
     fn to_bits(self) -> u64 {
@@ -76,88 +76,88 @@ impl Tracked {
     }
 
     /// The same key, its count as it is by now.
-    fn at(self, window: Window) -> Self {
-        let passed = window.0.wrapping_sub(self.window.0);
+    fn decay_to(self, window: SketchWindow) -> Self {
+        let elapsed = window.0.wrapping_sub(self.window.0);
         // A thread may have read its clock before another that has counted here since.
-        if passed > u16::MAX - WINDOWS_LATE_MAX {
+        if elapsed > u16::MAX - WINDOW_LAG_MAX {
             return self;
         }
-        Self { window, count: self.count.checked_shr(passed.into()).unwrap_or(0), ..self }
+        Self { window, count: self.count.checked_shr(elapsed.into()).unwrap_or(0), ..self }
     }
 }
 
-impl Default for Demand {
+impl Default for HotKeySketch {
     fn default() -> Self {
         Self {
-            lines: std::iter::repeat_with(Line::default).take(LINES).collect(),
+            buckets: std::iter::repeat_with(SketchBucket::default).take(BUCKET_COUNT).collect(),
             hasher: RandomState::default(),
             window: AtomicU64::new(0),
-            lent_len: AtomicU64::new(0),
-            strictness: AtomicU32::new(0),
+            leased_bytes: AtomicU64::new(0),
+            threshold_shift: AtomicU32::new(0),
         }
     }
 }
 
-impl Demand {
+impl HotKeySketch {
     /// Counts a request of another node for a key; returns how often the key was asked for lately.
-    pub(super) fn asked(&self, key: &[u8], window: Window) -> u32 {
+    pub(super) fn record_request(&self, key: &[u8], window: SketchWindow) -> u32 {
         let hash = self.hasher.hash_one(key);
-        let Line(places) = &self.lines[hash as usize % LINES];
+        let SketchBucket(counters) = &self.buckets[hash as usize % BUCKET_COUNT];
         let fingerprint = (hash >> 32) as u32;
         // Two threads that count at the same moment may count one request: an estimate bears that.
-        let (mut least, mut place) = (Tracked::from_bits(u64::MAX), &places[0]);
-        for at in places {
-            let tracked = Tracked::from_bits(at.load(Ordering::Relaxed)).at(window);
-            if tracked.fingerprint == fingerprint {
-                let count = tracked.count.saturating_add(1);
-                at.store(Tracked { count, ..tracked }.to_bits(), Ordering::Relaxed);
+        let (mut smallest, mut victim) = (KeyCounter::from_bits(u64::MAX), &counters[0]);
+        for at in counters {
+            let counter = KeyCounter::from_bits(at.load(Ordering::Relaxed)).decay_to(window);
+            if counter.fingerprint == fingerprint {
+                let count = counter.count.saturating_add(1);
+                at.store(KeyCounter { count, ..counter }.to_bits(), Ordering::Relaxed);
                 return u32::from(count);
             }
-            if tracked.count < least.count {
-                (least, place) = (tracked, at);
+            if counter.count < smallest.count {
+                (smallest, victim) = (counter, at);
             }
         }
-        let is_free = least.count == 0;
+        let is_free = smallest.count == 0;
         let next = if is_free {
-            Tracked { fingerprint, window, count: 1 }
+            KeyCounter { fingerprint, window, count: 1 }
         } else {
-            Tracked { count: least.count - 1, ..least }
+            KeyCounter { count: smallest.count - 1, ..smallest }
         };
-        place.store(next.to_bits(), Ordering::Relaxed);
+        victim.store(next.to_bits(), Ordering::Relaxed);
         u32::from(is_free)
     }
 
-    /// Whether a key that was asked for so often is worth a copy at each of `others`.
-    pub(super) fn is_hot(&self, asked: u32, others: usize) -> bool {
-        let others = u32::try_from(others.max(1)).unwrap_or(u32::MAX);
+    /// Whether a key that was asked for so often is worth a copy at each of `peer_count`.
+    pub(super) fn is_hot(&self, request_count: u32, peer_count: usize) -> bool {
+        let peer_count = u32::try_from(peer_count.max(1)).unwrap_or(u32::MAX);
         // A count holds half a window too much, on the average.
-        let worth = WORTH.saturating_mul(others).saturating_mul(3) / 2;
-        asked >= worth.saturating_mul(1 << self.strictness.load(Ordering::Relaxed))
+        let threshold = HOT_THRESHOLD.saturating_mul(peer_count).saturating_mul(3) / 2;
+        request_count >= threshold.saturating_mul(1 << self.threshold_shift.load(Ordering::Relaxed))
     }
 
     /// Copies of so many bytes were lent.
-    pub(super) fn lent(&self, len: u64) {
-        self.lent_len.fetch_add(len, Ordering::Relaxed);
+    pub(super) fn record_lease(&self, len: u64) {
+        self.leased_bytes.fetch_add(len, Ordering::Relaxed);
     }
 
     /// The window that `now` is in. With each new one the demands on a hot key follow what copies took in the last, of which
     /// `copies_len_max` may be out at a time.
-    pub(super) fn window(&self, now: Moment, lease: Duration, copies_len_max: u64) -> Window {
+    pub(super) fn advance_window(&self, now: Moment, lease: Duration, copies_len_max: u64) -> SketchWindow {
         let window = now.as_nanos() / u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX).max(1);
         let last = self.window.load(Ordering::Relaxed);
         if window > last && self.window.compare_exchange(last, window, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
-            let lent_len = self.lent_len.swap(0, Ordering::Relaxed);
-            let strictness = self.strictness.load(Ordering::Relaxed);
-            let fitting = if lent_len > copies_len_max {
-                (strictness + 1).min(STRICTNESS_MAX)
-            } else if lent_len < copies_len_max / 2 {
-                strictness.saturating_sub(1)
+            let leased_bytes = self.leased_bytes.swap(0, Ordering::Relaxed);
+            let shift = self.threshold_shift.load(Ordering::Relaxed);
+            let new_shift = if leased_bytes > copies_len_max {
+                (shift + 1).min(THRESHOLD_SHIFT_MAX)
+            } else if leased_bytes < copies_len_max / 2 {
+                shift.saturating_sub(1)
             } else {
-                strictness
+                shift
             };
-            self.strictness.store(fitting, Ordering::Relaxed);
+            self.threshold_shift.store(new_shift, Ordering::Relaxed);
         }
-        Window(window as u16)
+        SketchWindow(window as u16)
     }
 }
 
@@ -170,20 +170,20 @@ mod tests {
     /// The requests of a busy node in a lease.
     const REQUESTS: usize = 400_000;
 
-    fn ask(demand: &Demand, key: &str, window: Window, times: u32) -> u32 {
-        (0..times).map(|_| demand.asked(key.as_bytes(), window)).last().unwrap_or(0)
+    fn request_times(demand: &HotKeySketch, key: &str, window: SketchWindow, times: u32) -> u32 {
+        (0..times).map(|_| demand.record_request(key.as_bytes(), window)).last().unwrap_or(0)
     }
 
     /// Which keys were hot at one of so many requests by one other node, in the second of two windows. `draw` is handed a number from 0 to 1
     /// and chooses a key.
     fn hot_keys(draw: impl Fn(f64) -> u64) -> std::collections::BTreeSet<u64> {
-        let (demand, mut chance) = (Demand::default(), fastrand::Rng::with_seed(7));
+        let (demand, mut rng) = (HotKeySketch::default(), fastrand::Rng::with_seed(7));
         let mut hot = std::collections::BTreeSet::new();
-        for window in [Window(0), Window(1)] {
+        for window in [SketchWindow(0), SketchWindow(1)] {
             hot.clear();
             for _ in 0..REQUESTS {
-                let key = draw(chance.f64());
-                if demand.is_hot(demand.asked(&key.to_le_bytes(), window), 1) {
+                let key = draw(rng.f64());
+                if demand.is_hot(demand.record_request(&key.to_le_bytes(), window), 1) {
                     hot.insert(key);
                 }
             }
@@ -192,19 +192,19 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_everybody_asks_for_is_hot_and_one_among_many_is_not() {
-        let (demand, window) = (Demand::default(), Window(3));
+    fn frequent_key_is_hot_and_rare_key_is_not() {
+        let (demand, window) = (HotKeySketch::default(), SketchWindow(3));
         for number in 0..1_000 {
-            ask(&demand, &format!("cold{number}"), window, 1);
+            request_times(&demand, &format!("cold{number}"), window, 1);
         }
-        let asked = ask(&demand, "hot", window, 25);
-        assert!(demand.is_hot(asked, 4));
-        assert!(!demand.is_hot(asked, 9), "the same among ten nodes is too little for each");
-        assert!(!demand.is_hot(ask(&demand, "lukewarm", window, 5), 4));
+        let request_count = request_times(&demand, "hot", window, 25);
+        assert!(demand.is_hot(request_count, 4));
+        assert!(!demand.is_hot(request_count, 9), "the same among ten nodes is too little for each");
+        assert!(!demand.is_hot(request_times(&demand, "lukewarm", window, 5), 4));
     }
 
     #[test]
-    fn of_a_million_keys_asked_for_alike_next_to_none_is_hot() {
+    fn uniform_traffic_makes_almost_no_key_hot() {
         let hot = hot_keys(|at| (at * 1e6) as u64);
         assert!(hot.len() < 10, "{} keys", hot.len());
     }
@@ -220,28 +220,32 @@ mod tests {
     }
 
     #[test]
-    fn demand_that_has_passed_is_forgotten() {
-        let demand = Demand::default();
-        ask(&demand, "k", Window(u16::MAX), 64);
-        assert_eq!(demand.asked(b"k", Window(1)), 17, "halved twice, also where the windows' numbers begin anew");
-        assert_eq!(demand.asked(b"k", Window(0)), 18, "by a thread that read its clock earlier");
-        assert_eq!(demand.asked(b"k", Window(40)), 1);
-        ask(&demand, "k", Window(40), 64);
-        assert_eq!(demand.asked(b"k", Window(40_000)), 1, "half a round later");
+    fn counts_decay_over_time() {
+        let demand = HotKeySketch::default();
+        request_times(&demand, "k", SketchWindow(u16::MAX), 64);
+        assert_eq!(
+            demand.record_request(b"k", SketchWindow(1)),
+            17,
+            "halved twice, also where the windows' numbers begin anew"
+        );
+        assert_eq!(demand.record_request(b"k", SketchWindow(0)), 18, "by a thread that read its clock earlier");
+        assert_eq!(demand.record_request(b"k", SketchWindow(40)), 1);
+        request_times(&demand, "k", SketchWindow(40), 64);
+        assert_eq!(demand.record_request(b"k", SketchWindow(40_000)), 1, "half a round later");
     }
 
     #[test]
-    fn more_is_demanded_where_copies_take_more_than_they_may() {
-        let demand = Demand::default();
-        let asked = ask(&demand, "k", Window(0), 12);
-        assert!(demand.is_hot(asked, 2));
+    fn threshold_rises_when_hot_copies_exceed_their_budget() {
+        let demand = HotKeySketch::default();
+        let request_count = request_times(&demand, "k", SketchWindow(0), 12);
+        assert!(demand.is_hot(request_count, 2));
         let mut now = Moment::default();
-        for (taken, is_hot) in [(101, false), (80, false), (40, true)] {
-            demand.lent(taken);
+        for (leased_bytes, is_hot) in [(101, false), (80, false), (40, true)] {
+            demand.record_lease(leased_bytes);
             now = now + LEASE;
-            demand.window(now, LEASE, 100);
-            demand.window(now + LEASE / 2, LEASE, 100);
-            assert_eq!(demand.is_hot(asked, 2), is_hot, "{taken}");
+            demand.advance_window(now, LEASE, 100);
+            demand.advance_window(now + LEASE / 2, LEASE, 100);
+            assert_eq!(demand.is_hot(request_count, 2), is_hot, "{leased_bytes}");
         }
     }
 }

@@ -18,7 +18,7 @@ impl Jitter {
     }
 
     /// A number from 0 to 1.
-    pub(super) fn draw(&self) -> f64 {
+    pub(super) fn next_fraction(&self) -> f64 {
         let mut bits = self.0.fetch_add(STEP, Ordering::Relaxed);
         bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -34,7 +34,7 @@ impl Group {
         if share == 0.0 {
             return ttl;
         }
-        ttl.mul_f64(1.0 - share * self.0.jitter.draw())
+        ttl.mul_f64(1.0 - share * self.0.jitter.next_fraction())
     }
 }
 
@@ -47,7 +47,7 @@ mod tests {
         let jitter = Jitter::new(7);
         let mut tenths = [0; 10];
         for _ in 0..10_000 {
-            let drawn = jitter.draw();
+            let drawn = jitter.next_fraction();
             assert!((0.0..=1.0).contains(&drawn));
             tenths[((drawn * 10.0) as usize).min(9)] += 1;
         }

@@ -21,12 +21,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, timeout};
 
-use super::{Fetched, Group, Inner, Landing, handoff::Handed, load::Role};
+use super::{FetchedValue, FlightResult, Group, GroupInner, handoff::TransferredEntry, load::LoadRole};
 use crate::{
     Error, ErrorKind, Key, LockGuard, Locks, Moment, Version,
     link::Peer,
     lock::{LOCK_NAME_LEN_MAX, LOCK_WAIT_MAX},
-    peer::{AskedAs, PeerAnswer},
+    peer::{PeerResponse, ReceiverRole},
     placement::Slot,
     stats::{LoadLockResult, Source},
 };
@@ -35,16 +35,16 @@ use crate::{
 const LOAD_LOCK_TTL: Duration = Duration::from_secs(10);
 
 /// How long the lock service may take to answer, beyond what it is to wait: it is asked for every load.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// For how long a lock service that failed is not asked, where loads go on without it: else each would wait for it.
-const AWAY_FOR: Duration = Duration::from_secs(1);
+const BYPASS_DURATION: Duration = Duration::from_secs(1);
 
 /// How long who may have the value is waited for: it has only to look.
-const PEEK_WAIT: Duration = Duration::from_millis(50);
+const PEEK_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The same for who had the lock before, and has it most likely: long enough for a link to be made.
-const HOLDER_PEEK_WAIT: Duration = Duration::from_millis(500);
+const HOLDER_PEEK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The most nodes that are asked where it is not known who had the lock before: with more members, some are not.
 const PEEKS_MAX: usize = 8;
@@ -75,22 +75,22 @@ pub(super) struct LoadLocks {
     /// What locks are taken by, once the node was told.
     locks: Arc<OnceLock<Locks>>,
     /// It is not asked until then, in nanoseconds of the clock.
-    away_until: AtomicU64,
+    bypass_until: AtomicU64,
 }
 
 impl LoadLocks {
     pub(super) fn new(locks: Arc<OnceLock<Locks>>) -> Self {
-        Self { locks, away_until: AtomicU64::default() }
+        Self { locks, bypass_until: AtomicU64::default() }
     }
 }
 
 /// A lock that a load has.
-pub(super) struct Locked(LockGuard);
+pub(super) struct LoadLockGuard(LockGuard);
 
 impl Group {
     /// Takes the lock of a key for its load. `None`: it is to go on without one.
-    pub(super) async fn lock_load(&self, key: &Key) -> Result<Option<Locked>, Error> {
-        let Inner { load_locks, settings, stats, .. } = &*self.0;
+    pub(super) async fn acquire_load_lock(&self, key: &Key) -> Result<Option<LoadLockGuard>, Error> {
+        let GroupInner { load_locks, settings, stats, .. } = &*self.0;
         let (load_lock, hard_timeout) = {
             let config = settings.get();
             (config.load_lock, config.hard_timeout)
@@ -100,12 +100,12 @@ impl Group {
             LoadLock::On => false,
             LoadLock::Strict => true,
         };
-        let is_away = self.now().as_nanos() < load_locks.away_until.load(Ordering::Relaxed);
-        let taken = if is_away && !is_strict { Err(None) } else { self.take_lock(key, hard_timeout).await };
-        let why = match taken {
+        let is_bypassed = self.now().as_nanos() < load_locks.bypass_until.load(Ordering::Relaxed);
+        let acquired = if is_bypassed && !is_strict { Err(None) } else { self.request_lock(key, hard_timeout).await };
+        let why = match acquired {
             Ok(guard) => {
                 stats.load_locks.of(LoadLockResult::Taken).add(1);
-                return Ok(Some(Locked(guard)));
+                return Ok(Some(LoadLockGuard(guard)));
             }
             Err(why) => why,
         };
@@ -114,7 +114,7 @@ impl Group {
             && error.kind() != ErrorKind::TimedOut
         {
             tracing::debug!(group = %self.name(), %error, "no lock for a load");
-            load_locks.away_until.store((self.now() + AWAY_FOR).as_nanos(), Ordering::Relaxed);
+            load_locks.bypass_until.store((self.now() + BYPASS_DURATION).as_nanos(), Ordering::Relaxed);
         }
         if !is_strict {
             stats.load_locks.of(LoadLockResult::Bypassed).add(1);
@@ -127,13 +127,13 @@ impl Group {
     }
 
     /// Takes the lock, within the time that another's load may take. `Err(None)`: nobody keeps locks here.
-    async fn take_lock(&self, key: &Key, hard_timeout: Duration) -> Result<LockGuard, Option<Error>> {
+    async fn request_lock(&self, key: &Key, hard_timeout: Duration) -> Result<LockGuard, Option<Error>> {
         let Some(locks) = self.0.load_locks.locks.get() else { return Err(None) };
         let acquire = async |wait| {
-            let note = self.0.node.note();
+            let note = self.0.node.own_load_lock_note();
             let lock = locks.lock(lock_name(self.name(), key)).ttl(LOAD_LOCK_TTL).wait(wait).note(note);
-            let silent = |_| Error::new(ErrorKind::OwnerUnreachable, "the lock service does not answer");
-            timeout(wait + ANSWER_TIME_MAX, lock.try_acquire()).await.map_err(silent)?
+            let timeout_error = |_| Error::new(ErrorKind::OwnerUnreachable, "the lock service does not answer");
+            timeout(wait + RESPONSE_TIMEOUT, lock.try_acquire()).await.map_err(timeout_error)?
         };
         // Without a wait at first: a service that can't grant any says so at once.
         if let Some(guard) = acquire(Duration::ZERO).await.map_err(Some)? {
@@ -144,57 +144,70 @@ impl Group {
     }
 
     /// Asks who may have loaded a key meanwhile, for what it has that is no older than `hot_lease` was at `since`.
-    pub(super) async fn peek_others(&self, key: &Key, slot: Slot, locked: &Locked, since: Moment) -> Option<Handed> {
+    pub(super) async fn peek_recent_loaders(
+        &self,
+        key: &Key,
+        slot: Slot,
+        locked: &LoadLockGuard,
+        since: Moment,
+    ) -> Option<TransferredEntry> {
         // What other nodes hold proves nothing.
         if self.is_strong() {
             return None;
         }
-        let (others, wait) = self.others(key, slot, locked.0.note_before()).await;
+        let (peers, wait) = self.likely_loaders(key, slot, locked.0.note_before()).await;
         let age_max = self.0.settings.get().hot_lease + self.now().since(since);
-        let told = self.now();
+        let as_of = self.now();
         let deadline = Instant::now() + wait;
-        let mut asked: FuturesUnordered<_> =
-            others.iter().map(|peer| peer.get(self.question(key, AskedAs::Another, deadline))).collect();
-        while let Some(answer) = asked.next().await {
-            if let Ok(PeerAnswer::Found { value, meta: Some(meta), .. }) = answer
+        let mut requests: FuturesUnordered<_> =
+            peers.iter().map(|peer| peer.get(self.peer_request(key, ReceiverRole::CacheOnly, deadline))).collect();
+        while let Some(answer) = requests.next().await {
+            if let Ok(PeerResponse::Found { value, meta: Some(meta), .. }) = answer
                 && meta.age <= age_max
             {
                 self.0.stats.load_locks.of(LoadLockResult::Found).add(1);
-                return Some(Handed { value, meta, told, term: Version::ZERO });
+                return Some(TransferredEntry { value, meta, as_of, term: Version::ZERO });
             }
         }
         None
     }
 
     /// Who may have loaded a key: who had the lock before, or, where that is not known, the first of the other members.
-    async fn others(&self, key: &Key, slot: Slot, before: &Bytes) -> (Vec<Arc<Peer>>, Duration) {
+    async fn likely_loaders(&self, key: &Key, slot: Slot, previous_note: &Bytes) -> (Vec<Arc<Peer>>, Duration) {
         let node = &self.0.node;
-        if let Some((name, address)) = parse_note(before) {
+        if let Some((name, address)) = parse_note(previous_note) {
             let is_other = name != &**node.name();
-            let holder = if is_other { node.reach_at(name, address) } else { None };
-            return (holder.into_iter().collect(), HOLDER_PEEK_WAIT);
+            let holder = if is_other { node.link_to_address(name, address) } else { None };
+            return (holder.into_iter().collect(), HOLDER_PEEK_TIMEOUT);
         }
         let view = node.view();
         let stand_in = view.stand_in(slot, key.as_bytes()).map(|member| member.name.clone());
-        let mut others: Vec<Arc<Peer>> = view.peers().filter(|peer| peer.is_admitted()).cloned().collect();
+        let mut peers: Vec<Arc<Peer>> = view.peers().filter(|peer| peer.is_admitted()).cloned().collect();
         // Who owns the key in a view without this node stands in for it in this one.
-        others.sort_by_key(|peer| Some(&peer.member().name) != stand_in.as_ref());
-        others.truncate(PEEKS_MAX);
-        (others, PEEK_WAIT)
+        peers.sort_by_key(|peer| Some(&peer.member().name) != stand_in.as_ref());
+        peers.truncate(PEEKS_MAX);
+        (peers, PEEK_TIMEOUT)
     }
 
     /// The end of a flight that found the value at another node that had loaded it.
-    pub(super) fn landing_found(&self, key: &Key, slot: Slot, role: Role, found: Handed, attached: bool) -> Landing {
-        let Inner { stats, node, unsettled, .. } = &*self.0;
+    pub(super) fn complete_from_peer(
+        &self,
+        key: &Key,
+        slot: Slot,
+        role: LoadRole,
+        found: TransferredEntry,
+        attached: bool,
+    ) -> FlightResult {
+        let GroupInner { stats, node, uncacheable: unsettled, .. } = &*self.0;
         stats.loads.of(Source::Peer).add(1);
-        let keeps = attached && role == Role::Owner && unsettled.is_settled(key, || self.now());
-        let stored = keeps && self.install(key, slot, &found);
-        let Handed { value, meta, told, .. } = found;
-        Landing::Fetched(Fetched {
+        let can_cache = attached && role == LoadRole::Owner && unsettled.is_cacheable(key, || self.now());
+        let stored = can_cache && self.install(key, slot, &found);
+        let TransferredEntry { value, meta, as_of, .. } = found;
+        FlightResult::Fetched(FetchedValue {
             value,
             version: Some(meta.version),
-            load_start: node.reading_before(meta.age),
-            fresh_until: meta.ttl_left.map_or(Moment::NEVER, |left| told + left),
+            load_start: node.timestamp_before(meta.age),
+            fresh_until: meta.ttl_left.map_or(Moment::NEVER, |left| as_of + left),
             source: Source::Peer,
             stored,
         })
@@ -217,8 +230,8 @@ fn lock_name(group: &str, key: &Key) -> Vec<u8> {
 /// What a lock is told of who takes it for a load: its name, and where other nodes reach it.
 pub(crate) fn note(name: &str, address: &str) -> Bytes {
     let note = format!("{name}\n{address}");
-    let can_be = !address.is_empty() && !name.contains('\n') && note.len() <= NOTE_LEN_MAX;
-    if can_be { note.into() } else { Bytes::new() }
+    let is_valid = !address.is_empty() && !name.contains('\n') && note.len() <= NOTE_LEN_MAX;
+    if is_valid { note.into() } else { Bytes::new() }
 }
 
 fn parse_note(note: &Bytes) -> Option<(&str, &str)> {
@@ -231,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn locks_of_different_keys_have_different_names_that_are_short_enough() {
+    fn lock_names_are_distinct_and_within_the_length_limit() {
         let names = [("a", "b"), ("ab", ""), ("a", "c"), ("b", "b")].map(|(group, key)| {
             let key = Key::copy_from(format!("{key}{}", "x".repeat(1_000)).as_bytes()).unwrap();
             lock_name(group, &key)
@@ -245,13 +258,13 @@ mod tests {
     }
 
     #[test]
-    fn a_note_says_who_and_where_or_nothing() {
+    fn note_round_trips_and_invalid_notes_are_ignored() {
         assert_eq!(parse_note(&note("a", "10.0.0.1:5274")), Some(("a", "10.0.0.1:5274")));
-        for nothing in [note("a", ""), note("a\nb", "10.0.0.1:5274"), note("a", &"x".repeat(NOTE_LEN_MAX))] {
-            assert!(nothing.is_empty());
+        for invalid in [note("a", ""), note("a\nb", "10.0.0.1:5274"), note("a", &"x".repeat(NOTE_LEN_MAX))] {
+            assert!(invalid.is_empty());
         }
-        for strange in [&b"\xff\n1"[..], b"", b"a", b"\na", b"a\n"] {
-            assert_eq!(parse_note(&Bytes::copy_from_slice(strange)), None);
+        for malformed in [&b"\xff\n1"[..], b"", b"a", b"\na", b"a\n"] {
+            assert_eq!(parse_note(&Bytes::copy_from_slice(malformed)), None);
         }
     }
 }

@@ -22,43 +22,43 @@ use std::{
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
-use super::{Group, Inner, TIMEOUT_MAX};
+use super::{Group, GroupInner, TIMEOUT_MAX};
 use crate::{
     Error, ErrorKind, Node, View,
     claim::{SlotCall, SlotReply},
     link::Peer,
     peer::PeerError,
     store::{Mark, TAG_COUNT, Tag},
-    version::Reading,
+    version::HybridTime,
 };
 
 /// The most tags of one [`Group::invalidate_tags`].
 pub const MARKS_AT_ONCE_MAX: usize = 1_000;
 
 /// How many members are told at once.
-const TOLD_AT_ONCE_MAX: usize = 64;
+const FAN_OUT_MAX: usize = 64;
 
 /// How long a member may take to answer before it is asked again.
-const TELL_WAIT: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a member is asked for its marks before it is given up.
 const EXCHANGE_TRIES_MAX: usize = 5;
 
 /// The longest pause before those are asked again that did not answer; half of it is chance.
-const TELL_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// What a group has heard of marks; their readings are in its store.
 #[derive(Default)]
-pub(super) struct MarksSeen {
+pub(super) struct MarkState {
     /// Whether it has those of the members that there were when it was opened.
-    has_all: AtomicBool,
+    is_synced: AtomicBool,
     /// How often marks were raised here.
-    raised: AtomicU64,
+    epoch: AtomicU64,
 }
 
 /// Which members have to answer for marks to be raised. Either way, an invalidation succeeds only once all have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum MarkQuorum {
     /// A first try: a dead member must not keep old values alive at the others.
     Any,
     /// A retry: if each one raised the marks, nothing would stay cached while a member is dead.
@@ -66,10 +66,10 @@ pub(crate) enum Reach {
 }
 
 /// The name of a member that did not answer in time.
-struct Unheard(Arc<str>);
+struct UnresponsiveMember(Arc<str>);
 
 /// The marks of some tags. Tags that share a mark raise it once.
-pub(crate) fn marks_of<T: AsRef<[u8]>>(tags: &[T]) -> Vec<Mark> {
+pub(crate) fn marks_for_tags<T: AsRef<[u8]>>(tags: &[T]) -> Vec<Mark> {
     let tags: BTreeSet<Tag> = tags.iter().map(|tag| Tag::of(tag.as_ref())).collect();
     tags.into_iter().map(Mark::Tag).collect()
 }
@@ -86,7 +86,7 @@ impl Group {
             let message = format!("{} tags in one request: {MARKS_AT_ONCE_MAX} is the most", tags.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        self.invalidate_marks(&marks_of(tags), timeout).await
+        self.invalidate_marks(&marks_for_tags(tags), timeout).await
     }
 
     /// Drops every cached value of the group, on every node; its origin is left alone.
@@ -99,12 +99,12 @@ impl Group {
     }
 
     async fn invalidate_marks(&self, marks: &[Mark], timeout: Duration) -> Result<(), Error> {
-        let (deadline, mut reach) = (Instant::now() + timeout.min(TIMEOUT_MAX), Reach::Any);
+        let (deadline, mut quorum) = (Instant::now() + timeout.min(TIMEOUT_MAX), MarkQuorum::Any);
         loop {
-            match self.try_invalidate_marks(mem::replace(&mut reach, Reach::All), marks, deadline).await {
+            match self.try_invalidate_marks(mem::replace(&mut quorum, MarkQuorum::All), marks, deadline).await {
                 // The node that did not answer may be no member any more in a moment.
-                Err(error) if !error.is_invalid() && Instant::now() + TELL_PAUSE < deadline => {
-                    self.0.node.pause_telling().await;
+                Err(error) if !error.is_invalid() && Instant::now() + RETRY_BACKOFF < deadline => {
+                    self.0.node.back_off_mark_retry().await;
                 }
                 done => return done,
             }
@@ -114,7 +114,7 @@ impl Group {
     /// One try of an invalidation of tags or of the group.
     pub(crate) async fn try_invalidate_marks(
         &self,
-        reach: Reach,
+        quorum: MarkQuorum,
         marks: &[Mark],
         deadline: Instant,
     ) -> Result<(), Error> {
@@ -122,35 +122,42 @@ impl Group {
         if marks.is_empty() {
             return Ok(());
         }
-        if !node.tells_marks() {
+        if !node.can_broadcast_marks() {
             let message = "tags and whole groups can't be invalidated where nodes speak HTTP with each other: \
                            invalidate keys, or set node.transport to \"grpc\"";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let Err(Unheard(unheard)) = self.raise_everywhere(reach, marks, deadline).await else { return Ok(()) };
+        let Err(UnresponsiveMember(unheard)) = self.raise_everywhere(quorum, marks, deadline).await else {
+            return Ok(());
+        };
         let message = format!("node {unheard:?} could not be told what is invalid: it may have it still, ask again");
         Err(Error::new(ErrorKind::Indeterminate, message))
     }
 
     /// Raises marks at every member of the present view, this node among them.
-    async fn raise_everywhere(&self, reach: Reach, marks: &[Mark], deadline: Instant) -> Result<(), Unheard> {
+    async fn raise_everywhere(
+        &self,
+        quorum: MarkQuorum,
+        marks: &[Mark],
+        deadline: Instant,
+    ) -> Result<(), UnresponsiveMember> {
         let node = &self.0.node;
-        let is_first = reach == Reach::Any;
+        let is_first = quorum == MarkQuorum::Any;
         // A joiner that has taken the marks is told with the others, once it is a member.
-        if let Some(joiner) = node.mark_taker().filter(|_| !is_first) {
-            return Err(Unheard(joiner));
+        if let Some(joiner) = node.pending_joiner().filter(|_| !is_first) {
+            return Err(UnresponsiveMember(joiner));
         }
         // A silent member must leave time to tell the others.
-        let clocks_by =
+        let clock_deadline =
             if is_first { deadline - deadline.saturating_duration_since(Instant::now()) / 2 } else { deadline };
         let view = node.view();
         let clocks = self
-            .tell_all(
+            .broadcast(
                 &view,
-                clocks_by,
+                clock_deadline,
                 || SlotCall::Clock,
                 |reply| match reply {
-                    SlotReply::Clock { reading } => node.standing().observe(reading).is_ok(),
+                    SlotReply::Clock { reading } => node.identity().observe(reading).is_ok(),
                     _ => false,
                 },
             )
@@ -160,54 +167,54 @@ impl Group {
         }
         // Later than all that anybody had begun by now.
         let to = node.next_version().reading();
-        self.raise_here(marks, to);
+        self.raise_locally(marks, to);
         let call = || SlotCall::Raise { group: self.name().clone(), marks: marks.to_vec(), to };
-        self.tell_all(&view, deadline, call, |reply| matches!(reply, SlotReply::Raised { .. })).await.and(clocks)?;
+        self.broadcast(&view, deadline, call, |reply| matches!(reply, SlotReply::Raised { .. })).await.and(clocks)?;
         // A member that came meanwhile may have taken the marks before they were raised, and taken over entries that they make void.
         let is_new = |peer: &&Arc<Peer>| view.peer(&peer.member().name).is_none();
         let newcomer = node.view().peers().find(is_new).map(|peer| peer.member().name.clone());
-        newcomer.or_else(|| node.mark_taker()).map_or(Ok(()), |name| Err(Unheard(name)))
+        newcomer.or_else(|| node.pending_joiner()).map_or(Ok(()), |name| Err(UnresponsiveMember(name)))
     }
 
-    /// Says something to every other member of a view, and has `heard` judge what they reply.
-    async fn tell_all(
+    /// Says something to every other member of a view, and has `accept` judge what they reply.
+    async fn broadcast(
         &self,
         view: &View,
         deadline: Instant,
         call: impl Fn() -> SlotCall,
-        heard: impl Fn(SlotReply) -> bool,
-    ) -> Result<(), Unheard> {
+        accept: impl Fn(SlotReply) -> bool,
+    ) -> Result<(), UnresponsiveMember> {
         let node = &self.0.node;
         let members: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
-        let told = stream::iter(members).map(|member| {
+        let replies = stream::iter(members).map(|member| {
             let call = call();
             async move {
-                let reply = node.say(&member, call, deadline.min(Instant::now() + TELL_WAIT)).await;
+                let reply = node.call_peer(&member, call, deadline.min(Instant::now() + CALL_TIMEOUT)).await;
                 (member, reply)
             }
         });
-        let mut told = told.buffer_unordered(TOLD_AT_ONCE_MAX);
+        let mut replies = replies.buffer_unordered(FAN_OUT_MAX);
         let mut unheard = None;
-        while let Some((member, reply)) = told.next().await {
-            let is_heard = match reply {
-                Ok(reply) => heard(reply),
+        while let Some((member, reply)) = replies.next().await {
+            let is_confirmed = match reply {
+                Ok(reply) => accept(reply),
                 // It has nothing of the group.
-                Err(PeerError::Answered(error)) => error.kind() == ErrorKind::UnknownGroup,
+                Err(PeerError::Remote(error)) => error.kind() == ErrorKind::UnknownGroup,
                 Err(_) => false,
             };
-            if !is_heard {
+            if !is_confirmed {
                 unheard = Some(member);
             }
         }
-        unheard.map_or(Ok(()), |member| Err(Unheard(member)))
+        unheard.map_or(Ok(()), |member| Err(UnresponsiveMember(member)))
     }
 
     /// Raises marks at this node as another one says. Answers with the highest reading of those that were as high already: nodes of earlier
     /// versions take a greater one then.
-    pub(crate) fn raise(&self, marks: &[Mark], to: Reading) -> Result<Reading, Error> {
+    pub(crate) fn handle_raise(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
         // What is loaded from here on is later.
-        self.0.node.standing().observe(to)?;
-        Ok(self.raise_here(marks, to))
+        self.0.node.identity().observe(to)?;
+        Ok(self.raise_locally(marks, to))
     }
 
     /// Raises marks to what this node's clock has passed, in one step, whatever is cached or under way. Loads go on, and yet a caller that comes
@@ -219,9 +226,9 @@ impl Group {
     /// 3. No caller joins a question to another node that has left (rule G2), and one that leaves later is answered from what is left there.
     ///
     /// What a load brings without the tag is kept. "Not found" has no tags to judge it by, and is not.
-    fn raise_here(&self, marks: &[Mark], to: Reading) -> Reading {
-        let Inner { store, loads, marks_seen, .. } = &*self.0;
-        marks_seen.raised.fetch_add(1, Ordering::AcqRel);
+    fn raise_locally(&self, marks: &[Mark], to: HybridTime) -> HybridTime {
+        let GroupInner { store, loads, mark_state: marks_seen, .. } = &*self.0;
+        marks_seen.epoch.fetch_add(1, Ordering::AcqRel);
         let known = marks.iter().filter_map(|mark| store.raise_mark(*mark, to).err()).max();
         loads.seal_all();
         self.0.stats.invalidations.add(1);
@@ -230,40 +237,40 @@ impl Group {
 
     /// How often marks were raised here. A value from another node says only about when its load began, so that it could pass for later
     /// than the mark: it is not kept if any mark was raised since it was asked for.
-    pub(super) fn marks_raised(&self) -> u64 {
-        self.0.marks_seen.raised.load(Ordering::Acquire)
+    pub(super) fn mark_epoch(&self) -> u64 {
+        self.0.mark_state.epoch.load(Ordering::Acquire)
     }
 
     /// All marks of this node that were ever raised.
-    pub(crate) fn marks(&self) -> Vec<(Mark, Reading)> {
+    pub(crate) fn marks(&self) -> Vec<(Mark, HybridTime)> {
         let store = &self.0.store;
         let tags = (0..TAG_COUNT).filter_map(Tag::new).map(Mark::Tag);
         let marks = std::iter::once(Mark::All).chain(tags).map(|mark| (mark, store.mark(mark)));
-        marks.filter(|(_, reading)| *reading != Reading::default()).collect()
+        marks.filter(|(_, reading)| *reading != HybridTime::default()).collect()
     }
 
     /// Takes the marks of another node, and answers with this node's own.
-    pub(crate) fn exchange_marks(&self, theirs: Vec<(Mark, Reading)>) -> Result<Vec<(Mark, Reading)>, Error> {
-        for (mark, to) in theirs {
+    pub(crate) fn exchange_marks(&self, peer_marks: Vec<(Mark, HybridTime)>) -> Result<Vec<(Mark, HybridTime)>, Error> {
+        for (mark, to) in peer_marks {
             if self.0.store.mark(mark) < to {
-                self.raise(&[mark], to)?;
+                self.handle_raise(&[mark], to)?;
             }
         }
         Ok(self.marks())
     }
 
     /// Whether it has taken the marks of all members that there were when it was opened (rule T2).
-    pub(crate) fn knows_marks(&self) -> bool {
-        self.0.marks_seen.has_all.load(Ordering::Acquire)
+    pub(crate) fn has_synced_marks(&self) -> bool {
+        self.0.mark_state.is_synced.load(Ordering::Acquire)
     }
 
     /// Tells a member all marks, and takes its own. Whether it did.
     async fn exchange_marks_with(&self, member: &str) -> bool {
         let call = SlotCall::Marks { group: self.name().clone(), marks: self.marks() };
-        match self.0.node.say(member, call, Instant::now() + TELL_WAIT).await {
+        match self.0.node.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
             Ok(SlotReply::Marks { marks }) => self.exchange_marks(marks).is_ok(),
             // It has no such group, and no marks of it.
-            Err(PeerError::Answered(error)) => error.kind() == ErrorKind::UnknownGroup,
+            Err(PeerError::Remote(error)) => error.kind() == ErrorKind::UnknownGroup,
             Ok(_) | Err(_) => false,
         }
     }
@@ -271,39 +278,39 @@ impl Group {
 
 impl Node {
     /// Exchanges the marks of all groups with members that came, as far as they answer: else they meet again.
-    pub(crate) async fn tell_marks_to(&self, members: Vec<Arc<str>>) {
-        self.exchange_marks_of(&self.groups(), members).await;
+    pub(crate) async fn sync_marks_with(&self, members: Vec<Arc<str>>) {
+        self.exchange_group_marks(&self.groups(), members).await;
     }
 
     /// Takes the marks of all members, for the groups that don't know them yet. Who can't be reached for a while has nothing to tell:
     /// when it is, it is met anew.
-    pub(crate) async fn learn_marks(self) {
-        let groups: Vec<Group> = self.groups().into_iter().filter(|group| !group.knows_marks()).collect();
+    pub(crate) async fn fetch_initial_marks(self) {
+        let groups: Vec<Group> = self.groups().into_iter().filter(|group| !group.has_synced_marks()).collect();
         let members = self.view().peers().map(|peer| peer.member().name.clone()).collect();
-        self.exchange_marks_of(&groups, members).await;
+        self.exchange_group_marks(&groups, members).await;
         for group in groups {
-            group.0.marks_seen.has_all.store(true, Ordering::Release);
+            group.0.mark_state.is_synced.store(true, Ordering::Release);
         }
-        self.tenure().work.notify_one();
+        self.ownership().work.notify_one();
     }
 
     /// Waits before members are asked again. By chance, so that nodes that wait for the same member don't ask it together.
-    async fn pause_telling(&self) {
-        sleep(TELL_PAUSE.mul_f64(self.chance(|chance| 0.5 + chance.f64() / 2.0))).await;
+    async fn back_off_mark_retry(&self) {
+        sleep(RETRY_BACKOFF.mul_f64(self.with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
     }
 
-    async fn exchange_marks_of(&self, groups: &[Group], members: Vec<Arc<str>>) {
+    async fn exchange_group_marks(&self, groups: &[Group], members: Vec<Arc<str>>) {
         let pairs = groups.iter().flat_map(|group| members.iter().map(|member| (group.clone(), member.clone())));
         let exchanges = pairs.map(|(group, member)| async move {
             for _ in 0..EXCHANGE_TRIES_MAX {
                 if group.exchange_marks_with(&member).await {
                     return;
                 }
-                self.pause_telling().await;
+                self.back_off_mark_retry().await;
             }
             tracing::debug!(%member, group = %group.name(), "a member did not tell what is void");
         });
         let exchanges: Vec<_> = exchanges.collect();
-        stream::iter(exchanges).buffer_unordered(TOLD_AT_ONCE_MAX).for_each(|()| ready(())).await;
+        stream::iter(exchanges).buffer_unordered(FAN_OUT_MAX).for_each(|()| ready(())).await;
     }
 }

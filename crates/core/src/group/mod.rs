@@ -1,84 +1,84 @@
 //! [`Group`]: keys with one origin and one set of rules, spread over all nodes.
 //!
 //! The read path starts at [`Group::get`]: the node's own store, else a flight. The flight of a key that this node owns goes
-//! to the origin (`load.rs`), that of another node's key to its owner (`ask.rs`). What other nodes ask comes in through
+//! to the origin (`load.rs`), that of another node's key to its owner (`remote_get.rs`). What other nodes ask comes in through
 //! [`Group::serve`] (`serve.rs`), which never asks a third node but for one exception told there. Writes begin in
-//! `write.rs`, and the key's owner carries them out (`carry_out.rs`); those that the origin gets later, in `behind.rs`. What marks
+//! `write.rs`, and the key's owner carries them out (`owner_write.rs`); those that the origin gets later, in `behind.rs`. What marks
 //! make void, tags and whole groups, is in `marks.rs`.
 
 mod answer;
-mod ask;
 mod behind;
-mod carry_out;
+mod circuit_breaker;
 mod config;
 mod demand;
 #[cfg(all(test, feature = "testing"))]
 #[expect(clippy::expect_used, reason = "a test that can't go on fails")]
 mod explore;
-mod failures;
 mod handoff;
+mod handoff_relay;
+mod idempotency;
 mod inherited;
 mod jitter;
-mod kept;
 mod leases;
-mod limit;
 mod load;
 mod load_lock;
 mod marks;
+mod no_origin;
 mod origin;
-mod passage;
-mod proven;
-mod queue;
-mod remembered;
+mod origin_limiter;
+mod origin_queue;
+mod owner_write;
+mod remote_get;
+mod retention;
 mod serve;
 mod settings;
-mod settle;
+mod strong;
 mod tombstones;
-mod unsettled;
+mod uncacheable;
+mod wait;
 mod weak;
-mod whole;
 mod write;
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-pub(crate) use self::marks::{Reach, marks_of};
+pub(crate) use self::marks::{MarkQuorum, marks_for_tags};
 pub use answer::{Answer, Outcome};
 pub use config::{Consistency, GroupConfig, HOT_LEASE_MAX};
-pub(crate) use handoff::HandedOver;
+pub(crate) use handoff::HandoffItem;
 pub use load_lock::LoadLock;
 pub(crate) use load_lock::note as load_lock_note;
 pub use marks::MARKS_AT_ONCE_MAX;
 pub(crate) use weak::WeakGroup;
-pub(crate) use write::Writes;
+pub(crate) use write::GroupWriteMode;
 pub use write::{INVALIDATE_MANY_MAX, WriteOptions};
 
 use self::{
-    answer::Fetched,
-    demand::Demand,
-    inherited::Inherited,
+    answer::FetchedValue,
+    demand::HotKeySketch,
+    idempotency::IdempotencyCache,
+    inherited::InheritedGuards,
     jitter::Jitter,
-    leases::Leases,
-    load::{Led, Role},
+    leases::LeaseTable,
+    load::{LoadRole, PendingLoad},
     load_lock::LoadLocks,
-    marks::MarksSeen,
+    marks::MarkState,
     origin::Origin,
-    remembered::Memory,
-    settings::Settings,
+    settings::LiveConfig,
     tombstones::Tombstones,
-    unsettled::Unsettled,
+    uncacheable::UncacheableKeys,
 };
 use crate::{
     Error, ErrorKind, Key, Loader, Moment, Node,
     behind::Records,
-    claim::Phase,
-    flight::{Boarding, Flights, Leader, WaitError, Waiter},
+    claim::SlotPhase,
+    flight::{Flights, JoinOutcome, Leader, WaitError, Waiter},
     placement::Slot,
     stats::{GroupStats, LoadErrorKind},
-    store::{Hit, Meta, Store, StoreConfig, StoreStats, Tier},
-    version::Reading,
-    view::{Place, View, no_taker},
+    store::{Hit, MemoryStore, Meta, StoreConfig, StoreStats, Tier},
+    version::HybridTime,
+    view::{KeyRoute, View, no_owner_error},
 };
 
 /// How long a get may take if its caller doesn't say, and the most it may say.
@@ -99,55 +99,55 @@ const ROUTE_TRIES_MAX: u32 = 9;
 
 /// Keys with one origin and one set of rules. Cheap to clone.
 #[derive(Clone)]
-pub struct Group(Arc<Inner>);
+pub struct Group(Arc<GroupInner>);
 
-struct Inner {
+struct GroupInner {
     name: Arc<str>,
     is_strong: bool,
-    settings: Settings,
-    /// [Without its groups](Node::without_holdings), of which this is one.
+    settings: LiveConfig,
+    /// [Without its groups](Node::without_resources), of which this is one.
     node: Node,
-    store: Store,
+    store: MemoryStore,
     origin: Option<Origin>,
     /// Where writes are taken down that the origin gets later.
     records: Option<Arc<dyn Records>>,
     /// Flights to the origin. Whoever misses the key here joins.
-    loads: Flights<Landing>,
+    loads: Flights<FlightResult>,
     /// Flights to other nodes. Callers join until the question has left (rule G2).
-    asks: Flights<Landing>,
+    remote_gets: Flights<FlightResult>,
     stats: GroupStats,
     tombstones: Tombstones,
     /// How often other nodes ask for keys of this one, and what copies they may keep for it.
-    demand: Demand,
-    leases: Leases,
+    demand: HotKeySketch,
+    leases: LeaseTable,
     /// Keys that a former owner is still writing.
-    inherited: Inherited,
-    unsettled: Unsettled,
-    memory: Memory,
+    inherited_guards: InheritedGuards,
+    uncacheable: UncacheableKeys,
+    idempotency: IdempotencyCache,
     load_locks: LoadLocks,
-    marks_seen: MarksSeen,
+    mark_state: MarkState,
     jitter: Jitter,
 }
 
 /// How a flight ends.
 #[derive(Clone)]
-enum Landing {
-    Fetched(Fetched),
+enum FlightResult {
+    Fetched(FetchedValue),
     Failed(Error),
     /// The view changed before anything was asked: whoever waits looks for the owner again.
-    Elsewhere,
+    Reroute,
 }
 
 /// A place in a flight.
-struct Boarded {
-    waiter: Waiter<Landing>,
+struct JoinedFlight {
+    waiter: Waiter<FlightResult>,
     collapsed: bool,
 }
 
 /// How far a key of many has come without waiting.
-enum Begun {
-    Ended(Result<Answer, Error>),
-    Boarded(Boarded),
+enum GetProgress {
+    Done(Result<Answer, Error>),
+    InFlight(JoinedFlight),
 }
 
 impl Group {
@@ -156,41 +156,41 @@ impl Group {
         name: Arc<str>,
         config: GroupConfig,
         loader: Option<Arc<dyn Loader>>,
-        writes: Writes,
+        writes: GroupWriteMode,
     ) -> Self {
-        let (through, records) = match writes {
-            Writes::None => (None, None),
-            Writes::Through(store) => (Some(store), None),
-            Writes::Behind(records) => (None, Some(records)),
+        let (write_store, records) = match writes {
+            GroupWriteMode::None => (None, None),
+            GroupWriteMode::Through(store) => (Some(store), None),
+            GroupWriteMode::Behind(records) => (None, Some(records)),
         };
-        let store = Store::new(StoreConfig {
+        let store = MemoryStore::new(StoreConfig {
             capacity_bytes: config.capacity_bytes,
             policy: config.policy,
             shards: None,
-            hash_seed: node.chance(|chance| chance.u64(..)),
+            hash_seed: node.with_rng(|rng| rng.u64(..)),
         });
-        let seed = node.chance(|chance| chance.u64(..));
-        let origin = loader.map(|loader| Origin::new(loader, through, &config, node.view().members().len(), seed));
+        let seed = node.with_rng(|rng| rng.u64(..));
+        let origin = loader.map(|loader| Origin::new(loader, write_store, &config, node.view().members().len(), seed));
         let load_locks = LoadLocks::new(node.load_locks());
-        Self(Arc::new(Inner {
+        Self(Arc::new(GroupInner {
             name,
             is_strong: config.consistency == Consistency::Strong,
-            settings: Settings::new(config),
+            settings: LiveConfig::new(config),
             node,
             store,
             origin,
             records,
             loads: Flights::new(),
-            asks: Flights::new(),
+            remote_gets: Flights::new(),
             stats: GroupStats::default(),
             tombstones: Tombstones::default(),
-            demand: Demand::default(),
-            leases: Leases::default(),
-            inherited: Inherited::default(),
-            unsettled: Unsettled::default(),
-            memory: Memory::default(),
+            demand: HotKeySketch::default(),
+            leases: LeaseTable::default(),
+            inherited_guards: InheritedGuards::default(),
+            uncacheable: UncacheableKeys::default(),
+            idempotency: IdempotencyCache::default(),
             load_locks,
-            marks_seen: MarksSeen::default(),
+            mark_state: MarkState::default(),
             jitter: Jitter::new(seed),
         }))
     }
@@ -216,12 +216,12 @@ impl Group {
     /// and `policy`, which its store was made by, and `hard_timeout` and `hot_lease`, which other nodes may be waiting out. All
     /// stay as they were then.
     pub fn set_config(&self, config: GroupConfig) -> Result<(), Error> {
-        let Inner { settings, node, origin, .. } = &*self.0;
-        settings.change(config)?;
+        let GroupInner { settings, node, origin, .. } = &*self.0;
+        settings.update(config)?;
         let Some(origin) = origin else { return Ok(()) };
         loop {
             let view = node.view();
-            origin.fit(&settings.get(), view.members().len());
+            origin.resize_limit(&settings.get(), view.members().len());
             // A view that came meanwhile may have been told of first.
             if node.peek_view().number() == view.number() {
                 return Ok(());
@@ -244,7 +244,7 @@ impl Group {
     /// Whether what is put or deleted is written to the origin.
     #[must_use]
     pub fn writes_through(&self) -> bool {
-        self.0.origin.as_ref().is_some_and(Origin::takes_writes)
+        self.0.origin.as_ref().is_some_and(Origin::is_writable)
     }
 
     /// Whether what is put or deleted is taken down, and written to the origin later.
@@ -280,7 +280,7 @@ impl Group {
     #[inline]
     #[must_use]
     pub fn get_now(&self, key: &[u8]) -> Option<Answer> {
-        Some(self.counted(self.look(key)?))
+        Some(self.count_answer(self.lookup_local(key)?))
     }
 
     /// The value of `key`, from wherever it is. Ends within `timeout`, [`TIMEOUT_MAX`] at most.
@@ -305,18 +305,18 @@ impl Group {
     pub async fn fetch(&self, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
         Key::check(key)?;
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        let mut boarded = match self.board(key, deadline) {
-            Ok(Begun::Boarded(boarded)) => boarded,
-            Ok(Begun::Ended(answer)) => return self.counted_result(answer),
-            Err(error) => return self.counted_result(Err(error)),
+        let mut joined = match self.join_flight(key, deadline) {
+            Ok(GetProgress::InFlight(joined)) => joined,
+            Ok(GetProgress::Done(answer)) => return self.count_result(answer),
+            Err(error) => return self.count_result(Err(error)),
         };
         if !self.0.settings.has_soft_timeout()
-            && let Some(answer) = self.brought(&mut boarded).await
+            && let Some(answer) = self.wait_for_success(&mut joined).await
         {
             return Ok(answer);
         }
         // In a box, as every caller would have to make room for its timers.
-        self.counted_result(Box::pin(self.miss(key, Some(boarded), deadline)).await)
+        self.count_result(Box::pin(self.fetch_with_reroute(key, Some(joined), deadline)).await)
     }
 
     /// The values of several keys, each in its place. Keys that this node owns and has to load go to the origin in batches
@@ -337,54 +337,55 @@ impl Group {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         // Every key's flight is under way before the first is waited for.
         let mut batch = Vec::new();
-        let begun: Vec<Begun> = keys.iter().map(|key| self.begin(key.as_ref(), deadline, &mut batch)).collect();
-        self.load_batch(batch);
-        let mut answers = Vec::with_capacity(begun.len());
-        for (begun, key) in begun.into_iter().zip(keys) {
+        let progress: Vec<GetProgress> =
+            keys.iter().map(|key| self.start_batched_get(key.as_ref(), deadline, &mut batch)).collect();
+        self.spawn_loads(batch);
+        let mut answers = Vec::with_capacity(progress.len());
+        for (progress, key) in progress.into_iter().zip(keys) {
             let key = key.as_ref();
-            let answer = match begun {
-                Begun::Ended(answer) => answer,
-                Begun::Boarded(boarded) => match self.settle(key, boarded, deadline).await {
+            let answer = match progress {
+                GetProgress::Done(answer) => answer,
+                GetProgress::InFlight(joined) => match self.wait_for_flight(key, joined, deadline).await {
                     Ok(Some(answer)) => Ok(answer),
-                    Ok(None) => self.miss(key, None, deadline).await,
+                    Ok(None) => self.fetch_with_reroute(key, None, deadline).await,
                     Err(error) => Err(error),
                 },
             };
-            answers.push(self.counted_result(answer));
+            answers.push(self.count_result(answer));
         }
         Ok(answers)
     }
 
     /// One key of many: answers it from the store, or boards its flight. Loads that are to be led go into `batch`.
-    fn begin(&self, key: &[u8], deadline: Instant, batch: &mut Vec<Led>) -> Begun {
+    fn start_batched_get(&self, key: &[u8], deadline: Instant, batch: &mut Vec<PendingLoad>) -> GetProgress {
         if let Err(error) = Key::check(key) {
-            return Begun::Ended(Err(error));
+            return GetProgress::Done(Err(error));
         }
-        if let Some(answer) = self.look(key) {
-            return Begun::Ended(Ok(answer));
+        if let Some(answer) = self.lookup_local(key) {
+            return GetProgress::Done(Ok(answer));
         }
-        let boarded = Key::copy_from(key).and_then(|key| {
+        let joined = Key::copy_from(key).and_then(|key| {
             let slot = Slot::of(self.name(), key.as_bytes());
-            let boarded = match self.owner_place(slot, key.as_bytes()) {
-                Place::Mine => {
-                    if let Some(answer) = self.all_there_is(&key, slot) {
-                        return Ok(Begun::Ended(Ok(answer)));
+            let joined = match self.locate_owner(slot, key.as_bytes()) {
+                KeyRoute::Local => {
+                    if let Some(answer) = self.authoritative_answer(&key, slot) {
+                        return Ok(GetProgress::Done(Ok(answer)));
                     }
-                    let (leader, boarded) = boarded(self.0.loads.board(&key, deadline))?;
-                    batch.extend(leader.map(|leader| Led { leader, key: key.clone(), slot }));
-                    boarded
+                    let (leader, joined) = split_join(self.0.loads.join(&key, deadline))?;
+                    batch.extend(leader.map(|leader| PendingLoad { leader, key: key.clone(), slot }));
+                    joined
                 }
-                Place::At(_) => self.board_ask(&key, slot, deadline)?,
-                Place::Nobody => return Err(no_taker()),
+                KeyRoute::Remote(_) => self.join_remote_get(&key, slot, deadline)?,
+                KeyRoute::NoOwner => return Err(no_owner_error()),
             };
-            Ok(Begun::Boarded(boarded))
+            Ok(GetProgress::InFlight(joined))
         });
-        boarded.unwrap_or_else(|error| Begun::Ended(Err(error)))
+        joined.unwrap_or_else(|error| GetProgress::Done(Err(error)))
     }
 
     /// What the node's own store has to say, if that is enough. Nothing is awaited and nothing allocated.
     #[inline]
-    fn look(&self, key: &[u8]) -> Option<Answer> {
+    fn lookup_local(&self, key: &[u8]) -> Option<Answer> {
         let store = &self.0.store;
         // Stays at the clock's start for an entry without an end, which is fresh at any time.
         let mut now = Moment::default();
@@ -392,68 +393,73 @@ impl Group {
             now = self.now();
             now
         })?;
-        self.judge(key, hit, now)
+        self.answer_from_hit(key, hit, now)
     }
 
     /// What the store's `hit` of a key comes to. `now` may be left at the clock's start for an entry without an end.
     #[inline]
-    fn judge(&self, key: &[u8], hit: Hit, now: Moment) -> Option<Answer> {
+    fn answer_from_hit(&self, key: &[u8], hit: Hit, now: Moment) -> Option<Answer> {
         let settings = &self.0.settings;
         let time = || if now == Moment::default() { self.now() } else { now };
         match hit.meta().tier {
-            Tier::Main if self.counts_at(key, &hit.meta(), time) && self.is_proven(hit.meta().slot) => {}
+            Tier::Main if self.can_serve_at(key, &hit.meta(), time) && self.is_proven(hit.meta().slot) => {}
             // The owner has it dropped before it acknowledges a write.
             Tier::Hot if now < hit.meta().fresh_until => return Some(Answer::from_store(hit, now)),
             // A copy that was kept as the stand-in answers only for the owner that can't be reached.
             Tier::Main | Tier::Hot | Tier::StandIn => return None,
         }
         if now < hit.meta().fresh_until {
-            if settings.refreshes_ahead() && self.is_due(&hit, now) {
-                self.refresh_behind(key, &hit);
+            if settings.refreshes_ahead() && self.is_refresh_due(&hit, now) {
+                self.refresh_in_background(key, &hit);
             }
             return Some(Answer::from_store(hit, now));
         }
-        if settings.get().serves_while_revalidating(&hit, now) {
-            self.refresh_behind(key, &hit);
+        if settings.get().can_serve_while_revalidating(&hit, now) {
+            self.refresh_in_background(key, &hit);
             return Some(Answer::from_store(hit, now));
         }
         None
     }
 
     /// Gets what the node's own store didn't have. Follows the key if it goes elsewhere, from the `first` flight if one was boarded.
-    async fn miss(&self, key: &[u8], mut first: Option<Boarded>, deadline: Instant) -> Result<Answer, Error> {
+    async fn fetch_with_reroute(
+        &self,
+        key: &[u8],
+        mut first: Option<JoinedFlight>,
+        deadline: Instant,
+    ) -> Result<Answer, Error> {
         for attempt in 0..ROUTE_TRIES_MAX {
-            let boarded = match first.take() {
-                Some(boarded) => boarded,
-                None => match self.board(key, deadline)? {
-                    Begun::Boarded(boarded) => boarded,
-                    Begun::Ended(answer) => return answer,
+            let joined = match first.take() {
+                Some(joined) => joined,
+                None => match self.join_flight(key, deadline)? {
+                    GetProgress::InFlight(joined) => joined,
+                    GetProgress::Done(answer) => return answer,
                 },
             };
-            if let Some(answer) = self.settle(key, boarded, deadline).await? {
+            if let Some(answer) = self.wait_for_flight(key, joined, deadline).await? {
                 return Ok(answer);
             }
-            self.pause_before_rerouting(attempt, deadline).await?;
+            self.back_off_before_reroute(attempt, deadline).await?;
         }
-        Err(unsettled())
+        Err(owner_unstable_error())
     }
 
     /// Boards the key's flight to wherever it belongs, unless there is nothing to be fetched.
-    fn board(&self, key: &[u8], deadline: Instant) -> Result<Begun, Error> {
+    fn join_flight(&self, key: &[u8], deadline: Instant) -> Result<GetProgress, Error> {
         let key = Key::copy_from(key)?;
         let slot = Slot::of(self.name(), key.as_bytes());
-        match self.owner_place(slot, key.as_bytes()) {
-            Place::Mine => match self.all_there_is(&key, slot) {
-                Some(answer) => Ok(Begun::Ended(Ok(answer))),
-                None => self.board_load(&key, slot, Role::Owner, deadline).map(Begun::Boarded),
+        match self.locate_owner(slot, key.as_bytes()) {
+            KeyRoute::Local => match self.authoritative_answer(&key, slot) {
+                Some(answer) => Ok(GetProgress::Done(Ok(answer))),
+                None => self.join_load(&key, slot, LoadRole::Owner, deadline).map(GetProgress::InFlight),
             },
-            Place::At(_) => self.board_ask(&key, slot, deadline).map(Begun::Boarded),
-            Place::Nobody => Err(no_taker()),
+            KeyRoute::Remote(_) => self.join_remote_get(&key, slot, deadline).map(GetProgress::InFlight),
+            KeyRoute::NoOwner => Err(no_owner_error()),
         }
     }
 
     #[inline]
-    fn counted(&self, answer: Answer) -> Answer {
+    fn count_answer(&self, answer: Answer) -> Answer {
         let stats = &self.0.stats;
         match answer.outcome {
             Outcome::Hit(tier) => stats.hits(tier).add(1),
@@ -463,9 +469,9 @@ impl Group {
         answer
     }
 
-    fn counted_result(&self, answer: Result<Answer, Error>) -> Result<Answer, Error> {
+    fn count_result(&self, answer: Result<Answer, Error>) -> Result<Answer, Error> {
         match answer {
-            Ok(answer) => Ok(self.counted(answer)),
+            Ok(answer) => Ok(self.count_answer(answer)),
             Err(error) => {
                 self.0.stats.misses.add(1);
                 Err(error)
@@ -474,44 +480,44 @@ impl Group {
     }
 
     /// A value past its ttl that may be served in the place of an error or a long wait.
-    fn stale_instead(&self, key: &[u8]) -> Option<Answer> {
-        let Inner { store, settings, .. } = &*self.0;
+    fn stale_fallback(&self, key: &[u8]) -> Option<Answer> {
+        let GroupInner { store, settings, .. } = &*self.0;
         let now = self.now();
         let hit = store.peek(key, now)?;
         let allowed = hit.meta().tier == Tier::Main
-            && self.counts(key, &hit.meta())
+            && self.can_serve(key, &hit.meta())
             && self.is_proven(hit.meta().slot)
-            && settings.get().serves_if_error(&hit, now);
+            && settings.get().can_serve_on_error(&hit, now);
         allowed.then(|| Answer::from_store(hit, now))
     }
 
     /// Whether what the main tier holds of a key is this node's to answer with (rules C2 and C4).
     #[inline]
-    fn counts(&self, key: &[u8], meta: &Meta) -> bool {
-        self.counts_at(key, meta, || self.now())
+    fn can_serve(&self, key: &[u8], meta: &Meta) -> bool {
+        self.can_serve_at(key, meta, || self.now())
     }
 
     /// The same, by a clock reading that was taken after the request came.
     #[inline]
-    fn counts_at(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
+    fn can_serve_at(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
         // One that was sent away without knowing asks first (rule A1).
-        if !self.0.node.contact().is_sure(now) {
+        if !self.0.node.contact().is_confirmed(now) {
             return false;
         }
         match self.0.node.phase(meta.slot, key) {
-            Phase::Acts | Phase::Lingers => true,
+            SlotPhase::Active | SlotPhase::GracePeriod => true,
             // Nobody has said yet that it stopped, and may have written since.
-            Phase::Reads => self.age_of(meta.load_start) < self.0.settings.get().hot_lease,
-            Phase::Waits | Phase::Away => false,
+            SlotPhase::ReadOnly => self.age_of(meta.load_start) < self.0.settings.get().hot_lease,
+            SlotPhase::Claiming | SlotPhase::Inactive => false,
         }
     }
 
-    fn age_of(&self, load_start: Reading) -> Duration {
+    fn age_of(&self, load_start: HybridTime) -> Duration {
         Duration::from_millis(self.0.node.clock().wall_ms().saturating_sub(load_start.wall_ms()))
     }
 
     /// Whether so much of the ttl has passed that the value should be loaded anew while it is fresh.
-    fn is_due(&self, hit: &Hit, now: Moment) -> bool {
+    fn is_refresh_due(&self, hit: &Hit, now: Moment) -> bool {
         if hit.meta().fresh_until == Moment::NEVER {
             return false;
         }
@@ -526,7 +532,7 @@ impl Group {
 
     /// Ends what the change of owners overtakes: flights of keys that went elsewhere or came here (rules W3 and W4).
     pub(crate) fn change_view(&self, old: &View, new: &View) {
-        let Inner { name, loads, asks, origin, .. } = &*self.0;
+        let GroupInner { name, loads, remote_gets: asks, origin, .. } = &*self.0;
         let moved = |key: &Key| {
             let slot = Slot::of(name, key.as_bytes());
             old.is_mine(slot, key.as_bytes()) != new.is_mine(slot, key.as_bytes())
@@ -534,7 +540,7 @@ impl Group {
         loads.detach_all(moved);
         asks.detach_all(moved);
         if let Some(origin) = origin {
-            origin.fit(&self.config(), new.members().len());
+            origin.resize_limit(&self.config(), new.members().len());
         }
     }
 
@@ -551,12 +557,12 @@ fn wait_error(error: WaitError) -> Error {
     }
 }
 
-fn unsettled() -> Error {
-    unreachable("the members kept changing while the owner was looked for: try again")
+fn owner_unstable_error() -> Error {
+    unreachable_error("the members kept changing while the owner was looked for: try again")
 }
 
 /// An error of kind [`ErrorKind::OwnerUnreachable`], worth a try a little later.
-fn unreachable(message: &str) -> Error {
+fn unreachable_error(message: &str) -> Error {
     Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1))
 }
 
@@ -567,10 +573,10 @@ fn too_many_flights() -> Error {
 
 /// The two ways of boarding, for the flights of any table.
 #[inline]
-fn boarded(boarding: Boarding<Landing>) -> Result<(Option<Leader<Landing>>, Boarded), Error> {
-    match boarding {
-        Boarding::Full => Err(too_many_flights()),
-        Boarding::Joined(waiter) => Ok((None, Boarded { waiter, collapsed: true })),
-        Boarding::Leads(leader, waiter) => Ok((Some(leader), Boarded { waiter, collapsed: false })),
+fn split_join(outcome: JoinOutcome<FlightResult>) -> Result<(Option<Leader<FlightResult>>, JoinedFlight), Error> {
+    match outcome {
+        JoinOutcome::Full => Err(too_many_flights()),
+        JoinOutcome::Joined(waiter) => Ok((None, JoinedFlight { waiter, collapsed: true })),
+        JoinOutcome::Leads(leader, waiter) => Ok((Some(leader), JoinedFlight { waiter, collapsed: false })),
     }
 }

@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 use super::{
     GroupConfig,
-    failures::{Admitted, Failures},
-    limit::{Limit, Permit},
-    queue::Asker,
+    circuit_breaker::{CircuitBreaker, LoadAdmission},
+    origin_limiter::{OriginLimiter, OriginPermit},
+    origin_queue::PermitKind,
 };
 use crate::{
     Clock, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
@@ -19,33 +19,33 @@ use crate::{
 };
 
 /// How many requests for parts of a batch may fail in a row, beyond those that it takes to find one key that fails: then the others would too.
-const IN_VAIN_MAX: u32 = 3;
+const EXTRA_FAILURES_MAX: u32 = 3;
 
 pub(super) struct Origin {
     loader: Arc<dyn Loader>,
     /// Where writes go, if they do.
     store: Option<Arc<dyn Store>>,
-    limit: Limit,
-    failures: Failures,
+    limiter: OriginLimiter,
+    breaker: CircuitBreaker,
 }
 
 /// The right to load something.
-pub(super) struct Turn {
-    permit: Permit,
+pub(super) struct LoadPermit {
+    permit: OriginPermit,
     /// How many requests the origin had answered when it was given.
-    answers: u64,
+    response_count: u64,
 }
 
 /// What a load is subject to.
 #[derive(Clone, Copy)]
-pub(super) struct Terms<'a> {
+pub(super) struct LoadContext<'a> {
     pub(super) config: &'a GroupConfig,
     pub(super) clock: &'a dyn Clock,
     pub(super) stats: &'a OriginStats,
 }
 
 /// What a load brought.
-pub(super) struct Brought {
+pub(super) struct OriginValue {
     /// `None`: there is no such key.
     pub(super) value: Option<Value>,
     /// How long the origin says that it may be kept, if it says so.
@@ -61,27 +61,27 @@ impl Origin {
         member_count: usize,
         seed: u64,
     ) -> Self {
-        let limit = Limit::new(in_flight_max(config, member_count));
-        Self { loader, store, limit, failures: Failures::new(seed) }
+        let limit = OriginLimiter::new(in_flight_max(config, member_count));
+        Self { loader, store, limiter: limit, breaker: CircuitBreaker::new(seed) }
     }
 
     /// Whether it takes writes.
-    pub(super) fn takes_writes(&self) -> bool {
+    pub(super) fn is_writable(&self) -> bool {
         self.store.is_some()
     }
 
     /// Waits for its turn to make a change, for a caller that has time until then.
-    pub(super) async fn permit(&self, deadline: Instant) -> Result<Permit, Error> {
-        self.limit.acquire(Asker::Write(Some(deadline))).await
+    pub(super) async fn acquire_write_permit(&self, deadline: Instant) -> Result<OriginPermit, Error> {
+        self.limiter.acquire(PermitKind::Write(Some(deadline))).await
     }
 
     /// Waits for its turn to make changes, however long that takes, which is independent of this.
-    pub(super) fn turn(&self) -> impl Future<Output = Permit> + Send + use<> {
-        let limit = self.limit.clone();
+    pub(super) fn acquire_flush_permit(&self) -> impl Future<Output = OriginPermit> + Send + use<> {
+        let limit = self.limiter.clone();
         async move {
             loop {
                 // Only a request that has a deadline is refused.
-                if let Ok(permit) = limit.acquire(Asker::Write(None)).await {
+                if let Ok(permit) = limit.acquire(PermitKind::Write(None)).await {
                     return permit;
                 }
             }
@@ -93,22 +93,26 @@ impl Origin {
     /// # Errors
     ///
     /// The last failure of the key or the origin, and when it is tried again.
-    pub(super) fn admit(&self, key: &Key) -> Result<Admitted, Error> {
-        self.failures.admit(key)
+    pub(super) fn admit(&self, key: &Key) -> Result<LoadAdmission, Error> {
+        self.breaker.admit(key)
     }
 
     /// Whether a load of a key would only be refused now.
-    pub(super) fn refuses(&self, key: &Key) -> bool {
-        self.failures.refuses(key)
+    pub(super) fn would_reject(&self, key: &Key) -> bool {
+        self.breaker.would_reject(key)
     }
 
     /// Waits for its turn to load what was admitted, for callers that have time until then.
-    pub(super) async fn turn_to_load(&self, admitted: Admitted, deadline: Instant) -> Result<Turn, Error> {
-        let permit = self.limit.acquire(Asker::Load(deadline)).await?;
+    pub(super) async fn acquire_load_permit(
+        &self,
+        admitted: LoadAdmission,
+        deadline: Instant,
+    ) -> Result<LoadPermit, Error> {
+        let permit = self.limiter.acquire(PermitKind::Load(deadline)).await?;
         // It may have been found to be away meanwhile.
-        match self.failures.away() {
-            Some(error) if admitted == Admitted::Load => Err(error),
-            _ => Ok(Turn { permit: permit.for_a_load(), answers: self.failures.answers() }),
+        match self.breaker.outage_error() {
+            Some(error) if admitted == LoadAdmission::Load => Err(error),
+            _ => Ok(LoadPermit { permit: permit.for_load(), response_count: self.breaker.response_count() }),
         }
     }
 
@@ -116,7 +120,7 @@ impl Origin {
     pub(super) async fn update(
         &self,
         update: Update,
-        _permit: Permit,
+        _permit: OriginPermit,
         clock: &dyn Clock,
         stats: &OriginStats,
     ) -> Result<(), UpdateError> {
@@ -129,7 +133,7 @@ impl Origin {
             Ok(Err(_panic)) => {
                 (Err(UpdateError::unknown("the store panicked: see the node's standard error")), RequestResult::Error)
             }
-            Err(_late) => {
+            Err(_elapsed) => {
                 (Err(UpdateError::Unknown(Error::timed_out("the origin was written").into())), RequestResult::Timeout)
             }
         };
@@ -143,60 +147,70 @@ impl Origin {
     }
 
     pub(super) fn in_flight(&self) -> usize {
-        self.limit.in_flight()
+        self.limiter.in_flight()
     }
 
     /// Takes what the settings allow a node of so many.
-    pub(super) fn fit(&self, config: &GroupConfig, member_count: usize) {
-        self.limit.resize(in_flight_max(config, member_count));
+    pub(super) fn resize_limit(&self, config: &GroupConfig, member_count: usize) {
+        self.limiter.resize(in_flight_max(config, member_count));
     }
 
-    /// Loads a key. Once this has begun it is not to be dropped before it ends: see [`Permit`].
+    /// Loads a key. Once this has begun it is not to be dropped before it ends: see [`OriginPermit`].
     pub(super) async fn load(
         &self,
-        turn: Turn,
+        permit: LoadPermit,
         key: &Key,
         previous: Option<Value>,
-        terms: Terms<'_>,
-    ) -> Result<Brought, Error> {
-        self.load_one(&turn, key, previous, terms).await
+        context: LoadContext<'_>,
+    ) -> Result<OriginValue, Error> {
+        self.load_one(&permit, key, previous, context).await
     }
 
     /// Loads several keys in one request; answers each in its place. If it fails, for the sake of one of them maybe, they are loaded by halves.
     /// Not to be dropped either.
-    pub(super) async fn load_many(&self, turn: Turn, keys: &[Key], terms: Terms<'_>) -> Vec<Result<Brought, Error>> {
-        let mut answers: Vec<Option<Result<Brought, Error>>> = keys.iter().map(|_| None).collect();
-        let in_vain_max = keys.len().ilog2() + IN_VAIN_MAX;
-        let (mut halves, mut in_vain, mut given_up) = (Halves::of(keys.len()), 0, None);
-        while given_up.is_none()
+    pub(super) async fn load_many(
+        &self,
+        permit: LoadPermit,
+        keys: &[Key],
+        context: LoadContext<'_>,
+    ) -> Vec<Result<OriginValue, Error>> {
+        let mut answers: Vec<Option<Result<OriginValue, Error>>> = keys.iter().map(|_| None).collect();
+        let failure_streak_max = keys.len().ilog2() + EXTRA_FAILURES_MAX;
+        let (mut halves, mut failure_streak, mut fatal_error) = (Halves::of(keys.len()), 0, None);
+        while fatal_error.is_none()
             && let Some(part) = halves.next()
         {
-            match self.load_together(&turn, &keys[part.clone()], terms).await {
+            match self.try_load_batch(&permit, &keys[part.clone()], context).await {
                 Ok(found) => {
                     answers[part].iter_mut().zip(found).for_each(|(answer, found)| *answer = Some(found));
-                    in_vain = 0;
+                    failure_streak = 0;
                 }
                 Err(error) => {
-                    in_vain += u32::from(!error.is_about_one_key());
-                    let rests = !error.is_about_one_key() && error.origin_rest().is_some();
-                    let is_away = error.is_timeout() || rests || in_vain > in_vain_max;
-                    given_up = is_away.then_some(error);
+                    failure_streak += u32::from(!error.is_about_one_key());
+                    let has_retry_hint = !error.is_about_one_key() && error.origin_backoff().is_some();
+                    let is_unavailable = error.is_timeout() || has_retry_hint || failure_streak > failure_streak_max;
+                    fatal_error = is_unavailable.then_some(error);
                     halves.failed(part);
                 }
             }
         }
-        if let Some(error) = &given_up {
+        if let Some(error) = &fatal_error {
             let unanswered = keys.iter().zip(&answers).filter(|(_, answer)| answer.is_none()).map(|(key, _)| key);
-            self.failures.failed_together(&unanswered.collect::<Vec<_>>(), error, turn.permit.since(), turn.answers);
+            self.breaker.record_batch_failure(
+                &unanswered.collect::<Vec<_>>(),
+                error,
+                permit.permit.acquired_at(),
+                permit.response_count,
+            );
         }
         let mut loaded = Vec::with_capacity(keys.len());
         for (key, answer) in keys.iter().zip(answers) {
-            loaded.push(match (answer, &given_up) {
+            loaded.push(match (answer, &fatal_error) {
                 (Some(answer), _) => answer,
                 (None, Some(error)) => Err(error.clone()),
                 (None, None) => {
-                    let alone = self.load_one(&turn, key, None, terms).await;
-                    given_up = alone.as_ref().err().filter(|error| error.is_timeout()).cloned();
+                    let alone = self.load_one(&permit, key, None, context).await;
+                    fatal_error = alone.as_ref().err().filter(|error| error.is_timeout()).cloned();
                     alone
                 }
             });
@@ -206,57 +220,62 @@ impl Origin {
 
     async fn load_one(
         &self,
-        turn: &Turn,
+        permit: &LoadPermit,
         key: &Key,
         previous: Option<Value>,
-        terms: Terms<'_>,
-    ) -> Result<Brought, Error> {
-        let call = |deadline| self.loader.load(request(key.clone(), previous.clone(), terms.config, deadline));
-        let loaded = self.call(turn, call, terms).await;
-        let brought = loaded.and_then(|loaded| checked(loaded, previous, terms.config));
-        self.learn(turn, key, &brought);
-        brought
+        context: LoadContext<'_>,
+    ) -> Result<OriginValue, Error> {
+        let call = |deadline| self.loader.load(request(key.clone(), previous.clone(), context.config, deadline));
+        let loaded = self.call(permit, call, context).await;
+        let result = loaded.and_then(|loaded| validate_loaded(loaded, previous, context.config));
+        self.record_result(permit, key, &result);
+        result
     }
 
     /// One request for several keys. An error says nothing yet of any of them.
-    async fn load_together(
+    async fn try_load_batch(
         &self,
-        turn: &Turn,
+        permit: &LoadPermit,
         keys: &[Key],
-        terms: Terms<'_>,
-    ) -> Result<Vec<Result<Brought, Error>>, Error> {
+        context: LoadContext<'_>,
+    ) -> Result<Vec<Result<OriginValue, Error>>, Error> {
         let call = |deadline| {
-            let requests = keys.iter().map(|key| request(key.clone(), None, terms.config, deadline)).collect();
+            let requests = keys.iter().map(|key| request(key.clone(), None, context.config, deadline)).collect();
             self.loader.load_many(requests)
         };
-        let answers = self.call(turn, call, terms).await?;
+        let answers = self.call(permit, call, context).await?;
         if answers.len() != keys.len() {
             let message = format!("the loader was asked for {} keys and answered {}", keys.len(), answers.len());
             return Err(Error::origin(message));
         }
         let answers = answers.into_iter().zip(keys).map(|(answer, key)| {
-            let brought = answer.map_err(into_error).and_then(|loaded| checked(loaded, None, terms.config));
-            self.learn(turn, key, &brought);
-            brought
+            let result = answer.map_err(into_error).and_then(|loaded| validate_loaded(loaded, None, context.config));
+            self.record_result(permit, key, &result);
+            result
         });
         Ok(answers.collect())
     }
 
     /// Remembers whether a key could be loaded.
-    fn learn(&self, turn: &Turn, key: &Key, brought: &Result<Brought, Error>) {
-        match brought {
-            Ok(_) => self.failures.answered(key),
-            Err(error) => self.failures.failed(key, error, turn.permit.since(), turn.answers),
+    fn record_result(&self, permit: &LoadPermit, key: &Key, result: &Result<OriginValue, Error>) {
+        match result {
+            Ok(_) => self.breaker.record_success(key),
+            Err(error) => self.breaker.record_failure(key, error, permit.permit.acquired_at(), permit.response_count),
         }
     }
 
     /// Makes a request. All of a turn end by the same time.
-    async fn call<T, F>(&self, turn: &Turn, call: impl FnOnce(Instant) -> F, terms: Terms<'_>) -> Result<T, Error>
+    async fn call<T, F>(
+        &self,
+        permit: &LoadPermit,
+        call: impl FnOnce(Instant) -> F,
+        context: LoadContext<'_>,
+    ) -> Result<T, Error>
     where
         F: Future<Output = Result<T, LoadError>>,
     {
-        let Terms { config, clock, stats } = terms;
-        let (start, deadline) = (clock.now(), turn.permit.since() + config.hard_timeout);
+        let LoadContext { config, clock, stats } = context;
+        let (start, deadline) = (clock.now(), permit.permit.acquired_at() + config.hard_timeout);
         // A loader may panic before its first await, too.
         let loading = AssertUnwindSafe(async { call(deadline).await }).catch_unwind();
         let (result, label) = match tokio::time::timeout_at(deadline, loading).await {
@@ -265,7 +284,7 @@ impl Origin {
             Ok(Err(_panic)) => {
                 (Err(Error::origin("the loader panicked: see the node's standard error")), RequestResult::Error)
             }
-            Err(_late) => (Err(Error::timed_out("the origin was asked")), RequestResult::Timeout),
+            Err(_elapsed) => (Err(Error::timed_out("the origin was asked")), RequestResult::Timeout),
         };
         stats.duration.observe(clock.now().since(start));
         stats.results.of(label).add(1);
@@ -286,7 +305,7 @@ fn request(key: Key, previous: Option<Value>, config: &GroupConfig, deadline: In
 }
 
 /// What a loader's answer comes to: no value that is too long, and the `previous` one where nothing changed.
-fn checked(loaded: Loaded, previous: Option<Value>, config: &GroupConfig) -> Result<Brought, Error> {
+fn validate_loaded(loaded: Loaded, previous: Option<Value>, config: &GroupConfig) -> Result<OriginValue, Error> {
     let max = config.value_len_max;
     let value = match loaded.found {
         Found::Value(value) if value.len() > max => {
@@ -303,7 +322,7 @@ fn checked(loaded: Loaded, previous: Option<Value>, config: &GroupConfig) -> Res
             return Err(Error::origin("the origin says that nothing changed, but was not told of a value"));
         }
     };
-    Ok(Brought { value, ttl: loaded.ttl })
+    Ok(OriginValue { value, ttl: loaded.ttl })
 }
 
 pub(super) fn into_error(error: LoadError) -> Error {

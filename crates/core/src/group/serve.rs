@@ -4,17 +4,20 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{Boarded, Group, Inner, ROUTE_TRIES_MAX, boarded, load::Led, load::Role, unsettled};
+use super::{
+    Group, GroupInner, JoinedFlight, ROUTE_TRIES_MAX, load::LoadRole, load::PendingLoad, owner_unstable_error,
+    split_join,
+};
 use crate::{
     Error, Key, Members, Moment,
-    claim::Phase,
+    claim::SlotPhase,
     link::Peer,
-    peer::{AskedAs, PeerAnswer, PeerError, PeerMeta, PeerQuestion, Reply},
+    peer::{PeerError, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole, ServeResult},
     placement::Slot,
     stats::Protocol,
     store::{HOT_SHARE, Tier},
-    version::Reading,
-    view::Place,
+    version::HybridTime,
+    view::KeyRoute,
 };
 
 impl Group {
@@ -22,33 +25,33 @@ impl Group {
     /// stand-in hands a question on to an owner that it can reach. Keys that this node owns and has to load go to the origin
     /// in batches where its loader takes them.
     #[must_use]
-    pub fn serve_all(&self, questions: Vec<PeerQuestion>, over: Protocol) -> Vec<Reply> {
-        self.0.stats.server_requests.of(over).add(questions.len() as u64);
-        let keys: Vec<&[u8]> = questions.iter().map(|question| question.key.as_bytes()).collect();
+    pub fn serve_all(&self, requests: Vec<ReceivedGet>, protocol: Protocol) -> Vec<ServeResult> {
+        self.0.stats.server_requests.of(protocol).add(requests.len() as u64);
+        let keys: Vec<&[u8]> = requests.iter().map(|request| request.key.as_bytes()).collect();
         let (now, wall_ms) = (self.now(), self.0.node.clock().wall_ms());
         let mut found = Vec::with_capacity(keys.len());
         self.0.store.get_many(&keys, now, |index, hit| {
             // A copy is for this node's own callers.
             let hit = hit.filter(|hit| hit.meta().tier == Tier::Main);
-            let answer = hit.and_then(|hit| self.judge(keys[index], hit, now));
-            found.push(answer.map(|answer| answer.for_peer(wall_ms)));
+            let answer = hit.and_then(|hit| self.answer_from_hit(keys[index], hit, now));
+            found.push(answer.map(|answer| answer.into_peer_response(wall_ms)));
         });
-        self.lend(&questions, &mut found, now);
+        self.lease_hot_keys(&requests, &mut found, now);
         let mut batch = Vec::new();
-        let replies = questions.into_iter().zip(found).map(|(question, found)| match found {
+        let replies = requests.into_iter().zip(found).map(|(request, found)| match found {
             Some(mut answer) => {
                 // The asker keeps no copy, so the start of the load need not travel.
-                if let (AskedAs::Owner, PeerAnswer::Found { meta: Some(meta), lease: None, .. }) =
-                    (question.asked_as, &mut answer)
+                if let (ReceiverRole::Owner, PeerResponse::Found { meta: Some(meta), lease: None, .. }) =
+                    (request.role, &mut answer)
                 {
-                    meta.load_start = Reading::default();
+                    meta.load_start = HybridTime::default();
                 }
-                Reply::Now(Ok(answer))
+                ServeResult::Ready(Ok(answer))
             }
-            None => self.begin_serving(question, over, &mut batch),
+            None => self.begin_serving(request, protocol, &mut batch),
         });
         let replies = replies.collect();
-        self.load_batch(batch);
+        self.spawn_loads(batch);
         replies
     }
 
@@ -57,17 +60,17 @@ impl Group {
     /// # Errors
     ///
     /// [`Error`] as for [`get`](Self::get); it is the asker's answer.
-    pub async fn serve(&self, question: PeerQuestion, over: Protocol) -> Result<PeerAnswer, Error> {
-        match self.serve_all(vec![question], over).pop() {
-            Some(Reply::Now(answer)) => answer,
-            Some(Reply::Later(answer)) => answer.await,
-            None => Err(unsettled()),
+    pub async fn serve(&self, request: ReceivedGet, protocol: Protocol) -> Result<PeerResponse, Error> {
+        match self.serve_all(vec![request], protocol).pop() {
+            Some(ServeResult::Ready(answer)) => answer,
+            Some(ServeResult::Pending(answer)) => answer.await,
+            None => Err(owner_unstable_error()),
         }
     }
 
     /// Lends those who ask copies of what is hot (rule L1).
-    fn lend(&self, questions: &[PeerQuestion], found: &mut [Option<PeerAnswer>], now: Moment) {
-        let Inner { node, settings, demand, .. } = &*self.0;
+    fn lease_hot_keys(&self, requests: &[ReceivedGet], found: &mut [Option<PeerResponse>], now: Moment) {
+        let GroupInner { node, settings, demand, .. } = &*self.0;
         let (hot_lease, capacity_bytes) = {
             let config = settings.get();
             (config.hot_lease, config.capacity_bytes)
@@ -75,24 +78,33 @@ impl Group {
         if hot_lease.is_zero() || self.is_strong() {
             return;
         }
-        let others = node.peek_view().members().len().saturating_sub(1);
+        let peer_count = node.peek_view().members().len().saturating_sub(1);
         // Each of the others has an eighth for copies, of what all its others own.
-        let window = demand.window(now, hot_lease, capacity_bytes / HOT_SHARE);
-        for (question, found) in questions.iter().zip(found) {
-            let PeerQuestion { asker: Some(asker), key, asked_as: AskedAs::Owner, .. } = question else { continue };
-            let asked = demand.asked(key.as_bytes(), window);
-            if let Some(PeerAnswer::Found { value, meta: Some(meta), lease }) = found
-                && demand.is_hot(asked, others)
+        let window = demand.advance_window(now, hot_lease, capacity_bytes / HOT_SHARE);
+        for (request, found) in requests.iter().zip(found) {
+            let ReceivedGet { requester: Some(requester), key, role: ReceiverRole::Owner, .. } = request else {
+                continue;
+            };
+            let request_count = demand.record_request(key.as_bytes(), window);
+            if let Some(PeerResponse::Found { value, meta: Some(meta), lease }) = found
+                && demand.is_hot(request_count, peer_count)
             {
                 let value_len = value.as_ref().map_or(0, |value| value.len());
-                *lease = self.grant(asker, &key.clone().detached(), value_len, meta, now);
+                *lease = self.try_grant_lease(requester, &key.clone().detached(), value_len, meta, now);
             }
         }
     }
 
     /// Grants a lease on what is about to be answered, if that is still what there is.
-    fn grant(&self, asker: &Arc<str>, key: &Key, value_len: usize, meta: &PeerMeta, now: Moment) -> Option<Duration> {
-        let Inner { node, settings, demand, leases, store, loads, stats, .. } = &*self.0;
+    fn try_grant_lease(
+        &self,
+        requester: &Arc<str>,
+        key: &Key,
+        value_len: usize,
+        meta: &PeerMeta,
+        now: Moment,
+    ) -> Option<Duration> {
+        let GroupInner { node, settings, demand, leases, store, loads, stats, .. } = &*self.0;
         let hot_lease = settings.get().hot_lease;
         let lease = meta.ttl_left.map_or(hot_lease, |left| left.min(hot_lease));
         if lease.is_zero() {
@@ -101,136 +113,145 @@ impl Group {
         let slot = Slot::of(self.name(), key.as_bytes());
         let is_granted = loads.unless_guarded(key, || {
             // A write may have been done since this was looked up.
-            let is_present = store.peek(key.as_bytes(), now).is_some_and(|hit| hit.meta().version == meta.version);
+            let is_current = store.peek(key.as_bytes(), now).is_some_and(|hit| hit.meta().version == meta.version);
             // Either this sees that the slot was claimed, or who claims it is told of the lease.
-            let acts = || node.phase(slot, key.as_bytes()) == Phase::Acts;
-            is_present && leases.grant(key, asker, (now, now + lease), node.departures(), acts)
+            let is_active = || node.phase(slot, key.as_bytes()) == SlotPhase::Active;
+            is_current && leases.grant(key, requester, (now, now + lease), node.departures(), is_active)
         });
         if is_granted != Some(true) {
             return None;
         }
-        demand.lent((key.as_bytes().len() + value_len) as u64);
+        demand.record_lease((key.as_bytes().len() + value_len) as u64);
         stats.leases.add(1);
         Some(lease)
     }
 
     /// Begins to answer a question that the store had no answer for. A load that is to be led goes into `batch`.
-    fn begin_serving(&self, mut question: PeerQuestion, over: Protocol, batch: &mut Vec<Led>) -> Reply {
+    fn begin_serving(&self, mut request: ReceivedGet, protocol: Protocol, batch: &mut Vec<PendingLoad>) -> ServeResult {
         // What waits must not keep the whole message that the key came in.
-        question.key = question.key.detached();
-        let PeerQuestion { key, deadline, .. } = &question;
+        request.key = request.key.detached();
+        let ReceivedGet { key, deadline, .. } = &request;
         let slot = Slot::of(self.name(), key.as_bytes());
-        if let AskedAs::Before(term) = question.asked_as {
-            return match self.held_before(key, slot, term) {
-                PeerAnswer::NotHeld if self.asks_further(slot, term) => {
-                    Reply::Later(Box::pin(self.clone().ask_further(question, slot)))
+        if let ReceiverRole::PreviousOwner(term) = request.role {
+            return match self.serve_handoff_peek(key, slot, term) {
+                PeerResponse::NotHeld if self.should_relay_peek(slot, term) => {
+                    ServeResult::Pending(Box::pin(self.clone().relay_peek(request, slot)))
                 }
-                answer => Reply::Now(Ok(answer)),
+                answer => ServeResult::Ready(Ok(answer)),
             };
         }
-        if question.asked_as == AskedAs::Another {
-            return Reply::Now(Ok(PeerAnswer::NotHeld));
+        if request.role == ReceiverRole::CacheOnly {
+            return ServeResult::Ready(Ok(PeerResponse::NotHeld));
         }
-        let first = match self.part(&question, slot, over) {
-            Part::Redirects(members) => return Reply::Now(Ok(self.not_owner(members, slot, key))),
-            Part::Loads(Role::Owner) => {
-                if let Some(answer) = self.all_for_peer(key, slot) {
-                    return Reply::Now(Ok(answer));
+        let first = match self.choose_action(&request, slot, protocol) {
+            ServeAction::Redirect(members) => {
+                return ServeResult::Ready(Ok(self.not_owner_response(members, slot, key)));
+            }
+            ServeAction::Load(LoadRole::Owner) => {
+                if let Some(answer) = self.authoritative_peer_response(key, slot) {
+                    return ServeResult::Ready(Ok(answer));
                 }
-                match boarded(self.0.loads.board(key, *deadline)) {
-                    Err(error) => return Reply::Now(Err(error)),
-                    Ok((leader, boarded)) => {
-                        batch.extend(leader.map(|leader| Led { leader, key: key.clone(), slot }));
-                        Some(boarded)
+                match split_join(self.0.loads.join(key, *deadline)) {
+                    Err(error) => return ServeResult::Ready(Err(error)),
+                    Ok((leader, joined)) => {
+                        batch.extend(leader.map(|leader| PendingLoad { leader, key: key.clone(), slot }));
+                        Some(joined)
                     }
                 }
             }
-            Part::Loads(_) | Part::HandsOn(_) => None,
+            ServeAction::Load(_) | ServeAction::Forward(_) => None,
         };
-        Reply::Later(Box::pin(self.clone().serve_miss(question, slot, over, first)))
+        ServeResult::Pending(Box::pin(self.clone().serve_miss(request, slot, protocol, first)))
     }
 
     async fn serve_miss(
         self,
-        question: PeerQuestion,
+        request: ReceivedGet,
         slot: Slot,
-        over: Protocol,
-        mut first: Option<Boarded>,
-    ) -> Result<PeerAnswer, Error> {
-        let PeerQuestion { key, deadline, .. } = &question;
+        protocol: Protocol,
+        mut first: Option<JoinedFlight>,
+    ) -> Result<PeerResponse, Error> {
+        let ReceivedGet { key, deadline, .. } = &request;
         for attempt in 0..ROUTE_TRIES_MAX {
-            let boarded = match first.take() {
-                Some(boarded) => boarded,
+            let joined = match first.take() {
+                Some(joined) => joined,
                 None => {
-                    let role = match self.part(&question, slot, over) {
-                        Part::Redirects(members) => return Ok(self.not_owner(members, slot, key)),
-                        Part::Loads(role) => role,
-                        Part::HandsOn(owner) => match self.hand_on(&owner, key, *deadline).await? {
+                    let role = match self.choose_action(&request, slot, protocol) {
+                        ServeAction::Redirect(members) => return Ok(self.not_owner_response(members, slot, key)),
+                        ServeAction::Load(role) => role,
+                        ServeAction::Forward(owner) => match self.forward_to_owner(&owner, key, *deadline).await? {
                             Some(answer) => return Ok(answer),
-                            None => Role::StandIn,
+                            None => LoadRole::StandIn,
                         },
                     };
-                    if let Some(answer) = self.all_for_peer(key, slot) {
+                    if let Some(answer) = self.authoritative_peer_response(key, slot) {
                         return Ok(answer);
                     }
-                    if role != Role::Owner && !self.has_origin() {
-                        return Ok(self.nothing_for_peer());
+                    if role != LoadRole::Owner && !self.has_origin() {
+                        return Ok(self.not_found_peer_response());
                     }
-                    self.board_load(key, slot, role, *deadline)?
+                    self.join_load(key, slot, role, *deadline)?
                 }
             };
-            if let Some(answer) = self.settle(key.as_bytes(), boarded, *deadline).await? {
-                return Ok(answer.for_peer(self.0.node.clock().wall_ms()));
+            if let Some(answer) = self.wait_for_flight(key.as_bytes(), joined, *deadline).await? {
+                return Ok(answer.into_peer_response(self.0.node.clock().wall_ms()));
             }
-            self.pause_before_rerouting(attempt, *deadline).await?;
+            self.back_off_before_reroute(attempt, *deadline).await?;
         }
-        Err(unsettled())
+        Err(owner_unstable_error())
     }
 
     /// What is this node's to do about a question, as the view is now.
-    fn part(&self, question: &PeerQuestion, slot: Slot, over: Protocol) -> Part {
+    fn choose_action(&self, request: &ReceivedGet, slot: Slot, protocol: Protocol) -> ServeAction {
         let node = &self.0.node;
-        match (self.owner_place(slot, question.key.as_bytes()), question.asked_as) {
-            (Place::Mine, _) => Part::Loads(Role::Owner),
-            _ if self.is_strong() => Part::Redirects(node.peek_view().members().clone()),
-            (Place::At(owner), AskedAs::StandIn) => Part::HandsOn(owner),
-            (Place::Nobody, AskedAs::StandIn) => Part::Loads(Role::StandIn),
-            _ if over.can_redirect() => Part::Redirects(node.peek_view().members().clone()),
-            _ => Part::Loads(Role::Other),
+        match (self.locate_owner(slot, request.key.as_bytes()), request.role) {
+            (KeyRoute::Local, _) => ServeAction::Load(LoadRole::Owner),
+            _ if self.is_strong() => ServeAction::Redirect(node.peek_view().members().clone()),
+            (KeyRoute::Remote(owner), ReceiverRole::StandIn) => ServeAction::Forward(owner),
+            (KeyRoute::NoOwner, ReceiverRole::StandIn) => ServeAction::Load(LoadRole::StandIn),
+            _ if protocol.can_redirect() => ServeAction::Redirect(node.peek_view().members().clone()),
+            _ => ServeAction::Load(LoadRole::NonOwner),
         }
     }
 
-    fn not_owner(&self, members: Members, slot: Slot, key: &Key) -> PeerAnswer {
-        PeerAnswer::NotOwner { members, to: self.elsewhere(slot, key.as_bytes()) }
+    fn not_owner_response(&self, members: Members, slot: Slot, key: &Key) -> PeerResponse {
+        PeerResponse::NotOwner { members, to: self.redirect_target(slot, key.as_bytes()) }
     }
 
-    fn all_for_peer(&self, key: &Key, slot: Slot) -> Option<PeerAnswer> {
-        Some(self.all_there_is(key, slot)?.for_peer(self.0.node.clock().wall_ms()))
+    fn authoritative_peer_response(&self, key: &Key, slot: Slot) -> Option<PeerResponse> {
+        Some(self.authoritative_answer(key, slot)?.into_peer_response(self.0.node.clock().wall_ms()))
     }
 
-    fn nothing_for_peer(&self) -> PeerAnswer {
-        self.nothing().for_peer(self.0.node.clock().wall_ms())
+    fn not_found_peer_response(&self) -> PeerResponse {
+        self.not_found_answer().into_peer_response(self.0.node.clock().wall_ms())
     }
 
     /// Asks the owner on behalf of a node that can't reach it. `None`: this node can't either, or is to load the key itself.
-    async fn hand_on(&self, owner: &Arc<Peer>, key: &Key, deadline: Instant) -> Result<Option<PeerAnswer>, Error> {
-        let question = self.question(key, AskedAs::OwnerByStandIn, deadline);
-        match owner.get_if_alive(question).await {
-            Ok(PeerAnswer::Found { value, meta, lease: _ }) => Ok(Some(PeerAnswer::Found { value, meta, lease: None })),
-            Ok(PeerAnswer::NotOwner { .. } | PeerAnswer::NotHeld)
+    async fn forward_to_owner(
+        &self,
+        owner: &Arc<Peer>,
+        key: &Key,
+        deadline: Instant,
+    ) -> Result<Option<PeerResponse>, Error> {
+        let request = self.peer_request(key, ReceiverRole::OwnerViaStandIn, deadline);
+        match owner.get_if_alive(request).await {
+            Ok(PeerResponse::Found { value, meta, lease: _ }) => {
+                Ok(Some(PeerResponse::Found { value, meta, lease: None }))
+            }
+            Ok(PeerResponse::NotOwner { .. } | PeerResponse::NotHeld)
             | Err(PeerError::Unreachable { .. } | PeerError::Unexplained(_)) => Ok(None),
             Err(PeerError::TimedOut) => Err(Error::timed_out("the owner was asked for a node that can't reach it")),
-            Err(PeerError::Answered(error)) => Err(error),
+            Err(PeerError::Remote(error)) => Err(error),
         }
     }
 }
 
 /// What a node does about another's question.
-enum Part {
+enum ServeAction {
     /// Loads the key, in this role.
-    Loads(Role),
+    Load(LoadRole),
     /// Asks the owner first, whom the asker could not reach.
-    HandsOn(Arc<Peer>),
+    Forward(Arc<Peer>),
     /// Says that it isn't the owner, and who the members are.
-    Redirects(Members),
+    Redirect(Members),
 }

@@ -20,46 +20,46 @@ const TOMBSTONES_MAX: usize = 262_144;
 /// A key is known by its hash. Of two that share one, which happens to one key of 10^13, the other's old value is not taken.
 #[derive(Default)]
 pub(super) struct Tombstones {
-    written: Mutex<Written>,
+    table: Mutex<TombstoneTable>,
     hasher: RandomState,
 }
 
 #[derive(Default)]
-struct Written {
+struct TombstoneTable {
     terms: HashMap<u64, Version, RandomState>,
     /// The terms that were open when there was no room last. While they are, there is none.
-    full_under: BTreeSet<Version>,
+    purged_for: BTreeSet<Version>,
 }
 
 impl Tombstones {
     /// Whether a key was written since its slot came under this term.
-    pub(super) fn has(&self, key: &Key, term: Version) -> bool {
-        let written = self.written.lock();
-        !written.terms.is_empty() && written.terms.get(&self.hasher.hash_one(key.as_bytes())) == Some(&term)
+    pub(super) fn contains(&self, key: &Key, term: Version) -> bool {
+        let table = self.table.lock();
+        !table.terms.is_empty() && table.terms.get(&self.hasher.hash_one(key.as_bytes())) == Some(&term)
     }
 
     /// Whether there was room. Where there is none, it takes that of slots whose terms are not open any more.
-    pub(super) fn add(&self, key: &Key, term: Version, open: impl FnOnce() -> BTreeSet<Version>) -> bool {
+    pub(super) fn add(&self, key: &Key, term: Version, open_terms: impl FnOnce() -> BTreeSet<Version>) -> bool {
         let hash = self.hasher.hash_one(key.as_bytes());
-        if self.written.lock().add(hash, term) {
+        if self.table.lock().add(hash, term) {
             return true;
         }
         // When the windows end, this table is cleared under the lock of the claims. So the claims are asked before this table is locked.
-        let open = open();
-        let mut written = self.written.lock();
-        if written.full_under != open {
-            written.terms.retain(|_, term| open.contains(term));
-            written.full_under = open;
+        let open_terms = open_terms();
+        let mut table = self.table.lock();
+        if table.purged_for != open_terms {
+            table.terms.retain(|_, term| open_terms.contains(term));
+            table.purged_for = open_terms;
         }
-        written.add(hash, term)
+        table.add(hash, term)
     }
 
     pub(super) fn clear(&self) {
-        *self.written.lock() = Written::default();
+        *self.table.lock() = TombstoneTable::default();
     }
 }
 
-impl Written {
+impl TombstoneTable {
     fn add(&mut self, hash: u64, term: Version) -> bool {
         let fits = self.terms.len() < TOMBSTONES_MAX || self.terms.contains_key(&hash);
         if fits {
@@ -72,11 +72,11 @@ impl Written {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::version::Reading;
+    use crate::version::HybridTime;
 
     #[test]
-    fn a_full_table_makes_room_by_the_slots_that_take_nothing_more() {
-        let term = |number| Version::new(Reading::from_bits(number), 1);
+    fn full_table_purges_tombstones_of_closed_windows() {
+        let term = |number| Version::new(HybridTime::from_bits(number), 1);
         let key = |number: usize| Key::new(number.to_string()).expect("a short key");
         let tombstones = Tombstones::default();
         let both = || [term(1), term(2)].into();
@@ -87,9 +87,9 @@ mod tests {
         assert!(!tombstones.add(&next, term(2), both));
         assert!(tombstones.add(&key(1), term(2), || unreachable!("it is there")));
         assert!(tombstones.add(&next, term(2), || [term(2)].into()));
-        assert!(tombstones.has(&next, term(2)) && tombstones.has(&key(1), term(2)));
-        assert!(!tombstones.has(&key(0), term(1)) && !tombstones.has(&next, term(1)));
+        assert!(tombstones.contains(&next, term(2)) && tombstones.contains(&key(1), term(2)));
+        assert!(!tombstones.contains(&key(0), term(1)) && !tombstones.contains(&next, term(1)));
         tombstones.clear();
-        assert!(!tombstones.has(&next, term(2)));
+        assert!(!tombstones.contains(&next, term(2)));
     }
 }

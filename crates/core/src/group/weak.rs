@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Weak};
 
-use super::{Group, Inner};
+use super::{Group, GroupInner};
 
-pub(crate) struct WeakGroup(Weak<Inner>);
+pub(crate) struct WeakGroup(Weak<GroupInner>);
 
 impl WeakGroup {
     /// `None`: the group is closed.

@@ -1,22 +1,22 @@
-//! Writes: put, delete and invalidate, wherever they are asked for. The key's owner carries them out (`carry_out.rs`).
+//! Writes: put, delete and invalidate, wherever they are asked for. The key's owner carries them out (`owner_write.rs`).
 
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
-use super::{Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, unreachable};
+use super::{Group, TIMEOUT_DEFAULT, TIMEOUT_MAX, unreachable_error};
 use crate::{
     Error, ErrorKind, Key, Store, Value, Version,
     behind::Records,
     peer::{Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerWrite, WriteOp},
     placement::Slot,
     stats::Protocol,
-    view::{Place, no_taker},
+    view::{KeyRoute, no_owner_error},
 };
 
 /// The pause before a write is tried again of which nobody was found who may do it; it doubles, and half of it is chance.
-const WRITE_PAUSE: Duration = Duration::from_millis(20);
+const WRITE_BACKOFF: Duration = Duration::from_millis(20);
 
 /// How often a write is tried: in two thirds of a second nodes that can hear of each other agree.
 const WRITE_TRIES_MAX: u32 = 6;
@@ -25,10 +25,10 @@ const WRITE_TRIES_MAX: u32 = 6;
 pub const INVALIDATE_MANY_MAX: usize = 1_000;
 
 /// How many of them are invalidated at once.
-const INVALIDATED_AT_ONCE_MAX: usize = 256;
+const INVALIDATE_CONCURRENCY_MAX: usize = 256;
 
 /// Where a group's writes go.
-pub(crate) enum Writes {
+pub(crate) enum GroupWriteMode {
     /// Nowhere beyond the cache.
     None,
     /// To the origin, before they are acknowledged.
@@ -126,7 +126,7 @@ impl Group {
         let invalidate = async |key: &K| self.invalidate(key, deadline.saturating_duration_since(Instant::now())).await;
         let invalidations: Vec<_> = keys.iter().map(invalidate).collect();
         // They go to their owners in the same frames.
-        stream::iter(invalidations).buffer_unordered(INVALIDATED_AT_ONCE_MAX).try_collect::<()>().await
+        stream::iter(invalidations).buffer_unordered(INVALIDATE_CONCURRENCY_MAX).try_collect::<()>().await
     }
 
     /// Writes a key, in whichever way.
@@ -145,41 +145,43 @@ impl Group {
         let (group, key) = (self.name().clone(), Key::copy_from(key.as_ref())?);
         let write = PeerWrite { group, key, op, condition, idempotency_key, deadline };
         self.check_write(&write)?;
-        self.write_anywhere(write).await
+        self.route_write(write).await
     }
 
     /// Has a write carried out by whoever owns its key, now or in a moment.
-    pub(super) async fn write_anywhere(&self, write: PeerWrite) -> Result<Option<Version>, Error> {
+    pub(super) async fn route_write(&self, write: PeerWrite) -> Result<Option<Version>, Error> {
         let slot = Slot::of(self.name(), write.key.as_bytes());
-        let (mut tries, mut pause, mut is_refused) = (1, WRITE_PAUSE, false);
+        let (mut tries, mut backoff, mut is_refused) = (1, WRITE_BACKOFF, false);
         loop {
             // An owner that is not on all lists yet leaves the key to the node that would have it without that owner (rule C4). That node does the
             // write only if it acts for the key.
-            let place = if is_refused {
-                self.0.node.view().stand_in_place(slot, &write.key).await
+            let target = if is_refused {
+                self.0.node.view().route_to_stand_in(slot, &write.key).await
             } else {
-                self.owner_place(slot, write.key.as_bytes())
+                self.locate_owner(slot, write.key.as_bytes())
             };
-            let done = self.write_at(place, write.clone(), slot).await;
-            is_refused = !is_refused && matches!(&done, Err(PeerError::Answered(error)) if is_undone(error));
-            match done.map_err(outcome) {
+            let result = self.write_at(target, write.clone(), slot).await;
+            is_refused = !is_refused && matches!(&result, Err(PeerError::Remote(error)) if is_routing_error(error));
+            match result.map_err(into_write_error) {
                 // Nothing was written, and another node may have the slot.
                 Err(error)
-                    if is_undone(&error) && tries < WRITE_TRIES_MAX && Instant::now() + pause < write.deadline =>
+                    if is_routing_error(&error)
+                        && tries < WRITE_TRIES_MAX
+                        && Instant::now() + backoff < write.deadline =>
                 {
-                    sleep(pause.mul_f64(self.0.node.chance(|chance| 0.5 + chance.f64() / 2.0))).await;
-                    (tries, pause) = (tries + 1, pause * 2);
+                    sleep(backoff.mul_f64(self.0.node.with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
+                    (tries, backoff) = (tries + 1, backoff * 2);
                 }
                 written => return written,
             }
         }
     }
 
-    async fn write_at(&self, place: Place, write: PeerWrite, slot: Slot) -> Result<Option<Version>, PeerError> {
-        match place {
-            Place::Mine => self.write_as_owner(write, slot).await.map(Some).map_err(PeerError::Answered),
-            Place::Nobody => Err(PeerError::Answered(no_taker())),
-            Place::At(node) => node.write(write).await,
+    async fn write_at(&self, target: KeyRoute, write: PeerWrite, slot: Slot) -> Result<Option<Version>, PeerError> {
+        match target {
+            KeyRoute::Local => self.write_as_owner(write, slot).await.map(Some).map_err(PeerError::Remote),
+            KeyRoute::NoOwner => Err(PeerError::Remote(no_owner_error())),
+            KeyRoute::Remote(node) => node.write(write).await,
         }
     }
 
@@ -188,8 +190,8 @@ impl Group {
     /// # Errors
     ///
     /// As for [`put`](Self::put); [`ErrorKind::OwnerUnreachable`] also if this node isn't the owner.
-    pub async fn serve_write(&self, write: PeerWrite, over: Protocol) -> Result<Version, Error> {
-        self.0.stats.server_requests.of(over).add(1);
+    pub async fn serve_write(&self, write: PeerWrite, protocol: Protocol) -> Result<Version, Error> {
+        self.0.stats.server_requests.of(protocol).add(1);
         self.check_write(&write)?;
         let slot = Slot::of(self.name(), write.key.as_bytes());
         self.write_as_owner(write, slot).await
@@ -215,16 +217,16 @@ impl Group {
 }
 
 /// Whether a write came to nothing because no node was found that may do it.
-fn is_undone(error: &Error) -> bool {
+fn is_routing_error(error: &Error) -> bool {
     error.kind() == ErrorKind::OwnerUnreachable
 }
 
 /// The error of a write that another node refused, or did not answer.
-fn outcome(error: PeerError) -> Error {
+fn into_write_error(error: PeerError) -> Error {
     match error {
-        PeerError::Answered(error) | PeerError::Unexplained(error) => error,
+        PeerError::Remote(error) | PeerError::Unexplained(error) => error,
         PeerError::Unreachable { sent: false, .. } => {
-            unreachable("the owner of the key can't be reached: nothing was written")
+            unreachable_error("the owner of the key can't be reached: nothing was written")
         }
         PeerError::Unreachable { sent: true, .. } | PeerError::TimedOut => Error::new(
             ErrorKind::Indeterminate,

@@ -1,4 +1,4 @@
-//! [`Fences`]: the numbers that grants of cluster locks bear.
+//! [`FenceGenerator`]: the numbers that grants of cluster locks bear.
 //!
 //! A fence is milliseconds since 2025, times 4,096, and a counter. The milliseconds are those of the node's hybrid clock, which follows the
 //! wall clock and never goes back while the node runs; a new owner goes on above what the one before says it gave. So fences of
@@ -11,45 +11,45 @@
 use crate::{lock::FENCE_MAX, placement::Slot};
 
 /// The wall clock at the start of 2025, in milliseconds since 1970.
-const START_MS: u64 = 1_735_689_600_000;
+const EPOCH_MS: u64 = 1_735_689_600_000;
 
 /// How many values a millisecond has.
 const STEPS_PER_MS: u64 = 4_096;
 
 /// How many tags there are: as many as nodes that gossip is made for, with room. Only by gossip can a cluster be cut into parts that go on
 /// by themselves.
-pub(crate) const TAGS_LEN: u64 = 128;
+pub(crate) const TAG_COUNT: u64 = 128;
 
 /// For how many slots together the last fence is kept. What slots share is how far ahead of the clock they are if they give more than 32
 /// fences in a millisecond, which takes longer than that.
-const STRIPES_LEN: usize = 256;
+const STRIPE_COUNT: usize = 256;
 
 /// The last fences that a node has given.
-pub(crate) struct Fences {
-    last: Box<[u64; STRIPES_LEN]>,
+pub(crate) struct FenceGenerator {
+    last: Box<[u64; STRIPE_COUNT]>,
     /// The greatest that another node was heard to have given.
     floor: u64,
     tag: u64,
 }
 
-impl Default for Fences {
+impl Default for FenceGenerator {
     fn default() -> Self {
-        Self { last: Box::new([0; STRIPES_LEN]), floor: 0, tag: 0 }
+        Self { last: Box::new([0; STRIPE_COUNT]), floor: 0, tag: 0 }
     }
 }
 
-impl Fences {
+impl FenceGenerator {
     /// The node's own tag from now on.
     pub(crate) fn set_tag(&mut self, tag: u64) {
-        self.tag = tag % TAGS_LEN;
+        self.tag = tag % TAG_COUNT;
     }
 
     /// The next one, at this reading of the hybrid clock. `None`: there are no more, as the clock is some 69 years off.
     pub(crate) fn next(&mut self, slot: Slot, clock_ms: u64) -> Option<u64> {
-        let last = &mut self.last[usize::from(slot.number()) % STRIPES_LEN];
+        let last = &mut self.last[usize::from(slot.number()) % STRIPE_COUNT];
         let above = (*last).max(self.floor);
-        let by_clock = clock_ms.saturating_sub(START_MS).saturating_mul(STEPS_PER_MS).saturating_add(self.tag);
-        let next = if by_clock > above { by_clock } else { (above / TAGS_LEN + 1) * TAGS_LEN + self.tag };
+        let by_clock = clock_ms.saturating_sub(EPOCH_MS).saturating_mul(STEPS_PER_MS).saturating_add(self.tag);
+        let next = if by_clock > above { by_clock } else { (above / TAG_COUNT + 1) * TAG_COUNT + self.tag };
         if next > FENCE_MAX {
             return None;
         }
@@ -70,7 +70,7 @@ impl Fences {
 
 /// What the milliseconds of a fence are on the wall clock, in milliseconds since 1970.
 pub(crate) const fn wall_ms_of(fence: u64) -> u64 {
-    START_MS + fence / STEPS_PER_MS
+    EPOCH_MS + fence / STEPS_PER_MS
 }
 
 #[cfg(test)]
@@ -84,10 +84,10 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_is_the_time_since_2025_and_grows_while_the_clock_stands_or_goes_back() {
-        let mut fences = Fences::default();
+    fn fences_increase_even_if_the_clock_stops_or_goes_back() {
+        let mut fences = FenceGenerator::default();
         let first = fences.next(slot(1), NOW_MS).unwrap();
-        assert_eq!((first / STEPS_PER_MS + START_MS, wall_ms_of(first)), (NOW_MS, NOW_MS));
+        assert_eq!((first / STEPS_PER_MS + EPOCH_MS, wall_ms_of(first)), (NOW_MS, NOW_MS));
         let mut last = first;
         for clock_ms in [NOW_MS, NOW_MS, NOW_MS - 5_000, 0, NOW_MS + 1, NOW_MS + 1] {
             let next = fences.next(slot(1), clock_ms).unwrap();
@@ -98,8 +98,8 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_different_tags_never_give_the_same() {
-        let (mut one, mut other) = (Fences::default(), Fences::default());
+    fn nodes_with_different_tags_issue_distinct_fences() {
+        let (mut one, mut other) = (FenceGenerator::default(), FenceGenerator::default());
         one.set_tag(3);
         other.set_tag(4);
         let mut seen = std::collections::HashSet::new();
@@ -111,18 +111,18 @@ mod tests {
     }
 
     #[test]
-    fn a_new_owner_goes_on_above_the_one_before_though_its_clock_is_behind() {
-        let (mut one, mut other) = (Fences::default(), Fences::default());
+    fn new_owner_issues_higher_fences_despite_a_slower_clock() {
+        let (mut one, mut other) = (FenceGenerator::default(), FenceGenerator::default());
         let fence = one.next(slot(1), NOW_MS + 9_000).unwrap();
         other.observe(one.latest());
         assert!(other.next(slot(2), NOW_MS).unwrap() > fence);
     }
 
     #[test]
-    fn where_there_are_no_more_none_is_given_twice() {
-        let mut fences = Fences::default();
+    fn exhausted_range_returns_none() {
+        let mut fences = FenceGenerator::default();
         assert!(fences.next(slot(1), u64::MAX).is_none());
-        let year_2094 = START_MS + (FENCE_MAX + 1) / STEPS_PER_MS;
+        let year_2094 = EPOCH_MS + (FENCE_MAX + 1) / STEPS_PER_MS;
         assert!(fences.next(slot(1), year_2094 - 1).is_some());
         assert!(fences.next(slot(1), year_2094).is_none());
     }

@@ -14,7 +14,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Acquired, Grant, HeldLock, LockName, LockRequest, LockService, LockStats, LockToken, counted::Counted};
+use super::{
+    Acquired, Grant, HeldLock, LockName, LockRequest, LockService, LockStats, LockToken, metered::MeteredLockService,
+};
 use crate::{Clock, Error, ErrorKind, Moment};
 
 /// How long a lock lasts unless it is renewed, where nothing else is said.
@@ -28,11 +30,11 @@ const RENEWALS_PER_TTL: u32 = 3;
 
 /// How often at most a renewal that failed is tried again within a ttl: a service that is back is found in time, and one that is
 /// away is not stormed.
-const TRIES_PER_TTL: u32 = 30;
+const RETRIES_PER_TTL: u32 = 30;
 
 /// The longest sleep between two looks at the clock. Timers stand still while the machine sleeps and the clock doesn't, so that a
 /// guard that was overslept is found lost this much after waking up; [`LockGuard::is_held`] knows at once.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long freeing may take: who can't reach the service is not held up, and the ttl frees the lock.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -55,7 +57,7 @@ const RELEASE_TIME_MAX: Duration = Duration::from_secs(5);
 /// ```
 #[derive(Clone)]
 pub struct Locks {
-    counted: Arc<Counted>,
+    metered: Arc<MeteredLockService>,
     /// The same, as its users see it.
     service: Arc<dyn LockService>,
     clock: Arc<dyn Clock>,
@@ -67,11 +69,11 @@ impl Locks {
         Self::at("", service, clock)
     }
 
-    /// The same, at the node of this name, which [`held`](Self::held) tells.
+    /// The same, at the node of this name, which [`shared`](Self::shared) tells.
     pub fn at(node: impl Into<Arc<str>>, service: impl LockService, clock: impl Clock) -> Self {
         let clock: Arc<dyn Clock> = Arc::new(clock);
-        let counted = Arc::new(Counted::new(Arc::new(service), clock.clone(), node.into()));
-        Self { service: counted.clone(), counted, clock }
+        let metered = Arc::new(MeteredLockService::new(Arc::new(service), clock.clone(), node.into()));
+        Self { service: metered.clone(), metered, clock }
     }
 
     /// The lock of this name, to be [acquired](Acquire::acquire).
@@ -92,17 +94,17 @@ impl Locks {
     /// What is counted of the locks that are taken by this.
     #[must_use]
     pub fn stats(&self) -> &LockStats {
-        self.counted.stats()
+        self.metered.stats()
     }
 
     /// The locks that were taken by this and are held, by name, as far as it can know: one that is renewed and released by its token
     /// at other nodes shows until its first ttl is over.
     #[must_use]
     pub fn held(&self) -> Vec<HeldLock> {
-        self.counted.held()
+        self.metered.held()
     }
 
-    async fn take(&self, request: LockRequest) -> Result<Option<LockGuard>, Error> {
+    async fn acquire_guard(&self, request: LockRequest) -> Result<Option<LockGuard>, Error> {
         let name = request.name().clone();
         let Acquired::Granted(grant) = self.service.acquire(request).await? else { return Ok(None) };
         let guard = LockGuard::new(self, name, grant);
@@ -168,13 +170,13 @@ impl Acquire<'_> {
     /// As [`acquire`](Self::acquire), except for what is `None` here.
     pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
         let request = LockRequest::new(LockName::new(self.name)?, self.ttl, self.wait)?.with_note(self.note);
-        self.locks.take(request).await
+        self.locks.acquire_guard(request).await
     }
 }
 
 /// A lock that is held. It is renewed in the background until it is [released](Self::release) or dropped, which frees it.
 ///
-/// Work under a lock goes beside [`lost`](Self::lost), and what it changes is told the [`fence`](Self::fence):
+/// Work under a lock goes beside [`wait_until_lost`](Self::wait_until_lost), and what it changes is told the [`fence`](Self::fence):
 ///
 /// ```
 /// # use larder_core::{lock::Locks, testing::{clock::TokioClock, fake_locks::FakeLocks}};
@@ -190,38 +192,38 @@ impl Acquire<'_> {
 /// ```
 #[must_use = "a guard that is dropped frees its lock"]
 pub struct LockGuard {
-    held: Arc<Held>,
+    shared: Arc<LockGuardState>,
     fence: u64,
     ttl: Duration,
     note_before: Bytes,
     /// Dropped, it has the keeper free the lock.
-    end: oneshot::Sender<()>,
-    keeper: JoinHandle<Result<bool, Error>>,
+    release_tx: oneshot::Sender<()>,
+    renewal_task: JoinHandle<Result<bool, Error>>,
 }
 
 /// What a guard and its keeper share.
-struct Held {
+struct LockGuardState {
     name: LockName,
     token: LockToken,
     service: Arc<dyn LockService>,
-    standing: Arc<Standing>,
+    expiry: Arc<LockExpiry>,
 }
 
 impl LockGuard {
     fn new(locks: &Locks, name: LockName, grant: Grant) -> Self {
         let Grant { token, fence, hold, note_before } = grant;
         let until = watch::Sender::new(Some(hold.until()));
-        let standing = Arc::new(Standing { until, clock: locks.clock.clone() });
-        let held = Arc::new(Held { name, token, service: locks.service.clone(), standing });
-        let (end, ended) = oneshot::channel();
-        let keeper = tokio::spawn(held.clone().keep(hold.sent, hold.ttl, ended));
-        Self { held, fence, ttl: hold.ttl, note_before, end, keeper }
+        let expiry = Arc::new(LockExpiry { until, clock: locks.clock.clone() });
+        let shared = Arc::new(LockGuardState { name, token, service: locks.service.clone(), expiry });
+        let (release_tx, release_rx) = oneshot::channel();
+        let renewal_task = tokio::spawn(shared.clone().renew_then_release(hold.sent, hold.ttl, release_rx));
+        Self { shared, fence, ttl: hold.ttl, note_before, release_tx, renewal_task }
     }
 
     /// The lock's name.
     #[must_use]
     pub fn name(&self) -> &LockName {
-        &self.held.name
+        &self.shared.name
     }
 
     /// The number of this holding, greater than that of every earlier one. What the lock protects should refuse a smaller one than it
@@ -245,20 +247,20 @@ impl LockGuard {
     /// What other processes can renew and free the lock with.
     #[must_use]
     pub fn token(&self) -> &LockToken {
-        &self.held.token
+        &self.shared.token
     }
 
     /// Whether the lock can be relied on at this moment; it looks at the clock, which has counted while the machine slept.
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.held.standing.until().is_some()
+        self.shared.expiry.until().is_some()
     }
 
     /// Ends when the lock can no longer be relied on, and before anybody else can have it, whatever became of the service. Who is
     /// stopped meanwhile, or whose machine sleeps, is told when it goes on.
     pub fn lost(&self) -> impl Future<Output = ()> + Send + use<> {
-        let standing = self.held.standing.clone();
-        async move { standing.lost().await }
+        let expiry = self.shared.expiry.clone();
+        async move { expiry.wait_until_lost().await }
     }
 
     /// Frees the lock and waits until that is done. `false`: it had been lost.
@@ -267,8 +269,8 @@ impl LockGuard {
     ///
     /// As [`LockService::release`]: the lock is free when its ttl has run out.
     pub async fn release(self) -> Result<bool, Error> {
-        drop(self.end);
-        match self.keeper.await {
+        drop(self.release_tx);
+        match self.renewal_task.await {
             Ok(released) => released,
             Err(_) => Err(Error::new(ErrorKind::Draining, "the lock was left to its ttl: the runtime is ending")),
         }
@@ -286,13 +288,13 @@ impl fmt::Debug for LockGuard {
 ///
 /// The clock is read under the lock of `until`, by who looks and by who renews. So nobody finds the lock lost and another finds it
 /// held after that.
-struct Standing {
+struct LockExpiry {
     /// `None`: it is lost, for good.
     until: watch::Sender<Option<Moment>>,
     clock: Arc<dyn Clock>,
 }
 
-impl Standing {
+impl LockExpiry {
     /// Until when it is held; `None`: it isn't any more.
     fn until(&self) -> Option<Moment> {
         let until = self.until.borrow();
@@ -306,48 +308,48 @@ impl Standing {
         });
     }
 
-    fn lose(&self) {
+    fn mark_lost(&self) {
         self.until.send_replace(None);
     }
 
-    async fn lost(&self) {
+    async fn wait_until_lost(&self) {
         let mut changes = self.until.subscribe();
         while let Some(until) = self.until() {
             tokio::select! {
                 // The sender is here.
                 _ = changes.changed() => {}
-                () = self.reached(until) => {}
+                () = self.sleep_until(until) => {}
             }
         }
     }
 
     /// Waits until the clock has come to this moment.
-    async fn reached(&self, moment: Moment) {
+    async fn sleep_until(&self, moment: Moment) {
         loop {
-            let left = moment.since(self.clock.now());
-            if left.is_zero() {
+            let remaining = moment.since(self.clock.now());
+            if remaining.is_zero() {
                 return;
             }
-            sleep(left.min(LOOK_EVERY)).await;
+            sleep(remaining.min(CLOCK_CHECK_INTERVAL)).await;
         }
     }
 }
 
-impl Held {
+impl LockGuardState {
     /// Renews until the guard is gone, and frees the lock then.
-    async fn keep(
+    async fn renew_then_release(
         self: Arc<Self>,
         sent: Moment,
         ttl: Duration,
-        mut ended: oneshot::Receiver<()>,
+        mut release_rx: oneshot::Receiver<()>,
     ) -> Result<bool, Error> {
         tokio::select! {
             // Nothing is ever sent.
-            _ = &mut ended => {}
+            _ = &mut release_rx => {}
             () = self.renew_until_lost(sent, ttl) => {
                 tracing::warn!(name = ?self.name, "a lock was lost: who holds it should stop");
                 // The holder frees it when it has stopped, in case that it is held all the same.
-                let _gone = (&mut ended).await;
+                let _dropped = (&mut release_rx).await;
             }
         }
         let released = timeout(RELEASE_TIME_MAX, self.service.release(&self.name, &self.token)).await;
@@ -362,29 +364,29 @@ impl Held {
     }
 
     async fn renew_until_lost(&self, mut sent: Moment, mut ttl: Duration) {
-        let standing = &self.standing;
-        let mut gone = pin!(self.service.gone(&self.name, &self.token));
+        let expiry = &self.expiry;
+        let mut revoked = pin!(self.service.gone(&self.name, &self.token));
         let mut next = sent + ttl / RENEWALS_PER_TTL;
         loop {
             let renewal = async {
-                standing.reached(next).await;
+                expiry.sleep_until(next).await;
                 self.service.renew(&self.name, &self.token).await
             };
             let renewed = tokio::select! {
                 renewed = renewal => renewed,
-                () = standing.lost() => return,
-                () = &mut gone => return standing.lose(),
+                () = expiry.wait_until_lost() => return,
+                () = &mut revoked => return expiry.mark_lost(),
             };
             match renewed {
                 Ok(Some(hold)) => {
-                    standing.extend(hold.until());
+                    expiry.extend(hold.until());
                     (sent, ttl) = (sent.max(hold.sent), hold.ttl);
                     next = sent + ttl / RENEWALS_PER_TTL;
                 }
-                Ok(None) => return standing.lose(),
+                Ok(None) => return expiry.mark_lost(),
                 Err(error) => {
                     tracing::debug!(name = ?self.name, "a lock could not be renewed: {error}");
-                    next = standing.clock.now() + ttl / TRIES_PER_TTL;
+                    next = expiry.clock.now() + ttl / RETRIES_PER_TTL;
                 }
             }
         }

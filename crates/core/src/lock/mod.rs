@@ -12,19 +12,19 @@
 //!   file cache consistency" (1989).
 //!
 //! Here is what services have to do and what they are asked; `guard.rs` is the one implementation of holding a lock, `delivery.rs` of
-//! granting one to somebody else, and `counted.rs` counts. One service is here too, as it lives on the core's claims: [`ClusterLocks`],
-//! locks that nodes keep themselves. How any node asks for them is `cluster.rs`; what their owner does is `keeper.rs`, around the state
+//! granting one to somebody else, and `metered.rs` counts. One service is here too, as it lives on the core's claims: [`ClusterLocks`],
+//! locks that nodes keep themselves. How any node asks for them is `cluster.rs`; what their owner does is `owner.rs`, around the state
 //! machine `table.rs` and the numbers of `fence.rs`. Not here: services that other software keeps, and how anybody is reached over a
 //! network.
 
 mod cluster;
-mod counted;
 mod delivery;
-mod earlier;
 mod fence;
 mod guard;
-mod keeper;
 mod message;
+mod metered;
+mod owner;
+mod startup;
 mod table;
 
 use std::{fmt, future::pending, sync::Arc, time::Duration};
@@ -34,16 +34,16 @@ use futures_util::future::BoxFuture;
 
 pub use self::{
     cluster::ClusterLocks,
-    counted::LockStats,
     delivery::Delivery,
     guard::{Acquire, DEFAULT_TTL, DEFAULT_WAIT, LockGuard, Locks},
-    keeper::{CARRIED_LOCKS_MAX, CarriedLocks},
     message::{Granted, LockCall, LockReply},
+    metered::LockStats,
+    owner::{CARRIED_LOCKS_MAX, CarriedLocks},
     table::CarriedLock,
 };
 pub(crate) use self::{
-    earlier::EarlierLocks,
-    keeper::{Keeper, QUIET},
+    owner::{LockManager, QUIET_PERIOD},
+    startup::EarlierLocks,
 };
 use crate::{Error, ErrorKind, Moment};
 
@@ -67,7 +67,7 @@ pub const LOCK_TOKEN_LEN_MAX: usize = 128;
 
 /// The share of a ttl that a holder gives away: clocks may run that much apart, and who is told that its lock is lost needs a
 /// moment to stop.
-const MARGIN_SHARE: u32 = 10;
+const MARGIN_DIVISOR: u32 = 10;
 
 /// What is locked: any bytes, 1 to [`LOCK_NAME_LEN_MAX`] of them. Cheap to clone.
 ///
@@ -136,8 +136,8 @@ impl LockToken {
     /// as it is.
     pub fn new(text: impl Into<Arc<str>>) -> Result<Self, Error> {
         let text = text.into();
-        let is_fine = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-        if (1..=LOCK_TOKEN_LEN_MAX).contains(&text.len()) && text.bytes().all(is_fine) {
+        let is_url_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+        if (1..=LOCK_TOKEN_LEN_MAX).contains(&text.len()) && text.bytes().all(is_url_safe) {
             return Ok(Self(text));
         }
         Err(invalid("that is no lock's token: give the one that came with the lock, as it is".to_owned()))
@@ -244,7 +244,7 @@ impl Hold {
     /// From then on nobody may rely on the lock: nine tenths of the ttl after `sent`.
     #[must_use]
     pub fn until(&self) -> Moment {
-        self.sent + (self.ttl - self.ttl / MARGIN_SHARE)
+        self.sent + (self.ttl - self.ttl / MARGIN_DIVISOR)
     }
 }
 
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn times_outside_of_their_limits_are_refused() {
+    fn out_of_range_ttl_and_wait_are_rejected() {
         let request = |ttl, wait| LockRequest::new(LockName::new("a").unwrap(), ttl, wait);
         assert!(request(LOCK_TTL_MIN, Duration::ZERO).is_ok() && request(LOCK_TTL_MAX, LOCK_WAIT_MAX).is_ok());
         let instant = Duration::from_nanos(1);
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_what_can_stand_in_a_url() {
+    fn token_accepts_only_url_safe_characters() {
         for good in ["a", "A-1._", &"x".repeat(LOCK_TOKEN_LEN_MAX)] {
             assert_eq!(LockToken::new(good).unwrap().as_str(), good);
         }

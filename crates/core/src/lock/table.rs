@@ -1,7 +1,7 @@
 //! [`LockTable`]: the locks that a node keeps as the owner of their slots: a state machine without I/O.
 //!
 //! It is told what is asked, what the time is and whether grants may be given, and says what is answered and what became of those who
-//! wait. It knows neither nodes nor messages; that a node may grant at all is the affair of the code around it (`keeper.rs`).
+//! wait. It knows neither nodes nor messages; that a node may grant at all is the affair of the code around it (`owner.rs`).
 //!
 //! A lock that ran out is nobody's from that moment on, whoever finds it. What nobody holds and nobody waits for takes no room but until the
 //! next sweep.
@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use super::{HeldLock, LockName, LockToken, fence::Fences};
+use super::{HeldLock, LockName, LockToken, fence::FenceGenerator};
 use crate::{
     Moment,
     expiring_set::ExpiringSet,
@@ -23,26 +23,26 @@ use crate::{
 pub(crate) const LOCKS_MAX: usize = 65_536;
 
 /// The most who wait for one lock. The last of them has its turn after a thousand others.
-pub(crate) const WAITERS_OF_A_LOCK_MAX: usize = 1_024;
+pub(crate) const WAITERS_PER_LOCK_MAX: usize = 1_024;
 
 /// The most who wait for locks of one node.
 pub(crate) const WAITERS_MAX: usize = 16_384;
 
 /// For how long a token that was given up is refused: what asked for a lock with it may arrive after what gave it up.
-const GIVEN_UP_FOR: Duration = Duration::from_secs(10);
+const CANCELLED_TOKEN_TTL: Duration = Duration::from_secs(10);
 
 /// The most of those tokens. Beyond it, who gave up may be granted a lock, for one ttl.
-const GIVEN_UP_MAX: usize = 4_096;
+const CANCELLED_TOKENS_MAX: usize = 4_096;
 
 /// From how many locks on those that ran out are looked for.
 const SWEEP_LEN_MIN: usize = 256;
 
 /// How long after that they are not looked for again: in a full table that takes a millisecond.
-const SWEEP_PAUSE: Duration = Duration::from_millis(100);
+const SWEEP_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Whether a node may grant a lock at this moment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Gate {
+pub(crate) enum GrantGate {
     /// It may.
     Open,
     /// Not before then: nobody has said what the owner before granted.
@@ -53,18 +53,18 @@ pub(crate) enum Gate {
 
 /// A moment, on both clocks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Tick {
+pub(crate) struct LockTime {
     pub(crate) now: Moment,
     /// The hybrid clock's, in milliseconds since 1970.
     pub(crate) clock_ms: u64,
 }
 
 /// Tells those who wait apart.
-pub(crate) type Ticket = u64;
+pub(crate) type LockTicket = u64;
 
 /// Who wants a lock, and how.
 #[derive(Clone, Debug)]
-pub(crate) struct Want {
+pub(crate) struct AcquireRequest {
     pub(crate) name: LockName,
     pub(crate) slot: Slot,
     pub(crate) token: LockToken,
@@ -77,12 +77,12 @@ pub(crate) struct Want {
 
 /// What became of who wants a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Took {
+pub(crate) enum AcquireOutcome {
     Granted {
         fence: u64,
         ttl: Duration,
     },
-    Waits(Ticket),
+    Queued(LockTicket),
     /// Another has it, and it is not waited for.
     Held,
     /// It can't be granted in time.
@@ -90,32 +90,32 @@ pub(crate) enum Took {
     /// Nor now, and there is nothing to wait for.
     Closed,
     /// It has been given up already.
-    GivenUp,
+    Cancelled,
     /// A limit is reached.
     Full,
     /// There are no more fences.
-    Spent,
+    FencesExhausted,
 }
 
 /// What became of one who waits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Told {
+pub(crate) enum LockWaiterEvent {
     Granted {
-        ticket: Ticket,
+        ticket: LockTicket,
         fence: u64,
         ttl: Duration,
     },
     /// It is the first from now on, and has to look when the lock is free.
-    First(Ticket),
+    AtFront(LockTicket),
     /// The lock is not kept here any more, or was asked for anew.
-    Away(Ticket),
+    Removed(LockTicket),
 }
 
 /// Whether a token holds a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Holds {
-    Yes,
-    No,
+pub(crate) enum TokenStatus {
+    Held,
+    NotHeld,
     /// The owner before may have granted it.
     Unknown,
 }
@@ -137,33 +137,33 @@ pub struct CarriedLock {
     pub holder: Arc<str>,
 }
 
-struct Holder {
+struct LockHolder {
     token: LockToken,
     fence: u64,
     ttl: Duration,
-    end: Moment,
+    expires_at: Moment,
     from: Arc<str>,
     /// Who waited for it was told of it under this ticket, and may not have heard.
-    ticket: Option<Ticket>,
+    ticket: Option<LockTicket>,
 }
 
-struct Waiter {
-    ticket: Ticket,
+struct LockWaiter {
+    ticket: LockTicket,
     token: LockToken,
     ttl: Duration,
     deadline: Moment,
     from: Arc<str>,
 }
 
-struct Lock {
+struct LockEntry {
     slot: Slot,
-    holder: Option<Holder>,
+    holder: Option<LockHolder>,
     /// Until then one may rely on it who does not hold it any more: another node had granted it too.
     free_from: Moment,
-    queue: VecDeque<Waiter>,
+    queue: VecDeque<LockWaiter>,
 }
 
-impl Lock {
+impl LockEntry {
     fn new(slot: Slot) -> Self {
         Self { slot, holder: None, free_from: Moment::default(), queue: VecDeque::new() }
     }
@@ -177,14 +177,14 @@ impl Lock {
     }
 
     fn expire(&mut self, now: Moment) {
-        self.holder.take_if(|holder| holder.end <= now);
+        self.holder.take_if(|holder| holder.expires_at <= now);
     }
 
-    fn first(&self) -> Option<Ticket> {
+    fn first_ticket(&self) -> Option<LockTicket> {
         self.queue.front().map(|waiter| waiter.ticket)
     }
 
-    fn held_with(&mut self, token: &LockToken) -> Option<&mut Holder> {
+    fn holder_with_token(&mut self, token: &LockToken) -> Option<&mut LockHolder> {
         self.holder.as_mut().filter(|holder| holder.token == *token)
     }
 }
@@ -192,100 +192,112 @@ impl Lock {
 /// The locks that one node keeps.
 #[derive(Default)]
 pub(crate) struct LockTable {
-    locks: HashMap<LockName, Lock>,
-    fences: Fences,
-    waiters_len: usize,
-    tickets: Ticket,
+    locks: HashMap<LockName, LockEntry>,
+    fences: FenceGenerator,
+    waiter_count: usize,
+    last_ticket: LockTicket,
     /// Tokens that were given up before they were known, and until when they are refused.
-    given_up: ExpiringSet<LockToken, GIVEN_UP_MAX>,
+    cancelled: ExpiringSet<LockToken, CANCELLED_TOKENS_MAX>,
     /// With so many locks it is swept.
-    sweep_len: usize,
+    sweep_threshold: usize,
     /// When it was swept last.
-    swept: Moment,
+    last_sweep: Moment,
 }
 
 impl LockTable {
     /// The numbers that grants bear.
-    pub(crate) fn fences(&mut self) -> &mut Fences {
+    pub(crate) fn fences(&mut self) -> &mut FenceGenerator {
         &mut self.fences
     }
 
     /// Takes a lock, or a place in its queue. Who asks again with the same token has what it has.
-    pub(crate) fn acquire(&mut self, want: Want, gate: Gate, tick: Tick, told: &mut Vec<Told>) -> Took {
-        let Tick { now, .. } = tick;
-        if self.given_up.has(&want.token, now) {
-            return Took::GivenUp;
+    pub(crate) fn acquire(
+        &mut self,
+        request: AcquireRequest,
+        gate: GrantGate,
+        time: LockTime,
+        events: &mut Vec<LockWaiterEvent>,
+    ) -> AcquireOutcome {
+        let LockTime { now, .. } = time;
+        if self.cancelled.contains(&request.token, now) {
+            return AcquireOutcome::Cancelled;
         }
         self.sweep_if_due(now);
-        if let Some(lock) = self.locks.get_mut(&want.name) {
+        if let Some(lock) = self.locks.get_mut(&request.name) {
             lock.expire(now);
-            if let Some(holder) = lock.held_with(&want.token) {
-                holder.end = holder.end.max(now + holder.ttl);
+            if let Some(holder) = lock.holder_with_token(&request.token) {
+                holder.expires_at = holder.expires_at.max(now + holder.ttl);
                 holder.ticket = None;
-                return Took::Granted { fence: holder.fence, ttl: holder.ttl };
+                return AcquireOutcome::Granted { fence: holder.fence, ttl: holder.ttl };
             }
-            if let Some(place) = lock.queue.iter_mut().find(|waiter| waiter.token == want.token) {
-                self.tickets += 1;
-                told.push(Told::Away(place.ticket));
-                (place.ticket, place.deadline) = (self.tickets, want.deadline);
-                return Took::Waits(self.tickets);
+            if let Some(queued) = lock.queue.iter_mut().find(|waiter| waiter.token == request.token) {
+                self.last_ticket += 1;
+                events.push(LockWaiterEvent::Removed(queued.ticket));
+                (queued.ticket, queued.deadline) = (self.last_ticket, request.deadline);
+                return AcquireOutcome::Queued(self.last_ticket);
             }
         }
-        let lock = self.locks.get(&want.name);
+        let lock = self.locks.get(&request.name);
         let is_held = lock.is_some_and(|lock| !lock.is_free(now));
-        let is_waited_for = lock.is_some_and(|lock| !lock.queue.is_empty());
+        let has_waiters = lock.is_some_and(|lock| !lock.queue.is_empty());
         if lock.is_none() && self.locks.len() >= LOCKS_MAX {
-            return Took::Full;
+            return AcquireOutcome::Full;
         }
-        if gate == Gate::Open && !is_held && !is_waited_for {
-            return self.grant(want, tick);
+        if gate == GrantGate::Open && !is_held && !has_waiters {
+            return self.grant(request, time);
         }
         match gate {
-            Gate::Quiet(until) if !is_held && until >= want.deadline => return Took::Quiet(until),
-            Gate::Closed if !is_held && want.deadline <= now => return Took::Closed,
-            _ if want.deadline <= now => return Took::Held,
+            GrantGate::Quiet(until) if !is_held && until >= request.deadline => return AcquireOutcome::Quiet(until),
+            GrantGate::Closed if !is_held && request.deadline <= now => return AcquireOutcome::Closed,
+            _ if request.deadline <= now => return AcquireOutcome::Held,
             _ => {}
         }
-        if lock.is_some_and(|lock| lock.queue.len() >= WAITERS_OF_A_LOCK_MAX) || self.waiters_len >= WAITERS_MAX {
-            return Took::Full;
+        if lock.is_some_and(|lock| lock.queue.len() >= WAITERS_PER_LOCK_MAX) || self.waiter_count >= WAITERS_MAX {
+            return AcquireOutcome::Full;
         }
-        self.tickets += 1;
-        self.waiters_len += 1;
-        let Want { name, slot, token, ttl, deadline, from } = want;
-        let waiter = Waiter { ticket: self.tickets, token, ttl, deadline, from };
-        let lock = self.locks.entry(name).or_insert_with(|| Lock::new(slot));
+        self.last_ticket += 1;
+        self.waiter_count += 1;
+        let AcquireRequest { name, slot, token, ttl, deadline, from } = request;
+        let waiter = LockWaiter { ticket: self.last_ticket, token, ttl, deadline, from };
+        let lock = self.locks.entry(name).or_insert_with(|| LockEntry::new(slot));
         lock.queue.push_back(waiter);
-        Took::Waits(self.tickets)
+        AcquireOutcome::Queued(self.last_ticket)
     }
 
-    fn grant(&mut self, want: Want, tick: Tick) -> Took {
-        let Want { name, slot, token, ttl, from, .. } = want;
-        let Some(fence) = self.fences.next(slot, tick.clock_ms) else { return Took::Spent };
-        let holder = Some(Holder { token, fence, ttl, end: tick.now + ttl, from, ticket: None });
-        let lock = self.locks.entry(name).or_insert_with(|| Lock::new(slot));
+    fn grant(&mut self, request: AcquireRequest, time: LockTime) -> AcquireOutcome {
+        let AcquireRequest { name, slot, token, ttl, from, .. } = request;
+        let Some(fence) = self.fences.next(slot, time.clock_ms) else { return AcquireOutcome::FencesExhausted };
+        let holder = Some(LockHolder { token, fence, ttl, expires_at: time.now + ttl, from, ticket: None });
+        let lock = self.locks.entry(name).or_insert_with(|| LockEntry::new(slot));
         lock.holder = holder;
-        Took::Granted { fence, ttl }
+        AcquireOutcome::Granted { fence, ttl }
     }
 
     /// Gives a lock that has become free to who is first, if it may be given.
-    pub(crate) fn step(&mut self, name: &LockName, gate: Gate, tick: Tick, told: &mut Vec<Told>) {
-        let Tick { now, clock_ms } = tick;
+    pub(crate) fn grant_next(
+        &mut self,
+        name: &LockName,
+        gate: GrantGate,
+        time: LockTime,
+        events: &mut Vec<LockWaiterEvent>,
+    ) {
+        let LockTime { now, clock_ms } = time;
         let Some(lock) = self.locks.get_mut(name) else { return };
         lock.expire(now);
-        let first = lock.first();
-        if lock.is_free(now) && gate == Gate::Open {
+        let first = lock.first_ticket();
+        if lock.is_free(now) && gate == GrantGate::Open {
             // Who has waited long enough finds that out itself, and must not be given what it doesn't expect any more.
             if let Some(index) = lock.queue.iter().position(|waiter| now < waiter.deadline)
                 && let Some(fence) = self.fences.next(lock.slot, clock_ms)
-                && let Some(Waiter { ticket, token, ttl, from, .. }) = lock.queue.remove(index)
+                && let Some(LockWaiter { ticket, token, ttl, from, .. }) = lock.queue.remove(index)
             {
-                self.waiters_len -= 1;
-                lock.holder = Some(Holder { token, fence, ttl, end: now + ttl, from, ticket: Some(ticket) });
-                told.push(Told::Granted { ticket, fence, ttl });
+                self.waiter_count -= 1;
+                lock.holder = Some(LockHolder { token, fence, ttl, expires_at: now + ttl, from, ticket: Some(ticket) });
+                events.push(LockWaiterEvent::Granted { ticket, fence, ttl });
             }
         }
-        if lock.first() != first {
-            told.extend(lock.first().map(Told::First));
+        if lock.first_ticket() != first {
+            events.extend(lock.first_ticket().map(LockWaiterEvent::AtFront));
         }
         if lock.is_idle(now) {
             self.locks.remove(name);
@@ -293,15 +305,15 @@ impl LockTable {
     }
 
     /// When one who waits has to look again: the first when the lock may be free. `None`: it does not wait any more.
-    pub(crate) fn looks_at(&self, name: &LockName, ticket: Ticket, gate: Gate) -> Option<Moment> {
+    pub(crate) fn next_check_at(&self, name: &LockName, ticket: LockTicket, gate: GrantGate) -> Option<Moment> {
         let lock = self.locks.get(name)?;
         let index = lock.queue.iter().position(|waiter| waiter.ticket == ticket)?;
         let deadline = lock.queue[index].deadline;
         if index > 0 {
             return Some(deadline);
         }
-        let held_until = lock.holder.as_ref().map_or(Moment::default(), |holder| holder.end);
-        let quiet_until = if let Gate::Quiet(until) = gate { until } else { Moment::default() };
+        let held_until = lock.holder.as_ref().map_or(Moment::default(), |holder| holder.expires_at);
+        let quiet_until = if let GrantGate::Quiet(until) = gate { until } else { Moment::default() };
         let free = held_until.max(lock.free_from).max(quiet_until);
         // One that was free has been granted, or can't be, and nobody knows when it can.
         Some(if free == Moment::default() { deadline } else { free.min(deadline) })
@@ -309,18 +321,26 @@ impl LockTable {
 
     /// Whether anybody has a lock.
     pub(crate) fn is_held(&self, name: &LockName, now: Moment) -> bool {
-        let is_held = |lock: &Lock| now < lock.free_from || lock.holder.as_ref().is_some_and(|holder| now < holder.end);
+        let is_held = |lock: &LockEntry| {
+            now < lock.free_from || lock.holder.as_ref().is_some_and(|holder| now < holder.expires_at)
+        };
         self.locks.get(name).is_some_and(is_held)
     }
 
     /// One does not wait any more. Whether it did.
-    pub(crate) fn leave(&mut self, name: &LockName, ticket: Ticket, now: Moment, told: &mut Vec<Told>) -> bool {
+    pub(crate) fn remove_waiter(
+        &mut self,
+        name: &LockName,
+        ticket: LockTicket,
+        now: Moment,
+        events: &mut Vec<LockWaiterEvent>,
+    ) -> bool {
         let Some(lock) = self.locks.get_mut(name) else { return false };
         let Some(index) = lock.queue.iter().position(|waiter| waiter.ticket == ticket) else { return false };
         lock.queue.remove(index);
-        self.waiters_len -= 1;
+        self.waiter_count -= 1;
         if index == 0 {
-            told.extend(lock.first().map(Told::First));
+            events.extend(lock.first_ticket().map(LockWaiterEvent::AtFront));
         }
         if lock.is_idle(now) {
             self.locks.remove(name);
@@ -329,11 +349,18 @@ impl LockTable {
     }
 
     /// One who waited was granted the lock and went away before it heard.
-    pub(crate) fn take_back(&mut self, name: &LockName, ticket: Ticket, gate: Gate, tick: Tick, told: &mut Vec<Told>) {
+    pub(crate) fn revoke_grant(
+        &mut self,
+        name: &LockName,
+        ticket: LockTicket,
+        gate: GrantGate,
+        time: LockTime,
+        events: &mut Vec<LockWaiterEvent>,
+    ) {
         let Some(lock) = self.locks.get_mut(name) else { return };
         if lock.holder.take_if(|holder| holder.ticket == Some(ticket)).is_some() {
-            told.extend(lock.first().map(Told::First));
-            self.step(name, gate, tick, told);
+            events.extend(lock.first_ticket().map(LockWaiterEvent::AtFront));
+            self.grant_next(name, gate, time, events);
         }
     }
 
@@ -342,19 +369,19 @@ impl LockTable {
         &mut self,
         name: &LockName,
         token: &LockToken,
-        gate: Gate,
+        gate: GrantGate,
         now: Moment,
-    ) -> (Holds, Option<Duration>) {
+    ) -> (TokenStatus, Option<Duration>) {
         let held = self.locks.get_mut(name).and_then(|lock| {
             lock.expire(now);
-            lock.held_with(token)
+            lock.holder_with_token(token)
         });
         match held {
             Some(holder) => {
-                holder.end = holder.end.max(now + holder.ttl);
-                (Holds::Yes, Some(holder.ttl))
+                holder.expires_at = holder.expires_at.max(now + holder.ttl);
+                (TokenStatus::Held, Some(holder.ttl))
             }
-            None => (holds_not(gate, now), None),
+            None => (missing_token_status(gate, now), None),
         }
     }
 
@@ -363,106 +390,109 @@ impl LockTable {
         &mut self,
         name: &LockName,
         token: &LockToken,
-        gate: Gate,
-        tick: Tick,
-        told: &mut Vec<Told>,
-    ) -> Holds {
-        let now = tick.now;
-        let (mut held, mut waits) = (false, false);
+        gate: GrantGate,
+        time: LockTime,
+        events: &mut Vec<LockWaiterEvent>,
+    ) -> TokenStatus {
+        let now = time.now;
+        let (mut held, mut was_queued) = (false, false);
         if let Some(lock) = self.locks.get_mut(name) {
             lock.expire(now);
             held = lock.holder.take_if(|holder| holder.token == *token).is_some();
             if let Some(index) = lock.queue.iter().position(|waiter| waiter.token == *token) {
-                waits = true;
-                told.extend(lock.queue.remove(index).map(|waiter| Told::Away(waiter.ticket)));
-                self.waiters_len -= 1;
+                was_queued = true;
+                events.extend(lock.queue.remove(index).map(|waiter| LockWaiterEvent::Removed(waiter.ticket)));
+                self.waiter_count -= 1;
             }
             // Where it can't be granted now, who is first has to look when it can.
-            told.extend(lock.first().map(Told::First));
+            events.extend(lock.first_ticket().map(LockWaiterEvent::AtFront));
         }
-        if !held && !waits {
-            self.give_up(token, now);
+        if !held && !was_queued {
+            self.cancel_token(token, now);
         }
-        self.step(name, gate, tick, told);
-        if held { Holds::Yes } else { holds_not(gate, now) }
+        self.grant_next(name, gate, time, events);
+        if held { TokenStatus::Held } else { missing_token_status(gate, now) }
     }
 
-    fn give_up(&mut self, token: &LockToken, now: Moment) {
-        // Without room, see `GIVEN_UP_MAX`.
-        let _has_room = self.given_up.add(token, now, now + GIVEN_UP_FOR);
+    fn cancel_token(&mut self, token: &LockToken, now: Moment) {
+        // Without room, see `CANCELLED_TOKENS_MAX`.
+        let _has_room = self.cancelled.insert(token, now, now + CANCELLED_TOKEN_TTL);
     }
 
     /// Who waits for locks of slots like these is to ask elsewhere.
-    pub(crate) fn send_away(&mut self, is_such: impl Fn(Slot) -> bool, told: &mut Vec<Told>) {
-        for lock in self.locks.values_mut().filter(|lock| is_such(lock.slot)) {
-            self.waiters_len -= lock.queue.len();
-            told.extend(lock.queue.drain(..).map(|waiter| Told::Away(waiter.ticket)));
+    pub(crate) fn redirect_waiters(&mut self, predicate: impl Fn(Slot) -> bool, events: &mut Vec<LockWaiterEvent>) {
+        for lock in self.locks.values_mut().filter(|lock| predicate(lock.slot)) {
+            self.waiter_count -= lock.queue.len();
+            events.extend(lock.queue.drain(..).map(|waiter| LockWaiterEvent::Removed(waiter.ticket)));
         }
     }
 
     /// Forgets what it knows of slots like these.
-    pub(crate) fn forget(&mut self, is_such: impl Fn(Slot) -> bool, told: &mut Vec<Told>) {
-        self.send_away(&is_such, told);
-        self.locks.retain(|_, lock| !is_such(lock.slot));
+    pub(crate) fn forget(&mut self, predicate: impl Fn(Slot) -> bool, events: &mut Vec<LockWaiterEvent>) {
+        self.redirect_waiters(&predicate, events);
+        self.locks.retain(|_, lock| !predicate(lock.slot));
     }
 
-    /// The locks of some slots that are held: at most `len_max` of them, of `room` bytes. The slots of those that there is no room
+    /// The locks of some slots that are held: at most `len_max` of them, of `bytes_left` bytes. The slots of those that there is no room
     /// for, or of which that does not say all, and until when the last of them may be held, are told.
-    pub(crate) fn carry(
+    pub(crate) fn export(
         &self,
         slots: &SlotSet,
         now: Moment,
         len_max: usize,
-        room: &mut usize,
+        bytes_left: &mut usize,
     ) -> (Vec<CarriedLock>, SlotSet, Moment) {
-        let (mut carried, mut left_out, mut last_end) = (Vec::new(), SlotSet::default(), now);
+        let (mut carried, mut omitted, mut last_expiry) = (Vec::new(), SlotSet::default(), now);
         for (name, lock) in self.locks.iter().filter(|(_, lock)| slots.contains(lock.slot)) {
             if now < lock.free_from {
-                left_out.insert(lock.slot);
-                last_end = last_end.max(lock.free_from);
+                omitted.insert(lock.slot);
+                last_expiry = last_expiry.max(lock.free_from);
             }
-            let Some(Holder { token, fence, ttl, end, from, .. }) =
-                lock.holder.as_ref().filter(|holder| now < holder.end)
+            let Some(LockHolder { token, fence, ttl, expires_at, from, .. }) =
+                lock.holder.as_ref().filter(|holder| now < holder.expires_at)
             else {
                 continue;
             };
             let len = name.as_bytes().len() + token.as_str().len() + from.len();
-            if carried.len() >= len_max || len > *room {
-                left_out.insert(lock.slot);
-                last_end = last_end.max(*end);
+            if carried.len() >= len_max || len > *bytes_left {
+                omitted.insert(lock.slot);
+                last_expiry = last_expiry.max(*expires_at);
                 continue;
             }
-            *room -= len;
+            *bytes_left -= len;
             let (name, token, holder) = (name.clone(), token.clone(), from.clone());
-            carried.push(CarriedLock { name, token, fence: *fence, ttl: *ttl, left: end.since(now), holder });
+            carried.push(CarriedLock { name, token, fence: *fence, ttl: *ttl, left: expires_at.since(now), holder });
         }
-        (carried, left_out, last_end)
+        (carried, omitted, last_expiry)
     }
 
     /// Takes a lock that came with its slot. Where this node granted it as well, the later grant counts, and nobody else gets the lock
     /// before the other can't be relied on any more.
-    pub(crate) fn take(&mut self, slot: Slot, carried: &CarriedLock, now: Moment) {
+    pub(crate) fn import(&mut self, slot: Slot, carried: &CarriedLock, now: Moment) {
         let CarriedLock { name, token, fence, ttl, left, holder } = carried.clone();
         self.fences.observe(fence);
-        let theirs = Holder { token, fence, ttl, end: now + left, from: holder, ticket: None };
-        let lock = self.locks.entry(name).or_insert_with(|| Lock::new(slot));
+        let theirs = LockHolder { token, fence, ttl, expires_at: now + left, from: holder, ticket: None };
+        let lock = self.locks.entry(name).or_insert_with(|| LockEntry::new(slot));
         lock.expire(now);
-        let (later, earlier_end) = match lock.holder.take() {
+        let (later, earlier_expiry) = match lock.holder.take() {
             None => (theirs, now),
-            Some(ours) if ours.token == theirs.token => (Holder { end: ours.end.max(theirs.end), ..ours }, now),
-            Some(ours) if ours.fence > theirs.fence => (ours, theirs.end),
-            Some(ours) => (theirs, ours.end),
+            Some(ours) if ours.token == theirs.token => {
+                (LockHolder { expires_at: ours.expires_at.max(theirs.expires_at), ..ours }, now)
+            }
+            Some(ours) if ours.fence > theirs.fence => (ours, theirs.expires_at),
+            Some(ours) => (theirs, ours.expires_at),
         };
-        lock.free_from = lock.free_from.max(earlier_end);
+        lock.free_from = lock.free_from.max(earlier_expiry);
         lock.holder = Some(later);
     }
 
     /// What is held, by name.
     pub(crate) fn held(&self, now: Moment) -> Vec<HeldLock> {
         let held = self.locks.iter().filter_map(|(name, lock)| {
-            let Holder { fence, end, from, .. } = lock.holder.as_ref().filter(|holder| now < holder.end)?;
+            let LockHolder { fence, expires_at, from, .. } =
+                lock.holder.as_ref().filter(|holder| now < holder.expires_at)?;
             let (name, holder) = (name.clone(), from.clone());
-            Some(HeldLock { name, holder, fence: *fence, ttl_left: end.since(now), waiters: lock.queue.len() })
+            Some(HeldLock { name, holder, fence: *fence, ttl_left: expires_at.since(now), waiters: lock.queue.len() })
         });
         let mut held: Vec<HeldLock> = held.collect();
         held.sort_by(|a, b| a.name.cmp(&b.name));
@@ -471,24 +501,24 @@ impl LockTable {
 
     /// Lets go of what ran out, once there is twice as much as there was after the last time.
     fn sweep_if_due(&mut self, now: Moment) {
-        let is_due = self.locks.len() >= self.sweep_len.clamp(SWEEP_LEN_MIN, LOCKS_MAX);
-        if !is_due || now < self.swept + SWEEP_PAUSE {
+        let is_due = self.locks.len() >= self.sweep_threshold.clamp(SWEEP_LEN_MIN, LOCKS_MAX);
+        if !is_due || now < self.last_sweep + SWEEP_INTERVAL_MIN {
             return;
         }
-        self.swept = now;
+        self.last_sweep = now;
         self.locks.retain(|_, lock| {
             lock.expire(now);
             !lock.is_idle(now)
         });
-        self.sweep_len = 2 * self.locks.len();
+        self.sweep_threshold = 2 * self.locks.len();
     }
 }
 
 /// What is to be said of a token that holds nothing here.
-fn holds_not(gate: Gate, now: Moment) -> Holds {
+fn missing_token_status(gate: GrantGate, now: Moment) -> TokenStatus {
     match gate {
-        Gate::Quiet(until) if now < until => Holds::Unknown,
-        _ => Holds::No,
+        GrantGate::Quiet(until) if now < until => TokenStatus::Unknown,
+        _ => TokenStatus::NotHeld,
     }
 }
 

@@ -1,14 +1,14 @@
-//! The groups of a node: [`Holdings`] keeps them open, and [`Groups`] is what timers and requests ask of all of them, kept as they are
+//! The groups of a node: [`NodeResources`] keeps them open, and [`GroupRegistry`] is what timers and requests ask of all of them, kept as they are
 //! opened.
 //!
 //! Each thing is owned in one direction, so that a program that drops its handles gets everything back:
 //!
 //! ```text
-//! handles of the node ──> Holdings ──> groups, load locks ──> the node itself
+//! handles of the node ──> NodeResources ──> groups, load locks ──> the node itself
 //! ```
 //!
 //! The node itself knows its groups weakly, or by their names. What a group or a lock service holds of the node is made by
-//! [`Node::without_holdings`]. A loader may therefore hold other groups.
+//! [`Node::without_resources`]. A loader may therefore hold other groups.
 
 use std::{
     collections::BTreeMap,
@@ -25,52 +25,52 @@ use crate::{
 };
 
 /// How long copies may be kept elsewhere where no group says.
-const HOT_LEASE: Duration = Duration::from_secs(1);
+const DEFAULT_HOT_LEASE: Duration = Duration::from_secs(1);
 
 /// What the handles of a node keep alive.
 #[derive(Default)]
-pub(super) struct Holdings {
+pub(super) struct NodeResources {
     groups: RwLock<BTreeMap<Arc<str>, Group>>,
     /// What loads take their locks by. Each group holds it as well, as it may outlive the handles of the node.
     pub(super) load_locks: Arc<OnceLock<Locks>>,
 }
 
-impl Holdings {
-    pub(super) fn keep(&self, group: Group) {
+impl NodeResources {
+    pub(super) fn insert(&self, group: Group) {
         self.groups.write().insert(group.name().clone(), group);
     }
 }
 
 /// The groups of a node, each for as long as something holds it.
 #[derive(Default)]
-pub(super) struct Groups {
+pub(super) struct GroupRegistry {
     pub(super) by_name: BTreeMap<Arc<str>, WeakGroup>,
     /// Those that write behind.
-    behind: Vec<WeakGroup>,
+    write_behind: Vec<WeakGroup>,
     /// The longest time for which any lets copies be kept elsewhere. It stands as long as the group.
     hot_lease: Option<Duration>,
     /// The shortest such time of those that write behind, but for those that have none.
-    hot_lease_behind: Option<Duration>,
+    write_behind_lease: Option<Duration>,
     /// Those that may not know yet what is void.
-    unmarked: Vec<WeakGroup>,
+    awaiting_marks: Vec<WeakGroup>,
 }
 
-impl Groups {
+impl GroupRegistry {
     /// Forgets those that were closed.
-    pub(super) fn tidy(&mut self) {
+    pub(super) fn remove_closed(&mut self) {
         self.by_name.retain(|_, group| group.is_open());
-        self.behind.retain(WeakGroup::is_open);
+        self.write_behind.retain(WeakGroup::is_open);
     }
 
     pub(super) fn insert(&mut self, group: &Group) {
         let hot_lease = group.config().hot_lease;
         self.hot_lease = self.hot_lease.max(Some(hot_lease));
         if group.writes_behind() {
-            let known = self.hot_lease_behind.into_iter();
-            self.hot_lease_behind = known.chain([hot_lease]).filter(|lease| !lease.is_zero()).min();
-            self.behind.push(group.downgrade());
+            let known = self.write_behind_lease.into_iter();
+            self.write_behind_lease = known.chain([hot_lease]).filter(|lease| !lease.is_zero()).min();
+            self.write_behind.push(group.downgrade());
         }
-        self.unmarked.push(group.downgrade());
+        self.awaiting_marks.push(group.downgrade());
         self.by_name.insert(group.name().clone(), group.downgrade());
     }
 }
@@ -78,19 +78,19 @@ impl Groups {
 /// Keeps the groups open, also if the one that is cloned does not.
 impl Clone for Node {
     fn clone(&self) -> Self {
-        Self(self.0.clone(), self.holdings())
+        Self(self.0.clone(), self.resources())
     }
 }
 
 impl Node {
     /// The same node, for what the node's handles keep alive: it keeps nothing alive itself but what all groups share.
-    pub(crate) fn without_holdings(self) -> Self {
+    pub(crate) fn without_resources(self) -> Self {
         Self(self.0, None)
     }
 
     /// `None`: the program has dropped all of its handles.
-    pub(super) fn holdings(&self) -> Option<Arc<Holdings>> {
-        self.1.clone().or_else(|| self.0.holdings.upgrade())
+    pub(super) fn resources(&self) -> Option<Arc<NodeResources>> {
+        self.1.clone().or_else(|| self.0.resources.upgrade())
     }
 
     /// The group of this name.
@@ -102,7 +102,7 @@ impl Node {
         let unknown =
             || Error::new(ErrorKind::UnknownGroup, format!("there is no group {name:?}: open or configure it"));
         let group = match &self.1 {
-            Some(holdings) => holdings.groups.read().get(name).cloned(),
+            Some(resources) => resources.groups.read().get(name).cloned(),
             None => self.0.groups.read().by_name.get(name).and_then(WeakGroup::upgrade),
         };
         group.ok_or_else(unknown)
@@ -125,34 +125,34 @@ impl Node {
     }
 
     /// Those that write behind.
-    pub(crate) fn groups_behind(&self) -> Vec<Group> {
-        self.0.groups.read().behind.iter().filter_map(WeakGroup::upgrade).collect()
+    pub(crate) fn write_behind_groups(&self) -> Vec<Group> {
+        self.0.groups.read().write_behind.iter().filter_map(WeakGroup::upgrade).collect()
     }
 
     /// The longest time for which any of its groups lets copies be kept elsewhere.
     pub(crate) fn hot_lease(&self) -> Duration {
-        self.0.groups.read().hot_lease.unwrap_or(HOT_LEASE)
+        self.0.groups.read().hot_lease.unwrap_or(DEFAULT_HOT_LEASE)
     }
 
     /// The shortest time for which stand-ins answer in the place of this node where writes are made behind; `None`: they don't.
-    pub(crate) fn hot_lease_behind(&self) -> Option<Duration> {
-        self.0.groups.read().hot_lease_behind
+    pub(crate) fn write_behind_lease(&self) -> Option<Duration> {
+        self.0.groups.read().write_behind_lease
     }
 
     /// Whether some group does not know yet which marks there were when it was opened (rule T2).
-    pub(crate) fn lacks_marks(&self) -> bool {
-        if self.0.groups.read().unmarked.is_empty() {
+    pub(crate) fn is_awaiting_marks(&self) -> bool {
+        if self.0.groups.read().awaiting_marks.is_empty() {
             return false;
         }
         // One that the program drops meanwhile is closed here, and not under the lock: a loader's end may ask the node something.
-        let mut looked_at = Vec::new();
+        let mut upgraded = Vec::new();
         let mut groups = self.0.groups.write();
-        groups.unmarked.retain(|group| {
+        groups.awaiting_marks.retain(|group| {
             let Some(group) = group.upgrade() else { return false };
-            let lacks_marks = !group.knows_marks();
-            looked_at.push(group);
+            let lacks_marks = !group.has_synced_marks();
+            upgraded.push(group);
             lacks_marks
         });
-        !groups.unmarked.is_empty()
+        !groups.awaiting_marks.is_empty()
     }
 }

@@ -9,7 +9,7 @@ use super::Node;
 use crate::{
     LockService, Locks,
     group::load_lock_note,
-    lock::{EarlierLocks, Keeper},
+    lock::{EarlierLocks, LockManager},
 };
 
 impl Node {
@@ -27,8 +27,8 @@ impl Node {
     }
 
     /// The locks that it keeps as their owner.
-    pub(crate) fn keeper(&self) -> &Keeper {
-        &self.0.keeper
+    pub(crate) fn lock_manager(&self) -> &LockManager {
+        &self.0.lock_manager
     }
 
     /// What it knows of locks that were granted before it started.
@@ -37,7 +37,7 @@ impl Node {
     }
 
     /// What the next holder of a load's lock is told of this node.
-    pub(crate) fn note(&self) -> Bytes {
+    pub(crate) fn own_load_lock_note(&self) -> Bytes {
         self.peek_view().me().map_or_else(Bytes::new, |me| load_lock_note(self.name(), &me.address))
     }
 }

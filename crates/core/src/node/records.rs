@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use super::Node;
 use crate::{
     Error, ErrorKind, Loader, Ring, Store,
-    behind::{Custody, Records},
-    group::{Consistency, Group, GroupConfig, Writes},
+    behind::{Records, ReplicaTracker},
+    group::{Consistency, Group, GroupConfig, GroupWriteMode},
 };
 
 impl Node {
@@ -17,20 +17,20 @@ impl Node {
     ///
     /// [`ErrorKind::Invalid`] if it keeps some already.
     pub fn set_records(&self, records: Arc<dyn Records>, is_fixed: bool) -> Result<(), Error> {
-        self.0.standing.start_above(records.floor());
-        let again = |_| Error::new(ErrorKind::Invalid, "the node has a journal already: it takes one");
-        self.0.custody.set(Custody::new(records, is_fixed)).map_err(again)
+        self.0.identity.start_above(records.floor());
+        let already_set = |_| Error::new(ErrorKind::Invalid, "the node has a journal already: it takes one");
+        self.0.replica_tracker.set(ReplicaTracker::new(records, is_fixed)).map_err(already_set)
     }
 
     /// Why the node takes down no more writes, if that is so: what keeps them has failed, and the node is to be started again once that
     /// was seen to (rule B7). Nothing where it keeps none.
     #[must_use]
     pub fn records_failure(&self) -> Option<Error> {
-        self.custody()?.records().failure()
+        self.replica_tracker()?.records().failure()
     }
 
-    pub(crate) fn custody(&self) -> Option<&Custody> {
-        self.0.custody.get()
+    pub(crate) fn replica_tracker(&self) -> Option<&ReplicaTracker> {
+        self.0.replica_tracker.get()
     }
 
     /// Opens a group whose puts and deletes are acknowledged once they are [recorded](Self::set_records), and reach `store` later: the
@@ -48,27 +48,27 @@ impl Node {
         store: Arc<dyn Store>,
         write_delay: Duration,
     ) -> Result<Group, Error> {
-        let wrong = |message: &str| Err(Error::new(ErrorKind::Invalid, message));
-        let Some(custody) = self.custody() else {
-            return wrong("a group that writes behind needs a journal: give the node one");
+        let invalid = |message: &str| Err(Error::new(ErrorKind::Invalid, message));
+        let Some(tracker) = self.replica_tracker() else {
+            return invalid("a group that writes behind needs a journal: give the node one");
         };
         if config.consistency == Consistency::Strong {
-            return wrong(
+            return invalid(
                 "a group that writes behind can't be strongly consistent: make its writes through, or leave it eventual",
             );
         }
         let is_alone = self.view().peers().next().is_none();
-        if self.0.config.ring != Ring::Slots || !(is_alone || self.carries_claims()) {
-            return wrong(
+        if self.0.config.ring != Ring::Slots || !(is_alone || self.uses_claims()) {
+            return invalid(
                 "a group that writes behind needs nodes that pass slots on: use the ring of slots, and gRPC between nodes",
             );
         }
-        let records = custody.records().clone();
+        let records = tracker.records().clone();
         // Before the group can be asked for anything, and again once it is among those whose records are gathered.
-        custody.opened(name, self.tenure());
-        let group = self.open_group_over(name, config, Some(loader), Writes::Behind(records.clone()))?;
-        records.open(&group, group.counted_store(store), write_delay);
-        custody.opened(group.name(), self.tenure());
+        tracker.on_group_opened(name, self.ownership());
+        let group = self.open_group_with(name, config, Some(loader), GroupWriteMode::Behind(records.clone()))?;
+        records.open(&group, group.metered_store(store), write_delay);
+        tracker.on_group_opened(group.name(), self.ownership());
         Ok(group)
     }
 }

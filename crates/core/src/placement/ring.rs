@@ -24,11 +24,11 @@ pub const RING_POINTS: u16 = 50;
 #[derive(Clone, Debug)]
 pub struct GroupcacheRing {
     /// Sorted by hash; among equals the peer that was added last is first.
-    points: Box<[Point]>,
+    points: Box<[RingPoint]>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Point {
+struct RingPoint {
     hash: u32,
     peer: usize,
 }
@@ -37,11 +37,11 @@ impl GroupcacheRing {
     /// The ring of these peers, each URL given once.
     #[must_use]
     pub fn new(urls: &[&str]) -> Self {
-        let of_peer = |(peer, url): (usize, &&str)| {
+        let peer_points = |(peer, url): (usize, &&str)| {
             let url = url.to_string();
-            (0..RING_POINTS).map(move |i| Point { hash: crc32fast::hash(format!("{i}{url}").as_bytes()), peer })
+            (0..RING_POINTS).map(move |i| RingPoint { hash: crc32fast::hash(format!("{i}{url}").as_bytes()), peer })
         };
-        let mut points: Vec<Point> = urls.iter().enumerate().flat_map(of_peer).collect();
+        let mut points: Vec<RingPoint> = urls.iter().enumerate().flat_map(peer_points).collect();
         points.sort_by_key(|point| (point.hash, std::cmp::Reverse(point.peer)));
         Self { points: points.into() }
     }
@@ -90,7 +90,7 @@ mod tests {
     ];
 
     #[test]
-    fn keys_fall_where_go_has_them() {
+    fn owners_match_the_go_implementation() {
         assert_eq!(crc32fast::hash(b"0http://10.0.0.1:8080"), 0x7c95_9a77);
         let ring = GroupcacheRing::new(&URLS);
         for (key, owner) in GOLDEN {
@@ -115,17 +115,17 @@ mod tests {
             let owner = ring.owner(key.as_bytes()).unwrap();
             let others: Vec<usize> = (0..URLS.len()).filter(|&peer| peer != owner).collect();
             let urls: Vec<&str> = others.iter().map(|&peer| URLS[peer]).collect();
-            let expected = GroupcacheRing::new(&urls).owner(key.as_bytes()).map(|place| others[place]);
+            let expected = GroupcacheRing::new(&urls).owner(key.as_bytes()).map(|index| others[index]);
             assert_eq!(ring.stand_in(key.as_bytes()), expected, "{key}");
         }
     }
 
     #[test]
-    fn a_point_of_two_peers_belongs_to_the_one_added_last_and_the_other_stands_in() {
-        let twins = ["http://10.0.32.9:8080", "http://10.0.60.20:8080"];
+    fn colliding_point_belongs_to_the_peer_added_last() {
+        let colliding = ["http://10.0.32.9:8080", "http://10.0.60.20:8080"];
         let key = b"1http://10.0.32.9:8080";
         assert_eq!(crc32fast::hash(key), crc32fast::hash(b"38http://10.0.60.20:8080"));
-        for urls in [twins, [twins[1], twins[0]]] {
+        for urls in [colliding, [colliding[1], colliding[0]]] {
             let ring = GroupcacheRing::new(&urls);
             assert_eq!(ring.owner(key), Some(1));
             assert_eq!(ring.stand_in(key), Some(0));
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_of_nobody_owns_nothing_and_one_alone_has_no_stand_in() {
+    fn empty_ring_has_no_owner_and_single_peer_has_no_stand_in() {
         assert_eq!(GroupcacheRing::new(&[]).owner(b"key"), None);
         assert_eq!(GroupcacheRing::new(&[]).stand_in(b"key"), None);
         assert_eq!(GroupcacheRing::new(&URLS[..1]).owner(b"key"), Some(0));
@@ -143,10 +143,10 @@ mod tests {
     #[test]
     fn the_owner_does_not_depend_on_the_order_of_the_list() {
         let ring = GroupcacheRing::new(&URLS);
-        let turned = GroupcacheRing::new(&[URLS[2], URLS[0], URLS[1]]);
+        let reordered = GroupcacheRing::new(&[URLS[2], URLS[0], URLS[1]]);
         for key in 0..2_000 {
             let key = format!("key:{key}");
-            let owner = turned.owner(key.as_bytes()).map(|place| (place + 2) % 3);
+            let owner = reordered.owner(key.as_bytes()).map(|index| (index + 2) % 3);
             assert_eq!(ring.owner(key.as_bytes()), owner, "{key}");
         }
     }

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn the_checksum_is_the_one_of_redis_cluster() {
+    fn checksum_matches_redis_cluster() {
         assert_eq!(CRC.checksum(b"123456789"), 0x31c3);
         for (key, slot) in [("foo", 12_182), ("bar", 5_061), ("hello", 866), ("somekey", 11_058), ("a", 15_495)] {
             assert_eq!(CRC.checksum(key.as_bytes()) % SLOT_COUNT, slot, "{key}");
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_and_its_key_hash_as_one_text() {
+    fn group_and_key_are_hashed_as_one_string() {
         for (group, key) in [("users", ""), ("users", "42"), ("u", "a:b:c"), ("g", "a key of more than sixteen bytes")]
         {
             let whole = CRC.checksum(format!("{group}:{key}").as_bytes()) % SLOT_COUNT;
@@ -113,25 +113,25 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_tag_is_the_one_redis_takes() {
-        let of = |text: &str| CRC.checksum(text.as_bytes()) % SLOT_COUNT;
+    fn hash_tags_match_redis_cluster() {
+        let plain_slot = |text: &str| CRC.checksum(text.as_bytes()) % SLOT_COUNT;
         // The examples of the specification, each with a group before it.
-        assert_eq!(keyslot("g:{user1000}.following"), of("user1000"));
-        assert_eq!(keyslot("g:{user1000}.followers"), of("user1000"));
-        assert_eq!(keyslot("g:foo{}{bar}"), of("g:foo{}{bar}"));
-        assert_eq!(keyslot("g:foo{{bar}}zap"), of("{bar"));
-        assert_eq!(keyslot("g:foo{bar}{zap}"), of("bar"));
+        assert_eq!(keyslot("g:{user1000}.following"), plain_slot("user1000"));
+        assert_eq!(keyslot("g:{user1000}.followers"), plain_slot("user1000"));
+        assert_eq!(keyslot("g:foo{}{bar}"), plain_slot("g:foo{}{bar}"));
+        assert_eq!(keyslot("g:foo{{bar}}zap"), plain_slot("{bar"));
+        assert_eq!(keyslot("g:foo{bar}{zap}"), plain_slot("bar"));
         assert_eq!(keyslot("g:foo{hash_tag}"), 2_515);
         // And the odd ones.
-        assert_eq!(keyslot("g:foo}{bar"), of("g:foo}{bar"));
-        assert_eq!(keyslot("g:}foo{bar}"), of("bar"));
-        assert_eq!(keyslot("g:{"), of("g:{"));
-        assert_eq!(keyslot("{tag}g:key"), of("tag"));
-        assert_eq!(keyslot("x{y:z}"), of("y:z"));
+        assert_eq!(keyslot("g:foo}{bar"), plain_slot("g:foo}{bar"));
+        assert_eq!(keyslot("g:}foo{bar}"), plain_slot("bar"));
+        assert_eq!(keyslot("g:{"), plain_slot("g:{"));
+        assert_eq!(keyslot("{tag}g:key"), plain_slot("tag"));
+        assert_eq!(keyslot("x{y:z}"), plain_slot("y:z"));
     }
 
     #[test]
-    fn there_are_slots_below_the_count_only() {
+    fn slot_numbers_are_below_slot_count() {
         assert_eq!(Slot::new(SLOT_COUNT), None);
         assert_eq!(Slot::all().len(), usize::from(SLOT_COUNT));
         assert_eq!(Slot::all().next_back(), Slot::new(SLOT_COUNT - 1));

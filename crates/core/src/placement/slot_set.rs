@@ -30,14 +30,14 @@ impl Default for SlotSet {
 impl SlotSet {
     /// Puts a slot in.
     pub fn insert(&mut self, slot: Slot) {
-        let (word, bit) = place(slot);
+        let (word, bit) = bit_position(slot);
         self.len += usize::from(self.words[word] & bit == 0);
         self.words[word] |= bit;
     }
 
     /// Takes a slot out.
     pub fn remove(&mut self, slot: Slot) {
-        let (word, bit) = place(slot);
+        let (word, bit) = bit_position(slot);
         self.len -= usize::from(self.words[word] & bit != 0);
         self.words[word] &= !bit;
     }
@@ -45,7 +45,7 @@ impl SlotSet {
     /// Whether a slot is in it.
     #[must_use]
     pub fn contains(&self, slot: Slot) -> bool {
-        let (word, bit) = place(slot);
+        let (word, bit) = bit_position(slot);
         self.words[word] & bit != 0
     }
 
@@ -78,12 +78,12 @@ impl SlotSet {
 
     /// Calls `each` with every slot that is in it, in order. For what is done for thousands of them under a lock.
     #[inline]
-    pub fn for_each(&self, mut each: impl FnMut(Slot)) {
+    pub fn for_each(&self, mut visit: impl FnMut(Slot)) {
         for (index, word) in self.words.iter().enumerate() {
             let mut rest = *word;
             while rest != 0 {
                 if let Some(slot) = Slot::new((index * 64) as u16 + rest.trailing_zeros() as u16) {
-                    each(slot);
+                    visit(slot);
                 }
                 rest &= rest - 1;
             }
@@ -149,7 +149,7 @@ impl SlotSet {
 }
 
 /// The word of a slot's bit, and that bit.
-fn place(slot: Slot) -> (usize, u64) {
+fn bit_position(slot: Slot) -> (usize, u64) {
     let number = usize::from(slot.number());
     (number / 64, 1 << (number % 64))
 }
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_put_in_is_there_and_nothing_else() {
+    fn set_contains_exactly_the_inserted_slots() {
         let (first, last) = (Slot::new(0).unwrap(), Slot::new(SLOT_COUNT - 1).unwrap());
         let some: SlotSet = [first, last, Slot::new(64).unwrap()].into_iter().collect();
         assert_eq!(some.iter().map(Slot::number).collect::<Vec<_>>(), [0, 64, SLOT_COUNT - 1]);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_combine_as_sets_do_and_know_their_length() {
+    fn set_operations_keep_the_length_correct() {
         let set = |numbers: &[u16]| numbers.iter().filter_map(|number| Slot::new(*number)).collect::<SlotSet>();
         let (some, others) = (set(&[1, 63, 64, 9_000]), set(&[63, 65, 9_000, 16_383]));
         for (combined, expected) in [

@@ -20,7 +20,7 @@ impl<K> Default for SlotsBy<K> {
 
 impl<K: Ord> SlotsBy<K> {
     /// Takes slots out of the set that they are in, and puts them into another.
-    pub(crate) fn shift(&mut self, slots: &SlotSet, from: Option<K>, to: Option<K>) {
+    pub(crate) fn move_slots(&mut self, slots: &SlotSet, from: Option<K>, to: Option<K>) {
         if from == to {
             return;
         }
@@ -58,9 +58,9 @@ impl<K: Ord> SlotsBy<K> {
     }
 
     /// The slots of all keys for which it is so.
-    pub(crate) fn union_where(&self, is_so: impl Fn(&K) -> bool) -> SlotSet {
-        let such = self.0.iter().filter(|(key, _)| is_so(key));
-        such.fold(SlotSet::default(), |all, (_, slots)| all.union(slots))
+    pub(crate) fn union_where(&self, predicate: impl Fn(&K) -> bool) -> SlotSet {
+        let matching = self.0.iter().filter(|(key, _)| predicate(key));
+        matching.fold(SlotSet::default(), |all, (_, slots)| all.union(slots))
     }
 }
 
@@ -72,14 +72,14 @@ mod tests {
     #[test]
     fn a_slot_is_in_one_set_and_no_set_is_empty() {
         let slots: Vec<Slot> = Slot::all().take(3).collect();
-        let mut by = SlotsBy::default();
+        let mut grouped = SlotsBy::default();
         let set = |slots: &[Slot]| slots.iter().copied().collect::<SlotSet>();
-        by.shift(&set(&slots), None, Some(1));
-        by.shift(&set(&slots[..1]), Some(1), Some(2));
-        by.shift(&set(&slots[1..2]), Some(1), Some(1));
-        assert_eq!(by.iter().map(|(key, slots)| (*key, slots.len())).collect::<Vec<_>>(), [(1, 2), (2, 1)]);
-        assert_eq!((by.first(), by.union_where(|key| *key > 0).len()), (Some(&1), 3));
-        by.shift(&set(&slots[1..]), Some(1), None);
-        assert!(by.get(&1).is_none() && by.get(&2).is_some_and(|slots| slots.len() == 1));
+        grouped.move_slots(&set(&slots), None, Some(1));
+        grouped.move_slots(&set(&slots[..1]), Some(1), Some(2));
+        grouped.move_slots(&set(&slots[1..2]), Some(1), Some(1));
+        assert_eq!(grouped.iter().map(|(key, slots)| (*key, slots.len())).collect::<Vec<_>>(), [(1, 2), (2, 1)]);
+        assert_eq!((grouped.first(), grouped.union_where(|key| *key > 0).len()), (Some(&1), 3));
+        grouped.move_slots(&set(&slots[1..]), Some(1), None);
+        assert!(grouped.get(&1).is_none() && grouped.get(&2).is_some_and(|slots| slots.len() == 1));
     }
 }

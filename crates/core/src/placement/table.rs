@@ -15,7 +15,7 @@ use std::{collections::BinaryHeap, sync::OnceLock};
 
 use super::{
     SLOT_COUNT, Slot,
-    score::{Bidder, Cost},
+    score::{Cost, MemberScorer},
 };
 use crate::membership::MEMBERS_MAX;
 
@@ -24,8 +24,8 @@ use crate::membership::MEMBERS_MAX;
 pub const SHARE_PERCENT_MAX: u64 = 102;
 
 /// In the owner table: nobody.
-const NOBODY: u16 = u16::MAX;
-const _: () = assert!(MEMBERS_MAX < NOBODY as usize);
+const NO_OWNER: u16 = u16::MAX;
+const _: () = assert!(MEMBERS_MAX < NO_OWNER as usize);
 
 /// Which member owns which slot, and who stands in for it.
 ///
@@ -45,14 +45,14 @@ const _: () = assert!(MEMBERS_MAX < NOBODY as usize);
 #[derive(Debug)]
 pub struct SlotTable {
     owners: Box<[u16]>,
-    shares: Box<[Share]>,
+    shares: Box<[MemberSlots]>,
     /// Who has a weight, by name.
     candidates: Box<[Candidate]>,
 }
 
 /// What a member owns.
 #[derive(Debug, Default)]
-struct Share {
+struct MemberSlots {
     /// In order.
     slots: Box<[Slot]>,
     /// Who stands in for it, slot by slot; worked out when first asked for.
@@ -64,7 +64,7 @@ struct Candidate {
     name: Box<str>,
     weight: u32,
     /// Its place in the list of members.
-    place: u16,
+    member_index: u16,
 }
 
 impl SlotTable {
@@ -80,17 +80,17 @@ impl SlotTable {
         let mut candidates: Vec<Candidate> = (0..)
             .zip(members)
             .filter(|(_, (_, weight))| *weight > 0)
-            .map(|(place, (name, weight))| Candidate { name: (*name).into(), weight: *weight, place })
+            .map(|(member_index, (name, weight))| Candidate { name: (*name).into(), weight: *weight, member_index })
             .collect();
         candidates.sort_by(|a, b| a.name.cmp(&b.name));
         let owners = assign(&candidates);
         let mut slots = vec![Vec::new(); members.len()];
         for (slot, &owner) in Slot::all().zip(&owners) {
-            if owner != NOBODY {
+            if owner != NO_OWNER {
                 slots[usize::from(owner)].push(slot);
             }
         }
-        let share = |slots: Vec<Slot>| Share { slots: slots.into(), stand_ins: OnceLock::new() };
+        let share = |slots: Vec<Slot>| MemberSlots { slots: slots.into(), stand_ins: OnceLock::new() };
         Self { owners, shares: slots.into_iter().map(share).collect(), candidates: candidates.into() }
     }
 
@@ -98,7 +98,7 @@ impl SlotTable {
     #[inline]
     #[must_use]
     pub fn owner(&self, slot: Slot) -> Option<usize> {
-        place(self.owners[usize::from(slot.number())])
+        decode_owner(self.owners[usize::from(slot.number())])
     }
 
     /// Who answers for a slot while its owner can't be reached: the owner in the table of the other members. `None` if no
@@ -112,12 +112,12 @@ impl SlotTable {
         let share = &self.shares[owner];
         let stand_ins = share.stand_ins.get_or_init(|| {
             let others: Vec<Candidate> =
-                self.candidates.iter().filter(|other| usize::from(other.place) != owner).cloned().collect();
+                self.candidates.iter().filter(|other| usize::from(other.member_index) != owner).cloned().collect();
             let owners = assign(&others);
             share.slots.iter().map(|slot| owners[usize::from(slot.number())]).collect()
         });
         let index = share.slots.binary_search(&slot).ok()?;
-        place(stand_ins[index])
+        decode_owner(stand_ins[index])
     }
 
     /// Whether [`stand_in`](Self::stand_in) has the table for this slot.
@@ -132,19 +132,19 @@ impl SlotTable {
     ///
     /// If there is no such member.
     #[must_use]
-    pub fn slots_of(&self, place: usize) -> &[Slot] {
-        &self.shares[place].slots
+    pub fn slots_of(&self, member_index: usize) -> &[Slot] {
+        &self.shares[member_index].slots
     }
 }
 
 #[inline]
-fn place(owner: u16) -> Option<usize> {
-    (owner != NOBODY).then_some(usize::from(owner))
+fn decode_owner(owner: u16) -> Option<usize> {
+    (owner != NO_OWNER).then_some(usize::from(owner))
 }
 
 /// A member while slots are assigned.
-struct Bin {
-    bidder: Bidder,
+struct MemberBin {
+    scorer: MemberScorer,
     slots_max: usize,
     /// Its slots so far, the costliest first.
     slots: BinaryHeap<(Cost, Slot)>,
@@ -152,26 +152,26 @@ struct Bin {
     limit: Option<(Cost, Slot)>,
 }
 
-impl Bin {
-    fn would_take(&self, cost: Cost, slot: Slot) -> bool {
+impl MemberBin {
+    fn would_accept(&self, cost: Cost, slot: Slot) -> bool {
         self.limit.is_none_or(|limit| (cost, slot) < limit)
     }
 
     /// Takes a slot that it would take, and gives up another if it was full.
-    fn take(&mut self, cost: Cost, slot: Slot) -> Option<Slot> {
+    fn accept(&mut self, cost: Cost, slot: Slot) -> Option<Slot> {
         self.slots.push((cost, slot));
-        let given_up = if self.slots.len() > self.slots_max { self.slots.pop() } else { None };
+        let evicted = if self.slots.len() > self.slots_max { self.slots.pop() } else { None };
         if self.slots.len() == self.slots_max {
             self.limit = self.slots.peek().copied();
         }
-        given_up.map(|(_, slot)| slot)
+        evicted.map(|(_, slot)| slot)
     }
 }
 
 /// The owner of each slot. The candidates are sorted by name, which decides between equal costs.
 fn assign(candidates: &[Candidate]) -> Box<[u16]> {
-    let mut owners = vec![NOBODY; usize::from(SLOT_COUNT)].into_boxed_slice();
-    let mut bins = bins(candidates);
+    let mut owners = vec![NO_OWNER; usize::from(SLOT_COUNT)].into_boxed_slice();
+    let mut bins = empty_bins(candidates);
     if bins.is_empty() {
         return owners;
     }
@@ -179,24 +179,24 @@ fn assign(candidates: &[Candidate]) -> Box<[u16]> {
         let mut free = Some(slot);
         while let Some(slot) = free {
             // Together the members have room for more than all slots, so that one that isn't full is always there.
-            let Some((best, cost)) = best(&bins, slot) else { break };
-            free = bins[best].take(cost, slot);
+            let Some((best, cost)) = cheapest_bin(&bins, slot) else { break };
+            free = bins[best].accept(cost, slot);
         }
     }
     for (bin, candidate) in bins.iter().zip(candidates) {
         for (_, slot) in &bin.slots {
-            owners[usize::from(slot.number())] = candidate.place;
+            owners[usize::from(slot.number())] = candidate.member_index;
         }
     }
     owners
 }
 
-fn bins(candidates: &[Candidate]) -> Vec<Bin> {
+fn empty_bins(candidates: &[Candidate]) -> Vec<MemberBin> {
     let weights = || candidates.iter().map(|candidate| candidate.weight);
     let weight_min = weights().min().unwrap_or(1);
     let weight_sum: u64 = weights().map(u64::from).sum();
-    let bin = |candidate: &Candidate| Bin {
-        bidder: Bidder::new(&candidate.name, candidate.weight, weight_min),
+    let bin = |candidate: &Candidate| MemberBin {
+        scorer: MemberScorer::new(&candidate.name, candidate.weight, weight_min),
         slots_max: slots_max(candidate.weight, weight_sum),
         slots: BinaryHeap::new(),
         limit: None,
@@ -212,12 +212,12 @@ fn slots_max(weight: u32, weight_sum: u64) -> usize {
 }
 
 /// The member of least cost among those that would take the slot.
-fn best(bins: &[Bin], slot: Slot) -> Option<(usize, Cost)> {
+fn cheapest_bin(bins: &[MemberBin], slot: Slot) -> Option<(usize, Cost)> {
     let mut best = None;
     let mut cost_min = Cost::MAX;
     for (index, bin) in bins.iter().enumerate() {
-        let cost = bin.bidder.cost(slot);
-        if cost < cost_min && bin.would_take(cost, slot) {
+        let cost = bin.scorer.cost(slot);
+        if cost < cost_min && bin.would_accept(cost, slot) {
             best = Some((index, cost));
             cost_min = cost;
         }
@@ -233,42 +233,42 @@ mod tests {
         (0..count).map(|number| format!("node-{number}")).collect()
     }
 
-    fn equal(names: &[String]) -> SlotTable {
+    fn equal_weight_table(names: &[String]) -> SlotTable {
         SlotTable::new(&names.iter().map(|name| (name.as_str(), 1)).collect::<Vec<_>>())
     }
 
     /// How many slots have another owner, the lists of members being the same as far as the shorter one goes.
-    fn moved(one: &SlotTable, other: &SlotTable) -> f64 {
+    fn count_moved(one: &SlotTable, other: &SlotTable) -> f64 {
         Slot::all().filter(|&slot| one.owner(slot) != other.owner(slot)).count() as f64
     }
 
     #[test]
     fn shares_are_even_and_few_slots_move_when_a_node_joins_or_leaves() {
         let names = names(101);
-        let mut before = equal(&names[..1]);
+        let mut before = equal_weight_table(&names[..1]);
         // Seen from one side a node joins, from the other it leaves.
         for count in 2..=101_usize {
-            let table = equal(&names[..count]);
+            let table = equal_weight_table(&names[..count]);
             let mean = f64::from(SLOT_COUNT) / count as f64;
-            let max = (0..count).map(|place| table.slots_of(place).len()).max().unwrap_or(0);
+            let max = (0..count).map(|member_index| table.slots_of(member_index).len()).max().unwrap_or(0);
             assert!(max as f64 / mean <= 1.03, "{count} nodes: {max} slots at one of them");
-            let moved = moved(&before, &table);
+            let moved = count_moved(&before, &table);
             assert!(moved <= 1.6 * mean, "{count} nodes: {moved} slots moved for the last of them");
             before = table;
         }
     }
 
     #[test]
-    fn who_leaves_from_the_middle_of_the_list_moves_few_slots_too() {
+    fn removing_a_middle_member_moves_few_slots() {
         let names = names(12);
-        let all = equal(&names);
-        for gone in 0..names.len() {
+        let all = equal_weight_table(&names);
+        for removed in 0..names.len() {
             let rest: Vec<String> =
-                names.iter().enumerate().filter(|(i, _)| *i != gone).map(|(_, n)| n.clone()).collect();
-            let table = equal(&rest);
-            let place_before = |place: usize| place + usize::from(place >= gone);
-            let moved = Slot::all().filter(|&slot| all.owner(slot) != table.owner(slot).map(place_before)).count();
-            assert!(moved as f64 <= 1.6 * f64::from(SLOT_COUNT) / 12.0, "{moved} slots moved for {gone}");
+                names.iter().enumerate().filter(|(i, _)| *i != removed).map(|(_, n)| n.clone()).collect();
+            let table = equal_weight_table(&rest);
+            let index_before = |member_index: usize| member_index + usize::from(member_index >= removed);
+            let moved = Slot::all().filter(|&slot| all.owner(slot) != table.owner(slot).map(index_before)).count();
+            assert!(moved as f64 <= 1.6 * f64::from(SLOT_COUNT) / 12.0, "{moved} slots moved for {removed}");
         }
     }
 
@@ -279,7 +279,7 @@ mod tests {
         let by_name = |members: &[(String, u32)]| -> Vec<Option<String>> {
             let list: Vec<(&str, u32)> = members.iter().map(|(name, weight)| (name.as_str(), *weight)).collect();
             let table = SlotTable::new(&list);
-            let name = |place: Option<usize>| place.map(|place| members[place].0.clone());
+            let name = |member_index: Option<usize>| member_index.map(|member_index| members[member_index].0.clone());
             Slot::all().flat_map(|slot| [name(table.owner(slot)), name(table.stand_in(slot))]).collect()
         };
         let expected = by_name(&members);
@@ -290,10 +290,10 @@ mod tests {
     }
 
     #[test]
-    fn between_equal_costs_the_name_decides() {
+    fn cost_ties_are_broken_by_name() {
         // So unlike are these weights that costs are coarse, and two of them are equal.
         let slot = Slot::new(11_378).unwrap();
-        let (one, other) = (Bidder::new("n61", u32::MAX, 1), Bidder::new("n94", u32::MAX, 1));
+        let (one, other) = (MemberScorer::new("n61", u32::MAX, 1), MemberScorer::new("n94", u32::MAX, 1));
         assert_eq!(one.cost(slot), other.cost(slot));
         let members = [("n61", u32::MAX), ("n94", u32::MAX), ("small", 1)];
         assert_eq!(SlotTable::new(&members).owner(slot), Some(0));
@@ -303,7 +303,7 @@ mod tests {
     /// Nodes of all versions must agree: a change that fails here splits every running cluster while it is upgraded. The
     /// digests come from another implementation, which sorts all pairs.
     #[test]
-    fn the_table_is_the_one_of_every_version() {
+    fn table_matches_golden_digests() {
         let digest = |members: &[(&str, u32)]| {
             let table = SlotTable::new(members);
             let owners: Vec<u8> =
@@ -320,50 +320,50 @@ mod tests {
     }
 
     #[test]
-    fn a_weight_buys_its_share() {
+    fn slot_share_is_proportional_to_weight() {
         let members = [("a", 1), ("b", 2), ("c", 3), ("d", 10), ("e", 84)];
         let table = SlotTable::new(&members);
-        for (place, (name, weight)) in members.into_iter().enumerate() {
+        for (member_index, (name, weight)) in members.into_iter().enumerate() {
             let fair = f64::from(SLOT_COUNT) * f64::from(weight) / 100.0;
-            let slots = table.slots_of(place).len() as f64;
+            let slots = table.slots_of(member_index).len() as f64;
             assert!(slots <= fair * 1.02 + 1.0 && slots >= fair * 0.85, "{name}: {slots} of {fair}");
         }
     }
 
     #[test]
-    fn weights_count_in_relation_to_each_other() {
+    fn scaling_all_weights_changes_nothing() {
         let table = SlotTable::new(&[("a", 1), ("b", 2), ("c", 3)]);
         for factor in [2, 3, 1_000, u32::MAX / 3] {
             let scaled = SlotTable::new(&[("a", factor), ("b", 2 * factor), ("c", 3 * factor)]);
-            assert_eq!(moved(&table, &scaled), 0.0, "{factor}");
+            assert_eq!(count_moved(&table, &scaled), 0.0, "{factor}");
         }
     }
 
     #[test]
-    fn most_slots_belong_to_the_member_that_they_cost_least() {
+    fn most_slots_go_to_their_cheapest_member() {
         let names = names(10);
-        let table = equal(&names);
-        let bidders: Vec<Bidder> = names.iter().map(|name| Bidder::new(name, 1, 1)).collect();
-        let favourite = |slot| (0..10).min_by_key(|&place: &usize| bidders[place].cost(slot));
-        let content = Slot::all().filter(|&slot| table.owner(slot) == favourite(slot)).count();
-        assert!(content > 15_700, "{content}");
+        let table = equal_weight_table(&names);
+        let scorers: Vec<MemberScorer> = names.iter().map(|name| MemberScorer::new(name, 1, 1)).collect();
+        let favourite = |slot| (0..10).min_by_key(|&member_index: &usize| scorers[member_index].cost(slot));
+        let preferred_count = Slot::all().filter(|&slot| table.owner(slot) == favourite(slot)).count();
+        assert!(preferred_count > 15_700, "{preferred_count}");
     }
 
     #[test]
-    fn no_slot_and_member_would_both_rather_have_each_other() {
+    fn assignment_is_a_stable_matching() {
         let names = names(7);
-        let table = equal(&names);
-        let bidders: Vec<Bidder> = names.iter().map(|name| Bidder::new(name, 1, 1)).collect();
+        let table = equal_weight_table(&names);
+        let scorers: Vec<MemberScorer> = names.iter().map(|name| MemberScorer::new(name, 1, 1)).collect();
         let full = slots_max(1, 7);
-        for (place, bidder) in bidders.iter().enumerate() {
-            let slots = table.slots_of(place);
+        for (member_index, scorer) in scorers.iter().enumerate() {
+            let slots = table.slots_of(member_index);
             assert!(slots.len() <= full);
-            let costliest = slots.iter().map(|&slot| bidder.cost(slot)).max().unwrap();
-            let would_take = |cost| slots.len() < full || cost < costliest;
+            let costliest = slots.iter().map(|&slot| scorer.cost(slot)).max().unwrap();
+            let would_accept = |cost| slots.len() < full || cost < costliest;
             for slot in Slot::all() {
-                let cost = bidder.cost(slot);
-                let owner_cost = bidders[table.owner(slot).unwrap()].cost(slot);
-                assert!(cost >= owner_cost || !would_take(cost), "{slot} and {}", names[place]);
+                let cost = scorer.cost(slot);
+                let owner_cost = scorers[table.owner(slot).unwrap()].cost(slot);
+                assert!(cost >= owner_cost || !would_accept(cost), "{slot} and {}", names[member_index]);
             }
         }
     }
@@ -372,13 +372,13 @@ mod tests {
     fn the_stand_in_is_the_owner_in_the_table_without_the_owner() {
         let members = [("a", 1), ("b", 2), ("c", 3), ("d", 1)];
         let table = SlotTable::new(&members);
-        for gone in 0..members.len() {
+        for removed in 0..members.len() {
             let mut others = members;
-            others[gone].1 = 0;
+            others[removed].1 = 0;
             let without = SlotTable::new(&others);
-            assert!(!table.slots_of(gone).is_empty());
-            assert!(!table.knows_stand_in(table.slots_of(gone)[0]), "it is worked out for one owner at a time");
-            for &slot in table.slots_of(gone) {
+            assert!(!table.slots_of(removed).is_empty());
+            assert!(!table.knows_stand_in(table.slots_of(removed)[0]), "it is worked out for one owner at a time");
+            for &slot in table.slots_of(removed) {
                 assert_eq!(table.stand_in(slot), without.owner(slot));
                 assert!(table.knows_stand_in(slot));
             }
@@ -387,17 +387,17 @@ mod tests {
 
     #[test]
     fn every_slot_is_listed_with_its_owner_and_nowhere_else() {
-        let table = equal(&names(6));
-        let listed: usize = (0..6).map(|place| table.slots_of(place).len()).sum();
+        let table = equal_weight_table(&names(6));
+        let listed: usize = (0..6).map(|member_index| table.slots_of(member_index).len()).sum();
         assert_eq!(listed, usize::from(SLOT_COUNT));
-        for place in 0..6 {
-            assert!(table.slots_of(place).is_sorted());
-            assert!(table.slots_of(place).iter().all(|&slot| table.owner(slot) == Some(place)));
+        for member_index in 0..6 {
+            assert!(table.slots_of(member_index).is_sorted());
+            assert!(table.slots_of(member_index).iter().all(|&slot| table.owner(slot) == Some(member_index)));
         }
     }
 
     #[test]
-    fn where_nobody_has_weight_nobody_owns_anything() {
+    fn members_with_zero_weight_own_no_slots() {
         let slot = Slot::of("users", b"42");
         for members in [&[][..], &[("a", 0)], &[("a", 0), ("b", 0)]] {
             let table = SlotTable::new(members);
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_slots_of_a_member_are_102_percent_of_its_share_in_whole_slots() {
+    fn slot_cap_is_102_percent_of_the_fair_share_rounded_up() {
         assert_eq!(slots_max(1, 3), 5_571);
         assert_eq!(slots_max(1, MEMBERS_MAX as u64), 5);
         assert_eq!(slots_max(u32::MAX, u64::from(u32::MAX)), usize::from(SLOT_COUNT));

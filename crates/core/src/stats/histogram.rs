@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_are_inclusive_and_what_is_longer_counts_too() {
+    fn bounds_are_inclusive_and_overflow_is_counted() {
         let histogram = Histogram::default();
         histogram.observe(Duration::from_millis(1));
         histogram.observe(Duration::from_micros(1_001));

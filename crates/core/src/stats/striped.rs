@@ -10,7 +10,7 @@ const STRIPE_COUNT: usize = 16;
 /// A cache line each, so that two threads that count don't wait for each other's.
 #[repr(align(64))]
 #[derive(Default, Debug)]
-struct Stripe(AtomicU64);
+struct CounterStripe(AtomicU64);
 
 /// A counter that is cheap to add to from many threads, and read seldom.
 ///
@@ -22,13 +22,13 @@ struct Stripe(AtomicU64);
 /// assert_eq!(hits.sum(), 2);
 /// ```
 #[derive(Default, Debug)]
-pub struct Striped([Stripe; STRIPE_COUNT]);
+pub struct Striped([CounterStripe; STRIPE_COUNT]);
 
 thread_local! {
     static STRIPE: Cell<usize> = const { Cell::new(usize::MAX) };
 }
 
-fn stripe() -> usize {
+fn thread_stripe() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     STRIPE.with(|stripe| {
         if stripe.get() == usize::MAX {
@@ -42,7 +42,7 @@ impl Striped {
     /// Adds `count`.
     #[inline]
     pub fn add(&self, count: u64) {
-        self.0[stripe()].0.fetch_add(count, Ordering::Relaxed);
+        self.0[thread_stripe()].0.fetch_add(count, Ordering::Relaxed);
     }
 
     /// The sum.

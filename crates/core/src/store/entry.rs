@@ -34,8 +34,8 @@ use super::{Meta, Tags, Tier};
 use crate::{
     KEY_LEN_MAX, Moment, Value, Version,
     placement::{SLOT_COUNT, Slot},
-    value::About,
-    version::Reading,
+    value::ValueMetadata,
+    version::HybridTime,
 };
 
 /// The lowest bits of `refs` are the entry's heat.
@@ -53,15 +53,15 @@ const REFS_MAX: u32 = u32::MAX / 2;
 const TABLES_COST: u64 = 12 + 6 + 5;
 
 /// The least that any entry costs.
-pub(super) const COST_MIN: usize = size_of::<Header>() + TABLES_COST as usize;
+pub(super) const COST_MIN: usize = size_of::<EntryHeader>() + TABLES_COST as usize;
 
 const KEY_LEN_MASK: u16 = (1 << 11) - 1;
-const NOTHING: u16 = 1 << 11;
-const ABOUT: u16 = 1 << 12;
-const KEPT_STALE: u16 = 1 << 13;
-const LOAD_APART: u16 = 1 << 14;
-const TAGGED: u16 = 1 << 15;
-const PARTS: u16 = ABOUT | KEPT_STALE | LOAD_APART | TAGGED;
+const NO_VALUE: u16 = 1 << 11;
+const HAS_VALUE_METADATA: u16 = 1 << 12;
+const HAS_KEEP_UNTIL: u16 = 1 << 13;
+const HAS_LOAD_START: u16 = 1 << 14;
+const HAS_TAGS: u16 = 1 << 15;
+const OPTIONAL_PARTS: u16 = HAS_VALUE_METADATA | HAS_KEEP_UNTIL | HAS_LOAD_START | HAS_TAGS;
 const SLOT_MASK: u16 = SLOT_COUNT - 1;
 const HOT: u16 = 1 << 15;
 const STAND_IN: u16 = 1 << 14;
@@ -69,56 +69,56 @@ const STAND_IN: u16 = 1 << 14;
 /// The size of an optional word; tags take several.
 const WORD: usize = 8;
 
-pub(super) struct Header {
+pub(super) struct EntryHeader {
     /// How many references there are, above how hot the entry is: who reads it changes both at once.
     refs: AtomicU32,
     /// The policy's: where in its queues the entry is. Used under the shard's lock only.
-    place: AtomicU32,
-    reading: u64,
+    policy_bits: AtomicU32,
+    version_time: u64,
     fresh_until: u64,
     incarnation: u32,
-    /// How long before the version's reading the load began, unless `LOAD_APART`.
-    load_before: u32,
+    /// How long before the version's reading the load began, unless `HAS_LOAD_START`.
+    load_start_delta: u32,
     value_len: u32,
     slot: u16,
     /// The key's length and the flags.
-    key: u16,
+    key_len_and_flags: u16,
 }
 
 const _: () = {
-    assert!(size_of::<Header>() == 40 && align_of::<Header>() <= WORD);
-    assert!(size_of::<Arc<About>>() <= WORD && size_of::<Tags>() == 4 * WORD && align_of::<Tags>() <= WORD);
+    assert!(size_of::<EntryHeader>() == 40 && align_of::<EntryHeader>() <= WORD);
+    assert!(size_of::<Arc<ValueMetadata>>() <= WORD && size_of::<Tags>() == 4 * WORD && align_of::<Tags>() <= WORD);
     assert!(KEY_LEN_MAX <= KEY_LEN_MASK as usize && SLOT_COUNT.is_power_of_two() && SLOT_MASK & (HOT | STAND_IN) == 0);
 };
 
-impl Header {
+impl EntryHeader {
     const fn has(&self, flag: u16) -> bool {
-        self.key & flag != 0
+        self.key_len_and_flags & flag != 0
     }
 
     const fn key_len(&self) -> usize {
-        (self.key & KEY_LEN_MASK) as usize
+        (self.key_len_and_flags & KEY_LEN_MASK) as usize
     }
 
     /// Where the part of this flag begins, counted from behind the header, if it is there; with `0` where the key does.
     #[inline]
     const fn offset(&self, flag: u16) -> usize {
-        if self.has(PARTS) { self.offset_among_parts(flag) } else { 0 }
+        if self.has(OPTIONAL_PARTS) { self.offset_among_parts(flag) } else { 0 }
     }
 
     #[inline(never)]
     const fn offset_among_parts(&self, flag: u16) -> usize {
         let mut words = 0;
-        if flag != ABOUT && self.has(ABOUT) {
+        if flag != HAS_VALUE_METADATA && self.has(HAS_VALUE_METADATA) {
             words += 1;
         }
-        if (flag == LOAD_APART || flag == TAGGED || flag == 0) && self.has(KEPT_STALE) {
+        if (flag == HAS_LOAD_START || flag == HAS_TAGS || flag == 0) && self.has(HAS_KEEP_UNTIL) {
             words += 1;
         }
-        if (flag == TAGGED || flag == 0) && self.has(LOAD_APART) {
+        if (flag == HAS_TAGS || flag == 0) && self.has(HAS_LOAD_START) {
             words += 1;
         }
-        if flag == 0 && self.has(TAGGED) {
+        if flag == 0 && self.has(HAS_TAGS) {
             words += size_of::<Tags>() / WORD;
         }
         words * WORD
@@ -136,28 +136,28 @@ impl Header {
 
 /// A counted reference to an entry.
 #[repr(transparent)]
-pub(crate) struct Entry(NonNull<Header>);
+pub(crate) struct Entry(NonNull<EntryHeader>);
 
 /// An entry that someone else's reference keeps for as long as `'a`.
-pub(super) struct Held<'a>(NonNull<Header>, PhantomData<&'a Entry>);
+pub(super) struct EntryRef<'a>(NonNull<EntryHeader>, PhantomData<&'a Entry>);
 
-impl<'a> Held<'a> {
+impl<'a> EntryRef<'a> {
     /// # Safety
     ///
     /// `header` came from [`Entry::into_raw`], and that reference isn't dropped before the end of `'a`.
-    pub(super) const unsafe fn new(header: NonNull<Header>) -> Self {
+    pub(super) const unsafe fn new(header: NonNull<EntryHeader>) -> Self {
         Self(header, PhantomData)
     }
 
     /// # Safety
     ///
     /// The caller takes that reference for his own; nobody else drops it.
-    pub(super) const unsafe fn own(self) -> Entry {
+    pub(super) const unsafe fn assume_owned(self) -> Entry {
         Entry(self.0)
     }
 }
 
-impl Deref for Held<'_> {
+impl Deref for EntryRef<'_> {
     type Target = Entry;
 
     #[inline]
@@ -177,21 +177,23 @@ impl Entry {
     pub(super) fn new(key: &[u8], value: Option<&Value>, meta: &Meta) -> Option<Self> {
         let (bytes, tags) = (value.map_or(&[][..], |value| value), value.map_or(Tags::NONE, Value::tags));
         // Tags have a place of their own.
-        let about = value.and_then(Value::about).filter(|about| about.is_beyond_tags());
+        let value_metadata =
+            value.and_then(Value::metadata).filter(|value_metadata| value_metadata.has_more_than_tags());
         let value_len = u32::try_from(bytes.len()).ok()?;
         if key.len() > KEY_LEN_MAX {
             return None;
         }
-        let reading = meta.version.reading().to_bits();
-        let load_before = reading.checked_sub(meta.load_start.to_bits()).and_then(|by| u32::try_from(by).ok());
+        let version_time = meta.version.reading().to_bits();
+        let load_start_delta =
+            version_time.checked_sub(meta.load_start.to_bits()).and_then(|delta| u32::try_from(delta).ok());
         let flag = |condition, flag| if condition { flag } else { 0 };
-        let header = Header {
+        let header = EntryHeader {
             refs: AtomicU32::new(ONE_REF),
-            place: AtomicU32::new(0),
-            reading,
+            policy_bits: AtomicU32::new(0),
+            version_time,
             fresh_until: meta.fresh_until.as_nanos(),
             incarnation: meta.version.incarnation(),
-            load_before: load_before.unwrap_or_default(),
+            load_start_delta: load_start_delta.unwrap_or_default(),
             value_len,
             slot: meta.slot.number()
                 | match meta.tier {
@@ -199,31 +201,34 @@ impl Entry {
                     Tier::Hot => HOT,
                     Tier::StandIn => STAND_IN,
                 },
-            key: key.len() as u16
-                | flag(value.is_none(), NOTHING)
-                | flag(about.is_some(), ABOUT)
-                | flag(meta.keep_until != meta.fresh_until, KEPT_STALE)
-                | flag(load_before.is_none(), LOAD_APART)
-                | flag(!tags.is_empty(), TAGGED),
+            key_len_and_flags: key.len() as u16
+                | flag(value.is_none(), NO_VALUE)
+                | flag(value_metadata.is_some(), HAS_VALUE_METADATA)
+                | flag(meta.keep_until != meta.fresh_until, HAS_KEEP_UNTIL)
+                | flag(load_start_delta.is_none(), HAS_LOAD_START)
+                | flag(!tags.is_empty(), HAS_TAGS),
         };
         let layout = header.layout()?;
-        // SAFETY: The layout holds a header, so that it isn't empty. Every part is written within it: `Header::len`
-        // sums up the same parts, `Header::offset` keeps them apart, and all before the key are multiples of the
+        // SAFETY: The layout holds a header, so that it isn't empty. Every part is written within it: `EntryHeader::len`
+        // sums up the same parts, `EntryHeader::offset` keeps them apart, and all before the key are multiples of the
         // alignment.
         unsafe {
-            let Some(at) = NonNull::new(alloc(layout).cast::<Header>()) else { handle_alloc_error(layout) };
+            let Some(at) = NonNull::new(alloc(layout).cast::<EntryHeader>()) else { handle_alloc_error(layout) };
             let parts = at.as_ptr().add(1).cast::<u8>();
-            if let Some(about) = about {
-                parts.add(header.offset(ABOUT)).cast::<Arc<About>>().write(Arc::clone(about));
+            if let Some(value_metadata) = value_metadata {
+                parts
+                    .add(header.offset(HAS_VALUE_METADATA))
+                    .cast::<Arc<ValueMetadata>>()
+                    .write(Arc::clone(value_metadata));
             }
-            if header.has(KEPT_STALE) {
-                parts.add(header.offset(KEPT_STALE)).cast::<u64>().write(meta.keep_until.as_nanos());
+            if header.has(HAS_KEEP_UNTIL) {
+                parts.add(header.offset(HAS_KEEP_UNTIL)).cast::<u64>().write(meta.keep_until.as_nanos());
             }
-            if header.has(LOAD_APART) {
-                parts.add(header.offset(LOAD_APART)).cast::<u64>().write(meta.load_start.to_bits());
+            if header.has(HAS_LOAD_START) {
+                parts.add(header.offset(HAS_LOAD_START)).cast::<u64>().write(meta.load_start.to_bits());
             }
-            if header.has(TAGGED) {
-                parts.add(header.offset(TAGGED)).cast::<Tags>().write(tags);
+            if header.has(HAS_TAGS) {
+                parts.add(header.offset(HAS_TAGS)).cast::<Tags>().write(tags);
             }
             let start = parts.add(header.offset(0));
             ptr::copy_nonoverlapping(key.as_ptr(), start, key.len());
@@ -233,7 +238,7 @@ impl Entry {
         }
     }
 
-    pub(super) const fn into_raw(self) -> NonNull<Header> {
+    pub(super) const fn into_raw(self) -> NonNull<EntryHeader> {
         let header = self.0;
         mem::forget(self);
         header
@@ -242,26 +247,26 @@ impl Entry {
     /// # Safety
     ///
     /// `header` came from [`into_raw`](Self::into_raw), and its reference was not taken back yet.
-    pub(super) const unsafe fn from_raw(header: NonNull<Header>) -> Self {
+    pub(super) const unsafe fn from_raw(header: NonNull<EntryHeader>) -> Self {
         Self(header)
     }
 
     #[inline]
-    fn header(&self) -> &Header {
+    fn header(&self) -> &EntryHeader {
         // SAFETY: `new` wrote it, and as this reference is counted it still stands.
         unsafe { self.0.as_ref() }
     }
 
     /// The part of this flag, if it is there. Most entries have none, and who asks on a fast path looks first.
     #[inline(never)]
-    fn part<T>(&self, flag: u16) -> Option<&T> {
+    fn optional_field<T>(&self, flag: u16) -> Option<&T> {
         let header = self.header();
         // SAFETY: If the flag is set, `new` wrote a value there, never changed since; each caller names its type.
-        header.has(flag).then(|| unsafe { &*self.behind_header().add(header.offset(flag)).cast::<T>() })
+        header.has(flag).then(|| unsafe { &*self.payload_ptr().add(header.offset(flag)).cast::<T>() })
     }
 
     #[inline]
-    fn behind_header(&self) -> *const u8 {
+    fn payload_ptr(&self) -> *const u8 {
         // SAFETY: The allocation holds at least a header.
         unsafe { self.0.as_ptr().add(1).cast_const().cast() }
     }
@@ -270,7 +275,7 @@ impl Entry {
     pub(super) fn key(&self) -> &[u8] {
         let header = self.header();
         // SAFETY: `new` wrote this many bytes there, and nothing changes them.
-        unsafe { slice::from_raw_parts(self.behind_header().add(header.offset(0)), header.key_len()) }
+        unsafe { slice::from_raw_parts(self.payload_ptr().add(header.offset(0)), header.key_len()) }
     }
 
     /// Whether this is the entry's key. Keys are short and mostly equal if this is asked at all: a call of `memcmp` takes
@@ -303,7 +308,7 @@ impl Entry {
     /// Whether there is a value; if not, it is remembered that there is none.
     #[inline]
     pub(super) fn has_value(&self) -> bool {
-        !self.header().has(NOTHING)
+        !self.header().has(NO_VALUE)
     }
 
     /// The value's bytes; none where it is remembered that there is no value.
@@ -312,19 +317,19 @@ impl Entry {
         let header = self.header();
         // SAFETY: `new` wrote this many bytes behind the key, and nothing changes them.
         unsafe {
-            let start = self.behind_header().add(header.offset(0) + header.key_len());
+            let start = self.payload_ptr().add(header.offset(0) + header.key_len());
             slice::from_raw_parts(start, header.value_len as usize)
         }
     }
 
     #[inline]
-    pub(crate) fn about(&self) -> Option<&Arc<About>> {
-        if self.header().has(ABOUT) { self.part(ABOUT) } else { None }
+    pub(crate) fn value_metadata(&self) -> Option<&Arc<ValueMetadata>> {
+        if self.header().has(HAS_VALUE_METADATA) { self.optional_field(HAS_VALUE_METADATA) } else { None }
     }
 
     #[inline]
     pub(crate) fn tags(&self) -> Option<&Tags> {
-        if self.header().has(TAGGED) { self.part(TAGGED) } else { None }
+        if self.header().has(HAS_TAGS) { self.optional_field(HAS_TAGS) } else { None }
     }
 
     pub(super) fn slot(&self) -> Slot {
@@ -344,19 +349,21 @@ impl Entry {
     #[inline]
     pub(super) fn keep_until(&self) -> Moment {
         let header = self.header();
-        let apart = if header.has(KEPT_STALE) { self.part(KEPT_STALE) } else { None };
-        Moment::from_nanos(apart.copied().unwrap_or(header.fresh_until))
+        let explicit = if header.has(HAS_KEEP_UNTIL) { self.optional_field(HAS_KEEP_UNTIL) } else { None };
+        Moment::from_nanos(explicit.copied().unwrap_or(header.fresh_until))
     }
 
     #[inline]
-    pub(super) fn load_start(&self) -> Reading {
+    pub(super) fn load_start(&self) -> HybridTime {
         let header = self.header();
-        let apart = if header.has(LOAD_APART) { self.part(LOAD_APART) } else { None };
-        Reading::from_bits(apart.copied().unwrap_or(header.reading.wrapping_sub(u64::from(header.load_before))))
+        let explicit = if header.has(HAS_LOAD_START) { self.optional_field(HAS_LOAD_START) } else { None };
+        HybridTime::from_bits(
+            explicit.copied().unwrap_or(header.version_time.wrapping_sub(u64::from(header.load_start_delta))),
+        )
     }
 
     pub(super) fn version(&self) -> Version {
-        Version::new(Reading::from_bits(self.header().reading), self.header().incarnation)
+        Version::new(HybridTime::from_bits(self.header().version_time), self.header().incarnation)
     }
 
     #[inline]
@@ -373,12 +380,12 @@ impl Entry {
 
     /// Another reference, for a use of the entry, which makes it hotter. Two uses at once may count as one.
     #[inline]
-    pub(super) fn clone_used(&self) -> Self {
+    pub(super) fn clone_and_touch(&self) -> Self {
         let refs = &self.header().refs;
-        let now = refs.load(Ordering::Relaxed);
-        if now & HEAT_MASK < HEAT_MAX
-            && now < REFS_MAX
-            && refs.compare_exchange(now, now + ONE_REF + 1, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+        let current = refs.load(Ordering::Relaxed);
+        if current & HEAT_MASK < HEAT_MAX
+            && current < REFS_MAX
+            && refs.compare_exchange(current, current + ONE_REF + 1, Ordering::Relaxed, Ordering::Relaxed).is_ok()
         {
             return Self(self.0);
         }
@@ -391,7 +398,7 @@ impl Entry {
     }
 
     /// Sets the heat of an entry that nobody else has yet.
-    pub(super) fn begin_with_heat(&self, heat: u32) {
+    pub(super) fn init_heat(&self, heat: u32) {
         debug_assert!(self.header().refs.load(Ordering::Relaxed) == ONE_REF);
         self.header().refs.store(ONE_REF | heat, Ordering::Relaxed);
     }
@@ -406,18 +413,18 @@ impl Entry {
 
     /// What it costs in memory, in bytes, with its share of the tables.
     pub(super) fn cost(&self) -> u64 {
-        let about = self.about().map_or(0, |about| about.cost());
-        size_class(self.header().len()) + TABLES_COST + about as u64
+        let value_metadata = self.value_metadata().map_or(0, |value_metadata| value_metadata.cost());
+        size_class(self.header().len()) + TABLES_COST + value_metadata as u64
     }
 
     #[inline]
-    pub(super) fn place(&self) -> u32 {
-        self.header().place.load(Ordering::Relaxed)
+    pub(super) fn policy_bits(&self) -> u32 {
+        self.header().policy_bits.load(Ordering::Relaxed)
     }
 
     #[inline]
-    pub(super) fn set_place(&self, place: u32) {
-        self.header().place.store(place, Ordering::Relaxed);
+    pub(super) fn set_policy_bits(&self, bits: u32) {
+        self.header().policy_bits.store(bits, Ordering::Relaxed);
     }
 
     /// Which entry this is, among those that are there.
@@ -428,19 +435,19 @@ impl Entry {
 
     /// Has the processor fetch the lines of what may be an entry.
     #[inline]
-    pub(super) fn prefetch_at(header: *const Header) {
+    pub(super) fn prefetch_at(header: *const EntryHeader) {
         super::prefetch::read(header);
-        Self::prefetch_behind(header);
+        Self::prefetch_next_lines(header);
     }
 
     /// Has it fetch the next two, where the key may end and the value of most entries is, while the first is waited for.
     #[inline]
     pub(super) fn prefetch_rest(&self) {
-        Self::prefetch_behind(self.0.as_ptr());
+        Self::prefetch_next_lines(self.0.as_ptr());
     }
 
     #[inline]
-    fn prefetch_behind(header: *const Header) {
+    fn prefetch_next_lines(header: *const EntryHeader) {
         super::prefetch::read(header.cast::<u8>().wrapping_add(64));
         super::prefetch::read(header.cast::<u8>().wrapping_add(128));
     }
@@ -476,8 +483,8 @@ impl Entry {
         // SAFETY: This was the last reference. `new` allocated with the same layout, which depends on fields that never
         // change (so that there is one); the `Arc` was written if the flag is set, and is dropped only here.
         unsafe {
-            if header.has(ABOUT) {
-                ptr::drop_in_place(self.0.as_ptr().add(1).cast::<Arc<About>>());
+            if header.has(HAS_VALUE_METADATA) {
+                ptr::drop_in_place(self.0.as_ptr().add(1).cast::<Arc<ValueMetadata>>());
             }
             dealloc(self.0.as_ptr().cast(), layout);
         }
@@ -502,7 +509,7 @@ mod tests {
     };
 
     #[test]
-    fn sizes_are_rounded_as_the_allocator_rounds_them() {
+    fn sizes_round_up_to_allocator_size_classes() {
         let classes = [(1, 16), (16, 16), (113, 128), (129, 160), (160, 160), (161, 192), (257, 320), (4_097, 5_120)];
         for (len, class) in classes {
             assert_eq!(size_class(len), class, "{len}");
@@ -510,13 +517,13 @@ mod tests {
     }
 
     #[test]
-    fn tags_come_back() {
+    fn tags_and_metadata_round_trip() {
         let tags: Tags = (0..7).map(|n| Tag::of(&[n])).collect();
         let stale = Meta { keep_until: Moment::NEVER, ..meta_until(9) };
         let value = Value::from("v").with_content_type("text/plain").with_tags(tags);
         let entry = Entry::new(b"k", Some(&value), &stale).unwrap();
         assert_eq!(entry.tags(), Some(&tags));
         assert_eq!(entry.meta(), stale);
-        assert_eq!(Value::stored(entry), value);
+        assert_eq!(Value::from_entry(entry), value);
     }
 }

@@ -1,7 +1,7 @@
 //! What is stored, as callers see it: [`Meta`], [`Hit`], and the outcomes of an insert.
 
 use super::Entry;
-use crate::{Moment, Reuse, Value, Version, placement::Slot, version::Reading};
+use crate::{Moment, Reuse, Value, Version, placement::Slot, version::HybridTime};
 
 /// What a node is to an entry. All share one budget of bytes; statistics count what it doesn't own together.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -24,7 +24,7 @@ pub struct Meta {
     /// Its place in the order of the key's values.
     pub version: Version,
     /// The clock's reading when its load began; its age counts from there, in every copy.
-    pub load_start: Reading,
+    pub load_start: HybridTime,
     /// Until when it is an answer like any other.
     pub fresh_until: Moment,
     /// Until when it is kept: at or after `fresh_until`. In between it may be answered as stale, or only serve to have the origin say that it
@@ -69,14 +69,14 @@ impl Hit {
 
     /// What the origin allows of the value beside the ttl.
     pub(crate) fn reuse(&self) -> Reuse {
-        self.0.about().map(|about| about.reuse()).unwrap_or_default()
+        self.0.value_metadata().map(|about| about.reuse()).unwrap_or_default()
     }
 
     /// The value, where it lies; `None` where it is remembered that there is none.
     #[inline]
     #[must_use]
     pub fn into_value(self) -> Option<Value> {
-        self.0.has_value().then(|| Value::stored(self.0))
+        self.0.has_value().then(|| Value::from_entry(self.0))
     }
 }
 
@@ -108,7 +108,7 @@ pub enum Inserted {
 /// What became of an [`insert_if`](super::Store::insert_if).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
-pub enum Judged {
+pub enum ConditionalInsert {
     /// The judge agreed, and it is stored.
     Stored,
     /// The judge refused; this is what is there.

@@ -1,8 +1,8 @@
 //! The store: entries in memory, bounded in bytes.
 //!
-//! A [`Store`] maps keys to values with their [`Meta`]: slot, tier, version, when the load began, and until when the
+//! A [`MemoryStore`] maps keys to values with their [`Meta`]: slot, tier, version, when the load began, and until when the
 //! value is fresh and kept. It is divided into shards, each with a lock of its own. It has no thread and no clock:
-//! whoever calls hands in `now`, and calls [`Store::sweep`] from time to time, so that expired bytes come back without a
+//! whoever calls hands in `now`, and calls [`MemoryStore::sweep`] from time to time, so that expired bytes come back without a
 //! look-up.
 //!
 //! Its bound counts what an entry truly costs: key, value, the value's [overhead](crate::Value::overhead) and the store's
@@ -19,16 +19,16 @@
 //! use larder_core::{
 //!     Moment, Value, Version,
 //!     placement::Slot,
-//!     store::{Inserted, Meta, Store, StoreConfig, Tier},
-//!     version::Reading,
+//!     store::{Inserted, MemoryStore, Meta, StoreConfig, Tier},
+//!     version::HybridTime,
 //! };
 //!
-//! let store = Store::new(StoreConfig { capacity_bytes: 1 << 20, ..StoreConfig::default() });
+//! let store = MemoryStore::new(StoreConfig { capacity_bytes: 1 << 20, ..StoreConfig::default() });
 //! let meta = Meta {
 //!     slot: Slot::new(7).unwrap(),
 //!     tier: Tier::Main,
 //!     version: Version::ZERO,
-//!     load_start: Reading::default(),
+//!     load_start: HybridTime::default(),
 //!     fresh_until: Moment::from_nanos(1_000),
 //!     keep_until: Moment::from_nanos(1_000),
 //! };
@@ -61,23 +61,23 @@ mod tests;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use budget::Budget;
+use budget::CapacityBudget;
 pub(crate) use entry::Entry;
 use hash::{KeyHash, KeyHasher};
 pub use hottest::Hottest;
-use index::Cursor;
-pub use item::{Hit, Inserted, Judged, Meta, Tier};
+use index::IndexCursor;
+pub use item::{ConditionalInsert, Hit, Inserted, Meta, Tier};
 pub use marks::Mark;
-use marks::Marks;
+use marks::StoreMarks;
 use parking_lot::Mutex;
 use readers::Readers;
 pub use shard::TOUCHED_BOUND;
-use shard::{BULKY_COST, Locked, Removed, Shard, TOUCHED_MAX};
-use stats::Reason;
+use shard::{BULKY_COST, Garbage, LockedShard, StoreShard, TOUCHED_MAX};
+use stats::EvictionReason;
 pub use stats::{Evictions, StoreStats, TierStats};
 pub use tag::{TAG_COUNT, TAGS_MAX, Tag, Tags};
 
-use crate::{Moment, Value, Version, placement::Slot, version::Reading};
+use crate::{Moment, Value, Version, placement::Slot, version::HybridTime};
 
 /// Shards a core: enough that two cores seldom want the same one.
 const SHARDS_PER_CORE: usize = 16;
@@ -101,7 +101,7 @@ pub enum Policy {
     S3Fifo,
 }
 
-/// How a [`Store`] is set up.
+/// How a [`MemoryStore`] is set up.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreConfig {
     /// The bound on keys, values and bookkeeping together, in bytes.
@@ -122,79 +122,79 @@ impl Default for StoreConfig {
 }
 
 /// A sharded map of keys to values, bounded in bytes; see the [module](self).
-pub struct Store {
-    shards: Box<[Shard]>,
-    readers: Readers<Removed>,
+pub struct MemoryStore {
+    shards: Box<[StoreShard]>,
+    readers: Readers<Garbage>,
     hasher: KeyHasher,
-    budget: Budget,
-    marks: Marks,
+    budget: CapacityBudget,
+    marks: StoreMarks,
     /// The policy moves entries when they are read, so that readers need a shard's lock.
-    reads_alone: bool,
-    swept: Mutex<Swept>,
+    reads_need_lock: bool,
+    sweep_position: Mutex<SweepPosition>,
     /// The most entries that one step of a walk looked at.
     walked_max: AtomicUsize,
 }
 
 /// Where the next sweep goes on.
 #[derive(Clone, Copy, Default)]
-struct Swept {
+struct SweepPosition {
     shard: usize,
-    cursor: Cursor,
+    cursor: IndexCursor,
 }
 
 /// What becomes of a key's present entry if the new one is too large.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Old {
-    Goes,
-    Stays,
+enum OnTooLarge {
+    RemoveOld,
+    KeepOld,
 }
 
 /// What a step through a shard came to.
-struct Step {
+struct RemovalStep {
     touched: usize,
     removed: usize,
     /// Where to go on, if it isn't through.
-    next: Option<Cursor>,
+    next: Option<IndexCursor>,
 }
 
-impl Store {
+impl MemoryStore {
     /// An empty store.
     #[must_use]
     pub fn new(config: StoreConfig) -> Self {
         let StoreConfig { capacity_bytes, policy, shards, hash_seed } = config;
         let count = shards.unwrap_or_else(|| shard_count(capacity_bytes)).max(1).next_power_of_two();
         let hasher = KeyHasher::new(hash_seed);
-        let shard = || Shard::new(policy, capacity_bytes / count as u64, hasher.clone());
+        let shard = || StoreShard::new(policy, capacity_bytes / count as u64, hasher.clone());
         Self {
             shards: std::iter::repeat_with(shard).take(count).collect(),
             readers: Readers::default(),
             hasher,
-            budget: Budget::new(capacity_bytes, count),
-            marks: Marks::default(),
-            reads_alone: policy == Policy::Lru,
-            swept: Mutex::default(),
+            budget: CapacityBudget::new(capacity_bytes, count),
+            marks: StoreMarks::default(),
+            reads_need_lock: policy == Policy::Lru,
+            sweep_position: Mutex::default(),
             walked_max: AtomicUsize::new(0),
         }
     }
 
     #[inline]
-    fn number(&self, hash: KeyHash) -> usize {
+    fn shard_index(&self, hash: KeyHash) -> usize {
         hash.shard(self.shards.len())
     }
 
     #[inline]
-    fn shard(&self, hash: KeyHash) -> &Shard {
-        &self.shards[self.number(hash)]
+    fn shard(&self, hash: KeyHash) -> &StoreShard {
+        &self.shards[self.shard_index(hash)]
     }
 
     #[inline]
-    fn lock(&self, number: usize) -> Locked<'_> {
-        self.shards[number].lock(number, &self.readers)
+    fn lock(&self, shard_index: usize) -> LockedShard<'_> {
+        self.shards[shard_index].lock(shard_index, &self.readers)
     }
 
     #[inline]
-    fn lock_for(&self, hash: KeyHash) -> Locked<'_> {
-        self.lock(self.number(hash))
+    fn lock_for(&self, hash: KeyHash) -> LockedShard<'_> {
+        self.lock(self.shard_index(hash))
     }
 
     /// What is kept for `key` beyond `now`. Counts as a use; an entry that is past its `keep_until`, or void by a mark,
@@ -211,17 +211,17 @@ impl Store {
     #[must_use]
     pub fn get_when(&self, key: &[u8], now: impl FnOnce() -> Moment) -> Option<Hit> {
         let hash = self.hasher.hash(key);
-        if self.reads_alone {
-            return self.get_alone(hash, key, now());
+        if self.reads_need_lock {
+            return self.get_locked(hash, key, now());
         }
         let shard = self.shard(hash);
         shard.prefetch_bucket(hash.locator());
         let now = {
-            let reading = self.readers.enter(self.number(hash));
-            let entry = shard.seen_by(&reading).find(hash.locator(), key)?;
+            let guard = self.readers.enter(self.shard_index(hash));
+            let entry = shard.pin(&guard).find(hash.locator(), key)?;
             let now = if entry.keep_until() == Moment::NEVER { Moment::default() } else { now() };
-            if self.reason_to_go(&entry, now).is_none() {
-                return Some(Hit::new(entry.clone_used()));
+            if self.removal_reason(&entry, now).is_none() {
+                return Some(Hit::new(entry.clone_and_touch()));
             }
             now
         };
@@ -229,14 +229,14 @@ impl Store {
         None
     }
 
-    fn get_alone(&self, hash: KeyHash, key: &[u8], now: Moment) -> Option<Hit> {
+    fn get_locked(&self, hash: KeyHash, key: &[u8], now: Moment) -> Option<Hit> {
         let mut shard = self.lock_for(hash);
-        let entry = shard.seen().find(hash.locator(), key)?.clone();
-        if let Some(reason) = self.reason_to_go(&entry, now) {
+        let entry = shard.pinned_index().find(hash.locator(), key)?.clone();
+        if let Some(reason) = self.removal_reason(&entry, now) {
             shard.remove_entry(hash.locator(), &entry, Some(reason));
             return None;
         }
-        shard.used(hash.locator(), &entry);
+        shard.record_access(hash.locator(), &entry);
         Some(Hit::new(entry))
     }
 
@@ -245,9 +245,9 @@ impl Store {
     pub fn peek(&self, key: &[u8], now: Moment) -> Option<Hit> {
         let hash = self.hasher.hash(key);
         {
-            let reading = self.readers.enter(self.number(hash));
-            let entry = self.shard(hash).seen_by(&reading).find(hash.locator(), key)?;
-            if self.reason_to_go(&entry, now).is_none() {
+            let guard = self.readers.enter(self.shard_index(hash));
+            let entry = self.shard(hash).pin(&guard).find(hash.locator(), key)?;
+            if self.removal_reason(&entry, now).is_none() {
                 return Some(Hit::new(entry.clone()));
             }
         }
@@ -257,11 +257,11 @@ impl Store {
 
     /// Why the entry may not be handed out any more, if so.
     #[inline]
-    fn reason_to_go(&self, entry: &Entry, now: Moment) -> Option<Reason> {
+    fn removal_reason(&self, entry: &Entry, now: Moment) -> Option<EvictionReason> {
         if entry.keep_until() <= now {
-            Some(Reason::Expired)
-        } else if self.marks.void(entry) {
-            Some(Reason::Invalidated)
+            Some(EvictionReason::Expired)
+        } else if self.marks.is_invalidated(entry) {
+            Some(EvictionReason::Invalidated)
         } else {
             None
         }
@@ -271,8 +271,8 @@ impl Store {
     #[cold]
     fn reclaim(&self, hash: KeyHash, key: &[u8], now: Moment) {
         let mut shard = self.lock_for(hash);
-        let Some(entry) = shard.seen().find(hash.locator(), key).map(|entry| entry.clone()) else { return };
-        if let Some(reason) = self.reason_to_go(&entry, now) {
+        let Some(entry) = shard.pinned_index().find(hash.locator(), key).map(|entry| entry.clone()) else { return };
+        if let Some(reason) = self.removal_reason(&entry, now) {
             shard.remove_entry(hash.locator(), &entry, Some(reason));
         }
     }
@@ -282,13 +282,13 @@ impl Store {
     /// ([`Tier::Hot`]) only where copies leave room: they take an eighth of the capacity at most.
     #[expect(clippy::needless_pass_by_value, reason = "a caller hands its value over, whatever the store makes of it")]
     pub fn insert(&self, key: &[u8], value: Option<Value>, meta: Meta) -> Inserted {
-        match self.insert_judged(key, value.as_ref(), &meta, None, |_| true, Old::Goes) {
-            Judged::TooLarge => Inserted::TooLarge,
-            Judged::Stored | Judged::Refused(_) => Inserted::Stored,
+        match self.insert_checked(key, value.as_ref(), &meta, None, |_| true, OnTooLarge::RemoveOld) {
+            ConditionalInsert::TooLarge => Inserted::TooLarge,
+            ConditionalInsert::Stored | ConditionalInsert::Refused(_) => Inserted::Stored,
         }
     }
 
-    /// Stores as [`insert`](Self::insert) does if `judge` agrees, who is shown what is kept for the key beyond `now`.
+    /// Stores as [`insert`](Self::insert) does if `predicate` agrees, who is shown what is kept for the key beyond `now`.
     /// Nothing can come in between: the judge is called under the lock of the key's shard, and must not call the store.
     #[expect(clippy::needless_pass_by_value, reason = "a caller hands its value over, whatever the store makes of it")]
     pub fn insert_if(
@@ -297,91 +297,93 @@ impl Store {
         value: Option<Value>,
         meta: Meta,
         now: Moment,
-        judge: impl FnOnce(Option<&Hit>) -> bool,
-    ) -> Judged {
-        self.insert_judged(key, value.as_ref(), &meta, Some(now), judge, Old::Stays)
+        predicate: impl FnOnce(Option<&Hit>) -> bool,
+    ) -> ConditionalInsert {
+        self.insert_checked(key, value.as_ref(), &meta, Some(now), predicate, OnTooLarge::KeepOld)
     }
 
     /// Stores unless a version as late or later is kept for the key beyond `now`. An earlier one is gone even if the value is
     /// too large.
     #[expect(clippy::needless_pass_by_value, reason = "a caller hands its value over, whatever the store makes of it")]
-    pub fn insert_newer(&self, key: &[u8], value: Option<Value>, meta: Meta, now: Moment) -> Judged {
-        let is_newer = |present: Option<&Hit>| present.is_none_or(|hit| hit.meta().version < meta.version);
+    pub fn insert_newer(&self, key: &[u8], value: Option<Value>, meta: Meta, now: Moment) -> ConditionalInsert {
+        let is_newer = |current: Option<&Hit>| current.is_none_or(|hit| hit.meta().version < meta.version);
         // Nothing is to be evicted for a value that is refused then.
         if value.as_ref().is_some_and(|value| value.len() as u64 >= BULKY_COST / 2) {
-            let present = self.peek(key, now);
-            if !is_newer(present.as_ref()) {
-                return Judged::Refused(present);
+            let current = self.peek(key, now);
+            if !is_newer(current.as_ref()) {
+                return ConditionalInsert::Refused(current);
             }
         }
-        self.insert_judged(key, value.as_ref(), &meta, Some(now), is_newer, Old::Goes)
+        self.insert_checked(key, value.as_ref(), &meta, Some(now), is_newer, OnTooLarge::RemoveOld)
     }
 
-    fn insert_judged(
+    fn insert_checked(
         &self,
         key: &[u8],
         value: Option<&Value>,
         meta: &Meta,
         now: Option<Moment>,
-        judge: impl FnOnce(Option<&Hit>) -> bool,
-        old: Old,
-    ) -> Judged {
+        predicate: impl FnOnce(Option<&Hit>) -> bool,
+        on_too_large: OnTooLarge,
+    ) -> ConditionalInsert {
         let hash = self.hasher.hash(key);
         let locator = hash.locator();
         self.shard(hash).prefetch_bucket(locator);
         // The key's old entry, if there is one, is fetched while the new one is made.
-        self.shard(hash).seen_by(&self.readers.enter(self.number(hash))).prefetch_entries(locator);
+        self.shard(hash).pin(&self.readers.enter(self.shard_index(hash))).prefetch_entries(locator);
         // Allocated and copied before the lock is taken.
         let entry = Entry::new(key, value, meta).map(|entry| (entry.cost(), entry));
         let entry = entry.filter(|&(cost, _)| cost <= self.budget.capacity());
         let cost = entry.as_ref().map_or(0, |&(cost, _)| cost);
         let mut shard = self.lock_for(hash);
-        let too_large = |mut shard: Locked<'_>| {
-            if old == Old::Goes {
+        let too_large = |mut shard: LockedShard<'_>| {
+            if on_too_large == OnTooLarge::RemoveOld {
                 shard.remove(locator, key, None);
             }
-            Judged::TooLarge
+            ConditionalInsert::TooLarge
         };
-        let crowds_out = |shard: &Locked<'_>| {
+        let exceeds_hot_share = |shard: &LockedShard<'_>| {
             meta.tier == Tier::Hot && shard.stats().hot.bytes + cost > self.budget.share(self.shards.len()) / HOT_SHARE
         };
         let had_room = shard.fits(cost);
         // Before anything is evicted for it, and again as others came in between.
-        let mut is_refused = crowds_out(&shard);
-        if !is_refused && !had_room {
+        let mut is_rejected = exceeds_hot_share(&shard);
+        if !is_rejected && !had_room {
             shard = self.find_room(shard, hash, key, cost);
-            is_refused = crowds_out(&shard);
+            is_rejected = exceeds_hot_share(&shard);
         }
-        if is_refused {
+        if is_rejected {
             return too_large(shard);
         }
         if let Some(now) = now {
-            let present = shard.seen().find(locator, key).filter(|entry| self.reason_to_go(entry, now).is_none());
-            let present = present.map(|entry| Hit::new(entry.clone()));
-            if !judge(present.as_ref()) {
-                self.budget.settle(&mut shard, self.shards.len(), had_room);
-                return Judged::Refused(present);
+            let current =
+                shard.pinned_index().find(locator, key).filter(|entry| self.removal_reason(entry, now).is_none());
+            let current = current.map(|entry| Hit::new(entry.clone()));
+            if !predicate(current.as_ref()) {
+                self.budget.rebalance(&mut shard, self.shards.len(), had_room);
+                return ConditionalInsert::Refused(current);
             }
         }
         let stored = entry.is_some_and(|(cost, entry)| shard.insert(locator, entry, cost));
-        self.budget.settle(&mut shard, self.shards.len(), had_room);
-        if stored { Judged::Stored } else { too_large(shard) }
+        self.budget.rebalance(&mut shard, self.shards.len(), had_room);
+        if stored { ConditionalInsert::Stored } else { too_large(shard) }
     }
 
     /// Removes what is there for the key, and returns it.
     pub fn remove(&self, key: &[u8]) -> Option<Hit> {
         let hash = self.hasher.hash(key);
-        let entry = self.lock_for(hash).remove(hash.locator(), key, Some(Reason::Invalidated))?;
+        let entry = self.lock_for(hash).remove(hash.locator(), key, Some(EvictionReason::Invalidated))?;
         Some(Hit::new(entry))
     }
 
-    /// Removes what is there for the key if `judge` agrees, and says whether it did. The judge is called under the lock
+    /// Removes what is there for the key if `predicate` agrees, and says whether it did. The judge is called under the lock
     /// of the key's shard, and must not call the store.
-    pub fn remove_if(&self, key: &[u8], judge: impl FnOnce(&Hit) -> bool) -> bool {
+    pub fn remove_if(&self, key: &[u8], predicate: impl FnOnce(&Hit) -> bool) -> bool {
         let hash = self.hasher.hash(key);
         let mut shard = self.lock_for(hash);
-        let agreed = shard.seen().find(hash.locator(), key).is_some_and(|entry| judge(&Hit::new(entry.clone())));
-        agreed && shard.remove(hash.locator(), key, Some(Reason::Invalidated)).is_some()
+        let is_match =
+            shard.pinned_index().find(hash.locator(), key).is_some_and(|entry| predicate(&Hit::new(entry.clone())));
+        is_match && shard.remove(hash.locator(), key, Some(EvictionReason::Invalidated)).is_some()
     }
 
     /// Removes what is there for the key if its version is at most this one, and says whether it did.
@@ -395,72 +397,72 @@ impl Store {
     /// # Errors
     ///
     /// The present reading of the mark, if it is as high already.
-    pub fn raise_mark(&self, mark: Mark, to: Reading) -> Result<(), Reading> {
+    pub fn raise_mark(&self, mark: Mark, to: HybridTime) -> Result<(), HybridTime> {
         self.marks.raise(mark, to)
     }
 
     /// To what the mark was raised; zero if it never was.
     #[must_use]
-    pub fn mark(&self, mark: Mark) -> Reading {
+    pub fn mark(&self, mark: Mark) -> HybridTime {
         self.marks.get(mark)
     }
 
-    /// Removes all entries of the slots that `gone` names, and returns how many. Works in bounded steps and lets others
+    /// Removes all entries of the slots that `to_remove` names, and returns how many. Works in bounded steps and lets others
     /// in between; what is inserted meanwhile may stay.
-    pub fn drop_slots(&self, gone: impl Fn(Slot) -> bool) -> usize {
-        self.retain(|entry| gone(entry.slot()).then_some(Reason::Moved))
+    pub fn drop_slots(&self, to_remove: impl Fn(Slot) -> bool) -> usize {
+        self.remove_matching(|entry| to_remove(entry.slot()).then_some(EvictionReason::Moved))
     }
 
     /// Removes all entries, in steps as [`drop_slots`](Self::drop_slots) does.
     pub fn clear(&self) {
-        self.retain(|_| Some(Reason::Invalidated));
+        self.remove_matching(|_| Some(EvictionReason::Invalidated));
     }
 
-    fn retain(&self, reason: impl Fn(&Entry) -> Option<Reason>) -> usize {
-        let mut all = 0;
-        for number in 0..self.shards.len() {
-            let mut next = Some(Cursor::default());
+    fn remove_matching(&self, reason: impl Fn(&Entry) -> Option<EvictionReason>) -> usize {
+        let mut total_removed = 0;
+        for shard_index in 0..self.shards.len() {
+            let mut next = Some(IndexCursor::default());
             while let Some(from) = next {
-                let step = self.retain_step(number, from, TOUCHED_MAX, &reason);
-                all += step.removed;
+                let step = self.remove_matching_step(shard_index, from, TOUCHED_MAX, &reason);
+                total_removed += step.removed;
                 next = step.next;
             }
         }
-        all
+        total_removed
     }
 
     /// Looks at some entries of a shard and removes those for which there is a reason. It looks without the lock, and takes
     /// it for a few entries at a time.
-    fn retain_step(
+    fn remove_matching_step(
         &self,
-        number: usize,
-        from: Cursor,
+        shard_index: usize,
+        from: IndexCursor,
         touched_max: usize,
-        reason: impl Fn(&Entry) -> Option<Reason>,
-    ) -> Step {
-        let mut gone = Vec::new();
+        reason: impl Fn(&Entry) -> Option<EvictionReason>,
+    ) -> RemovalStep {
+        let mut to_remove = Vec::new();
         let (touched, next) = {
-            let reading = self.readers.enter(number);
-            self.shards[number].seen_by(&reading).walk(from, touched_max.min(TOUCHED_MAX), |entry| {
+            let guard = self.readers.enter(shard_index);
+            self.shards[shard_index].pin(&guard).walk(from, touched_max.min(TOUCHED_MAX), |entry| {
                 if let Some(reason) = reason(&entry) {
-                    gone.push((entry.clone(), reason));
+                    to_remove.push((entry.clone(), reason));
                 }
             })
         };
         self.count_walked(touched);
-        let mut gone = &gone[..];
-        let mut all_removed = 0;
-        while !gone.is_empty() {
-            let mut shard = self.lock(number);
-            let (come_to, removed) = shard.remove_some(gone);
-            gone = &gone[come_to..];
-            all_removed += removed;
-            self.budget.settle(&mut shard, self.shards.len(), true);
+        let mut to_remove = &to_remove[..];
+        let mut total_removed = 0;
+        while !to_remove.is_empty() {
+            let mut shard = self.lock(shard_index);
+            let (processed, removed) = shard.remove_batch(to_remove);
+            to_remove = &to_remove[processed..];
+            total_removed += removed;
+            self.budget.rebalance(&mut shard, self.shards.len(), true);
             // Whoever waits comes first, however fast the next few follow.
             shard.unlock_fair();
         }
-        self.readers.free_all();
-        Step { touched, removed: all_removed, next }
+        self.readers.reclaim();
+        RemovalStep { touched, removed: total_removed, next }
     }
 
     fn count_walked(&self, touched: usize) {
@@ -471,26 +473,26 @@ impl Store {
     /// removes those that are past their `keep_until` or void by a mark. Returns how many it removed. Others get in
     /// between; of two sweeps at once the second waits.
     pub fn sweep(&self, now: Moment, entries_max: usize) -> usize {
-        let mut swept = self.swept.lock();
-        let mut all = 0;
-        let mut left = entries_max;
+        let mut position = self.sweep_position.lock();
+        let mut total_removed = 0;
+        let mut remaining = entries_max;
         // Back to where it began, if that isn't a shard's beginning.
-        let ends_max = self.shards.len() + usize::from(swept.cursor != Cursor::default());
-        let mut ends = 0;
-        while left > 0 && ends < ends_max {
-            let Swept { shard, cursor } = *swept;
-            let step = self.retain_step(shard, cursor, left, |entry| self.reason_to_go(entry, now));
-            all += step.removed;
-            left = left.saturating_sub(step.touched.max(1));
-            *swept = match step.next {
-                Some(cursor) => Swept { shard, cursor },
+        let shards_max = self.shards.len() + usize::from(position.cursor != IndexCursor::default());
+        let mut shards_done = 0;
+        while remaining > 0 && shards_done < shards_max {
+            let SweepPosition { shard, cursor } = *position;
+            let step = self.remove_matching_step(shard, cursor, remaining, |entry| self.removal_reason(entry, now));
+            total_removed += step.removed;
+            remaining = remaining.saturating_sub(step.touched.max(1));
+            *position = match step.next {
+                Some(cursor) => SweepPosition { shard, cursor },
                 None => {
-                    ends += 1;
-                    Swept { shard: (shard + 1) % self.shards.len(), cursor: Cursor::default() }
+                    shards_done += 1;
+                    SweepPosition { shard: (shard + 1) % self.shards.len(), cursor: IndexCursor::default() }
                 }
             };
         }
-        all
+        total_removed
     }
 
     /// What the store holds and what left it.
@@ -498,14 +500,14 @@ impl Store {
     pub fn stats(&self) -> StoreStats {
         let touched_max = self.walked_max.load(Ordering::Relaxed) as u64;
         let mut sum = StoreStats { capacity_bytes: self.budget.capacity(), touched_max, ..StoreStats::default() };
-        for number in 0..self.shards.len() {
-            sum += self.lock(number).stats();
+        for shard_index in 0..self.shards.len() {
+            sum += self.lock(shard_index).stats();
         }
         sum
     }
 }
 
-impl std::fmt::Debug for Store {
+impl std::fmt::Debug for MemoryStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Store").field("shards", &self.shards.len()).field("stats", &self.stats()).finish()
     }
@@ -513,8 +515,8 @@ impl std::fmt::Debug for Store {
 
 fn shard_count(capacity_bytes: u64) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let room = usize::try_from(capacity_bytes / SHARD_BYTES_MIN).unwrap_or(usize::MAX);
+    let shards_max = usize::try_from(capacity_bytes / SHARD_BYTES_MIN).unwrap_or(usize::MAX);
     // Rounded down, so that no shard is smaller than the least.
-    let fit = if room == 0 { 1 } else { 1 << room.ilog2() };
+    let fit = if shards_max == 0 { 1 } else { 1 << shards_max.ilog2() };
     fit.min((cores * SHARDS_PER_CORE).next_power_of_two())
 }

@@ -1,10 +1,10 @@
-//! [`Chunks`]: a shard's queues of entries, at four bytes an entry.
+//! [`ChunkPool`]: a shard's queues of entries, at four bytes an entry.
 //!
 //! A queue holds locators, not pointers, in chunks of 124, which are chained (an unrolled linked list). An entry knows
-//! its [`Place`], so that it can leave from the middle: its place becomes a hole. Neighbouring chunks with many holes
+//! its [`QueuePosition`], so that it can leave from the middle: its place becomes a hole. Neighbouring chunks with many holes
 //! become one; the order stays.
 
-use super::{entry::Entry, hash::Locator, index::Seen};
+use super::{entry::Entry, hash::Locator, index::PinnedIndex};
 
 /// So many that a chunk fills 512 bytes.
 const CHUNK_LEN: usize = 124;
@@ -21,41 +21,41 @@ const HOLE: u32 = 0;
 
 /// Where an entry stands in the queues of its shard: chunk and index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Place(u32);
+pub(super) struct QueuePosition(u32);
 
-impl Place {
+impl QueuePosition {
     /// How many bits it takes: enough for 65 million entries a shard.
     pub(super) const BITS: u32 = 26;
 
     /// No entry's: the index within a chunk is too high.
     const NONE: Self = Self(127);
 
-    const fn new(chunk: u32, at: usize) -> Self {
-        Self(chunk << 7 | at as u32)
+    const fn new(chunk: u32, offset: usize) -> Self {
+        Self(chunk << 7 | offset as u32)
     }
 
-    /// The place in the lowest bits of an entry's [`place`](Entry::place).
+    /// The place in the lowest bits of an entry's [`policy_bits`](Entry::policy_bits).
     #[inline]
-    pub(super) fn of(entry: &Entry) -> Self {
-        Self(entry.place() & ((1 << Self::BITS) - 1))
+    pub(super) fn from_entry(entry: &Entry) -> Self {
+        Self(entry.policy_bits() & ((1 << Self::BITS) - 1))
     }
 
     /// Tells the entry, leaving the other bits as they are.
     #[inline]
-    pub(super) fn tell(self, entry: &Entry) {
-        entry.set_place(entry.place() >> Self::BITS << Self::BITS | self.0);
+    pub(super) fn write_to(self, entry: &Entry) {
+        entry.set_policy_bits(entry.policy_bits() >> Self::BITS << Self::BITS | self.0);
     }
 
     const fn chunk(self) -> u32 {
         self.0 >> 7
     }
 
-    const fn at(self) -> usize {
+    const fn offset(self) -> usize {
         (self.0 & 127) as usize
     }
 }
 
-struct Chunk {
+struct QueueChunk {
     locators: [u32; CHUNK_LEN],
     newer: u32,
     older: u32,
@@ -63,65 +63,65 @@ struct Chunk {
     first: u8,
     /// Behind it there is nothing yet.
     end: u8,
-    held: u8,
+    live_count: u8,
     /// How many chunks had been opened before it, in all queues.
-    opened: u32,
+    sequence: u32,
 }
 
-const _: () = assert!(size_of::<Chunk>() == 512);
+const _: () = assert!(size_of::<QueueChunk>() == 512);
 
-impl Chunk {
+impl QueueChunk {
     const EMPTY: Self =
-        Self { locators: [HOLE; CHUNK_LEN], newer: NIL, older: NIL, first: 0, end: 0, held: 0, opened: 0 };
+        Self { locators: [HOLE; CHUNK_LEN], newer: NIL, older: NIL, first: 0, end: 0, live_count: 0, sequence: 0 };
 }
 
 /// The chunks of all queues of a shard.
 #[derive(Default)]
-pub(super) struct Chunks {
+pub(super) struct ChunkPool {
     // A box each: a growing array of them would double.
     #[expect(clippy::vec_box, reason = "a growing array of chunks would double")]
-    chunks: Vec<Box<Chunk>>,
+    chunks: Vec<Box<QueueChunk>>,
     free: Vec<u32>,
-    opened: u32,
+    last_sequence: u32,
 }
 
 /// The ends of one queue.
-pub(super) struct Queue {
+pub(super) struct EvictionQueue {
     oldest: u32,
     newest: u32,
 }
 
-impl Queue {
+impl EvictionQueue {
     pub(super) const EMPTY: Self = Self { oldest: NIL, newest: NIL };
 }
 
-impl Chunks {
-    fn chunk(&mut self, id: u32) -> &mut Chunk {
+impl ChunkPool {
+    fn chunk(&mut self, id: u32) -> &mut QueueChunk {
         &mut self.chunks[id as usize]
     }
 
     /// Puts the entry at the newest end, and tells it.
-    pub(super) fn push(&mut self, queue: &mut Queue, locator: Locator, entry: &Entry) {
+    pub(super) fn push(&mut self, queue: &mut EvictionQueue, locator: Locator, entry: &Entry) {
         if queue.newest == NIL || self.chunk(queue.newest).end as usize == CHUNK_LEN {
-            self.open(queue);
+            self.append_chunk(queue);
         }
         let chunk = self.chunk(queue.newest);
-        let at = chunk.end as usize;
-        chunk.locators[at] = locator.0;
+        let offset = chunk.end as usize;
+        chunk.locators[offset] = locator.0;
         chunk.end += 1;
-        chunk.held += 1;
-        Place::new(queue.newest, at).tell(entry);
+        chunk.live_count += 1;
+        QueuePosition::new(queue.newest, offset).write_to(entry);
     }
 
-    fn open(&mut self, queue: &mut Queue) {
+    fn append_chunk(&mut self, queue: &mut EvictionQueue) {
         let id = self.free.pop().unwrap_or_else(|| {
-            self.chunks.push(Box::new(Chunk::EMPTY));
+            self.chunks.push(Box::new(QueueChunk::EMPTY));
             (self.chunks.len() - 1) as u32
         });
-        assert!(id < 1 << (Place::BITS - 7), "a shard holds at most 65 million entries");
+        assert!(id < 1 << (QueuePosition::BITS - 7), "a shard holds at most 65 million entries");
         let older = queue.newest;
-        self.opened = self.opened.wrapping_add(1);
-        *self.chunk(id) = Chunk { older, opened: self.opened, ..Chunk::EMPTY };
+        self.last_sequence = self.last_sequence.wrapping_add(1);
+        *self.chunk(id) = QueueChunk { older, sequence: self.last_sequence, ..QueueChunk::EMPTY };
         match older {
             NIL => queue.oldest = id,
             _ => self.chunk(older).newer = id,
@@ -129,8 +129,8 @@ impl Chunks {
         queue.newest = id;
     }
 
-    fn close(&mut self, queue: &mut Queue, id: u32) {
-        let Chunk { newer, older, .. } = *self.chunk(id);
+    fn unlink_chunk(&mut self, queue: &mut EvictionQueue, id: u32) {
+        let QueueChunk { newer, older, .. } = *self.chunk(id);
         match newer {
             NIL => queue.newest = older,
             _ => self.chunk(newer).older = older,
@@ -143,15 +143,15 @@ impl Chunks {
     }
 
     /// The oldest entry's locator and place.
-    pub(super) fn oldest(&mut self, queue: &Queue) -> Option<(Locator, Place)> {
+    pub(super) fn oldest(&mut self, queue: &EvictionQueue) -> Option<(Locator, QueuePosition)> {
         if queue.oldest == NIL {
             return None;
         }
         let chunk = self.chunk(queue.oldest);
         while chunk.first < chunk.end {
-            let at = chunk.first as usize;
-            if chunk.locators[at] != HOLE {
-                return Some((Locator(chunk.locators[at]), Place::new(queue.oldest, at)));
+            let offset = chunk.first as usize;
+            if chunk.locators[offset] != HOLE {
+                return Some((Locator(chunk.locators[offset]), QueuePosition::new(queue.oldest, offset)));
             }
             chunk.first += 1;
         }
@@ -160,70 +160,75 @@ impl Chunks {
 
     /// How many chunks were opened since the entry's, and how many there are.
     pub(super) fn age(&self, entry: &Entry) -> (usize, usize) {
-        let opened = self.chunks.get(Place::of(entry).chunk() as usize).map_or(self.opened, |chunk| chunk.opened);
-        (self.opened.wrapping_sub(opened) as usize, self.chunks.len() - self.free.len())
+        let sequence = self
+            .chunks
+            .get(QueuePosition::from_entry(entry).chunk() as usize)
+            .map_or(self.last_sequence, |chunk| chunk.sequence);
+        (self.last_sequence.wrapping_sub(sequence) as usize, self.chunks.len() - self.free.len())
     }
 
     /// Whether the entry at this place is the queue's newest.
-    pub(super) fn is_newest(&mut self, queue: &Queue, place: Place) -> bool {
-        place.chunk() == queue.newest && place.at() + 1 == self.chunk(queue.newest).end as usize
+    pub(super) fn is_newest(&mut self, queue: &EvictionQueue, position: QueuePosition) -> bool {
+        position.chunk() == queue.newest && position.offset() + 1 == self.chunk(queue.newest).end as usize
     }
 
     /// Makes a hole where the entry is; says how many other entries were told a new place, as neighbouring chunks that
-    /// became sparse become one. `seen` is where they are found.
-    pub(super) fn leave(&mut self, queue: &mut Queue, entry: &Entry, seen: Seen<'_>) -> usize {
-        let place = Place::of(entry);
+    /// became sparse become one. `index` is where they are found.
+    pub(super) fn remove(&mut self, queue: &mut EvictionQueue, entry: &Entry, index: PinnedIndex<'_>) -> usize {
+        let position = QueuePosition::from_entry(entry);
         // While it has no place, no other entry can be taken for it.
-        Place::NONE.tell(entry);
-        let id = place.chunk();
+        QueuePosition::NONE.write_to(entry);
+        let id = position.chunk();
         let chunk = self.chunk(id);
-        chunk.locators[place.at()] = HOLE;
-        chunk.held -= 1;
-        if chunk.held == 0 {
-            self.close(queue, id);
+        chunk.locators[position.offset()] = HOLE;
+        chunk.live_count -= 1;
+        if chunk.live_count == 0 {
+            self.unlink_chunk(queue, id);
             return 0;
         }
-        let Chunk { newer, older, .. } = *chunk;
+        let QueueChunk { newer, older, .. } = *chunk;
         // The newest is still being filled, and the oldest drains anyway.
         if older == NIL || newer == NIL {
             return 0;
         }
-        if newer != queue.newest && self.sparse(id, newer) {
-            return self.merge(queue, id, newer, seen);
+        if newer != queue.newest && self.can_merge(id, newer) {
+            return self.merge(queue, id, newer, index);
         }
-        if self.sparse(older, id) {
-            return self.merge(queue, older, id, seen);
+        if self.can_merge(older, id) {
+            return self.merge(queue, older, id, index);
         }
         0
     }
 
-    fn sparse(&mut self, one: u32, other: u32) -> bool {
-        usize::from(self.chunk(one).held) + usize::from(self.chunk(other).held) <= MERGED_LEN_MAX
+    fn can_merge(&mut self, one: u32, other: u32) -> bool {
+        usize::from(self.chunk(one).live_count) + usize::from(self.chunk(other).live_count) <= MERGED_LEN_MAX
     }
 
     /// Moves what the older chunk holds to the newer one, in front of what that holds.
-    fn merge(&mut self, queue: &mut Queue, older: u32, newer: u32, seen: Seen<'_>) -> usize {
+    fn merge(&mut self, queue: &mut EvictionQueue, older: u32, newer: u32, index: PinnedIndex<'_>) -> usize {
         let mut to = CHUNK_LEN;
         for from in [newer, older] {
-            for at in (0..CHUNK_LEN).rev() {
-                let locator = std::mem::replace(&mut self.chunk(from).locators[at], HOLE);
+            for offset in (0..CHUNK_LEN).rev() {
+                let locator = std::mem::replace(&mut self.chunk(from).locators[offset], HOLE);
                 if locator == HOLE {
                     continue;
                 }
                 to -= 1;
                 self.chunk(newer).locators[to] = locator;
-                let (was, is) = (Place::new(from, at), Place::new(newer, to));
-                if let Some(entry) = seen.find_by(Locator(locator), |entry| Place::of(entry) == was) {
-                    is.tell(&entry);
+                let (old_position, new_position) = (QueuePosition::new(from, offset), QueuePosition::new(newer, to));
+                if let Some(entry) =
+                    index.find_by(Locator(locator), |entry| QueuePosition::from_entry(entry) == old_position)
+                {
+                    new_position.write_to(&entry);
                 }
             }
         }
-        let held = self.chunk(older).held;
+        let live_count = self.chunk(older).live_count;
         let chunk = self.chunk(newer);
-        chunk.held += held;
+        chunk.live_count += live_count;
         chunk.first = to as u8;
         chunk.end = CHUNK_LEN as u8;
-        self.close(queue, older);
+        self.unlink_chunk(queue, older);
         CHUNK_LEN - to
     }
 }

@@ -20,53 +20,53 @@ use std::{cell::UnsafeCell, marker::PhantomData};
 use super::sync::{AtomicUsize, Ordering, ThreadLocal, announce, fence, yield_now};
 
 /// How many bytes a thread gathers before it looks whether they can be freed.
-const DUE_BYTES: usize = 16 << 10;
+const RECLAIM_BATCH_BYTES: usize = 16 << 10;
 
 /// What a thing counts for at least, so that 32 small ones are due as well.
-const THING_BYTES: usize = 1 << 9;
+const OBJECT_BYTES_MIN: usize = 1 << 9;
 
 /// How many bytes of one thread may be held up by a reader that doesn't get on, as the system put its thread to sleep;
 /// beyond that, it is waited for.
-const HELD_UP_BYTES_MAX: usize = 1 << 20;
+const RETIRED_BYTES_MAX: usize = 1 << 20;
 
-const NOWHERE: usize = 0;
-const EVERYWHERE: usize = usize::MAX;
+const NO_SHARD: usize = 0;
+const ALL_SHARDS: usize = usize::MAX;
 
 /// The seats of all threads that ever came by. There are as many as there were threads at once: a thread's seat, with what
 /// waits there, goes to a later one. `T` is what is taken out of shards.
-pub(super) struct Readers<T: Send>(ThreadLocal<Seat<T>>);
+pub(super) struct Readers<T: Send>(ThreadLocal<ReaderState<T>>);
 
 #[repr(align(128))]
-struct Seat<T> {
-    /// What the thread reads: [`NOWHERE`], [`EVERYWHERE`], or a shard's number plus one.
-    reading: AtomicUsize,
-    waiting: UnsafeCell<Waiting<T>>,
+struct ReaderState<T> {
+    /// What the thread reads: [`NO_SHARD`], [`ALL_SHARDS`], or a shard's number plus one.
+    active_shard: AtomicUsize,
+    retired: UnsafeCell<RetiredList<T>>,
 }
 
-// SAFETY: Other threads only look at `reading`.
-unsafe impl<T: Send> Sync for Seat<T> {}
+// SAFETY: Other threads only look at `active_shard`.
+unsafe impl<T: Send> Sync for ReaderState<T> {}
 
 /// What a thread took out and didn't free yet.
-struct Waiting<T> {
-    things: Vec<Taken<T>>,
+struct RetiredList<T> {
+    objects: Vec<RetiredObject<T>>,
     bytes: usize,
     /// How many bytes there have to be for the next attempt.
-    due: usize,
+    reclaim_threshold: usize,
 }
 
-struct Taken<T> {
+struct RetiredObject<T> {
     #[expect(dead_code, reason = "kept to be dropped")]
-    thing: T,
+    object: T,
     shard: usize,
     bytes: usize,
 }
 
 /// While it stands, nothing is freed that is found in the shards that it is for. It stays on its thread.
-pub(super) struct Reading<'readers> {
-    reading: &'readers AtomicUsize,
+pub(super) struct ShardReadGuard<'readers> {
+    active_shard: &'readers AtomicUsize,
     /// What the thread was reading already: a reader may be called within another.
-    before: usize,
-    on_its_thread: PhantomData<*const ()>,
+    previous: usize,
+    not_send: PhantomData<*const ()>,
 }
 
 impl<T: Send> Default for Readers<T> {
@@ -75,102 +75,102 @@ impl<T: Send> Default for Readers<T> {
     }
 }
 
-impl<T> Default for Seat<T> {
+impl<T> Default for ReaderState<T> {
     fn default() -> Self {
-        let waiting = Waiting { things: Vec::new(), bytes: 0, due: DUE_BYTES };
-        Self { reading: AtomicUsize::new(NOWHERE), waiting: UnsafeCell::new(waiting) }
+        let retired = RetiredList { objects: Vec::new(), bytes: 0, reclaim_threshold: RECLAIM_BATCH_BYTES };
+        Self { active_shard: AtomicUsize::new(NO_SHARD), retired: UnsafeCell::new(retired) }
     }
 }
 
 impl<T: Send> Readers<T> {
     /// Begins to read the shard of this number.
     #[inline]
-    pub(super) fn enter(&self, shard: usize) -> Reading<'_> {
-        self.read(shard + 1)
+    pub(super) fn enter(&self, shard: usize) -> ShardReadGuard<'_> {
+        self.begin_read(shard + 1)
     }
 
     /// Begins to read any shard.
     #[inline]
-    pub(super) fn enter_all(&self) -> Reading<'_> {
-        self.read(EVERYWHERE)
+    pub(super) fn enter_all(&self) -> ShardReadGuard<'_> {
+        self.begin_read(ALL_SHARDS)
     }
 
     #[inline]
-    fn read(&self, at: usize) -> Reading<'_> {
-        let reading = &self.seat().reading;
-        let before = reading.load(Ordering::Relaxed);
-        announce(reading, if before == NOWHERE { at } else { EVERYWHERE });
-        Reading { reading, before, on_its_thread: PhantomData }
+    fn begin_read(&self, marker: usize) -> ShardReadGuard<'_> {
+        let active_shard = &self.local_state().active_shard;
+        let previous = active_shard.load(Ordering::Relaxed);
+        announce(active_shard, if previous == NO_SHARD { marker } else { ALL_SHARDS });
+        ShardReadGuard { active_shard, previous, not_send: PhantomData }
     }
 
     #[inline]
-    fn seat(&self) -> &Seat<T> {
-        self.0.get().unwrap_or_else(|| self.first_seat())
+    fn local_state(&self) -> &ReaderState<T> {
+        self.0.get().unwrap_or_else(|| self.register_thread())
     }
 
     #[cold]
-    fn first_seat(&self) -> &Seat<T> {
-        let seat = self.0.get_or_default();
+    fn register_thread(&self) -> &ReaderState<T> {
+        let state = self.0.get_or_default();
         // Whoever frees sees that the seat is there before it can miss what is noted on it.
         fence(Ordering::SeqCst);
-        seat
+        state
     }
 
     /// Frees what was taken out of the shard of this number, once nobody reads there who may have found it.
-    pub(super) fn free(&self, thing: T, bytes: usize, shard: usize) {
-        let seat = self.seat();
-        let bytes = bytes.max(THING_BYTES);
+    pub(super) fn retire(&self, object: T, bytes: usize, shard: usize) {
+        let state = self.local_state();
+        let bytes = bytes.max(OBJECT_BYTES_MIN);
         // SAFETY: Only the seat's thread comes here, and not from within: to drop a thing doesn't call the store.
-        let waiting = unsafe { &mut *seat.waiting.get() };
-        waiting.things.push(Taken { thing, shard, bytes });
-        waiting.bytes += bytes;
-        if waiting.bytes < waiting.due {
+        let retired = unsafe { &mut *state.retired.get() };
+        retired.objects.push(RetiredObject { object, shard, bytes });
+        retired.bytes += bytes;
+        if retired.bytes < retired.reclaim_threshold {
             return;
         }
-        let is_reading = seat.reading.load(Ordering::Relaxed) != NOWHERE;
-        self.free_waiting(waiting);
+        let is_reading = state.active_shard.load(Ordering::Relaxed) != NO_SHARD;
+        self.reclaim_list(retired);
         // Who reads itself would wait for itself.
-        while waiting.bytes >= HELD_UP_BYTES_MAX && !is_reading {
+        while retired.bytes >= RETIRED_BYTES_MAX && !is_reading {
             yield_now();
-            self.free_waiting(waiting);
+            self.reclaim_list(retired);
         }
-        waiting.due = waiting.bytes + DUE_BYTES;
+        retired.reclaim_threshold = retired.bytes + RECLAIM_BATCH_BYTES;
     }
 
     /// Frees what the caller's thread took out, but for what others may be reading.
-    pub(super) fn free_all(&self) {
-        // SAFETY: As in `free`.
-        self.free_waiting(unsafe { &mut *self.seat().waiting.get() });
+    pub(super) fn reclaim(&self) {
+        // SAFETY: As in `retire`.
+        self.reclaim_list(unsafe { &mut *self.local_state().retired.get() });
     }
 
-    fn free_waiting(&self, waiting: &mut Waiting<T>) {
-        let Waiting { things, bytes, .. } = waiting;
-        if things.is_empty() {
+    fn reclaim_list(&self, retired: &mut RetiredList<T>) {
+        let RetiredList { objects, bytes, .. } = retired;
+        if objects.is_empty() {
             return;
         }
         let mut kept = 0;
         fence(Ordering::SeqCst);
-        for seat in self.0.iter() {
+        for state in self.0.iter() {
             // Acquire: what a reader did with what it found happens before that is freed.
-            let at = seat.reading.load(Ordering::Acquire);
-            let others = &mut things[kept..];
-            let mut read = 0;
-            for number in 0..others.len() {
-                if at == others[number].shard + 1 || at == EVERYWHERE {
-                    others.swap(read, number);
-                    read += 1;
+            let marker = state.active_shard.load(Ordering::Acquire);
+            let candidates = &mut objects[kept..];
+            let mut in_use = 0;
+            for index in 0..candidates.len() {
+                if marker == candidates[index].shard + 1 || marker == ALL_SHARDS {
+                    candidates.swap(in_use, index);
+                    in_use += 1;
                 }
             }
-            kept += read;
+            kept += in_use;
         }
-        things.truncate(kept);
-        *bytes = things.iter().map(|taken| taken.bytes).sum();
+        objects.truncate(kept);
+        *bytes = objects.iter().map(|object| object.bytes).sum();
     }
 }
 
-impl Drop for Reading<'_> {
+impl Drop for ShardReadGuard<'_> {
     #[inline]
     fn drop(&mut self) {
-        self.reading.store(self.before, Ordering::Release);
+        self.active_shard.store(self.previous, Ordering::Release);
     }
 }

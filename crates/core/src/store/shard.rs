@@ -1,4 +1,4 @@
-//! [`Shard`]: an index, which readers see without a lock, and under a lock what changes it: its tables, a policy, and how
+//! [`StoreShard`]: an index, which readers see without a lock, and under a lock what changes it: its tables, a policy, and how
 //! much it may hold.
 
 use parking_lot::{Mutex, MutexGuard};
@@ -7,12 +7,12 @@ use super::{
     Policy as Choice, StoreStats,
     entry::{self, Entry},
     hash::{KeyHasher, Locator},
-    index::{self, Buckets, Index, Rebuilt, Seen, Tables},
-    policy::{Chosen, LOOKED_AT_MAX},
+    index::{self, IndexWriter, OwnedBuckets, PinnedIndex, ShardIndex, TableRebuild},
+    policy::{CANDIDATES_MAX, ShardPolicy},
     queue,
-    readers::{Readers, Reading},
-    stats::Reason,
-    table::{self, At},
+    readers::{Readers, ShardReadGuard},
+    stats::EvictionReason,
+    table::{self, TablePosition},
 };
 
 /// The entries that one holding of a shard's lock looks at, before it lets others in: some tens of microseconds, so that
@@ -38,49 +38,49 @@ pub(super) const BULKY_COST: u64 = 8 << 10;
 pub const TOUCHED_BOUND: usize = TOUCHED_MAX
     + (queue::MERGED_LEN_MAX + table::ITEMS_MAX)
     + (BULKY_COST as usize).div_ceil(entry::COST_MIN)
-    + LOOKED_AT_MAX
+    + CANDIDATES_MAX
     + table::ITEMS_MAX;
 
 /// Lines of its own, in pairs, as processors fetch them.
 #[repr(align(128))]
-struct Padded<T>(T);
+struct CachePadded<T>(T);
 
-pub(super) struct Shard {
+pub(super) struct StoreShard {
     /// Apart from the lock: it seldom changes, and the lock often.
-    index: Padded<Index>,
-    inner: Padded<Mutex<Inner>>,
+    index: CachePadded<ShardIndex>,
+    state: CachePadded<Mutex<StoreShardState>>,
 }
 
 /// What the lock is for.
-struct Inner {
+struct StoreShardState {
     stats: StoreStats,
     /// How many bytes it may hold.
     limit: u64,
-    chosen: Chosen,
-    tables: Tables,
+    eviction: ShardPolicy,
+    writer: IndexWriter,
 }
 
 /// What was taken out and waits to be freed.
-pub(super) enum Removed {
+pub(super) enum Garbage {
     #[expect(dead_code, reason = "kept to be dropped")]
     Entry(Entry),
     #[expect(dead_code, reason = "kept to be dropped")]
-    Buckets(Buckets),
+    Buckets(OwnedBuckets),
 }
 
 /// A shard whose lock is held.
-pub(super) struct Locked<'a> {
-    number: usize,
-    readers: &'a Readers<Removed>,
-    index: &'a Index,
-    inner: MutexGuard<'a, Inner>,
+pub(super) struct LockedShard<'a> {
+    shard_index: usize,
+    readers: &'a Readers<Garbage>,
+    index: &'a ShardIndex,
+    state: MutexGuard<'a, StoreShardState>,
 }
 
-impl Shard {
-    pub(super) fn new(choice: Choice, limit: u64, hasher: KeyHasher) -> Self {
-        let (index, tables) = index::index(usize::try_from(limit / SLOT_BYTES).unwrap_or(usize::MAX), hasher);
-        let inner = Inner { stats: StoreStats::default(), limit, chosen: Chosen::new(choice), tables };
-        Self { index: Padded(index), inner: Padded(Mutex::new(inner)) }
+impl StoreShard {
+    pub(super) fn new(policy: Choice, limit: u64, hasher: KeyHasher) -> Self {
+        let (index, writer) = index::new_index(usize::try_from(limit / SLOT_BYTES).unwrap_or(usize::MAX), hasher);
+        let state = StoreShardState { stats: StoreStats::default(), limit, eviction: ShardPolicy::new(policy), writer };
+        Self { index: CachePadded(index), state: CachePadded(Mutex::new(state)) }
     }
 
     /// Has the processor fetch what a look-up needs first.
@@ -91,80 +91,80 @@ impl Shard {
 
     /// The index, for who sits down to read this shard or all.
     #[inline]
-    pub(super) const fn seen_by<'a>(&'a self, reading: &'a Reading<'_>) -> Seen<'a> {
-        self.index.0.seen_by(reading)
+    pub(super) const fn pin<'a>(&'a self, guard: &'a ShardReadGuard<'_>) -> PinnedIndex<'a> {
+        self.index.0.pin(guard)
     }
 
     /// Waits for the lock.
     #[inline]
-    pub(super) fn lock<'a>(&'a self, number: usize, readers: &'a Readers<Removed>) -> Locked<'a> {
-        Locked { number, readers, index: &self.index.0, inner: self.inner.0.lock() }
+    pub(super) fn lock<'a>(&'a self, shard_index: usize, readers: &'a Readers<Garbage>) -> LockedShard<'a> {
+        LockedShard { shard_index, readers, index: &self.index.0, state: self.state.0.lock() }
     }
 }
 
-impl Inner {
+impl StoreShardState {
     fn fits(&self, bytes: u64) -> bool {
         self.stats.bytes() + bytes <= self.limit
     }
 }
 
-impl Locked<'_> {
+impl LockedShard<'_> {
     /// What is in the shard.
     #[inline]
-    pub(super) fn seen(&self) -> Seen<'_> {
-        self.index.seen_with(&self.inner.tables)
+    pub(super) fn pinned_index(&self) -> PinnedIndex<'_> {
+        self.index.pin_locked(&self.state.writer)
     }
 
     pub(super) fn stats(&self) -> StoreStats {
-        self.inner.stats
+        self.state.stats
     }
 
     /// How many bytes it may hold.
     pub(super) fn limit(&self) -> u64 {
-        self.inner.limit
+        self.state.limit
     }
 
     pub(super) fn set_limit(&mut self, limit: u64) {
-        self.inner.limit = limit;
+        self.state.limit = limit;
     }
 
     /// How many bytes more it may hold than it does.
     pub(super) fn unused(&self) -> u64 {
-        self.inner.limit.saturating_sub(self.inner.stats.bytes())
+        self.state.limit.saturating_sub(self.state.stats.bytes())
     }
 
     /// Whether so many bytes more fit.
     #[inline]
     pub(super) fn fits(&self, bytes: u64) -> bool {
-        self.inner.fits(bytes)
+        self.state.fits(bytes)
     }
 
     /// How many bytes are missing for an entry of this key and cost, in place of the present one if there is one.
-    pub(super) fn lacks(&self, locator: Locator, key: &[u8], cost: u64) -> u64 {
-        let old_cost = self.place_of(locator, key).map_or(0, |(_, cost)| cost);
-        (self.inner.stats.bytes() + cost).saturating_sub(self.inner.limit + old_cost)
+    pub(super) fn shortfall(&self, locator: Locator, key: &[u8], cost: u64) -> u64 {
+        let old_cost = self.position_and_cost(locator, key).map_or(0, |(_, cost)| cost);
+        (self.state.stats.bytes() + cost).saturating_sub(self.state.limit + old_cost)
     }
 
     /// Lets those in who wait for the lock.
     pub(super) fn bump(&mut self) {
-        MutexGuard::bump(&mut self.inner);
+        MutexGuard::bump(&mut self.state);
     }
 
     /// Hands the lock to whoever waits for it, however fast the caller comes back.
     pub(super) fn unlock_fair(self) {
-        MutexGuard::unlock_fair(self.inner);
+        MutexGuard::unlock_fair(self.state);
     }
 
     /// Notes a use of an entry that the lock's holder found.
-    pub(super) fn used(&mut self, locator: Locator, entry: &Entry) {
-        let Inner { chosen, tables, .. } = &mut *self.inner;
-        let told = chosen.policy().used(locator, entry, self.index.seen_with(tables));
-        self.count_touched(1 + told);
+    pub(super) fn record_access(&mut self, locator: Locator, entry: &Entry) {
+        let StoreShardState { eviction, writer, .. } = &mut *self.state;
+        let moved = eviction.policy().record_access(locator, entry, self.index.pin_locked(writer));
+        self.count_touched(1 + moved);
     }
 
     /// How hot an entry is, up to [`HEAT_MAX`](super::entry::HEAT_MAX).
     pub(super) fn heat(&self, entry: &Entry) -> u32 {
-        self.inner.chosen.heat(entry)
+        self.state.eviction.heat(entry)
     }
 
     /// Evicts until so many bytes more fit, or enough was done for one holding of the lock; says whether they fit, or
@@ -177,16 +177,16 @@ impl Locked<'_> {
     }
 
     fn evict(&mut self, bytes: u64, touched: &mut usize, touched_max: usize) -> bool {
-        while !self.inner.fits(bytes) {
+        while !self.state.fits(bytes) {
             if *touched >= touched_max {
                 return false;
             }
-            let Inner { chosen, tables, limit, .. } = &mut *self.inner;
-            let victim = chosen.policy().evict(self.index.seen_with(tables), *limit, touched);
+            let StoreShardState { eviction, writer, limit, .. } = &mut *self.state;
+            let victim = eviction.policy().evict(self.index.pin_locked(writer), *limit, touched);
             let Some((locator, victim)) = victim.map(|(locator, entry)| (locator, entry.id())) else { break };
             let may_rebuild = *touched < TOUCHED_MAX;
-            let taken = tables.remove_by(self.index, locator, may_rebuild, |other| other.id() == victim);
-            *touched += self.taken(taken, Some(Reason::Capacity));
+            let removed = writer.remove_by(self.index, locator, may_rebuild, |other| other.id() == victim);
+            *touched += self.finish_removal(removed, Some(EvictionReason::Capacity));
         }
         true
     }
@@ -195,31 +195,31 @@ impl Locked<'_> {
     /// [`BULKY_COST`] or more, room should have been made.
     pub(super) fn insert(&mut self, locator: Locator, entry: Entry, cost: u64) -> bool {
         let tier = entry.tier();
-        if cost > self.inner.limit {
+        if cost > self.state.limit {
             return false;
         }
         let mut touched = 1;
-        let mut at = None;
-        if let Some((old_at, old_cost)) = self.place_of(locator, entry.key()) {
+        let mut position = None;
+        if let Some((old_position, old_cost)) = self.position_and_cost(locator, entry.key()) {
             // Most replace one of the same size.
-            let more = cost.saturating_sub(old_cost);
-            at = Some(old_at);
-            if !self.inner.fits(more) {
-                self.evict(more, &mut touched, usize::MAX);
+            let extra_bytes = cost.saturating_sub(old_cost);
+            position = Some(old_position);
+            if !self.state.fits(extra_bytes) {
+                self.evict(extra_bytes, &mut touched, usize::MAX);
                 // It may be among the evicted.
-                at = self.place_of(locator, entry.key()).map(|(at, _)| at);
+                position = self.position_and_cost(locator, entry.key()).map(|(position, _)| position);
             }
         }
-        match at {
-            Some(at) => touched += self.replace(locator, at, entry),
+        match position {
+            Some(position) => touched += self.replace(locator, position, entry),
             None => {
-                let fits = self.inner.fits(cost);
+                let fits = self.state.fits(cost);
                 self.evict(cost, &mut touched, usize::MAX);
                 let Some(moved) = self.add(locator, &entry, fits) else { return false };
                 touched += moved;
             }
         }
-        let tier = &mut self.inner.stats[tier];
+        let tier = &mut self.state.stats[tier];
         tier.bytes += cost;
         tier.items += 1;
         self.count_touched(touched);
@@ -227,96 +227,99 @@ impl Locked<'_> {
     }
 
     /// Where the key's entry is, and what it costs.
-    fn place_of(&self, locator: Locator, key: &[u8]) -> Option<(At, u64)> {
-        self.seen().find_at(locator, |entry| entry.has_key(key)).map(|(at, entry)| (at, entry.cost()))
+    fn position_and_cost(&self, locator: Locator, key: &[u8]) -> Option<(TablePosition, u64)> {
+        self.pinned_index()
+            .find_at(locator, |entry| entry.has_key(key))
+            .map(|(position, entry)| (position, entry.cost()))
     }
 
     /// Puts the entry where another of its key is; says how many entries had to be told a new place.
-    fn replace(&mut self, locator: Locator, at: At, entry: Entry) -> usize {
-        let Inner { chosen, tables, .. } = &mut *self.inner;
-        let seen = self.index.seen_with(tables);
-        let told = seen.at(locator, at).map_or(0, |old| chosen.policy().replace(locator, &old, &entry, seen));
-        if let Some(old) = tables.swap(self.index, locator, at, entry) {
-            self.count_out(old, None);
+    fn replace(&mut self, locator: Locator, position: TablePosition, entry: Entry) -> usize {
+        let StoreShardState { eviction, writer, .. } = &mut *self.state;
+        let index = self.index.pin_locked(writer);
+        let moved =
+            index.entry_at(locator, position).map_or(0, |old| eviction.policy().replace(locator, &old, &entry, index));
+        if let Some(old) = writer.swap(self.index, locator, position, entry) {
+            self.retire_entry(old, None);
         }
-        told
+        moved
     }
 
     /// Adds an entry of a new key; says how many others had to move, or `None` if it can't be added.
     fn add(&mut self, locator: Locator, entry: &Entry, fits: bool) -> Option<usize> {
-        let Inner { chosen, tables, limit, .. } = &mut *self.inner;
-        let rebuilt = tables.insert(self.index, locator, entry.clone()).ok()?;
-        chosen.policy().admit(locator, entry, self.index.seen_with(tables), *limit, fits);
-        Some(self.rebuilt(rebuilt))
+        let StoreShardState { eviction, writer, limit, .. } = &mut *self.state;
+        let rebuilt = writer.insert(self.index, locator, entry.clone()).ok()?;
+        eviction.policy().admit(locator, entry, self.index.pin_locked(writer), *limit, fits);
+        Some(self.retire_buckets(rebuilt))
     }
 
     /// Removes the key's entry, counting it as gone for this reason.
-    pub(super) fn remove(&mut self, locator: Locator, key: &[u8], reason: Option<Reason>) -> Option<Entry> {
-        let entry = self.seen().find(locator, key)?.clone();
+    pub(super) fn remove(&mut self, locator: Locator, key: &[u8], reason: Option<EvictionReason>) -> Option<Entry> {
+        let entry = self.pinned_index().find(locator, key)?.clone();
         self.remove_entry(locator, &entry, reason);
         Some(entry)
     }
 
     /// Removes the entry, if it is still there.
-    pub(super) fn remove_entry(&mut self, locator: Locator, entry: &Entry, reason: Option<Reason>) {
-        let touched = self.take_out(locator, entry, reason);
+    pub(super) fn remove_entry(&mut self, locator: Locator, entry: &Entry, reason: Option<EvictionReason>) {
+        let touched = self.unlink(locator, entry, reason);
         self.count_touched(touched.unwrap_or(1));
     }
 
     /// Removes the entry; says how many entries that touched, or `None` if it isn't there.
-    fn take_out(&mut self, locator: Locator, entry: &Entry, reason: Option<Reason>) -> Option<usize> {
-        let Inner { chosen, tables, .. } = &mut *self.inner;
-        let taken = tables.remove_by(self.index, locator, true, |other| other.id() == entry.id())?;
-        let told = chosen.policy().forget(entry, self.index.seen_with(tables));
-        Some(1 + told + self.taken(Some(taken), reason))
+    fn unlink(&mut self, locator: Locator, entry: &Entry, reason: Option<EvictionReason>) -> Option<usize> {
+        let StoreShardState { eviction, writer, .. } = &mut *self.state;
+        let removed = writer.remove_by(self.index, locator, true, |other| other.id() == entry.id())?;
+        let moved = eviction.policy().forget(entry, self.index.pin_locked(writer));
+        Some(1 + moved + self.finish_removal(Some(removed), reason))
     }
 
     /// Removes those of the entries that are still there, as many as one holding of the lock is for; how many of them it
     /// came to, and how many were there.
-    pub(super) fn remove_some(&mut self, gone: &[(Entry, Reason)]) -> (usize, usize) {
-        let (mut come_to, mut removed, mut touched) = (0, 0, 0);
-        for (entry, reason) in gone.iter().take(REMOVED_MAX) {
+    pub(super) fn remove_batch(&mut self, entries: &[(Entry, EvictionReason)]) -> (usize, usize) {
+        let (mut processed, mut removed, mut touched) = (0, 0, 0);
+        for (entry, reason) in entries.iter().take(REMOVED_MAX) {
             if touched >= TOUCHED_MAX {
                 break;
             }
-            let locator = self.inner.tables.locate(entry);
-            let done = self.take_out(locator, entry, Some(*reason));
-            come_to += 1;
+            let locator = self.state.writer.locate(entry);
+            let done = self.unlink(locator, entry, Some(*reason));
+            processed += 1;
             removed += usize::from(done.is_some());
             touched += done.unwrap_or(1);
         }
         self.count_touched(touched);
-        (come_to, removed)
+        (processed, removed)
     }
 
     /// Sees to what the tables gave up; says how many entries moved.
-    fn taken(&mut self, taken: Option<(Entry, Rebuilt)>, reason: Option<Reason>) -> usize {
-        let Some((entry, rebuilt)) = taken else { return 0 };
-        self.count_out(entry, reason);
-        self.rebuilt(rebuilt)
+    fn finish_removal(&mut self, removed: Option<(Entry, TableRebuild)>, reason: Option<EvictionReason>) -> usize {
+        let Some((entry, rebuilt)) = removed else { return 0 };
+        self.retire_entry(entry, reason);
+        self.retire_buckets(rebuilt)
     }
 
-    fn rebuilt(&mut self, Rebuilt { moved, out_of }: Rebuilt) -> usize {
-        if let Some(buckets) = out_of {
+    fn retire_buckets(&mut self, TableRebuild { moved, old_buckets }: TableRebuild) -> usize {
+        if let Some(buckets) = old_buckets {
             let bytes = buckets.bytes();
-            self.readers.free(Removed::Buckets(buckets), bytes, self.number);
+            self.readers.retire(Garbage::Buckets(buckets), bytes, self.shard_index);
         }
         moved
     }
 
-    fn count_out(&mut self, entry: Entry, reason: Option<Reason>) {
+    fn retire_entry(&mut self, entry: Entry, reason: Option<EvictionReason>) {
         let cost = entry.cost();
-        let tier = &mut self.inner.stats[entry.tier()];
+        let tier = &mut self.state.stats[entry.tier()];
         tier.bytes -= cost;
         tier.items -= 1;
         if let Some(reason) = reason {
             tier.evictions.count(reason);
         }
-        self.readers.free(Removed::Entry(entry), cost as usize, self.number);
+        self.readers.retire(Garbage::Entry(entry), cost as usize, self.shard_index);
     }
 
     fn count_touched(&mut self, touched: usize) {
-        let max = &mut self.inner.stats.touched_max;
+        let max = &mut self.state.stats.touched_max;
         *max = (*max).max(touched as u64);
     }
 }

@@ -45,7 +45,7 @@ pub struct TierStats {
 
 /// Why an entry left the store. An entry replaced by a newer one of its key did not leave.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Reason {
+pub(super) enum EvictionReason {
     Capacity,
     Expired,
     Invalidated,
@@ -66,12 +66,12 @@ pub struct Evictions {
 }
 
 impl Evictions {
-    pub(super) fn count(&mut self, reason: Reason) {
+    pub(super) fn count(&mut self, reason: EvictionReason) {
         match reason {
-            Reason::Capacity => self.capacity += 1,
-            Reason::Expired => self.expired += 1,
-            Reason::Invalidated => self.invalidated += 1,
-            Reason::Moved => self.moved += 1,
+            EvictionReason::Capacity => self.capacity += 1,
+            EvictionReason::Expired => self.expired += 1,
+            EvictionReason::Invalidated => self.invalidated += 1,
+            EvictionReason::Moved => self.moved += 1,
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The store's promises one by one; against a naive model it is held in `reference.rs`.
 
+mod capacity;
 mod index;
 mod reference;
-mod room;
 
 use std::{collections::HashMap, sync::atomic::AtomicU64, sync::atomic::Ordering};
 
@@ -26,8 +26,8 @@ pub(super) fn meta_until(nanos: u64) -> Meta {
     Meta {
         slot: slot(1),
         tier: Tier::Main,
-        version: Version::new(Reading::from_bits(5 << 16), 1),
-        load_start: Reading::from_bits(5 << 16),
+        version: Version::new(HybridTime::from_bits(5 << 16), 1),
+        load_start: HybridTime::from_bits(5 << 16),
         fresh_until: at(nanos),
         keep_until: at(nanos),
     }
@@ -45,12 +45,12 @@ fn key(number: u64) -> [u8; KEY_LEN] {
     number.to_be_bytes()
 }
 
-fn store(capacity_bytes: u64, policy: Policy) -> Store {
-    Store::new(StoreConfig { capacity_bytes, policy, shards: Some(1), hash_seed: 3 })
+fn store(capacity_bytes: u64, policy: Policy) -> MemoryStore {
+    MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: Some(1), hash_seed: 3 })
 }
 
 /// What the shards may hold, and what is left for them to take. Always the capacity: no room is lost, and none made up.
-fn room(store: &Store) -> u64 {
+fn accounted_capacity(store: &MemoryStore) -> u64 {
     (0..store.shards.len()).map(|number| store.lock(number).limit()).sum::<u64>() + store.budget.pool()
 }
 
@@ -63,18 +63,18 @@ fn cost(value_len: usize) -> u64 {
 
 /// What a look-up should find.
 #[derive(Clone, PartialEq, Debug)]
-struct Found {
+struct HitContents {
     value: Option<Value>,
     meta: Meta,
 }
 
-fn found(hit: Option<Hit>) -> Option<Found> {
-    hit.map(|hit| Found { meta: hit.meta(), value: hit.into_value() })
+fn contents(hit: Option<Hit>) -> Option<HitContents> {
+    hit.map(|hit| HitContents { meta: hit.meta(), value: hit.into_value() })
 }
 
 #[test]
-fn an_oversized_value_evicts_nothing_but_what_was_there_for_its_key() {
-    let newer = Meta { version: Version::new(Reading::from_bits(6 << 16), 1), ..meta() };
+fn oversized_value_removes_only_its_own_keys_entry() {
+    let newer = Meta { version: Version::new(HybridTime::from_bits(6 << 16), 1), ..meta() };
     for policy in [Policy::Lru, Policy::S3Fifo] {
         let store = store(64 << 10, policy);
         for number in 0..20 {
@@ -82,17 +82,17 @@ fn an_oversized_value_evicts_nothing_but_what_was_there_for_its_key() {
         }
         assert_eq!(store.insert(&key(3), value(64 << 10), meta()), Inserted::TooLarge);
         assert!(store.peek(&key(3), at(0)).is_none());
-        assert_eq!(store.insert_newer(&key(4), value(64 << 10), newer, at(0)), Judged::TooLarge);
+        assert_eq!(store.insert_newer(&key(4), value(64 << 10), newer, at(0)), ConditionalInsert::TooLarge);
         assert!(store.peek(&key(4), at(0)).is_none());
         // Whoever puts it is told, and keeps what there is.
-        assert_eq!(store.insert_if(&key(5), value(64 << 10), meta(), at(0), |_| true), Judged::TooLarge);
+        assert_eq!(store.insert_if(&key(5), value(64 << 10), meta(), at(0), |_| true), ConditionalInsert::TooLarge);
         assert_eq!(store.stats().items(), 18);
         assert_eq!(store.stats().main.evictions.capacity, 0);
     }
 }
 
 #[test]
-fn what_is_said_about_a_value_counts_against_the_budget() {
+fn value_metadata_counts_against_the_capacity() {
     let store = store(1 << 20, Policy::Lru);
     let _ = store.insert(&key(1), value(100), meta());
     let plain = store.stats().bytes();
@@ -102,14 +102,14 @@ fn what_is_said_about_a_value_counts_against_the_budget() {
 }
 
 #[test]
-fn a_remembered_not_found_is_a_hit_without_a_value() {
+fn cached_not_found_is_a_hit_without_a_value() {
     let store = store(1 << 20, Policy::S3Fifo);
     let _ = store.insert(b"gone", None, meta());
-    assert_eq!(found(store.get(b"gone", at(0))), Some(Found { value: None, meta: meta() }));
+    assert_eq!(contents(store.get(b"gone", at(0))), Some(HitContents { value: None, meta: meta() }));
 }
 
 #[test]
-fn a_stale_entry_is_returned_until_its_keep_until_and_reclaimed_then() {
+fn stale_entry_is_reclaimed_at_keep_until() {
     let store = store(1 << 20, Policy::S3Fifo);
     let stale = Meta { fresh_until: at(10), keep_until: at(20), ..meta() };
     let _ = store.insert(b"k", value(1), stale);
@@ -120,8 +120,8 @@ fn a_stale_entry_is_returned_until_its_keep_until_and_reclaimed_then() {
 }
 
 #[test]
-fn a_sweep_goes_on_where_it_stopped_and_gives_expired_bytes_back() {
-    let store = Store::new(StoreConfig { shards: Some(4), ..StoreConfig::default() });
+fn sweep_resumes_and_reclaims_expired_entries() {
+    let store = MemoryStore::new(StoreConfig { shards: Some(4), ..StoreConfig::default() });
     for number in 0..1_000 {
         let until = if number % 2 == 0 { 10 } else { 1_000 };
         let _ = store.insert(&key(number), value(10), meta_until(until));
@@ -139,7 +139,7 @@ fn a_sweep_goes_on_where_it_stopped_and_gives_expired_bytes_back() {
 }
 
 #[test]
-fn each_reason_is_counted_for_the_tier_of_the_entry() {
+fn evictions_are_counted_by_reason_and_tier() {
     let store = store(1 << 20, Policy::S3Fifo);
     let hot = Meta { tier: Tier::Hot, slot: slot(9), ..meta_until(10) };
     for number in 0..4 {
@@ -157,7 +157,7 @@ fn each_reason_is_counted_for_the_tier_of_the_entry() {
 }
 
 #[test]
-fn dropping_slots_looks_at_a_bounded_number_of_entries_at_a_time() {
+fn drop_slots_works_in_bounded_steps() {
     const ITEMS: u64 = 10_000 / SCALE;
     let store = store(1 << 30, Policy::S3Fifo);
     for number in 0..ITEMS {
@@ -170,7 +170,7 @@ fn dropping_slots_looks_at_a_bounded_number_of_entries_at_a_time() {
 
 /// The shard is made for a small capacity, so that its index has to grow all the way, and shrink again.
 #[test]
-fn no_operation_touches_more_entries_than_is_stated() {
+fn no_operation_exceeds_touched_bound() {
     const ITEMS: u64 = 100_000 / SCALE;
     const LARGE: usize = 8 << 20;
     for policy in [Policy::Lru, Policy::S3Fifo] {
@@ -223,10 +223,10 @@ fn no_operation_touches_more_entries_than_is_stated() {
 }
 
 #[test]
-fn readers_and_writers_on_many_threads_never_see_another_keys_value() {
+fn concurrent_readers_never_see_another_keys_value() {
     const KEYS: u64 = 512;
     const ROUNDS: u64 = 20_000 / SCALE / SCALE;
-    let store = Store::new(StoreConfig { capacity_bytes: 64 << 10, shards: Some(4), ..StoreConfig::default() });
+    let store = MemoryStore::new(StoreConfig { capacity_bytes: 64 << 10, shards: Some(4), ..StoreConfig::default() });
     let hits = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for thread in 0..4u64 {
@@ -248,8 +248,8 @@ fn readers_and_writers_on_many_threads_never_see_another_keys_value() {
                         6 if round % 50 == 0 => _ = store.drop_slots(|_| true),
                         7 if round % 50 == 0 => {
                             let mut from = Hottest::start();
-                            let mut show = |key: &[u8], hit: Hit| assert_eq!(hit.bytes().unwrap()[..KEY_LEN], *key);
-                            while store.hottest(&mut from, 64, at(round), |_| true, &mut show) {}
+                            let mut visit = |key: &[u8], hit: Hit| assert_eq!(hit.bytes().unwrap()[..KEY_LEN], *key);
+                            while store.hottest(&mut from, 64, at(round), |_| true, &mut visit) {}
                         }
                         1 | 2 => {
                             let value = Value::from(number.to_be_bytes().repeat(random.usize(1..20)));
@@ -269,13 +269,13 @@ fn readers_and_writers_on_many_threads_never_see_another_keys_value() {
         }
     });
     assert!(hits.load(Ordering::Relaxed) > 0);
-    assert_eq!(room(&store), store.stats().capacity_bytes);
+    assert_eq!(accounted_capacity(&store), store.stats().capacity_bytes);
     store.clear();
     assert_eq!((store.stats().bytes(), store.stats().items()), (0, 0));
 }
 
 #[test]
-fn a_value_outlives_its_eviction_in_the_hands_of_its_reader() {
+fn value_held_by_a_reader_survives_eviction() {
     let store = store(1 << 20, Policy::S3Fifo);
     let _ = store.insert(b"k", Some(Value::from("kept").with_content_type("text/plain")), meta());
     let value = store.get(b"k", at(0)).and_then(Hit::into_value).unwrap();
@@ -290,11 +290,12 @@ fn a_value_outlives_its_eviction_in_the_hands_of_its_reader() {
 }
 
 #[test]
-fn a_value_larger_than_a_shards_share_displaces_a_little_everywhere() {
+fn value_larger_than_a_shard_evicts_a_little_from_every_shard() {
     const SHARDS: usize = 8;
     const CAPACITY: u64 = (1 << 20) / SCALE;
     for policy in [Policy::Lru, Policy::S3Fifo] {
-        let store = Store::new(StoreConfig { capacity_bytes: CAPACITY, policy, shards: Some(SHARDS), hash_seed: 1 });
+        let store =
+            MemoryStore::new(StoreConfig { capacity_bytes: CAPACITY, policy, shards: Some(SHARDS), hash_seed: 1 });
         let fill =
             |from| (from..from + 10_000 / SCALE).for_each(|number| _ = store.insert(&key(number), value(100), meta()));
         fill(0);
@@ -314,9 +315,9 @@ fn a_value_larger_than_a_shards_share_displaces_a_little_everywhere() {
 }
 
 #[test]
-fn a_changed_capacity_holds_at_once() {
+fn capacity_change_takes_effect_immediately() {
     const CAPACITY: u64 = (1 << 20) / SCALE;
-    let store = Store::new(StoreConfig { capacity_bytes: CAPACITY, shards: Some(4), ..StoreConfig::default() });
+    let store = MemoryStore::new(StoreConfig { capacity_bytes: CAPACITY, shards: Some(4), ..StoreConfig::default() });
     let fill = || (0..10_000 / SCALE).for_each(|number| _ = store.insert(&key(number), value(100), meta()));
     fill();
     store.set_capacity(CAPACITY / 4);
@@ -329,10 +330,10 @@ fn a_changed_capacity_holds_at_once() {
 }
 
 #[test]
-fn a_walk_shows_every_entry_of_its_slots_once_the_hottest_first() {
+fn hottest_visits_each_matching_entry_once_in_heat_order() {
     const ITEMS: u64 = 2_000 / SCALE;
     for policy in [Policy::Lru, Policy::S3Fifo] {
-        let store = Store::new(StoreConfig { policy, shards: Some(4), ..StoreConfig::default() });
+        let store = MemoryStore::new(StoreConfig { policy, shards: Some(4), ..StoreConfig::default() });
         for number in 0..ITEMS {
             let _ = store.insert(&key(number), value(10), Meta { slot: slot((number % 2) as u16), ..meta() });
         }
@@ -341,10 +342,10 @@ fn a_walk_shows_every_entry_of_its_slots_once_the_hottest_first() {
                 assert!(store.get(&key(number), at(0)).is_some());
             }
         }
-        let mut shown = Vec::new();
+        let mut visited = Vec::new();
         let mut from = Hottest::start();
-        while store.hottest(&mut from, 100, at(0), |slot| slot.number() == 0, |key, _| shown.push(key.to_vec())) {}
-        let numbers: Vec<u64> = shown.iter().map(|key| u64::from_be_bytes(key[..].try_into().unwrap())).collect();
+        while store.hottest(&mut from, 100, at(0), |slot| slot.number() == 0, |key, _| visited.push(key.to_vec())) {}
+        let numbers: Vec<u64> = visited.iter().map(|key| u64::from_be_bytes(key[..].try_into().unwrap())).collect();
         let last_hot = numbers.iter().rposition(|number| number % 20 == 0).unwrap();
         // Under LRU, degrees are quarters of the queue.
         assert!(
@@ -373,18 +374,18 @@ fn an_entry_read_twice_stays_while_others_pass_through_the_small_queue() {
 
 /// More entries than many chunks of a queue hold, so that chunks become sparse and are merged.
 #[test]
-fn the_order_of_use_survives_when_sparse_chunks_become_one() {
+fn lru_order_survives_chunk_merges() {
     const HELD: u64 = 2_000 / SCALE;
     let store = store(HELD * cost(100), Policy::Lru);
     let mut random = fastrand::Rng::with_seed(11);
     let mut used_at: HashMap<u64, u64> = HashMap::new();
-    for turn in 0..40_000 / SCALE {
+    for step in 0..40_000 / SCALE {
         // Most uses are of a few, which leave holes all over the queue.
         let number = if random.u8(0..4) == 0 { random.u64(0..2 * HELD) } else { random.u64(0..HELD / 4) };
         if store.get(&key(number), at(0)).is_none() {
             let _ = store.insert(&key(number), value(100), meta());
         }
-        used_at.insert(number, turn);
+        used_at.insert(number, step);
     }
     let mut latest: Vec<u64> = used_at.keys().copied().collect();
     latest.sort_unstable_by_key(|number| u64::MAX - used_at[number]);
@@ -394,16 +395,16 @@ fn the_order_of_use_survives_when_sparse_chunks_become_one() {
 }
 
 #[test]
-fn a_scan_costs_the_default_policy_less_than_lru() {
+fn default_policy_resists_scans_better_than_lru() {
     const HELD: u64 = 1_000 / SCALE;
     let hits = [Policy::Lru, Policy::S3Fifo].map(|policy| {
         let store = store(HELD * cost(1), policy);
         let mut random = fastrand::Rng::with_seed(12);
         let mut hits = 0;
-        for turn in 0..60_000 / SCALE {
+        for step in 0..60_000 / SCALE {
             // Every other half a thousand keys are a scan; the rest favours the low ones.
-            let scanned = (turn / (HELD / 2)).is_multiple_of(2);
-            let number = if scanned { 1_000_000 + turn } else { random.u64(0..HELD * 2).min(random.u64(0..HELD * 2)) };
+            let scanned = (step / (HELD / 2)).is_multiple_of(2);
+            let number = if scanned { 1_000_000 + step } else { random.u64(0..HELD * 2).min(random.u64(0..HELD * 2)) };
             if store.get(&key(number), at(0)).is_some() {
                 hits += 1;
             } else {

@@ -21,14 +21,14 @@ use crate::{
 
 /// What is the matter with a [`FakeLocks`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Trouble {
+pub enum LockServiceFault {
     /// It answers at once.
     #[default]
     None,
     /// It answers that it is away.
-    Away,
+    Unavailable,
     /// It gives no answer, and does nothing.
-    Silent,
+    Unresponsive,
 }
 
 /// A lock service in memory. Clones are the same service; waiters are served in order of arrival.
@@ -44,33 +44,33 @@ pub enum Trouble {
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct FakeLocks(Arc<Shared>);
+pub struct FakeLocks(Arc<FakeLockServer>);
 
-struct Shared {
+struct FakeLockServer {
     clock: Arc<dyn Clock>,
-    trouble: watch::Sender<Trouble>,
+    fault: watch::Sender<LockServiceFault>,
     /// Counts what may let a waiter go on.
     changes: watch::Sender<u64>,
-    inner: Mutex<Inner>,
+    table: Mutex<FakeLockTable>,
 }
 
 #[derive(Default)]
-struct Inner {
+struct FakeLockTable {
     fence: u64,
-    tickets: u64,
+    last_ticket: u64,
     renewals: u64,
-    locks: HashMap<LockName, Lock>,
+    locks: HashMap<LockName, FakeLock>,
 }
 
 #[derive(Default)]
-struct Lock {
-    holder: Option<Holder>,
+struct FakeLock {
+    holder: Option<FakeLockHolder>,
     /// Tickets of who waits, the first first.
     queue: VecDeque<u64>,
     note: Bytes,
 }
 
-struct Holder {
+struct FakeLockHolder {
     token: LockToken,
     ttl: Duration,
     until: Moment,
@@ -79,52 +79,52 @@ struct Holder {
 impl FakeLocks {
     /// A service that counts on this clock.
     pub fn new(clock: impl Clock) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(FakeLockServer {
             clock: Arc::new(clock),
-            trouble: watch::Sender::default(),
+            fault: watch::Sender::default(),
             changes: watch::Sender::default(),
-            inner: Mutex::default(),
+            table: Mutex::default(),
         }))
     }
 
     /// What is the matter from now on.
-    pub fn set_trouble(&self, trouble: Trouble) {
-        self.0.trouble.send_replace(trouble);
+    pub fn set_fault(&self, fault: LockServiceFault) {
+        self.0.fault.send_replace(fault);
     }
 
     /// Frees a lock as an operator would, without its holder.
-    pub fn take_away(&self, name: &LockName) {
-        if let Some(lock) = self.0.inner.lock().locks.get_mut(name) {
+    pub fn revoke(&self, name: &LockName) {
+        if let Some(lock) = self.0.table.lock().locks.get_mut(name) {
             lock.holder = None;
         }
-        self.0.change();
+        self.0.notify_change();
     }
 
     /// How many renewals there were.
     #[must_use]
     pub fn renewals(&self) -> u64 {
-        self.0.inner.lock().renewals
+        self.0.table.lock().renewals
     }
 
     /// Waits until so many wait for locks, or more.
-    pub async fn is_waited_for(&self, len: usize) {
+    pub async fn wait_for_waiters(&self, count: usize) {
         let mut changes = self.0.changes.subscribe();
-        let waiting = || self.0.inner.lock().locks.values().map(|lock| lock.queue.len()).sum::<usize>();
-        while waiting() < len && changes.changed().await.is_ok() {}
+        let waiting = || self.0.table.lock().locks.values().map(|lock| lock.queue.len()).sum::<usize>();
+        while waiting() < count && changes.changed().await.is_ok() {}
     }
 
     /// How many locks are held, or waited for.
     #[must_use]
     pub fn in_use(&self) -> usize {
         let now = self.0.clock.now();
-        let inner = self.0.inner.lock();
-        let is_used = |lock: &&Lock| lock.holder_at(now).is_some() || !lock.queue.is_empty();
-        inner.locks.values().filter(is_used).count()
+        let table = self.0.table.lock();
+        let is_used = |lock: &&FakeLock| lock.holder_at(now).is_some() || !lock.queue.is_empty();
+        table.locks.values().filter(is_used).count()
     }
 }
 
-impl Lock {
-    fn holder_at(&self, now: Moment) -> Option<&Holder> {
+impl FakeLock {
+    fn holder_at(&self, now: Moment) -> Option<&FakeLockHolder> {
         self.holder.as_ref().filter(|holder| now < holder.until)
     }
 
@@ -133,49 +133,51 @@ impl Lock {
     }
 }
 
-impl Shared {
-    fn change(&self) {
+impl FakeLockServer {
+    fn notify_change(&self) {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    async fn answers(&self) -> Result<(), Error> {
-        let mut trouble = self.trouble.subscribe();
+    async fn apply_fault(&self) -> Result<(), Error> {
+        let mut fault = self.fault.subscribe();
         // The sender is here.
-        let _lasts = trouble.wait_for(|trouble| *trouble != Trouble::Silent).await;
-        match *self.trouble.borrow() {
-            Trouble::Away => Err(Error::new(ErrorKind::OwnerUnreachable, "the lock service is away: try again")),
+        let _cleared = fault.wait_for(|fault| *fault != LockServiceFault::Unresponsive).await;
+        match *self.fault.borrow() {
+            LockServiceFault::Unavailable => {
+                Err(Error::new(ErrorKind::OwnerUnreachable, "the lock service is away: try again"))
+            }
             _ => Ok(()),
         }
     }
 
     async fn acquire(&self, request: LockRequest) -> Result<Acquired, Error> {
         let deadline = Instant::now() + request.wait();
-        self.answers().await?;
-        let place = Place::take(self, request.name());
+        self.apply_fault().await?;
+        let queued = FakeQueueGuard::enqueue(self, request.name());
         let mut changes = self.changes.subscribe();
         loop {
             changes.mark_unchanged();
-            let busy_for = match self.try_to_take(&request, place.ticket) {
+            let busy_for = match self.try_grant(&request, queued.ticket) {
                 Ok(grant) => return Ok(Acquired::Granted(grant)),
                 Err(busy_for) => busy_for,
             };
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Ok(Acquired::Held);
             }
             tokio::select! {
                 _ = changes.changed() => {}
-                () = sleep(busy_for.min(left)) => {}
+                () = sleep(busy_for.min(remaining)) => {}
             }
         }
     }
 
     /// Takes the lock if it is this one's turn, or tells when to look again if nothing changes.
-    fn try_to_take(&self, request: &LockRequest, ticket: u64) -> Result<Grant, Duration> {
+    fn try_grant(&self, request: &LockRequest, ticket: u64) -> Result<Grant, Duration> {
         let now = self.clock.now();
-        let mut inner = self.inner.lock();
-        let fence = inner.fence + 1;
-        let lock = inner.locks.entry(request.name().clone()).or_default();
+        let mut table = self.table.lock();
+        let fence = table.fence + 1;
+        let lock = table.locks.entry(request.name().clone()).or_default();
         if let Some(holder) = lock.holder_at(now) {
             return Err(holder.until.since(now));
         }
@@ -184,41 +186,41 @@ impl Shared {
         }
         let token = LockToken::new(format!("fake-{fence}")).expect("it is a token");
         let hold = Hold { sent: now, ttl: request.ttl() };
-        lock.holder = Some(Holder { token: token.clone(), ttl: hold.ttl, until: now + hold.ttl });
+        lock.holder = Some(FakeLockHolder { token: token.clone(), ttl: hold.ttl, until: now + hold.ttl });
         let note_before = lock.note.clone();
         if !request.note().is_empty() {
             lock.note = request.note().clone();
         }
-        inner.fence = fence;
+        table.fence = fence;
         Ok(Grant { token, fence, hold, note_before })
     }
 }
 
 /// A place in a queue, given up when this is dropped.
-struct Place<'a> {
-    shared: &'a Shared,
+struct FakeQueueGuard<'a> {
+    shared: &'a FakeLockServer,
     name: &'a LockName,
     ticket: u64,
 }
 
-impl<'a> Place<'a> {
-    fn take(shared: &'a Shared, name: &'a LockName) -> Self {
-        let mut inner = shared.inner.lock();
-        inner.tickets += 1;
-        let ticket = inner.tickets;
-        inner.locks.entry(name.clone()).or_default().queue.push_back(ticket);
-        drop(inner);
-        shared.change();
+impl<'a> FakeQueueGuard<'a> {
+    fn enqueue(shared: &'a FakeLockServer, name: &'a LockName) -> Self {
+        let mut table = shared.table.lock();
+        table.last_ticket += 1;
+        let ticket = table.last_ticket;
+        table.locks.entry(name.clone()).or_default().queue.push_back(ticket);
+        drop(table);
+        shared.notify_change();
         Self { shared, name, ticket }
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for FakeQueueGuard<'_> {
     fn drop(&mut self) {
-        if let Some(lock) = self.shared.inner.lock().locks.get_mut(self.name) {
+        if let Some(lock) = self.shared.table.lock().locks.get_mut(self.name) {
             lock.queue.retain(|ticket| *ticket != self.ticket);
         }
-        self.shared.change();
+        self.shared.notify_change();
     }
 }
 
@@ -231,11 +233,11 @@ impl LockService for FakeLocks {
     fn renew<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<Option<Hold>, Error>> {
         Box::pin(async move {
             let sent = self.0.clock.now();
-            self.0.answers().await?;
+            self.0.apply_fault().await?;
             let now = self.0.clock.now();
-            let mut inner = self.0.inner.lock();
-            inner.renewals += 1;
-            let lock = inner.locks.get_mut(name).filter(|lock| lock.is_held_with(token, now));
+            let mut table = self.0.table.lock();
+            table.renewals += 1;
+            let lock = table.locks.get_mut(name).filter(|lock| lock.is_held_with(token, now));
             Ok(lock.and_then(|lock| lock.holder.as_mut()).map(|holder| {
                 holder.until = now + holder.ttl;
                 Hold { sent, ttl: holder.ttl }
@@ -245,15 +247,15 @@ impl LockService for FakeLocks {
 
     fn release<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<bool, Error>> {
         Box::pin(async move {
-            self.0.answers().await?;
+            self.0.apply_fault().await?;
             let now = self.0.clock.now();
-            let mut inner = self.0.inner.lock();
-            let Some(lock) = inner.locks.get_mut(name).filter(|lock| lock.is_held_with(token, now)) else {
+            let mut table = self.0.table.lock();
+            let Some(lock) = table.locks.get_mut(name).filter(|lock| lock.is_held_with(token, now)) else {
                 return Ok(false);
             };
             lock.holder = None;
-            drop(inner);
-            self.0.change();
+            drop(table);
+            self.0.notify_change();
             Ok(true)
         })
     }
@@ -263,7 +265,7 @@ impl LockService for FakeLocks {
             let mut changes = self.0.changes.subscribe();
             let is_held = || {
                 let now = self.0.clock.now();
-                self.0.inner.lock().locks.get(name).is_some_and(|lock| lock.is_held_with(token, now))
+                self.0.table.lock().locks.get(name).is_some_and(|lock| lock.is_held_with(token, now))
             };
             while is_held() {
                 // The sender is here.
@@ -281,19 +283,19 @@ mod tests {
         testing::{clock::TokioClock, lock::LockBackend},
     };
 
-    struct Fake {
+    struct FakeLockBackend {
         locks: FakeLocks,
         clock: TokioClock,
     }
 
-    impl Fake {
+    impl FakeLockBackend {
         fn start() -> Self {
             let clock = TokioClock::new();
             Self { locks: FakeLocks::new(clock), clock }
         }
     }
 
-    impl LockBackend for Fake {
+    impl LockBackend for FakeLockBackend {
         fn service(&self) -> Arc<dyn LockService> {
             Arc::new(self.locks.clone())
         }
@@ -306,10 +308,10 @@ mod tests {
             Duration::from_millis(500)
         }
 
-        fn vanish_time_max(&self) -> Duration {
+        fn expiry_time_max(&self) -> Duration {
             self.ttl() + Duration::from_secs(5)
         }
     }
 
-    lock_contract!(contract, Fake::start());
+    lock_contract!(contract, FakeLockBackend::start());
 }

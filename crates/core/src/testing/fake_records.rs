@@ -16,9 +16,9 @@ use tokio::{
 
 use crate::{
     Change, Error, Group, Key, Store, Update, UpdateError, Version,
-    behind::{Appended, Holder, Mark, Place, Record, RecordId, RecordStats, Records, Settled, Settlement},
+    behind::{Appended, Holder, Mark, Record, RecordId, RecordKey, RecordStats, Records, Settled, Settlement},
     placement::SlotSet,
-    version::Reading,
+    version::HybridTime,
 };
 
 /// Records and marks of one answer: few, so that tests see several.
@@ -44,29 +44,29 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// ```
 #[derive(Clone, Default)]
 pub struct FakeRecords {
-    disk: Arc<Mutex<Disk>>,
-    run: Arc<Run>,
+    disk: Arc<Mutex<FakeJournalDisk>>,
+    volatile: Arc<VolatileState>,
 }
 
 #[derive(Default)]
-struct Disk {
+struct FakeJournalDisk {
     records: BTreeMap<RecordId, Record>,
-    marks: BTreeMap<Place, Mark>,
-    letters: Vec<(Record, Arc<str>)>,
+    marks: BTreeMap<RecordKey, Mark>,
+    dead_letters: Vec<(Record, Arc<str>)>,
     horizons: BTreeMap<Arc<str>, Version>,
     members: Option<Vec<Arc<str>>>,
 }
 
 /// A group, and where its records go.
-type Opened = (Group, Arc<dyn Store>);
+type FlushTarget = (Group, Arc<dyn Store>);
 
 /// What ends with the process.
 #[derive(Default)]
-struct Run {
-    groups: Mutex<BTreeMap<Arc<str>, Opened>>,
-    to_flush: Mutex<BTreeSet<Place>>,
+struct VolatileState {
+    groups: Mutex<BTreeMap<Arc<str>, FlushTarget>>,
+    to_flush: Mutex<BTreeSet<RecordKey>>,
     failure: Mutex<Option<Error>>,
-    refusal: Mutex<Option<Error>>,
+    append_error: Mutex<Option<Error>>,
     held: watch::Sender<bool>,
     appends: watch::Sender<usize>,
     next_discard: Mutex<Option<oneshot::Receiver<Error>>>,
@@ -82,75 +82,75 @@ impl FakeRecords {
     /// The same disk, for the next run of its node.
     #[must_use]
     pub fn restarted(&self) -> Self {
-        Self { disk: self.disk.clone(), run: Arc::default() }
+        Self { disk: self.disk.clone(), volatile: Arc::default() }
     }
 
     /// What is appended from now on is refused like this, until it is `None` again.
-    pub fn refuse(&self, with: Option<Error>) {
-        *self.run.refusal.lock() = with;
+    pub fn reject_appends(&self, error: Option<Error>) {
+        *self.volatile.append_error.lock() = error;
     }
 
     /// The disk fails for good.
-    pub fn fail(&self, with: Error) {
-        *self.run.failure.lock() = Some(with);
+    pub fn fail(&self, error: Error) {
+        *self.volatile.failure.lock() = Some(error);
     }
 
     /// What is appended from now on waits, until this is called with `false`.
-    pub fn hold(&self, held: bool) {
-        self.run.held.send_replace(held);
+    pub fn hold_appends(&self, held: bool) {
+        self.volatile.held.send_replace(held);
     }
 
     /// The next discard is done, but its answer waits until the sender is dropped. An error that is sent becomes the answer.
     #[must_use]
     pub fn hold_next_discard(&self) -> oneshot::Sender<Error> {
         let (sender, receiver) = oneshot::channel();
-        *self.run.next_discard.lock() = Some(receiver);
+        *self.volatile.next_discard.lock() = Some(receiver);
         sender
     }
 
     /// How many appends have begun.
     #[must_use]
     pub fn appends(&self) -> usize {
-        *self.run.appends.borrow()
+        *self.volatile.appends.borrow()
     }
 
     /// Waits until so many appends have begun.
-    pub async fn appends_begun(&self, count: usize) {
-        let mut begun = self.run.appends.subscribe();
+    pub async fn wait_for_appends(&self, count: usize) {
+        let mut started = self.volatile.appends.subscribe();
         // The sender lives as long as this does.
-        let _seen = begun.wait_for(|begun| *begun >= count).await;
+        let _seen = started.wait_for(|started| *started >= count).await;
     }
 
     /// All records, by place and version.
     #[must_use]
-    pub fn all(&self) -> Vec<Record> {
+    pub fn all_records(&self) -> Vec<Record> {
         self.disk.lock().records.values().cloned().collect()
     }
 
     /// The mark of a key.
     #[must_use]
-    pub fn mark(&self, group: &str, key: &str) -> Option<Version> {
-        let place = Place::new(group, Key::new(key.to_owned()).ok()?);
-        self.disk.lock().marks.get(&place).map(|mark| mark.version)
+    pub fn flush_mark(&self, group: &str, key: &str) -> Option<Version> {
+        let record_key = RecordKey::new(group, Key::new(key.to_owned()).ok()?);
+        self.disk.lock().marks.get(&record_key).map(|mark| mark.version)
     }
 
     /// All marks are forgotten, as after a long time.
     pub fn forget_marks(&self) {
         let mut disk = self.disk.lock();
-        for (place, mark) in std::mem::take(&mut disk.marks) {
-            disk.raise_horizon(place.group, mark.version);
+        for (record_key, mark) in std::mem::take(&mut disk.marks) {
+            disk.raise_horizon(record_key.group, mark.version);
         }
     }
 
     /// What was given up, and why.
     #[must_use]
-    pub fn letters(&self) -> Vec<(Record, Arc<str>)> {
-        self.disk.lock().letters.clone()
+    pub fn dead_letters(&self) -> Vec<(Record, Arc<str>)> {
+        self.disk.lock().dead_letters.clone()
     }
 
     /// Nothing that was recorded so far is flushed by this run.
-    pub fn forget_to_flush(&self) {
-        self.run.to_flush.lock().clear();
+    pub fn clear_flush_queue(&self) {
+        self.volatile.to_flush.lock().clear();
     }
 
     /// Brings the newest record of each key that is to be flushed to its origin, one after the other, and takes down what became of it.
@@ -160,59 +160,65 @@ impl FakeRecords {
     ///
     /// If what became of one could not be taken down.
     pub async fn flush(&self) -> Result<usize, Error> {
-        let places: Vec<Place> = self.run.to_flush.lock().iter().cloned().collect();
+        let record_keys: Vec<RecordKey> = self.volatile.to_flush.lock().iter().cloned().collect();
         let mut flushed = 0;
-        for place in places {
-            let newest = self.disk.lock().records.values().rfind(|record| record.id.place == place).cloned();
-            let opened = self.run.groups.lock().get(&place.group).cloned();
-            let (Some(Record { change, id, idempotency_key, .. }), Some((group, store))) = (newest, opened) else {
+        for record_key in record_keys {
+            let newest = self.disk.lock().records.values().rfind(|record| record.id.place == record_key).cloned();
+            let target = self.volatile.groups.lock().get(&record_key.group).cloned();
+            let (Some(Record { change, id, idempotency_key, .. }), Some((group, store))) = (newest, target) else {
                 continue;
             };
-            let (key, version, deadline) = (place.key.clone(), id.version, Instant::now() + TIMEOUT);
+            let (key, version, deadline) = (record_key.key.clone(), id.version, Instant::now() + TIMEOUT);
             let update = Update { key: key.clone(), change, version, idempotency_key, deadline };
-            let how = match store.update(update).await {
+            let outcome = match store.update(update).await {
                 Ok(()) => Settled::Flushed,
                 Err(UpdateError::Conflict) => Settled::Conflict,
                 Err(UpdateError::Refused(reason)) => Settled::Refused(reason.to_string().into()),
                 Err(UpdateError::Unreached(_) | UpdateError::Unknown(_)) => continue,
             };
-            flushed += usize::from(how == Settled::Flushed);
-            group.flushed(vec![Settlement { key, version, how }]).await?;
-            let has_more = self.newest_version(&place).is_some();
+            flushed += usize::from(outcome == Settled::Flushed);
+            group.flushed(vec![Settlement { key, version, how: outcome }]).await?;
+            let has_more = self.newest_version(&record_key).is_some();
             if !has_more {
-                self.run.to_flush.lock().remove(&place);
+                self.volatile.to_flush.lock().remove(&record_key);
             }
         }
         Ok(flushed)
     }
 
-    fn take_up_where(&self, is_asked: impl Fn(&Place) -> bool + Send + 'static) -> BoxFuture<'_, Result<(), Error>> {
-        let taken = self.change(move |disk| {
-            let is_taken = |record: &&Record| record.holder == Holder::Owner && is_asked(&record.id.place);
-            disk.records.values().filter(is_taken).map(|record| record.id.place.clone()).collect::<Vec<_>>()
+    fn queue_matching(
+        &self,
+        is_match: impl Fn(&RecordKey) -> bool + Send + 'static,
+    ) -> BoxFuture<'_, Result<(), Error>> {
+        let queued = self.with_disk(move |disk| {
+            let should_queue = |record: &&Record| record.holder == Holder::Owner && is_match(&record.id.place);
+            disk.records.values().filter(should_queue).map(|record| record.id.place.clone()).collect::<Vec<_>>()
         });
         Box::pin(async move {
-            let taken = taken.await?;
-            self.run.to_flush.lock().extend(taken);
+            let queued = queued.await?;
+            self.volatile.to_flush.lock().extend(queued);
             Ok(())
         })
     }
 
     fn append_all(&self, records: Vec<Record>, may_be_old: bool) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
         Box::pin(async move {
-            self.run.appends.send_modify(|begun| *begun += 1);
+            self.volatile.appends.send_modify(|started| *started += 1);
             // The sender is this one's.
-            drop(self.run.held.subscribe().wait_for(|held| !held).await);
-            let refusal = self.run.refusal.lock().clone();
-            if let Some(refusal) = refusal {
-                return Err(refusal);
+            drop(self.volatile.held.subscribe().wait_for(|held| !held).await);
+            let error = self.volatile.append_error.lock().clone();
+            if let Some(error) = error {
+                return Err(error);
             }
-            self.change(|disk| records.into_iter().map(|record| disk.append(record, may_be_old)).collect()).await
+            self.with_disk(|disk| records.into_iter().map(|record| disk.append(record, may_be_old)).collect()).await
         })
     }
 
-    fn change<T: Send + 'static>(&self, change: impl FnOnce(&mut Disk) -> T) -> BoxFuture<'_, Result<T, Error>> {
-        let failure = self.run.failure.lock().clone();
+    fn with_disk<T: Send + 'static>(
+        &self,
+        change: impl FnOnce(&mut FakeJournalDisk) -> T,
+    ) -> BoxFuture<'_, Result<T, Error>> {
+        let failure = self.volatile.failure.lock().clone();
         Box::pin(ready(match failure {
             Some(failure) => Err(failure),
             None => Ok(change(&mut self.disk.lock())),
@@ -220,21 +226,22 @@ impl FakeRecords {
     }
 }
 
-impl Disk {
+impl FakeJournalDisk {
     fn raise_horizon(&mut self, group: Arc<str>, to: Version) {
         let horizon = self.horizons.entry(group).or_default();
         *horizon = to.max(*horizon);
     }
 
     fn append(&mut self, record: Record, may_be_old: bool) -> Appended {
-        let RecordId { place, version } = &record.id;
-        let mark = self.marks.get(place);
+        let RecordId { place: record_key, version } = &record.id;
+        let mark = self.marks.get(record_key);
         if mark.is_some_and(|mark| mark.version >= *version) {
             return Appended::Settled;
         }
-        let is_forgotten = mark.is_none() && self.horizons.get(&place.group).is_some_and(|horizon| version <= horizon);
+        let is_forgotten =
+            mark.is_none() && self.horizons.get(&record_key.group).is_some_and(|horizon| version <= horizon);
         if is_forgotten && !may_be_old && !self.records.contains_key(&record.id) {
-            self.letters.push((record, "it is older than the marks that are kept".into()));
+            self.dead_letters.push((record, "it is older than the marks that are kept".into()));
             return Appended::Buried;
         }
         self.records.insert(record.id.clone(), record);
@@ -242,19 +249,19 @@ impl Disk {
     }
 
     fn settle(&mut self, mark: Mark) -> Vec<Record> {
-        let Mark { place, version, .. } = &mark;
+        let Mark { place: record_key, version, .. } = &mark;
         let settled: Vec<RecordId> =
-            self.records.keys().filter(|id| id.place == *place && id.version <= *version).cloned().collect();
-        let is_newer = self.marks.get(place).is_none_or(|known| known.version < *version);
+            self.records.keys().filter(|id| id.place == *record_key && id.version <= *version).cloned().collect();
+        let is_newer = self.marks.get(record_key).is_none_or(|known| known.version < *version);
         if is_newer {
-            self.marks.insert(place.clone(), mark);
+            self.marks.insert(record_key.clone(), mark);
         }
         settled.iter().filter_map(|id| self.records.remove(id)).collect()
     }
 }
 
 impl Records for FakeRecords {
-    fn floor(&self) -> Reading {
+    fn floor(&self) -> HybridTime {
         let disk = self.disk.lock();
         let (records, marks) = (disk.records.keys().map(|id| id.version), disk.marks.values().map(|mark| mark.version));
         records.chain(marks).chain(disk.horizons.values().copied()).max().unwrap_or_default().reading()
@@ -265,7 +272,7 @@ impl Records for FakeRecords {
     }
 
     fn remember_members(&self, members: Vec<Arc<str>>) -> BoxFuture<'_, Result<(), Error>> {
-        self.change(|disk| disk.members = Some(members))
+        self.with_disk(|disk| disk.members = Some(members))
     }
 
     fn append(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
@@ -281,24 +288,24 @@ impl Records for FakeRecords {
     }
 
     fn raise_horizon(&self, group: Arc<str>, to: Version) -> BoxFuture<'_, Result<(), Error>> {
-        self.change(move |disk| disk.raise_horizon(group, to))
+        self.with_disk(move |disk| disk.raise_horizon(group, to))
     }
 
     fn settle(&self, marks: Vec<Mark>) -> BoxFuture<'_, Result<(), Error>> {
-        self.change(|disk| marks.into_iter().for_each(|mark| drop(disk.settle(mark))))
+        self.with_disk(|disk| marks.into_iter().for_each(|mark| drop(disk.settle(mark))))
     }
 
-    fn bury(&self, letters: Vec<(RecordId, Arc<str>)>) -> BoxFuture<'_, Result<(), Error>> {
-        self.change(|disk| {
-            for (RecordId { place, version }, reason) in letters {
-                let buried = disk.settle(Mark::new(place, version));
-                disk.letters.extend(buried.into_iter().map(|record| (record, reason.clone())));
+    fn bury(&self, dead_letters: Vec<(RecordId, Arc<str>)>) -> BoxFuture<'_, Result<(), Error>> {
+        self.with_disk(|disk| {
+            for (RecordId { place: record_key, version }, reason) in dead_letters {
+                let rejected = disk.settle(Mark::new(record_key, version));
+                disk.dead_letters.extend(rejected.into_iter().map(|record| (record, reason.clone())));
             }
         })
     }
 
     fn hold(&self, ids: Vec<RecordId>, holder: Holder) -> BoxFuture<'_, Result<(), Error>> {
-        self.change(|disk| {
+        self.with_disk(|disk| {
             for id in ids {
                 if let Some(record) = disk.records.get_mut(&id) {
                     record.holder = holder.clone();
@@ -308,8 +315,8 @@ impl Records for FakeRecords {
     }
 
     fn discard(&self, ids: Vec<RecordId>) -> BoxFuture<'_, Result<(), Error>> {
-        let held = self.run.next_discard.lock().take();
-        let discarded = self.change(|disk| disk.records.retain(|id, _| !ids.contains(id)));
+        let held = self.volatile.next_discard.lock().take();
+        let discarded = self.with_disk(|disk| disk.records.retain(|id, _| !ids.contains(id)));
         let Some(held) = held else { return discarded };
         Box::pin(async move {
             match held.await {
@@ -319,16 +326,16 @@ impl Records for FakeRecords {
         })
     }
 
-    fn newest_version(&self, place: &Place) -> Option<Version> {
-        self.disk.lock().records.keys().rfind(|id| id.place == *place).map(|id| id.version)
+    fn newest_version(&self, record_key: &RecordKey) -> Option<Version> {
+        self.disk.lock().records.keys().rfind(|id| id.place == *record_key).map(|id| id.version)
     }
 
     fn record(&self, id: RecordId) -> BoxFuture<'_, Result<Option<Record>, Error>> {
-        self.change(move |disk| disk.records.get(&id).cloned())
+        self.with_disk(move |disk| disk.records.get(&id).cloned())
     }
 
-    fn newest(&self, place: Place) -> BoxFuture<'_, Result<Option<Record>, Error>> {
-        self.change(|disk| disk.records.values().rfind(|record| record.id.place == place).cloned())
+    fn newest(&self, record_key: RecordKey) -> BoxFuture<'_, Result<Option<Record>, Error>> {
+        self.with_disk(|disk| disk.records.values().rfind(|record| record.id.place == record_key).cloned())
     }
 
     fn records(
@@ -338,12 +345,12 @@ impl Records for FakeRecords {
         after: Option<RecordId>,
         _: usize,
     ) -> BoxFuture<'_, Result<Vec<Record>, Error>> {
-        self.change(move |disk| {
-            let is_asked = |id: &RecordId| {
+        self.with_disk(move |disk| {
+            let is_match = |id: &RecordId| {
                 let is_after = after.as_ref().is_none_or(|after| id > after);
                 is_after && id.place.group == group && slots.contains(id.place.slot)
             };
-            disk.records.values().filter(|record| is_asked(&record.id)).take(PAGE_LEN).cloned().collect()
+            disk.records.values().filter(|record| is_match(&record.id)).take(PAGE_LEN).cloned().collect()
         })
     }
 
@@ -351,14 +358,14 @@ impl Records for FakeRecords {
         &self,
         group: Arc<str>,
         slots: Arc<SlotSet>,
-        after: Option<Place>,
+        after: Option<RecordKey>,
     ) -> BoxFuture<'_, Result<Vec<Mark>, Error>> {
-        self.change(move |disk| {
-            let is_asked = |place: &Place| {
-                let is_after = after.as_ref().is_none_or(|after| place > after);
-                is_after && place.group == group && slots.contains(place.slot)
+        self.with_disk(move |disk| {
+            let is_match = |record_key: &RecordKey| {
+                let is_after = after.as_ref().is_none_or(|after| record_key > after);
+                is_after && record_key.group == group && slots.contains(record_key.slot)
             };
-            disk.marks.values().filter(|mark| is_asked(&mark.place)).take(PAGE_LEN).cloned().collect()
+            disk.marks.values().filter(|mark| is_match(&mark.place)).take(PAGE_LEN).cloned().collect()
         })
     }
 
@@ -377,40 +384,41 @@ impl Records for FakeRecords {
                 stats.copies += 1;
             }
         }
-        stats.dead_letters = disk.letters.iter().filter(|(letter, _)| *letter.id.place.group == *group).count() as u64;
+        stats.dead_letters =
+            disk.dead_letters.iter().filter(|(letter, _)| *letter.id.place.group == *group).count() as u64;
         stats
     }
 
     fn failure(&self) -> Option<Error> {
-        self.run.failure.lock().clone()
+        self.volatile.failure.lock().clone()
     }
 
     fn open(&self, group: &Group, store: Arc<dyn Store>, _: Duration) {
-        self.run.groups.lock().insert(group.name().clone(), (group.clone(), store));
+        self.volatile.groups.lock().insert(group.name().clone(), (group.clone(), store));
     }
 
     fn take_up(&self, slots: Arc<SlotSet>) -> BoxFuture<'_, Result<(), Error>> {
-        self.take_up_where(move |place| slots.contains(place.slot))
+        self.queue_matching(move |record_key| slots.contains(record_key.slot))
     }
 
     fn take_up_in(&self, group: &Arc<str>, slots: Arc<SlotSet>) -> BoxFuture<'_, Result<(), Error>> {
         let group = group.clone();
-        self.take_up_where(move |place| place.group == group && slots.contains(place.slot))
+        self.queue_matching(move |record_key| record_key.group == group && slots.contains(record_key.slot))
     }
 
     fn recorded(&self, id: &RecordId) {
-        self.run.to_flush.lock().insert(id.place.clone());
+        self.volatile.to_flush.lock().insert(id.place.clone());
     }
 
     fn release(&self, slots: Arc<SlotSet>, _: Instant) -> BoxFuture<'_, ()> {
-        self.run.to_flush.lock().retain(|place| !slots.contains(place.slot));
+        self.volatile.to_flush.lock().retain(|record_key| !slots.contains(record_key.slot));
         Box::pin(ready(()))
     }
 
     fn drain(&self, _: Instant) -> BoxFuture<'_, usize> {
         Box::pin(async move {
             drop(self.flush().await);
-            self.run.to_flush.lock().len()
+            self.volatile.to_flush.lock().len()
         })
     }
 }

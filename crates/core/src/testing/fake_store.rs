@@ -11,13 +11,13 @@ use crate::{
 
 /// What the origin does with those who put a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StoreMood {
+pub enum PutFault {
     /// Refuses.
-    Refusing,
+    Reject,
     /// Makes the change, and breaks off before it says so.
-    BreakingOff,
+    Disconnect,
     /// Never answers, and changes nothing.
-    Hanging,
+    Hang,
     /// It takes nothing for now, and nothing changes.
     Full,
 }
@@ -37,69 +37,69 @@ pub enum StoreMood {
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct FakeStore(Arc<State>);
+pub struct FakeStore(Arc<FakeStoreState>);
 
-struct State {
+struct FakeStoreState {
     batch_len_max: usize,
     fences: bool,
     /// The last change of each key; nothing where it was a deletion.
-    held: Mutex<HashMap<Key, (Version, Option<Value>)>>,
-    moods: Mutex<HashMap<Key, StoreMood>>,
+    rows: Mutex<HashMap<Key, (Version, Option<Value>)>>,
+    faults: Mutex<HashMap<Key, PutFault>>,
     /// All changes that were made, in their order.
-    made: Mutex<Vec<(Key, Version)>>,
+    applied: Mutex<Vec<(Key, Version)>>,
 }
 
 impl FakeStore {
     /// An origin that takes batches of up to this many changes, in whatever order they come.
     #[must_use]
     pub fn new(batch_len_max: usize) -> Self {
-        Self::with(batch_len_max, false)
+        Self::build(batch_len_max, false)
     }
 
     /// The same, for one that takes nothing older than what it has.
     #[must_use]
     pub fn fencing(batch_len_max: usize) -> Self {
-        Self::with(batch_len_max, true)
+        Self::build(batch_len_max, true)
     }
 
-    fn with(batch_len_max: usize, fences: bool) -> Self {
-        let (held, moods, made) = Default::default();
-        Self(Arc::new(State { batch_len_max, fences, held, moods, made }))
+    fn build(batch_len_max: usize, fences: bool) -> Self {
+        let (rows, faults, applied) = Default::default();
+        Self(Arc::new(FakeStoreState { batch_len_max, fences, rows, faults, applied }))
     }
 
     /// Changes what becomes of those who put `key` from now on; `None`: what they ask for.
-    pub fn set_mood(&self, key: &Key, mood: Option<StoreMood>) {
-        let mut moods = self.0.moods.lock();
-        match mood {
-            Some(mood) => moods.insert(key.clone(), mood),
-            None => moods.remove(key),
+    pub fn set_fault(&self, key: &Key, fault: Option<PutFault>) {
+        let mut faults = self.0.faults.lock();
+        match fault {
+            Some(fault) => faults.insert(key.clone(), fault),
+            None => faults.remove(key),
         };
     }
 
     /// What it holds under `key`.
     #[must_use]
-    pub fn held(&self, key: &Key) -> Option<Value> {
-        self.0.held.lock().get(key).and_then(|(_, value)| value.clone())
+    pub fn value(&self, key: &Key) -> Option<Value> {
+        self.0.rows.lock().get(key).and_then(|(_, value)| value.clone())
     }
 
     /// The versions of the changes of `key` that were made, in the order in which they were.
     #[must_use]
-    pub fn made(&self, key: &Key) -> Vec<Version> {
-        self.0.made.lock().iter().filter(|(made, _)| made == key).map(|(_, version)| *version).collect()
+    pub fn applied_versions(&self, key: &Key) -> Vec<Version> {
+        self.0.applied.lock().iter().filter(|(applied, _)| applied == key).map(|(_, version)| *version).collect()
     }
 
-    fn make(&self, update: Update) -> Result<(), UpdateError> {
+    fn apply(&self, update: Update) -> Result<(), UpdateError> {
         let Update { key, change, version, .. } = update;
-        let mut held = self.0.held.lock();
-        if self.0.fences && held.get(&key).is_some_and(|(newest, _)| *newest > version) {
+        let mut rows = self.0.rows.lock();
+        if self.0.fences && rows.get(&key).is_some_and(|(newest, _)| *newest > version) {
             return Err(UpdateError::Conflict);
         }
         let value = match change {
             Change::Put(value) => Some(value),
             Change::Delete => None,
         };
-        self.0.made.lock().push((key.clone(), version));
-        held.insert(key, (version, value));
+        self.0.applied.lock().push((key.clone(), version));
+        rows.insert(key, (version, value));
         Ok(())
     }
 }
@@ -107,7 +107,7 @@ impl FakeStore {
 impl Loader for FakeStore {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
-            let Some(value) = self.held(&request.key) else { return Ok(Loaded::nothing()) };
+            let Some(value) = self.value(&request.key) else { return Ok(Loaded::nothing()) };
             if value.len() > request.value_len_max {
                 return Err(Error::new(ErrorKind::TooLarge, "the value is over the limit").into());
             }
@@ -119,16 +119,16 @@ impl Loader for FakeStore {
 impl Store for FakeStore {
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
         Box::pin(async move {
-            let mood = self.0.moods.lock().get(&update.key).copied();
-            match mood.filter(|_| matches!(update.change, Change::Put(_))) {
-                None => self.make(update),
-                Some(StoreMood::Refusing) => Err(UpdateError::refused("the origin is in a bad mood")),
-                Some(StoreMood::BreakingOff) => {
-                    self.make(update)?;
+            let fault = self.0.faults.lock().get(&update.key).copied();
+            match fault.filter(|_| matches!(update.change, Change::Put(_))) {
+                None => self.apply(update),
+                Some(PutFault::Reject) => Err(UpdateError::refused("the origin is in a bad mood")),
+                Some(PutFault::Disconnect) => {
+                    self.apply(update)?;
                     Err(UpdateError::unknown("the origin broke off its answer"))
                 }
-                Some(StoreMood::Hanging) => pending().await,
-                Some(StoreMood::Full) => Err(UpdateError::unreached("the origin is full")),
+                Some(PutFault::Hang) => pending().await,
+                Some(PutFault::Full) => Err(UpdateError::unreached("the origin is full")),
             }
         })
     }
@@ -149,9 +149,9 @@ impl Store for FakeStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{store_contract, testing::store::Arrange};
+    use crate::{store_contract, testing::store::StoreFixture};
 
-    impl Arrange for FakeStore {
+    impl StoreFixture for FakeStore {
         fn store(&self) -> &dyn Store {
             self
         }
@@ -160,28 +160,28 @@ mod tests {
             self
         }
 
-        fn refuse(&self, key: &Key) -> bool {
-            self.set_mood(key, Some(StoreMood::Refusing));
+        fn reject(&self, key: &Key) -> bool {
+            self.set_fault(key, Some(PutFault::Reject));
             true
         }
 
-        fn keep_out(&self, key: &Key) -> bool {
-            self.set_mood(key, Some(StoreMood::Full));
+        fn fail_temporarily(&self, key: &Key) -> bool {
+            self.set_fault(key, Some(PutFault::Full));
             true
         }
 
-        fn break_off(&self, key: &Key) -> bool {
-            self.set_mood(key, Some(StoreMood::BreakingOff));
+        fn disconnect_on_put(&self, key: &Key) -> bool {
+            self.set_fault(key, Some(PutFault::Disconnect));
             true
         }
 
         fn hang(&self, key: &Key) -> bool {
-            self.set_mood(key, Some(StoreMood::Hanging));
+            self.set_fault(key, Some(PutFault::Hang));
             true
         }
     }
 
     store_contract!(contract, FakeStore::new(1));
     store_contract!(contract_with_batches, FakeStore::new(100));
-    store_contract!(contract_where_it_fences, FakeStore::fencing(7));
+    store_contract!(contract_with_fencing, FakeStore::fencing(7));
 }

@@ -1,7 +1,7 @@
 //! What every [`Loader`] of an origin must do, as one suite.
 //!
 //! [`loader_contract!`](crate::loader_contract) turns each behaviour below into a test of its own. The suite knows an
-//! origin only through its [`Arrange`], and asks nothing that only some origins can do: those behaviours are tested
+//! origin only through its [`LoaderFixture`], and asks nothing that only some origins can do: those behaviours are tested
 //! beside the origin.
 
 use std::{pin::pin, time::Duration};
@@ -15,19 +15,19 @@ use crate::{Error, Found, KEY_LEN_MAX, Key, LoadError, LoadRequest, Loaded, Load
 pub const VALUE_LEN_MAX: usize = 256 * 1024;
 
 /// How long a load may take that should be answered; long, because a busy machine must not fail a test.
-pub(super) const ANSWER_TIME: Duration = Duration::from_secs(30);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// After how long a load of a key that hangs is given up, as a flight does at its deadline.
-pub(super) const SLOW_TIME: Duration = Duration::from_millis(50);
+pub(super) const CANCEL_AFTER: Duration = Duration::from_millis(50);
 
 /// Hanging loads that run beside one that is answered; fewer than any origin's threads or connections.
-pub(super) const HANGING_LEN: usize = 4;
+pub(super) const HANGING_COUNT: usize = 4;
 
 /// Hanging loads that are given up one after another's start; more than any origin's threads or connections.
-pub(super) const ABANDONED_LEN: usize = 100;
+pub(super) const CANCELLED_COUNT: usize = 100;
 
 /// How the suite arranges what an origin holds, from outside of its [`Loader`].
-pub trait Arrange {
+pub trait LoaderFixture {
     /// The loader under test.
     fn loader(&self) -> &dyn Loader;
 
@@ -46,7 +46,7 @@ pub const SECRET: &str = "hunter2";
 
 /// Keys that something on their way may take apart, change or take for each other.
 #[must_use]
-pub fn odd_keys() -> Vec<Key> {
+pub fn edge_case_keys() -> Vec<Key> {
     const TEXTS: &[&str] = &[
         " ",
         "+",
@@ -158,17 +158,17 @@ pub fn request(key: &Key) -> LoadRequest {
         key: key.clone(),
         previous: None,
         value_len_max: VALUE_LEN_MAX,
-        deadline: Instant::now() + ANSWER_TIME,
+        deadline: Instant::now() + RESPONSE_TIMEOUT,
     }
 }
 
-async fn load(origin: &impl Arrange, request: LoadRequest) -> Result<Loaded, LoadError> {
+async fn load(origin: &impl LoaderFixture, request: LoadRequest) -> Result<Loaded, LoadError> {
     let deadline = request.deadline;
     timeout_at(deadline, origin.loader().load(request)).await.expect("the load was not answered")
 }
 
 /// Loads `key` and expects no failure.
-async fn found(origin: &impl Arrange, key: &Key) -> Found {
+async fn must_load(origin: &impl LoaderFixture, key: &Key) -> Found {
     load(origin, request(key)).await.unwrap_or_else(|error| panic!("{key:?}: {error}")).found
 }
 
@@ -184,42 +184,42 @@ fn is_too_large(error: &LoadError) -> bool {
 }
 
 /// A key that the origin doesn't hold is an answer and no failure.
-pub async fn a_missing_key_is_nothing(origin: &impl Arrange) {
-    assert_eq!(found(origin, &key("missing")).await, Found::Nothing);
+pub async fn missing_key_is_not_found(origin: &impl LoaderFixture) {
+    assert_eq!(must_load(origin, &key("missing")).await, Found::Nothing);
 }
 
 /// Values of all sizes come back byte for byte, the empty one too.
-pub async fn a_value_comes_back_as_it_is(origin: &impl Arrange) {
+pub async fn values_are_loaded_unchanged(origin: &impl LoaderFixture) {
     for len in [0, 1, 255, 4096, 70_000, VALUE_LEN_MAX] {
         let value: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
         let key = key(format!("value-{len}"));
         assert!(origin.put(&key, &value));
-        assert_eq!(bytes(&found(origin, &key).await), Some(&value[..]), "{len} bytes");
+        assert_eq!(bytes(&must_load(origin, &key).await), Some(&value[..]), "{len} bytes");
     }
 }
 
 /// A value that shared its buffer with others would keep all of it in memory for as long as it is cached.
-pub async fn a_value_keeps_no_memory_but_its_own(origin: &impl Arrange) {
+pub async fn value_owns_an_exactly_sized_buffer(origin: &impl LoaderFixture) {
     for len in [10, 1_000, 100_000] {
         let key = key(format!("own-{len}"));
         assert!(origin.put(&key, &vec![b'o'; len]));
-        let Found::Value(value) = found(origin, &key).await else { panic!("{len} bytes are there") };
+        let Found::Value(value) = must_load(origin, &key).await else { panic!("{len} bytes are there") };
         let buffer = value.into_bytes().try_into_mut().expect("the value shares its buffer");
         assert_eq!(buffer.capacity(), len);
     }
 }
 
 /// What the origin holds now counts, not what it held before.
-pub async fn a_changed_value_is_seen(origin: &impl Arrange) {
+pub async fn a_changed_value_is_seen(origin: &impl LoaderFixture) {
     let key = key("changed");
     for value in ["first", "second", "third"] {
         assert!(origin.put(&key, value.as_bytes()));
-        assert_eq!(bytes(&found(origin, &key).await), Some(value.as_bytes()));
+        assert_eq!(bytes(&must_load(origin, &key).await), Some(value.as_bytes()));
     }
 }
 
 /// One byte over the limit is too large, and harms no later load.
-pub async fn a_value_over_the_limit_is_too_large(origin: &impl Arrange) {
+pub async fn a_value_over_the_limit_is_too_large(origin: &impl LoaderFixture) {
     let (huge, small) = (key("huge"), key("small"));
     for len in [VALUE_LEN_MAX + 1, VALUE_LEN_MAX * 20] {
         assert!(origin.put(&huge, &vec![b'h'; len]));
@@ -227,23 +227,23 @@ pub async fn a_value_over_the_limit_is_too_large(origin: &impl Arrange) {
         assert!(is_too_large(&error), "{len} bytes: {error}");
     }
     assert!(origin.put(&small, b"small"));
-    assert_eq!(bytes(&found(origin, &small).await), Some(&b"small"[..]));
+    assert_eq!(bytes(&must_load(origin, &small).await), Some(&b"small"[..]));
 }
 
 /// Whatever its bytes, a key finds what is held under it, and never what is held under another. One that the origin
 /// can't hold is nothing.
-pub async fn each_odd_key_is_a_key_of_its_own(origin: &impl Arrange) {
-    let keys = odd_keys();
-    let held: Vec<bool> = keys.iter().map(|key| origin.put(key, key.as_bytes())).collect();
-    assert!(held.contains(&true));
-    for (key, held) in keys.iter().zip(held) {
-        let found = found(origin, key).await;
-        assert_eq!(bytes(&found), held.then_some(key.as_bytes()), "{}", key.as_bytes().escape_ascii());
+pub async fn edge_case_keys_stay_distinct(origin: &impl LoaderFixture) {
+    let keys = edge_case_keys();
+    let stored: Vec<bool> = keys.iter().map(|key| origin.put(key, key.as_bytes())).collect();
+    assert!(stored.contains(&true));
+    for (key, stored) in keys.iter().zip(stored) {
+        let found = must_load(origin, key).await;
+        assert_eq!(bytes(&found), stored.then_some(key.as_bytes()), "{}", key.as_bytes().escape_ascii());
     }
 }
 
 /// A failure is told without the origin's own words, and harms no other key.
-pub async fn a_failure_is_told_without_secrets(origin: &impl Arrange) {
+pub async fn errors_do_not_leak_origin_secrets(origin: &impl LoaderFixture) {
     let (failing, working) = (key("failing"), key("working"));
     if !origin.fail(&failing) {
         return;
@@ -253,64 +253,65 @@ pub async fn a_failure_is_told_without_secrets(origin: &impl Arrange) {
         let error = load(origin, request(&failing)).await.expect_err("it fails");
         assert!(!is_too_large(&error), "{error}");
         assert!(!error.to_string().contains(SECRET), "{error}");
-        assert_eq!(bytes(&found(origin, &working).await), Some(&b"works"[..]));
+        assert_eq!(bytes(&must_load(origin, &working).await), Some(&b"works"[..]));
     }
 }
 
 /// A key that hangs keeps no other key waiting.
-pub async fn a_hanging_key_keeps_no_other_waiting(origin: &impl Arrange) {
+pub async fn hanging_load_does_not_block_other_keys(origin: &impl LoaderFixture) {
     let (hanging, working) = (key("hanging"), key("working"));
     if !origin.hang(&hanging) {
         return;
     }
     assert!(origin.put(&working, b"works"));
-    let mut loads: FuturesUnordered<_> = (0..HANGING_LEN).map(|_| origin.loader().load(request(&hanging))).collect();
-    let mut answered = pin!(found(origin, &working));
-    let answer = tokio::select! {
+    let mut loads: FuturesUnordered<_> = (0..HANGING_COUNT).map(|_| origin.loader().load(request(&hanging))).collect();
+    let mut normal_load = pin!(must_load(origin, &working));
+    let result = tokio::select! {
         early = loads.next() => panic!("a hanging key was answered: {early:?}"),
-        answer = &mut answered => answer,
+        result = &mut normal_load => result,
     };
-    assert_eq!(bytes(&answer), Some(&b"works"[..]));
+    assert_eq!(bytes(&result), Some(&b"works"[..]));
 }
 
 /// A load that is given up holds no thread and no connection: however many were, the next one is answered.
-pub async fn a_load_that_is_given_up_holds_nothing(origin: &impl Arrange) {
+pub async fn cancelled_loads_release_their_resources(origin: &impl LoaderFixture) {
     let (hanging, working) = (key("hanging"), key("working"));
     if !origin.hang(&hanging) {
         return;
     }
     assert!(origin.put(&working, b"works"));
-    let deadline = Instant::now() + SLOW_TIME;
-    let given_up = join_all((0..ABANDONED_LEN).map(|_| timeout_at(deadline, origin.loader().load(request(&hanging)))));
-    assert!(given_up.await.iter().all(Result::is_err), "a hanging key was answered");
-    assert_eq!(bytes(&found(origin, &working).await), Some(&b"works"[..]));
+    let deadline = Instant::now() + CANCEL_AFTER;
+    let cancelled =
+        join_all((0..CANCELLED_COUNT).map(|_| timeout_at(deadline, origin.loader().load(request(&hanging)))));
+    assert!(cancelled.await.iter().all(Result::is_err), "a hanging key was answered");
+    assert_eq!(bytes(&must_load(origin, &working).await), Some(&b"works"[..]));
 }
 
 /// A load that knows what an earlier one brought may hear that nothing changed, but only if nothing did.
-pub async fn what_an_earlier_load_brought_counts_only_while_it_holds(origin: &impl Arrange) {
+pub async fn revalidation_detects_changed_values(origin: &impl LoaderFixture) {
     let key = key("revalidated");
-    let again = async |previous: &Value| {
+    let revalidate = async |previous: &Value| {
         let request = LoadRequest { previous: Some(previous.clone()), ..request(&key) };
         load(origin, request).await.expect("it is there").found
     };
     assert!(origin.put(&key, b"first"));
-    let Found::Value(first) = found(origin, &key).await else { panic!("it is there") };
+    let Found::Value(first) = must_load(origin, &key).await else { panic!("it is there") };
 
-    match again(&first).await {
+    match revalidate(&first).await {
         Found::Unchanged => assert!(first.validator().is_some(), "nothing to tell it by"),
         found => assert_eq!(bytes(&found), Some(&b"first"[..])),
     }
     let foreign = Value::from("first").with_validator("\r\nnot \u{1f4a1} from here");
-    assert_eq!(bytes(&again(&foreign).await), Some(&b"first"[..]));
+    assert_eq!(bytes(&revalidate(&foreign).await), Some(&b"first"[..]));
     assert!(origin.put(&key, b"other"));
-    assert_eq!(bytes(&again(&first).await), Some(&b"other"[..]));
+    assert_eq!(bytes(&revalidate(&first).await), Some(&b"other"[..]));
 }
 
 /// A batch answers each key as a load of its own would, in its place.
-pub async fn a_batch_answers_each_key_in_its_place(origin: &impl Arrange) {
+pub async fn batch_matches_individual_loads(origin: &impl LoaderFixture) {
     let huge = key("huge");
     assert!(origin.put(&huge, &vec![b'h'; VALUE_LEN_MAX + 1]));
-    let mut keys = odd_keys();
+    let mut keys = edge_case_keys();
     for key in &keys {
         origin.put(key, key.as_bytes());
     }
@@ -319,20 +320,20 @@ pub async fn a_batch_answers_each_key_in_its_place(origin: &impl Arrange) {
     let batch_len = origin.loader().batch_len_max().min(keys.len());
     for keys in keys.chunks(batch_len).filter(|keys| keys.len() > 1) {
         let batch = origin.loader().load_many(keys.iter().map(request).collect());
-        let answers = batch.await.unwrap_or_else(|error| panic!("the batch failed: {error}"));
-        assert_eq!(answers.len(), keys.len());
-        for (key, answer) in keys.iter().zip(answers) {
-            match (answer, load(origin, request(key)).await) {
-                (Ok(answer), Ok(alone)) => assert_eq!(answer, alone, "{}", key.as_bytes().escape_ascii()),
-                (Err(error), Err(alone)) => assert_eq!(is_too_large(&error), is_too_large(&alone), "{key:?}"),
-                (answer, alone) => panic!("{key:?} is {answer:?} in a batch and {alone:?} alone"),
+        let results = batch.await.unwrap_or_else(|error| panic!("the batch failed: {error}"));
+        assert_eq!(results.len(), keys.len());
+        for (key, result) in keys.iter().zip(results) {
+            match (result, load(origin, request(key)).await) {
+                (Ok(result), Ok(single)) => assert_eq!(result, single, "{}", key.as_bytes().escape_ascii()),
+                (Err(error), Err(single)) => assert_eq!(is_too_large(&error), is_too_large(&single), "{key:?}"),
+                (result, single) => panic!("{key:?} is {result:?} in a batch and {single:?} alone"),
             }
         }
     }
 }
 
 /// Makes a module of tests, one for each behaviour of [`testing::loader`](crate::testing::loader); `$arrange` makes the
-/// [`Arrange`](crate::testing::loader::Arrange) of one test. It needs `tokio` with `macros` and `rt`.
+/// [`LoaderFixture`](crate::testing::loader::LoaderFixture) of one test. It needs `tokio` with `macros` and `rt`.
 ///
 /// With `needs $program` before the rest, only where [`needs`](crate::testing::needs::needs) says that the program is there.
 #[macro_export]
@@ -346,17 +347,17 @@ macro_rules! loader_contract {
     (@behaviours $name:ident, $arrange:expr, $is_there:expr) => {
         $crate::loader_contract!(
             @tests $name, $arrange, $is_there,
-            a_missing_key_is_nothing
-            a_value_comes_back_as_it_is
-            a_value_keeps_no_memory_but_its_own
+            missing_key_is_not_found
+            values_are_loaded_unchanged
+            value_owns_an_exactly_sized_buffer
             a_changed_value_is_seen
             a_value_over_the_limit_is_too_large
-            each_odd_key_is_a_key_of_its_own
-            a_failure_is_told_without_secrets
-            a_hanging_key_keeps_no_other_waiting
-            a_load_that_is_given_up_holds_nothing
-            what_an_earlier_load_brought_counts_only_while_it_holds
-            a_batch_answers_each_key_in_its_place
+            edge_case_keys_stay_distinct
+            errors_do_not_leak_origin_secrets
+            hanging_load_does_not_block_other_keys
+            cancelled_loads_release_their_resources
+            revalidation_detects_changed_values
+            batch_matches_individual_loads
         );
     };
     (@tests $name:ident, $arrange:expr, $is_there:expr, $($behaviour:ident)*) => {

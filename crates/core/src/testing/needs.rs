@@ -19,7 +19,7 @@ pub const WITHOUT: &str = "LARDER_WITHOUT";
 #[must_use]
 #[expect(clippy::print_stdout, reason = "who reads a test's output should see that it was left out")]
 pub fn needs(program: &str) -> bool {
-    let run = wanted(
+    let run = should_run(
         program,
         std::env::var(WITHOUT).unwrap_or_default().as_str(),
         std::env::var("CI").is_ok_and(|value| value == "true"),
@@ -30,7 +30,7 @@ pub fn needs(program: &str) -> bool {
     run
 }
 
-fn wanted(program: &str, without: &str, ci: bool) -> bool {
+fn should_run(program: &str, without: &str, ci: bool) -> bool {
     ci || !without.split(',').any(|name| name.trim() == program)
 }
 
@@ -40,14 +40,14 @@ mod tests {
 
     #[test]
     fn a_test_runs_unless_its_program_is_named_as_missing() {
-        assert!(wanted("go", "", false));
-        assert!(wanted("go", "etcd,consul", false));
-        assert!(!wanted("go", "etcd, go", false));
-        assert!(wanted("go", "gopher", false));
+        assert!(should_run("go", "", false));
+        assert!(should_run("go", "etcd,consul", false));
+        assert!(!should_run("go", "etcd, go", false));
+        assert!(should_run("go", "gopher", false));
     }
 
     #[test]
-    fn under_ci_nothing_is_left_out() {
-        assert!(wanted("go", "go", true));
+    fn no_test_is_skipped_in_ci() {
+        assert!(should_run("go", "go", true));
     }
 }

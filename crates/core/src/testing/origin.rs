@@ -10,10 +10,10 @@ use crate::{Found, Key, LoadError, LoadRequest, Loaded, Loader, Value};
 
 /// What the origin does with a load.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum Mood {
+pub enum FakeOriginMode {
     /// Answers: `"{key}={n}"` for the n-th state of the key, nothing for keys that begin with `missing`.
     #[default]
-    Well,
+    Healthy,
     /// Answers with a validator, and that nothing changed where it is told of it.
     Validating,
     /// Has no keys any more.
@@ -26,18 +26,18 @@ pub enum Mood {
 
 /// An origin in memory. Clones are the same origin.
 #[derive(Clone)]
-pub struct FakeOrigin(Arc<State>);
+pub struct FakeOrigin(Arc<FakeOriginState>);
 
-struct State {
-    mood: Mutex<Mood>,
+struct FakeOriginState {
+    mode: Mutex<FakeOriginMode>,
     batch_len_max: usize,
     /// Loads of each key, begun.
-    begun: Mutex<HashMap<Vec<u8>, usize>>,
+    load_counts: Mutex<HashMap<Vec<u8>, usize>>,
     /// How often each key was changed.
-    changed: Mutex<HashMap<Vec<u8>, usize>>,
+    change_counts: Mutex<HashMap<Vec<u8>, usize>>,
     requests: watch::Sender<usize>,
-    under_way: Mutex<HashMap<Vec<u8>, usize>>,
-    under_way_max: Mutex<usize>,
+    in_flight: Mutex<HashMap<Vec<u8>, usize>>,
+    in_flight_max: Mutex<usize>,
     /// Closed gates let a load through for each permit; open ones let all through.
     gate: Semaphore,
     gated: Mutex<bool>,
@@ -47,27 +47,27 @@ impl FakeOrigin {
     /// An origin that takes batches of up to this many keys.
     #[must_use]
     pub fn new(batch_len_max: usize) -> Self {
-        Self(Arc::new(State {
-            mood: Mutex::default(),
+        Self(Arc::new(FakeOriginState {
+            mode: Mutex::default(),
             batch_len_max,
-            begun: Mutex::default(),
-            changed: Mutex::default(),
+            load_counts: Mutex::default(),
+            change_counts: Mutex::default(),
             requests: watch::Sender::new(0),
-            under_way: Mutex::default(),
-            under_way_max: Mutex::default(),
+            in_flight: Mutex::default(),
+            in_flight_max: Mutex::default(),
             gate: Semaphore::new(0),
             gated: Mutex::default(),
         }))
     }
 
     /// Changes what loads do from now on.
-    pub fn set_mood(&self, mood: Mood) {
-        *self.0.mood.lock() = mood;
+    pub fn set_mode(&self, mode: FakeOriginMode) {
+        *self.0.mode.lock() = mode;
     }
 
     /// Changes a key's value.
     pub fn change(&self, key: &str) {
-        *self.0.changed.lock().entry(key.into()).or_default() += 1;
+        *self.0.change_counts.lock().entry(key.into()).or_default() += 1;
     }
 
     /// Loads that begin from now on read their value and then wait.
@@ -87,7 +87,7 @@ impl FakeOrigin {
     }
 
     /// Waits until so many requests were made of it.
-    pub async fn requested(&self, count: usize) {
+    pub async fn wait_for_requests(&self, count: usize) {
         let mut requests = self.0.requests.subscribe();
         // The sender lives as long as this origin does.
         let _seen = requests.wait_for(|requests| *requests >= count).await;
@@ -96,31 +96,31 @@ impl FakeOrigin {
     /// How many loads of `key` have begun.
     #[must_use]
     pub fn loads(&self, key: &str) -> usize {
-        self.0.begun.lock().get(key.as_bytes()).copied().unwrap_or_default()
+        self.0.load_counts.lock().get(key.as_bytes()).copied().unwrap_or_default()
     }
 
     /// The most loads of one key that were under way at the same time.
     #[must_use]
-    pub fn under_way_max(&self) -> usize {
-        *self.0.under_way_max.lock()
+    pub fn in_flight_max(&self) -> usize {
+        *self.0.in_flight_max.lock()
     }
 
-    fn begin(&self, key: &Key) -> UnderWay {
-        let State { begun, under_way, under_way_max, .. } = &*self.0;
-        *begun.lock().entry(key.as_bytes().to_vec()).or_default() += 1;
-        let mut under_way = under_way.lock();
-        let count = under_way.entry(key.as_bytes().to_vec()).or_default();
+    fn begin(&self, key: &Key) -> FakeLoadGuard {
+        let FakeOriginState { load_counts, in_flight, in_flight_max, .. } = &*self.0;
+        *load_counts.lock().entry(key.as_bytes().to_vec()).or_default() += 1;
+        let mut in_flight = in_flight.lock();
+        let count = in_flight.entry(key.as_bytes().to_vec()).or_default();
         *count += 1;
-        let mut most = under_way_max.lock();
-        *most = (*most).max(*count);
-        UnderWay { origin: self.clone(), key: key.clone() }
+        let mut peak = in_flight_max.lock();
+        *peak = (*peak).max(*count);
+        FakeLoadGuard { origin: self.clone(), key: key.clone() }
     }
 
     fn find(&self, key: &Key) -> Loaded {
         if key.as_bytes().starts_with(b"missing") {
             return Loaded::nothing();
         }
-        let state = self.0.changed.lock().get(key.as_bytes()).copied().unwrap_or_default();
+        let state = self.0.change_counts.lock().get(key.as_bytes()).copied().unwrap_or_default();
         let mut value = key.as_bytes().to_vec();
         value.extend_from_slice(format!("={state}").as_bytes());
         Loaded { found: Found::Value(Value::new(value)), ttl: None }
@@ -140,20 +140,20 @@ impl FakeOrigin {
         loaded
     }
 
-    async fn answer(&self, keys: Vec<Key>) -> Result<Vec<Loaded>, LoadError> {
-        let _under_way: Vec<UnderWay> = keys.iter().map(|key| self.begin(key)).collect();
+    async fn handle_request(&self, keys: Vec<Key>) -> Result<Vec<Loaded>, LoadError> {
+        let _in_flight: Vec<FakeLoadGuard> = keys.iter().map(|key| self.begin(key)).collect();
         let found = keys.iter().map(|key| self.find(key)).collect();
         let gated = *self.0.gated.lock();
         self.0.requests.send_modify(|requests| *requests += 1);
         if gated {
             self.0.gate.acquire().await?.forget();
         }
-        let mood = *self.0.mood.lock();
-        match mood {
-            Mood::Well | Mood::Validating => Ok(found),
-            Mood::Empty => Ok(keys.iter().map(|_| Loaded::nothing()).collect()),
-            Mood::Failing => Err("the origin is in a bad mood".into()),
-            Mood::Panicking => panic!("the origin panics, as it was told to"),
+        let mode = *self.0.mode.lock();
+        match mode {
+            FakeOriginMode::Healthy | FakeOriginMode::Validating => Ok(found),
+            FakeOriginMode::Empty => Ok(keys.iter().map(|_| Loaded::nothing()).collect()),
+            FakeOriginMode::Failing => Err("the origin is in a bad mood".into()),
+            FakeOriginMode::Panicking => panic!("the origin panics, as it was told to"),
         }
     }
 }
@@ -162,11 +162,11 @@ impl Loader for FakeOrigin {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
             let validated = self.validate(&request.key, request.previous.as_ref());
-            let mut answers = self.answer(vec![request.key]).await?;
-            if *self.0.mood.lock() == Mood::Validating {
+            let mut results = self.handle_request(vec![request.key]).await?;
+            if *self.0.mode.lock() == FakeOriginMode::Validating {
                 return Ok(validated);
             }
-            answers.pop().ok_or_else(|| "one key, one answer".into())
+            results.pop().ok_or_else(|| "one key, one answer".into())
         })
     }
 
@@ -180,20 +180,20 @@ impl Loader for FakeOrigin {
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
         Box::pin(async move {
             let keys = requests.into_iter().map(|request| request.key).collect();
-            Ok(self.answer(keys).await?.into_iter().map(Ok).collect())
+            Ok(self.handle_request(keys).await?.into_iter().map(Ok).collect())
         })
     }
 }
 
 /// A load that is under way.
-struct UnderWay {
+struct FakeLoadGuard {
     origin: FakeOrigin,
     key: Key,
 }
 
-impl Drop for UnderWay {
+impl Drop for FakeLoadGuard {
     fn drop(&mut self) {
-        if let Some(count) = self.origin.0.under_way.lock().get_mut(self.key.as_bytes()) {
+        if let Some(count) = self.origin.0.in_flight.lock().get_mut(self.key.as_bytes()) {
             *count -= 1;
         }
     }

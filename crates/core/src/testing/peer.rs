@@ -1,6 +1,6 @@
 //! What every transport between nodes must do: one suite that [`Transport`]s pass, the fake one too.
 //!
-//! A transport's tests implement [`Bench`] and name it to [`peer_transport_contract!`](crate::peer_transport_contract).
+//! A transport's tests implement [`TransportFixture`] and name it to [`peer_transport_contract!`](crate::peer_transport_contract).
 
 use std::{
     sync::{
@@ -21,19 +21,20 @@ use tokio::{
 use crate::{
     Error, ErrorKind, KEY_LEN_MAX, Key, Member, PeerClient, PeerService, Transport, Value, Version,
     peer::{
-        AskedAs, Condition, Leave, PeerAnswer, PeerError, PeerGet, PeerMeta, PeerQuestion, PeerWrite, WriteOp, waiting,
+        Condition, PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole, SendDecision,
+        WriteOp, oneshot_requester,
     },
 };
 
 /// How long a test waits for what ought to happen at once.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// A deadline that is meant to pass.
-pub(super) const BRIEF: Duration = Duration::from_millis(100);
+pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest value in the suite, in bytes: more than a socket's buffers hold.
 const VALUE_LEN_MAX: usize = 1 << 20;
 
 /// What the suite needs to try a transport.
-pub trait Bench: Sync {
+pub trait TransportFixture: Sync {
     /// A node that it started.
     type Node: RunningNode;
 
@@ -50,33 +51,33 @@ pub trait RunningNode: Send + Sync {
     fn address(&self) -> String;
 
     /// Breaks all its connections. It still accepts new ones.
-    fn cut(&self) -> impl Future<Output = ()> + Send;
+    fn break_connections(&self) -> impl Future<Output = ()> + Send;
 
     /// Breaks all its connections and accepts no more.
     fn stop(self) -> impl Future<Output = ()> + Send;
 }
 
-/// Makes a test of each behaviour, for the [`Bench`] that the expression makes.
+/// Makes a test of each behaviour, for the [`TransportFixture`] that the expression makes.
 #[macro_export]
 macro_rules! peer_transport_contract {
     ($bench:expr) => {
         $crate::peer_transport_contract! { $bench;
-            any_key_arrives_as_it_is
-            what_is_known_of_a_value_comes_along
-            not_found_is_an_answer
+            keys_arrive_unchanged
+            value_metadata_is_preserved
+            not_found_is_not_an_error
             an_error_keeps_its_kind_and_message
             a_value_over_the_limit_is_refused
-            the_part_and_the_deadline_arrive
-            leaving_is_said_once_and_before_the_question_arrives
-            a_node_that_never_answers_costs_the_deadline
-            a_node_that_is_gone_was_sent_nothing
-            a_break_during_a_get_is_not_an_answer
-            a_connection_that_broke_unused_is_replaced
-            no_answer_goes_to_another_question
-            a_caller_that_gives_up_harms_nobody
-            a_write_arrives_as_it_is
-            a_write_that_fails_keeps_its_kind
-            a_write_is_never_done_twice
+            role_and_deadline_are_preserved
+            send_is_reported_once_before_the_request_arrives
+            requests_to_an_unresponsive_node_time_out
+            requests_to_a_stopped_node_fail_as_not_sent
+            interrupted_get_is_retried_or_fails_as_unreachable
+            broken_idle_connection_is_replaced
+            responses_are_matched_to_their_requests
+            cancelled_request_does_not_affect_others
+            writes_arrive_unchanged
+            write_errors_are_preserved
+            writes_are_delivered_at_most_once
         }
     };
     ($bench:expr; $($behaviour:ident)*) => {$(
@@ -90,7 +91,7 @@ macro_rules! peer_transport_contract {
 /// A deadline that no test reaches.
 #[must_use]
 pub fn deadline() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TEST_TIMEOUT
 }
 
 /// A question for a key of group `g`, to its owner.
@@ -98,24 +99,24 @@ pub fn deadline() -> Instant {
 /// # Panics
 ///
 /// If `key` can't be one.
-pub fn question(key: impl Into<Bytes>) -> PeerGet {
+pub fn get_request(key: impl Into<Bytes>) -> PeerGet {
     let key = Key::new(key).expect("1 to 1024 bytes");
-    PeerGet { group: "g".into(), key, asked_as: AskedAs::Owner, value_len_max: VALUE_LEN_MAX, deadline: deadline() }
+    PeerGet { group: "g".into(), key, role: ReceiverRole::Owner, value_len_max: VALUE_LEN_MAX, deadline: deadline() }
 }
 
-/// Asks for a key; `leaves` is told when the question is about to leave, and what its deadline is.
-pub fn get_leaving<L>(
+/// Asks for a key; `on_send` is told when the question is about to leave, and what its deadline is.
+pub fn get_with_send_hook<L>(
     link: &Arc<dyn PeerClient>,
-    question: PeerGet,
-    mut leaves: L,
-) -> impl Future<Output = Result<PeerAnswer, PeerError>> + use<L>
+    request: PeerGet,
+    mut on_send: L,
+) -> impl Future<Output = Result<PeerResponse, PeerError>> + use<L>
 where
-    L: FnMut(Instant) -> Leave + Send + 'static,
+    L: FnMut(Instant) -> SendDecision + Send + 'static,
 {
-    let deadline = question.deadline;
-    let (asker, answer) = waiting(question, move || leaves(deadline));
-    link.clone().ask(Box::new(asker));
-    answer
+    let deadline = request.deadline;
+    let (requester, response) = oneshot_requester(request, move || on_send(deadline));
+    link.clone().send_get(Box::new(requester));
+    response
 }
 
 /// A write to a key of group `g`.
@@ -129,16 +130,16 @@ pub fn write(key: &'static str, op: WriteOp) -> PeerWrite {
 }
 
 /// An answer of which nothing is known.
-pub fn found(value: impl Into<Value>) -> PeerAnswer {
-    PeerAnswer::Found { value: Some(value.into()), meta: None, lease: None }
+pub fn found(value: impl Into<Value>) -> PeerResponse {
+    PeerResponse::Found { value: Some(value.into()), meta: None, lease: None }
 }
 
 /// A node for which every key is its own value, and every write fails.
 pub struct EchoNode;
 
 impl PeerService for EchoNode {
-    fn answer(&self, question: PeerQuestion) -> BoxFuture<'_, Result<PeerAnswer, Error>> {
-        Box::pin(async move { Ok(found(question.key.to_bytes())) })
+    fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        Box::pin(async move { Ok(found(request.key.to_bytes())) })
     }
 
     fn write(&self, _: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
@@ -147,15 +148,15 @@ impl PeerService for EchoNode {
 }
 
 /// A node that answers as a closure says.
-pub(super) struct Answers<F>(pub(super) F);
+pub(super) struct GetHandler<F>(pub(super) F);
 
-impl<F, Fut> PeerService for Answers<F>
+impl<F, Fut> PeerService for GetHandler<F>
 where
-    F: Fn(PeerQuestion) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = Result<PeerAnswer, Error>> + Send + 'static,
+    F: Fn(ReceivedGet) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<PeerResponse, Error>> + Send + 'static,
 {
-    fn answer(&self, question: PeerQuestion) -> BoxFuture<'_, Result<PeerAnswer, Error>> {
-        Box::pin((self.0)(question))
+    fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        Box::pin((self.0)(request))
     }
 
     fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
@@ -164,15 +165,15 @@ where
 }
 
 /// A node that takes writes as a closure says.
-pub(super) struct Writes<F>(pub(super) F);
+pub(super) struct WriteHandler<F>(pub(super) F);
 
-impl<F, Fut> PeerService for Writes<F>
+impl<F, Fut> PeerService for WriteHandler<F>
 where
     F: Fn(PeerWrite) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Result<Option<Version>, Error>> + Send + 'static,
 {
-    fn answer(&self, question: PeerQuestion) -> BoxFuture<'_, Result<PeerAnswer, Error>> {
-        EchoNode.answer(question)
+    fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        EchoNode.serve_get(request)
     }
 
     fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
@@ -180,33 +181,36 @@ where
     }
 }
 
-pub(super) async fn link<B: Bench>(bench: &B, service: impl PeerService) -> (B::Node, Arc<dyn PeerClient>) {
-    let node = bench.start(Arc::new(service)).await;
-    let link = bench.transport().link(&Member::new("b", node.address())).expect("an address that was just bound");
+pub(super) async fn start_and_connect<B: TransportFixture>(
+    fixture: &B,
+    service: impl PeerService,
+) -> (B::Node, Arc<dyn PeerClient>) {
+    let node = fixture.start(Arc::new(service)).await;
+    let link = fixture.transport().link(&Member::new("b", node.address())).expect("an address that was just bound");
     (node, link)
 }
 
-pub(super) fn a_version() -> Version {
+pub(super) fn sample_version() -> Version {
     "0193a5c8e00000010000002a".parse().expect("24 hexadecimal digits")
 }
 
-fn value_of(answer: Result<PeerAnswer, PeerError>) -> Value {
-    match answer {
-        Ok(PeerAnswer::Found { value: Some(value), .. }) => value,
+fn expect_value(response: Result<PeerResponse, PeerError>) -> Value {
+    match response {
+        Ok(PeerResponse::Found { value: Some(value), .. }) => value,
         other => panic!("expected a value: {other:?}"),
     }
 }
 
-pub(super) fn error_of<T: std::fmt::Debug>(outcome: Result<T, PeerError>) -> Error {
+pub(super) fn expect_remote_error<T: std::fmt::Debug>(outcome: Result<T, PeerError>) -> Error {
     match outcome {
-        Err(PeerError::Answered(error)) => error,
+        Err(PeerError::Remote(error)) => error,
         other => panic!("expected the other node's error: {other:?}"),
     }
 }
 
 /// Bytes that wires tend to change.
-pub async fn any_key_arrives_as_it_is(bench: &impl Bench) {
-    let (_node, link) = link(bench, EchoNode).await;
+pub async fn keys_arrive_unchanged(fixture: &impl TransportFixture) {
+    let (_node, link) = start_and_connect(fixture, EchoNode).await;
     let every_byte: Vec<u8> = (0..=255).collect();
     let odd: [&[u8]; 21] = [
         b" ",
@@ -232,17 +236,17 @@ pub async fn any_key_arrives_as_it_is(bench: &impl Bench) {
         &every_byte,
     ];
     for key in odd {
-        let answer = link.get(question(key.to_vec())).await;
-        assert_eq!(value_of(answer)[..], *key, "{}", key.escape_ascii());
+        let response = link.get(get_request(key.to_vec())).await;
+        assert_eq!(expect_value(response)[..], *key, "{}", key.escape_ascii());
     }
 }
 
 /// Its media type, version, age, and what is left of its ttl.
-pub async fn what_is_known_of_a_value_comes_along(bench: &impl Bench) {
+pub async fn value_metadata_is_preserved(fixture: &impl TransportFixture) {
     let metas = [
         None,
         Some(PeerMeta {
-            version: a_version(),
+            version: sample_version(),
             age: Duration::from_millis(61_234),
             ttl_left: None,
             load_start: Default::default(),
@@ -254,7 +258,7 @@ pub async fn what_is_known_of_a_value_comes_along(bench: &impl Bench) {
             load_start: Default::default(),
         }),
         Some(PeerMeta {
-            version: a_version(),
+            version: sample_version(),
             age: Duration::ZERO,
             ttl_left: Some(Duration::from_millis(1_501)),
             load_start: Default::default(),
@@ -262,149 +266,152 @@ pub async fn what_is_known_of_a_value_comes_along(bench: &impl Bench) {
     ];
     for meta in metas {
         for value in [Value::from(""), Value::from("{}").with_content_type("application/json; charset=utf-8")] {
-            let told = PeerAnswer::Found { value: Some(value), meta, lease: None };
-            let answer = told.clone();
-            let (_node, link) = link(bench, Answers(move |_| std::future::ready(Ok(answer.clone())))).await;
-            assert_eq!(link.get(question("k")).await.expect("an answer"), told);
+            let expected = PeerResponse::Found { value: Some(value), meta, lease: None };
+            let response = expected.clone();
+            let (_node, link) =
+                start_and_connect(fixture, GetHandler(move |_| std::future::ready(Ok(response.clone())))).await;
+            assert_eq!(link.get(get_request("k")).await.expect("an answer"), expected);
         }
     }
 }
 
 /// And no error; what is known of it comes along too.
-pub async fn not_found_is_an_answer(bench: &impl Bench) {
+pub async fn not_found_is_not_an_error(fixture: &impl TransportFixture) {
     let meta = PeerMeta {
-        version: a_version(),
+        version: sample_version(),
         age: Duration::from_millis(7),
         ttl_left: Some(Duration::from_secs(5)),
         load_start: Default::default(),
     };
     for meta in [None, Some(meta)] {
-        let told = PeerAnswer::Found { value: None, meta, lease: None };
-        let answer = told.clone();
-        let (_node, link) = link(bench, Answers(move |_| std::future::ready(Ok(answer.clone())))).await;
-        assert_eq!(link.get(question("k")).await.expect("an answer"), told);
+        let expected = PeerResponse::Found { value: None, meta, lease: None };
+        let response = expected.clone();
+        let (_node, link) =
+            start_and_connect(fixture, GetHandler(move |_| std::future::ready(Ok(response.clone())))).await;
+        assert_eq!(link.get(get_request("k")).await.expect("an answer"), expected);
     }
 }
 
 /// Whatever the kind.
-pub async fn an_error_keeps_its_kind_and_message(bench: &impl Bench) {
+pub async fn an_error_keeps_its_kind_and_message(fixture: &impl TransportFixture) {
     for kind in ErrorKind::ALL {
         for retry_after in [None, Some(Duration::from_secs(3))] {
-            let told = Error::new(kind, format!("it was {kind:?}: größer"));
-            let told = retry_after.map_or(told.clone(), |after| told.with_retry_after(after));
-            let error = told.clone();
-            let (_node, link) = link(bench, Answers(move |_| std::future::ready(Err(error.clone())))).await;
-            let error = error_of(link.get(question("k")).await);
-            assert_eq!((error.kind(), error.message()), (kind, told.message()));
+            let expected = Error::new(kind, format!("it was {kind:?}: größer"));
+            let expected = retry_after.map_or(expected.clone(), |after| expected.with_retry_after(after));
+            let error = expected.clone();
+            let (_node, link) =
+                start_and_connect(fixture, GetHandler(move |_| std::future::ready(Err(error.clone())))).await;
+            let error = expect_remote_error(link.get(get_request("k")).await);
+            assert_eq!((error.kind(), error.message()), (kind, expected.message()));
             assert_eq!(error.retry_after(), retry_after);
         }
     }
 }
 
 /// One of exactly the limit is not.
-pub async fn a_value_over_the_limit_is_refused(bench: &impl Bench) {
+pub async fn a_value_over_the_limit_is_refused(fixture: &impl TransportFixture) {
     let long = |len: usize| Value::new(vec![b'v'; len]);
-    let lens = Answers(move |question: PeerQuestion| {
-        let over = usize::from(question.key.as_bytes() == b"over");
+    let handler = GetHandler(move |request: ReceivedGet| {
+        let over = usize::from(request.key.as_bytes() == b"over");
         std::future::ready(Ok(found(long(VALUE_LEN_MAX + over))))
     });
-    let (_node, link) = link(bench, lens).await;
-    assert_eq!(value_of(link.get(question("fits")).await), long(VALUE_LEN_MAX));
-    assert!(error_of(link.get(question("over")).await).is_too_large());
-    assert_eq!(value_of(link.get(question("fits")).await), long(VALUE_LEN_MAX));
+    let (_node, link) = start_and_connect(fixture, handler).await;
+    assert_eq!(expect_value(link.get(get_request("fits")).await), long(VALUE_LEN_MAX));
+    assert!(expect_remote_error(link.get(get_request("over")).await).is_too_large());
+    assert_eq!(expect_value(link.get(get_request("fits")).await), long(VALUE_LEN_MAX));
 }
 
 /// As they were given; the deadline as far as it can.
-pub async fn the_part_and_the_deadline_arrive(bench: &impl Bench) {
-    let seen: Arc<Mutex<Option<PeerQuestion>>> = Arc::default();
-    let sees = seen.clone();
-    let (_node, link) = link(
-        bench,
-        Answers(move |question| {
-            sees.lock().replace(question);
+pub async fn role_and_deadline_are_preserved(fixture: &impl TransportFixture) {
+    let seen: Arc<Mutex<Option<ReceivedGet>>> = Arc::default();
+    let server_seen = seen.clone();
+    let (_node, link) = start_and_connect(
+        fixture,
+        GetHandler(move |request| {
+            server_seen.lock().replace(request);
             std::future::ready(Ok(found("v")))
         }),
     )
     .await;
-    for part in [AskedAs::Owner, AskedAs::StandIn, AskedAs::OwnerByStandIn] {
+    for role in [ReceiverRole::Owner, ReceiverRole::StandIn, ReceiverRole::OwnerViaStandIn] {
         let asked = Instant::now();
         let deadline = asked + Duration::from_secs(5);
         let key = Key::new("k").expect("a key");
-        let question = PeerGet { group: "users".into(), asked_as: part, key, deadline, value_len_max: VALUE_LEN_MAX };
-        link.get(question).await.expect("an answer");
-        let took = asked.elapsed() + Duration::from_millis(1);
-        let question = seen.lock().take().expect("it was asked");
-        assert_eq!((question.asked_as, &*question.group), (part, "users"));
-        assert!(question.deadline <= deadline + took && question.deadline + took >= deadline);
+        let request = PeerGet { group: "users".into(), role, key, deadline, value_len_max: VALUE_LEN_MAX };
+        link.get(request).await.expect("an answer");
+        let elapsed = asked.elapsed() + Duration::from_millis(1);
+        let request = seen.lock().take().expect("it was asked");
+        assert_eq!((request.role, &*request.group), (role, "users"));
+        assert!(request.deadline <= deadline + elapsed && request.deadline + elapsed >= deadline);
     }
 }
 
 /// Rule G2 hangs on it.
-pub async fn leaving_is_said_once_and_before_the_question_arrives(bench: &impl Bench) {
-    let said = Arc::new(AtomicUsize::new(0));
-    let hears = said.clone();
-    let (_node, link) = link(
-        bench,
-        Answers(move |_| {
-            let said = hears.load(Ordering::SeqCst);
-            std::future::ready(Ok(found(said.to_string())))
+pub async fn send_is_reported_once_before_the_request_arrives(fixture: &impl TransportFixture) {
+    let send_count = Arc::new(AtomicUsize::new(0));
+    let server_count = send_count.clone();
+    let (_node, link) = start_and_connect(
+        fixture,
+        GetHandler(move |_| {
+            let send_count = server_count.load(Ordering::SeqCst);
+            std::future::ready(Ok(found(send_count.to_string())))
         }),
     )
     .await;
     for asked in 1..=20 {
-        let says = said.clone();
-        let get = get_leaving(&link, question("k"), move |until| {
-            says.fetch_add(1, Ordering::SeqCst);
-            Leave::Until(until)
+        let hook_count = send_count.clone();
+        let get = get_with_send_hook(&link, get_request("k"), move |until| {
+            hook_count.fetch_add(1, Ordering::SeqCst);
+            SendDecision::Send(until)
         });
-        assert_eq!(value_of(get.await)[..], *asked.to_string().as_bytes());
-        assert_eq!(said.load(Ordering::SeqCst), asked);
+        assert_eq!(expect_value(get.await)[..], *asked.to_string().as_bytes());
+        assert_eq!(send_count.load(Ordering::SeqCst), asked);
     }
 }
 
 /// For a get, a write and whoever asks after it.
-pub async fn a_node_that_never_answers_costs_the_deadline(bench: &impl Bench) {
-    let (_node, silent) = link(bench, Answers(|_| pending())).await;
+pub async fn requests_to_an_unresponsive_node_time_out(fixture: &impl TransportFixture) {
+    let (_node, silent) = start_and_connect(fixture, GetHandler(|_| pending())).await;
     let asked = Instant::now();
-    let mut get = question("k");
-    get.deadline = asked + BRIEF;
-    let answer = timeout(PATIENCE, silent.get(get)).await.expect("it ends by its deadline");
-    assert!(matches!(answer, Err(PeerError::TimedOut)), "{answer:?}");
-    assert!(asked.elapsed() >= BRIEF);
+    let mut get = get_request("k");
+    get.deadline = asked + SHORT_TIMEOUT;
+    let response = timeout(TEST_TIMEOUT, silent.get(get)).await.expect("it ends by its deadline");
+    assert!(matches!(response, Err(PeerError::TimedOut)), "{response:?}");
+    assert!(asked.elapsed() >= SHORT_TIMEOUT);
 
-    let (_node, silent) = link(bench, Writes(|_| pending())).await;
+    let (_node, silent) = start_and_connect(fixture, WriteHandler(|_| pending())).await;
     let mut put = write("k", WriteOp::Delete);
-    put.deadline = Instant::now() + BRIEF;
-    let outcome = timeout(PATIENCE, silent.write(put)).await.expect("it ends by its deadline");
+    put.deadline = Instant::now() + SHORT_TIMEOUT;
+    let outcome = timeout(TEST_TIMEOUT, silent.write(put)).await.expect("it ends by its deadline");
     assert!(matches!(outcome, Err(PeerError::TimedOut)), "{outcome:?}");
 }
 
 /// So that a write can be tried elsewhere.
-pub async fn a_node_that_is_gone_was_sent_nothing(bench: &impl Bench) {
-    fn nothing_sent<T: std::fmt::Debug>(outcome: &Result<T, PeerError>) {
+pub async fn requests_to_a_stopped_node_fail_as_not_sent(fixture: &impl TransportFixture) {
+    fn assert_not_sent<T: std::fmt::Debug>(outcome: &Result<T, PeerError>) {
         assert!(matches!(outcome, Err(PeerError::Unreachable { sent: false, .. })), "{outcome:?}");
     }
-    let (node, link) = link(bench, EchoNode).await;
+    let (node, link) = start_and_connect(fixture, EchoNode).await;
     link.probe(deadline()).await.expect("it is there");
     node.stop().await;
-    nothing_sent(&link.get(question("k")).await);
-    nothing_sent(&link.write(write("k", WriteOp::Delete)).await);
-    nothing_sent(&link.probe(deadline()).await);
+    assert_not_sent(&link.get(get_request("k")).await);
+    assert_not_sent(&link.write(write("k", WriteOp::Delete)).await);
+    assert_not_sent(&link.probe(deadline()).await);
 }
 
 /// The question may have been repeated, and answered then.
-pub async fn a_break_during_a_get_is_not_an_answer(bench: &impl Bench) {
+pub async fn interrupted_get_is_retried_or_fails_as_unreachable(fixture: &impl TransportFixture) {
     let arrived = Arc::new(Notify::new());
-    let arrives = arrived.clone();
+    let server_arrived = arrived.clone();
     let asked = AtomicUsize::new(0);
-    let (node, link) = link(
-        bench,
-        Answers(move |_| {
+    let (node, link) = start_and_connect(
+        fixture,
+        GetHandler(move |_| {
             let first = asked.fetch_add(1, Ordering::SeqCst) == 0;
-            let arrives = arrives.clone();
+            let server_arrived = server_arrived.clone();
             async move {
                 if first {
-                    arrives.notify_one();
+                    server_arrived.notify_one();
                     pending::<()>().await;
                 }
                 Ok(found("again"))
@@ -414,30 +421,30 @@ pub async fn a_break_during_a_get_is_not_an_answer(bench: &impl Bench) {
     .await;
     let cut = async {
         arrived.notified().await;
-        node.cut().await;
+        node.break_connections().await;
     };
-    match timeout(PATIENCE, async { tokio::join!(link.get(question("k")), cut).0 }).await.expect("no wait") {
+    match timeout(TEST_TIMEOUT, async { tokio::join!(link.get(get_request("k")), cut).0 }).await.expect("no wait") {
         Err(PeerError::Unreachable { sent: true, .. }) => {}
-        answer => assert_eq!(value_of(answer)[..], *b"again"),
+        response => assert_eq!(expect_value(response)[..], *b"again"),
     }
 }
 
 /// Without a word to whoever asks next.
-pub async fn a_connection_that_broke_unused_is_replaced(bench: &impl Bench) {
-    let (node, link) = link(bench, EchoNode).await;
+pub async fn broken_idle_connection_is_replaced(fixture: &impl TransportFixture) {
+    let (node, link) = start_and_connect(fixture, EchoNode).await;
     for _ in 0..20 {
-        value_of(link.get(question("k")).await);
-        node.cut().await;
+        expect_value(link.get(get_request("k")).await);
+        node.break_connections().await;
     }
-    value_of(link.get(question("k")).await);
+    expect_value(link.get(get_request("k")).await);
 }
 
 /// Nor does one go missing, when a thousand are under way.
-pub async fn no_answer_goes_to_another_question(bench: &impl Bench) {
-    let (_node, link) = link(
-        bench,
-        Answers(|question: PeerQuestion| async move {
-            let key = question.key.to_bytes();
+pub async fn responses_are_matched_to_their_requests(fixture: &impl TransportFixture) {
+    let (_node, link) = start_and_connect(
+        fixture,
+        GetHandler(|request: ReceivedGet| async move {
+            let key = request.key.to_bytes();
             for _ in 0..key.iter().map(|&byte| usize::from(byte)).sum::<usize>() % 7 {
                 tokio::task::yield_now().await;
             }
@@ -445,30 +452,30 @@ pub async fn no_answer_goes_to_another_question(bench: &impl Bench) {
         }),
     )
     .await;
-    let ask = |number: usize| {
+    let check_get = |number: usize| {
         let link = link.clone();
         async move {
             let key = format!("key {number}");
-            assert_eq!(value_of(link.get(question(key.clone())).await)[..], *key.as_bytes());
+            assert_eq!(expect_value(link.get(get_request(key.clone())).await)[..], *key.as_bytes());
         }
     };
-    join_all((0..1_000).map(ask)).await;
+    join_all((0..1_000).map(check_get)).await;
 }
 
 /// Others get their own answers, before and after.
-pub async fn a_caller_that_gives_up_harms_nobody(bench: &impl Bench) {
+pub async fn cancelled_request_does_not_affect_others(fixture: &impl TransportFixture) {
     let arrived = Arc::new(Notify::new());
-    let arrives = arrived.clone();
-    let (_node, link) = link(
-        bench,
-        Answers(move |question: PeerQuestion| {
-            let arrives = arrives.clone();
+    let server_arrived = arrived.clone();
+    let (_node, link) = start_and_connect(
+        fixture,
+        GetHandler(move |request: ReceivedGet| {
+            let server_arrived = server_arrived.clone();
             async move {
-                if question.key.as_bytes() == b"slow" {
-                    arrives.notify_one();
+                if request.key.as_bytes() == b"slow" {
+                    server_arrived.notify_one();
                     pending::<()>().await;
                 }
-                Ok(found(question.key.to_bytes()))
+                Ok(found(request.key.to_bytes()))
             }
         }),
     )
@@ -476,22 +483,22 @@ pub async fn a_caller_that_gives_up_harms_nobody(bench: &impl Bench) {
     for round in 0..20 {
         let key = format!("key {round}");
         tokio::select! {
-            _ = link.get(question("slow")) => panic!("it is never answered"),
+            _ = link.get(get_request("slow")) => panic!("it is never answered"),
             () = arrived.notified() => {}
         }
-        assert_eq!(value_of(link.get(question(key.clone())).await)[..], *key.as_bytes());
+        assert_eq!(expect_value(link.get(get_request(key.clone())).await)[..], *key.as_bytes());
     }
 }
 
 /// With its condition, ttl and media type; and its version comes back.
-pub async fn a_write_arrives_as_it_is(bench: &impl Bench) {
+pub async fn writes_arrive_unchanged(fixture: &impl TransportFixture) {
     let seen: Arc<Mutex<Option<PeerWrite>>> = Arc::default();
-    let sees = seen.clone();
-    let (_node, link) = link(
-        bench,
-        Writes(move |write| {
-            sees.lock().replace(write);
-            std::future::ready(Ok(Some(a_version())))
+    let server_seen = seen.clone();
+    let (_node, link) = start_and_connect(
+        fixture,
+        WriteHandler(move |write| {
+            server_seen.lock().replace(write);
+            std::future::ready(Ok(Some(sample_version())))
         }),
     )
     .await;
@@ -505,49 +512,49 @@ pub async fn a_write_arrives_as_it_is(bench: &impl Bench) {
         WriteOp::Delete,
     ];
     for op in ops {
-        for condition in [Condition::Always, Condition::IfVersion(a_version()), Condition::IfAbsent] {
-            let told = PeerWrite { condition, ..write("a b/%2F", op.clone()) };
-            assert_eq!(link.write(told.clone()).await.expect("it is done"), Some(a_version()));
-            let came = seen.lock().take().expect("it arrived");
-            assert_eq!((came.op, came.condition), (told.op, told.condition));
-            assert_eq!((came.group, came.key), (told.group, told.key));
+        for condition in [Condition::Always, Condition::IfVersion(sample_version()), Condition::IfAbsent] {
+            let expected = PeerWrite { condition, ..write("a b/%2F", op.clone()) };
+            assert_eq!(link.write(expected.clone()).await.expect("it is done"), Some(sample_version()));
+            let received = seen.lock().take().expect("it arrived");
+            assert_eq!((received.op, received.condition), (expected.op, expected.condition));
+            assert_eq!((received.group, received.key), (expected.group, expected.key));
         }
     }
 }
 
 /// As a get that fails.
-pub async fn a_write_that_fails_keeps_its_kind(bench: &impl Bench) {
+pub async fn write_errors_are_preserved(fixture: &impl TransportFixture) {
     for kind in ErrorKind::ALL {
-        let (_node, link) = link(
-            bench,
-            Writes(move |_| {
+        let (_node, link) = start_and_connect(
+            fixture,
+            WriteHandler(move |_| {
                 std::future::ready(Err(Error::new(kind, "it failed").with_retry_after(Duration::from_secs(1))))
             }),
         )
         .await;
-        let error = error_of(link.write(write("k", WriteOp::Delete)).await);
+        let error = expect_remote_error(link.write(write("k", WriteOp::Delete)).await);
         assert_eq!((error.kind(), error.message()), (kind, "it failed"));
         assert_eq!(error.retry_after(), Some(Duration::from_secs(1)));
     }
 }
 
 /// Not when the connection breaks while it is done, and not on one that had broken before.
-pub async fn a_write_is_never_done_twice(bench: &impl Bench) {
+pub async fn writes_are_delivered_at_most_once(fixture: &impl TransportFixture) {
     let arrived = Arc::new(Notify::new());
-    let arrives = arrived.clone();
+    let server_arrived = arrived.clone();
     let done = Arc::new(AtomicUsize::new(0));
-    let doing = done.clone();
-    let (node, link) = link(
-        bench,
-        Writes(move |write: PeerWrite| {
-            doing.fetch_add(1, Ordering::SeqCst);
-            let arrives = arrives.clone();
+    let server_done = done.clone();
+    let (node, link) = start_and_connect(
+        fixture,
+        WriteHandler(move |write: PeerWrite| {
+            server_done.fetch_add(1, Ordering::SeqCst);
+            let server_arrived = server_arrived.clone();
             async move {
                 if write.key.as_bytes() == b"slow" {
-                    arrives.notify_one();
+                    server_arrived.notify_one();
                     pending::<()>().await;
                 }
-                Ok(Some(a_version()))
+                Ok(Some(sample_version()))
             }
         }),
     )
@@ -559,7 +566,7 @@ pub async fn a_write_is_never_done_twice(bench: &impl Bench) {
         done.store(0, Ordering::SeqCst);
         let cut = async {
             arrived.notified().await;
-            node.cut().await;
+            node.break_connections().await;
         };
         let (outcome, ()) = tokio::join!(link.write(write("slow", WriteOp::Delete)), cut);
         assert!(matches!(outcome, Err(PeerError::Unreachable { sent: true, .. })), "{outcome:?}");
@@ -573,6 +580,6 @@ pub async fn a_write_is_never_done_twice(bench: &impl Bench) {
         if let Err(PeerError::Unreachable { sent: false, .. }) = outcome {
             assert_eq!(done.load(Ordering::SeqCst), 0);
         }
-        node.cut().await;
+        node.break_connections().await;
     }
 }

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use crate::{Error, ErrorKind, Member, MemberState, Members, Membership};
 
-/// Where nodes register. Everybody learns of everything at once, also of a crash: a [`Registered`] that is dropped is off.
+/// Where nodes register. Everybody learns of everything at once, also of a crash: a [`FakeMembership`] that is dropped is off.
 /// Cheap to clone; the clones are one registry.
 ///
 /// ```
@@ -25,25 +25,25 @@ use crate::{Error, ErrorKind, Member, MemberState, Members, Membership};
 /// # });
 /// ```
 #[derive(Clone, Default)]
-pub struct Registry(Arc<Mutex<Inner>>);
+pub struct Registry(Arc<Mutex<FakeRegistryState>>);
 
 #[derive(Default)]
-struct Inner {
+struct FakeRegistryState {
     revision: u64,
-    runs: u64,
+    last_session: u64,
     /// Who is registered, by name, and with which run.
     members: BTreeMap<Arc<str>, (u64, Member)>,
     /// Whom to tell, by run.
     watchers: BTreeMap<u64, watch::Sender<Members>>,
 }
 
-impl Inner {
+impl FakeRegistryState {
     fn list(&self) -> Members {
         let members = self.members.values().map(|(_, member)| member.clone());
         Members::new(members).expect("names are unique here").ranked(self.revision)
     }
 
-    fn change(&mut self) {
+    fn publish(&mut self) {
         self.revision += 1;
         let list = self.list();
         for watcher in self.watchers.values() {
@@ -51,10 +51,10 @@ impl Inner {
         }
     }
 
-    fn take_off(&mut self, name: &str, run: u64) {
-        if self.members.get(name).is_some_and(|(registered, _)| *registered == run) {
+    fn deregister(&mut self, name: &str, session: u64) {
+        if self.members.get(name).is_some_and(|(registered, _)| *registered == session) {
             self.members.remove(name);
-            self.change();
+            self.publish();
         }
     }
 }
@@ -62,44 +62,44 @@ impl Inner {
 impl Registry {
     /// A node's membership. It is on the list from its first announcement on.
     #[must_use]
-    pub fn join(&self, me: Member) -> Registered {
+    pub fn join(&self, member: Member) -> FakeMembership {
         let mut inner = self.0.lock();
-        inner.runs += 1;
-        let run = inner.runs;
+        inner.last_session += 1;
+        let session = inner.last_session;
         let list = inner.list();
-        inner.watchers.insert(run, watch::Sender::new(list));
-        Registered { registry: self.clone(), run, me }
+        inner.watchers.insert(session, watch::Sender::new(list));
+        FakeMembership { registry: self.clone(), session, member }
     }
 }
 
 /// The membership of one node in a [`Registry`].
-pub struct Registered {
+pub struct FakeMembership {
     registry: Registry,
-    run: u64,
-    me: Member,
+    session: u64,
+    member: Member,
 }
 
-impl Registered {
+impl FakeMembership {
     fn register(&self, state: MemberState) -> Result<(), Error> {
-        let Self { registry, run, me } = self;
+        let Self { registry, session, member } = self;
         let mut inner = registry.0.lock();
-        match inner.members.get(&me.name) {
-            Some((other, _)) if other != run => {
-                let message = format!("a live member is named {:?} already: give this one another name", me.name);
+        match inner.members.get(&member.name) {
+            Some((other, _)) if other != session => {
+                let message = format!("a live member is named {:?} already: give this one another name", member.name);
                 return Err(Error::new(ErrorKind::Invalid, message));
             }
             Some((_, known)) if known.state == state => return Ok(()),
             _ => {}
         }
-        inner.members.insert(me.name.clone(), (*run, Member { state, ..me.clone() }));
-        inner.change();
+        inner.members.insert(member.name.clone(), (*session, Member { state, ..member.clone() }));
+        inner.publish();
         Ok(())
     }
 }
 
-impl Membership for Registered {
+impl Membership for FakeMembership {
     fn members(&self) -> watch::Receiver<Members> {
-        self.registry.0.lock().watchers[&self.run].subscribe()
+        self.registry.0.lock().watchers[&self.session].subscribe()
     }
 
     fn announce(&self, state: MemberState) -> BoxFuture<'_, Result<(), Error>> {
@@ -107,16 +107,16 @@ impl Membership for Registered {
     }
 
     fn leave(&self) -> BoxFuture<'_, ()> {
-        self.registry.0.lock().take_off(&self.me.name, self.run);
+        self.registry.0.lock().deregister(&self.member.name, self.session);
         Box::pin(ready(()))
     }
 }
 
-impl Drop for Registered {
+impl Drop for FakeMembership {
     fn drop(&mut self) {
         let mut inner = self.registry.0.lock();
-        inner.watchers.remove(&self.run);
-        inner.take_off(&self.me.name, self.run);
+        inner.watchers.remove(&self.session);
+        inner.deregister(&self.member.name, self.session);
     }
 }
 
@@ -125,11 +125,11 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::{registered_membership_contract, testing::membership::registered::Cluster};
+    use crate::{registered_membership_contract, testing::membership::registered::RegistryFixture};
 
-    impl Cluster for Registry {
-        async fn join(&self, me: Member) -> Result<Arc<dyn Membership>, Error> {
-            Ok(Arc::new(self.join(me)))
+    impl RegistryFixture for Registry {
+        async fn join(&self, member: Member) -> Result<Arc<dyn Membership>, Error> {
+            Ok(Arc::new(self.join(member)))
         }
 
         fn crash_time_max(&self) -> Duration {

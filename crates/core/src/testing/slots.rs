@@ -1,6 +1,6 @@
 //! What every transport must do over which slots are passed on: a suite beside [`peer`](super::peer)'s.
 //!
-//! A transport's tests name their [`Bench`] to [`slots_transport_contract!`](crate::slots_transport_contract) too. Its
+//! A transport's tests name their [`TransportFixture`] to [`slots_transport_contract!`](crate::slots_transport_contract) too. Its
 //! transport is introduced as that of a node `a` of incarnation 1.
 
 use std::{
@@ -19,41 +19,41 @@ use tokio::{
 };
 
 use super::peer::{
-    Answers, BRIEF, Bench, EchoNode, PATIENCE, RunningNode, Writes, a_version, deadline, error_of, link, question,
-    write,
+    EchoNode, GetHandler, RunningNode, SHORT_TIMEOUT, TEST_TIMEOUT, TransportFixture, WriteHandler, deadline,
+    expect_remote_error, get_request, sample_version, start_and_connect, write,
 };
 use crate::{
     Change, Error, ErrorKind, Key, Member, Members, PeerClient, PeerService, Value, Version,
     behind::{
-        AboutRecords, After, Mark as RecordMark, PIECE_LEN, Place, RECORDS_MAX, Record, RecordsCall, RecordsReply,
-        SentRecord,
+        FetchCursor, Mark as RecordMark, PIECE_LEN, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp,
+        RecordsReply, SentRecord,
     },
     claim::{
-        Carried, ClaimAnswer, GivenUp, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PushedEntry, Remembered,
-        SlotCall, SlotReply, SlotRequest, SlotsClaim,
+        ClaimResponse, ClaimWaiver, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry,
+        ReleasedState, SlotCall, SlotReply, SlotRequest, SlotsClaim,
     },
     lock::{CarriedLock, CarriedLocks, FENCE_MAX, Granted, LockCall, LockName, LockReply, LockToken},
-    peer::{AskedAs, PeerAnswer, PeerError, PeerGet, PeerMeta, PeerQuestion, PeerWrite, WriteOp},
+    peer::{PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole, WriteOp},
     placement::{Slot, SlotSet},
     store::{Mark, TAG_COUNT, Tag},
-    version::Reading,
+    version::HybridTime,
 };
 
-/// Makes a test of each behaviour, for the [`Bench`] that the expression makes.
+/// Makes a test of each behaviour, for the [`TransportFixture`] that the expression makes.
 #[macro_export]
 macro_rules! slots_transport_contract {
     ($bench:expr) => {
         $crate::slots_transport_contract! { $bench;
-            what_is_said_about_slots_arrives_as_it_is
-            the_longest_push_arrives
-            what_is_answered_about_slots_arrives_as_it_is
-            an_error_about_slots_keeps_its_kind_and_message
-            who_never_answers_about_slots_costs_the_deadline
-            about_slots_nothing_is_said_twice
-            to_who_is_gone_nothing_is_said_about_slots
+            slot_calls_arrive_unchanged
+            largest_push_arrives_intact
+            slot_replies_arrive_unchanged
+            slot_call_errors_are_preserved
+            slot_calls_to_an_unresponsive_node_time_out
+            slot_calls_are_delivered_at_most_once
+            slot_calls_to_a_stopped_node_fail_as_not_sent
             a_peek_arrives_with_its_term
-            what_is_answered_without_a_value_arrives_as_it_is
-            the_end_of_a_guard_arrives_with_what_is_known_of_it
+            not_held_and_not_owner_responses_arrive_unchanged
+            invalidation_keeps_its_guard_flag_and_idempotency_key
         }
     };
     ($bench:expr; $($behaviour:ident)*) => {$(
@@ -65,15 +65,15 @@ macro_rules! slots_transport_contract {
 }
 
 /// A node that takes what is said about slots as a closure says.
-struct Takes<F>(F);
+struct SlotCallHandler<F>(F);
 
-impl<F, Fut> PeerService for Takes<F>
+impl<F, Fut> PeerService for SlotCallHandler<F>
 where
     F: Fn(SlotRequest) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Result<SlotReply, Error>> + Send + 'static,
 {
-    fn answer(&self, question: PeerQuestion) -> BoxFuture<'_, Result<PeerAnswer, Error>> {
-        EchoNode.answer(question)
+    fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        EchoNode.serve_get(request)
     }
 
     fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
@@ -87,19 +87,19 @@ where
 
 /// Takes down what is said to it, and answers in kind.
 #[derive(Default)]
-struct Hears(Mutex<Vec<SlotRequest>>);
+struct SlotCallRecorder(Mutex<Vec<SlotRequest>>);
 
-impl Hears {
-    fn node(self: &Arc<Self>) -> impl PeerService + use<> {
-        let hears = self.clone();
-        Takes(move |request: SlotRequest| {
+impl SlotCallRecorder {
+    fn service(self: &Arc<Self>) -> impl PeerService + use<> {
+        let recorder = self.clone();
+        SlotCallHandler(move |request: SlotRequest| {
             let reply = match request.call {
-                SlotCall::Claim(_) => SlotReply::Claimed(Vec::new(), Carried::default()),
+                SlotCall::Claim(_) => SlotReply::Claimed(Vec::new(), ReleasedState::default()),
                 SlotCall::Confirm { .. } | SlotCall::GiveBack { .. } | SlotCall::HandedOver { .. } => {
                     SlotReply::Confirmed
                 }
-                SlotCall::Held => SlotReply::Held { slots: SlotSet::default(), in_transit: some_of_them() },
-                SlotCall::Recall { .. } => SlotReply::Recalled {
+                SlotCall::Held => SlotReply::Held { slots: SlotSet::default(), in_transit: sample_slots() },
+                SlotCall::Reconcile { .. } => SlotReply::Reconciled {
                     claimed: SlotSet::default(),
                     member_for: None,
                     slots: SlotSet::default(),
@@ -108,8 +108,8 @@ impl Hears {
                 },
                 SlotCall::Push { .. } => SlotReply::Pushed { wants_more: true },
                 SlotCall::Revoke { .. } => SlotReply::Revoked,
-                SlotCall::Clock => SlotReply::Clock { reading: a_version().reading() },
-                SlotCall::Raise { .. } => SlotReply::Raised { known: Reading::default() },
+                SlotCall::Clock => SlotReply::Clock { reading: sample_version().reading() },
+                SlotCall::Raise { .. } => SlotReply::Raised { known: HybridTime::default() },
                 SlotCall::Marks { .. } => SlotReply::Marks { marks: Vec::new() },
                 SlotCall::Records(_) => SlotReply::Records(RecordsReply::Done),
                 SlotCall::Copies { .. } => SlotReply::Copies { slots: SlotSet::default() },
@@ -117,84 +117,92 @@ impl Hears {
                 SlotCall::Lock(LockCall::Renew { .. }) => SlotReply::Lock(LockReply::Renewed(None)),
                 SlotCall::Lock(LockCall::Release { .. }) => SlotReply::Lock(LockReply::Released(false)),
             };
-            hears.0.lock().push(request);
+            recorder.0.lock().push(request);
             ready(Ok(reply))
         })
     }
 }
 
-fn by_a(call: SlotCall) -> SlotRequest {
+fn request_from_a(call: SlotCall) -> SlotRequest {
     SlotRequest { from: "a".into(), incarnation: 1, call }
 }
 
-async fn say(link: &Arc<dyn PeerClient>, call: SlotCall) -> Result<SlotReply, PeerError> {
-    link.slots(by_a(call), deadline()).await
+async fn send_call(link: &Arc<dyn PeerClient>, call: SlotCall) -> Result<SlotReply, PeerError> {
+    link.slots(request_from_a(call), deadline()).await
 }
 
-fn some_sets() -> [SlotSet; 3] {
+fn sample_slot_sets() -> [SlotSet; 3] {
     let some = [0, 63, 64, 9_999, 16_383].into_iter().filter_map(Slot::new);
     [SlotSet::default(), some.collect(), Slot::all().collect()]
 }
 
-fn some_of_them() -> SlotSet {
-    let [_, some, _] = some_sets();
+fn sample_slots() -> SlotSet {
+    let [_, some, _] = sample_slot_sets();
     some
 }
 
 fn claim(slots: SlotSet) -> SlotsClaim {
-    SlotsClaim { term: a_version(), acted: Version::ZERO, gave_up: None, is_polite: false, slots }
+    SlotsClaim { term: sample_version(), last_active_term: Version::ZERO, redirected_by: None, is_polite: false, slots }
 }
 
-fn some_marks() -> Vec<(Mark, Reading)> {
+fn sample_marks() -> Vec<(Mark, HybridTime)> {
     let tags = [0, 7, 4_095].into_iter().filter_map(Tag::new).map(Mark::Tag);
-    std::iter::once(Mark::All).chain(tags).map(|mark| (mark, a_version().reading())).collect()
+    std::iter::once(Mark::All).chain(tags).map(|mark| (mark, sample_version().reading())).collect()
 }
 
-fn a_key(key: &[u8]) -> Key {
+fn make_key(key: &[u8]) -> Key {
     Key::copy_from(key).expect("1 to 1024 bytes")
 }
 
-fn a_name() -> LockName {
+fn sample_lock_name() -> LockName {
     LockName::new(&b"nightly/\xff"[..]).expect("1 to 1024 bytes")
 }
 
-fn a_token() -> LockToken {
+fn sample_token() -> LockToken {
     LockToken::new("0f3a-._").expect("it is a token")
 }
 
 /// One of each kind.
-fn calls() -> [SlotCall; 16] {
+fn sample_calls() -> [SlotCall; 16] {
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
-        SlotCall::Claim(claim(some_of_them())),
-        SlotCall::Confirm { term: a_version(), slots: some_of_them() },
-        SlotCall::Recall { has_yours: true, begins: true },
+        SlotCall::Claim(claim(sample_slots())),
+        SlotCall::Confirm { term: sample_version(), slots: sample_slots() },
+        SlotCall::Reconcile { served_your_slots: true, is_starting: true },
         SlotCall::Held,
-        SlotCall::HandedOver { term: a_version(), slots: some_of_them() },
-        SlotCall::GiveBack { address: "10.0.0.1:5274".into(), acted: a_version(), slots: some_of_them() },
-        SlotCall::Push { term: a_version(), group: "users".into(), entries: vec![entry("k", Some("v".into()), None)] },
-        SlotCall::Revoke { group: "users".into(), key: a_key(b"k\xff/") },
+        SlotCall::HandedOver { term: sample_version(), slots: sample_slots() },
+        SlotCall::GiveBack {
+            address: "10.0.0.1:5274".into(),
+            last_active_term: sample_version(),
+            slots: sample_slots(),
+        },
+        SlotCall::Push {
+            term: sample_version(),
+            group: "users".into(),
+            entries: vec![entry("k", Some("v".into()), None)],
+        },
+        SlotCall::Revoke { group: "users".into(), key: make_key(b"k\xff/") },
         SlotCall::Clock,
-        SlotCall::Raise { group: "users".into(), marks: vec![Mark::All], to: a_version().reading() },
-        SlotCall::Marks { group: "users".into(), marks: some_marks() },
-        of_records(AboutRecords::Forget { slots: some_of_them() }),
-        SlotCall::Copies { view: u64::MAX, dropped: some_of_them() },
-        SlotCall::Lock(LockCall::Acquire { name: a_name(), token: a_token(), ttl, wait }),
-        SlotCall::Lock(LockCall::Renew { name: a_name(), token: a_token() }),
-        SlotCall::Lock(LockCall::Release { name: a_name(), token: a_token() }),
+        SlotCall::Raise { group: "users".into(), marks: vec![Mark::All], to: sample_version().reading() },
+        SlotCall::Marks { group: "users".into(), marks: sample_marks() },
+        records_call(RecordsOp::Forget { slots: sample_slots() }),
+        SlotCall::Copies { view: u64::MAX, dropped: sample_slots() },
+        SlotCall::Lock(LockCall::Acquire { name: sample_lock_name(), token: sample_token(), ttl, wait }),
+        SlotCall::Lock(LockCall::Renew { name: sample_lock_name(), token: sample_token() }),
+        SlotCall::Lock(LockCall::Release { name: sample_lock_name(), token: sample_token() }),
     ]
 }
 
-fn of_records(about: AboutRecords) -> SlotCall {
-    SlotCall::Records(RecordsCall { group: "users".into(), about })
+fn records_call(op: RecordsOp) -> SlotCall {
+    SlotCall::Records(RecordsCall { group: "users".into(), op })
 }
 
-fn a_place() -> Place {
-    Place::new("users", a_key(b"k\xff"))
+fn sample_record_key() -> RecordKey {
+    RecordKey::new("users", make_key(b"k\xff"))
 }
 
-fn some_records() -> Vec<SentRecord> {
-    let id = || a_place().at(a_version());
+fn sample_records() -> Vec<SentRecord> {
+    let id = || sample_record_key().at(sample_version());
     let tags = ["de", "shoes"].map(|tag| Tag::of(tag.as_bytes())).into_iter().collect();
     let rich = Value::from("{}").with_content_type("application/json").with_tags(tags);
     let put = |value: Value| Record { written_ms: 7, ..Record::new(id(), Change::Put(value)) };
@@ -203,30 +211,30 @@ fn some_records() -> Vec<SentRecord> {
         put("".into()),
         put(rich).with_ttl(Some(Duration::from_millis(90_001))),
     ];
-    let long = SentRecord { record: put(Value::from("").with_content_type("text/plain")), long_len: 1 << 40 };
-    records.into_iter().map(|record| SentRecord { record, long_len: 0 }).chain([long]).collect()
+    let long = SentRecord { record: put(Value::from("").with_content_type("text/plain")), large_value_len: 1 << 40 };
+    records.into_iter().map(|record| SentRecord { record, large_value_len: 0 }).chain([long]).collect()
 }
 
-fn some_record_marks() -> Vec<RecordMark> {
-    vec![RecordMark { written_ms: 9, ..RecordMark::new(a_place(), a_version()) }]
+fn sample_flush_marks() -> Vec<RecordMark> {
+    vec![RecordMark { written_ms: 9, ..RecordMark::new(sample_record_key(), sample_version()) }]
 }
 
 /// Of records, one of each kind.
-fn calls_of_records() -> Vec<SlotCall> {
-    let (id, many) = (a_place().at(a_version()), vec![some_record_marks()[0].clone(); RECORDS_MAX]);
+fn sample_records_calls() -> Vec<SlotCall> {
+    let (id, many) = (sample_record_key().at(sample_version()), vec![sample_flush_marks()[0].clone(); RECORDS_MAX]);
     let piece = vec![b'x'; PIECE_LEN];
-    let tells = [After::Nothing, After::Record(id.clone()), After::Mark(a_place())]
-        .map(|after| AboutRecords::Tell { slots: some_of_them(), after });
+    let tells = [FetchCursor::Start, FetchCursor::Record(id.clone()), FetchCursor::Mark(sample_record_key())]
+        .map(|after| RecordsOp::Fetch { slots: sample_slots(), after });
     let all = [
-        AboutRecords::Keep { records: some_records(), marks: some_record_marks(), horizon: Version::ZERO },
-        AboutRecords::Keep { records: Vec::new(), marks: many, horizon: Version::ZERO },
-        AboutRecords::Keep { records: Vec::new(), marks: Vec::new(), horizon: a_version() },
-        AboutRecords::Piece { id: id.clone(), at: 1 << 33, bytes: piece.into() },
-        AboutRecords::TellPiece { id: id.clone(), at: 7 },
-        AboutRecords::Forget { slots: some_of_them() },
-        AboutRecords::TakeBack { id },
+        RecordsOp::Replicate { records: sample_records(), marks: sample_flush_marks(), horizon: Version::ZERO },
+        RecordsOp::Replicate { records: Vec::new(), marks: many, horizon: Version::ZERO },
+        RecordsOp::Replicate { records: Vec::new(), marks: Vec::new(), horizon: sample_version() },
+        RecordsOp::Piece { id: id.clone(), offset: 1 << 33, bytes: piece.into() },
+        RecordsOp::FetchPiece { id: id.clone(), offset: 7 },
+        RecordsOp::Forget { slots: sample_slots() },
+        RecordsOp::RollBack { id },
     ];
-    tells.into_iter().chain(all).map(of_records).collect()
+    tells.into_iter().chain(all).map(records_call).collect()
 }
 
 fn entry(key: &str, value: Option<Value>, ttl_left: Option<Duration>) -> PushedEntry {
@@ -235,29 +243,29 @@ fn entry(key: &str, value: Option<Value>, ttl_left: Option<Duration>) -> PushedE
         key,
         value,
         meta: PeerMeta {
-            version: a_version(),
+            version: sample_version(),
             age: Duration::from_millis(1_234),
             ttl_left,
-            load_start: Reading::from_bits(5),
+            load_start: HybridTime::from_bits(5),
         },
     }
 }
 
 /// Who says it, and every word of it.
-pub async fn what_is_said_about_slots_arrives_as_it_is(bench: &impl Bench) {
-    assert!(bench.transport().carries_claims());
-    let hears = Arc::new(Hears::default());
-    let (_node, link) = link(bench, hears.node()).await;
+pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
+    assert!(fixture.transport().supports_claims());
+    let recorder = Arc::new(SlotCallRecorder::default());
+    let (_node, link) = start_and_connect(fixture, recorder.service()).await;
     let earlier: Version = "0193a5c8e00000000000002a".parse().expect("24 hexadecimal digits");
-    let gave_up = |until, acted| Some(("c d/ü".into(), GivenUp { until, acted }));
-    let claims = some_sets().into_iter().flat_map(|slots| {
+    let gave_up = |until, acted| Some(("c d/ü".into(), ClaimWaiver { until, last_active_term: acted }));
+    let claims = sample_slot_sets().into_iter().flat_map(|slots| {
         let plain = claim(slots);
-        let back = SlotsClaim { acted: earlier, is_polite: true, ..plain.clone() };
-        let sent = SlotsClaim { gave_up: gave_up(a_version(), earlier), ..plain.clone() };
-        let of_nothing = SlotsClaim { gave_up: gave_up(Version::ZERO, Version::ZERO), ..plain.clone() };
-        [plain, back, sent, of_nothing].map(SlotCall::Claim)
+        let back = SlotsClaim { last_active_term: earlier, is_polite: true, ..plain.clone() };
+        let sent = SlotsClaim { redirected_by: gave_up(sample_version(), earlier), ..plain.clone() };
+        let zeroed = SlotsClaim { redirected_by: gave_up(Version::ZERO, Version::ZERO), ..plain.clone() };
+        [plain, back, sent, zeroed].map(SlotCall::Claim)
     });
-    let confirms = some_sets().map(|slots| SlotCall::Confirm { term: a_version(), slots });
+    let confirms = sample_slot_sets().map(|slots| SlotCall::Confirm { term: sample_version(), slots });
     let json = Value::from("{}").with_content_type("application/json");
     let entries = vec![
         entry("plain", Some(Value::from("v")), None),
@@ -272,48 +280,53 @@ pub async fn what_is_said_about_slots_arrives_as_it_is(bench: &impl Bench) {
         ),
     ];
     let pushes =
-        [Vec::new(), entries].map(|entries| SlotCall::Push { term: a_version(), group: "users".into(), entries });
-    let all: Vec<(Mark, Reading)> = std::iter::once(Mark::All)
+        [Vec::new(), entries].map(|entries| SlotCall::Push { term: sample_version(), group: "users".into(), entries });
+    let all: Vec<(Mark, HybridTime)> = std::iter::once(Mark::All)
         .chain((0..TAG_COUNT).filter_map(Tag::new).map(Mark::Tag))
-        .map(|mark| (mark, a_version().reading()))
+        .map(|mark| (mark, sample_version().reading()))
         .collect();
     let raise = SlotCall::Raise {
         group: "users".into(),
         marks: all.iter().map(|(mark, _)| *mark).collect(),
-        to: a_version().reading(),
+        to: sample_version().reading(),
     };
     let marks = [Vec::new(), all].map(|marks| SlotCall::Marks { group: "users".into(), marks });
-    for call in
-        claims.chain(confirms).chain(pushes).chain([raise]).chain(marks).chain(calls()).chain(calls_of_records())
+    for call in claims
+        .chain(confirms)
+        .chain(pushes)
+        .chain([raise])
+        .chain(marks)
+        .chain(sample_calls())
+        .chain(sample_records_calls())
     {
-        say(&link, call.clone()).await.expect("a reply");
-        let heard = hears.0.lock().pop().expect("it was said");
-        assert_eq!((&*heard.from, heard.incarnation, &heard.call), ("a", 1, &call));
+        send_call(&link, call.clone()).await.expect("a reply");
+        let received = recorder.0.lock().pop().expect("it was said");
+        assert_eq!((&*received.from, received.incarnation, &received.call), ("a", 1, &call));
     }
 }
 
 /// As a whole: it is no value that travels in pieces.
-pub async fn the_longest_push_arrives(bench: &impl Bench) {
-    let hears = Arc::new(Hears::default());
-    let (_node, link) = link(bench, hears.node()).await;
+pub async fn largest_push_arrives_intact(fixture: &impl TransportFixture) {
+    let recorder = Arc::new(SlotCallRecorder::default());
+    let (_node, link) = start_and_connect(fixture, recorder.service()).await;
     let value = |len: usize| Some(Value::new(vec![b'v'; len]).with_content_type("application/octet-stream"));
     let each = PUSH_LEN / PUSH_ENTRIES_MAX;
     let many = (0..PUSH_ENTRIES_MAX).map(|number| entry(&format!("{number:32}"), value(each - 32), None)).collect();
     let long = PUSH_VALUE_LEN_MAX;
     let few = (0..=PUSH_LEN / long).map(|number| entry(&format!("{number:1024}"), value(long), None)).collect();
     for entries in [many, few] {
-        let call = SlotCall::Push { term: a_version(), group: "g".into(), entries };
-        assert_eq!(say(&link, call.clone()).await.expect("a reply"), SlotReply::Pushed { wants_more: true });
-        let heard = hears.0.lock().pop().expect("it was said").call;
-        assert!(heard == call, "it is another push");
+        let call = SlotCall::Push { term: sample_version(), group: "g".into(), entries };
+        assert_eq!(send_call(&link, call.clone()).await.expect("a reply"), SlotReply::Pushed { wants_more: true });
+        let received = recorder.0.lock().pop().expect("it was said").call;
+        assert!(received == call, "it is another push");
     }
 }
 
 /// To each kind of call, and what says the most.
-pub async fn what_is_answered_about_slots_arrives_as_it_is(bench: &impl Bench) {
-    let told = Arc::new(Mutex::new(SlotReply::Confirmed));
-    let tells = told.clone();
-    let (_node, link) = link(bench, Takes(move |_| ready(Ok(tells.lock().clone())))).await;
+pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
+    let expected = Arc::new(Mutex::new(SlotReply::Confirmed));
+    let tells = expected.clone();
+    let (_node, link) = start_and_connect(fixture, SlotCallHandler(move |_| ready(Ok(tells.lock().clone())))).await;
     let [
         claim,
         confirm,
@@ -331,38 +344,43 @@ pub async fn what_is_answered_about_slots_arrives_as_it_is(bench: &impl Bench) {
         acquire,
         renew,
         release,
-    ] = calls();
-    let given_up = GivenUp { until: a_version(), acted: Version::ZERO };
-    let says = vec![
-        (some_of_them(), ClaimAnswer::Released { had: true }),
-        (SlotSet::default(), ClaimAnswer::Released { had: false }),
-        (some_of_them(), ClaimAnswer::Refused { known: a_version(), owner: None }),
-        (some_of_them(), ClaimAnswer::Refused { known: Version::ZERO, owner: Some("c d/ü".into()) }),
-        (some_of_them(), ClaimAnswer::Elsewhere { at: "c d/ü".into(), given_up }),
+    ] = sample_calls();
+    let given_up = ClaimWaiver { until: sample_version(), last_active_term: Version::ZERO };
+    let outcomes = vec![
+        (sample_slots(), ClaimResponse::Released { was_active: true }),
+        (SlotSet::default(), ClaimResponse::Released { was_active: false }),
+        (sample_slots(), ClaimResponse::Refused { known: sample_version(), owner: None }),
+        (sample_slots(), ClaimResponse::Refused { known: Version::ZERO, owner: Some("c d/ü".into()) }),
+        (sample_slots(), ClaimResponse::Redirect { at: "c d/ü".into(), waiver: given_up }),
     ];
-    let many = says.iter().cycle().take(1_000).cloned().collect();
-    let remembered = |came_to| Remembered {
+    let many = outcomes.iter().cycle().take(1_000).cloned().collect();
+    let remembered = |outcome| PastWrite {
         group: "users".into(),
-        key: a_key(b"k\xff"),
+        key: make_key(b"k\xff"),
         idempotency_key: "0f3a".into(),
-        came_to,
+        version: outcome,
         fingerprint: u64::MAX,
         age: Duration::from_millis(1_234),
     };
-    let in_doubt = |came_to| Remembered { idempotency_key: "".into(), ..remembered(came_to) };
-    let carried = Carried {
-        vouched: Slot::all().collect(),
-        leased: some_of_them(),
+    let in_doubt = |outcome| PastWrite { idempotency_key: "".into(), ..remembered(outcome) };
+    let carried = ReleasedState {
+        proven: Slot::all().collect(),
+        leased: sample_slots(),
         leases_left: Duration::from_millis(999),
-        guards: vec![("users".into(), a_key(b"k")), ("others".into(), a_key(b"\xff"))],
-        remembered: vec![remembered(Some(a_version())), remembered(None), in_doubt(None), in_doubt(Some(a_version()))],
+        guards: vec![("users".into(), make_key(b"k")), ("others".into(), make_key(b"\xff"))],
+        write_outcomes: vec![
+            remembered(Some(sample_version())),
+            remembered(None),
+            in_doubt(None),
+            in_doubt(Some(sample_version())),
+        ],
         locks: Some(CarriedLocks {
             floor: FENCE_MAX,
-            quiet: some_of_them(),
+            quiet: sample_slots(),
             quiet_left: Duration::from_millis(59_999),
             held: vec![CarriedLock {
-                name: a_name(),
-                token: a_token(),
+                name: sample_lock_name(),
+                token: sample_token(),
                 fence: FENCE_MAX - 1,
                 ttl: Duration::from_secs(10),
                 left: Duration::from_millis(7),
@@ -370,47 +388,48 @@ pub async fn what_is_answered_about_slots_arrives_as_it_is(bench: &impl Bench) {
             }],
         }),
     };
-    let no_locks = Carried { locks: Some(CarriedLocks::default()), ..Carried::default() };
+    let no_locks = ReleasedState { locks: Some(CarriedLocks::default()), ..ReleasedState::default() };
     let granted = Granted { fence: FENCE_MAX, ttl: Duration::from_secs(60) };
-    let recalled = |member_for: Option<_>, slots: SlotSet| SlotReply::Recalled {
+    let recalled = |member_for: Option<_>, slots: SlotSet| SlotReply::Reconciled {
         claimed: slots.iter().step_by(2).collect(),
         member_for,
         slots,
         earlier_locks: member_for,
         incarnation: u32::MAX,
     };
-    let told_up_to =
-        |horizon, records, marks, unheard| SlotReply::Records(RecordsReply::Told { records, marks, unheard, horizon });
-    let of_them = |records, marks, unheard| told_up_to(Version::ZERO, records, marks, unheard);
+    let page_with_horizon = |horizon, records, marks, unheard| {
+        SlotReply::Records(RecordsReply::Page { records, marks, missing: unheard, horizon })
+    };
+    let page = |records, marks, unheard| page_with_horizon(Version::ZERO, records, marks, unheard);
     let replies = [
-        (&claim, SlotReply::Claimed(Vec::new(), Carried::default())),
-        (&claim, SlotReply::Claimed(says.clone(), Carried::default())),
-        (&claim, SlotReply::Claimed(says.clone(), no_locks)),
-        (&claim, SlotReply::Claimed(says, carried)),
-        (&claim, SlotReply::Claimed(many, Carried::default())),
+        (&claim, SlotReply::Claimed(Vec::new(), ReleasedState::default())),
+        (&claim, SlotReply::Claimed(outcomes.clone(), ReleasedState::default())),
+        (&claim, SlotReply::Claimed(outcomes.clone(), no_locks)),
+        (&claim, SlotReply::Claimed(outcomes, carried)),
+        (&claim, SlotReply::Claimed(many, ReleasedState::default())),
         (&confirm, SlotReply::Confirmed),
         (&back, SlotReply::Confirmed),
         (&recall, recalled(None, SlotSet::default())),
-        (&recall, recalled(Some(Duration::ZERO), some_of_them())),
+        (&recall, recalled(Some(Duration::ZERO), sample_slots())),
         (&recall, recalled(Some(Duration::from_millis(86_400_001)), Slot::all().collect())),
         (&push, SlotReply::Pushed { wants_more: true }),
         (&push, SlotReply::Pushed { wants_more: false }),
         (&revoke, SlotReply::Revoked),
-        (&clock, SlotReply::Clock { reading: a_version().reading() }),
-        (&clock, SlotReply::Clock { reading: Reading::default() }),
-        (&raise, SlotReply::Raised { known: a_version().reading() }),
+        (&clock, SlotReply::Clock { reading: sample_version().reading() }),
+        (&clock, SlotReply::Clock { reading: HybridTime::default() }),
+        (&raise, SlotReply::Raised { known: sample_version().reading() }),
         (&marks, SlotReply::Marks { marks: Vec::new() }),
-        (&marks, SlotReply::Marks { marks: some_marks() }),
+        (&marks, SlotReply::Marks { marks: sample_marks() }),
         (&records, SlotReply::Records(RecordsReply::Done)),
-        (&records, of_them(Vec::new(), Vec::new(), Vec::new())),
-        (&records, of_them(some_records(), Vec::new(), vec!["c d/ü".into()])),
-        (&records, of_them(Vec::new(), some_record_marks(), Vec::new())),
-        (&records, told_up_to(a_version(), Vec::new(), Vec::new(), Vec::new())),
+        (&records, page(Vec::new(), Vec::new(), Vec::new())),
+        (&records, page(sample_records(), Vec::new(), vec!["c d/ü".into()])),
+        (&records, page(Vec::new(), sample_flush_marks(), Vec::new())),
+        (&records, page_with_horizon(sample_version(), Vec::new(), Vec::new(), Vec::new())),
         (&records, SlotReply::Records(RecordsReply::Piece(vec![b'x'; PIECE_LEN].into()))),
         (&copies, SlotReply::Copies { slots: SlotSet::default() }),
-        (&copies, SlotReply::Copies { slots: some_of_them() }),
-        (&held, SlotReply::Held { slots: SlotSet::default(), in_transit: some_of_them() }),
-        (&held, SlotReply::Held { slots: some_of_them(), in_transit: SlotSet::default() }),
+        (&copies, SlotReply::Copies { slots: sample_slots() }),
+        (&held, SlotReply::Held { slots: SlotSet::default(), in_transit: sample_slots() }),
+        (&held, SlotReply::Held { slots: sample_slots(), in_transit: SlotSet::default() }),
         (&handed_over, SlotReply::Confirmed),
         (&acquire, SlotReply::Lock(LockReply::Acquired(None))),
         (&acquire, SlotReply::Lock(LockReply::Acquired(Some(granted)))),
@@ -420,109 +439,111 @@ pub async fn what_is_answered_about_slots_arrives_as_it_is(bench: &impl Bench) {
         (&release, SlotReply::Lock(LockReply::Released(false))),
     ];
     for (call, reply) in replies {
-        *told.lock() = reply.clone();
-        assert_eq!(say(&link, call.clone()).await.expect("a reply"), reply);
+        *expected.lock() = reply.clone();
+        assert_eq!(send_call(&link, call.clone()).await.expect("a reply"), reply);
     }
 }
 
 /// As that of a get.
-pub async fn an_error_about_slots_keeps_its_kind_and_message(bench: &impl Bench) {
+pub async fn slot_call_errors_are_preserved(fixture: &impl TransportFixture) {
     let fails = |_| ready(Err(Error::new(ErrorKind::Overloaded, "later").with_retry_after(Duration::from_secs(1))));
-    let (_node, link) = link(bench, Takes(fails)).await;
-    for call in calls() {
-        let error = error_of(say(&link, call).await);
+    let (_node, link) = start_and_connect(fixture, SlotCallHandler(fails)).await;
+    for call in sample_calls() {
+        let error = expect_remote_error(send_call(&link, call).await);
         assert_eq!((error.kind(), error.message()), (ErrorKind::Overloaded, "later"));
         assert_eq!(error.retry_after(), Some(Duration::from_secs(1)));
     }
 }
 
 /// And no more.
-pub async fn who_never_answers_about_slots_costs_the_deadline(bench: &impl Bench) {
-    let (_node, link) = link(bench, Takes(|_| pending())).await;
-    for call in calls() {
-        let asked = Instant::now();
-        let reply = timeout(PATIENCE, link.slots(by_a(call), asked + BRIEF)).await.expect("it ends by its deadline");
+pub async fn slot_calls_to_an_unresponsive_node_time_out(fixture: &impl TransportFixture) {
+    let (_node, link) = start_and_connect(fixture, SlotCallHandler(|_| pending())).await;
+    for call in sample_calls() {
+        let start = Instant::now();
+        let reply = timeout(TEST_TIMEOUT, link.slots(request_from_a(call), start + SHORT_TIMEOUT))
+            .await
+            .expect("it ends by its deadline");
         assert!(matches!(reply, Err(PeerError::TimedOut)), "{reply:?}");
-        assert!(asked.elapsed() >= BRIEF);
+        assert!(start.elapsed() >= SHORT_TIMEOUT);
     }
 }
 
 /// The caller says it again when the connection breaks, if it still means it.
-pub async fn about_slots_nothing_is_said_twice(bench: &impl Bench) {
-    for call in calls() {
-        let (arrived, said) = (Arc::new(Notify::new()), Arc::new(AtomicUsize::new(0)));
-        let (arrives, hears) = (arrived.clone(), said.clone());
-        let silent = Takes(move |_| {
-            hears.fetch_add(1, Ordering::SeqCst);
-            arrives.notify_one();
+pub async fn slot_calls_are_delivered_at_most_once(fixture: &impl TransportFixture) {
+    for call in sample_calls() {
+        let (arrived, call_count) = (Arc::new(Notify::new()), Arc::new(AtomicUsize::new(0)));
+        let (server_arrived, recorder) = (arrived.clone(), call_count.clone());
+        let silent = SlotCallHandler(move |_| {
+            recorder.fetch_add(1, Ordering::SeqCst);
+            server_arrived.notify_one();
             pending()
         });
-        let (node, link) = link(bench, silent).await;
+        let (node, link) = start_and_connect(fixture, silent).await;
         let cut = async {
             arrived.notified().await;
-            node.cut().await;
+            node.break_connections().await;
         };
-        let both = async { tokio::join!(say(&link, call), cut).0 };
-        let reply = timeout(PATIENCE, both).await.expect("no wait");
+        let both = async { tokio::join!(send_call(&link, call), cut).0 };
+        let reply = timeout(TEST_TIMEOUT, both).await.expect("no wait");
         assert!(matches!(reply, Err(PeerError::Unreachable { sent: true, .. })), "{reply:?}");
         link.probe(deadline()).await.expect("it is there again");
-        assert_eq!(said.load(Ordering::SeqCst), 1);
+        assert_eq!(call_count.load(Ordering::SeqCst), 1);
     }
 }
 
 /// Which the caller hears.
-pub async fn to_who_is_gone_nothing_is_said_about_slots(bench: &impl Bench) {
-    let (node, link) = link(bench, Arc::new(Hears::default()).node()).await;
+pub async fn slot_calls_to_a_stopped_node_fail_as_not_sent(fixture: &impl TransportFixture) {
+    let (node, link) = start_and_connect(fixture, Arc::new(SlotCallRecorder::default()).service()).await;
     link.probe(deadline()).await.expect("it is there");
     node.stop().await;
-    for call in calls() {
-        let reply = say(&link, call).await;
+    for call in sample_calls() {
+        let reply = send_call(&link, call).await;
         assert!(matches!(reply, Err(PeerError::Unreachable { sent: false, .. })), "{reply:?}");
     }
 }
 
 /// Rule H1 hangs on it.
-pub async fn a_peek_arrives_with_its_term(bench: &impl Bench) {
-    let seen: Arc<Mutex<Option<PeerQuestion>>> = Arc::default();
-    let sees = seen.clone();
-    let peeked = Answers(move |question| {
-        sees.lock().replace(question);
-        ready(Ok(PeerAnswer::NotHeld))
+pub async fn a_peek_arrives_with_its_term(fixture: &impl TransportFixture) {
+    let seen: Arc<Mutex<Option<ReceivedGet>>> = Arc::default();
+    let server_seen = seen.clone();
+    let peeked = GetHandler(move |request| {
+        server_seen.lock().replace(request);
+        ready(Ok(PeerResponse::NotHeld))
     });
-    let (_node, link) = link(bench, peeked).await;
-    for term in [a_version(), Version::ZERO] {
-        let peek = PeerGet { asked_as: AskedAs::Before(term), ..question("k") };
-        assert_eq!(link.get(peek).await.expect("an answer"), PeerAnswer::NotHeld);
-        assert_eq!(seen.lock().take().expect("it was asked").asked_as, AskedAs::Before(term));
+    let (_node, link) = start_and_connect(fixture, peeked).await;
+    for term in [sample_version(), Version::ZERO] {
+        let peek = PeerGet { role: ReceiverRole::PreviousOwner(term), ..get_request("k") };
+        assert_eq!(link.get(peek).await.expect("an answer"), PeerResponse::NotHeld);
+        assert_eq!(seen.lock().take().expect("it was asked").role, ReceiverRole::PreviousOwner(term));
     }
 }
 
 /// That nothing is held, or who may answer.
-pub async fn what_is_answered_without_a_value_arrives_as_it_is(bench: &impl Bench) {
+pub async fn not_held_and_not_owner_responses_arrive_unchanged(fixture: &impl TransportFixture) {
     let members =
         Members::new(["a", "b", "c d/ü"].map(|name| Member::new(name, "10.0.0.1:1"))).expect("they are valid");
-    let not_owner = |to: Option<&str>| PeerAnswer::NotOwner { members: members.clone(), to: to.map(Into::into) };
-    for answer in [PeerAnswer::NotHeld, not_owner(None), not_owner(Some("c d/ü"))] {
-        let says = answer.clone();
-        let (_node, link) = link(bench, Answers(move |_| ready(Ok(says.clone())))).await;
-        assert_eq!(link.get(question("k")).await.expect("an answer"), answer);
+    let not_owner = |to: Option<&str>| PeerResponse::NotOwner { members: members.clone(), to: to.map(Into::into) };
+    for response in [PeerResponse::NotHeld, not_owner(None), not_owner(Some("c d/ü"))] {
+        let outcomes = response.clone();
+        let (_node, link) = start_and_connect(fixture, GetHandler(move |_| ready(Ok(outcomes.clone())))).await;
+        assert_eq!(link.get(get_request("k")).await.expect("an answer"), response);
     }
 }
 
 /// Rule P3 hangs on it.
-pub async fn the_end_of_a_guard_arrives_with_what_is_known_of_it(bench: &impl Bench) {
+pub async fn invalidation_keeps_its_guard_flag_and_idempotency_key(fixture: &impl TransportFixture) {
     let seen: Arc<Mutex<Option<PeerWrite>>> = Arc::default();
-    let sees = seen.clone();
-    let writes = Writes(move |write| {
-        sees.lock().replace(write);
-        ready(Ok(Some(a_version())))
+    let server_seen = seen.clone();
+    let writes = WriteHandler(move |write| {
+        server_seen.lock().replace(write);
+        ready(Ok(Some(sample_version())))
     });
-    let (_node, link) = link(bench, writes).await;
+    let (_node, link) = start_and_connect(fixture, writes).await;
     for (ends_guard, idempotency_key) in [(true, Some("0f3a")), (true, None), (false, None)] {
         let (op, idempotency_key) = (WriteOp::Invalidate { ends_guard }, idempotency_key.map(Arc::from));
-        let told = PeerWrite { idempotency_key, ..write("k", op) };
-        link.write(told.clone()).await.expect("it is done");
-        let came = seen.lock().take().expect("it arrived");
-        assert_eq!((came.op, came.idempotency_key), (told.op, told.idempotency_key));
+        let expected = PeerWrite { idempotency_key, ..write("k", op) };
+        link.write(expected.clone()).await.expect("it is done");
+        let received = seen.lock().take().expect("it arrived");
+        assert_eq!((received.op, received.idempotency_key), (expected.op, expected.idempotency_key));
     }
 }

@@ -7,23 +7,24 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use crate::{
-    Change, Found, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value, Version, version::Reading,
+    Change, Found, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value, Version,
+    version::HybridTime,
 };
 
 /// What becomes of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum Writing {
+pub enum FakeWriteMode {
     /// It is done.
     #[default]
-    Done,
+    Apply,
     /// It is refused, and nothing changes.
-    Refused,
+    Reject,
     /// It is done, and the answer gets lost.
-    DoneUnheard,
-    /// It is not done yet, and the answer gets lost: [`FakeTable::do_late`] does it.
-    Late,
+    LoseResponse,
+    /// It is not done yet, and the answer gets lost: [`FakeTable::apply_deferred`] does it.
+    Defer,
     /// It never ends.
-    Hangs,
+    Hang,
 }
 
 /// An origin in memory. Clones are the same origin. A load reads its row when it begins, and a write changes it when it has passed
@@ -37,37 +38,37 @@ pub enum Writing {
 /// assert_eq!(table.row("k").as_deref(), Some("v"));
 /// ```
 #[derive(Clone)]
-pub struct FakeTable(Arc<State>);
+pub struct FakeTable(Arc<FakeTableState>);
 
-struct State {
-    rows: Mutex<HashMap<Vec<u8>, Row>>,
-    late: Mutex<Vec<Update>>,
-    writing: Mutex<Writing>,
+struct FakeTableState {
+    rows: Mutex<HashMap<Vec<u8>, FakeRow>>,
+    deferred: Mutex<Vec<Update>>,
+    write_mode: Mutex<FakeWriteMode>,
     fences: Mutex<bool>,
-    loads: Gate,
-    writes: Gate,
+    loads: RequestGate,
+    writes: RequestGate,
 }
 
 #[derive(Clone)]
-struct Row {
+struct FakeRow {
     value: Option<Value>,
     version: Version,
 }
 
 /// What passes here is counted, and waits where it is closed.
-struct Gate {
-    begun: watch::Sender<usize>,
+struct RequestGate {
+    started: watch::Sender<usize>,
     closed: Mutex<bool>,
     permits: Semaphore,
 }
 
-impl Gate {
+impl RequestGate {
     fn new() -> Self {
-        Self { begun: watch::Sender::new(0), closed: Mutex::default(), permits: Semaphore::new(0) }
+        Self { started: watch::Sender::new(0), closed: Mutex::default(), permits: Semaphore::new(0) }
     }
 
     async fn pass(&self) {
-        self.begun.send_modify(|begun| *begun += 1);
+        self.started.send_modify(|started| *started += 1);
         if !*self.closed.lock() {
             return;
         }
@@ -76,10 +77,10 @@ impl Gate {
         }
     }
 
-    async fn reached(&self, count: usize) {
-        let mut begun = self.begun.subscribe();
+    async fn wait_for_count(&self, count: usize) {
+        let mut started = self.started.subscribe();
         // The sender lives as long as this gate does.
-        let _seen = begun.wait_for(|begun| *begun >= count).await;
+        let _seen = started.wait_for(|started| *started >= count).await;
     }
 }
 
@@ -93,27 +94,27 @@ impl FakeTable {
     /// A table without rows.
     #[must_use]
     pub fn new() -> Self {
-        Self(Arc::new(State {
+        Self(Arc::new(FakeTableState {
             rows: Mutex::default(),
-            late: Mutex::default(),
-            writing: Mutex::default(),
+            deferred: Mutex::default(),
+            write_mode: Mutex::default(),
             fences: Mutex::default(),
-            loads: Gate::new(),
-            writes: Gate::new(),
+            loads: RequestGate::new(),
+            writes: RequestGate::new(),
         }))
     }
 
     /// Changes a row behind everybody's back.
     pub fn set(&self, key: &str, value: &str) {
         let value = Some(Value::from(value.to_owned()));
-        self.0.rows.lock().insert(key.into(), Row { value, version: Version::ZERO });
+        self.0.rows.lock().insert(key.into(), FakeRow { value, version: Version::ZERO });
     }
 
     /// Changes a row behind everybody's back, to what is newer than all that there is.
     pub fn set_newer(&self, key: &str, value: &str) {
         let value = Some(Value::from(value.to_owned()));
-        let version = Version::new(Reading::from_bits(u64::MAX), 0);
-        self.0.rows.lock().insert(key.into(), Row { value, version });
+        let version = Version::new(HybridTime::from_bits(u64::MAX), 0);
+        self.0.rows.lock().insert(key.into(), FakeRow { value, version });
     }
 
     /// What a row holds.
@@ -125,60 +126,60 @@ impl FakeTable {
     }
 
     /// Changes what becomes of writes from now on.
-    pub fn set_writing(&self, writing: Writing) {
-        *self.0.writing.lock() = writing;
+    pub fn set_write_mode(&self, mode: FakeWriteMode) {
+        *self.0.write_mode.lock() = mode;
     }
 
     /// Takes nothing older than what it has from now on.
-    pub fn fence(&self) {
+    pub fn enable_fencing(&self) {
         *self.0.fences.lock() = true;
     }
 
     /// Does what writes left undone.
-    pub fn do_late(&self) {
-        for update in std::mem::take(&mut *self.0.late.lock()) {
+    pub fn apply_deferred(&self) {
+        for update in std::mem::take(&mut *self.0.deferred.lock()) {
             // Nobody is there any more to be told.
-            let _unheard = self.change(&update);
+            let _ignored = self.apply(&update);
         }
     }
 
     /// Loads that begin from now on read their row and wait.
-    pub fn close_loads(&self) {
+    pub fn pause_loads(&self) {
         *self.0.loads.closed.lock() = true;
     }
 
     /// Lets `count` loads go on.
-    pub fn let_loads(&self, count: usize) {
+    pub fn allow_loads(&self, count: usize) {
         self.0.loads.permits.add_permits(count);
     }
 
     /// Waits until so many loads have begun.
-    pub async fn loads_begun(&self, count: usize) {
-        self.0.loads.reached(count).await;
+    pub async fn wait_for_loads(&self, count: usize) {
+        self.0.loads.wait_for_count(count).await;
     }
 
     /// How many loads have begun.
     #[must_use]
     pub fn loads(&self) -> usize {
-        *self.0.loads.begun.borrow()
+        *self.0.loads.started.borrow()
     }
 
     /// Writes that begin from now on wait before they change anything.
-    pub fn close_writes(&self) {
+    pub fn pause_writes(&self) {
         *self.0.writes.closed.lock() = true;
     }
 
     /// Lets `count` writes go on.
-    pub fn let_writes(&self, count: usize) {
+    pub fn allow_writes(&self, count: usize) {
         self.0.writes.permits.add_permits(count);
     }
 
     /// Waits until so many writes have begun.
-    pub async fn writes_begun(&self, count: usize) {
-        self.0.writes.reached(count).await;
+    pub async fn wait_for_writes(&self, count: usize) {
+        self.0.writes.wait_for_count(count).await;
     }
 
-    fn change(&self, update: &Update) -> Result<(), UpdateError> {
+    fn apply(&self, update: &Update) -> Result<(), UpdateError> {
         let mut rows = self.0.rows.lock();
         let row = rows.get(update.key.as_bytes());
         if *self.0.fences.lock() && row.is_some_and(|row| row.version > update.version) {
@@ -188,7 +189,7 @@ impl FakeTable {
             Change::Put(value) => Some(value.clone()),
             Change::Delete => None,
         };
-        rows.insert(update.key.as_bytes().to_vec(), Row { value, version: update.version });
+        rows.insert(update.key.as_bytes().to_vec(), FakeRow { value, version: update.version });
         Ok(())
     }
 }
@@ -208,19 +209,19 @@ impl Store for FakeTable {
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
         Box::pin(async move {
             self.0.writes.pass().await;
-            let writing = *self.0.writing.lock();
-            match writing {
-                Writing::Done => self.change(&update),
-                Writing::Refused => Err(UpdateError::refused("the table takes no such value")),
-                Writing::DoneUnheard => {
-                    self.change(&update)?;
+            let mode = *self.0.write_mode.lock();
+            match mode {
+                FakeWriteMode::Apply => self.apply(&update),
+                FakeWriteMode::Reject => Err(UpdateError::refused("the table takes no such value")),
+                FakeWriteMode::LoseResponse => {
+                    self.apply(&update)?;
                     Err(UpdateError::unknown("the connection broke"))
                 }
-                Writing::Late => {
-                    self.0.late.lock().push(update);
+                FakeWriteMode::Defer => {
+                    self.0.deferred.lock().push(update);
                     Err(UpdateError::unknown("the connection broke"))
                 }
-                Writing::Hangs => std::future::pending().await,
+                FakeWriteMode::Hang => std::future::pending().await,
             }
         })
     }

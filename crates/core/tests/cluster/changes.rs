@@ -5,7 +5,7 @@ use larder_core::{
     Key, LoadError, Locks,
     changes::{ChangeFeed, Changed, Changes},
     testing::{
-        fake_locks::{FakeLocks, Trouble},
+        fake_locks::{FakeLocks, LockServiceFault},
         table::FakeTable,
     },
 };
@@ -15,35 +15,35 @@ use tokio::{
     time::sleep,
 };
 
-use super::{handoff::joinable, *};
+use super::{handoff::start_with_joiner, *};
 
 /// Longer than a place lasts whose node is gone.
-const PLACE_ENDS: Duration = Duration::from_secs(6);
+const LOCK_EXPIRY_WAIT: Duration = Duration::from_secs(6);
 
 /// Longer than the standby has to have listened before it misses nothing.
-const OVERLAPS: Duration = Duration::from_secs(15);
+const STANDBY_WARMUP: Duration = Duration::from_secs(15);
 
 /// A table that tells of its changes, and counts who listens.
 #[derive(Clone)]
-struct Told {
+struct FakeFeed {
     table: FakeTable,
     changes: broadcast::Sender<Option<Changed>>,
-    begun: Arc<watch::Sender<usize>>,
+    subscriptions: Arc<watch::Sender<usize>>,
 }
 
-impl ChangeFeed for Told {
+impl ChangeFeed for FakeFeed {
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
-        let heard = self.changes.subscribe();
-        self.begun.send_modify(|begun| *begun += 1);
-        let changes = stream::unfold(heard, |mut heard| async move {
-            let told = heard.recv().await.ok()?;
-            Some((told.ok_or_else(|| LoadError::from("the connection broke")), heard))
+        let receiver = self.changes.subscribe();
+        self.subscriptions.send_modify(|subscriptions| *subscriptions += 1);
+        let changes = stream::unfold(receiver, |mut receiver| async move {
+            let feed = receiver.recv().await.ok()?;
+            Some((feed.ok_or_else(|| LoadError::from("the connection broke")), receiver))
         });
         std::future::ready(Ok(changes.boxed())).boxed()
     }
 }
 
-impl Told {
+impl FakeFeed {
     /// Somebody changes a row, behind the cache's back.
     fn change(&self, key: &str, value: &str) {
         self.table.set(key, value);
@@ -55,155 +55,155 @@ impl Told {
     }
 }
 
-struct Followed {
+struct FeedCluster {
     cluster: Cluster,
-    told: Told,
+    feed: FakeFeed,
     locks: FakeLocks,
     followers: Vec<AbortHandle>,
 }
 
-impl Followed {
+impl FeedCluster {
     /// Three nodes that are to hear what changes.
     async fn start() -> Self {
-        let (told, locks) = (
-            Told { table: FakeTable::new(), changes: broadcast::channel(64).0, begun: Arc::default() },
+        let (feed, locks) = (
+            FakeFeed { table: FakeTable::new(), changes: broadcast::channel(64).0, subscriptions: Arc::default() },
             FakeLocks::new(TokioClock::new()),
         );
-        let cluster = Cluster::through(&FakeNetwork::with_claims(), 4, &GroupConfig::default(), &told.table);
-        let cluster = joinable(cluster).await;
-        let mut followed = Self { cluster, told, locks, followers: Vec::new() };
-        for place in 0..3 {
-            followed.follow(place);
-            quiet().await;
+        let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 4, &GroupConfig::default(), &feed.table);
+        let cluster = start_with_joiner(cluster).await;
+        let mut fixture = Self { cluster, feed, locks, followers: Vec::new() };
+        for index in 0..3 {
+            fixture.follow(index);
+            run_ready_tasks().await;
         }
-        sleep(OVERLAPS).await;
-        followed
+        sleep(STANDBY_WARMUP).await;
+        fixture
     }
 
-    fn follow(&mut self, place: usize) {
-        let group = self.cluster.groups[place].clone();
-        let follows =
-            group.follow_changes(Arc::new(self.told.clone()), Locks::new(self.locks.clone(), TokioClock::new()));
-        self.followers.push(tokio::spawn(async move { match follows.await {} }).abort_handle());
+    fn follow(&mut self, index: usize) {
+        let group = self.cluster.groups[index].clone();
+        let follower =
+            group.follow_changes(Arc::new(self.feed.clone()), Locks::new(self.locks.clone(), TokioClock::new()));
+        self.followers.push(tokio::spawn(async move { match follower.await {} }).abort_handle());
     }
 
-    async fn all_get(&self, key: &str) -> Vec<String> {
+    async fn get_on_all_nodes(&self, key: &str) -> Vec<String> {
         let mut values = Vec::new();
-        for place in 0..3 {
-            values.push(text(&self.cluster.get(place, key).await.unwrap()).to_owned());
+        for index in 0..3 {
+            values.push(text(&self.cluster.get(index, key).await.unwrap()).to_owned());
         }
         values
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_others_change_is_loaded_anew_at_once_on_every_node_and_nothing_else_is() {
-    let followed = Followed::start().await;
-    followed.told.table.set("other", "1");
+async fn external_change_invalidates_only_that_key_on_every_node() {
+    let fixture = FeedCluster::start().await;
+    fixture.feed.table.set("other", "1");
     for round in 0..5 {
         let value = round.to_string();
-        followed.told.change("k", &value);
-        quiet().await;
-        assert_eq!(followed.all_get("k").await, [&*value; 3]);
-        followed.all_get("other").await;
+        fixture.feed.change("k", &value);
+        run_ready_tasks().await;
+        assert_eq!(fixture.get_on_all_nodes("k").await, [&*value; 3]);
+        fixture.get_on_all_nodes("other").await;
     }
-    assert_eq!(followed.told.table.loads(), 6);
-    assert_eq!(followed.told.listeners(), 2, "one that tells, and one that stands by");
+    assert_eq!(fixture.feed.table.loads(), 6);
+    assert_eq!(fixture.feed.listeners(), 2, "one that tells, and one that stands by");
 }
 
 /// Nothing else is loaded anew either: the standby knows what it has to tell.
 #[tokio::test(start_paused = true)]
-async fn what_changes_while_the_teller_is_gone_is_told_by_who_stood_by() {
-    let followed = Followed::start().await;
-    followed.told.table.set("other", "1");
-    followed.told.change("k", "old");
-    quiet().await;
-    followed.all_get("k").await;
-    followed.all_get("other").await;
+async fn standby_replays_changes_made_after_the_active_listener_died() {
+    let fixture = FeedCluster::start().await;
+    fixture.feed.table.set("other", "1");
+    fixture.feed.change("k", "old");
+    run_ready_tasks().await;
+    fixture.get_on_all_nodes("k").await;
+    fixture.get_on_all_nodes("other").await;
     // It vanishes with its lock, and hears nothing.
-    followed.locks.set_trouble(Trouble::Silent);
-    followed.followers[0].abort();
-    quiet().await;
-    followed.told.change("k", "new");
-    followed.locks.set_trouble(Trouble::None);
-    sleep(PLACE_ENDS).await;
-    assert_eq!(followed.all_get("k").await, ["new"; 3]);
-    followed.all_get("other").await;
-    assert_eq!(followed.told.table.loads(), 3);
-    sleep(PLACE_ENDS).await;
-    assert_eq!(followed.told.listeners(), 2, "a third node has taken the free place");
+    fixture.locks.set_fault(LockServiceFault::Unresponsive);
+    fixture.followers[0].abort();
+    run_ready_tasks().await;
+    fixture.feed.change("k", "new");
+    fixture.locks.set_fault(LockServiceFault::None);
+    sleep(LOCK_EXPIRY_WAIT).await;
+    assert_eq!(fixture.get_on_all_nodes("k").await, ["new"; 3]);
+    fixture.get_on_all_nodes("other").await;
+    assert_eq!(fixture.feed.table.loads(), 3);
+    sleep(LOCK_EXPIRY_WAIT).await;
+    assert_eq!(fixture.feed.listeners(), 2, "a third node has taken the free place");
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_time_in_which_nobody_heard_anything_all_is_loaded_anew() {
-    let followed = Followed::start().await;
-    followed.told.change("k", "old");
-    quiet().await;
-    followed.all_get("k").await;
-    let begun = *followed.told.begun.borrow();
-    followed.told.changes.send(None).unwrap();
-    quiet().await;
-    followed.told.table.set("k", "new");
-    followed.told.begun.subscribe().wait_for(|now| *now > begun).await.unwrap();
+async fn gap_in_the_feed_invalidates_everything() {
+    let fixture = FeedCluster::start().await;
+    fixture.feed.change("k", "old");
+    run_ready_tasks().await;
+    fixture.get_on_all_nodes("k").await;
+    let subscriptions = *fixture.feed.subscriptions.borrow();
+    fixture.feed.changes.send(None).unwrap();
+    run_ready_tasks().await;
+    fixture.feed.table.set("k", "new");
+    fixture.feed.subscriptions.subscribe().wait_for(|now| *now > subscriptions).await.unwrap();
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(followed.all_get("k").await, ["new"; 3]);
+    assert_eq!(fixture.get_on_all_nodes("k").await, ["new"; 3]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_lock_service_nothing_is_missed() {
-    let followed = Followed::start().await;
-    followed.locks.set_trouble(Trouble::Away);
-    sleep(2 * PLACE_ENDS).await;
+async fn no_change_is_missed_while_the_lock_service_is_down() {
+    let fixture = FeedCluster::start().await;
+    fixture.locks.set_fault(LockServiceFault::Unavailable);
+    sleep(2 * LOCK_EXPIRY_WAIT).await;
     for value in ["1", "2"] {
-        followed.told.change("k", value);
-        quiet().await;
-        assert_eq!(followed.all_get("k").await, [value; 3]);
-        followed.locks.set_trouble(Trouble::None);
-        sleep(2 * PLACE_ENDS).await;
+        fixture.feed.change("k", value);
+        run_ready_tasks().await;
+        assert_eq!(fixture.get_on_all_nodes("k").await, [value; 3]);
+        fixture.locks.set_fault(LockServiceFault::None);
+        sleep(2 * LOCK_EXPIRY_WAIT).await;
     }
-    assert_eq!(followed.told.listeners(), 2);
+    assert_eq!(fixture.feed.listeners(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn while_a_member_is_dead_the_others_invalidate_everything_once() {
-    let followed = Followed::start().await;
-    followed.told.table.set("k", "old");
-    followed.all_get("k").await;
-    followed.cluster.kill(3);
-    followed.told.table.set("k", "new");
-    followed.told.changes.send(Some(Changed::Everything)).unwrap();
-    quiet().await;
-    assert_eq!(followed.all_get("k").await, ["new"; 3]);
-    sleep(OVERLAPS).await;
-    followed.all_get("k").await;
-    assert_eq!(followed.told.table.loads(), 2, "retries drop nothing");
+    let fixture = FeedCluster::start().await;
+    fixture.feed.table.set("k", "old");
+    fixture.get_on_all_nodes("k").await;
+    fixture.cluster.kill(3);
+    fixture.feed.table.set("k", "new");
+    fixture.feed.changes.send(Some(Changed::Everything)).unwrap();
+    run_ready_tasks().await;
+    assert_eq!(fixture.get_on_all_nodes("k").await, ["new"; 3]);
+    sleep(STANDBY_WARMUP).await;
+    fixture.get_on_all_nodes("k").await;
+    assert_eq!(fixture.feed.table.loads(), 2, "retries drop nothing");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_connection_is_made_anew_at_once_though_there_are_no_locks() {
-    let followed = Followed::start().await;
-    followed.locks.set_trouble(Trouble::Away);
-    sleep(2 * OVERLAPS).await;
-    followed.told.changes.send(None).unwrap();
+async fn feed_reconnects_promptly_while_the_lock_service_is_down() {
+    let fixture = FeedCluster::start().await;
+    fixture.locks.set_fault(LockServiceFault::Unavailable);
+    sleep(2 * STANDBY_WARMUP).await;
+    fixture.feed.changes.send(None).unwrap();
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(followed.told.listeners(), 2);
+    assert_eq!(fixture.feed.listeners(), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_that_the_teller_never_got_to_its_owner_is_told_by_the_standby() {
-    let followed = Followed::start().await;
-    let Followed { cluster, told, .. } = &followed;
+async fn standby_delivers_an_invalidation_that_never_reached_the_owner() {
+    let fixture = FeedCluster::start().await;
+    let FeedCluster { cluster, feed, .. } = &fixture;
     let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 2).unwrap();
-    told.table.set(&key, "old");
-    followed.all_get(&key).await;
+    feed.table.set(&key, "old");
+    fixture.get_on_all_nodes(&key).await;
     // The others can't reach it, and it goes on with what it has cached.
     cluster.kill(2);
-    told.change(&key, "new");
-    sleep(4 * OVERLAPS).await;
-    told.change("other", "1");
-    followed.followers[0].abort();
-    sleep(PLACE_ENDS).await;
+    feed.change(&key, "new");
+    sleep(4 * STANDBY_WARMUP).await;
+    feed.change("other", "1");
+    fixture.followers[0].abort();
+    sleep(LOCK_EXPIRY_WAIT).await;
     cluster.network.add("n2", cluster.nodes[2].service(Protocol::Grpc));
-    sleep(OVERLAPS).await;
+    sleep(STANDBY_WARMUP).await;
     assert_eq!(text(&cluster.get(2, &key).await.unwrap()), "new");
 }

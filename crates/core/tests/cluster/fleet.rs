@@ -14,29 +14,29 @@ use tokio::{
 use super::*;
 
 /// How much later than another a node may hear of a change, in milliseconds.
-pub(crate) const LATE_MS: u64 = 150;
+pub(crate) const GOSSIP_DELAY_MS_MAX: u64 = 150;
 
 /// The group without an origin.
-pub(crate) const PLAIN: &str = "g";
+pub(crate) const NO_ORIGIN_GROUP: &str = "g";
 
 /// The group that writes through to a table.
-pub(crate) const THROUGH: &str = "t";
+pub(crate) const WRITE_THROUGH_GROUP: &str = "t";
 
 /// What a member has announced of itself.
 #[derive(Clone, Copy)]
 struct Announcement {
     /// Later announcements have greater ones.
-    number: u32,
+    sequence: u32,
     /// `None`: it has left.
     state: Option<MemberState>,
     incarnation: u32,
 }
 
-struct Running {
+struct RunningNode {
     node: Node,
     driver: AbortHandle,
     /// The latest announcement of each member that this node has heard.
-    heard: Rc<RefCell<Vec<Announcement>>>,
+    received: Rc<RefCell<Vec<Announcement>>>,
 }
 
 /// To be used within a `LocalSet`.
@@ -48,15 +48,15 @@ pub(crate) struct Fleet {
     announced: RefCell<Vec<Announcement>>,
     starts: Cell<u32>,
     has_crashed: Cell<bool>,
-    running: RefCell<Vec<Option<Running>>>,
-    chance: RefCell<fastrand::Rng>,
+    running: RefCell<Vec<Option<RunningNode>>>,
+    rng: RefCell<fastrand::Rng>,
 }
 
 impl Fleet {
     /// Nodes in these states, once their first claims are done.
     pub(crate) async fn new(seed: u64, states: &[MemberState]) -> Rc<Self> {
         let first =
-            |(state, incarnation): (&MemberState, u32)| Announcement { number: 0, state: Some(*state), incarnation };
+            |(state, incarnation): (&MemberState, u32)| Announcement { sequence: 0, state: Some(*state), incarnation };
         let fleet = Rc::new(Self {
             seed,
             network: FakeNetwork::with_claims(),
@@ -66,59 +66,59 @@ impl Fleet {
             has_crashed: Cell::new(false),
             starts: Cell::new(states.len() as u32),
             running: RefCell::new(states.iter().map(|_| None).collect()),
-            chance: RefCell::new(fastrand::Rng::with_seed(seed)),
+            rng: RefCell::new(fastrand::Rng::with_seed(seed)),
         });
-        (0..states.len()).for_each(|place| fleet.run(place));
+        (0..states.len()).for_each(|index| fleet.spawn_node(index));
         sleep(Duration::from_secs(2)).await;
         fleet
     }
 
     /// A number below `bound`, by chance.
-    pub(crate) fn draw(&self, bound: usize) -> usize {
-        self.chance.borrow_mut().usize(..bound)
+    pub(crate) fn random_below(&self, bound: usize) -> usize {
+        self.rng.borrow_mut().usize(..bound)
     }
 
     /// Less than so many milliseconds, by chance.
-    pub(crate) fn some_ms(&self, bound: u64) -> Duration {
-        Duration::from_millis(self.chance.borrow_mut().u64(..bound))
+    pub(crate) fn random_delay(&self, bound: u64) -> Duration {
+        Duration::from_millis(self.rng.borrow_mut().u64(..bound))
     }
 
     /// The group of this name at any node that runs.
-    pub(crate) fn any(&self, group: &str) -> Group {
+    pub(crate) fn group_on_random_node(&self, group: &str) -> Group {
         let running = self.running.borrow();
-        let nodes: Vec<&Running> = running.iter().flatten().collect();
-        nodes[self.draw(nodes.len())].node.group(group).unwrap()
+        let nodes: Vec<&RunningNode> = running.iter().flatten().collect();
+        nodes[self.random_below(nodes.len())].node.group(group).unwrap()
     }
 
     /// Starts a node anew, as a joiner.
-    pub(crate) fn start(&self, place: usize) {
+    pub(crate) fn start(&self, index: usize) {
         self.starts.update(|starts| starts + 1);
-        self.announced.borrow_mut()[place].incarnation = self.starts.get();
-        self.announce(place, Some(MemberState::Joining));
-        self.run(place);
+        self.announced.borrow_mut()[index].incarnation = self.starts.get();
+        self.announce(index, Some(MemberState::Joining));
+        self.spawn_node(index);
     }
 
     /// A node hands its slots over, leaves and ends.
-    pub(crate) async fn drain(&self, place: usize) {
-        self.announce(place, Some(MemberState::Draining));
-        let node = self.running.borrow()[place].as_ref().unwrap().node.clone();
+    pub(crate) async fn drain(&self, index: usize) {
+        self.announce(index, Some(MemberState::Draining));
+        let node = self.running.borrow()[index].as_ref().unwrap().node.clone();
         // Pushes to a dead node are repeated for longer than a node drains.
         assert!(
             timeout(TIMEOUT, node.handed_over()).await.is_ok() || self.has_crashed(),
-            "seed {}: n{place} can't hand over",
+            "seed {}: n{index} can't hand over",
             self.seed
         );
-        self.announce(place, None);
-        sleep(self.some_ms(LATE_MS)).await;
-        self.kill(place);
+        self.announce(index, None);
+        sleep(self.random_delay(GOSSIP_DELAY_MS_MAX)).await;
+        self.kill(index);
     }
 
     /// A node ends without a word, and the others notice it some time later.
-    pub(crate) async fn crash(&self, place: usize) {
+    pub(crate) async fn crash(&self, index: usize) {
         self.has_crashed.set(true);
-        self.kill(place);
-        sleep(self.some_ms(10 * LATE_MS)).await;
-        self.announce(place, None);
+        self.kill(index);
+        sleep(self.random_delay(10 * GOSSIP_DELAY_MS_MAX)).await;
+        self.announce(index, None);
     }
 
     /// Whether a node has taken values along that no origin has.
@@ -126,68 +126,74 @@ impl Fleet {
         self.has_crashed.get()
     }
 
-    fn kill(&self, place: usize) {
-        self.running.borrow_mut()[place].take().unwrap().driver.abort();
-        self.network.remove(&name(place));
+    fn kill(&self, index: usize) {
+        self.running.borrow_mut()[index].take().unwrap().driver.abort();
+        self.network.remove(&name(index));
     }
 
     /// Announces a member's new state, or that it has left. The member itself hears it first.
-    pub(crate) fn announce(&self, place: usize, state: Option<MemberState>) {
-        let last = self.announced.borrow()[place];
-        let news = Announcement { number: last.number + 1, state, ..last };
-        self.announced.borrow_mut()[place] = news;
+    pub(crate) fn announce(&self, index: usize, state: Option<MemberState>) {
+        let last = self.announced.borrow()[index];
+        let update = Announcement { sequence: last.sequence + 1, state, ..last };
+        self.announced.borrow_mut()[index] = update;
         for (other, running) in self.running.borrow().iter().enumerate() {
-            let Some(Running { node, heard, .. }) = running else { continue };
-            let (node, heard) = (node.clone(), heard.clone());
-            let late = if other == place { Duration::ZERO } else { self.some_ms(LATE_MS) };
+            let Some(RunningNode { node, received, .. }) = running else { continue };
+            let (node, received) = (node.clone(), received.clone());
+            let delay = if other == index { Duration::ZERO } else { self.random_delay(GOSSIP_DELAY_MS_MAX) };
             spawn_local(async move {
-                sleep(late).await;
-                let mut heard = heard.borrow_mut();
-                if heard[place].number < news.number {
-                    heard[place] = news;
-                    node.change_view(list(&heard)).unwrap();
+                sleep(delay).await;
+                let mut received = received.borrow_mut();
+                if received[index].sequence < update.sequence {
+                    received[index] = update;
+                    node.change_view(member_list(&received)).unwrap();
                 }
             });
         }
     }
 
-    fn run(&self, place: usize) {
-        let heard = self.announced.borrow().clone();
-        let latency = Duration::from_millis(1) + self.some_ms(10);
+    fn spawn_node(&self, index: usize) {
+        let received = self.announced.borrow().clone();
+        let latency = Duration::from_millis(1) + self.random_delay(10);
         let config = NodeConfig {
-            name: name(place).into(),
+            name: name(index).into(),
             http: "".into(),
             ring: Ring::Slots,
-            incarnation: heard[place].incarnation,
-            seed: u64::from(heard[place].incarnation),
+            incarnation: received[index].incarnation,
+            seed: u64::from(received[index].incarnation),
             clock: self.clock.clone(),
-            transport: Arc::new(self.network.of_a_node().with_latency(latency)),
+            transport: Arc::new(self.network.for_new_node().with_latency(latency)),
         };
-        let node = Node::new(config, list(&heard)).unwrap();
-        node.open_group(PLAIN, GroupConfig::default(), None).unwrap();
-        node.open_group_through(THROUGH, GroupConfig::default(), self.table.clone(), self.table.clone()).unwrap();
-        self.network.add(name(place), node.service(Protocol::Grpc));
+        let node = Node::new(config, member_list(&received)).unwrap();
+        node.open_group(NO_ORIGIN_GROUP, GroupConfig::default(), None).unwrap();
+        node.open_group_through(WRITE_THROUGH_GROUP, GroupConfig::default(), self.table.clone(), self.table.clone())
+            .unwrap();
+        self.network.add(name(index), node.service(Protocol::Grpc));
         let driver = tokio::spawn(node.clone().claim_slots()).abort_handle();
-        self.running.borrow_mut()[place] = Some(Running { node, driver, heard: Rc::new(RefCell::new(heard)) });
+        self.running.borrow_mut()[index] =
+            Some(RunningNode { node, driver, received: Rc::new(RefCell::new(received)) });
     }
 }
 
 impl Drop for Fleet {
     fn drop(&mut self) {
-        for Running { node, driver, .. } in self.running.get_mut().iter().flatten() {
+        for RunningNode { node, driver, .. } in self.running.get_mut().iter().flatten() {
             driver.abort();
             self.network.remove(node.name());
         }
     }
 }
 
-fn name(place: usize) -> String {
-    format!("n{place}")
+fn name(index: usize) -> String {
+    format!("n{index}")
 }
 
-fn list(heard: &[Announcement]) -> Members {
-    let member = |(place, heard): (usize, &Announcement)| {
-        Some(Member { state: heard.state?, incarnation: heard.incarnation, ..Member::new(name(place), name(place)) })
+fn member_list(received: &[Announcement]) -> Members {
+    let member = |(index, received): (usize, &Announcement)| {
+        Some(Member {
+            state: received.state?,
+            incarnation: received.incarnation,
+            ..Member::new(name(index), name(index))
+        })
     };
-    Members::new(heard.iter().enumerate().filter_map(member)).unwrap()
+    Members::new(received.iter().enumerate().filter_map(member)).unwrap()
 }

@@ -4,20 +4,20 @@ use larder_core::{MemberState, Outcome, Value, peer::Condition, store::Tier};
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::handoff::{cluster, settle, states};
+use crate::handoff::{cluster_with_joiner, members_with_states, wait_until_settled};
 
 /// More often than any key has to be asked for to be hot.
-const ASKED: usize = 40;
+const GETS_UNTIL_HOT: usize = 40;
 
 const LEASE: Duration = Duration::from_secs(1);
 
-async fn put(cluster: &Cluster, place: usize, key: &str, value: &str) {
-    let put = cluster.groups[place].put(key, Value::from(value.to_owned()), None, Condition::Always, TIMEOUT);
+async fn put(cluster: &Cluster, index: usize, key: &str, value: &str) {
+    let put = cluster.groups[index].put(key, Value::from(value.to_owned()), None, Condition::Always, TIMEOUT);
     put.await.unwrap();
 }
 
 /// A key of this node.
-fn key_of(cluster: &Cluster, owner: usize) -> String {
+fn key_owned_by(cluster: &Cluster, owner: usize) -> String {
     (0..1_000).map(|n| format!("k{n}")).find(|key| cluster.owner(key) == owner).unwrap()
 }
 
@@ -25,75 +25,76 @@ fn is_hot(answer: &Answer) -> bool {
     answer.outcome == Outcome::Hit(Tier::Hot)
 }
 
-fn leases(cluster: &Cluster, place: usize) -> u64 {
-    cluster.groups[place].stats().leases.sum()
+fn leases_granted(cluster: &Cluster, index: usize) -> u64 {
+    cluster.groups[index].stats().leases.sum()
 }
 
 /// Has the nodes at these places ask for a key until each has a copy.
-pub(super) async fn heat(cluster: &Cluster, key: &str, places: &[usize]) {
-    for place in places {
-        for _ in 0..ASKED {
-            cluster.get(*place, key).await.unwrap();
+pub(super) async fn make_hot(cluster: &Cluster, key: &str, indexes: &[usize]) {
+    for index in indexes {
+        for _ in 0..GETS_UNTIL_HOT {
+            cluster.get(*index, key).await.unwrap();
         }
-        assert!(is_hot(&cluster.get(*place, key).await.unwrap()), "{key} is in demand at {place}");
+        assert!(is_hot(&cluster.get(*index, key).await.unwrap()), "{key} is in demand at {index}");
     }
 }
 
 /// Three serving nodes without an origin; what was lent before they started has run out.
-async fn plain() -> Cluster {
-    let cluster = cluster(3, false, &GroupConfig::default()).await;
+async fn cluster_without_origin() -> Cluster {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     sleep(LEASE).await;
     cluster
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_in_demand_is_answered_without_its_owner_for_a_lease() {
-    let cluster = plain().await;
-    let key = key_of(&cluster, 0);
+async fn hot_key_is_served_locally_until_its_lease_expires() {
+    let cluster = cluster_without_origin().await;
+    let key = key_owned_by(&cluster, 0);
     put(&cluster, 0, &key, "v").await;
     assert!(!is_hot(&cluster.get(1, &key).await.unwrap()), "one question is no demand");
-    heat(&cluster, &key, &[1]).await;
+    make_hot(&cluster, &key, &[1]).await;
     let requests = || cluster.groups[0].stats().server_requests.of(Protocol::Grpc).sum();
-    let asked = requests();
-    for _ in 0..ASKED {
+    let requests_before = requests();
+    for _ in 0..GETS_UNTIL_HOT {
         assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "v");
     }
-    assert_eq!(requests(), asked);
+    assert_eq!(requests(), requests_before);
     sleep(LEASE).await;
     assert!(!is_hot(&cluster.get(1, &key).await.unwrap()));
-    assert_eq!(requests(), asked + 1);
+    assert_eq!(requests(), requests_before + 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_lease_nothing_is_lent_and_a_stand_in_is_lent_nothing() {
-    let cluster = cluster(3, false, &GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() }).await;
-    let key = key_of(&cluster, 0);
+async fn zero_hot_lease_disables_hot_copies() {
+    let cluster =
+        cluster_with_joiner(3, false, &GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() }).await;
+    let key = key_owned_by(&cluster, 0);
     put(&cluster, 0, &key, "v").await;
-    for _ in 0..10 * ASKED {
+    for _ in 0..10 * GETS_UNTIL_HOT {
         assert!(!is_hot(&cluster.get(1, &key).await.unwrap()));
     }
-    assert_eq!(leases(&cluster, 0), 0);
+    assert_eq!(leases_granted(&cluster, 0), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_ends_with_its_ttl_if_that_is_sooner() {
-    let cluster = plain().await;
-    let key = key_of(&cluster, 0);
+async fn hot_copy_never_outlives_the_ttl() {
+    let cluster = cluster_without_origin().await;
+    let key = key_owned_by(&cluster, 0);
     let ttl = Some(LEASE / 4);
     cluster.groups[0].put(&key, Value::from("v"), ttl, Condition::Always, TIMEOUT).await.unwrap();
-    heat(&cluster, &key, &[1]).await;
+    make_hot(&cluster, &key, &[1]).await;
     sleep(LEASE / 4).await;
     assert_eq!(cluster.get(1, &key).await.unwrap().value, None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_says_how_long_clients_may_keep_it_which_is_its_ttl_and_not_its_lease() {
-    let cluster = plain().await;
-    let key = key_of(&cluster, 0);
+async fn client_cache_lifetime_of_a_hot_copy_is_the_ttl_not_the_lease() {
+    let cluster = cluster_without_origin().await;
+    let key = key_owned_by(&cluster, 0);
     let ttl = 60 * LEASE;
     cluster.groups[0].put(&key, Value::from("v"), Some(ttl), Condition::Always, TIMEOUT).await.unwrap();
     sleep(5 * LEASE).await;
-    heat(&cluster, &key, &[1]).await;
+    make_hot(&cluster, &key, &[1]).await;
     let copy = cluster.get(1, &key).await.unwrap();
     assert!(is_hot(&copy) && copy.ttl_left.unwrap() <= LEASE);
     let clients_keep = copy.value.unwrap().reuse().clients_keep.unwrap();
@@ -102,33 +103,33 @@ async fn a_copy_says_how_long_clients_may_keep_it_which_is_its_ttl_and_not_its_l
 
 /// Rule P4: no time passes between the acknowledgement and the reads.
 #[tokio::test(start_paused = true)]
-async fn once_a_write_is_acknowledged_every_node_answers_with_it() {
-    let cluster = plain().await;
-    let key = key_of(&cluster, 0);
+async fn acknowledged_write_is_visible_on_every_node() {
+    let cluster = cluster_without_origin().await;
+    let key = key_owned_by(&cluster, 0);
     put(&cluster, 0, &key, "old").await;
     for (writer, value) in [(0, "one"), (1, "two"), (2, "three")] {
-        heat(&cluster, &key, &[1, 2]).await;
+        make_hot(&cluster, &key, &[1, 2]).await;
         let start = Instant::now();
         put(&cluster, writer, &key, value).await;
         assert!(start.elapsed() < LEASE / 2, "copies are revoked, not waited for");
-        for place in 0..3 {
-            assert_eq!(text(&cluster.get(place, &key).await.unwrap()), value);
+        for index in 0..3 {
+            assert_eq!(text(&cluster.get(index, &key).await.unwrap()), value);
         }
     }
-    heat(&cluster, &key, &[1, 2]).await;
+    make_hot(&cluster, &key, &[1, 2]).await;
     cluster.groups[1].delete(&key, Condition::Always, TIMEOUT).await.unwrap();
-    for place in 0..3 {
-        assert_eq!(cluster.get(place, &key).await.unwrap().value, None);
+    for index in 0..3 {
+        assert_eq!(cluster.get(index, &key).await.unwrap().value, None);
     }
 }
 
 /// Rule L2: who can't be asked has its time.
 #[tokio::test(start_paused = true)]
-async fn who_holds_a_copy_and_can_not_be_reached_is_waited_out() {
-    let cluster = plain().await;
-    let key = key_of(&cluster, 0);
+async fn write_waits_out_the_lease_of_an_unreachable_holder() {
+    let cluster = cluster_without_origin().await;
+    let key = key_owned_by(&cluster, 0);
     put(&cluster, 0, &key, "old").await;
-    heat(&cluster, &key, &[1]).await;
+    make_hot(&cluster, &key, &[1]).await;
     cluster.network.hold("n1");
     let start = Instant::now();
     put(&cluster, 2, &key, "new").await;
@@ -140,14 +141,14 @@ async fn who_holds_a_copy_and_can_not_be_reached_is_waited_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_held_a_copy_and_has_left_is_waited_out() {
-    let cluster = plain().await;
-    let key = key_of(&cluster, 0);
+async fn write_waits_out_the_lease_of_a_departed_holder() {
+    let cluster = cluster_without_origin().await;
+    let key = key_owned_by(&cluster, 0);
     put(&cluster, 0, &key, "old").await;
-    heat(&cluster, &key, &[1]).await;
-    let rest: Vec<String> = [0, 2, 3].map(|place| cluster.nodes[place].name().to_string()).into();
-    for place in [0, 2, 3] {
-        cluster.nodes[place].change_view(members(&rest)).unwrap();
+    make_hot(&cluster, &key, &[1]).await;
+    let rest: Vec<String> = [0, 2, 3].map(|index| cluster.nodes[index].name().to_string()).into();
+    for index in [0, 2, 3] {
+        cluster.nodes[index].change_view(members(&rest)).unwrap();
     }
     let owner = cluster.owner(&key);
     assert_eq!(owner, 0);
@@ -159,23 +160,23 @@ async fn who_held_a_copy_and_has_left_is_waited_out() {
 
 /// Rules P5 and G6: what was lent before the write must not be kept after it.
 #[tokio::test(start_paused = true)]
-async fn a_copy_that_is_on_its_way_when_it_is_revoked_is_not_kept() {
-    let cluster = plain().await;
-    let key = key_of(&cluster, 0);
+async fn hot_copy_revoked_in_transit_is_not_cached() {
+    let cluster = cluster_without_origin().await;
+    let key = key_owned_by(&cluster, 0);
     put(&cluster, 0, &key, "old").await;
     // Hot by the demand of another node, so that this one's first answer brings a lease.
-    heat(&cluster, &key, &[2]).await;
-    let lent = leases(&cluster, 0);
-    cluster.network.hold_answers("n0");
+    make_hot(&cluster, &key, &[2]).await;
+    let leases_before = leases_granted(&cluster, 0);
+    cluster.network.hold_responses("n0");
     let early = cluster.spawn_get(1, &key);
-    quiet().await;
-    assert_eq!(leases(&cluster, 0), lent + 1, "the answer brings a lease");
+    run_ready_tasks().await;
+    assert_eq!(leases_granted(&cluster, 0), leases_before + 1, "the answer brings a lease");
     let writer = cluster.groups[0].clone();
     let written = key.clone();
     let write =
         tokio::spawn(async move { writer.put(written, Value::from("new"), None, Condition::Always, TIMEOUT).await });
     write.await.unwrap().unwrap();
-    cluster.network.release_answers("n0");
+    cluster.network.release_responses("n0");
     assert_eq!(text(&early.await.unwrap().unwrap()), "old", "it was asked before the write");
     assert_eq!(cluster.groups[1].store_stats().hot.items, 0);
     assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "new");
@@ -183,16 +184,16 @@ async fn a_copy_that_is_on_its_way_when_it_is_revoked_is_not_kept() {
 
 /// Rule L1: the owner counts from when it answered, so that the holder counts from when it asked.
 #[tokio::test(start_paused = true)]
-async fn a_copy_is_kept_from_when_it_was_asked_for_however_long_it_was_on_its_way() {
-    let cluster = plain().await;
-    let key = key_of(&cluster, 0);
+async fn holder_counts_its_lease_from_when_it_sent_the_request() {
+    let cluster = cluster_without_origin().await;
+    let key = key_owned_by(&cluster, 0);
     put(&cluster, 0, &key, "v").await;
-    heat(&cluster, &key, &[2]).await;
-    cluster.network.hold_answers("n0");
+    make_hot(&cluster, &key, &[2]).await;
+    cluster.network.hold_responses("n0");
     let early = cluster.spawn_get(1, &key);
-    quiet().await;
+    run_ready_tasks().await;
     sleep(LEASE.mul_f64(0.9)).await;
-    cluster.network.release_answers("n0");
+    cluster.network.release_responses("n0");
     early.await.unwrap().unwrap();
     assert!(is_hot(&cluster.get(1, &key).await.unwrap()), "it is lent");
     sleep(LEASE.mul_f64(0.2)).await;
@@ -201,31 +202,31 @@ async fn a_copy_is_kept_from_when_it_was_asked_for_however_long_it_was_on_its_wa
 
 /// Rule C2: the new owner knows of copies that the old one lent, and waits for them.
 #[tokio::test(start_paused = true)]
-async fn a_new_owner_waits_for_the_leases_of_the_old_one() {
-    let cluster = plain().await;
-    let target = Cluster::over(&FakeNetwork::default(), 4, &GroupConfig::default(), FakeOrigin::new(1), None);
+async fn new_owner_waits_out_the_previous_owners_leases() {
+    let cluster = cluster_without_origin().await;
+    let target = Cluster::on_network(&FakeNetwork::default(), 4, &GroupConfig::default(), FakeOrigin::new(1), None);
     let key = (0..1_000).map(|n| format!("k{n}")).find(|key| target.owner(key) == 3).unwrap();
-    let (old, asker) = (cluster.owner(&key), (cluster.owner(&key) + 1) % 3);
+    let (old, requester) = (cluster.owner(&key), (cluster.owner(&key) + 1) % 3);
     put(&cluster, old, &key, "old").await;
-    heat(&cluster, &key, &[asker]).await;
+    make_hot(&cluster, &key, &[requester]).await;
     for node in &cluster.nodes {
-        node.change_view(states(&cluster, &[])).unwrap();
+        node.change_view(members_with_states(&cluster, &[])).unwrap();
     }
-    settle(&cluster).await;
+    wait_until_settled(&cluster).await;
     assert_eq!(cluster.owner(&key), 3);
-    assert!(is_hot(&cluster.get(asker, &key).await.unwrap()), "it is still lent");
+    assert!(is_hot(&cluster.get(requester, &key).await.unwrap()), "it is still lent");
     put(&cluster, 3, &key, "new").await;
-    for place in 0..4 {
-        assert_eq!(text(&cluster.get(place, &key).await.unwrap()), "new", "at {place}");
+    for index in 0..4 {
+        assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "new", "at {index}");
     }
 }
 
 /// Rule C4: what an earlier run of the owner lent may be out.
 #[tokio::test(start_paused = true)]
-async fn who_has_just_started_waits_for_what_it_may_have_lent_before() {
-    let cluster = cluster(3, false, &GroupConfig::default()).await;
+async fn first_write_after_startup_waits_for_one_lease() {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let start = Instant::now();
-    let key = key_of(&cluster, 0);
+    let key = key_owned_by(&cluster, 0);
     put(&cluster, 0, &key, "v").await;
     assert!(start.elapsed() > LEASE / 2 && start.elapsed() <= LEASE, "{:?}", start.elapsed());
     let start = Instant::now();
@@ -235,34 +236,34 @@ async fn who_has_just_started_waits_for_what_it_may_have_lent_before() {
 
 /// Rule C4: the owner is killed and restarted, and its slot moves on, before or after the new run has acted for it.
 #[tokio::test(start_paused = true)]
-async fn a_new_owner_waits_for_the_leases_of_the_old_ones_earlier_run() {
-    for has_acted in [true, false] {
-        let cluster = plain().await;
-        let key = key_of(&cluster, 0);
-        let asker = cluster.third(&key);
+async fn new_owner_waits_out_leases_from_before_the_previous_owners_restart() {
+    for has_served in [true, false] {
+        let cluster = cluster_without_origin().await;
+        let key = key_owned_by(&cluster, 0);
+        let requester = cluster.third_node(&key);
         put(&cluster, 0, &key, "old").await;
-        heat(&cluster, &key, &[asker]).await;
-        let drained = states(&cluster, &[(0, MemberState::Draining), (3, MemberState::Joining)]);
-        let first_view = if has_acted { cluster.nodes[0].view().members().clone() } else { drained.clone() };
+        make_hot(&cluster, &key, &[requester]).await;
+        let drained = members_with_states(&cluster, &[(0, MemberState::Draining), (3, MemberState::Joining)]);
+        let first_view = if has_served { cluster.nodes[0].view().members().clone() } else { drained.clone() };
         let restarted = cluster.restart(0, first_view);
         sleep(LEASE / 10).await;
         cluster.nodes[1..].iter().chain([&restarted]).for_each(|node| node.change_view(drained.clone()).unwrap());
-        put(&cluster, asker, &key, "new").await;
-        assert_eq!(text(&cluster.get(asker, &key).await.unwrap()), "new", "{has_acted}");
+        put(&cluster, requester, &key, "new").await;
+        assert_eq!(text(&cluster.get(requester, &key).await.unwrap()), "new", "{has_served}");
     }
 }
 
 /// Copies take an eighth of the capacity at most.
 #[tokio::test(start_paused = true)]
-async fn copies_leave_room_for_what_a_node_owns() {
+async fn hot_copies_leave_room_for_owned_entries() {
     let config = GroupConfig { capacity_bytes: 1 << 20, ..GroupConfig::default() };
-    let cluster = cluster(2, false, &config).await;
+    let cluster = cluster_with_joiner(2, false, &config).await;
     sleep(LEASE).await;
     let keys: Vec<String> = (0..400).map(|n| format!("k{n}")).filter(|key| cluster.owner(key) == 0).take(100).collect();
     for key in &keys {
         put(&cluster, 0, key, &"v".repeat(4_000)).await;
     }
-    for _ in 0..ASKED {
+    for _ in 0..GETS_UNTIL_HOT {
         for key in &keys {
             cluster.get(1, key).await.unwrap();
         }
@@ -273,15 +274,18 @@ async fn copies_leave_room_for_what_a_node_owns() {
 
 /// Nobody else has the value, and the write may come to nothing.
 #[tokio::test(start_paused = true)]
-async fn a_key_that_is_written_while_its_owner_drains_is_there_all_the_time() {
-    let cluster = plain().await;
+async fn key_with_a_pending_write_stays_readable_while_its_owner_drains() {
+    let cluster = cluster_without_origin().await;
     let keys: Vec<String> =
         (0..1_000).map(|n| format!("k{n}")).filter(|key| cluster.owner(key) == 0).take(20).collect();
     for key in &keys {
         put(&cluster, 0, key, "old").await;
-        heat(&cluster, key, &[1, 2]).await;
+        make_hot(&cluster, key, &[1, 2]).await;
     }
-    cluster.nodes.iter().for_each(|node| node.change_view(states(&cluster, &[(0, MemberState::Draining)])).unwrap());
+    cluster
+        .nodes
+        .iter()
+        .for_each(|node| node.change_view(members_with_states(&cluster, &[(0, MemberState::Draining)])).unwrap());
     let owner = |key: &str| cluster.owner(key);
     // They wait until what the former owner lent has run out.
     let writes = keys.iter().map(|key| (key.clone(), cluster.groups[cluster.owner(key)].clone()));
@@ -293,8 +297,8 @@ async fn a_key_that_is_written_while_its_owner_drains_is_there_all_the_time() {
         .collect();
     cluster.nodes[0].handed_over().await;
     cluster.kill(0);
-    let left = states(&cluster, &[]).iter().skip(1).cloned().collect::<Vec<_>>();
-    cluster.nodes[1..].iter().for_each(|node| node.change_view(Members::new(left.clone()).unwrap()).unwrap());
+    let remaining = members_with_states(&cluster, &[]).iter().skip(1).cloned().collect::<Vec<_>>();
+    cluster.nodes[1..].iter().for_each(|node| node.change_view(Members::new(remaining.clone()).unwrap()).unwrap());
     assert!(writes.iter().all(|write| !write.is_finished()), "they wait");
     for key in &keys {
         assert_eq!(text(&cluster.get(owner(key), key).await.unwrap()), "old", "{key}");

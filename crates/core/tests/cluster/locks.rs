@@ -10,7 +10,7 @@ use larder_core::{
     claim::SlotCall,
     lock::{Acquired, ClusterLocks, Grant, LOCK_TTL_MAX, LOCK_WAIT_MAX, LockName, LockRequest},
     testing::lock::LockBackend,
-    version::Reading,
+    version::HybridTime,
 };
 use tokio::{
     task::JoinSet,
@@ -18,13 +18,13 @@ use tokio::{
 };
 
 use super::{
-    handoff::{settle, states},
-    withholding::Withholding,
+    handoff::{members_with_states, wait_until_settled},
+    message_filter::MessageFilter,
     *,
 };
 
 /// For how long nobody is granted a lock whose owner before said nothing.
-const QUIET: Duration = LOCK_TTL_MAX;
+const QUIET_PERIOD: Duration = LOCK_TTL_MAX;
 
 struct LockCluster {
     cluster: Cluster,
@@ -36,7 +36,7 @@ struct LockCluster {
 
 impl LockCluster {
     /// A cluster that has never been before, so that it grants at once. With one more node that is joining, if that is wanted.
-    async fn first(count: usize, joiners: usize) -> Self {
+    async fn fresh(count: usize, joiners: usize) -> Self {
         Self::start(count, joiners, true).await
     }
 
@@ -50,63 +50,63 @@ impl LockCluster {
     }
 
     /// The same, where each node is told something at its start.
-    async fn start_with(count: usize, joiners: usize, tell: impl Fn(usize, &Node)) -> Self {
+    async fn start_with(count: usize, joiners: usize, configure: impl Fn(usize, &Node)) -> Self {
         let network = FakeNetwork::with_claims();
         let clock = TokioClock::new();
         let origin = FakeOrigin::new(1);
-        let mut cluster = Cluster::over(&network, count + joiners, &GroupConfig::default(), origin, None);
-        let joining: Vec<_> = (count..count + joiners).map(|place| (place, MemberState::Joining)).collect();
-        for (place, node) in cluster.nodes.iter().enumerate() {
-            node.change_view(states(&cluster, &joining)).unwrap();
-            tell(place, node);
-            cluster.drivers.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
+        let mut cluster = Cluster::on_network(&network, count + joiners, &GroupConfig::default(), origin, None);
+        let joining: Vec<_> = (count..count + joiners).map(|index| (index, MemberState::Joining)).collect();
+        for (index, node) in cluster.nodes.iter().enumerate() {
+            node.change_view(members_with_states(&cluster, &joining)).unwrap();
+            configure(index, node);
+            cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
         }
-        settle(&cluster).await;
-        let services = cluster.nodes.iter().enumerate().map(|(place, node)| {
+        wait_until_settled(&cluster).await;
+        let services = cluster.nodes.iter().enumerate().map(|(index, node)| {
             let tokens = AtomicU64::new(0);
-            let draw = move || Ok((place as u128) << 64 | u128::from(tokens.fetch_add(1, Ordering::Relaxed)));
-            ClusterLocks::new(node.clone(), draw)
+            let generate_token = move || Ok((index as u128) << 64 | u128::from(tokens.fetch_add(1, Ordering::Relaxed)));
+            ClusterLocks::new(node.clone(), generate_token)
         });
         Self { services: services.collect(), cluster, clock, next: AtomicUsize::new(0) }
     }
 
     /// The place of the node that owns a lock.
     fn owner(&self, name: &str) -> usize {
-        let owner = self.cluster.nodes[0].lock_owner(&named(name)).unwrap();
+        let owner = self.cluster.nodes[0].lock_owner(&lock_name(name)).unwrap();
         self.cluster.nodes.iter().position(|node| *node.name() == owner).unwrap()
     }
 
     /// A lock that this node keeps.
-    fn lock_of(&self, place: usize) -> String {
-        (0..).map(|number| format!("lock {number}")).find(|name| self.owner(name) == place).unwrap()
+    fn lock_owned_by(&self, index: usize) -> String {
+        (0..).map(|number| format!("lock {number}")).find(|name| self.owner(name) == index).unwrap()
     }
 
-    async fn acquire(&self, place: usize, name: &str, ttl_secs: u64, wait_secs: u64) -> Result<Option<Grant>, Error> {
+    async fn acquire(&self, index: usize, name: &str, ttl_secs: u64, wait_secs: u64) -> Result<Option<Grant>, Error> {
         let (ttl, wait) = (Duration::from_secs(ttl_secs), Duration::from_secs(wait_secs));
-        match self.services[place].acquire(LockRequest::new(named(name), ttl, wait)?).await? {
+        match self.services[index].acquire(LockRequest::new(lock_name(name), ttl, wait)?).await? {
             Acquired::Granted(grant) => Ok(Some(grant)),
             Acquired::Held => Ok(None),
         }
     }
 
-    async fn renew(&self, place: usize, name: &str, grant: &Grant) -> Result<bool, Error> {
-        Ok(self.services[place].renew(&named(name), &grant.token).await?.is_some())
+    async fn renew(&self, index: usize, name: &str, grant: &Grant) -> Result<bool, Error> {
+        Ok(self.services[index].renew(&lock_name(name), &grant.token).await?.is_some())
     }
 
-    async fn release(&self, place: usize, name: &str, grant: &Grant) -> Result<bool, Error> {
-        self.services[place].release(&named(name), &grant.token).await
+    async fn release(&self, index: usize, name: &str, grant: &Grant) -> Result<bool, Error> {
+        self.services[index].release(&lock_name(name), &grant.token).await
     }
 
     /// These nodes see each other, and no others, from now on.
-    fn see(&self, places: &[usize], all: &[usize]) {
-        let names: Vec<String> = all.iter().map(|place| self.cluster.nodes[*place].name().to_string()).collect();
-        for place in places {
-            self.cluster.nodes[*place].change_view(members(&names)).unwrap();
+    fn set_views(&self, indexes: &[usize], all: &[usize]) {
+        let names: Vec<String> = all.iter().map(|index| self.cluster.nodes[*index].name().to_string()).collect();
+        for index in indexes {
+            self.cluster.nodes[*index].change_view(members(&names)).unwrap();
         }
     }
 }
 
-fn named(name: &str) -> LockName {
+fn lock_name(name: &str) -> LockName {
     LockName::new(name.to_owned()).unwrap()
 }
 
@@ -124,19 +124,19 @@ impl LockBackend for LockCluster {
         Duration::from_millis(500)
     }
 
-    fn vanish_time_max(&self) -> Duration {
+    fn expiry_time_max(&self) -> Duration {
         self.ttl() + Duration::from_secs(5)
     }
 }
 
-larder_core::lock_contract!(of_one_node, LockCluster::first(1, 0).await);
-larder_core::lock_contract!(of_three_nodes, LockCluster::first(3, 0).await);
+larder_core::lock_contract!(single_node, LockCluster::fresh(1, 0).await);
+larder_core::lock_contract!(three_nodes, LockCluster::fresh(3, 0).await);
 
 #[tokio::test(start_paused = true)]
-async fn nine_contenders_on_three_nodes_have_five_hundred_turns_and_nobody_starves() {
+async fn no_contender_starves_under_heavy_contention() {
     const TURNS: usize = 500;
     const CONTENDERS: usize = 9;
-    let locks = LockCluster::first(3, 0).await;
+    let locks = LockCluster::fresh(3, 0).await;
     let held = Arc::new(AtomicBool::new(false));
     let turns: Arc<parking_lot::Mutex<Vec<(usize, u64)>>> = Arc::default();
     let mut contenders = JoinSet::new();
@@ -144,18 +144,18 @@ async fn nine_contenders_on_three_nodes_have_five_hundred_turns_and_nobody_starv
         let (service, held, turns) = (locks.services[contender % 3].clone(), held.clone(), turns.clone());
         contenders.spawn(async move {
             while turns.lock().len() < TURNS {
-                let request = LockRequest::new(named("contended"), Duration::from_secs(10), LOCK_WAIT_MAX).unwrap();
+                let request = LockRequest::new(lock_name("contended"), Duration::from_secs(10), LOCK_WAIT_MAX).unwrap();
                 let Acquired::Granted(grant) = service.acquire(request).await.unwrap() else { panic!("it is held on") };
                 assert!(!held.swap(true, Ordering::SeqCst), "two hold it");
                 turns.lock().push((contender, grant.fence));
                 sleep(Duration::from_millis(1)).await;
                 held.store(false, Ordering::SeqCst);
-                assert!(service.release(&named("contended"), &grant.token).await.unwrap());
+                assert!(service.release(&lock_name("contended"), &grant.token).await.unwrap());
             }
         });
     }
-    while let Some(ended) = contenders.join_next().await {
-        ended.unwrap();
+    while let Some(result) = contenders.join_next().await {
+        result.unwrap();
     }
     let turns = turns.lock();
     assert!(turns.len() >= TURNS && turns.is_sorted_by(|a, b| a.1 < b.1));
@@ -167,14 +167,14 @@ async fn nine_contenders_on_three_nodes_have_five_hundred_turns_and_nobody_starv
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_an_owner_that_is_gone_may_have_granted_a_lock_nobody_else_gets_it_and_then_somebody_does() {
-    let locks = LockCluster::first(3, 0).await;
-    let name = locks.lock_of(0);
+async fn dead_owners_locks_are_granted_only_after_the_quiet_period() {
+    let locks = LockCluster::fresh(3, 0).await;
+    let name = locks.lock_owned_by(0);
     let first = locks.acquire(1, &name, 60, 0).await.unwrap().unwrap();
     let sent = Instant::now();
     locks.cluster.kill(0);
     sleep(Duration::from_secs(3)).await;
-    locks.see(&[1, 2], &[1, 2]);
+    locks.set_views(&[1, 2], &[1, 2]);
     let error = locks.acquire(2, &name, 10, 5).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NoAuthority, "{error}");
     assert!(error.retry_after().is_some_and(|after| after > Duration::from_secs(40)), "{error:?}");
@@ -185,7 +185,7 @@ async fn while_an_owner_that_is_gone_may_have_granted_a_lock_nobody_else_gets_it
     let second = locks.acquire(2, &name, 10, 60).await.unwrap().unwrap();
     assert!(second.fence > first.fence);
     assert!(sent.elapsed() >= Duration::from_secs(60), "the first was within its ttl: {:?}", sent.elapsed());
-    assert!(sent.elapsed() < QUIET + Duration::from_secs(5), "{:?}", sent.elapsed());
+    assert!(sent.elapsed() < QUIET_PERIOD + Duration::from_secs(5), "{:?}", sent.elapsed());
     assert!(!locks.renew(1, &name, &first).await.unwrap());
     assert!(locks.release(2, &name, &second).await.unwrap());
     assert!(locks.acquire(1, &name, 10, 0).await.unwrap().is_some());
@@ -193,34 +193,34 @@ async fn while_an_owner_that_is_gone_may_have_granted_a_lock_nobody_else_gets_it
 
 /// A lock that this node keeps once all nodes serve.
 fn lock_of_joiner(locks: &LockCluster) -> String {
-    let target = Cluster::plain(locks.cluster.nodes.len());
+    let target = Cluster::without_origin(locks.cluster.nodes.len());
     let joiner = target.nodes.last().unwrap();
-    let is_its = |name: &String| joiner.lock_owner(&named(name)).as_ref() == Some(joiner.name());
-    (0..).map(|number| format!("lock {number}")).find(is_its).unwrap()
+    let is_on_joiner = |name: &String| joiner.lock_owner(&lock_name(name)).as_ref() == Some(joiner.name());
+    (0..).map(|number| format!("lock {number}")).find(is_on_joiner).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_goes_along_with_its_slot_when_a_node_joins_and_when_it_drains() {
-    let locks = LockCluster::first(3, 1).await;
+async fn lock_moves_with_its_slot_on_join_and_drain() {
+    let locks = LockCluster::fresh(3, 1).await;
     let name = lock_of_joiner(&locks);
     let first = locks.acquire(0, &name, 10, 0).await.unwrap().unwrap();
     let draining = [(3, MemberState::Draining)];
     for changes in [&[][..], &draining[..]] {
         for node in &locks.cluster.nodes {
-            node.change_view(states(&locks.cluster, changes)).unwrap();
+            node.change_view(members_with_states(&locks.cluster, changes)).unwrap();
         }
         assert!(locks.renew(0, &name, &first).await.unwrap(), "{changes:?}");
         assert_eq!(locks.acquire(1, &name, 10, 0).await.unwrap(), None, "{changes:?}");
-        settle(&locks.cluster).await;
-        let keeps = |place: &usize| !locks.cluster.nodes[*place].kept_locks().is_empty();
+        wait_until_settled(&locks.cluster).await;
+        let has_locks = |index: &usize| !locks.cluster.nodes[*index].kept_locks().is_empty();
         let owner = locks.owner(&name);
-        assert!(keeps(&owner) && (owner == 3) == changes.is_empty());
-        let kept = locks.cluster.nodes[owner].kept_locks();
-        assert_eq!((&kept[0].name, kept[0].fence, &*kept[0].holder), (&named(&name), first.fence, "n0"));
+        assert!(has_locks(&owner) && (owner == 3) == changes.is_empty());
+        let managed = locks.cluster.nodes[owner].kept_locks();
+        assert_eq!((&managed[0].name, managed[0].fence, &*managed[0].holder), (&lock_name(&name), first.fence, "n0"));
     }
     timeout(TIMEOUT, locks.cluster.nodes[3].handed_over()).await.unwrap();
     locks.cluster.kill(3);
-    locks.see(&[0, 1, 2], &[0, 1, 2]);
+    locks.set_views(&[0, 1, 2], &[0, 1, 2]);
     assert!(locks.renew(2, &name, &first).await.unwrap());
     assert!(locks.release(1, &name, &first).await.unwrap());
     let second = locks.acquire(2, &name, 10, 0).await.unwrap().unwrap();
@@ -228,100 +228,107 @@ async fn a_lock_goes_along_with_its_slot_when_a_node_joins_and_when_it_drains() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_goes_on_waiting_at_the_next_owner() {
-    let locks = Arc::new(LockCluster::first(3, 1).await);
+async fn waiter_follows_the_lock_to_its_new_owner() {
+    let locks = Arc::new(LockCluster::fresh(3, 1).await);
     let name = lock_of_joiner(&locks);
     let first = locks.acquire(0, &name, 10, 0).await.unwrap().unwrap();
-    let waits = {
+    let waiter = {
         let (locks, name) = (locks.clone(), name.clone());
         tokio::spawn(async move { locks.acquire(1, &name, 10, 30).await })
     };
     sleep(Duration::from_secs(1)).await;
     for node in &locks.cluster.nodes {
-        node.change_view(states(&locks.cluster, &[])).unwrap();
+        node.change_view(members_with_states(&locks.cluster, &[])).unwrap();
     }
     sleep(Duration::from_secs(2)).await;
     assert_eq!(locks.cluster.nodes[3].kept_locks()[0].waiters, 1);
     assert!(locks.release(2, &name, &first).await.unwrap());
-    let second = timeout(Duration::from_secs(1), waits).await.unwrap().unwrap().unwrap().unwrap();
+    let second = timeout(Duration::from_secs(1), waiter).await.unwrap().unwrap().unwrap().unwrap();
     assert!(second.fence > first.fence);
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_start_nothing_is_granted_until_what_was_granted_before_has_run_out() {
+async fn no_locks_are_granted_during_the_startup_quiet_period() {
     for count in [1, 3] {
-        let began = Instant::now();
+        let start = Instant::now();
         let locks = LockCluster::start(count, 0, false).await;
         for wait_secs in [0, 10] {
             let error = locks.acquire(0, "a", 10, wait_secs).await.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::NoAuthority);
             let after = error.retry_after().unwrap();
-            assert!(after <= QUIET && began.elapsed() + after + Duration::from_secs(1) >= QUIET, "{after:?}");
+            assert!(
+                after <= QUIET_PERIOD && start.elapsed() + after + Duration::from_secs(1) >= QUIET_PERIOD,
+                "{after:?}"
+            );
         }
         sleep(Duration::from_secs(1)).await;
         assert!(locks.acquire(0, "a", 10, 60).await.unwrap().is_some());
-        assert!((QUIET..QUIET + Duration::from_secs(3)).contains(&began.elapsed()), "{:?}", began.elapsed());
+        assert!(
+            (QUIET_PERIOD..QUIET_PERIOD + Duration::from_secs(3)).contains(&start.elapsed()),
+            "{:?}",
+            start.elapsed()
+        );
     }
 }
 
 /// When a cluster grants the first lock of each node, of which each node knows for how long (seconds) one of before may be held.
-async fn first_grant(known: [Option<u64>; 3], then: impl AsyncFnOnce(&LockCluster)) -> Duration {
-    let began = Instant::now();
-    let tell = |place: usize, node: &Node| {
-        known[place].into_iter().for_each(|secs| node.limit_earlier_locks(Duration::from_secs(secs)));
+async fn time_to_first_grants(declared_secs: [Option<u64>; 3], then: impl AsyncFnOnce(&LockCluster)) -> Duration {
+    let start = Instant::now();
+    let configure = |index: usize, node: &Node| {
+        declared_secs[index].into_iter().for_each(|secs| node.limit_earlier_locks(Duration::from_secs(secs)));
     };
-    let locks = LockCluster::start_with(3, 0, tell).await;
+    let locks = LockCluster::start_with(3, 0, configure).await;
     then(&locks).await;
-    for place in 0..3 {
-        assert!(locks.acquire(0, &locks.lock_of(place), 10, 60).await.unwrap().is_some());
+    for index in 0..3 {
+        assert!(locks.acquire(0, &locks.lock_owned_by(index), 10, 60).await.unwrap().is_some());
     }
-    began.elapsed()
+    start.elapsed()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_waits_no_longer_for_locks_of_before_than_all_its_nodes_say() {
-    let as_it_is = async |_: &LockCluster| ();
-    assert!(first_grant([Some(0); 3], as_it_is).await < Duration::from_secs(3), "it is new");
-    let after = first_grant([Some(0), Some(20), Some(0)], as_it_is).await;
+async fn startup_quiet_period_is_the_longest_that_any_node_declares() {
+    let no_op = async |_: &LockCluster| ();
+    assert!(time_to_first_grants([Some(0); 3], no_op).await < Duration::from_secs(3), "it is new");
+    let after = time_to_first_grants([Some(0), Some(20), Some(0)], no_op).await;
     assert!((20..23).contains(&after.as_secs()), "{after:?}");
-    assert!(first_grant([Some(0), None, Some(0)], as_it_is).await >= QUIET, "one doesn't know");
+    assert!(time_to_first_grants([Some(0), None, Some(0)], no_op).await >= QUIET_PERIOD, "one doesn't know");
 }
 
 /// Nobody else gets a lock that was granted then, for as long as it may be held.
-async fn has_no_second_holder(locks: &LockCluster, name: &str, first: &Grant, granted: Instant) {
+async fn assert_no_second_holder(locks: &LockCluster, name: &str, first: &Grant, granted: Instant) {
     let next = loop {
         match locks.acquire(0, name, 10, 60).await {
             Ok(Some(next)) => break next,
             Ok(None) | Err(_) => sleep(Duration::from_secs(1)).await,
         }
     };
-    assert!(granted.elapsed() >= QUIET && next.fence > first.fence, "{:?}", granted.elapsed());
+    assert!(granted.elapsed() >= QUIET_PERIOD && next.fence > first.fence, "{:?}", granted.elapsed());
 }
 
 /// What a node granted since it started is known to nobody else.
 #[tokio::test(start_paused = true)]
-async fn a_new_cluster_waits_for_the_locks_of_a_member_that_is_gone() {
+async fn new_cluster_waits_out_a_departed_members_locks() {
     let locks = LockCluster::start_with(3, 0, |_, node| node.limit_earlier_locks(Duration::ZERO)).await;
-    let name = locks.lock_of(2);
+    let name = locks.lock_owned_by(2);
     let first = locks.acquire(2, &name, 60, 0).await.unwrap().unwrap();
     let granted = Instant::now();
     locks.cluster.kill(2);
-    locks.cluster.drivers[2].abort();
-    let (all, gone) = (states(&locks.cluster, &[]), locks.cluster.nodes[2].name());
-    let left = Members::new(all.iter().filter(|member| member.name != *gone).cloned()).unwrap();
-    locks.cluster.nodes[..2].iter().for_each(|node| node.change_view(left.clone()).unwrap());
-    has_no_second_holder(&locks, &name, &first, granted).await;
+    locks.cluster.claim_tasks[2].abort();
+    let (all, gone) = (members_with_states(&locks.cluster, &[]), locks.cluster.nodes[2].name());
+    let remaining = Members::new(all.iter().filter(|member| member.name != *gone).cloned()).unwrap();
+    locks.cluster.nodes[..2].iter().for_each(|node| node.change_view(remaining.clone()).unwrap());
+    assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
 /// By a list that does not change it is the same member, and its disk may be a new one.
 #[tokio::test(start_paused = true)]
-async fn a_member_that_starts_again_waits_for_its_locks_though_it_knows_of_none() {
+async fn restarted_member_waits_out_its_locks_even_if_it_declares_none() {
     let locks = LockCluster::start_with(3, 0, |_, node| node.limit_earlier_locks(Duration::ZERO)).await;
-    let name = locks.lock_of(2);
+    let name = locks.lock_owned_by(2);
     let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
     let granted = Instant::now();
-    locks.cluster.restart(2, states(&locks.cluster, &[])).limit_earlier_locks(Duration::ZERO);
-    has_no_second_holder(&locks, &name, &first, granted).await;
+    locks.cluster.restart(2, members_with_states(&locks.cluster, &[])).limit_earlier_locks(Duration::ZERO);
+    assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
 fn is_confirmation(call: &SlotCall) -> bool {
@@ -331,54 +338,54 @@ fn is_confirmation(call: &SlotCall) -> bool {
 /// The former owner must not tell the new run of the locks that it released to the old one, as if those were all.
 #[tokio::test(start_paused = true)]
 async fn a_claimer_that_restarts_after_a_lost_confirmation_waits_for_its_locks() {
-    let locks = LockCluster::first(1, 1).await;
-    Withholding::at(&locks.cluster, 0, is_confirmation);
-    locks.see(&[0, 1], &[0, 1]);
-    let name = locks.lock_of(1);
+    let locks = LockCluster::fresh(1, 1).await;
+    MessageFilter::install(&locks.cluster, 0, is_confirmation);
+    locks.set_views(&[0, 1], &[0, 1]);
+    let name = locks.lock_owned_by(1);
     let first = locks.acquire(1, &name, 60, 0).await.unwrap().unwrap();
     let granted = Instant::now();
-    locks.cluster.restart(1, states(&locks.cluster, &[]));
-    has_no_second_holder(&locks, &name, &first, granted).await;
+    locks.cluster.restart(1, members_with_states(&locks.cluster, &[]));
+    assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_late_confirmation_drops_no_lock_that_was_granted_since() {
-    let locks = LockCluster::first(1, 1).await;
-    let unconfirmed = Withholding::at(&locks.cluster, 0, is_confirmation);
-    locks.see(&[0, 1], &[0, 1]);
-    let name = locks.lock_of(1);
+    let locks = LockCluster::fresh(1, 1).await;
+    let unconfirmed = MessageFilter::install(&locks.cluster, 0, is_confirmation);
+    locks.set_views(&[0, 1], &[0, 1]);
+    let name = locks.lock_owned_by(1);
     sleep(Duration::from_secs(1)).await;
-    let first_alone = states(&locks.cluster, &[(1, MemberState::Joining)]);
+    let first_alone = members_with_states(&locks.cluster, &[(1, MemberState::Joining)]);
     locks.cluster.nodes.iter().for_each(|node| node.change_view(first_alone.clone()).unwrap());
     let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
     let granted = Instant::now();
-    locks.see(&[0], &[0, 1]);
+    locks.set_views(&[0], &[0, 1]);
     unconfirmed.deliver().await;
-    locks.see(&[1], &[0, 1]);
-    has_no_second_holder(&locks, &name, &first, granted).await;
+    locks.set_views(&[1], &[0, 1]);
+    assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
 /// The restart is so quick that the owner never finds the other node unreachable.
 #[tokio::test(start_paused = true)]
 async fn a_slot_that_is_claimed_back_from_a_restarted_node_waits_for_its_locks() {
-    let locks = LockCluster::first(1, 1).await;
-    locks.see(&[1], &[1]);
+    let locks = LockCluster::fresh(1, 1).await;
+    locks.set_views(&[1], &[1]);
     let first = locks.acquire(1, "lock", 60, 0).await.unwrap().unwrap();
     let granted = Instant::now();
-    locks.cluster.restart(1, states(&locks.cluster, &[(1, MemberState::Joining)]));
-    has_no_second_holder(&locks, "lock", &first, granted).await;
+    locks.cluster.restart(1, members_with_states(&locks.cluster, &[(1, MemberState::Joining)]));
+    assert_no_second_holder(&locks, "lock", &first, granted).await;
 }
 
 /// What the releaser did not know, the claimer does not know either.
 #[tokio::test(start_paused = true)]
-async fn a_slot_that_goes_on_while_it_is_quiet_stays_so() {
+async fn quiet_period_moves_with_its_slot() {
     let locks = LockCluster::start(3, 1, false).await;
     let name = lock_of_joiner(&locks);
     sleep(Duration::from_secs(20)).await;
     for node in &locks.cluster.nodes {
-        node.change_view(states(&locks.cluster, &[])).unwrap();
+        node.change_view(members_with_states(&locks.cluster, &[])).unwrap();
     }
-    settle(&locks.cluster).await;
+    wait_until_settled(&locks.cluster).await;
     let error = locks.acquire(0, &name, 10, 5).await.unwrap_err();
     let after = error.retry_after().unwrap();
     assert!(error.kind() == ErrorKind::NoAuthority && after > Duration::from_secs(35), "{after:?}");
@@ -387,22 +394,22 @@ async fn a_slot_that_goes_on_while_it_is_quiet_stays_so() {
 
 /// Each side of a cut is a cluster. Both grant, after a while, and no fence twice.
 #[tokio::test(start_paused = true)]
-async fn both_sides_of_a_cut_grant_after_a_while_and_what_they_gave_can_be_told_apart() {
-    let locks = LockCluster::first(2, 0).await;
-    let name = locks.lock_of(0);
+async fn both_sides_of_a_partition_grant_locks_with_distinct_fences() {
+    let locks = LockCluster::fresh(2, 0).await;
+    let name = locks.lock_owned_by(0);
     let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
-    for place in [0, 1] {
-        locks.cluster.kill(place);
-        locks.see(&[place], &[place]);
+    for index in [0, 1] {
+        locks.cluster.kill(index);
+        locks.set_views(&[index], &[index]);
     }
-    let cut = Instant::now();
+    let partitioned_at = Instant::now();
     // The side of the owner goes on at once.
     assert!(locks.renew(0, &name, &first).await.unwrap());
     sleep(Duration::from_secs(10)).await;
     assert!(locks.renew(0, &name, &first).await.unwrap());
     assert!(locks.acquire(1, &name, 10, 30).await.is_err());
     let second = locks.acquire(1, &name, 60, 60).await.unwrap().unwrap();
-    assert!(cut.elapsed() >= QUIET && second.fence > first.fence);
+    assert!(partitioned_at.elapsed() >= QUIET_PERIOD && second.fence > first.fence);
     assert!(locks.renew(0, &name, &first).await.unwrap(), "it holds on its side");
     // At the same moment.
     for number in 0..20 {
@@ -415,9 +422,9 @@ async fn both_sides_of_a_cut_grant_after_a_while_and_what_they_gave_can_be_told_
     for node in &locks.cluster.nodes {
         locks.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
     }
-    locks.see(&[0, 1], &[0, 1]);
+    locks.set_views(&[0, 1], &[0, 1]);
     sleep(Duration::from_secs(2)).await;
-    settle(&locks.cluster).await;
+    wait_until_settled(&locks.cluster).await;
     assert!(!locks.renew(0, &name, &first).await.unwrap());
     assert!(locks.renew(1, &name, &second).await.unwrap());
     assert!(locks.release(1, &name, &second).await.unwrap());
@@ -428,17 +435,17 @@ async fn both_sides_of_a_cut_grant_after_a_while_and_what_they_gave_can_be_told_
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_vanished_while_it_waited_is_passed_over() {
-    let locks = Arc::new(LockCluster::first(3, 0).await);
-    let name = locks.lock_of(0);
+async fn cancelled_waiter_is_removed_from_the_queue() {
+    let locks = Arc::new(LockCluster::fresh(3, 0).await);
+    let name = locks.lock_owned_by(0);
     let first = locks.acquire(0, &name, 60, 0).await.unwrap().unwrap();
-    let waits = {
+    let waiter = {
         let (locks, name) = (locks.clone(), name.clone());
         tokio::spawn(async move { locks.acquire(1, &name, 60, 60).await })
     };
     sleep(Duration::from_secs(1)).await;
     assert_eq!(locks.cluster.nodes[0].kept_locks()[0].waiters, 1);
-    waits.abort();
+    waiter.abort();
     sleep(Duration::from_secs(1)).await;
     assert_eq!(locks.cluster.nodes[0].kept_locks()[0].waiters, 0);
     assert!(locks.release(2, &name, &first).await.unwrap());
@@ -446,18 +453,18 @@ async fn who_vanished_while_it_waited_is_passed_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guard_holds_over_a_change_of_owner_and_is_lost_in_time_where_the_owner_is_gone() {
-    let locks = LockCluster::first(3, 1).await;
+async fn guard_survives_a_handoff_and_is_lost_in_time_if_the_owner_dies() {
+    let locks = LockCluster::fresh(3, 1).await;
     let name = lock_of_joiner(&locks);
     let at = Locks::at("n0", locks.services[0].clone(), locks.clock);
     let guard = at.lock(name.clone()).ttl(Duration::from_secs(3)).acquire().await.unwrap();
     for node in &locks.cluster.nodes {
-        node.change_view(states(&locks.cluster, &[])).unwrap();
+        node.change_view(members_with_states(&locks.cluster, &[])).unwrap();
     }
     sleep(Duration::from_secs(10)).await;
     assert!(guard.is_held());
     locks.cluster.kill(3);
-    locks.see(&[0, 1, 2], &[0, 1, 2]);
+    locks.set_views(&[0, 1, 2], &[0, 1, 2]);
     let gone = Instant::now();
     guard.lost().await;
     assert!(gone.elapsed() <= Duration::from_secs(3), "{:?}", gone.elapsed());
@@ -466,15 +473,15 @@ async fn a_guard_holds_over_a_change_of_owner_and_is_lost_in_time_where_the_owne
 
 /// Rule V2: a run that comes after it starts at what is reserved, and its first fence is that of the next millisecond or later.
 #[tokio::test(start_paused = true)]
-async fn a_fence_that_no_disk_has_reserved_yet_is_not_given() {
-    let locks = Arc::new(LockCluster::first(1, 0).await);
-    let standing = locks.cluster.nodes[0].standing().clone();
+async fn fence_is_not_issued_until_it_is_reserved_on_disk() {
+    let locks = Arc::new(LockCluster::fresh(1, 0).await);
+    let standing = locks.cluster.nodes[0].identity().clone();
     let reserve = standing.reserve();
     reserve.begin();
     for (wait_secs, name) in [(0, "at once"), (30, "waited for")] {
         reserve.extend(standing.reading());
         let held = if wait_secs > 0 {
-            reserve.extend(Reading::from_bits((standing.wall_ms() + 1) << 16));
+            reserve.extend(HybridTime::from_bits((standing.wall_ms() + 1) << 16));
             locks.acquire(0, name, 60, 0).await.unwrap()
         } else {
             None
@@ -484,17 +491,17 @@ async fn a_fence_that_no_disk_has_reserved_yet_is_not_given() {
             let locks = locks.clone();
             tokio::spawn(async move { locks.acquire(0, name, 10, wait_secs).await })
         };
-        let taken = spawn();
-        quiet().await;
+        let acquisition = spawn();
+        run_ready_tasks().await;
         if let Some(held) = held {
             assert!(locks.release(0, name, &held).await.unwrap());
         }
         // Its own millisecond is not enough: a later run may begin in it.
-        reserve.extend(Reading::from_bits(standing.wall_ms() << 16));
-        quiet().await;
-        assert!(!taken.is_finished(), "{name}");
-        reserve.extend(Reading::from_bits((standing.wall_ms() + 1) << 16));
-        let grant = taken.await.unwrap().unwrap().unwrap();
+        reserve.extend(HybridTime::from_bits(standing.wall_ms() << 16));
+        run_ready_tasks().await;
+        assert!(!acquisition.is_finished(), "{name}");
+        reserve.extend(HybridTime::from_bits((standing.wall_ms() + 1) << 16));
+        let grant = acquisition.await.unwrap().unwrap().unwrap();
         assert!(locks.release(0, name, &grant).await.unwrap());
 
         // The disk gives no more: nobody gets it, and nobody has it.
@@ -502,7 +509,7 @@ async fn a_fence_that_no_disk_has_reserved_yet_is_not_given() {
         reserve.delay(Error::new(ErrorKind::Overloaded, "the disk is full"));
         assert_eq!(spawn().await.unwrap().unwrap_err().kind(), ErrorKind::Overloaded);
         assert_eq!(locks.cluster.nodes[0].kept_locks(), [], "{name}");
-        reserve.extend(Reading::from_bits((standing.wall_ms() + 1) << 16));
+        reserve.extend(HybridTime::from_bits((standing.wall_ms() + 1) << 16));
         let next = locks.acquire(0, name, 10, 0).await.unwrap().unwrap();
         assert!(next.fence > grant.fence);
         assert!(locks.release(0, name, &next).await.unwrap());
@@ -510,11 +517,11 @@ async fn a_fence_that_no_disk_has_reserved_yet_is_not_given() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn over_a_transport_without_claims_nodes_keep_no_locks() {
-    let cluster = Cluster::plain(2);
+async fn cluster_locks_require_a_transport_with_claims() {
+    let cluster = Cluster::without_origin(2);
     let service = ClusterLocks::new(cluster.nodes[0].clone(), || Ok(1));
     for name in ["a", "b", "c", "d"] {
-        let request = LockRequest::new(named(name), Duration::from_secs(1), Duration::ZERO).unwrap();
+        let request = LockRequest::new(lock_name(name), Duration::from_secs(1), Duration::ZERO).unwrap();
         assert_eq!(service.acquire(request).await.unwrap_err().kind(), ErrorKind::NoAuthority);
     }
 }

@@ -4,31 +4,31 @@
 
 mod behind;
 mod changes;
+mod duplicate_names;
 mod failures;
 mod fleet;
 mod forming;
-mod gathering;
 mod handoff;
 mod leases;
 mod load_lock;
 mod locks;
 mod marks;
+mod message_filter;
 mod one_load;
 mod overload;
+mod paused_nodes;
 mod poison;
 mod reads;
+mod recovery;
 mod replicated;
 mod rolling;
 mod settings;
-mod slept;
-mod standing_in;
-mod straddled;
+mod stand_ins;
 mod strong;
-mod through;
-mod twins;
 mod views;
-mod withholding;
+mod write_through;
 mod writes;
+mod writes_across_views;
 
 use std::{sync::Arc, time::Duration};
 
@@ -49,7 +49,7 @@ struct Cluster {
     nodes: Vec<Node>,
     groups: Vec<Group>,
     /// What sends the nodes' claims, where there are any.
-    drivers: Vec<AbortHandle>,
+    claim_tasks: Vec<AbortHandle>,
 }
 
 fn names(count: usize) -> Vec<String> {
@@ -62,53 +62,53 @@ fn members(names: &[String]) -> Members {
 
 impl Cluster {
     fn new(count: usize) -> Self {
-        Self::with(count, &GroupConfig::default(), FakeOrigin::new(1))
+        Self::with_origin(count, &GroupConfig::default(), FakeOrigin::new(1))
     }
 
-    fn with(count: usize, config: &GroupConfig, origin: FakeOrigin) -> Self {
+    fn with_origin(count: usize, config: &GroupConfig, origin: FakeOrigin) -> Self {
         let loader: Arc<dyn Loader> = Arc::new(origin.clone());
         Self::start(count, config, origin, Some(&loader))
     }
 
     /// Without an origin.
-    fn plain(count: usize) -> Self {
+    fn without_origin(count: usize) -> Self {
         Self::start(count, &GroupConfig::default(), FakeOrigin::new(1), None)
     }
 
     fn start(count: usize, config: &GroupConfig, origin: FakeOrigin, loader: Option<&Arc<dyn Loader>>) -> Self {
-        Self::over(&FakeNetwork::default(), count, config, origin, loader)
+        Self::on_network(&FakeNetwork::default(), count, config, origin, loader)
     }
 
-    fn over(
+    fn on_network(
         network: &FakeNetwork,
         count: usize,
         config: &GroupConfig,
         origin: FakeOrigin,
         loader: Option<&Arc<dyn Loader>>,
     ) -> Self {
-        Self::opened(network, count, origin, |node| node.open_group("g", config.clone(), loader.cloned()))
+        Self::with_groups(network, count, origin, |node| node.open_group("g", config.clone(), loader.cloned()))
     }
 
     /// Whose groups write to a table.
-    fn through(network: &FakeNetwork, count: usize, config: &GroupConfig, table: &FakeTable) -> Self {
+    fn write_through(network: &FakeNetwork, count: usize, config: &GroupConfig, table: &FakeTable) -> Self {
         let table = Arc::new(table.clone());
-        Self::opened(network, count, FakeOrigin::new(1), |node| {
+        Self::with_groups(network, count, FakeOrigin::new(1), |node| {
             node.open_group_through("g", config.clone(), table.clone(), table.clone())
         })
     }
 
-    fn opened(
+    fn with_groups(
         network: &FakeNetwork,
         count: usize,
         origin: FakeOrigin,
         open: impl Fn(&Node) -> Result<Group, Error>,
     ) -> Self {
         let names = names(count);
-        Self::begun(network, &names, origin, |_| members(&names), open)
+        Self::with_views(network, &names, origin, |_| members(&names), open)
     }
 
     /// Whose nodes begin with views of their own.
-    fn begun(
+    fn with_views(
         network: &FakeNetwork,
         names: &[String],
         origin: FakeOrigin,
@@ -116,11 +116,11 @@ impl Cluster {
         open: impl Fn(&Node) -> Result<Group, Error>,
     ) -> Self {
         let clock = Arc::new(TokioClock::new());
-        Self::clocked(network, names, origin, first_view, open, |_| clock.clone())
+        Self::with_clocks(network, names, origin, first_view, open, |_| clock.clone())
     }
 
     /// The same, and with clocks of their own.
-    fn clocked(
+    fn with_clocks(
         network: &FakeNetwork,
         names: &[String],
         origin: FakeOrigin,
@@ -129,7 +129,7 @@ impl Cluster {
         clock: impl Fn(usize) -> Arc<dyn Clock>,
     ) -> Self {
         let mut cluster =
-            Self { network: network.clone(), origin, nodes: Vec::new(), groups: Vec::new(), drivers: Vec::new() };
+            Self { network: network.clone(), origin, nodes: Vec::new(), groups: Vec::new(), claim_tasks: Vec::new() };
         for (index, name) in names.iter().enumerate() {
             let node_config = NodeConfig {
                 name: name.as_str().into(),
@@ -138,7 +138,7 @@ impl Cluster {
                 incarnation: u32::try_from(index).unwrap() + 1,
                 seed: 42 + index as u64,
                 clock: clock(index),
-                transport: Arc::new(network.of_a_node()),
+                transport: Arc::new(network.for_new_node()),
             };
             let node = Node::new(node_config, first_view(index)).unwrap();
             network.add(name.as_str(), node.service(Protocol::Grpc));
@@ -160,20 +160,20 @@ impl Cluster {
     }
 
     /// The place of a node that is neither owner nor stand-in.
-    fn third(&self, key: &str) -> usize {
+    fn third_node(&self, key: &str) -> usize {
         let (owner, stand_in) = (self.owner(key), self.stand_in(key));
-        (0..self.nodes.len()).find(|place| ![owner, stand_in].contains(place)).unwrap()
+        (0..self.nodes.len()).find(|index| ![owner, stand_in].contains(index)).unwrap()
     }
 
     /// Takes a node off the network, as if it had been killed.
-    fn kill(&self, place: usize) {
-        self.network.remove(self.nodes[place].name());
+    fn kill(&self, index: usize) {
+        self.network.remove(self.nodes[index].name());
     }
 
     /// Puts a new run of a node in the place of the present one. It has no groups yet.
-    fn restart(&self, place: usize, members: Members) -> Node {
-        self.drivers[place].abort();
-        let name = self.nodes[place].name();
+    fn restart(&self, index: usize, members: Members) -> Node {
+        self.claim_tasks[index].abort();
+        let name = self.nodes[index].name();
         let config = NodeConfig {
             name: name.clone(),
             http: "".into(),
@@ -181,22 +181,22 @@ impl Cluster {
             incarnation: 99,
             seed: 99,
             clock: Arc::new(TokioClock::new()),
-            transport: Arc::new(self.network.of_a_node()),
+            transport: Arc::new(self.network.for_new_node()),
         };
         let node = Node::new(config, members).unwrap();
-        node.standing().observe(self.nodes[place].standing().reading()).unwrap();
+        node.identity().observe(self.nodes[index].identity().reading()).unwrap();
         self.network.add(name.clone(), node.service(Protocol::Grpc));
         tokio::spawn(node.clone().claim_slots());
         node
     }
 
-    async fn get(&self, place: usize, key: &str) -> Result<Answer, Error> {
-        self.groups[place].get(key, TIMEOUT).await
+    async fn get(&self, index: usize, key: &str) -> Result<Answer, Error> {
+        self.groups[index].get(key, TIMEOUT).await
     }
 
     /// A get in a task of its own.
-    fn spawn_get(&self, place: usize, key: &str) -> tokio::task::JoinHandle<Result<Answer, Error>> {
-        let (group, key) = (self.groups[place].clone(), key.to_owned());
+    fn spawn_get(&self, index: usize, key: &str) -> tokio::task::JoinHandle<Result<Answer, Error>> {
+        let (group, key) = (self.groups[index].clone(), key.to_owned());
         tokio::spawn(async move { group.get(key, TIMEOUT).await })
     }
 }
@@ -206,7 +206,7 @@ fn text(answer: &Answer) -> &str {
 }
 
 /// Lets every task that can go on do so; time stands still meanwhile.
-async fn quiet() {
+async fn run_ready_tasks() {
     for _ in 0..50 {
         tokio::task::yield_now().await;
     }

@@ -19,8 +19,8 @@ use tokio::{
 
 use super::*;
 use crate::{
-    handoff::{cluster, joinable, settle, states},
-    leases::heat,
+    handoff::{cluster_with_joiner, members_with_states, start_with_joiner, wait_until_settled},
+    leases::make_hot,
 };
 
 const LEASE: Duration = Duration::from_secs(1);
@@ -34,58 +34,58 @@ async fn put(cluster: &Cluster, key: &str, tags: &[&str]) {
     cluster.groups[0].put(key, tagged("v", tags), None, Condition::Always, TIMEOUT).await.unwrap();
 }
 
-async fn has(cluster: &Cluster, place: usize, key: &str) -> bool {
-    cluster.get(place, key).await.unwrap().value.is_some()
+async fn has_value(cluster: &Cluster, index: usize, key: &str) -> bool {
+    cluster.get(index, key).await.unwrap().value.is_some()
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_bears_a_tag_goes_everywhere_and_nothing_else_does() {
-    let cluster = cluster(3, false, &GroupConfig::default()).await;
+async fn tag_invalidation_drops_only_tagged_entries_on_every_node() {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     for number in 0..30 {
         put(&cluster, &format!("shoe{number}"), &["shoes", "de"]).await;
         put(&cluster, &format!("hat{number}"), &["hats"]).await;
     }
     cluster.groups[1].invalidate_tags(&["shoes", "none"], TIMEOUT).await.unwrap();
     for number in 0..30 {
-        for place in 0..3 {
-            assert!(!has(&cluster, place, &format!("shoe{number}")).await);
-            assert!(has(&cluster, place, &format!("hat{number}")).await);
+        for index in 0..3 {
+            assert!(!has_value(&cluster, index, &format!("shoe{number}")).await);
+            assert!(has_value(&cluster, index, &format!("hat{number}")).await);
         }
     }
     put(&cluster, "shoe0", &["shoes"]).await;
-    assert!(has(&cluster, 2, "shoe0").await, "what comes after is later");
+    assert!(has_value(&cluster, 2, "shoe0").await, "what comes after is later");
     cluster.groups[2].invalidate_all(TIMEOUT).await.unwrap();
-    for place in 0..3 {
-        assert!(!has(&cluster, place, "shoe0").await && !has(&cluster, place, "hat0").await);
+    for index in 0..3 {
+        assert!(!has_value(&cluster, index, "shoe0").await && !has_value(&cluster, index, "hat0").await);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn copies_that_were_lent_go_with_their_tag() {
-    let cluster = cluster(3, false, &GroupConfig::default()).await;
+async fn tag_invalidation_drops_hot_copies() {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     sleep(LEASE).await;
     put(&cluster, "k", &["t"]).await;
-    let asker = cluster.third("k");
+    let requester = cluster.third_node("k");
     for _ in 0..40 {
-        cluster.get(asker, "k").await.unwrap();
+        cluster.get(requester, "k").await.unwrap();
     }
-    assert_eq!(cluster.get(asker, "k").await.unwrap().outcome, Outcome::Hit(Tier::Hot));
+    assert_eq!(cluster.get(requester, "k").await.unwrap().outcome, Outcome::Hit(Tier::Hot));
     cluster.groups[cluster.owner("k")].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
-    assert!(!has(&cluster, asker, "k").await);
+    assert!(!has_value(&cluster, requester, "k").await);
 }
 
 /// What a load brings may bear the tag.
 #[tokio::test(start_paused = true)]
-async fn a_load_that_is_under_way_is_not_kept_and_not_joined() {
-    let cluster = cluster(3, true, &GroupConfig::default()).await;
+async fn in_flight_load_is_neither_cached_nor_joined_after_invalidation() {
+    let cluster = cluster_with_joiner(3, true, &GroupConfig::default()).await;
     cluster.origin.close_gate();
-    let (owner, third) = (cluster.owner("k"), cluster.third("k"));
+    let (owner, third) = (cluster.owner("k"), cluster.third_node("k"));
     let early = cluster.spawn_get(third, "k");
-    cluster.origin.requested(1).await;
+    cluster.origin.wait_for_requests(1).await;
     cluster.origin.change("k");
     cluster.groups[cluster.stand_in("k")].invalidate_all(TIMEOUT).await.unwrap();
-    let late = [owner, third].map(|place| cluster.spawn_get(place, "k"));
-    cluster.origin.requested(2).await;
+    let late = [owner, third].map(|index| cluster.spawn_get(index, "k"));
+    cluster.origin.wait_for_requests(2).await;
     cluster.origin.let_through(2);
     assert_eq!(text(&early.await.unwrap().unwrap()), "k=0");
     for get in late {
@@ -95,13 +95,13 @@ async fn a_load_that_is_under_way_is_not_kept_and_not_joined() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_load_that_is_under_way_is_kept_if_it_bears_none_of_the_tags() {
-    let cluster = cluster(3, true, &GroupConfig::default()).await;
+async fn in_flight_load_is_cached_if_none_of_its_tags_was_invalidated() {
+    let cluster = cluster_with_joiner(3, true, &GroupConfig::default()).await;
     cluster.origin.close_gate();
     let owner = cluster.owner("k");
     let get = cluster.spawn_get(owner, "k");
-    cluster.origin.requested(1).await;
-    cluster.groups[cluster.third("k")].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
+    cluster.origin.wait_for_requests(1).await;
+    cluster.groups[cluster.third_node("k")].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
     cluster.origin.let_through(1);
     get.await.unwrap().unwrap();
     assert_eq!(cluster.get(owner, "k").await.unwrap().outcome, Outcome::Hit(Tier::Main));
@@ -109,32 +109,32 @@ async fn a_load_that_is_under_way_is_kept_if_it_bears_none_of_the_tags() {
 
 /// The key may have come to be since the origin was asked, and with the tag.
 #[tokio::test(start_paused = true)]
-async fn what_was_not_found_while_any_tag_was_invalidated_is_not_kept() {
-    let cluster = cluster(3, true, &GroupConfig::default()).await;
+async fn not_found_is_not_cached_if_any_tag_was_invalidated_during_the_load() {
+    let cluster = cluster_with_joiner(3, true, &GroupConfig::default()).await;
     cluster.origin.close_gate();
     let owner = cluster.owner("missing");
     let get = cluster.spawn_get(owner, "missing");
-    cluster.origin.requested(1).await;
+    cluster.origin.wait_for_requests(1).await;
     cluster.groups[owner].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
     cluster.origin.let_through(2);
     assert!(get.await.unwrap().unwrap().value.is_none());
-    assert!(!has(&cluster, owner, "missing").await);
+    assert!(!has_value(&cluster, owner, "missing").await);
     assert_eq!(cluster.origin.requests(), 2);
 }
 
 /// Answers the second request before the first.
 #[derive(Default)]
-struct Crossing {
+struct ReorderingLoader {
     requests: AtomicUsize,
-    first_goes_on: Notify,
+    resume_first: Notify,
 }
 
-impl Loader for Crossing {
+impl Loader for ReorderingLoader {
     fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
             let is_first = self.requests.fetch_add(1, Ordering::Relaxed) == 0;
             if is_first {
-                self.first_goes_on.notified().await;
+                self.resume_first.notified().await;
             }
             Ok(Loaded::value(if is_first { "old" } else { "new" }))
         })
@@ -142,201 +142,201 @@ impl Loader for Crossing {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_load_that_lands_late_does_not_replace_what_a_later_one_brought() {
-    let crossing = Arc::new(Crossing::default());
-    let loader: Arc<dyn Loader> = crossing.clone();
+async fn slow_load_does_not_overwrite_the_result_of_a_later_load() {
+    let origin = Arc::new(ReorderingLoader::default());
+    let loader: Arc<dyn Loader> = origin.clone();
     let cluster = Cluster::start(1, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
     let early = cluster.spawn_get(0, "k");
-    while crossing.requests.load(Ordering::Relaxed) == 0 {
+    while origin.requests.load(Ordering::Relaxed) == 0 {
         tokio::task::yield_now().await;
     }
     cluster.groups[0].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
     assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "new", "nobody joins what began before");
-    crossing.first_goes_on.notify_one();
+    origin.resume_first.notify_one();
     assert_eq!(text(&early.await.unwrap().unwrap()), "old");
     assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "new");
-    assert_eq!(crossing.requests.load(Ordering::Relaxed), 2);
+    assert_eq!(origin.requests.load(Ordering::Relaxed), 2);
 }
 
 /// Says of a value that it knows already that nothing has changed, once it may.
 #[derive(Default)]
-struct Unchanging {
+struct UnchangedLoader {
     requests: AtomicUsize,
-    goes_on: Notify,
+    resume: Notify,
 }
 
-impl Loader for Unchanging {
+impl Loader for UnchangedLoader {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
             self.requests.fetch_add(1, Ordering::Relaxed);
             if request.previous.is_none() {
                 return Ok(Loaded::value(tagged("v", &["own"]).with_validator("1")).with_ttl(LEASE));
             }
-            self.goes_on.notified().await;
+            self.resume.notified().await;
             Ok(Loaded { found: Found::Unchanged, ttl: None })
         })
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_has_not_changed_is_kept_unless_it_bears_a_tag_that_was_invalidated_meanwhile() {
+async fn revalidated_value_is_cached_unless_its_tag_was_invalidated_meanwhile() {
     for (tag, requests) in [("other", 2), ("own", 3)] {
-        let unchanging = Arc::new(Unchanging::default());
-        let loader: Arc<dyn Loader> = unchanging.clone();
+        let origin = Arc::new(UnchangedLoader::default());
+        let loader: Arc<dyn Loader> = origin.clone();
         let config = GroupConfig { stale_if_error: 60 * LEASE, ..GroupConfig::default() };
         let cluster = Cluster::start(1, &config, FakeOrigin::new(1), Some(&loader));
         cluster.get(0, "k").await.unwrap();
         sleep(2 * LEASE).await;
         let get = cluster.spawn_get(0, "k");
-        while unchanging.requests.load(Ordering::Relaxed) == 1 {
+        while origin.requests.load(Ordering::Relaxed) == 1 {
             tokio::task::yield_now().await;
         }
         cluster.groups[0].invalidate_tags(&[tag], TIMEOUT).await.unwrap();
-        unchanging.goes_on.notify_one();
+        origin.resume.notify_one();
         assert_eq!(text(&get.await.unwrap().unwrap()), "v");
         assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "v");
-        assert_eq!(unchanging.requests.load(Ordering::Relaxed), requests, "{tag}");
+        assert_eq!(origin.requests.load(Ordering::Relaxed), requests, "{tag}");
     }
 }
 
 /// A load at a node whose clock is ahead began before the invalidation, whatever its reading says.
 #[tokio::test(start_paused = true)]
-async fn a_clock_that_is_ahead_keeps_nothing_alive() {
-    let cluster = cluster(3, false, &GroupConfig::default()).await;
-    let ahead = larder_core::version::Reading::from_bits((cluster.nodes[0].clock().wall_ms() + 5_000) << 16);
+async fn entry_stamped_by_a_fast_clock_is_still_invalidated() {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    let ahead = larder_core::version::HybridTime::from_bits((cluster.nodes[0].clock().wall_ms() + 5_000) << 16);
     let owner = cluster.owner("k");
-    cluster.nodes[owner].standing().observe(ahead).unwrap();
+    cluster.nodes[owner].identity().observe(ahead).unwrap();
     cluster.groups[owner].put("k", tagged("v", &["t"]), None, Condition::Always, TIMEOUT).await.unwrap();
     let other = (owner + 1) % 3;
-    assert!(cluster.nodes[other].standing().reading() < ahead);
+    assert!(cluster.nodes[other].identity().reading() < ahead);
     cluster.groups[other].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
-    for place in 0..3 {
-        assert!(!has(&cluster, place, "k").await);
+    for index in 0..3 {
+        assert!(!has_value(&cluster, index, "k").await);
     }
 }
 
 /// A wall clock that is ahead.
-struct Ahead(TokioClock);
+struct SkewedClock(TokioClock);
 
-const AHEAD: Duration = Duration::from_secs(5);
+const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
-impl Clock for Ahead {
+impl Clock for SkewedClock {
     fn now(&self) -> Moment {
         self.0.now()
     }
 
     fn wall_ms(&self) -> u64 {
-        self.0.wall_ms() + AHEAD.as_millis() as u64
+        self.0.wall_ms() + CLOCK_SKEW.as_millis() as u64
     }
 }
 
 /// Four serving nodes, of which the second has such a clock, with a key of the first that is in demand.
-async fn with_one_ahead() -> Cluster {
+async fn cluster_with_skewed_clock() -> Cluster {
     let (names, clock) = (names(5), TokioClock::new());
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
-    let clock = |place| -> Arc<dyn Clock> { if place == 1 { Arc::new(Ahead(clock)) } else { Arc::new(clock) } };
+    let clock = |index| -> Arc<dyn Clock> { if index == 1 { Arc::new(SkewedClock(clock)) } else { Arc::new(clock) } };
     let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
-    let cluster = Cluster::clocked(&network, &names, origin, |_| members(&names), open, clock);
-    let cluster = joinable(cluster).await;
+    let cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, clock);
+    let cluster = start_with_joiner(cluster).await;
     sleep(LEASE).await;
     cluster
 }
 
-fn key_of_the_first(cluster: &Cluster) -> String {
+fn key_owned_by_first_node(cluster: &Cluster) -> String {
     (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 0).unwrap()
 }
 
 /// A copy is dated by the clock of who holds it, which nobody has heard of since it was last asked for anything.
 #[tokio::test(start_paused = true)]
-async fn a_copy_that_is_dated_by_a_clock_that_is_ahead_goes_with_its_tag() {
-    let cluster = with_one_ahead().await;
-    let key = key_of_the_first(&cluster);
+async fn hot_copy_stamped_by_a_fast_clock_is_still_invalidated() {
+    let cluster = cluster_with_skewed_clock().await;
+    let key = key_owned_by_first_node(&cluster);
     put(&cluster, &key, &["t"]).await;
-    heat(&cluster, &key, &[1]).await;
+    make_hot(&cluster, &key, &[1]).await;
     cluster.groups[2].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
-    for place in 0..4 {
-        assert!(!has(&cluster, place, &key).await, "at {place}");
+    for index in 0..4 {
+        assert!(!has_value(&cluster, index, &key).await, "at {index}");
     }
 }
 
 /// By its age and the holder's wall clock, the copy is later than the mark. Its owner has not heard of the mark yet when it lends it.
 #[tokio::test(start_paused = true)]
-async fn a_copy_that_is_lent_while_a_mark_is_raised_goes_with_its_tag_whatever_the_clocks_say() {
-    let cluster = with_one_ahead().await;
-    let key = key_of_the_first(&cluster);
+async fn hot_copy_leased_during_invalidation_is_dropped_despite_clock_skew() {
+    let cluster = cluster_with_skewed_clock().await;
+    let key = key_owned_by_first_node(&cluster);
     // Now the owner's readings are ahead of its wall clock, so that its entries seem to have no age.
     cluster.groups[2].invalidate_tags(&["other"], TIMEOUT).await.unwrap();
     put(&cluster, &key, &["t"]).await;
-    heat(&cluster, &key, &[3]).await;
-    let owner = crate::withholding::Withholding::at(&cluster, 0, |call| {
+    make_hot(&cluster, &key, &[3]).await;
+    let owner = crate::message_filter::MessageFilter::install(&cluster, 0, |call| {
         matches!(call, larder_core::claim::SlotCall::Raise { .. })
     });
-    let lend = async {
+    let grant_lease = async {
         sleep(LEASE / 2).await;
-        owner.end();
-        assert!(has(&cluster, 1, &key).await);
+        owner.disable();
+        assert!(has_value(&cluster, 1, &key).await);
         owner.deliver().await;
     };
     tokio::select! {
         _ = cluster.groups[2].invalidate_tags(&["t"], TIMEOUT) => panic!("the owner has not answered"),
-        () = lend => assert!(!has(&cluster, 1, &key).await),
+        () = grant_lease => assert!(!has_value(&cluster, 1, &key).await),
     }
 }
 
 /// Its clock was asked before the copy came, and the mark is raised after.
 #[tokio::test(start_paused = true)]
-async fn a_copy_that_was_on_its_way_while_clocks_were_asked_goes_with_its_tag() {
-    let cluster = with_one_ahead().await;
-    let (key, names) = (key_of_the_first(&cluster), names(4));
+async fn hot_copy_in_flight_while_clocks_are_collected_is_invalidated() {
+    let cluster = cluster_with_skewed_clock().await;
+    let (key, names) = (key_owned_by_first_node(&cluster), names(4));
     put(&cluster, &key, &["t"]).await;
     // Hot by the demand of another node, so that this one's first answer brings a lease.
-    heat(&cluster, &key, &[3]).await;
-    cluster.network.hold_answers(&names[0]);
+    make_hot(&cluster, &key, &[3]).await;
+    cluster.network.hold_responses(&names[0]);
     let get = cluster.spawn_get(1, &key);
-    quiet().await;
+    run_ready_tasks().await;
     // One of the others takes its time to tell its clock.
     cluster.network.hold(&names[3]);
     let group = cluster.groups[2].clone();
     let invalidation = tokio::spawn(async move { group.invalidate_tags(&["t"], TIMEOUT).await });
     sleep(LEASE / 10).await;
-    cluster.network.release_answers(&names[0]);
+    cluster.network.release_responses(&names[0]);
     assert!(get.await.unwrap().unwrap().value.is_some(), "it was asked before");
     assert_eq!(cluster.get(1, &key).await.unwrap().outcome, Outcome::Hit(Tier::Hot));
     cluster.network.release(&names[3]);
     invalidation.await.unwrap().unwrap();
-    for place in 0..4 {
-        assert!(!has(&cluster, place, &key).await, "at {place}");
+    for index in 0..4 {
+        assert!(!has_value(&cluster, index, &key).await, "at {index}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_nodes_may_invalidate_at_once() {
-    let cluster = cluster(3, false, &GroupConfig::default()).await;
+async fn two_nodes_can_invalidate_concurrently() {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     for round in 0..20 {
         put(&cluster, "k", &["t"]).await;
-        let [a, b] = [0, 1].map(|place| cluster.groups[place].invalidate_tags(&["t"], TIMEOUT));
+        let [a, b] = [0, 1].map(|index| cluster.groups[index].invalidate_tags(&["t"], TIMEOUT));
         let (a, b) = tokio::join!(a, b);
         assert!(a.is_ok() && b.is_ok(), "round {round}");
-        for place in 0..3 {
-            assert!(!has(&cluster, place, "k").await, "round {round}");
+        for index in 0..3 {
+            assert!(!has_value(&cluster, index, "k").await, "round {round}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_tag_may_be_named_twice() {
-    let cluster = Cluster::plain(1);
+async fn duplicate_tags_are_accepted() {
+    let cluster = Cluster::without_origin(1);
     put(&cluster, "k", &["b"]).await;
     let start = Instant::now();
     cluster.groups[0].invalidate_tags(&["a", "b", "a"], TIMEOUT).await.unwrap();
     assert!(start.elapsed().is_zero());
-    assert!(!has(&cluster, 0, "k").await);
+    assert!(!has_value(&cluster, 0, "k").await);
 }
 
 /// Where there are so many tags, some share a mark.
 #[tokio::test(start_paused = true)]
-async fn nodes_that_invalidate_the_same_thousand_tags_do_not_wait_for_each_other() {
-    let cluster = cluster(3, false, &GroupConfig::default()).await;
+async fn concurrent_invalidations_of_the_same_tags_do_not_block_each_other() {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let mut tags: Vec<String> = (0..MARKS_AT_ONCE_MAX).map(|number| format!("t{number}")).collect();
     let marks: BTreeSet<Tag> = tags.iter().map(|tag| Tag::of(tag.as_bytes())).collect();
     assert!(marks.len() < tags.len());
@@ -353,23 +353,23 @@ async fn nodes_that_invalidate_the_same_thousand_tags_do_not_wait_for_each_other
         invalidated.unwrap().unwrap();
     }
     assert!(start.elapsed().is_zero(), "nothing was tried again after a pause");
-    for place in 0..3 {
+    for index in 0..3 {
         for key in ["t0", "t500", "t999"] {
-            assert!(!has(&cluster, place, key).await, "{key} at {place}");
+            assert!(!has_value(&cluster, index, key).await, "{key} at {index}");
         }
     }
 }
 
 /// Takes [`LOAD_TIME`] to say in which state it was when it was asked. What it has bears the tag "own".
 #[derive(Default)]
-struct Slow {
+struct SlowLoader {
     state: AtomicUsize,
     requests: AtomicUsize,
 }
 
 const LOAD_TIME: Duration = Duration::from_millis(200);
 
-impl Loader for Slow {
+impl Loader for SlowLoader {
     fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
             self.requests.fetch_add(1, Ordering::Relaxed);
@@ -380,16 +380,16 @@ impl Loader for Slow {
     }
 }
 
-async fn with_slow_origin() -> (Cluster, Arc<Slow>) {
-    let slow = Arc::new(Slow::default());
+async fn with_slow_origin() -> (Cluster, Arc<SlowLoader>) {
+    let slow = Arc::new(SlowLoader::default());
     let loader: Arc<dyn Loader> = slow.clone();
     let network = FakeNetwork::with_claims();
-    let cluster = Cluster::over(&network, 4, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
-    (joinable(cluster).await, slow)
+    let cluster = Cluster::on_network(&network, 4, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
+    (start_with_joiner(cluster).await, slow)
 }
 
 #[tokio::test(start_paused = true)]
-async fn values_are_kept_while_another_tag_is_invalidated_more_often_than_a_load_takes() {
+async fn frequent_invalidation_of_another_tag_does_not_prevent_caching() {
     let (cluster, slow) = with_slow_origin().await;
     let groups = cluster.groups.clone();
     let invalidations = tokio::spawn(async move {
@@ -399,8 +399,8 @@ async fn values_are_kept_while_another_tag_is_invalidated_more_often_than_a_load
         }
     });
     for round in 0..100 {
-        for place in 0..3 {
-            assert_eq!(text(&cluster.get(place, "k").await.unwrap()), "0");
+        for index in 0..3 {
+            assert_eq!(text(&cluster.get(index, "k").await.unwrap()), "0");
         }
         assert_eq!(slow.requests.load(Ordering::Relaxed), 1, "in round {round}");
         sleep(LOAD_TIME / 7).await;
@@ -411,26 +411,26 @@ async fn values_are_kept_while_another_tag_is_invalidated_more_often_than_a_load
 
 /// Callers come all the time: an invalidation finds loads, questions, answers and copies under way.
 #[tokio::test(start_paused = true)]
-async fn who_asks_after_an_invalidation_gets_nothing_older_whatever_is_under_way() {
+async fn get_after_invalidation_never_returns_an_older_value() {
     let (cluster, slow) = with_slow_origin().await;
     // The state of the origin whose invalidation was acknowledged last.
     let acknowledged = Arc::new(AtomicUsize::new(0));
-    let (groups, acknowledges) = (cluster.groups.clone(), acknowledged.clone());
+    let (groups, last_acknowledged) = (cluster.groups.clone(), acknowledged.clone());
     let invalidations = tokio::spawn(async move {
         for pause in [1, 7, 2, 12, 3].into_iter().cycle() {
             let state = slow.state.fetch_add(1, Ordering::Relaxed) + 1;
             groups[state % 3].invalidate_tags(&["own"], TIMEOUT).await.unwrap();
-            acknowledges.store(state, Ordering::Relaxed);
+            last_acknowledged.store(state, Ordering::Relaxed);
             sleep(pause * LOAD_TIME / 4).await;
         }
     });
     let mut gets = tokio::task::JoinSet::new();
     for number in 0..2_000 {
-        let (group, least) = (cluster.groups[number % 3].clone(), acknowledged.load(Ordering::Relaxed));
+        let (group, state_min) = (cluster.groups[number % 3].clone(), acknowledged.load(Ordering::Relaxed));
         gets.spawn(async move {
             let answer = group.get("k", TIMEOUT).await.unwrap();
             let state: usize = text(&answer).parse().unwrap();
-            assert!(state >= least, "get {number} brought {state} after {least}");
+            assert!(state >= state_min, "get {number} brought {state} after {state_min}");
             answer.outcome
         });
         sleep(LOAD_TIME / 50).await;
@@ -444,8 +444,8 @@ async fn who_asks_after_an_invalidation_gets_nothing_older_whatever_is_under_way
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_a_member_can_not_be_told_nobody_is_told_that_it_is_done() {
-    let cluster = cluster(3, false, &GroupConfig::default()).await;
+async fn invalidation_is_indeterminate_if_a_member_is_unreachable() {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     put(&cluster, "k", &["t"]).await;
     cluster.network.hold("n1");
     let start = Instant::now();
@@ -458,10 +458,10 @@ async fn where_a_member_can_not_be_told_nobody_is_told_that_it_is_done() {
 
 /// Rule T2: whoever comes to be known again learns what is void, before it acts and before it answers from what it kept.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_comes_back_learns_what_was_invalidated_meanwhile() {
+async fn rejoining_node_applies_the_invalidations_it_missed() {
     let network = FakeNetwork::with_claims();
     let config = GroupConfig { hot_lease: Duration::from_secs(60), ..GroupConfig::default() };
-    let cluster = joinable(Cluster::over(&network, 3, &config, FakeOrigin::new(1), None)).await;
+    let cluster = start_with_joiner(Cluster::on_network(&network, 3, &config, FakeOrigin::new(1), None)).await;
     sleep(config.hot_lease).await;
     put(&cluster, "k", &["t"]).await;
     for _ in 0..40 {
@@ -470,31 +470,32 @@ async fn a_node_that_comes_back_learns_what_was_invalidated_meanwhile() {
     assert_eq!(cluster.get(2, "k").await.unwrap().outcome, Outcome::Hit(Tier::Hot));
     // It is cut off, and no member of the others' view while they invalidate.
     network.hold("n2");
-    let rest = [0, 1].map(|place| cluster.nodes[place].name().to_string());
-    for place in [0, 1] {
-        cluster.nodes[place].change_view(members(&rest)).unwrap();
+    let rest = [0, 1].map(|index| cluster.nodes[index].name().to_string());
+    for index in [0, 1] {
+        cluster.nodes[index].change_view(members(&rest)).unwrap();
     }
     cluster.groups[0].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
     network.release("n2");
-    for place in [0, 1] {
-        cluster.nodes[place].change_view(states(&cluster, &[(2, MemberState::Joining)])).unwrap();
+    for index in [0, 1] {
+        cluster.nodes[index].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
     }
     sleep(Duration::from_secs(1)).await;
     for node in &cluster.nodes {
-        node.change_view(states(&cluster, &[])).unwrap();
+        node.change_view(members_with_states(&cluster, &[])).unwrap();
     }
-    settle(&cluster).await;
-    for place in 0..3 {
-        assert!(!has(&cluster, place, "k").await, "at {place}");
+    wait_until_settled(&cluster).await;
+    for index in 0..3 {
+        assert!(!has_value(&cluster, index, "k").await, "at {index}");
     }
 }
 
 /// Rule T1: who took the marks before they were raised, and is about to be a member, is told as well.
 #[tokio::test(start_paused = true)]
-async fn who_joins_meanwhile_is_told_too() {
+async fn invalidation_waits_for_a_joining_node() {
     let network = FakeNetwork::with_claims();
-    let cluster = joinable(Cluster::over(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None)).await;
-    let rest = [0, 1].map(|place| cluster.nodes[place].name().to_string());
+    let cluster =
+        start_with_joiner(Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None)).await;
+    let rest = [0, 1].map(|index| cluster.nodes[index].name().to_string());
     // Node 0 has not heard of the joiner yet, which has taken its marks.
     cluster.nodes[0].change_view(members(&rest)).unwrap();
     let service = cluster.nodes[0].service(Protocol::Grpc);
@@ -504,6 +505,6 @@ async fn who_joins_meanwhile_is_told_too() {
     let invalidation = tokio::spawn(async move { group.invalidate_all(TIMEOUT).await });
     sleep(Duration::from_secs(1)).await;
     assert!(!invalidation.is_finished(), "the joiner has not been told");
-    cluster.nodes[0].change_view(states(&cluster, &[(2, MemberState::Joining)])).unwrap();
+    cluster.nodes[0].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
     invalidation.await.unwrap().unwrap();
 }

@@ -3,15 +3,15 @@
 use larder_core::{ErrorKind, GroupConfig, Outcome, stats::Source, testing::origin::FakeOrigin};
 use tokio::task::JoinSet;
 
-use crate::{Cluster, TIMEOUT, quiet, text};
+use crate::{Cluster, TIMEOUT, run_ready_tasks, text};
 
 #[tokio::test(start_paused = true)]
 async fn three_hundred_callers_on_three_nodes_cost_one_load() {
     let cluster = Cluster::new(3);
     cluster.origin.close_gate();
     let gets: Vec<_> = (0..300).map(|caller| cluster.spawn_get(caller % 3, "cold")).collect();
-    cluster.origin.requested(1).await;
-    quiet().await;
+    cluster.origin.wait_for_requests(1).await;
+    run_ready_tasks().await;
     cluster.origin.let_through(1);
     for get in gets {
         assert_eq!(text(&get.await.unwrap().unwrap()), "cold=0");
@@ -20,7 +20,7 @@ async fn three_hundred_callers_on_three_nodes_cost_one_load() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn thirty_two_keys_and_a_hundred_callers_each_cost_thirty_two_loads() {
+async fn concurrent_callers_cause_one_load_per_key() {
     let cluster = Cluster::new(3);
     let mut gets = JoinSet::new();
     for caller in 0..3200 {
@@ -35,9 +35,9 @@ async fn thirty_two_keys_and_a_hundred_callers_each_cost_thirty_two_loads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_is_kept_by_its_owner_alone() {
+async fn only_the_owner_caches_a_key() {
     let cluster = Cluster::new(3);
-    let (owner, third) = (cluster.owner("k"), cluster.third("k"));
+    let (owner, third) = (cluster.owner("k"), cluster.third_node("k"));
     let miss = Outcome::Miss { source: Source::Peer, collapsed: false, stored: false };
     assert_eq!(cluster.get(third, "k").await.unwrap().outcome, miss);
     assert_eq!(cluster.get(third, "k").await.unwrap().outcome, miss);
@@ -54,33 +54,33 @@ async fn a_key_is_kept_by_its_owner_alone() {
 
 /// Rule G2: whoever comes after the question has left asks again, or it could get an answer older than a write it knows of.
 #[tokio::test(start_paused = true)]
-async fn a_question_that_has_left_is_not_joined_and_two_are_outstanding_at_most() {
+async fn sent_request_is_not_joined_and_at_most_two_are_in_flight() {
     let cluster = Cluster::new(3);
-    let third = cluster.third("k");
+    let third = cluster.third_node("k");
     cluster.origin.close_gate();
     let first = cluster.spawn_get(third, "k");
-    cluster.origin.requested(1).await;
+    cluster.origin.wait_for_requests(1).await;
     let others: Vec<_> = (0..10).map(|_| cluster.spawn_get(third, "k")).collect();
-    quiet().await;
+    run_ready_tasks().await;
     let owner = &cluster.groups[cluster.owner("k")];
-    let asked = || owner.stats().server_requests.of(larder_core::stats::Protocol::Grpc).sum();
-    assert_eq!(asked(), 2, "the second question has left; the third gathers");
+    let peer_requests = || owner.stats().server_requests.of(larder_core::stats::Protocol::Grpc).sum();
+    assert_eq!(peer_requests(), 2, "the second question has left; the third gathers");
     cluster.origin.let_through(1);
     assert_eq!(text(&first.await.unwrap().unwrap()), "k=0");
     for get in others {
         get.await.unwrap().unwrap();
     }
-    assert!((2..=3).contains(&asked()));
+    assert!((2..=3).contains(&peer_requests()));
     assert_eq!(cluster.origin.loads("k"), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_share_a_question_that_has_not_left() {
+async fn callers_share_an_unsent_request() {
     let cluster = Cluster::new(2);
     let owner = cluster.owner("k");
     cluster.network.hold(cluster.nodes[owner].name());
     let gets: Vec<_> = (0..100).map(|_| cluster.spawn_get(1 - owner, "k")).collect();
-    quiet().await;
+    run_ready_tasks().await;
     cluster.network.release(cluster.nodes[owner].name());
     for get in gets {
         get.await.unwrap().unwrap();
@@ -90,8 +90,8 @@ async fn callers_share_a_question_that_has_not_left() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn get_many_loads_the_owners_keys_in_one_request_and_answers_in_order() {
-    let cluster = Cluster::with(1, &GroupConfig::default(), FakeOrigin::new(100));
+async fn get_many_batches_local_keys_and_preserves_order() {
+    let cluster = Cluster::with_origin(1, &GroupConfig::default(), FakeOrigin::new(100));
     let keys: Vec<String> =
         (0..50).map(|n| if n % 10 == 7 { format!("missing{n}") } else { format!("k{n}") }).collect();
     let answers = cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
@@ -109,7 +109,7 @@ async fn get_many_loads_the_owners_keys_in_one_request_and_answers_in_order() {
 
 #[tokio::test(start_paused = true)]
 async fn get_many_reaches_every_owner_and_splits_batches_that_are_too_long() {
-    let cluster = Cluster::with(3, &GroupConfig::default(), FakeOrigin::new(10));
+    let cluster = Cluster::with_origin(3, &GroupConfig::default(), FakeOrigin::new(10));
     let keys: Vec<String> = (0..100).map(|n| format!("k{n}")).collect();
     for answer in cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap() {
         answer.unwrap();
@@ -119,36 +119,36 @@ async fn get_many_reaches_every_owner_and_splits_batches_that_are_too_long() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn get_many_shares_loads_that_are_under_way_and_names_bad_keys() {
-    let cluster = Cluster::with(1, &GroupConfig::default(), FakeOrigin::new(100));
+async fn get_many_joins_in_flight_loads_and_reports_invalid_keys() {
+    let cluster = Cluster::with_origin(1, &GroupConfig::default(), FakeOrigin::new(100));
     cluster.origin.close_gate();
     let single = cluster.spawn_get(0, "a");
-    cluster.origin.requested(1).await;
+    cluster.origin.wait_for_requests(1).await;
     let group = cluster.groups[0].clone();
     let many = tokio::spawn(async move { group.get_many(&["a", "b", "b", ""], TIMEOUT).await.unwrap() });
-    cluster.origin.requested(2).await;
+    cluster.origin.wait_for_requests(2).await;
     cluster.origin.let_through(2);
     single.await.unwrap().unwrap();
     let answers = many.await.unwrap();
-    assert_eq!([0, 1, 2].map(|place: usize| text(answers[place].as_ref().unwrap())), ["a=0", "b=0", "b=0"]);
+    assert_eq!([0, 1, 2].map(|index: usize| text(answers[index].as_ref().unwrap())), ["a=0", "b=0", "b=0"]);
     assert_eq!(answers[3].as_ref().unwrap_err().kind(), ErrorKind::Invalid);
     assert_eq!((cluster.origin.loads("a"), cluster.origin.loads("b")), (1, 1));
 }
 
 /// Its callers have less time than the origin takes.
 #[tokio::test(start_paused = true)]
-async fn a_load_that_all_callers_left_is_joined_by_the_next_and_kept() {
+async fn abandoned_load_is_joined_by_the_next_caller_and_cached() {
     let cluster = Cluster::new(1);
     cluster.origin.close_gate();
     for _ in 0..3 {
         let get = cluster.spawn_get(0, "k");
-        cluster.origin.requested(1).await;
-        quiet().await;
+        cluster.origin.wait_for_requests(1).await;
+        run_ready_tasks().await;
         get.abort();
-        quiet().await;
+        run_ready_tasks().await;
     }
     cluster.origin.let_through(1);
-    quiet().await;
+    run_ready_tasks().await;
     assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "k=0");
     assert_eq!(cluster.origin.requests(), 1);
 }

@@ -15,24 +15,24 @@ use crate::{Cluster, TIMEOUT};
 
 /// Fails for every batch that has a key which begins with `bad`, without saying which; and for all if it is away.
 #[derive(Default)]
-struct Touchy {
+struct BatchFailingLoader {
     requests: AtomicUsize,
-    is_away: bool,
+    is_unavailable: bool,
 }
 
-impl Touchy {
-    fn answer(&self, requests: &[LoadRequest]) -> Result<Vec<Result<Loaded, LoadError>>, LoadError> {
+impl BatchFailingLoader {
+    fn load_batch(&self, requests: &[LoadRequest]) -> Result<Vec<Result<Loaded, LoadError>>, LoadError> {
         self.requests.fetch_add(1, Relaxed);
-        if self.is_away || requests.iter().any(|request| request.key.as_bytes().starts_with(b"bad")) {
+        if self.is_unavailable || requests.iter().any(|request| request.key.as_bytes().starts_with(b"bad")) {
             return Err("a row can't be read".into());
         }
         Ok(requests.iter().map(|request| Ok(Loaded::value(request.key.as_bytes().to_vec()))).collect())
     }
 }
 
-impl Loader for Touchy {
+impl Loader for BatchFailingLoader {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-        Box::pin(async move { self.answer(&[request])?.pop().ok_or("no answer")? })
+        Box::pin(async move { self.load_batch(&[request])?.pop().ok_or("no answer")? })
     }
 
     fn batch_len_max(&self) -> usize {
@@ -43,11 +43,11 @@ impl Loader for Touchy {
         &self,
         requests: Vec<LoadRequest>,
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
-        Box::pin(async move { self.answer(&requests) })
+        Box::pin(async move { self.load_batch(&requests) })
     }
 }
 
-async fn failures(origin: Touchy, keys: &[String]) -> (Vec<String>, usize) {
+async fn failed_keys_and_request_count(origin: BatchFailingLoader, keys: &[String]) -> (Vec<String>, usize) {
     let origin = Arc::new(origin);
     let loader: Arc<dyn Loader> = origin.clone();
     let cluster = Cluster::start(1, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
@@ -57,29 +57,33 @@ async fn failures(origin: Touchy, keys: &[String]) -> (Vec<String>, usize) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_key_that_can_not_be_read_fails_alone_wherever_it_is_in_its_batch() {
+async fn only_the_bad_key_fails_at_any_position_in_the_batch() {
     for at in [0, 1, 50, 98, 99] {
         let mut keys: Vec<String> = (0..100).map(|key| format!("k{key}")).collect();
         keys[at] = "bad".to_owned();
-        let (failed, requests) = failures(Touchy::default(), &keys).await;
+        let (failed, requests) = failed_keys_and_request_count(BatchFailingLoader::default(), &keys).await;
         assert_eq!(failed, ["bad"], "at {at}");
         assert!(requests <= 18, "{requests} requests, at {at}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_origin_that_fails_for_all_keys_is_not_asked_for_each() {
+async fn batch_is_not_retried_per_key_if_all_keys_fail() {
     let keys: Vec<String> = (0..100).map(|key| format!("k{key}")).collect();
-    let (failed, requests) = failures(Touchy { is_away: true, ..Touchy::default() }, &keys).await;
+    let (failed, requests) = failed_keys_and_request_count(
+        BatchFailingLoader { is_unavailable: true, ..BatchFailingLoader::default() },
+        &keys,
+    )
+    .await;
     assert_eq!(failed.len(), keys.len());
     assert!(requests <= 10, "{requests} requests");
 }
 
 /// What the origin was asked for ends when one request would have had to.
 #[tokio::test(start_paused = true)]
-async fn halves_are_loaded_within_the_time_of_one_load() {
-    struct Slow;
-    impl Loader for Slow {
+async fn batch_bisection_ends_within_one_hard_timeout() {
+    struct SlowFailingLoader;
+    impl Loader for SlowFailingLoader {
         fn load(&self, _request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
             Box::pin(async { Err("a row can't be read".into()) })
         }
@@ -97,7 +101,7 @@ async fn halves_are_loaded_within_the_time_of_one_load() {
         }
     }
     let config = GroupConfig { hard_timeout: Duration::from_secs(2), ..GroupConfig::default() };
-    let loader: Arc<dyn Loader> = Arc::new(Slow);
+    let loader: Arc<dyn Loader> = Arc::new(SlowFailingLoader);
     let cluster = Cluster::start(1, &config, FakeOrigin::new(1), Some(&loader));
     let keys: Vec<String> = (0..100).map(|key| format!("k{key}")).collect();
     let start = tokio::time::Instant::now();

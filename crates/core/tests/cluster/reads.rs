@@ -13,23 +13,23 @@ use futures_util::future::BoxFuture;
 use larder_core::{
     ErrorKind, Found, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Outcome, Reuse, Value,
     peer::Condition,
-    testing::origin::{FakeOrigin, Mood},
+    testing::origin::{FakeOrigin, FakeOriginMode},
 };
 use tokio::time::advance;
 
-use crate::{Cluster, TIMEOUT, quiet, text};
+use crate::{Cluster, TIMEOUT, run_ready_tasks, text};
 
 fn config() -> GroupConfig {
     GroupConfig { ttl: Some(Duration::from_secs(10)), ttl_jitter: 0.0, ..GroupConfig::default() }
 }
 
-fn single(config: &GroupConfig) -> Cluster {
-    Cluster::with(1, config, FakeOrigin::new(1))
+fn single_node(config: &GroupConfig) -> Cluster {
+    Cluster::with_origin(1, config, FakeOrigin::new(1))
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_value_is_served_until_its_ttl_and_not_beyond() {
-    let cluster = single(&config());
+    let cluster = single_node(&config());
     let first = cluster.get(0, "k").await.unwrap();
     assert_eq!(first.ttl_left, Some(Duration::from_secs(10)));
     advance(Duration::from_millis(9_999)).await;
@@ -43,8 +43,8 @@ async fn a_value_is_served_until_its_ttl_and_not_beyond() {
 
 /// Rule V3.
 #[tokio::test(start_paused = true)]
-async fn a_load_that_brings_the_same_bytes_keeps_the_version_while_the_old_value_is_held() {
-    let cluster = single(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
+async fn reloading_identical_bytes_keeps_the_version() {
+    let cluster = single_node(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
     let first = cluster.get(0, "k").await.unwrap();
     advance(Duration::from_secs(11)).await;
     let second = cluster.get(0, "k").await.unwrap();
@@ -56,8 +56,8 @@ async fn a_load_that_brings_the_same_bytes_keeps_the_version_while_the_old_value
 }
 
 #[tokio::test(start_paused = true)]
-async fn within_stale_while_revalidate_the_old_value_is_served_and_loaded_behind_once() {
-    let cluster = single(&GroupConfig { stale_while_revalidate: Duration::from_secs(5), ..config() });
+async fn stale_while_revalidate_serves_the_old_value_and_refreshes_once() {
+    let cluster = single_node(&GroupConfig { stale_while_revalidate: Duration::from_secs(5), ..config() });
     cluster.get(0, "k").await.unwrap();
     cluster.origin.change("k");
     cluster.origin.close_gate();
@@ -66,9 +66,9 @@ async fn within_stale_while_revalidate_the_old_value_is_served_and_loaded_behind
         let stale = cluster.get(0, "k").await.unwrap();
         assert_eq!((text(&stale), stale.outcome), ("k=0", Outcome::Stale { by: Duration::from_secs(2) }));
     }
-    cluster.origin.requested(2).await;
+    cluster.origin.wait_for_requests(2).await;
     cluster.origin.let_through(1);
-    quiet().await;
+    run_ready_tasks().await;
     assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "k=1");
     assert_eq!(cluster.origin.loads("k"), 2);
     advance(Duration::from_secs(16)).await;
@@ -77,10 +77,10 @@ async fn within_stale_while_revalidate_the_old_value_is_served_and_loaded_behind
 }
 
 #[tokio::test(start_paused = true)]
-async fn within_stale_if_error_the_old_value_stands_in_for_an_error() {
-    let cluster = single(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
+async fn stale_if_error_serves_the_old_value_when_the_origin_fails() {
+    let cluster = single_node(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
     cluster.get(0, "k").await.unwrap();
-    cluster.origin.set_mood(Mood::Failing);
+    cluster.origin.set_mode(FakeOriginMode::Failing);
     advance(Duration::from_secs(30)).await;
     let stale = cluster.get(0, "k").await.unwrap();
     assert_eq!((text(&stale), stale.outcome), ("k=0", Outcome::Stale { by: Duration::from_secs(20) }));
@@ -91,24 +91,24 @@ async fn within_stale_if_error_the_old_value_stands_in_for_an_error() {
 
 /// Rule P6.
 #[tokio::test(start_paused = true)]
-async fn what_was_deleted_is_never_served_as_stale() {
-    let cluster = single(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
+async fn deleted_value_is_never_served_stale() {
+    let cluster = single_node(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
     cluster.get(0, "k").await.unwrap();
     advance(Duration::from_secs(11)).await;
-    cluster.origin.set_mood(Mood::Failing);
+    cluster.origin.set_mode(FakeOriginMode::Failing);
     cluster.origin.close_gate();
     let get = cluster.spawn_get(0, "k");
-    cluster.origin.requested(2).await;
+    cluster.origin.wait_for_requests(2).await;
     cluster.groups[0].delete("k", Condition::Always, TIMEOUT).await.unwrap();
     cluster.origin.let_through(1);
     assert_eq!(get.await.unwrap().unwrap_err().kind(), ErrorKind::Origin);
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_soft_timeout_the_old_value_is_served_and_the_load_goes_on() {
+async fn soft_timeout_serves_the_old_value_while_the_load_continues() {
     let config =
         GroupConfig { stale_if_error: Duration::from_secs(60), soft_timeout: Duration::from_millis(100), ..config() };
-    let cluster = single(&config);
+    let cluster = single_node(&config);
     cluster.get(0, "k").await.unwrap();
     cluster.origin.change("k");
     cluster.origin.close_gate();
@@ -117,22 +117,22 @@ async fn after_soft_timeout_the_old_value_is_served_and_the_load_goes_on() {
     assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "k=0");
     assert_eq!(start.elapsed(), Duration::from_millis(100));
     cluster.origin.let_through(1);
-    quiet().await;
+    run_ready_tasks().await;
     assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "k=1");
     assert_eq!(cluster.origin.loads("k"), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_value_in_use_is_renewed_ahead_of_its_end() {
-    let cluster = single(&GroupConfig { refresh_ahead: 0.8, ..config() });
+async fn refresh_ahead_reloads_a_used_value_before_it_expires() {
+    let cluster = single_node(&GroupConfig { refresh_ahead: 0.8, ..config() });
     cluster.get(0, "k").await.unwrap();
     advance(Duration::from_millis(7_900)).await;
     cluster.get(0, "k").await.unwrap();
-    quiet().await;
+    run_ready_tasks().await;
     assert_eq!(cluster.origin.loads("k"), 1);
     advance(Duration::from_millis(200)).await;
     assert!(matches!(cluster.get(0, "k").await.unwrap().outcome, Outcome::Hit(_)));
-    quiet().await;
+    run_ready_tasks().await;
     assert_eq!(cluster.origin.loads("k"), 2);
     advance(Duration::from_secs(5)).await;
     assert!(matches!(cluster.get(0, "k").await.unwrap().outcome, Outcome::Hit(_)), "it was renewed");
@@ -140,7 +140,7 @@ async fn a_value_in_use_is_renewed_ahead_of_its_end() {
 
 #[tokio::test(start_paused = true)]
 async fn jitter_only_shortens_the_ttl() {
-    let cluster = single(&GroupConfig { ttl_jitter: 0.5, ..config() });
+    let cluster = single_node(&GroupConfig { ttl_jitter: 0.5, ..config() });
     let mut shortest = Duration::MAX;
     for n in 0..100 {
         let left = cluster.get(0, &format!("k{n}")).await.unwrap().ttl_left.unwrap();
@@ -151,20 +151,20 @@ async fn jitter_only_shortens_the_ttl() {
 }
 
 /// An origin that says for how long its values count.
-struct Limited;
+struct TtlLoader;
 
-impl Loader for Limited {
+impl Loader for TtlLoader {
     fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(ready(Ok(Loaded::value("v").with_ttl(Duration::from_secs(10)))))
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn jitter_spreads_the_ttls_of_the_group_and_of_its_origin_and_a_clients_own_is_exact() {
+async fn jitter_applies_to_group_and_origin_ttls_but_not_to_client_ttls() {
     let ten = Duration::from_secs(10);
-    let cluster = single(&config());
+    let cluster = single_node(&config());
     let open = |name, config: GroupConfig, loader| cluster.nodes[0].open_group(name, config, loader).unwrap();
-    let limited = open("limited", GroupConfig { ttl_jitter: 0.5, ttl: None, ..config() }, Some(Arc::new(Limited)));
+    let limited = open("limited", GroupConfig { ttl_jitter: 0.5, ttl: None, ..config() }, Some(Arc::new(TtlLoader)));
     let plain = open("plain", GroupConfig { ttl_jitter: 0.5, ..config() }, None);
     let (mut by_origin, mut by_group) = (Duration::MAX, Duration::MAX);
     for n in 0..100 {
@@ -181,52 +181,52 @@ async fn jitter_spreads_the_ttls_of_the_group_and_of_its_origin_and_a_clients_ow
 
 /// A load may be told that nothing changed while the value is being evicted.
 #[tokio::test(start_paused = true)]
-async fn a_value_that_the_origin_finds_unchanged_is_kept_though_it_was_dropped_meanwhile() {
-    let cluster = single(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
-    cluster.origin.set_mood(Mood::Validating);
+async fn revalidation_returns_the_value_even_if_it_was_dropped_meanwhile() {
+    let cluster = single_node(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
+    cluster.origin.set_mode(FakeOriginMode::Validating);
     let first = cluster.get(0, "k").await.unwrap();
     advance(Duration::from_secs(11)).await;
     assert_eq!(cluster.get(0, "k").await.unwrap().version, first.version);
     advance(Duration::from_secs(11)).await;
     cluster.origin.close_gate();
     let get = cluster.spawn_get(0, "k");
-    cluster.origin.requested(3).await;
+    cluster.origin.wait_for_requests(3).await;
     cluster.groups[0].delete("k", Condition::Always, TIMEOUT).await.unwrap();
     cluster.origin.let_through(1);
     assert_eq!(text(&get.await.unwrap().unwrap()), "k=0");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_value_that_the_origin_has_no_more_is_not_served_as_stale() {
+async fn value_removed_at_the_origin_is_not_served_stale() {
     let config = GroupConfig { stale_if_error: Duration::from_secs(60), negative_ttl: Duration::ZERO, ..config() };
-    let cluster = single(&config);
+    let cluster = single_node(&config);
     cluster.get(0, "k").await.unwrap();
     advance(Duration::from_secs(11)).await;
-    cluster.origin.set_mood(Mood::Empty);
+    cluster.origin.set_mode(FakeOriginMode::Empty);
     assert_eq!(cluster.get(0, "k").await.unwrap().value, None);
-    cluster.origin.set_mood(Mood::Failing);
+    cluster.origin.set_mode(FakeOriginMode::Failing);
     assert_eq!(cluster.get(0, "k").await.unwrap_err().kind(), ErrorKind::Origin);
 }
 
 /// Brings a value once, and then either finds it unchanged or fails.
-struct Allowing {
+struct RevalidatingLoader {
     reuse: Reuse,
     ttl: Option<Duration>,
     fails: bool,
     validated: AtomicUsize,
 }
 
-impl Allowing {
+impl RevalidatingLoader {
     fn new(ttl: Option<Duration>, reuse: Reuse, fails: bool) -> Arc<Self> {
         Arc::new(Self { reuse, ttl, fails, validated: AtomicUsize::new(0) })
     }
 
-    fn validated(&self) -> usize {
+    fn revalidations(&self) -> usize {
         self.validated.load(Ordering::Relaxed)
     }
 }
 
-impl Loader for Allowing {
+impl Loader for RevalidatingLoader {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
             let found = match request.previous {
@@ -242,43 +242,43 @@ impl Loader for Allowing {
     }
 }
 
-fn allowing(config: &GroupConfig, loader: &Arc<Allowing>) -> Cluster {
+fn cluster_with_loader(config: &GroupConfig, loader: &Arc<RevalidatingLoader>) -> Cluster {
     let loader: Arc<dyn Loader> = loader.clone();
     Cluster::start(1, config, FakeOrigin::new(1), Some(&loader))
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_value_is_validated_past_its_ttl_where_it_is_never_served_stale() {
-    let origin = Allowing::new(None, Reuse::default(), false);
-    let cluster = allowing(&config(), &origin);
+async fn expired_value_is_revalidated_even_without_a_stale_window() {
+    let origin = RevalidatingLoader::new(None, Reuse::default(), false);
+    let cluster = cluster_with_loader(&config(), &origin);
     let first = cluster.get(0, "k").await.unwrap();
     for validated in 1..=3 {
         advance(Duration::from_secs(300)).await;
         let again = cluster.get(0, "k").await.unwrap();
         assert!(matches!(again.outcome, Outcome::Miss { .. }), "{again:?}");
-        assert_eq!((again.version, origin.validated()), (first.version, validated));
+        assert_eq!((again.version, origin.revalidations()), (first.version, validated));
     }
     advance(Duration::from_secs(611)).await;
     cluster.get(0, "k").await.unwrap();
-    assert_eq!(origin.validated(), 3, "it is not kept for ever");
+    assert_eq!(origin.revalidations(), 3, "it is not kept for ever");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_value_that_must_be_validated_each_time_is_held_for_that_alone() {
+async fn no_cache_value_is_stored_only_for_revalidation() {
     let no_cache = Reuse { clients_keep: Some(Duration::ZERO), ..Reuse::default() };
     for (reuse, expected) in [(no_cache, 2), (Reuse { no_store: true, ..no_cache }, 0), (Reuse::default(), 0)] {
-        let origin = Allowing::new(Some(Duration::ZERO), reuse, false);
-        let cluster = allowing(&config(), &origin);
+        let origin = RevalidatingLoader::new(Some(Duration::ZERO), reuse, false);
+        let cluster = cluster_with_loader(&config(), &origin);
         for _ in 0..3 {
             let answer = cluster.get(0, "k").await.unwrap();
             assert!(matches!(answer.outcome, Outcome::Miss { .. }), "{answer:?}");
         }
-        assert_eq!(origin.validated(), expected, "{reuse:?}");
+        assert_eq!(origin.revalidations(), expected, "{reuse:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn stale_windows_are_the_origins_where_it_names_them() {
+async fn origin_stale_windows_override_the_group_config() {
     let window = |seconds| Some(Duration::from_secs(seconds));
     let group = |seconds| GroupConfig {
         stale_while_revalidate: Duration::from_secs(seconds),
@@ -296,8 +296,8 @@ async fn stale_windows_are_the_origins_where_it_names_them() {
         (group(60), never, false),
         (group(60), Reuse::default(), true),
     ] {
-        let origin = Allowing::new(None, reuse, true);
-        let cluster = allowing(&config, &origin);
+        let origin = RevalidatingLoader::new(None, reuse, true);
+        let cluster = cluster_with_loader(&config, &origin);
         cluster.get(0, "k").await.unwrap();
         advance(Duration::from_secs(25)).await;
         let answer = cluster.get(0, "k").await;

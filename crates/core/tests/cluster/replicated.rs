@@ -6,14 +6,14 @@ use larder_core::{
     behind::{Holder, PIECE_LEN, Record, Records},
     group::WriteOptions,
     peer::{Condition, WriteOp},
-    testing::{fake_records::FakeRecords, table::Writing},
+    testing::{fake_records::FakeRecords, table::FakeWriteMode},
 };
 use tokio::time::{sleep, timeout};
 
 use super::{
-    behind::{Behind, some},
-    handoff::{settle, states},
-    leases::heat,
+    behind::{WriteBehindCluster, some},
+    handoff::{members_with_states, wait_until_settled},
+    leases::make_hot,
     *,
 };
 
@@ -22,74 +22,75 @@ pub(super) fn disks(count: usize) -> Vec<FakeRecords> {
 }
 
 /// Nodes with these disks, of which the first `up` are there.
-pub(super) async fn nodes(disks: Vec<FakeRecords>, table: &FakeTable, up: usize) -> Behind {
-    let mut behind = Behind::with(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), table);
-    for place in up..behind.disks.len() {
-        behind.cluster.kill(place);
+pub(super) async fn start_nodes(disks: Vec<FakeRecords>, table: &FakeTable, up: usize) -> WriteBehindCluster {
+    let mut behind = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), table);
+    for index in up..behind.disks.len() {
+        behind.cluster.kill(index);
     }
     for node in &behind.cluster.nodes[..up] {
-        behind.cluster.drivers.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
+        behind.cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
     }
     if up == behind.disks.len() {
-        settle(&behind.cluster).await;
+        wait_until_settled(&behind.cluster).await;
     }
     behind
 }
 
 /// Nodes with these disks, whose list somebody writes.
-pub(super) async fn fixed(disks: Vec<FakeRecords>, table: &FakeTable) -> Behind {
-    let mut behind = Behind::by(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), table, true);
+pub(super) async fn start_static_nodes(disks: Vec<FakeRecords>, table: &FakeTable) -> WriteBehindCluster {
+    let mut behind =
+        WriteBehindCluster::with_membership(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), table, true);
     for node in &behind.cluster.nodes {
-        behind.cluster.drivers.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
+        behind.cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
     }
-    settle(&behind.cluster).await;
+    wait_until_settled(&behind.cluster).await;
     behind
 }
 
-pub(super) async fn three() -> Behind {
-    nodes(disks(3), &FakeTable::new(), 3).await
+pub(super) async fn three_nodes() -> WriteBehindCluster {
+    start_nodes(disks(3), &FakeTable::new(), 3).await
 }
 
-impl Behind {
+impl WriteBehindCluster {
     /// The records of a key on a node's disk.
-    pub(super) fn records(&self, place: usize, key: &str) -> Vec<Record> {
-        let records = self.disks[place].all().into_iter();
+    pub(super) fn records(&self, index: usize, key: &str) -> Vec<Record> {
+        let records = self.disks[index].all_records().into_iter();
         records.filter(|record| record.id.place.key.as_bytes() == key.as_bytes()).collect()
     }
 
     /// Who holds a key's records, and for whom.
     pub(super) fn holders(&self, key: &str) -> Vec<(usize, Holder)> {
-        let of = |place| self.records(place, key).into_iter().map(move |record| (place, record.holder));
-        (0..self.disks.len()).flat_map(of).collect()
+        let records_at = |index| self.records(index, key).into_iter().map(move |record| (index, record.holder));
+        (0..self.disks.len()).flat_map(records_at).collect()
     }
 
     /// A node goes, and does nothing any more.
-    pub(super) fn kill(&self, place: usize) {
-        self.cluster.kill(place);
-        if let Some(driver) = self.cluster.drivers.get(place) {
+    pub(super) fn kill(&self, index: usize) {
+        self.cluster.kill(index);
+        if let Some(driver) = self.cluster.claim_tasks.get(index) {
             driver.abort();
         }
     }
 
     /// The nodes that are left have a view without the others.
-    pub(super) fn leave(&self, left: &[usize]) {
-        let names: Vec<String> = left.iter().map(|place| self.cluster.nodes[*place].name().to_string()).collect();
-        for place in left {
-            self.cluster.nodes[*place].change_view(members(&names)).unwrap();
+    pub(super) fn shrink_view_to(&self, remaining: &[usize]) {
+        let names: Vec<String> = remaining.iter().map(|index| self.cluster.nodes[*index].name().to_string()).collect();
+        for index in remaining {
+            self.cluster.nodes[*index].change_view(members(&names)).unwrap();
         }
     }
 
-    pub(super) async fn flush_all(&self, places: &[usize]) {
-        for place in places {
-            self.disks[*place].flush().await.unwrap();
+    pub(super) async fn flush_all(&self, indexes: &[usize]) {
+        for index in indexes {
+            self.disks[*index].flush().await.unwrap();
         }
     }
 
     /// Waits until a key has a value at a node, for as long as members may take that don't answer.
-    pub(super) async fn until(&self, place: usize, key: &str, value: Option<&str>) {
+    pub(super) async fn wait_for_value(&self, index: usize, key: &str, value: Option<&str>) {
         let has = async {
             loop {
-                let answer = self.cluster.get(place, key).await;
+                let answer = self.cluster.get(index, key).await;
                 let has = answer.map(|answer| answer.value.map(|value| String::from_utf8_lossy(&value).into_owned()));
                 if has.is_ok_and(|has| has.as_deref() == value) {
                     return;
@@ -101,58 +102,59 @@ impl Behind {
     }
 
     /// Waits until these nodes have all records: before that they may still have to ask members that have left.
-    pub(super) async fn need_only(&self, left: &[usize]) {
-        let names: Vec<Arc<str>> = left.iter().map(|place| self.cluster.nodes[*place].name().clone()).collect();
-        let need_more = || left.iter().any(|place| self.disks[*place].members().as_ref() != Some(&names));
-        let need = async {
-            while need_more() {
+    pub(super) async fn wait_until_recovered(&self, remaining: &[usize]) {
+        let names: Vec<Arc<str>> = remaining.iter().map(|index| self.cluster.nodes[*index].name().clone()).collect();
+        let is_recovering = || remaining.iter().any(|index| self.disks[*index].members().as_ref() != Some(&names));
+        let recovered = async {
+            while is_recovering() {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(Duration::from_secs(60), need).await.unwrap();
+        timeout(Duration::from_secs(60), recovered).await.unwrap();
     }
 
-    pub(super) fn copy_for(&self, place: usize) -> Holder {
-        Holder::CopyFor(self.cluster.nodes[place].name().clone())
+    pub(super) fn replica_for(&self, index: usize) -> Holder {
+        Holder::CopyFor(self.cluster.nodes[index].name().clone())
     }
 }
 
 /// Rule B1.
 #[tokio::test(start_paused = true)]
 async fn a_write_is_on_two_disks_before_it_is_acknowledged() {
-    let behind = three().await;
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
-    behind.disks[stand_in].hold(true);
+    let behind = three_nodes().await;
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
+    behind.disks[stand_in].hold_appends(true);
     let group = behind.cluster.groups[third].clone();
     let put = tokio::spawn(async move { group.put("k", Value::from("new"), None, Condition::Always, TIMEOUT).await });
-    behind.disks[stand_in].appends_begun(1).await;
+    behind.disks[stand_in].wait_for_appends(1).await;
     assert_eq!(behind.holders("k"), [(owner, Holder::Owner)]);
-    quiet().await;
+    run_ready_tasks().await;
     assert!(!put.is_finished());
-    behind.disks[stand_in].hold(false);
+    behind.disks[stand_in].hold_appends(false);
     put.await.unwrap().unwrap();
     let mut holders = behind.holders("k");
-    holders.sort_by_key(|(place, _)| *place != owner);
-    assert_eq!(holders, [(owner, Holder::Owner), (stand_in, behind.copy_for(owner))]);
-    for place in 0..3 {
-        assert_eq!(behind.get(place, "k").await, some("new"));
+    holders.sort_by_key(|(index, _)| *index != owner);
+    assert_eq!(holders, [(owner, Holder::Owner), (stand_in, behind.replica_for(owner))]);
+    for index in 0..3 {
+        assert_eq!(behind.get(index, "k").await, some("new"));
     }
 }
 
-impl Behind {
+impl WriteBehindCluster {
     /// A put whose owner's disk is held up, and whose copy is kept already.
-    async fn put_that_is_copied(
+    async fn put_blocked_at_owner(
         &self,
         key: &'static str,
     ) -> tokio::task::JoinHandle<Result<Option<Version>, larder_core::Error>> {
         let (owner, stand_in) = (self.cluster.owner(key), self.cluster.stand_in(key));
-        self.disks[owner].hold(true);
+        self.disks[owner].hold_appends(true);
         let group = self.cluster.groups[owner].clone();
         let put = async move { group.put(key, Value::from("new"), None, Condition::Always, TIMEOUT).await };
         let put = tokio::spawn(put);
-        self.disks[stand_in].appends_begun(1).await;
-        quiet().await;
-        assert_eq!(self.holders(key), [(stand_in, self.copy_for(owner))]);
+        self.disks[stand_in].wait_for_appends(1).await;
+        run_ready_tasks().await;
+        assert_eq!(self.holders(key), [(stand_in, self.replica_for(owner))]);
         assert!(!put.is_finished());
         put
     }
@@ -161,45 +163,45 @@ impl Behind {
 /// Rule B1: neither disk waits for the other.
 #[tokio::test(start_paused = true)]
 async fn a_write_goes_to_both_disks_at_the_same_time() {
-    let behind = three().await;
-    let put = behind.put_that_is_copied("k").await;
-    behind.disks[behind.cluster.owner("k")].hold(false);
+    let behind = three_nodes().await;
+    let put = behind.put_blocked_at_owner("k").await;
+    behind.disks[behind.cluster.owner("k")].hold_appends(false);
     put.await.unwrap().unwrap();
     assert_eq!(behind.holders("k").len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_its_owner_has_no_room_for_is_taken_back_from_the_other_disk() {
-    let behind = three().await;
-    let (owner, put) = (behind.cluster.owner("k"), behind.put_that_is_copied("k").await);
-    behind.disks[owner].refuse(Some(larder_core::Error::new(ErrorKind::Overloaded, "the disk is full")));
-    behind.disks[owner].hold(false);
+async fn replica_is_rolled_back_if_the_owner_disk_is_full() {
+    let behind = three_nodes().await;
+    let (owner, put) = (behind.cluster.owner("k"), behind.put_blocked_at_owner("k").await);
+    behind.disks[owner].reject_appends(Some(larder_core::Error::new(ErrorKind::Overloaded, "the disk is full")));
+    behind.disks[owner].hold_appends(false);
     assert_eq!(put.await.unwrap().unwrap_err().kind(), ErrorKind::Overloaded);
     assert_eq!(behind.holders("k"), []);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_taken_back_is_in_doubt() {
-    let behind = three().await;
-    let (owner, put) = (behind.cluster.owner("k"), behind.put_that_is_copied("k").await);
-    behind.disks[owner].refuse(Some(larder_core::Error::new(ErrorKind::Overloaded, "the disk is full")));
+async fn write_is_indeterminate_if_its_replica_cannot_be_rolled_back() {
+    let behind = three_nodes().await;
+    let (owner, put) = (behind.cluster.owner("k"), behind.put_blocked_at_owner("k").await);
+    behind.disks[owner].reject_appends(Some(larder_core::Error::new(ErrorKind::Overloaded, "the disk is full")));
     behind.kill(behind.cluster.stand_in("k"));
-    behind.disks[owner].hold(false);
+    behind.disks[owner].hold_appends(false);
     assert_eq!(put.await.unwrap().unwrap_err().kind(), ErrorKind::Indeterminate);
 }
 
 /// Rule H2: who had the slot does not know that its copy was brought to the origin.
 #[tokio::test(start_paused = true)]
-async fn what_a_new_owner_found_and_flushed_is_not_hidden_by_what_the_one_before_holds() {
-    let behind = three().await;
+async fn handoff_does_not_hide_a_record_that_the_new_owner_flushed() {
+    let behind = three_nodes().await;
     let (owner, stand_in) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"));
     behind.put(owner, "k", "old").await.unwrap();
     behind.flush_all(&[owner]).await;
-    let put = behind.put_that_is_copied("k").await;
+    let put = behind.put_blocked_at_owner("k").await;
     for node in &behind.cluster.nodes {
-        node.change_view(states(&behind.cluster, &[(owner, MemberState::Draining)])).unwrap();
+        node.change_view(members_with_states(&behind.cluster, &[(owner, MemberState::Draining)])).unwrap();
     }
-    settle(&behind.cluster).await;
+    wait_until_settled(&behind.cluster).await;
     let flushed = async {
         while behind.table.row("k") != some("new") {
             behind.disks[stand_in].flush().await.unwrap();
@@ -215,12 +217,13 @@ async fn what_a_new_owner_found_and_flushed_is_not_hidden_by_what_the_one_before
 
 /// Rule B1.
 #[tokio::test(start_paused = true)]
-async fn where_the_stand_in_is_away_the_next_member_keeps_the_copy_and_without_any_nothing_is_written() {
-    let behind = three().await;
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+async fn replication_falls_back_to_the_next_member_or_fails_the_write() {
+    let behind = three_nodes().await;
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     behind.kill(stand_in);
     behind.put(owner, "k", "old").await.unwrap();
-    assert_eq!(behind.records(third, "k")[0].holder, behind.copy_for(owner));
+    assert_eq!(behind.records(third, "k")[0].holder, behind.replica_for(owner));
     behind.kill(third);
     let refused = behind.put(owner, "k", "new").await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::OwnerUnreachable);
@@ -229,11 +232,12 @@ async fn where_the_stand_in_is_away_the_next_member_keeps_the_copy_and_without_a
 
 /// Rule B1: whether the copy is there is not known.
 #[tokio::test(start_paused = true)]
-async fn a_copy_that_may_be_somewhere_leaves_the_write_in_doubt_and_it_is_answered() {
-    let behind = three().await;
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+async fn unconfirmed_replica_makes_the_write_indeterminate_but_readable() {
+    let behind = three_nodes().await;
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     behind.kill(third);
-    behind.disks[stand_in].hold(true);
+    behind.disks[stand_in].hold_appends(true);
     let refused = behind.put(owner, "k", "new").await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Indeterminate);
     assert_eq!(behind.get(owner, "k").await, some("new"));
@@ -241,19 +245,19 @@ async fn a_copy_that_may_be_somewhere_leaves_the_write_in_doubt_and_it_is_answer
 
 /// Rule B5.
 #[tokio::test(start_paused = true)]
-async fn what_is_flushed_is_marked_on_two_disks_before_its_key_is_flushed_again() {
-    let behind = three().await;
+async fn flush_mark_is_on_two_disks_before_the_next_flush_of_the_key() {
+    let behind = three_nodes().await;
     let (owner, stand_in) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"));
     let version = behind.put(owner, "k", "new").await.unwrap();
     behind.flush_all(&[owner]).await;
     assert_eq!(behind.table.row("k"), some("new"));
     assert_eq!(behind.holders("k"), []);
-    for place in [owner, stand_in] {
-        assert_eq!(behind.disks[place].mark("g", "k"), Some(version));
+    for index in [owner, stand_in] {
+        assert_eq!(behind.disks[index].flush_mark("g", "k"), Some(version));
     }
     behind.put(owner, "k", "newer").await.unwrap();
-    for place in [stand_in, behind.cluster.third("k")] {
-        behind.kill(place);
+    for index in [stand_in, behind.cluster.third_node("k")] {
+        behind.kill(index);
     }
     assert!(behind.disks[owner].flush().await.is_err(), "a late copy would be flushed again");
     assert_eq!(behind.records(owner, "k").len(), 1);
@@ -261,27 +265,28 @@ async fn what_is_flushed_is_marked_on_two_disks_before_its_key_is_flushed_again(
 
 /// Rule P4, where the origin is written later.
 #[tokio::test(start_paused = true)]
-async fn copies_of_a_key_in_demand_are_gone_before_a_write_is_acknowledged() {
-    let behind = three().await;
-    let (owner, third) = (behind.cluster.owner("k"), behind.cluster.third("k"));
+async fn hot_copies_are_dropped_before_a_write_is_acknowledged() {
+    let behind = three_nodes().await;
+    let (owner, third) = (behind.cluster.owner("k"), behind.cluster.third_node("k"));
     behind.put(owner, "k", "old").await.unwrap();
-    heat(&behind.cluster, "k", &[third]).await;
+    make_hot(&behind.cluster, "k", &[third]).await;
     behind.put(owner, "k", "new").await.unwrap();
     assert_eq!(behind.get(third, "k").await, some("new"));
 }
 
 /// Rule B5: marks are on two disks as records are.
 #[tokio::test(start_paused = true)]
-async fn a_mark_is_on_two_disks_again_when_a_view_took_one_away() {
-    let behind = three().await;
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+async fn flush_mark_is_re_replicated_after_a_view_change() {
+    let behind = three_nodes().await;
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     let version = behind.put(owner, "k", "new").await.unwrap();
     behind.flush_all(&[owner]).await;
-    assert_eq!(behind.disks[third].mark("g", "k"), None);
+    assert_eq!(behind.disks[third].flush_mark("g", "k"), None);
     behind.kill(stand_in);
-    behind.leave(&[owner, third]);
+    behind.shrink_view_to(&[owner, third]);
     let marked = async {
-        while behind.disks[third].mark("g", "k") != Some(version) {
+        while behind.disks[third].flush_mark("g", "k") != Some(version) {
             sleep(Duration::from_millis(10)).await;
         }
     };
@@ -290,10 +295,11 @@ async fn a_mark_is_on_two_disks_again_when_a_view_took_one_away() {
 
 /// Rule B4.
 #[tokio::test(start_paused = true)]
-async fn a_new_owner_answers_with_what_a_killed_one_had_and_brings_it_to_the_origin() {
-    let behind = three().await;
+async fn new_owner_serves_and_flushes_the_records_of_a_killed_owner() {
+    let behind = three_nodes().await;
     behind.table.set("k", "old");
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     let write = async || {
         let op = WriteOp::Put { value: "new".into(), ttl: None };
         let options = WriteOptions { idempotency_key: Some("once".into()), ..WriteOptions::default() };
@@ -302,10 +308,10 @@ async fn a_new_owner_answers_with_what_a_killed_one_had_and_brings_it_to_the_ori
     let version = write().await;
     behind.delete(third, "gone").await.unwrap();
     behind.kill(owner);
-    behind.leave(&[stand_in, third]);
-    behind.until(third, "k", Some("new")).await;
+    behind.shrink_view_to(&[stand_in, third]);
+    behind.wait_for_value(third, "k", Some("new")).await;
     assert_eq!(behind.table.loads(), 0);
-    let copies = || behind.holders("k").into_iter().filter(|(place, _)| *place != owner).count();
+    let copies = || behind.holders("k").into_iter().filter(|(index, _)| *index != owner).count();
     let copied = async {
         while copies() < 2 {
             sleep(Duration::from_millis(10)).await;
@@ -314,19 +320,20 @@ async fn a_new_owner_answers_with_what_a_killed_one_had_and_brings_it_to_the_ori
     timeout(TIMEOUT, copied).await.expect("there are two copies again");
     assert_eq!(write().await, version, "it was done already");
     behind.flush_all(&[stand_in, third]).await;
-    assert_eq!((behind.table.row("k"), behind.disks[third].mark("g", "k")), (some("new"), Some(version)));
+    assert_eq!((behind.table.row("k"), behind.disks[third].flush_mark("g", "k")), (some("new"), Some(version)));
 }
 
 /// Three of which the owner and the stand-in of `k` died at once, with all there was of a write that the origin doesn't have; their places,
 /// and that of the third, which is asked and doesn't answer.
-async fn one_of_three_that_is_left() -> (Behind, usize, usize, usize) {
-    let behind = three().await;
+async fn lose_owner_and_stand_in() -> (WriteBehindCluster, usize, usize, usize) {
+    let behind = three_nodes().await;
     behind.table.set("k", "old");
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     behind.put(third, "k", "new").await.unwrap();
     behind.kill(owner);
     behind.kill(stand_in);
-    behind.leave(&[third]);
+    behind.shrink_view_to(&[third]);
     sleep(Duration::from_secs(10)).await;
     assert_eq!(behind.cluster.get(third, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
     (behind, owner, stand_in, third)
@@ -334,46 +341,46 @@ async fn one_of_three_that_is_left() -> (Behind, usize, usize, usize) {
 
 /// Rule B4: who was a member may have what was written, and only one may be done without.
 #[tokio::test(start_paused = true)]
-async fn where_owner_and_stand_in_are_gone_at_once_nobody_answers_until_one_is_back() {
-    let (behind, _, stand_in, third) = one_of_three_that_is_left().await;
+async fn slot_is_unavailable_until_the_owner_or_the_stand_in_returns() {
+    let (behind, _, stand_in, third) = lose_owner_and_stand_in().await;
     assert_eq!(behind.put(third, "k", "x").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
     // It is heard, and is a member no more.
     let node = &behind.cluster.nodes[stand_in];
     node.change_view(members(&[behind.cluster.nodes[third].name().to_string()])).unwrap();
     behind.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
-    behind.until(third, "k", Some("new")).await;
+    behind.wait_for_value(third, "k", Some("new")).await;
 }
 
 /// Rules B4 and C2: nothing is flushed by two, and who has let go forgets.
 #[tokio::test(start_paused = true)]
 async fn records_follow_their_slot_to_a_joiner() {
-    let behind = nodes(disks(4), &FakeTable::new(), 4).await;
+    let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
     for node in &behind.cluster.nodes {
-        node.change_view(states(&behind.cluster, &[(3, MemberState::Joining)])).unwrap();
+        node.change_view(members_with_states(&behind.cluster, &[(3, MemberState::Joining)])).unwrap();
     }
-    settle(&behind.cluster).await;
+    wait_until_settled(&behind.cluster).await;
     let keys: Vec<String> = (0..40).map(|number| format!("k{number}")).collect();
     for key in &keys {
         behind.put(0, key, key).await.unwrap();
     }
     for node in &behind.cluster.nodes {
-        node.change_view(states(&behind.cluster, &[])).unwrap();
+        node.change_view(members_with_states(&behind.cluster, &[])).unwrap();
     }
-    settle(&behind.cluster).await;
+    wait_until_settled(&behind.cluster).await;
     for key in &keys {
-        behind.until(1, key, Some(key)).await;
+        behind.wait_for_value(1, key, Some(key)).await;
         behind.put(2, key, "newer").await.unwrap();
     }
-    quiet().await;
+    run_ready_tasks().await;
     sleep(Duration::from_secs(1)).await;
     let moved = keys.iter().filter(|key| behind.cluster.owner(key) == 3).count();
     assert!(moved > 0);
     for key in &keys {
         let owner = behind.cluster.owner(key);
         let holders = behind.holders(key);
-        let is_right = |(place, holder): &(usize, Holder)| match holder {
-            Holder::Owner => *place == owner,
-            copy => *copy == behind.copy_for(owner),
+        let is_right = |(index, holder): &(usize, Holder)| match holder {
+            Holder::Owner => *index == owner,
+            copy => *copy == behind.replica_for(owner),
         };
         assert!(holders.iter().all(is_right), "{key} of {owner}: {holders:?}");
     }
@@ -386,13 +393,14 @@ async fn records_follow_their_slot_to_a_joiner() {
 
 /// Three nodes, of which the owner of a key wrote it and is gone; the others wrote it since, and have that at the origin. With the places of
 /// owner, stand-in and third.
-async fn overtaken() -> (Behind, usize, usize, usize) {
-    let behind = three().await;
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+async fn dead_owner_with_stale_record() -> (WriteBehindCluster, usize, usize, usize) {
+    let behind = three_nodes().await;
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     behind.put(owner, "k", "old").await.unwrap();
     behind.kill(owner);
-    behind.leave(&[stand_in, third]);
-    behind.until(third, "k", Some("old")).await;
+    behind.shrink_view_to(&[stand_in, third]);
+    behind.wait_for_value(third, "k", Some("old")).await;
     behind.put(third, "k", "new").await.unwrap();
     behind.flush_all(&[stand_in, third]).await;
     (behind, owner, stand_in, third)
@@ -400,123 +408,124 @@ async fn overtaken() -> (Behind, usize, usize, usize) {
 
 /// Rules B4 and B5: what a node has that was away while others went on is not made again.
 #[tokio::test(start_paused = true)]
-async fn what_comes_back_late_does_not_undo_what_was_flushed_since() {
-    let (behind, owner, stand_in, third) = overtaken().await;
+async fn returning_node_does_not_overwrite_a_newer_flush() {
+    let (behind, owner, stand_in, third) = dead_owner_with_stale_record().await;
     assert_eq!(behind.table.row("k"), some("new"));
     // It starts again, with what it had on its disk.
-    let mut again = behind.disks.clone();
-    again[owner] = again[owner].restarted();
-    again[stand_in] = again[stand_in].restarted();
-    again[third] = again[third].restarted();
-    let again = nodes(again, &behind.table, 3).await;
-    again.until(owner, "k", Some("new")).await;
-    again.flush_all(&[0, 1, 2]).await;
-    assert_eq!((again.table.row("k"), again.holders("k")), (some("new"), Vec::new()));
+    let mut restarted = behind.disks.clone();
+    restarted[owner] = restarted[owner].restarted();
+    restarted[stand_in] = restarted[stand_in].restarted();
+    restarted[third] = restarted[third].restarted();
+    let restarted = start_nodes(restarted, &behind.table, 3).await;
+    restarted.wait_for_value(owner, "k", Some("new")).await;
+    restarted.flush_all(&[0, 1, 2]).await;
+    assert_eq!((restarted.table.row("k"), restarted.holders("k")), (some("new"), Vec::new()));
 }
 
 /// Rule B6: a list that somebody writes may have been without the node for a while, and be now as it was.
 #[tokio::test(start_paused = true)]
-async fn who_was_off_the_list_does_not_undo_what_was_flushed_since() {
-    let (behind, owner, ..) = overtaken().await;
+async fn re_added_static_member_does_not_overwrite_a_newer_flush() {
+    let (behind, owner, ..) = dead_owner_with_stale_record().await;
     let disks = behind.disks.iter().map(FakeRecords::restarted).collect();
-    let again = fixed(disks, &behind.table).await;
-    again.until(owner, "k", Some("new")).await;
-    again.flush_all(&[0, 1, 2]).await;
-    assert_eq!(again.table.row("k"), some("new"));
+    let restarted = start_static_nodes(disks, &behind.table).await;
+    restarted.wait_for_value(owner, "k", Some("new")).await;
+    restarted.flush_all(&[0, 1, 2]).await;
+    assert_eq!(restarted.table.row("k"), some("new"));
 }
 
 /// The others have even forgotten that.
 #[tokio::test(start_paused = true)]
-async fn who_was_off_the_list_for_long_gives_its_old_writes_up() {
-    let (behind, owner, stand_in, third) = overtaken().await;
-    for place in [stand_in, third] {
-        behind.disks[place].forget_marks();
+async fn long_absent_static_member_moves_old_records_to_dead_letters() {
+    let (behind, owner, stand_in, third) = dead_owner_with_stale_record().await;
+    for index in [stand_in, third] {
+        behind.disks[index].forget_marks();
     }
     let disks = behind.disks.iter().map(FakeRecords::restarted).collect();
-    let again = fixed(disks, &behind.table).await;
-    again.until(owner, "k", Some("new")).await;
-    again.flush_all(&[0, 1, 2]).await;
-    assert_eq!((again.table.row("k"), again.disks[owner].letters().len()), (some("new"), 1));
+    let restarted = start_static_nodes(disks, &behind.table).await;
+    restarted.wait_for_value(owner, "k", Some("new")).await;
+    restarted.flush_all(&[0, 1, 2]).await;
+    assert_eq!((restarted.table.row("k"), restarted.disks[owner].dead_letters().len()), (some("new"), 1));
 }
 
 /// Rule B5: the letter is on the owner's disk before the copy elsewhere goes.
 #[tokio::test(start_paused = true)]
-async fn a_refused_write_is_a_dead_letter_before_its_copy_goes() {
-    let behind = three().await;
+async fn rejected_write_becomes_a_dead_letter_before_its_replica_is_deleted() {
+    let behind = three_nodes().await;
     let owner = behind.cluster.owner("k");
     behind.put(owner, "k", "v").await.unwrap();
-    behind.table.set_writing(Writing::Refused);
+    behind.table.set_write_mode(FakeWriteMode::Reject);
     // Nobody can be told.
-    for place in (0..3).filter(|place| *place != owner) {
-        behind.cluster.network.hold(behind.cluster.nodes[place].name());
+    for index in (0..3).filter(|index| *index != owner) {
+        behind.cluster.network.hold(behind.cluster.nodes[index].name());
     }
     let disk = behind.disks[owner].clone();
     let flush = tokio::spawn(async move { disk.flush().await });
-    quiet().await;
-    assert_eq!(behind.disks[owner].letters().len(), 1);
+    run_ready_tasks().await;
+    assert_eq!(behind.disks[owner].dead_letters().len(), 1);
     flush.abort();
 }
 
 /// Rule B6.
 #[tokio::test(start_paused = true)]
-async fn after_a_start_nothing_is_answered_or_flushed_before_all_members_were_heard() {
-    let before = three().await;
+async fn restarted_node_waits_for_all_members_before_serving_or_flushing() {
+    let before = three_nodes().await;
     before.table.set("k", "old");
     before.put(0, "k", "new").await.unwrap();
     let disks: Vec<_> = before.disks.iter().map(FakeRecords::restarted).collect();
     let owner = before.cluster.owner("k");
-    for place in 0..3 {
-        before.kill(place);
+    for index in 0..3 {
+        before.kill(index);
     }
-    let again = Behind::with(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &before.table);
-    let (stand_in, third) = (again.cluster.stand_in("k"), again.cluster.third("k"));
-    let services: Vec<_> = again.cluster.nodes.iter().map(|node| node.service(Protocol::Grpc)).collect();
-    for place in [stand_in, third] {
-        again.cluster.kill(place);
+    let restarted = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &before.table);
+    let (stand_in, third) = (restarted.cluster.stand_in("k"), restarted.cluster.third_node("k"));
+    let services: Vec<_> = restarted.cluster.nodes.iter().map(|node| node.service(Protocol::Grpc)).collect();
+    for index in [stand_in, third] {
+        restarted.cluster.kill(index);
     }
-    let start = |place: usize| drop(tokio::spawn(again.cluster.nodes[place].clone().claim_slots()));
+    let start = |index: usize| drop(tokio::spawn(restarted.cluster.nodes[index].clone().claim_slots()));
     start(owner);
-    again.leave(&[owner]);
+    restarted.shrink_view_to(&[owner]);
     sleep(Duration::from_secs(10)).await;
-    assert_eq!(again.cluster.get(owner, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
-    assert_eq!(again.put(owner, "k", "x").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
-    assert_eq!(again.disks[owner].flush().await.unwrap(), 0);
+    assert_eq!(restarted.cluster.get(owner, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+    assert_eq!(restarted.put(owner, "k", "x").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+    assert_eq!(restarted.disks[owner].flush().await.unwrap(), 0);
     // Others come back. One of them may have flushed it, and something since.
     let names = names(3);
-    for place in [third, stand_in] {
-        assert_eq!(again.cluster.get(owner, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
-        again.cluster.network.add(again.cluster.nodes[place].name().clone(), services[place].clone());
-        start(place);
-        for node in &again.cluster.nodes {
+    for index in [third, stand_in] {
+        assert_eq!(restarted.cluster.get(owner, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+        restarted.cluster.network.add(restarted.cluster.nodes[index].name().clone(), services[index].clone());
+        start(index);
+        for node in &restarted.cluster.nodes {
             node.change_view(members(&names)).unwrap();
         }
         sleep(Duration::from_secs(5)).await;
     }
-    again.until(owner, "k", Some("new")).await;
-    again.flush_all(&[0, 1, 2]).await;
-    assert_eq!(again.table.row("k"), some("new"));
+    restarted.wait_for_value(owner, "k", Some("new")).await;
+    restarted.flush_all(&[0, 1, 2]).await;
+    assert_eq!(restarted.table.row("k"), some("new"));
 }
 
 /// Rule B6: where somebody writes the list of members, a node's own journal is enough, but not one that was just made.
 #[tokio::test(start_paused = true)]
-async fn who_lost_its_disk_gets_its_records_from_the_others() {
-    let before = three().await;
+async fn node_that_lost_its_disk_recovers_records_from_its_peers() {
+    let before = three_nodes().await;
     before.table.set("k", "old");
     before.put(0, "k", "new").await.unwrap();
     let owner = before.cluster.owner("k");
     let mut disks: Vec<_> = before.disks.iter().map(FakeRecords::restarted).collect();
     disks[owner] = FakeRecords::new();
-    for place in 0..3 {
-        before.kill(place);
+    for index in 0..3 {
+        before.kill(index);
     }
     let network = FakeNetwork::with_claims();
-    let mut again = Behind::by(&network, disks, &GroupConfig::default(), &before.table, true);
-    for node in &again.cluster.nodes {
-        again.cluster.drivers.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
+    let mut restarted =
+        WriteBehindCluster::with_membership(&network, disks, &GroupConfig::default(), &before.table, true);
+    for node in &restarted.cluster.nodes {
+        restarted.cluster.claim_tasks.push(tokio::spawn(node.clone().claim_slots()).abort_handle());
     }
     let first = async {
         loop {
-            if let Ok(answer) = again.cluster.get(owner, "k").await {
+            if let Ok(answer) = restarted.cluster.get(owner, "k").await {
                 return answer;
             }
             sleep(Duration::from_millis(10)).await;
@@ -527,185 +536,187 @@ async fn who_lost_its_disk_gets_its_records_from_the_others() {
 
 /// Rules B4 and B6.
 #[tokio::test(start_paused = true)]
-async fn a_takeover_goes_on_without_who_does_not_come_back_and_says_so() {
-    let before = three().await;
+async fn takeover_skips_missing_members_and_reports_them() {
+    let before = three_nodes().await;
     before.put(0, "k", "new").await.unwrap();
     let disks: Vec<_> = before.disks.iter().map(FakeRecords::restarted).collect();
     let (owner, stand_in) = (before.cluster.owner("k"), before.cluster.stand_in("k"));
-    let again = Behind::with(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &before.table);
-    again.cluster.kill(stand_in);
-    again.cluster.kill(again.cluster.third("k"));
-    drop(tokio::spawn(again.cluster.nodes[owner].clone().claim_slots()));
-    again.leave(&[owner]);
+    let restarted = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), &before.table);
+    restarted.cluster.kill(stand_in);
+    restarted.cluster.kill(restarted.cluster.third_node("k"));
+    drop(tokio::spawn(restarted.cluster.nodes[owner].clone().claim_slots()));
+    restarted.shrink_view_to(&[owner]);
     sleep(Duration::from_secs(10)).await;
-    again.cluster.get(owner, "k").await.unwrap_err();
-    let takeover = again.cluster.nodes[owner].take_over_records();
+    restarted.cluster.get(owner, "k").await.unwrap_err();
+    let takeover = restarted.cluster.nodes[owner].take_over_records();
     assert_eq!(takeover.without.len(), 2);
-    assert!(takeover.slots > 0 && takeover.to_string().contains(&**again.cluster.nodes[stand_in].name()));
-    again.until(owner, "k", Some("new")).await;
-    again.put(owner, "k", "newer").await.unwrap();
-    assert_eq!(again.cluster.nodes[owner].take_over_records().slots, 0);
+    assert!(takeover.slots > 0 && takeover.to_string().contains(&**restarted.cluster.nodes[stand_in].name()));
+    restarted.wait_for_value(owner, "k", Some("new")).await;
+    restarted.put(owner, "k", "newer").await.unwrap();
+    assert_eq!(restarted.cluster.nodes[owner].take_over_records().slots, 0);
 }
 
 /// Rule B4: a write is on two disks, and both are away.
 #[tokio::test(start_paused = true)]
-async fn where_two_die_at_once_nobody_answers_for_what_they_had_before_a_takeover() {
-    let (behind, owner, stand_in, third) = one_of_three_that_is_left().await;
+async fn slot_is_unavailable_after_a_double_failure_until_takeover() {
+    let (behind, owner, stand_in, third) = lose_owner_and_stand_in().await;
     assert_eq!(behind.table.loads(), 0);
     let takeover = behind.cluster.nodes[third].take_over_records();
-    let mut without: Vec<_> = [owner, stand_in].map(|place| behind.cluster.nodes[place].name().clone()).to_vec();
+    let mut without: Vec<_> = [owner, stand_in].map(|index| behind.cluster.nodes[index].name().clone()).to_vec();
     without.sort();
     assert_eq!(takeover.without, without);
     // That was given up.
-    behind.until(third, "k", Some("old")).await;
+    behind.wait_for_value(third, "k", Some("old")).await;
     behind.put(third, "k", "newer").await.unwrap();
 }
 
 /// Rule B4: nothing can be written, but what there is can be read.
 #[tokio::test(start_paused = true)]
-async fn a_takeover_counts_also_where_nobody_can_keep_second_copies() {
-    let behind = three().await;
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+async fn takeover_restores_reads_even_if_no_peer_can_store_replicas() {
+    let behind = three_nodes().await;
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     behind.put(third, "k", "new").await.unwrap();
-    let is_kept_by_owner =
+    let is_replicated_to_owner =
         |key: &String| behind.cluster.owner(key) == stand_in && behind.cluster.stand_in(key) == owner;
-    let own = (0..).map(|number| format!("own{number}")).find(is_kept_by_owner).unwrap();
+    let own = (0..).map(|number| format!("own{number}")).find(is_replicated_to_owner).unwrap();
     behind.put(third, &own, "own").await.unwrap();
     behind.kill(owner);
     behind.kill(third);
     // Its stand-in's view has another who is away, so that there is none who keeps what the owner had copies of.
-    let left = [stand_in, third].map(|place| behind.cluster.nodes[place].name().to_string());
-    behind.cluster.nodes[stand_in].change_view(members(&left)).unwrap();
+    let remaining = [stand_in, third].map(|index| behind.cluster.nodes[index].name().to_string());
+    behind.cluster.nodes[stand_in].change_view(members(&remaining)).unwrap();
     sleep(Duration::from_secs(10)).await;
     behind.cluster.get(stand_in, "k").await.unwrap_err();
     let takeover = behind.cluster.nodes[stand_in].take_over_records();
     assert!(takeover.slots > 0, "{takeover}");
-    behind.until(stand_in, "k", Some("new")).await;
+    behind.wait_for_value(stand_in, "k", Some("new")).await;
     assert_eq!(behind.put(stand_in, "k", "newer").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
 
 /// Values that do not go in one message.
 #[tokio::test(start_paused = true)]
-async fn a_long_value_is_copied_and_told_of_whole() {
-    let behind = three().await;
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+async fn large_value_is_replicated_and_recovered_intact() {
+    let behind = three_nodes().await;
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     let long: String = (0..PIECE_LEN * 2 + 7).map(|at| char::from(b'a' + (at % 26) as u8)).collect();
     behind.put(owner, "k", &long).await.unwrap();
     behind.kill(owner);
-    behind.leave(&[stand_in, third]);
-    behind.until(third, "k", Some(&long)).await;
+    behind.shrink_view_to(&[stand_in, third]);
+    behind.wait_for_value(third, "k", Some(&long)).await;
 }
 
 /// Rule B1: a copy that was on its way while its keeper left is made anew, before the write is acknowledged.
 #[tokio::test(start_paused = true)]
-async fn a_write_whose_copy_is_on_its_way_while_views_change_twice_is_on_two_disks_of_the_last() {
-    let behind = nodes(disks(5), &FakeTable::new(), 5).await;
+async fn write_is_replicated_in_the_final_view_after_two_view_changes() {
+    let behind = start_nodes(disks(5), &FakeTable::new(), 5).await;
     let owner = behind.cluster.owner("k");
-    let (mut left, mut keepers): (Vec<usize>, Vec<usize>) = ((0..5).collect(), Vec::new());
+    let (mut remaining, mut replica_holders): (Vec<usize>, Vec<usize>) = ((0..5).collect(), Vec::new());
     // In its view as it is then.
     let stand_in = || {
         let stand_in = behind.cluster.nodes[owner].place("g", b"k").stand_in.unwrap();
         behind.cluster.nodes.iter().position(|node| *node.name() == stand_in).unwrap()
     };
-    behind.disks[stand_in()].hold(true);
+    behind.disks[stand_in()].hold_appends(true);
     let group = behind.cluster.groups[owner].clone();
     let put = tokio::spawn(async move { group.put("k", Value::from("new"), None, Condition::Always, TIMEOUT).await });
     for _ in 0..2 {
-        let keeper = stand_in();
-        behind.disks[keeper].appends_begun(1).await;
+        let replica_holder = stand_in();
+        behind.disks[replica_holder].wait_for_appends(1).await;
         // It is no member any more by the time that it has the copy.
-        left.retain(|place| *place != keeper);
-        keepers.push(keeper);
-        behind.leave(&left);
-        behind.disks[stand_in()].hold(true);
-        behind.disks[keeper].hold(false);
-        quiet().await;
+        remaining.retain(|index| *index != replica_holder);
+        replica_holders.push(replica_holder);
+        behind.shrink_view_to(&remaining);
+        behind.disks[stand_in()].hold_appends(true);
+        behind.disks[replica_holder].hold_appends(false);
+        run_ready_tasks().await;
         assert!(!put.is_finished());
     }
     let last = stand_in();
-    behind.disks[last].hold(false);
+    behind.disks[last].hold_appends(false);
     put.await.unwrap().unwrap();
-    assert_eq!(behind.records(last, "k")[0].holder, behind.copy_for(owner));
-    behind.need_only(&left).await;
-    for place in keepers.into_iter().chain([owner]) {
-        behind.kill(place);
+    assert_eq!(behind.records(last, "k")[0].holder, behind.replica_for(owner));
+    behind.wait_until_recovered(&remaining).await;
+    for index in replica_holders.into_iter().chain([owner]) {
+        behind.kill(index);
     }
-    left.retain(|place| *place != owner);
-    behind.leave(&left);
-    behind.until(left[0], "k", Some("new")).await;
+    remaining.retain(|index| *index != owner);
+    behind.shrink_view_to(&remaining);
+    behind.wait_for_value(remaining[0], "k", Some("new")).await;
 }
 
 /// Rule B1: under a new view what there is has two copies before anything comes to it.
 #[tokio::test(start_paused = true)]
-async fn nothing_is_written_until_the_copies_that_a_view_took_away_are_made_anew() {
-    let behind = nodes(disks(4), &FakeTable::new(), 4).await;
-    let (owner, gone) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"));
+async fn writes_wait_until_lost_replicas_are_restored() {
+    let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
+    let (owner, departed) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"));
     behind.put(owner, "k", "x").await.unwrap();
-    let left: Vec<usize> = (0..4).filter(|place| *place != gone).collect();
-    behind.kill(gone);
-    behind.leave(&left);
-    let keeper = behind.cluster.nodes[owner].place("g", b"k").stand_in.unwrap();
-    let keeper = behind.cluster.nodes.iter().position(|node| *node.name() == keeper).unwrap();
-    behind.disks[keeper].hold(true);
+    let remaining: Vec<usize> = (0..4).filter(|index| *index != departed).collect();
+    behind.kill(departed);
+    behind.shrink_view_to(&remaining);
+    let replica_holder = behind.cluster.nodes[owner].place("g", b"k").stand_in.unwrap();
+    let replica_holder = behind.cluster.nodes.iter().position(|node| *node.name() == replica_holder).unwrap();
+    behind.disks[replica_holder].hold_appends(true);
     // One that has its copy elsewhere.
     let place_of = |key: &str| behind.cluster.nodes[owner].place("g", key.as_bytes());
-    let is_apart = |key: &String| {
-        let place = place_of(key);
-        let is_his = place.owner.as_ref() == Some(behind.cluster.nodes[owner].name());
-        let was_his = behind.cluster.owner(key) == owner;
-        is_his && was_his && place.stand_in.as_ref() != Some(behind.cluster.nodes[keeper].name())
+    let is_replicated_elsewhere = |key: &String| {
+        let index = place_of(key);
+        let is_owned = index.owner.as_ref() == Some(behind.cluster.nodes[owner].name());
+        let was_owned = behind.cluster.owner(key) == owner;
+        is_owned && was_owned && index.stand_in.as_ref() != Some(behind.cluster.nodes[replica_holder].name())
     };
-    let other = (0..).map(|number| format!("o{number}")).find(is_apart).unwrap();
+    let other = (0..).map(|number| format!("o{number}")).find(is_replicated_elsewhere).unwrap();
     let group = behind.cluster.groups[owner].clone();
     let put = tokio::spawn(async move { group.put(other, Value::from("x"), None, Condition::Always, TIMEOUT).await });
-    behind.disks[keeper].appends_begun(1).await;
-    quiet().await;
+    behind.disks[replica_holder].wait_for_appends(1).await;
+    run_ready_tasks().await;
     assert!(!put.is_finished());
-    behind.disks[keeper].hold(false);
+    behind.disks[replica_holder].hold_appends(false);
     put.await.unwrap().unwrap();
-    assert_eq!(behind.records(keeper, "k").len(), 1);
+    assert_eq!(behind.records(replica_holder, "k").len(), 1);
 }
 
 /// Rules B1 and B4, while copies are made anew.
 #[tokio::test(start_paused = true)]
-async fn views_that_change_twice_while_copies_are_made_anew_lose_nothing() {
-    let behind = nodes(disks(5), &FakeTable::new(), 5).await;
+async fn view_change_during_re_replication_loses_no_records() {
+    let behind = start_nodes(disks(5), &FakeTable::new(), 5).await;
     let keys: Vec<String> = (0..30).map(|number| format!("k{number}")).collect();
     let mut versions: Vec<Version> = Vec::new();
     for key in &keys {
         versions.push(behind.put(0, key, key).await.unwrap());
     }
     behind.kill(4);
-    behind.disks[3].hold(true);
+    behind.disks[3].hold_appends(true);
     let appends = behind.disks[3].appends();
-    behind.leave(&[0, 1, 2, 3]);
+    behind.shrink_view_to(&[0, 1, 2, 3]);
     // Copies are on their way to one that leaves as well.
-    behind.disks[3].appends_begun(appends + 1).await;
-    behind.leave(&[0, 1, 2]);
-    quiet().await;
-    behind.disks[3].hold(false);
+    behind.disks[3].wait_for_appends(appends + 1).await;
+    behind.shrink_view_to(&[0, 1, 2]);
+    run_ready_tasks().await;
+    behind.disks[3].hold_appends(false);
     for key in &keys {
-        behind.until(0, key, Some(key)).await;
+        behind.wait_for_value(0, key, Some(key)).await;
         behind.put(0, &format!("{key} settles"), "x").await.unwrap();
     }
     behind.kill(3);
     behind.kill(2);
-    behind.leave(&[0, 1]);
+    behind.shrink_view_to(&[0, 1]);
     for key in &keys {
-        behind.until(1, key, Some(key)).await;
+        behind.wait_for_value(1, key, Some(key)).await;
     }
     behind.flush_all(&[0, 1]).await;
     for (key, version) in keys.iter().zip(versions) {
         let owner = behind.cluster.nodes[0].place("g", key.as_bytes()).owner.unwrap();
         let owner = behind.cluster.nodes.iter().position(|node| *node.name() == owner).unwrap();
-        assert_eq!((behind.table.row(key), behind.disks[owner].mark("g", key)), (some(key), Some(version)));
+        assert_eq!((behind.table.row(key), behind.disks[owner].flush_mark("g", key)), (some(key), Some(version)));
     }
 }
 
 /// Many records cost few messages, each of which is a sync at who keeps them.
 #[tokio::test(start_paused = true)]
-async fn copies_that_are_made_anew_go_several_at_a_time() {
-    let behind = three().await;
+async fn re_replication_is_batched() {
+    let behind = three_nodes().await;
     let keys: Vec<String> = (0..60).map(|number| format!("k{number}")).collect();
     for key in &keys {
         behind.put(0, key, "x").await.unwrap();
@@ -713,7 +724,7 @@ async fn copies_that_are_made_anew_go_several_at_a_time() {
     let appends = || behind.disks[0].appends() + behind.disks[1].appends();
     let before = appends();
     behind.kill(2);
-    behind.leave(&[0, 1]);
+    behind.shrink_view_to(&[0, 1]);
     let is_on_both = |key: &String| !behind.records(0, key).is_empty() && !behind.records(1, key).is_empty();
     let copied = async {
         while !keys.iter().all(is_on_both) {
@@ -721,36 +732,37 @@ async fn copies_that_are_made_anew_go_several_at_a_time() {
         }
     };
     timeout(Duration::from_secs(60), copied).await.unwrap();
-    let took = appends() - before;
-    assert!(took <= keys.len() / 2, "{took} messages");
+    let messages = appends() - before;
+    assert!(messages <= keys.len() / 2, "{messages} messages");
 }
 
 /// What a node that stood still makes at the origin when it goes on does not undo what its successor made, where the origin fences.
 #[tokio::test(start_paused = true)]
-async fn a_late_flush_of_a_former_owner_is_turned_down_by_an_origin_that_fences() {
-    let behind = three().await;
-    behind.table.fence();
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+async fn fencing_origin_rejects_a_late_flush_from_the_previous_owner() {
+    let behind = three_nodes().await;
+    behind.table.enable_fencing();
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     behind.put(owner, "k", "old").await.unwrap();
     // It stands still, and has asked the origin already.
-    behind.table.close_writes();
+    behind.table.pause_writes();
     let disk = behind.disks[owner].clone();
     let late = tokio::spawn(async move { disk.flush().await });
-    behind.table.writes_begun(1).await;
+    behind.table.wait_for_writes(1).await;
     behind.kill(owner);
-    behind.leave(&[stand_in, third]);
-    behind.until(third, "k", Some("old")).await;
+    behind.shrink_view_to(&[stand_in, third]);
+    behind.wait_for_value(third, "k", Some("old")).await;
     behind.put(third, "k", "new").await.unwrap();
-    let flushers = [stand_in, third].map(|place| behind.disks[place].clone());
+    let flushers = [stand_in, third].map(|index| behind.disks[index].clone());
     let flushed = tokio::spawn(async move {
         for disk in flushers {
             disk.flush().await.unwrap();
         }
     });
-    behind.table.writes_begun(2).await;
+    behind.table.wait_for_writes(2).await;
     // The later one is there first.
     behind.table.set_newer("k", "new");
-    behind.table.let_writes(2);
+    behind.table.allow_writes(2);
     flushed.await.unwrap();
     drop(late.await.unwrap());
     assert_eq!((behind.table.row("k"), behind.get(third, "k").await), (some("new"), some("new")));
@@ -758,85 +770,89 @@ async fn a_late_flush_of_a_former_owner_is_turned_down_by_an_origin_that_fences(
 
 /// Rule H3.
 #[tokio::test(start_paused = true)]
-async fn who_drains_flushes_and_leaves_the_rest_to_others() {
-    let behind = three().await;
+async fn draining_node_hands_off_its_unflushed_records() {
+    let behind = three_nodes().await;
     for number in 0..20 {
         behind.put(0, &format!("k{number}"), "x").await.unwrap();
     }
-    behind.disks[0].forget_to_flush();
+    behind.disks[0].clear_flush_queue();
     for node in &behind.cluster.nodes {
-        node.change_view(states(&behind.cluster, &[(0, MemberState::Draining)])).unwrap();
+        node.change_view(members_with_states(&behind.cluster, &[(0, MemberState::Draining)])).unwrap();
     }
     let now = tokio::time::Instant::now();
-    let left = behind.cluster.nodes[0].drain_records(now, now + Duration::from_secs(30)).await;
-    assert_eq!(left, 0);
+    let remaining = behind.cluster.nodes[0].drain_records(now, now + Duration::from_secs(30)).await;
+    assert_eq!(remaining, 0);
     behind.kill(0);
-    behind.leave(&[1, 2]);
+    behind.shrink_view_to(&[1, 2]);
     for number in 0..20 {
-        behind.until(1, &format!("k{number}"), Some("x")).await;
+        behind.wait_for_value(1, &format!("k{number}"), Some("x")).await;
     }
 }
 
-impl Behind {
+impl WriteBehindCluster {
     /// What is flushed from now on is newer than what waits, and is known nowhere any more.
-    pub(super) async fn flush_others_and_forget(&self, places: &[usize]) {
+    pub(super) async fn advance_horizon(&self, indexes: &[usize]) {
         for number in 0..20 {
-            self.put(places[0], &format!("later{number}"), "x").await.unwrap();
+            self.put(indexes[0], &format!("later{number}"), "x").await.unwrap();
         }
-        self.flush_all(places).await;
+        self.flush_all(indexes).await;
         self.disks.iter().for_each(FakeRecords::forget_marks);
     }
 
     /// What was given up, by the node that did.
-    pub(super) fn letters(&self) -> Vec<(usize, String)> {
-        let of = |place: usize| self.disks[place].letters().into_iter().map(move |(record, _)| (place, record));
+    pub(super) fn dead_letters(&self) -> Vec<(usize, String)> {
+        let records_at =
+            |index: usize| self.disks[index].dead_letters().into_iter().map(move |(record, _)| (index, record));
         let key = |record: Record| String::from_utf8_lossy(record.id.place.key.as_bytes()).into_owned();
-        (0..self.disks.len()).flat_map(of).map(|(place, record)| (place, key(record))).collect()
+        (0..self.disks.len()).flat_map(records_at).map(|(index, record)| (index, key(record))).collect()
     }
 }
 
 /// Rule B5: who acted for a slot until it let go of it knows what still waits.
 #[tokio::test(start_paused = true)]
-async fn what_still_waits_goes_to_the_next_owner_however_old_it_is() {
-    let behind = three().await;
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+async fn pending_record_moves_to_the_next_owner_regardless_of_age() {
+    let behind = three_nodes().await;
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     behind.put(owner, "k", "waits").await.unwrap();
-    behind.disks[owner].forget_to_flush();
-    behind.flush_others_and_forget(&[owner, stand_in, third]).await;
+    behind.disks[owner].clear_flush_queue();
+    behind.advance_horizon(&[owner, stand_in, third]).await;
     for node in &behind.cluster.nodes {
-        node.change_view(states(&behind.cluster, &[(owner, MemberState::Draining)])).unwrap();
+        node.change_view(members_with_states(&behind.cluster, &[(owner, MemberState::Draining)])).unwrap();
     }
-    behind.until(stand_in, "k", Some("waits")).await;
-    assert_eq!(behind.letters(), []);
+    behind.wait_for_value(stand_in, "k", Some("waits")).await;
+    assert_eq!(behind.dead_letters(), []);
     behind.flush_all(&[stand_in, third]).await;
     assert_eq!(behind.table.row("k"), some("waits"));
 }
 
 /// Rule B5: after so long a time nobody has a mark any more that would tell.
 #[tokio::test(start_paused = true)]
-async fn what_comes_back_after_its_marks_were_forgotten_is_given_up_and_undoes_nothing() {
-    let behind = three().await;
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+async fn returning_record_older_than_the_horizon_becomes_a_dead_letter() {
+    let behind = three_nodes().await;
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     behind.put(owner, "k", "old").await.unwrap();
     behind.kill(owner);
-    behind.leave(&[stand_in, third]);
-    behind.until(third, "k", Some("old")).await;
+    behind.shrink_view_to(&[stand_in, third]);
+    behind.wait_for_value(third, "k", Some("old")).await;
     behind.put(third, "k", "new").await.unwrap();
-    behind.flush_others_and_forget(&[stand_in, third]).await;
+    behind.advance_horizon(&[stand_in, third]).await;
     assert_eq!(behind.table.row("k"), some("new"));
-    let again = behind.disks.iter().map(FakeRecords::restarted).collect();
-    let again = nodes(again, &behind.table, 3).await;
-    again.until(owner, "k", Some("new")).await;
-    again.flush_all(&[0, 1, 2]).await;
-    assert_eq!((again.table.row("k"), again.holders("k")), (some("new"), Vec::new()));
-    assert_eq!(again.letters(), [(owner, "k".to_owned())]);
+    let restarted = behind.disks.iter().map(FakeRecords::restarted).collect();
+    let restarted = start_nodes(restarted, &behind.table, 3).await;
+    restarted.wait_for_value(owner, "k", Some("new")).await;
+    restarted.flush_all(&[0, 1, 2]).await;
+    assert_eq!((restarted.table.row("k"), restarted.holders("k")), (some("new"), Vec::new()));
+    assert_eq!(restarted.dead_letters(), [(owner, "k".to_owned())]);
 }
 
 /// Rule B5: a copy whose keeper was away when it was flushed is as old as what its owner might bring back.
 #[tokio::test(start_paused = true)]
-async fn a_copy_that_missed_its_mark_undoes_nothing_when_its_owner_dies() {
-    let behind = three().await;
-    let (owner, stand_in, third) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third("k"));
+async fn replica_that_missed_its_flush_mark_is_not_flushed_after_failover() {
+    let behind = three_nodes().await;
+    let (owner, stand_in, third) =
+        (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     behind.put(owner, "k", "old").await.unwrap();
     behind.cluster.kill(stand_in);
     behind.put(owner, "k", "new").await.unwrap();
@@ -846,40 +862,40 @@ async fn a_copy_that_missed_its_mark_undoes_nothing_when_its_owner_dies() {
     let node = &behind.cluster.nodes[stand_in];
     behind.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
     // The owner sees that the copies there are not complete, and brings what is missing.
-    let told = async {
+    let horizon_received = async {
         while behind.disks[stand_in].horizon("g") == Version::ZERO {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(60), told).await.unwrap();
+    timeout(Duration::from_secs(60), horizon_received).await.unwrap();
     behind.kill(owner);
     behind.kill(third);
-    behind.leave(&[stand_in]);
+    behind.shrink_view_to(&[stand_in]);
     sleep(Duration::from_secs(10)).await;
     assert!(behind.cluster.nodes[stand_in].take_over_records().slots > 0);
-    behind.until(stand_in, "k", Some("new")).await;
+    behind.wait_for_value(stand_in, "k", Some("new")).await;
     behind.flush_all(&[stand_in]).await;
     assert_eq!(behind.table.row("k"), some("new"));
-    assert_eq!(behind.letters(), [(stand_in, "k".to_owned())]);
+    assert_eq!(behind.dead_letters(), [(stand_in, "k".to_owned())]);
 }
 
 /// Rule B6: that a node acts says nothing of a group that it did not have yet.
 #[tokio::test(start_paused = true)]
-async fn a_group_that_is_opened_after_its_node_acts_has_all_members_heard_first() {
-    let before = three().await;
+async fn group_opened_on_an_active_node_waits_for_all_members() {
+    let before = three_nodes().await;
     before.put(0, "k", "new").await.unwrap();
     let (owner, names) = (before.cluster.owner("k"), names(3));
-    (0..3).for_each(|place| before.kill(place));
+    (0..3).for_each(|index| before.kill(index));
     let disk = before.disks[owner].restarted();
     let network = FakeNetwork::with_claims();
-    let cluster = Cluster::opened(&network, 3, FakeOrigin::new(1), |node| {
+    let cluster = Cluster::with_groups(&network, 3, FakeOrigin::new(1), |node| {
         if **node.name() == *names[owner] {
             node.set_records(Arc::new(disk.clone()), false)?;
             tokio::spawn(node.clone().keep_records());
         }
         node.open_group("plain", GroupConfig::default(), None)
     });
-    (0..3).filter(|place| *place != owner).for_each(|place| cluster.kill(place));
+    (0..3).filter(|index| *index != owner).for_each(|index| cluster.kill(index));
     let node = &cluster.nodes[owner];
     drop(tokio::spawn(node.clone().claim_slots()));
     node.change_view(members(&[names[owner].clone()])).unwrap();
@@ -898,18 +914,18 @@ async fn a_group_that_is_opened_after_its_node_acts_has_all_members_heard_first(
 
 /// Rule B6: each group has a start of its own.
 #[tokio::test(start_paused = true)]
-async fn a_group_that_is_opened_later_holds_up_no_other() {
-    let before = three().await;
-    (0..3).for_each(|place| before.kill(place));
-    let behind = nodes(before.disks.iter().map(FakeRecords::restarted).collect(), &before.table, 3).await;
-    let (owner, third) = (behind.cluster.owner("k"), behind.cluster.third("k"));
+async fn recovery_of_a_new_group_does_not_block_other_groups() {
+    let before = three_nodes().await;
+    (0..3).for_each(|index| before.kill(index));
+    let behind = start_nodes(before.disks.iter().map(FakeRecords::restarted).collect(), &before.table, 3).await;
+    let (owner, third) = (behind.cluster.owner("k"), behind.cluster.third_node("k"));
     behind.put(owner, "k", "x").await.unwrap();
     behind.kill(third);
     let (node, origin) = (&behind.cluster.nodes[owner], Arc::new(behind.table.clone()));
     let delay = Duration::from_secs(1);
     let later = node.open_group_behind("later", GroupConfig::default(), origin.clone(), origin, delay).unwrap();
-    let is_its = |key: &String| node.place("later", key.as_bytes()).owner.as_ref() == Some(node.name());
-    let key = (0..).map(|number| format!("k{number}")).find(is_its).unwrap();
+    let is_owned = |key: &String| node.place("later", key.as_bytes()).owner.as_ref() == Some(node.name());
+    let key = (0..).map(|number| format!("k{number}")).find(is_owned).unwrap();
     sleep(Duration::from_secs(10)).await;
     assert_eq!(behind.get(owner, "k").await, some("x"));
     behind.put(owner, "k", "y").await.unwrap();

@@ -22,11 +22,11 @@ use tokio::{
 };
 
 use super::{
-    fleet::{Fleet, LATE_MS, PLAIN, THROUGH},
+    fleet::{Fleet, GOSSIP_DELAY_MS_MAX, NO_ORIGIN_GROUP, WRITE_THROUGH_GROUP},
     *,
 };
 
-const KEYS_LEN: usize = 240;
+const KEY_COUNT: usize = 240;
 
 const READERS: usize = 8;
 
@@ -41,13 +41,13 @@ struct Clients {
     fleet: Rc<Fleet>,
     last_sent: Cell<u64>,
     /// The latest acknowledged number of each key.
-    acknowledged: RefCell<[u64; KEYS_LEN]>,
+    acknowledged: RefCell<[u64; KEY_COUNT]>,
     violations: RefCell<Vec<String>>,
 }
 
 impl Clients {
     fn group_of(&self, key: usize) -> Group {
-        self.fleet.any(if key < KEYS_LEN / 2 { PLAIN } else { THROUGH })
+        self.fleet.group_on_random_node(if key < KEY_COUNT / 2 { NO_ORIGIN_GROUP } else { WRITE_THROUGH_GROUP })
     }
 
     async fn write(&self, key: usize) -> Result<(), Error> {
@@ -59,15 +59,15 @@ impl Clients {
     }
 
     async fn read(&self, key: usize) -> Result<(), Error> {
-        let (least, group) = (self.acknowledged.borrow()[key], self.group_of(key));
+        let (expected_min, group) = (self.acknowledged.borrow()[key], self.group_of(key));
         let answer = group.get(key.to_string(), TIMEOUT).await?;
         let found: Option<u64> = answer.value.is_some().then(|| text(&answer).parse().unwrap());
         // While views differ, a stand-in may answer with what it loaded within the last lease.
         let is_by_stand_in = matches!(answer.outcome, Outcome::Miss { source: Source::StandIn, .. });
         let is_lost_by_crash = found.is_none() && !group.has_origin() && self.fleet.has_crashed();
-        if found < Some(least) && !is_by_stand_in && !is_lost_by_crash {
+        if found < Some(expected_min) && !is_by_stand_in && !is_lost_by_crash {
             let (group, node) = (group.name(), group.node().name());
-            self.violations.borrow_mut().push(format!("{group}/{key} at {node}: {found:?} after {least}"));
+            self.violations.borrow_mut().push(format!("{group}/{key} at {node}: {found:?} after {expected_min}"));
         }
         Ok(())
     }
@@ -78,16 +78,16 @@ impl Clients {
         for clients in vec![self.clone(); READERS] {
             tasks.spawn_local(async move {
                 loop {
-                    let _answered = clients.read(clients.fleet.draw(KEYS_LEN)).await;
-                    sleep(clients.fleet.some_ms(8)).await;
+                    let _answered = clients.read(clients.fleet.random_below(KEY_COUNT)).await;
+                    sleep(clients.fleet.random_delay(8)).await;
                 }
             });
         }
         for (writer, clients) in vec![self.clone(); WRITERS].into_iter().enumerate() {
             tasks.spawn_local(async move {
                 loop {
-                    let _done = clients.write(clients.fleet.draw(KEYS_LEN / WRITERS) * WRITERS + writer).await;
-                    sleep(clients.fleet.some_ms(20)).await;
+                    let _done = clients.write(clients.fleet.random_below(KEY_COUNT / WRITERS) * WRITERS + writer).await;
+                    sleep(clients.fleet.random_delay(20)).await;
                 }
             });
         }
@@ -96,15 +96,15 @@ impl Clients {
 }
 
 /// What clients saw against the promise while `change` happened to a fleet, and afterwards.
-async fn violations(fleet: Rc<Fleet>, change: impl AsyncFn(&Fleet)) -> Vec<String> {
-    let acknowledged = RefCell::new([0; KEYS_LEN]);
+async fn find_violations(fleet: Rc<Fleet>, change: impl AsyncFn(&Fleet)) -> Vec<String> {
+    let acknowledged = RefCell::new([0; KEY_COUNT]);
     let clients = Rc::new(Clients { fleet, last_sent: Cell::new(0), acknowledged, violations: RefCell::default() });
-    join_all((0..KEYS_LEN).map(async |key| clients.write(key).await.unwrap())).await;
+    join_all((0..KEY_COUNT).map(async |key| clients.write(key).await.unwrap())).await;
     let tasks = clients.spawn();
     change(&clients.fleet).await;
     sleep(Duration::from_secs(1)).await;
     drop(tasks);
-    join_all((0..KEYS_LEN).map(async |key| clients.read(key).await.unwrap())).await;
+    join_all((0..KEY_COUNT).map(async |key| clients.read(key).await.unwrap())).await;
     clients.violations.take()
 }
 
@@ -114,64 +114,69 @@ fn seeds() -> Range<u64> {
     start.parse().expect("a number")..end.parse().expect("a number")
 }
 
-async fn keeps_the_promise(states: &[MemberState], change: impl AsyncFn(&Fleet)) {
+async fn assert_no_stale_reads(states: &[MemberState], change: impl AsyncFn(&Fleet)) {
     let mut failed = Vec::new();
     for seed in seeds() {
-        let seen = LocalSet::new().run_until(async { violations(Fleet::new(seed, states).await, &change).await }).await;
+        let seen =
+            LocalSet::new().run_until(async { find_violations(Fleet::new(seed, states).await, &change).await }).await;
         failed.extend(seen.first().map(|first| format!("seed {seed}: {} gets, such as {first}", seen.len())));
     }
     assert!(failed.is_empty(), "{failed:#?}");
 }
 
 /// Within a moment, these nodes begin to drain, and those to serve.
-async fn at_once(fleet: &Fleet, draining: Range<usize>, joining: Range<usize>) {
-    let change = async |place| {
-        sleep(fleet.some_ms(LATE_MS)).await;
-        if draining.contains(&place) { fleet.drain(place).await } else { fleet.announce(place, Some(Serving)) }
+async fn drain_and_join(fleet: &Fleet, draining: Range<usize>, joining: Range<usize>) {
+    let change = async |index| {
+        sleep(fleet.random_delay(GOSSIP_DELAY_MS_MAX)).await;
+        if draining.contains(&index) { fleet.drain(index).await } else { fleet.announce(index, Some(Serving)) }
     };
     join_all(draining.clone().chain(joining).map(change)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_rolling_restart_loses_nothing() {
-    keeps_the_promise(&[Serving; 3], async |fleet| {
-        for place in 0..3 {
-            fleet.drain(place).await;
-            sleep(fleet.some_ms(2 * LATE_MS)).await;
-            fleet.start(place);
-            sleep(fleet.some_ms(50)).await;
-            fleet.announce(place, Some(Serving));
-            sleep(fleet.some_ms(4 * LATE_MS)).await;
+    assert_no_stale_reads(&[Serving; 3], async |fleet| {
+        for index in 0..3 {
+            fleet.drain(index).await;
+            sleep(fleet.random_delay(2 * GOSSIP_DELAY_MS_MAX)).await;
+            fleet.start(index);
+            sleep(fleet.random_delay(50)).await;
+            fleet.announce(index, Some(Serving));
+            sleep(fleet.random_delay(4 * GOSSIP_DELAY_MS_MAX)).await;
         }
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_that_drain_at_once_lose_nothing() {
-    keeps_the_promise(&[Serving; 5], async |fleet| at_once(fleet, 0..3, 0..0).await).await;
+async fn concurrent_drains_lose_no_writes() {
+    assert_no_stale_reads(&[Serving; 5], async |fleet| drain_and_join(fleet, 0..3, 0..0).await).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_that_join_at_once_lose_nothing() {
-    keeps_the_promise(&[Serving, Serving, Joining, Joining, Joining], async |fleet| at_once(fleet, 0..0, 2..5).await)
-        .await;
+async fn concurrent_joins_lose_no_writes() {
+    assert_no_stale_reads(&[Serving, Serving, Joining, Joining, Joining], async |fleet| {
+        drain_and_join(fleet, 0..0, 2..5).await
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn nodes_that_join_while_others_drain_lose_nothing() {
-    keeps_the_promise(&[Serving, Serving, Serving, Joining, Joining], async |fleet| at_once(fleet, 0..2, 3..5).await)
-        .await;
+    assert_no_stale_reads(&[Serving, Serving, Serving, Joining, Joining], async |fleet| {
+        drain_and_join(fleet, 0..2, 3..5).await
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_while_nodes_join_and_drain_brings_no_old_value_back() {
-    keeps_the_promise(&[Serving, Serving, Serving, Joining, Joining], async |fleet| {
+    assert_no_stale_reads(&[Serving, Serving, Serving, Joining, Joining], async |fleet| {
         let crash = async {
-            sleep(fleet.some_ms(2 * LATE_MS)).await;
+            sleep(fleet.random_delay(2 * GOSSIP_DELAY_MS_MAX)).await;
             fleet.crash(1).await;
         };
-        tokio::join!(crash, at_once(fleet, 0..1, 3..5));
+        tokio::join!(crash, drain_and_join(fleet, 0..1, 3..5));
         sleep(Duration::from_secs(3)).await;
     })
     .await;

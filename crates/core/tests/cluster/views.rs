@@ -17,11 +17,11 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{Cluster, TIMEOUT, members, names, quiet, slot, text};
+use crate::{Cluster, TIMEOUT, members, names, run_ready_tasks, slot, text};
 
-fn change(cluster: &Cluster, place: usize, listed: &[usize]) {
-    let names: Vec<String> = listed.iter().map(|place| cluster.nodes[*place].name().to_string()).collect();
-    cluster.nodes[place].change_view(members(&names)).unwrap();
+fn set_view(cluster: &Cluster, index: usize, listed: &[usize]) {
+    let names: Vec<String> = listed.iter().map(|index| cluster.nodes[*index].name().to_string()).collect();
+    cluster.nodes[index].change_view(members(&names)).unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -32,16 +32,16 @@ async fn views_of_equal_members_are_equal_whatever_their_order() {
     cluster.nodes[0].change_view(members(&reversed)).unwrap();
     assert!(Arc::ptr_eq(&before, &cluster.nodes[0].view()), "nothing changed");
     assert_eq!(cluster.nodes[0].view().digest(), cluster.nodes[1].view().digest());
-    let slots: usize = (0..3).map(|place| cluster.nodes[place].view().owned_slot_count()).sum();
+    let slots: usize = (0..3).map(|index| cluster.nodes[index].view().owned_slot_count()).sum();
     assert_eq!(slots, 16_384);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_that_disagree_stand_in_for_each_other_and_pass_nothing_on_twice() {
+async fn nodes_with_different_views_act_as_stand_ins_and_do_not_loop() {
     let cluster = Cluster::new(2);
     // Each takes the other for the owner of everything.
-    change(&cluster, 0, &[1]);
-    change(&cluster, 1, &[0]);
+    set_view(&cluster, 0, &[1]);
+    set_view(&cluster, 1, &[0]);
     let started = Instant::now();
     let (one, other) = tokio::join!(cluster.get(0, "k"), cluster.get(1, "k"));
     for result in [one, other] {
@@ -55,50 +55,50 @@ async fn nodes_that_disagree_stand_in_for_each_other_and_pass_nothing_on_twice()
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_an_origin_nodes_that_disagree_have_nothing_to_answer() {
-    let cluster = Cluster::plain(2);
-    change(&cluster, 0, &[1]);
-    change(&cluster, 1, &[0]);
+async fn get_fails_if_views_differ_and_there_is_no_origin() {
+    let cluster = Cluster::without_origin(2);
+    set_view(&cluster, 0, &[1]);
+    set_view(&cluster, 1, &[0]);
     assert_eq!(cluster.get(0, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
 
 /// Rule W2.
 #[tokio::test(start_paused = true)]
-async fn where_nobody_stands_in_a_get_waits_while_nodes_come_to_agree() {
-    let cluster = Cluster::plain(2);
-    change(&cluster, 0, &[1]);
-    change(&cluster, 1, &[0]);
+async fn get_without_a_stand_in_waits_for_views_to_converge() {
+    let cluster = Cluster::without_origin(2);
+    set_view(&cluster, 0, &[1]);
+    set_view(&cluster, 1, &[0]);
     let get = cluster.spawn_get(0, "k");
     sleep(Duration::from_millis(200)).await;
     assert!(!get.is_finished());
-    change(&cluster, 1, &[1]);
+    set_view(&cluster, 1, &[1]);
     assert!(get.await.unwrap().unwrap().value.is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn over_groupcaches_protocol_nodes_that_disagree_answer_all_the_same_and_keep_nothing() {
+async fn groupcache_peers_with_different_views_respond_without_caching() {
     let cluster = Cluster::new(2);
-    change(&cluster, 0, &[1]);
-    change(&cluster, 1, &[0]);
+    set_view(&cluster, 0, &[1]);
+    set_view(&cluster, 1, &[0]);
     for node in &cluster.nodes {
         cluster.network.add(node.name().clone(), node.service(Protocol::Http));
     }
-    for place in 0..2 {
-        assert_eq!(text(&cluster.get(place, "k").await.unwrap()), "k=0");
-        assert_eq!(cluster.groups[place].store_stats().items(), 0);
+    for index in 0..2 {
+        assert_eq!(text(&cluster.get(index, "k").await.unwrap()), "k=0");
+        assert_eq!(cluster.groups[index].store_stats().items(), 0);
     }
 }
 
 /// Rules W3 and W4.
 #[tokio::test(start_paused = true)]
-async fn a_load_that_a_change_of_owner_overtakes_is_answered_and_not_kept() {
+async fn load_spanning_an_owner_change_is_returned_but_not_cached() {
     let cluster = Cluster::new(3);
     let owner = cluster.owner("k");
     cluster.origin.close_gate();
     let get = cluster.spawn_get(owner, "k");
-    cluster.origin.requested(1).await;
-    let others: Vec<usize> = (0..3).filter(|place| *place != owner).collect();
-    change(&cluster, owner, &others);
+    cluster.origin.wait_for_requests(1).await;
+    let others: Vec<usize> = (0..3).filter(|index| *index != owner).collect();
+    set_view(&cluster, owner, &others);
     cluster.origin.let_through(1);
     assert_eq!(text(&get.await.unwrap().unwrap()), "k=0");
     assert_eq!(cluster.groups[owner].store_stats().items(), 0);
@@ -109,15 +109,15 @@ async fn a_slot_that_comes_back_does_not_bring_old_values_back() {
     let cluster = Cluster::new(2);
     let owner = cluster.owner("k");
     cluster.get(owner, "k").await.unwrap();
-    change(&cluster, owner, &[1 - owner]);
+    set_view(&cluster, owner, &[1 - owner]);
     assert_eq!(cluster.groups[owner].store_stats().main.evictions.moved, 1);
     cluster.origin.change("k");
-    change(&cluster, owner, &[0, 1]);
+    set_view(&cluster, owner, &[0, 1]);
     assert_eq!(text(&cluster.get(owner, "k").await.unwrap()), "k=1");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_stays_with_its_owner_stays() {
+async fn view_change_keeps_entries_whose_owner_is_unchanged() {
     let cluster = Cluster::new(2);
     let keys: Vec<String> = (0..200).map(|n| format!("k{n}")).filter(|key| cluster.owner(key) == 0).collect();
     for key in &keys {
@@ -135,8 +135,8 @@ async fn what_stays_with_its_owner_stays() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lists_that_change_under_load_leave_every_answer_right() {
-    let cluster = Cluster::with(4, &GroupConfig::default(), FakeOrigin::new(8));
+async fn view_changes_under_load_cause_no_wrong_responses() {
+    let cluster = Cluster::with_origin(4, &GroupConfig::default(), FakeOrigin::new(8));
     let mut gets = JoinSet::new();
     for caller in 0..400_usize {
         let group = cluster.groups[caller % 4].clone();
@@ -152,18 +152,18 @@ async fn lists_that_change_under_load_leave_every_answer_right() {
         });
     }
     for round in 0..20_usize {
-        for place in 0..4 {
-            let listed: Vec<usize> = (0..4).filter(|other| (round + place) % 5 != *other).collect();
-            change(&cluster, place, &listed);
-            quiet().await;
+        for index in 0..4 {
+            let listed: Vec<usize> = (0..4).filter(|other| (round + index) % 5 != *other).collect();
+            set_view(&cluster, index, &listed);
+            run_ready_tasks().await;
         }
     }
     gets.join_all().await;
-    assert!(cluster.origin.under_way_max() <= 8, "four nodes, two loads of a key each at most");
+    assert!(cluster.origin.in_flight_max() <= 8, "four nodes, two loads of a key each at most");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_members_that_take_keys_says_so() {
+async fn get_fails_with_a_retryable_error_in_an_empty_view() {
     let cluster = Cluster::new(1);
     cluster.nodes[0].change_view(larder_core::Members::default()).unwrap();
     let error = cluster.get(0, "k").await.unwrap_err();
@@ -171,29 +171,29 @@ async fn a_node_without_members_that_take_keys_says_so() {
 }
 
 /// Members that a test lists.
-struct Listed(watch::Sender<Members>);
+struct ManualMembership(watch::Sender<Members>);
 
-impl Membership for Listed {
+impl Membership for ManualMembership {
     fn members(&self) -> watch::Receiver<Members> {
         self.0.subscribe()
     }
 }
 
 /// A network on which the link to one member is not made before somebody says so.
-struct Held {
+struct BlockingTransport {
     network: FakeNetwork,
-    held: &'static str,
-    go_on: Mutex<mpsc::Receiver<()>>,
+    blocked_member: &'static str,
+    resume: Mutex<mpsc::Receiver<()>>,
 }
 
-impl Transport for Held {
+impl Transport for BlockingTransport {
     fn name(&self) -> &'static str {
         self.network.name()
     }
 
     fn link(&self, member: &Member) -> Result<Arc<dyn PeerClient>, Error> {
-        if *member.name == *self.held {
-            self.go_on.lock().unwrap().recv_timeout(TIMEOUT).expect("the test goes on meanwhile");
+        if *member.name == *self.blocked_member {
+            self.resume.lock().unwrap().recv_timeout(TIMEOUT).expect("the test goes on meanwhile");
         }
         self.network.link(member)
     }
@@ -201,10 +201,11 @@ impl Transport for Held {
 
 /// All on one thread: a view that were worked out there would have nobody served meanwhile.
 #[tokio::test]
-async fn gets_are_served_while_a_view_of_a_thousand_members_is_worked_out() {
+async fn gets_are_served_while_a_large_view_is_computed() {
     let thousand = names(1_000);
-    let (go_on, held) = mpsc::channel();
-    let transport = Held { network: FakeNetwork::default(), held: "n999", go_on: Mutex::new(held) };
+    let (resume, resume_rx) = mpsc::channel();
+    let transport =
+        BlockingTransport { network: FakeNetwork::default(), blocked_member: "n999", resume: Mutex::new(resume_rx) };
     let config = NodeConfig {
         name: "n0".into(),
         http: "".into(),
@@ -217,15 +218,15 @@ async fn gets_are_served_while_a_view_of_a_thousand_members_is_worked_out() {
     let node = Node::new(config, members(&thousand[..1])).unwrap();
     let origin = FakeOrigin::new(1);
     let group = node.open_group("g", GroupConfig::default(), Some(Arc::new(origin))).unwrap();
-    let listed = Arc::new(Listed(watch::Sender::new(members(&thousand[..1]))));
-    let following = tokio::spawn(node.clone().follow(listed.clone()));
+    let listed = Arc::new(ManualMembership(watch::Sender::new(members(&thousand[..1]))));
+    let follow_task = tokio::spawn(node.clone().follow(listed.clone()));
     listed.0.send_replace(members(&thousand));
     for number in 0..100 {
         group.get(format!("k{number}"), TIMEOUT).await.unwrap();
         tokio::task::yield_now().await;
     }
     assert_eq!(node.view().members().len(), 1);
-    go_on.send(()).unwrap();
+    resume.send(()).unwrap();
     let changed = async {
         while node.view().members().len() == 1 {
             sleep(Duration::from_millis(5)).await;
@@ -233,5 +234,5 @@ async fn gets_are_served_while_a_view_of_a_thousand_members_is_worked_out() {
     };
     timeout(4 * TIMEOUT, changed).await.expect("a new view");
     assert_eq!(node.view().members().len(), 1_000);
-    following.abort();
+    follow_task.abort();
 }

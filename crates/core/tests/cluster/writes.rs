@@ -16,17 +16,17 @@ use tokio::time::sleep;
 
 use crate::{Cluster, TIMEOUT, handoff, members, names, text};
 
-async fn put(cluster: &Cluster, place: usize, value: &'static str) -> larder_core::Version {
-    let put = cluster.groups[place].put("k", Value::from(value), None, Condition::Always, TIMEOUT);
+async fn put(cluster: &Cluster, index: usize, value: &'static str) -> larder_core::Version {
+    let put = cluster.groups[index].put("k", Value::from(value), None, Condition::Always, TIMEOUT);
     put.await.unwrap().expect("the fake network tells versions")
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_put_at_any_node_is_read_at_every_node() {
-    let cluster = Cluster::plain(3);
+async fn put_on_any_node_is_visible_on_every_node() {
+    let cluster = Cluster::without_origin(3);
     let mut last = None;
-    for (place, value) in ["one", "two", "three"].into_iter().enumerate() {
-        let version = put(&cluster, place, value).await;
+    for (index, value) in ["one", "two", "three"].into_iter().enumerate() {
+        let version = put(&cluster, index, value).await;
         assert!(Some(version) > last);
         last = Some(version);
         for reader in 0..3 {
@@ -41,8 +41,8 @@ async fn what_is_put_at_any_node_is_read_at_every_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn conditions_admit_one() {
-    let cluster = Cluster::plain(3);
+async fn conditional_writes_succeed_only_if_the_condition_holds() {
+    let cluster = Cluster::without_origin(3);
     let group = &cluster.groups[0];
     let put_if = |condition| group.put("k", Value::from("x"), None, condition, TIMEOUT);
     let first = put_if(Condition::IfAbsent).await.unwrap().unwrap();
@@ -56,7 +56,7 @@ async fn conditions_admit_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_put_leaves_what_there_is() {
+async fn rejected_put_evicts_nothing() {
     const CAPACITY: usize = 1 << 20;
     const LEN: usize = CAPACITY / 10;
     let config = GroupConfig { capacity_bytes: CAPACITY as u64, ..GroupConfig::default() };
@@ -81,8 +81,8 @@ async fn a_refused_put_leaves_what_there_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_puts_own_ttl_counts() {
-    let cluster = Cluster::plain(1);
+async fn value_expires_after_the_ttl_of_its_put() {
+    let cluster = Cluster::without_origin(1);
     let ttl = Some(Duration::from_secs(3));
     cluster.groups[0].put("k", Value::from("x"), ttl, Condition::Always, TIMEOUT).await.unwrap();
     assert_eq!(cluster.get(0, "k").await.unwrap().ttl_left, ttl);
@@ -92,8 +92,8 @@ async fn a_puts_own_ttl_counts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_to_an_owner_that_is_away_says_what_is_known() {
-    let cluster = Cluster::plain(2);
+async fn write_to_a_dead_owner_fails_as_unreachable() {
+    let cluster = Cluster::without_origin(2);
     let owner = cluster.owner("k");
     cluster.kill(owner);
     let put = cluster.groups[1 - owner].put("k", Value::from("x"), None, Condition::Always, TIMEOUT).await;
@@ -106,48 +106,48 @@ async fn a_write_to_an_owner_that_is_away_says_what_is_known() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_group_with_an_origin_takes_no_puts_and_a_delete_drops_its_copies() {
+async fn read_only_group_rejects_puts_and_delete_drops_cached_copies() {
     let cluster = Cluster::new(3);
     let put = cluster.groups[0].put("k", Value::from("x"), None, Condition::Always, TIMEOUT).await;
     assert_eq!(put.unwrap_err().kind(), ErrorKind::ReadOnly);
     cluster.get(0, "k").await.unwrap();
     cluster.origin.change("k");
     cluster.groups[0].delete("k", Condition::Always, TIMEOUT).await.unwrap();
-    for place in 0..3 {
-        assert_eq!(text(&cluster.get(place, "k").await.unwrap()), "k=1");
+    for index in 0..3 {
+        assert_eq!(text(&cluster.get(index, "k").await.unwrap()), "k=1");
     }
 }
 
 /// A load that is under way when its key is deleted must not put the old value back.
 #[tokio::test(start_paused = true)]
-async fn a_load_that_a_delete_overtakes_is_not_kept_and_not_joined() {
+async fn load_racing_with_a_delete_is_neither_cached_nor_joined() {
     let cluster = Cluster::new(3);
     let owner = cluster.owner("k");
     cluster.origin.close_gate();
     let early = cluster.spawn_get(owner, "k");
-    cluster.origin.requested(1).await;
+    cluster.origin.wait_for_requests(1).await;
     cluster.origin.change("k");
     cluster.groups[owner].delete("k", Condition::Always, TIMEOUT).await.unwrap();
-    let late: Vec<_> = (0..3).map(|place| cluster.spawn_get(place, "k")).collect();
-    cluster.origin.requested(2).await;
+    let late: Vec<_> = (0..3).map(|index| cluster.spawn_get(index, "k")).collect();
+    cluster.origin.wait_for_requests(2).await;
     cluster.origin.let_through(1);
     assert_eq!(text(&early.await.unwrap().unwrap()), "k=0", "it asked before the delete");
     cluster.origin.let_through(1);
     for get in late {
         assert_eq!(text(&get.await.unwrap().unwrap()), "k=1");
     }
-    assert_eq!((cluster.origin.loads("k"), cluster.origin.under_way_max()), (2, 2));
+    assert_eq!((cluster.origin.loads("k"), cluster.origin.in_flight_max()), (2, 2));
 }
 
 /// Rule I1: a key that is deleted again and again does not pile loads up.
 #[tokio::test(start_paused = true)]
-async fn two_loads_of_a_key_at_most_are_under_way() {
+async fn at_most_two_loads_per_key_are_in_flight() {
     let cluster = Cluster::new(1);
     cluster.origin.close_gate();
     let mut gets = Vec::new();
     for _ in 0..10 {
         gets.push(cluster.spawn_get(0, "k"));
-        crate::quiet().await;
+        crate::run_ready_tasks().await;
         cluster.groups[0].delete("k", Condition::Always, TIMEOUT).await.unwrap();
     }
     assert_eq!(cluster.origin.requests(), 2);
@@ -155,16 +155,16 @@ async fn two_loads_of_a_key_at_most_are_under_way() {
     for get in gets {
         get.await.unwrap().unwrap();
     }
-    assert_eq!(cluster.origin.under_way_max(), 2);
+    assert_eq!(cluster.origin.in_flight_max(), 2);
 }
 
 /// Its owner was not sure that it is when it looked what it holds, and is by the time that it would load the key.
 #[tokio::test(start_paused = true)]
-async fn what_did_not_count_when_it_was_looked_for_is_not_taken_for_nothing() {
-    let cluster = handoff::cluster(3, false, &GroupConfig::default()).await;
+async fn store_is_checked_again_after_ownership_is_confirmed() {
+    let cluster = handoff::cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let owner = cluster.owner("k");
     put(&cluster, 0, "v").await;
-    cluster.drivers[owner].abort();
+    cluster.claim_tasks[owner].abort();
     sleep(Duration::from_secs(1)).await;
     let group = &cluster.groups[owner];
     assert!(group.get_now(b"k").is_none(), "others may have taken its place");
@@ -175,22 +175,22 @@ async fn what_did_not_count_when_it_was_looked_for_is_not_taken_for_nothing() {
 }
 
 /// A clock that jumps ahead when it is read for the last of so many times.
-struct Jumps {
+struct JumpingClock {
     clock: TokioClock,
     ahead_ms: AtomicU64,
     reads_left: AtomicU32,
 }
 
-impl Jumps {
+impl JumpingClock {
     /// Longer than a node is sure that others have not taken its place.
-    const BY_MS: u64 = 1_000;
+    const JUMP_MS: u64 = 1_000;
 
     fn jump(&self) {
-        self.ahead_ms.fetch_add(Self::BY_MS, Ordering::Relaxed);
+        self.ahead_ms.fetch_add(Self::JUMP_MS, Ordering::Relaxed);
     }
 }
 
-impl Clock for Jumps {
+impl Clock for JumpingClock {
     fn now(&self) -> Moment {
         if self.reads_left.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.jump();
@@ -205,12 +205,15 @@ impl Clock for Jumps {
 
 /// The process is stopped for a while before it begins, and again wherever it is then.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_stands_still_within_a_get_finds_what_there_is() {
-    let clock =
-        Arc::new(Jumps { clock: TokioClock::new(), ahead_ms: AtomicU64::new(0), reads_left: AtomicU32::new(u32::MAX) });
+async fn get_finds_the_value_wherever_the_node_is_paused() {
+    let clock = Arc::new(JumpingClock {
+        clock: TokioClock::new(),
+        ahead_ms: AtomicU64::new(0),
+        reads_left: AtomicU32::new(u32::MAX),
+    });
     let (names, open) = (names(2), |node: &Node| node.open_group("g", GroupConfig::default(), None));
     let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
-    let cluster = Cluster::clocked(&network, &names, origin, |_| members(&names), open, |_| clock.clone());
+    let cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, |_| clock.clone());
     cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
     cluster.groups[0].put("k", Value::from("v"), None, Condition::Always, TIMEOUT).await.unwrap();
     for reads in 1..100 {
@@ -226,9 +229,9 @@ async fn a_node_that_stands_still_within_a_get_finds_what_there_is() {
 }
 
 /// A clock whose readings take a while, so that another thread gets between any two steps that read it.
-struct Yielding(TokioClock);
+struct YieldingClock(TokioClock);
 
-impl Clock for Yielding {
+impl Clock for YieldingClock {
     fn now(&self) -> larder_core::Moment {
         std::thread::yield_now();
         self.0.now()
@@ -241,11 +244,12 @@ impl Clock for Yielding {
 
 /// The repetition waits behind the first write, and has its turn on another thread as soon as the first ends.
 #[test]
-fn a_write_that_is_repeated_on_other_threads_is_done_once() {
-    let clock = Arc::new(Yielding(TokioClock::new()));
+fn idempotent_write_from_several_threads_is_applied_once() {
+    let clock = Arc::new(YieldingClock(TokioClock::new()));
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
     let (network, names) = (FakeNetwork::default(), names(1));
-    let cluster = Cluster::clocked(&network, &names, FakeOrigin::new(1), |_| members(&names), open, |_| clock.clone());
+    let cluster =
+        Cluster::with_clocks(&network, &names, FakeOrigin::new(1), |_| members(&names), open, |_| clock.clone());
     let write_all = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let write = |number: u32| {
@@ -259,5 +263,5 @@ fn a_write_that_is_repeated_on_other_threads_is_done_once() {
     };
     let versions =
         std::thread::scope(|scope| [(); 4].map(|()| scope.spawn(write_all)).map(|thread| thread.join().unwrap()));
-    assert!(versions.iter().all(|of_one| *of_one == versions[0]));
+    assert!(versions.iter().all(|thread_versions| *thread_versions == versions[0]));
 }

@@ -31,9 +31,9 @@ impl Cluster {
             |(name, listener): &(&str, TcpListener)| Member::new(*name, listener.local_addr().unwrap().to_string());
         let membership = Static::new(listeners.iter().map(member)).unwrap();
         let (mut nodes, mut servers) = (Vec::new(), JoinSet::new());
-        for (place, (name, listener)) in listeners.into_iter().enumerate() {
+        for (index, (name, listener)) in listeners.into_iter().enumerate() {
             let builder = Node::builder().name(name).membership(membership.clone());
-            let node = build(place, builder).start().await.unwrap();
+            let node = build(index, builder).start().await.unwrap();
             let (served, locks) = (node.core().clone(), node.locks().clone());
             servers.spawn(grpc::serve_node(listener, served, locks, || true, pending()));
             nodes.push(node);
@@ -53,7 +53,7 @@ impl Cluster {
         self.nodes.iter().position(|node| *node.core().name() == owner).unwrap()
     }
 
-    pub(crate) fn keys_of(&self, node: usize) -> impl Iterator<Item = String> {
+    pub(crate) fn keys_owned_by(&self, node: usize) -> impl Iterator<Item = String> {
         (0..).map(key).filter(move |key| self.owner_of(key) == node)
     }
 }
@@ -67,15 +67,15 @@ pub(crate) fn value() -> Value {
     Value::from(vec![7; VALUE_LEN])
 }
 
-pub(crate) fn middle(mut durations: Vec<Duration>) -> Duration {
+pub(crate) fn median_duration(mut durations: Vec<Duration>) -> Duration {
     durations.sort();
     durations[durations.len() / 2]
 }
 
-pub(crate) fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
-    let mut figures: Vec<f64> = figures.into_iter().collect();
-    figures.sort_by(f64::total_cmp);
-    figures[figures.len() / 2]
+pub(crate) fn median(samples: impl IntoIterator<Item = f64>) -> f64 {
+    let mut samples: Vec<f64> = samples.into_iter().collect();
+    samples.sort_by(f64::total_cmp);
+    samples[samples.len() / 2]
 }
 
 /// What several rounds of so many measurements came to.
@@ -86,17 +86,17 @@ impl<const N: usize> Rounds<N> {
         Self(Vec::new())
     }
 
-    pub(crate) fn add(&mut self, figures: [f64; N]) {
-        self.0.push(figures);
+    pub(crate) fn add(&mut self, samples: [f64; N]) {
+        self.0.push(samples);
     }
 
-    pub(crate) fn median(&self, of: usize) -> f64 {
-        median(self.0.iter().map(|round| round[of]))
+    pub(crate) fn median(&self, column: usize) -> f64 {
+        median(self.0.iter().map(|round| round[column]))
     }
 
     /// The ratio of two of them, within each round: median, least and greatest.
-    pub(crate) fn ratio(&self, over: usize, under: usize) -> String {
-        let ratios = self.0.iter().map(|round| round[over] / round[under]);
+    pub(crate) fn ratio(&self, numerator: usize, denominator: usize) -> String {
+        let ratios = self.0.iter().map(|round| round[numerator] / round[denominator]);
         let (least, greatest) = (ratios.clone().fold(f64::INFINITY, f64::min), ratios.clone().fold(0.0, f64::max));
         format!("{:.2} ({least:.2} to {greatest:.2})", median(ratios))
     }

@@ -10,9 +10,9 @@ use std::{any::Any, collections::BTreeMap, fmt, future::ready, path::PathBuf, sy
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Clock, Error, Group, Store, Version,
-    behind::{Appended, Holder, Mark, Place, Record, RecordId, RecordStats, Records, Settlement},
+    behind::{Appended, Holder, Mark, Record, RecordId, RecordKey, RecordStats, Records, Settlement},
     placement::SlotSet,
-    version::Reading,
+    version::HybridTime,
 };
 use parking_lot::Mutex;
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
@@ -62,18 +62,18 @@ use crate::{
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct Behind(Arc<Inner>);
+pub struct Behind(Arc<WriteBehindState>);
 
-struct Inner {
+struct WriteBehindState {
     journal: Journal,
-    flushers: Mutex<BTreeMap<Arc<str>, Flusher>>,
+    flushers: Mutex<BTreeMap<Arc<str>, FlushTask>>,
     stop: watch::Sender<bool>,
 }
 
 /// What flushes a group.
-struct Flusher {
+struct FlushTask {
     flush: Flush,
-    running: JoinHandle<()>,
+    task: JoinHandle<()>,
 }
 
 impl fmt::Debug for Behind {
@@ -93,13 +93,13 @@ impl Behind {
         config: JournalConfig,
         clock: impl Clock,
     ) -> Result<Self, JournalError> {
-        Ok(Self::over(Journal::open(DiskStorage::new(journal::path_in(data_dir)), config, clock).await?))
+        Ok(Self::from_journal(Journal::open(DiskStorage::new(journal::path_in(data_dir)), config, clock).await?))
     }
 
     /// Over a journal that is open.
     #[must_use]
-    pub fn over(journal: Journal) -> Self {
-        Self(Arc::new(Inner { journal, flushers: Mutex::default(), stop: watch::Sender::new(false) }))
+    pub fn from_journal(journal: Journal) -> Self {
+        Self(Arc::new(WriteBehindState { journal, flushers: Mutex::default(), stop: watch::Sender::new(false) }))
     }
 
     /// The journal: for dead letters, and for what is in it.
@@ -111,7 +111,7 @@ impl Behind {
     /// Flushes everything without waiting for more, for so long at most. Gives back how many keys are left. Then it goes
     /// on as before.
     pub async fn flush_all(&self, within: Duration) -> usize {
-        let (flushes, until) = (self.flushes(), Instant::now() + within);
+        let (flushes, until) = (self.all_flushers(), Instant::now() + within);
         join_all(flushes.iter().map(|flush| flush.flush_all(until))).await.into_iter().sum()
     }
 
@@ -119,32 +119,32 @@ impl Behind {
     pub async fn close(&self) {
         self.0.stop.send_replace(true);
         let flushers = std::mem::take(&mut *self.0.flushers.lock());
-        join_all(flushers.into_values().map(|flusher| flusher.running)).await;
+        join_all(flushers.into_values().map(|flusher| flusher.task)).await;
         self.0.journal.close().await;
     }
 
-    fn flush_of(&self, group: &str) -> Option<Flush> {
+    fn flusher_for(&self, group: &str) -> Option<Flush> {
         self.0.flushers.lock().get(group).map(|flusher| flusher.flush.clone())
     }
 
-    fn flushes(&self) -> Vec<Flush> {
+    fn all_flushers(&self) -> Vec<Flush> {
         self.0.flushers.lock().values().map(|flusher| flusher.flush.clone()).collect()
     }
 
-    fn done<T: Send>(
-        asked: impl Future<Output = Result<T, JournalError>> + Send + 'static,
+    fn box_call<T: Send>(
+        call: impl Future<Output = Result<T, JournalError>> + Send + 'static,
     ) -> BoxFuture<'static, Result<T, Error>> {
-        Box::pin(async move { asked.await.map_err(Error::from) })
+        Box::pin(async move { call.await.map_err(Error::from) })
     }
 }
 
 /// Records from the journal; what came of them goes to the group, which knows where else it has to be taken down.
-struct OfGroup {
+struct GroupLedger {
     journal: Journal,
     group: Group,
 }
 
-impl Ledger for OfGroup {
+impl Ledger for GroupLedger {
     fn older_version(&self, id: &RecordId) -> Option<Version> {
         self.journal.version_before(id)
     }
@@ -159,16 +159,16 @@ impl Ledger for OfGroup {
 }
 
 /// The group's turns at its origin, which loads have as well.
-struct Turns(Group);
+struct OriginPermits(Group);
 
-impl FlushLimit for Turns {
+impl FlushLimit for OriginPermits {
     fn turn(&self) -> BoxFuture<'_, Box<dyn Any + Send>> {
         self.0.origin_turn()
     }
 }
 
 impl Records for Behind {
-    fn floor(&self) -> Reading {
+    fn floor(&self) -> HybridTime {
         self.0.journal.clock_floor()
     }
 
@@ -178,17 +178,17 @@ impl Records for Behind {
 
     fn remember_members(&self, members: Vec<Arc<str>>) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.remember_members(members).await })
+        Self::box_call(async move { journal.remember_members(members).await })
     }
 
     fn append(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.append_all(records).await })
+        Self::box_call(async move { journal.append_all(records).await })
     }
 
     fn append_of_any_age(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.append_of_any_age(records).await })
+        Self::box_call(async move { journal.append_of_any_age(records).await })
     }
 
     fn horizon(&self, group: &str) -> Version {
@@ -197,41 +197,41 @@ impl Records for Behind {
 
     fn raise_horizon(&self, group: Arc<str>, to: Version) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.raise_horizon(group, to).await })
+        Self::box_call(async move { journal.raise_horizon(group, to).await })
     }
 
     fn settle(&self, marks: Vec<Mark>) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.settle(marks).await.map(drop) })
+        Self::box_call(async move { journal.settle(marks).await.map(drop) })
     }
 
     fn bury(&self, letters: Vec<(RecordId, Arc<str>)>) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.bury(letters).await.map(drop) })
+        Self::box_call(async move { journal.bury(letters).await.map(drop) })
     }
 
     fn hold(&self, ids: Vec<RecordId>, holder: Holder) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.hold(ids, holder).await.map(drop) })
+        Self::box_call(async move { journal.hold(ids, holder).await.map(drop) })
     }
 
     fn discard(&self, ids: Vec<RecordId>) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.drop_records(ids).await.map(drop) })
+        Self::box_call(async move { journal.drop_records(ids).await.map(drop) })
     }
 
-    fn newest_version(&self, place: &Place) -> Option<Version> {
+    fn newest_version(&self, place: &RecordKey) -> Option<Version> {
         self.0.journal.newest_version(place)
     }
 
     fn record(&self, id: RecordId) -> BoxFuture<'_, Result<Option<Record>, Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.record(id).await })
+        Self::box_call(async move { journal.record(id).await })
     }
 
-    fn newest(&self, place: Place) -> BoxFuture<'_, Result<Option<Record>, Error>> {
+    fn newest(&self, place: RecordKey) -> BoxFuture<'_, Result<Option<Record>, Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.newest(place).await })
+        Self::box_call(async move { journal.newest(place).await })
     }
 
     fn records(
@@ -242,28 +242,28 @@ impl Records for Behind {
         bytes_max: usize,
     ) -> BoxFuture<'_, Result<Vec<Record>, Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.records_in(group, slots, after, bytes_max).await })
+        Self::box_call(async move { journal.records_in(group, slots, after, bytes_max).await })
     }
 
     fn marks(
         &self,
         group: Arc<str>,
         slots: Arc<SlotSet>,
-        after: Option<Place>,
+        after: Option<RecordKey>,
     ) -> BoxFuture<'_, Result<Vec<Mark>, Error>> {
         let journal = self.0.journal.clone();
-        Self::done(async move { journal.marks_in(group, slots, after).await })
+        Self::box_call(async move { journal.marks_in(group, slots, after).await })
     }
 
     fn stats(&self, group: &str) -> RecordStats {
-        let held = self.0.journal.group_stats(group);
-        let flushed = self.flush_of(group).map(|flush| flush.stats()).unwrap_or_default();
+        let stored = self.0.journal.group_stats(group);
+        let flushed = self.flusher_for(group).map(|flush| flush.stats()).unwrap_or_default();
         RecordStats {
-            pending: held.records,
-            pending_bytes: held.records_bytes,
-            oldest_ms: held.oldest_ms,
-            copies: held.copies,
-            dead_letters: held.dead_letters,
+            pending: stored.records,
+            pending_bytes: stored.records_bytes,
+            oldest_ms: stored.oldest_ms,
+            copies: stored.copies,
+            dead_letters: stored.dead_letters,
             flushed: flushed.flushed,
             conflicts: flushed.conflicts,
             failed: flushed.failed,
@@ -279,14 +279,14 @@ impl Records for Behind {
             write_delay,
             timeout: group.config().hard_timeout,
             // What tells nodes apart, so that they don't all try again at the same time.
-            seed: u64::from(group.node().standing().incarnation()),
+            seed: u64::from(group.node().identity().incarnation()),
         };
-        let ledger = Arc::new(OfGroup { journal: self.0.journal.clone(), group: group.clone() });
-        let flush = Flush::new(group.name().clone(), config, store, ledger, Arc::new(Turns(group.clone())));
+        let ledger = Arc::new(GroupLedger { journal: self.0.journal.clone(), group: group.clone() });
+        let flush = Flush::new(group.name().clone(), config, store, ledger, Arc::new(OriginPermits(group.clone())));
         let mut stop = self.0.stop.subscribe();
         let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
-        let running = tokio::spawn(flush.clone().run(stopped));
-        self.0.flushers.lock().insert(group.name().clone(), Flusher { flush, running });
+        let task = tokio::spawn(flush.clone().run(stopped));
+        self.0.flushers.lock().insert(group.name().clone(), FlushTask { flush, task });
     }
 
     fn take_up(&self, slots: Arc<SlotSet>) -> BoxFuture<'_, Result<(), Error>> {
@@ -301,25 +301,25 @@ impl Records for Behind {
     }
 
     fn take_up_in(&self, group: &Arc<str>, slots: Arc<SlotSet>) -> BoxFuture<'_, Result<(), Error>> {
-        if let Some(flush) = self.flush_of(group) {
+        if let Some(flush) = self.flusher_for(group) {
             self.0.journal.owned(group, &slots).iter().for_each(|id| flush.recorded(id));
         }
         Box::pin(ready(Ok(())))
     }
 
     fn recorded(&self, id: &RecordId) {
-        if let Some(flush) = self.flush_of(&id.place.group) {
+        if let Some(flush) = self.flusher_for(&id.place.group) {
             flush.recorded(id);
         }
     }
 
     fn release(&self, slots: Arc<SlotSet>, until: Instant) -> BoxFuture<'_, ()> {
-        let flushes = self.flushes();
+        let flushes = self.all_flushers();
         Box::pin(async move { drop(join_all(flushes.iter().map(|flush| flush.release_all(&slots, until))).await) })
     }
 
     fn drain(&self, until: Instant) -> BoxFuture<'_, usize> {
-        let flushes = self.flushes();
+        let flushes = self.all_flushers();
         Box::pin(async move { join_all(flushes.iter().map(|flush| flush.drain(until))).await.into_iter().sum() })
     }
 }

@@ -19,7 +19,7 @@ use futures_util::future::BoxFuture;
 use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader};
 use rustix::{fs::OFlags, io::Errno};
 
-use crate::{ConfigError, blocking::Threads, too_large};
+use crate::{ConfigError, blocking::BlockingPool, too_large};
 
 /// Files that are read or written at once. Enough for a disk with a deep queue; few enough to leave the runtime most of its 512
 /// threads for blocking work when the folder is on a network file system that hangs.
@@ -27,7 +27,7 @@ const THREADS_MAX: usize = 64;
 
 /// What the names of files begin with that are being written. No key has a part that does, so that nobody reads or writes half a
 /// value.
-const TEMPORARY: &str = ".larder-tmp-";
+const TEMP_PREFIX: &str = ".larder-tmp-";
 
 /// The files below a folder, each the value of the key that is its path from there.
 ///
@@ -76,8 +76,8 @@ const TEMPORARY: &str = ".larder-tmp-";
 /// # }
 /// ```
 pub struct DirectoryOrigin {
-    folder: Arc<Path>,
-    threads: Threads,
+    root: Arc<Path>,
+    threads: BlockingPool,
 }
 
 impl DirectoryOrigin {
@@ -92,26 +92,26 @@ impl DirectoryOrigin {
         let fail = |error: io::Error| {
             ConfigError::new("path", format!("{} can't be opened as a folder: {error}", path.display()))
         };
-        let folder = std::path::absolute(&path).map_err(fail)?;
-        open_folder(&folder).map_err(fail)?;
-        Ok(Self { folder: folder.into(), threads: Threads::new(THREADS_MAX) })
+        let root = std::path::absolute(&path).map_err(fail)?;
+        open_root(&root).map_err(fail)?;
+        Ok(Self { root: root.into(), threads: BlockingPool::new(THREADS_MAX) })
     }
 }
 
 impl std::fmt::Debug for DirectoryOrigin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DirectoryOrigin").field("folder", &self.folder).finish_non_exhaustive()
+        f.debug_struct("DirectoryOrigin").field("folder", &self.root).finish_non_exhaustive()
     }
 }
 
 impl Loader for DirectoryOrigin {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
-            if !is_file_name(&request.key) {
+            if !is_valid_path(&request.key) {
                 return Ok(Loaded::nothing());
             }
-            let folder = Arc::clone(&self.folder);
-            let read = self.threads.run(move || read(&folder, &request.key, request.value_len_max)).await??;
+            let root = Arc::clone(&self.root);
+            let read = self.threads.run(move || read(&root, &request.key, request.value_len_max)).await??;
             Ok(read.map_or(Loaded::nothing(), Loaded::value))
         })
     }
@@ -119,26 +119,26 @@ impl Loader for DirectoryOrigin {
 
 /// Whether a file below the folder could have `key` as its path, and as its only one: `a//b` and `a/./b` would be
 /// further keys of the file `a/b`.
-fn is_file_name(key: &Key) -> bool {
-    let is_name = |part: &[u8]| !matches!(part, b"" | b"." | b"..") && !part.starts_with(TEMPORARY.as_bytes());
+fn is_valid_path(key: &Key) -> bool {
+    let is_name = |part: &[u8]| !matches!(part, b"" | b"." | b"..") && !part.starts_with(TEMP_PREFIX.as_bytes());
     key.as_bytes().split(|&byte| byte == b'/').all(is_name)
 }
 
-fn open_folder(folder: &Path) -> io::Result<Dir> {
-    Dir::open_ambient_dir(folder, ambient_authority())
+fn open_root(root: &Path) -> io::Result<Dir> {
+    Dir::open_ambient_dir(root, ambient_authority())
 }
 
 /// Reads the file of `key`, `None` if there is none. Reads none of it if it is longer than `len_max`.
-fn read(folder: &Path, key: &Key, len_max: usize) -> Result<Option<Bytes>, Error> {
-    let folder = open_folder(folder)
+fn read(root: &Path, key: &Key, len_max: usize) -> Result<Option<Bytes>, Error> {
+    let root = open_root(root)
         .map_err(|error| Error::origin(format!("the origin's folder can't be opened ({error}): put it back")))?;
-    let Some((file, len)) = open_file(&folder, key).map_err(unreadable)? else { return Ok(None) };
+    let Some((file, len)) = open_file(&root, key).map_err(read_error)? else { return Ok(None) };
     if len > len_max as u64 {
         return Err(too_large(len_max));
     }
     // It may grow meanwhile, and files of some file systems have no size.
     let mut bytes = Vec::with_capacity(usize::try_from(len).unwrap_or(len_max));
-    file.take((len_max as u64).saturating_add(1)).read_to_end(&mut bytes).map_err(unreadable)?;
+    file.take((len_max as u64).saturating_add(1)).read_to_end(&mut bytes).map_err(read_error)?;
     if bytes.len() > len_max {
         return Err(too_large(len_max));
     }
@@ -146,12 +146,12 @@ fn read(folder: &Path, key: &Key, len_max: usize) -> Result<Option<Bytes>, Error
 }
 
 /// Opens the file of `key` and tells its size in bytes; `None` if it isn't a regular file inside the folder.
-fn open_file(folder: &Dir, key: &Key) -> io::Result<Option<(File, u64)>> {
+fn open_file(root: &Dir, key: &Key) -> io::Result<Option<(File, u64)>> {
     // Without NONBLOCK, opening a FIFO waits for its writer. NOCTTY: no terminal becomes that of this process.
     let flags = (OFlags::NONBLOCK | OFlags::NOCTTY).bits().cast_signed();
     let path = Path::new(OsStr::from_bytes(key.as_bytes()));
-    let file = match folder.open_with(path, OpenOptions::new().read(true).custom_flags(flags)) {
-        Err(error) if is_nothing(&error) => return Ok(None),
+    let file = match root.open_with(path, OpenOptions::new().read(true).custom_flags(flags)) {
+        Err(error) if is_not_found(&error) => return Ok(None),
         opened => opened?,
     };
     // The type of what was opened: a look at the path could see another file.
@@ -160,9 +160,9 @@ fn open_file(folder: &Dir, key: &Key) -> io::Result<Option<(File, u64)>> {
 }
 
 /// Whether opening failed because there is no regular file of that name inside the folder.
-fn is_nothing(error: &io::Error) -> bool {
+fn is_not_found(error: &io::Error) -> bool {
     // INVAL and ILSEQ: a name that no file can have, because of a NUL byte or by the file system's own rules. NXIO and NODEV: a socket, or a device without a driver.
-    const NOTHING: [Errno; 9] = [
+    const NOT_FOUND_ERRNOS: [Errno; 9] = [
         Errno::NOENT,
         Errno::NOTDIR,
         Errno::ISDIR,
@@ -174,19 +174,20 @@ fn is_nothing(error: &io::Error) -> bool {
         Errno::NODEV,
     ];
     match Errno::from_io_error(error) {
-        Some(errno) => NOTHING.contains(&errno),
+        Some(errno) => NOT_FOUND_ERRNOS.contains(&errno),
         // What cap-std says itself, without the system: the path led out of the folder.
         None => error.kind() == io::ErrorKind::PermissionDenied,
     }
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "takes it as `map_err` gives it")]
-fn unreadable(error: io::Error) -> Error {
-    let told = Error::origin(format!("the key's file can't be read ({error}): see that this process may read it"));
+fn read_error(error: io::Error) -> Error {
+    let load_error =
+        Error::origin(format!("the key's file can't be read ({error}): see that this process may read it"));
     // The rights of a file say nothing of the others, which a disk that fails does.
     match Errno::from_io_error(&error) {
-        Some(Errno::ACCESS | Errno::PERM) => told.about_one_key(),
-        _ => told,
+        Some(Errno::ACCESS | Errno::PERM) => load_error.about_one_key(),
+        _ => load_error,
     }
 }
 
@@ -196,7 +197,7 @@ mod tests {
 
     /// Here and not against a folder, because root may read everything.
     #[test]
-    fn a_file_that_may_not_be_read_concerns_its_key_and_a_disk_that_fails_all() {
+    fn permission_errors_affect_one_key_and_disk_errors_affect_all() {
         for (errno, is_about_one_key) in [
             (Errno::ACCESS, true),
             (Errno::PERM, true),
@@ -204,7 +205,7 @@ mod tests {
             (Errno::STALE, false),
             (Errno::MFILE, false),
         ] {
-            assert_eq!(unreadable(errno.into()).is_about_one_key(), is_about_one_key, "{errno}");
+            assert_eq!(read_error(errno.into()).is_about_one_key(), is_about_one_key, "{errno}");
         }
     }
 }

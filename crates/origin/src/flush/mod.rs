@@ -12,9 +12,9 @@
 //! **It knows nothing of nodes**: who replicates marks, drops copies or shares an origin's limits stands behind [`Ledger`] and
 //! [`FlushLimit`].
 
-mod drive;
+mod driver;
 mod state;
 
-pub use drive::{BATCHES_UNDER_WAY_MAX, Flush, FlushConfig, FlushLimit, FlushStats, Ledger};
+pub use driver::{BATCHES_UNDER_WAY_MAX, Flush, FlushConfig, FlushLimit, FlushStats, Ledger};
 pub use larder_core::behind::{Settled, Settlement};
 pub use state::{Batch, Flusher, Outcome, RETRY_MAX, RETRY_MIN};

@@ -29,14 +29,14 @@ pub const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// Keys whose time comes within one of so many parts of the delay go at its end, together: a batch of them costs the origin, and the
 /// disks that take down what became of it, as little as one alone.
-const DELAY_PARTS: u32 = 8;
+const WINDOWS_PER_DELAY: u32 = 8;
 
 /// The longest such part: what is gathered for an hour need not wait for minutes more.
-const DELAY_PART_MAX: Duration = Duration::from_millis(100);
+const BATCH_WINDOW_MAX: Duration = Duration::from_millis(100);
 
 /// How long things wait for others that might go together with them, of keys that are gathered for `write_delay`.
-pub(super) fn delay_part(write_delay: Duration) -> Duration {
-    (write_delay / DELAY_PARTS).min(DELAY_PART_MAX)
+pub(super) fn batch_window(write_delay: Duration) -> Duration {
+    (write_delay / WINDOWS_PER_DELAY).min(BATCH_WINDOW_MAX)
 }
 
 /// What the origin said to one change.
@@ -96,33 +96,33 @@ pub struct Batch {
 pub struct Flusher {
     write_delay: Duration,
     batch_len_max: usize,
-    random: fastrand::Rng,
+    rng: fastrand::Rng,
     /// When the first change came: the beginning of all parts of the delay.
-    began: Option<Instant>,
-    keys: HashMap<Key, Pending>,
+    epoch: Option<Instant>,
+    keys: HashMap<Key, PendingKey>,
     /// Keys that may go with any others, by when they are due.
-    gathering: BTreeMap<Ticket, Key>,
+    queued: BTreeMap<DueTime, Key>,
     /// Keys that go with each other and no others, by when they are due.
-    parts: BTreeMap<Ticket, Part>,
-    under_way: HashMap<u64, Taken>,
-    tickets: u64,
+    retries: BTreeMap<DueTime, RetryBatch>,
+    in_flight: HashMap<u64, InFlightBatch>,
+    sequence: u64,
     /// How many batches had any success.
     successes: u64,
     /// The batch that is taken apart while nothing succeeds, and how many parts of it there are.
-    family: Option<(u64, usize)>,
+    bisection: Option<(u64, usize)>,
     /// How many callers wait for everything to be flushed.
-    hurries: usize,
+    delay_suspensions: usize,
     draining_until: Option<Instant>,
     /// That is over.
-    has_ended: bool,
+    is_drain_expired: bool,
 }
 
 /// When something is due; the number keeps those of one moment in order.
-type Ticket = (Instant, u64);
+type DueTime = (Instant, u64);
 
 /// A key with changes that are not settled.
 #[derive(Debug)]
-struct Pending {
+struct PendingKey {
     slot: Slot,
     newest: Version,
     /// When the first change after the one under way came.
@@ -130,39 +130,39 @@ struct Pending {
     /// Failures in a row.
     attempts: u32,
     /// The count of successes at the first of these.
-    failed_at: u64,
+    successes_at_failure: u64,
     /// Another node is to flush it from now on.
     is_released: bool,
-    phase: Phase,
+    phase: FlushPhase,
 }
 
 #[derive(Debug, PartialEq)]
-enum Phase {
-    Gathering(Ticket),
-    InPart(Ticket),
+enum FlushPhase {
+    Queued(DueTime),
+    InRetryBatch(DueTime),
     Flushing(Version),
     Settling(Version),
 }
 
 #[derive(Debug)]
-struct Part {
+struct RetryBatch {
     keys: Vec<Key>,
-    origin: Kin,
+    lineage: BatchLineage,
 }
 
 /// What the parts of a batch have in common.
 #[derive(Clone, Copy, Debug)]
-struct Kin {
+struct BatchLineage {
     /// The number of the batch that they were.
-    family: u64,
+    root_id: u64,
     /// The count of successes when that was taken.
-    since: u64,
+    successes_at_start: u64,
 }
 
 #[derive(Debug)]
-struct Taken {
+struct InFlightBatch {
     items: Vec<(Key, Version)>,
-    kin: Kin,
+    lineage: BatchLineage,
 }
 
 impl Flusher {
@@ -172,18 +172,18 @@ impl Flusher {
         Self {
             write_delay,
             batch_len_max: batch_len_max.max(1),
-            random: fastrand::Rng::with_seed(seed),
-            began: None,
+            rng: fastrand::Rng::with_seed(seed),
+            epoch: None,
             keys: HashMap::new(),
-            gathering: BTreeMap::new(),
-            parts: BTreeMap::new(),
-            under_way: HashMap::new(),
-            tickets: 0,
+            queued: BTreeMap::new(),
+            retries: BTreeMap::new(),
+            in_flight: HashMap::new(),
+            sequence: 0,
             successes: 0,
-            family: None,
-            hurries: 0,
+            bisection: None,
+            delay_suspensions: 0,
             draining_until: None,
-            has_ended: false,
+            is_drain_expired: false,
         }
     }
 
@@ -193,23 +193,23 @@ impl Flusher {
             pending.is_released = false;
             if version > pending.newest {
                 pending.newest = version;
-                if matches!(pending.phase, Phase::Flushing(_) | Phase::Settling(_)) {
+                if matches!(pending.phase, FlushPhase::Flushing(_) | FlushPhase::Settling(_)) {
                     pending.newer_since.get_or_insert(now);
                 }
             }
             return;
         }
-        let at = self.gathered_at(now);
-        let ticket = self.ticket(at);
-        self.gathering.insert(ticket, key.clone());
-        let pending = Pending {
+        let at = self.due_at(now);
+        let due_time = self.next_due_time(at);
+        self.queued.insert(due_time, key.clone());
+        let pending = PendingKey {
             slot,
             newest: version,
             newer_since: None,
             attempts: 0,
-            failed_at: 0,
+            successes_at_failure: 0,
             is_released: false,
-            phase: Phase::Gathering(ticket),
+            phase: FlushPhase::Queued(due_time),
         };
         self.keys.insert(key.clone(), pending);
     }
@@ -217,84 +217,90 @@ impl Flusher {
     /// The changes to flush now, if any are due.
     pub fn take(&mut self, now: Instant) -> Option<Batch> {
         if self.draining_until.is_some_and(|until| now >= until) {
-            self.has_ended = true;
+            self.is_drain_expired = true;
             return None;
         }
-        let id = self.next_number();
-        let is_due = |(at, _): &Ticket| *at <= now;
+        let id = self.next_sequence();
+        let is_due = |(at, _): &DueTime| *at <= now;
         loop {
-            let part = self.parts.keys().next().copied().filter(is_due);
-            let gathered = self.gathering.keys().next().copied().filter(is_due);
-            let (items, kin) = match (part, gathered) {
-                (Some(part), gathered) if gathered.is_none_or(|gathered| part < gathered) => {
-                    let Some(Part { keys, origin }) = self.parts.remove(&part) else { continue };
-                    let items: Vec<_> =
-                        keys.into_iter().filter_map(|key| self.begin(key, &Phase::InPart(part))).collect();
+            let part = self.retries.keys().next().copied().filter(is_due);
+            let queued = self.queued.keys().next().copied().filter(is_due);
+            let (items, lineage) = match (part, queued) {
+                (Some(part), queued) if queued.is_none_or(|queued| part < queued) => {
+                    let Some(RetryBatch { keys, lineage: retry_lineage }) = self.retries.remove(&part) else {
+                        continue;
+                    };
+                    let items: Vec<_> = keys
+                        .into_iter()
+                        .filter_map(|key| self.start_flush(key, &FlushPhase::InRetryBatch(part)))
+                        .collect();
                     // All its keys were released meanwhile.
                     if items.is_empty() {
-                        self.part_is_done(origin);
+                        self.finish_part(retry_lineage);
                         continue;
                     }
-                    (items, origin)
+                    (items, retry_lineage)
                 }
-                (_, Some(_)) => (self.take_gathered(now), Kin { family: id, since: self.successes }),
+                (_, Some(_)) => {
+                    (self.take_queued(now), BatchLineage { root_id: id, successes_at_start: self.successes })
+                }
                 _ => return None,
             };
-            self.under_way.insert(id, Taken { items: items.clone(), kin });
+            self.in_flight.insert(id, InFlightBatch { items: items.clone(), lineage });
             return Some(Batch { id, items });
         }
     }
 
-    fn take_gathered(&mut self, now: Instant) -> Vec<(Key, Version)> {
+    fn take_queued(&mut self, now: Instant) -> Vec<(Key, Version)> {
         let mut items = Vec::new();
         while items.len() < self.batch_len_max
-            && let Some(first) = self.gathering.first_entry().filter(|first| first.key().0 <= now)
+            && let Some(first) = self.queued.first_entry().filter(|first| first.key().0 <= now)
         {
-            let (ticket, key) = first.remove_entry();
-            items.extend(self.begin(key, &Phase::Gathering(ticket)));
+            let (due_time, key) = first.remove_entry();
+            items.extend(self.start_flush(key, &FlushPhase::Queued(due_time)));
         }
         items
     }
 
     /// Begins a key's flush, if it still waits where it was found.
-    fn begin(&mut self, key: Key, found_in: &Phase) -> Option<(Key, Version)> {
-        let pending = self.keys.get_mut(&key).filter(|pending| pending.phase == *found_in)?;
-        pending.phase = Phase::Flushing(pending.newest);
+    fn start_flush(&mut self, key: Key, expected_phase: &FlushPhase) -> Option<(Key, Version)> {
+        let pending = self.keys.get_mut(&key).filter(|pending| pending.phase == *expected_phase)?;
+        pending.phase = FlushPhase::Flushing(pending.newest);
         Some((key, pending.newest))
     }
 
     /// What became of a batch, each change in its place; one that is missing is [`Outcome::Unknown`]. Gives back what is to be
     /// taken down; [`settled`](Self::settled) wants to know when it is.
     pub fn answered(&mut self, now: Instant, batch: u64, outcomes: Vec<Outcome>) -> Vec<Settlement> {
-        let Some(Taken { items, kin }) = self.under_way.remove(&batch) else { return Vec::new() };
+        let Some(InFlightBatch { items, lineage }) = self.in_flight.remove(&batch) else { return Vec::new() };
         let outcomes = outcomes.into_iter().chain(std::iter::repeat(Outcome::Unknown));
-        let answered: Vec<((Key, Version), Outcome)> = items.into_iter().zip(outcomes).collect();
+        let results: Vec<((Key, Version), Outcome)> = items.into_iter().zip(outcomes).collect();
         let has_failed = |outcome: &Outcome| !matches!(outcome, Outcome::Flushed | Outcome::Conflict | Outcome::Gone);
-        let has_success = answered.iter().any(|(_, outcome)| matches!(outcome, Outcome::Flushed | Outcome::Conflict));
+        let has_success = results.iter().any(|(_, outcome)| matches!(outcome, Outcome::Flushed | Outcome::Conflict));
         self.successes += u64::from(has_success);
-        if answered.len() > 1 && answered.iter().all(|(_, outcome)| has_failed(outcome)) {
-            self.failed_whole(now, answered, kin);
+        if results.len() > 1 && results.iter().all(|(_, outcome)| has_failed(outcome)) {
+            self.retry_or_bisect(now, results, lineage);
             return Vec::new();
         }
-        self.part_is_done(kin);
-        let is_alone = answered.len() == 1;
+        self.finish_part(lineage);
+        let is_alone = results.len() == 1;
         let mut settlements = Vec::new();
-        for ((key, version), outcome) in answered {
+        for ((key, version), outcome) in results {
             let how = match outcome {
                 Outcome::Flushed => Settled::Flushed,
                 Outcome::Conflict => Settled::Conflict,
                 Outcome::Refused(reason) => Settled::Refused(reason),
                 Outcome::Unreached | Outcome::Unknown => {
-                    self.failed(now, key, is_alone);
+                    self.retry_key(now, key, is_alone);
                     continue;
                 }
                 Outcome::Gone => {
-                    self.end(now, &key);
+                    self.finish_flush(now, &key);
                     continue;
                 }
             };
             if let Some(pending) = self.keys.get_mut(&key) {
-                pending.phase = Phase::Settling(version);
+                pending.phase = FlushPhase::Settling(version);
             }
             settlements.push(Settlement { key, version, how });
         }
@@ -312,52 +318,52 @@ impl Flusher {
     /// These keys' settlements are taken down: what came meanwhile may follow.
     pub fn settled<'a>(&mut self, now: Instant, keys: impl IntoIterator<Item = &'a Key>) {
         for key in keys {
-            if self.keys.get(key).is_some_and(|pending| matches!(pending.phase, Phase::Settling(_))) {
-                self.end(now, key);
+            if self.keys.get(key).is_some_and(|pending| matches!(pending.phase, FlushPhase::Settling(_))) {
+                self.finish_flush(now, key);
             }
         }
     }
 
     /// A key's flush is over and has nothing more to come.
-    fn end(&mut self, now: Instant, key: &Key) {
+    fn finish_flush(&mut self, now: Instant, key: &Key) {
         let Some(pending) = self.keys.get(key) else { return };
         let Some(since) = pending.newer_since.filter(|_| !pending.is_released) else {
             self.keys.remove(key);
             return;
         };
-        let at = self.gathered_at(since).max(now);
-        let ticket = self.ticket(at);
-        self.gathering.insert(ticket, key.clone());
+        let at = self.due_at(since).max(now);
+        let due_time = self.next_due_time(at);
+        self.queued.insert(due_time, key.clone());
         if let Some(pending) = self.keys.get_mut(key) {
             pending.newer_since = None;
             pending.attempts = 0;
-            pending.phase = Phase::Gathering(ticket);
+            pending.phase = FlushPhase::Queued(due_time);
         }
     }
 
     /// A key failed where others did not, or by itself.
-    fn failed(&mut self, now: Instant, key: Key, is_alone: bool) {
+    fn retry_key(&mut self, now: Instant, key: Key, is_alone: bool) {
         let Some(attempts) = self.count_failure(&key) else { return };
         let at = now + self.retry_after(attempts);
-        let ticket = self.ticket(at);
+        let due_time = self.next_due_time(at);
         let successes = self.successes;
         let Some(pending) = self.keys.get_mut(&key) else { return };
         // The origin takes others, and not this one: others should not have to go with it.
-        if is_alone && attempts > 0 && successes > pending.failed_at {
-            pending.phase = Phase::InPart(ticket);
+        if is_alone && attempts > 0 && successes > pending.successes_at_failure {
+            pending.phase = FlushPhase::InRetryBatch(due_time);
             // Alone it can't be taken apart, so that it is of no family.
-            let origin = Kin { family: ticket.1, since: successes };
-            self.parts.insert(ticket, Part { keys: vec![key], origin });
+            let retry_lineage = BatchLineage { root_id: due_time.1, successes_at_start: successes };
+            self.retries.insert(due_time, RetryBatch { keys: vec![key], lineage: retry_lineage });
         } else {
-            pending.phase = Phase::Gathering(ticket);
-            self.gathering.insert(ticket, key);
+            pending.phase = FlushPhase::Queued(due_time);
+            self.queued.insert(due_time, key);
         }
     }
 
-    fn failed_whole(&mut self, now: Instant, answered: Vec<((Key, Version), Outcome)>, kin: Kin) {
-        let is_origin_well = self.successes > kin.since;
-        let is_reached = answered.iter().any(|(_, outcome)| *outcome != Outcome::Unreached);
-        let keys: Vec<Key> = answered.into_iter().map(|((key, _), _)| key).collect();
+    fn retry_or_bisect(&mut self, now: Instant, results: Vec<((Key, Version), Outcome)>, lineage: BatchLineage) {
+        let is_origin_healthy = self.successes > lineage.successes_at_start;
+        let is_reached = results.iter().any(|(_, outcome)| *outcome != Outcome::Unreached);
+        let keys: Vec<Key> = results.into_iter().map(|((key, _), _)| key).collect();
         let mut attempts = 0;
         let keys: Vec<Key> = keys
             .into_iter()
@@ -367,43 +373,43 @@ impl Flusher {
                 counted.is_some()
             })
             .collect();
-        let may_part = is_origin_well || self.family.is_none_or(|(family, _)| family == kin.family);
-        if !is_reached || !may_part || keys.len() < 2 {
+        let can_split = is_origin_healthy || self.bisection.is_none_or(|(root_id, _)| root_id == lineage.root_id);
+        if !is_reached || !can_split || keys.len() < 2 {
             let at = now + self.retry_after(attempts);
-            return self.part(at, keys, kin);
+            return self.schedule_retry(at, keys, lineage);
         }
-        let at = if is_origin_well { now } else { now + self.retry_after(attempts) };
+        let at = if is_origin_healthy { now } else { now + self.retry_after(attempts) };
         let (first, second) = keys.split_at(keys.len().div_ceil(2));
-        match &mut self.family {
-            Some((family, parts)) if *family == kin.family => *parts += 1,
-            None if !is_origin_well => self.family = Some((kin.family, 2)),
+        match &mut self.bisection {
+            Some((root_id, parts)) if *root_id == lineage.root_id => *parts += 1,
+            None if !is_origin_healthy => self.bisection = Some((lineage.root_id, 2)),
             _ => {}
         }
-        self.part(at, first.to_vec(), kin);
-        self.part(at, second.to_vec(), kin);
+        self.schedule_retry(at, first.to_vec(), lineage);
+        self.schedule_retry(at, second.to_vec(), lineage);
     }
 
-    fn part(&mut self, at: Instant, keys: Vec<Key>, origin: Kin) {
+    fn schedule_retry(&mut self, at: Instant, keys: Vec<Key>, retry_lineage: BatchLineage) {
         if keys.is_empty() {
-            return self.part_is_done(origin);
+            return self.finish_part(retry_lineage);
         }
-        let ticket = self.ticket(at);
+        let due_time = self.next_due_time(at);
         for key in &keys {
             if let Some(pending) = self.keys.get_mut(key) {
-                pending.phase = Phase::InPart(ticket);
+                pending.phase = FlushPhase::InRetryBatch(due_time);
             }
         }
-        self.parts.insert(ticket, Part { keys, origin });
+        self.retries.insert(due_time, RetryBatch { keys, lineage: retry_lineage });
     }
 
     /// A part of a batch does not have to be taken apart any further.
-    fn part_is_done(&mut self, kin: Kin) {
-        if let Some((family, parts)) = &mut self.family
-            && *family == kin.family
+    fn finish_part(&mut self, lineage: BatchLineage) {
+        if let Some((root_id, parts)) = &mut self.bisection
+            && *root_id == lineage.root_id
         {
             *parts -= 1;
             if *parts == 0 {
-                self.family = None;
+                self.bisection = None;
             }
         }
     }
@@ -416,7 +422,7 @@ impl Flusher {
             return None;
         }
         if pending.attempts == 0 {
-            pending.failed_at = self.successes;
+            pending.successes_at_failure = self.successes;
         }
         // The next try takes the newest.
         pending.newer_since = None;
@@ -427,52 +433,53 @@ impl Flusher {
     /// Full jitter (Brooker, "Exponential Backoff And Jitter", 2015): anything up to a bound that doubles.
     fn retry_after(&mut self, attempts: u32) -> Duration {
         let bound = RETRY_MIN.saturating_mul(1 << attempts.min(16)).min(RETRY_MAX);
-        bound.mul_f64(self.random.f64())
+        bound.mul_f64(self.rng.f64())
     }
 
     /// When something becomes due next.
     #[must_use]
     pub fn wake_at(&self) -> Option<Instant> {
-        let part = self.parts.keys().next();
-        let gathered = self.gathering.keys().next();
-        let (at, _) = part.into_iter().chain(gathered).min()?;
-        (!self.has_ended).then_some(*at)
+        let part = self.retries.keys().next();
+        let queued = self.queued.keys().next();
+        let (at, _) = part.into_iter().chain(queued).min()?;
+        (!self.is_drain_expired).then_some(*at)
     }
 
     /// Flushes everything without delay from now on, and begins nothing after `until`.
     pub fn drain(&mut self, now: Instant, until: Instant) {
         self.draining_until = Some(until);
-        self.go_on_at(now);
+        self.make_all_due(now);
     }
 
-    /// Flushes everything without delay from now on until it is [calmed](Self::calm), also after a drain that is over.
-    pub fn hurry(&mut self, now: Instant) {
-        self.hurries += 1;
+    /// Flushes everything without delay from now on until it is [calmed](Self::resume_delay), also after a drain that is over.
+    pub fn suspend_delay(&mut self, now: Instant) {
+        self.delay_suspensions += 1;
         if self.draining_until.take_if(|until| *until <= now).is_some() {
-            self.has_ended = false;
+            self.is_drain_expired = false;
         }
-        self.go_on_at(now);
+        self.make_all_due(now);
     }
 
-    /// A caller of [`hurry`](Self::hurry) has stopped waiting. When the last one has, the flusher gathers changes again.
-    pub fn calm(&mut self) {
-        self.hurries = self.hurries.saturating_sub(1);
+    /// A caller of [`suspend_delay`](Self::suspend_delay) has stopped waiting. When the last one has, the flusher gathers changes again.
+    pub fn resume_delay(&mut self) {
+        self.delay_suspensions = self.delay_suspensions.saturating_sub(1);
     }
 
     /// What waits goes on without delay.
-    fn go_on_at(&mut self, now: Instant) {
-        for (_, key) in std::mem::take(&mut self.gathering) {
-            let ticket = self.ticket(now);
+    fn make_all_due(&mut self, now: Instant) {
+        for (_, key) in std::mem::take(&mut self.queued) {
+            let due_time = self.next_due_time(now);
             if let Some(pending) = self.keys.get_mut(&key) {
-                pending.phase = Phase::Gathering(ticket);
-                self.gathering.insert(ticket, key);
+                pending.phase = FlushPhase::Queued(due_time);
+                self.queued.insert(due_time, key);
             }
         }
-        for (_, Part { keys, origin }) in std::mem::take(&mut self.parts) {
-            let is_waiting =
-                |key: &Key| self.keys.get(key).is_some_and(|pending| matches!(pending.phase, Phase::InPart(_)));
+        for (_, RetryBatch { keys, lineage: retry_lineage }) in std::mem::take(&mut self.retries) {
+            let is_waiting = |key: &Key| {
+                self.keys.get(key).is_some_and(|pending| matches!(pending.phase, FlushPhase::InRetryBatch(_)))
+            };
             let keys = keys.into_iter().filter(is_waiting).collect();
-            self.part(now, keys, origin);
+            self.schedule_retry(now, keys, retry_lineage);
         }
     }
 
@@ -484,26 +491,26 @@ impl Flusher {
 
     /// The same, of all slots that `is_released` says.
     pub fn release_all(&mut self, is_released: impl Fn(Slot) -> bool) -> usize {
-        let mut under_way = 0;
-        let gathering = &mut self.gathering;
+        let mut in_flight = 0;
+        let queued = &mut self.queued;
         self.keys.retain(|_, pending| {
             if !is_released(pending.slot) {
                 return true;
             }
             match pending.phase {
-                Phase::Gathering(ticket) => {
-                    gathering.remove(&ticket);
+                FlushPhase::Queued(due_time) => {
+                    queued.remove(&due_time);
                     false
                 }
-                Phase::InPart(_) => false,
-                Phase::Flushing(_) | Phase::Settling(_) => {
+                FlushPhase::InRetryBatch(_) => false,
+                FlushPhase::Flushing(_) | FlushPhase::Settling(_) => {
                     pending.is_released = true;
-                    under_way += 1;
+                    in_flight += 1;
                     true
                 }
             }
         });
-        under_way
+        in_flight
     }
 
     /// Flushes of this slot that are not at their end.
@@ -512,11 +519,11 @@ impl Flusher {
         self.under_way_of(|other| other == slot)
     }
 
-    /// The same, of all slots that `is_asked` says.
+    /// The same, of all slots that `is_included` says.
     #[must_use]
-    pub fn under_way_of(&self, is_asked: impl Fn(Slot) -> bool) -> usize {
-        let is_under_way = |phase: &Phase| matches!(phase, Phase::Flushing(_) | Phase::Settling(_));
-        self.keys.values().filter(|pending| is_asked(pending.slot) && is_under_way(&pending.phase)).count()
+    pub fn under_way_of(&self, is_included: impl Fn(Slot) -> bool) -> usize {
+        let is_under_way = |phase: &FlushPhase| matches!(phase, FlushPhase::Flushing(_) | FlushPhase::Settling(_));
+        self.keys.values().filter(|pending| is_included(pending.slot) && is_under_way(&pending.phase)).count()
     }
 
     /// Keys that have anything to be flushed.
@@ -531,26 +538,30 @@ impl Flusher {
         self.keys.is_empty()
     }
 
-    /// When a change that came at `since` is due.
-    fn gathered_at(&mut self, since: Instant) -> Instant {
-        if self.draining_until.is_some() || self.hurries > 0 {
+    /// When a change that came at `successes_at_start` is due.
+    fn due_at(&mut self, since: Instant) -> Instant {
+        if self.draining_until.is_some() || self.delay_suspensions > 0 {
             return since;
         }
-        let began = *self.began.get_or_insert(since);
+        let epoch = *self.epoch.get_or_insert(since);
         let due = since + self.write_delay;
-        let part = delay_part(self.write_delay).as_nanos();
-        let over = due.saturating_duration_since(began).as_nanos().checked_rem(part).unwrap_or_default();
+        let part = batch_window(self.write_delay).as_nanos();
+        let remainder = due.saturating_duration_since(epoch).as_nanos().checked_rem(part).unwrap_or_default();
         // Less than a part.
-        if over == 0 { due } else { due + Duration::from_nanos(u64::try_from(part - over).unwrap_or_default()) }
+        if remainder == 0 {
+            due
+        } else {
+            due + Duration::from_nanos(u64::try_from(part - remainder).unwrap_or_default())
+        }
     }
 
-    fn ticket(&mut self, at: Instant) -> Ticket {
-        (at, self.next_number())
+    fn next_due_time(&mut self, at: Instant) -> DueTime {
+        (at, self.next_sequence())
     }
 
-    fn next_number(&mut self) -> u64 {
-        self.tickets += 1;
-        self.tickets
+    fn next_sequence(&mut self) -> u64 {
+        self.sequence += 1;
+        self.sequence
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`Allowed`]: what an origin's `Cache-Control` lets a shared cache, and those behind it, do with an answer (RFC 9111, RFC 5861).
+//! [`CachePolicy`]: what an origin's `Cache-Control` lets a shared cache, and those behind it, do with an answer (RFC 9111, RFC 5861).
 
 use std::time::{Duration, SystemTime};
 
@@ -12,21 +12,21 @@ use larder_core::Reuse;
 /// The longest lifetime, in seconds: what RFC 9111, section 1.2.2, has caches read a larger number as.
 const SECONDS_MAX: u64 = 1 << 31;
 
-/// What an answer's `Cache-Control`, `Expires` and `Age` allow.
+/// What an answer's `Cache-Control`, `Expires` and `HorizonPolicy` allow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Allowed {
+pub(super) struct CachePolicy {
     /// How long Larder may keep the answer; `None` if nothing is said of it.
     ///
     /// `no-store`, `no-cache` and `private` are a ttl of zero: Larder is a shared cache. Else `s-maxage` counts, else `max-age`, else `Expires`, less
-    /// the `Age` that the answer already had. One that can't be read is zero, as section 4.2.1 recommends.
+    /// the `HorizonPolicy` that the answer already had. One that can't be read is zero, as section 4.2.1 recommends.
     pub(super) ttl: Option<Duration>,
     /// What else is said.
     pub(super) reuse: Reuse,
 }
 
-impl Allowed {
+impl CachePolicy {
     /// What the headers say; `None` without `Cache-Control` and `Expires`.
-    pub(super) fn by(headers: &HeaderMap) -> Option<Self> {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         if !headers.contains_key(CACHE_CONTROL) && !headers.contains_key(EXPIRES) {
             return None;
         }
@@ -58,29 +58,30 @@ impl Allowed {
                     _ => continue,
                 };
                 // Of a directive that stands twice the first one counts (section 4.2.1).
-                *number = number.or(Some(seconds(argument).unwrap_or(0)));
+                *number = number.or(Some(parse_seconds(argument).unwrap_or(0)));
             }
         }
         let max_age = max_age.or_else(|| expires_after(headers));
-        let age = headers.get(AGE).and_then(|age| seconds(age.as_bytes())).unwrap_or(0);
-        let left = |lifetime: Option<u64>| match lifetime {
+        let age = headers.get(AGE).and_then(|age| parse_seconds(age.as_bytes())).unwrap_or(0);
+        let remaining = |lifetime: Option<u64>| match lifetime {
             _ if no_store || no_cache => Some(Duration::ZERO),
             lifetime => lifetime.map(|lifetime| Duration::from_secs(lifetime.saturating_sub(age))),
         };
         // What s-maxage says to shared caches implies proxy-revalidate (section 5.2.2.10). But an origin that names a window beside it means
         // that window, as shared caches commonly take it.
         let is_never_stale = no_store || no_cache || must_revalidate;
-        let unnamed = shared_max_age.map(|_| 0);
-        let stale =
-            |window: Option<u64>| if is_never_stale { Some(0) } else { window.or(unnamed) }.map(Duration::from_secs);
+        let default_window = shared_max_age.map(|_| 0);
+        let stale = |window: Option<u64>| {
+            if is_never_stale { Some(0) } else { window.or(default_window) }.map(Duration::from_secs)
+        };
         let reuse = Reuse {
             no_store,
             // Those behind Larder may be browsers or shared caches: the shorter one holds for both.
-            clients_keep: left([max_age, shared_max_age].into_iter().flatten().min()),
+            clients_keep: remaining([max_age, shared_max_age].into_iter().flatten().min()),
             stale_while_revalidate: stale(while_revalidating),
             stale_if_error: stale(if_error),
         };
-        Some(Self { ttl: left(shared_max_age.or(max_age)), reuse })
+        Some(Self { ttl: remaining(shared_max_age.or(max_age)), reuse })
     }
 }
 
@@ -98,7 +99,7 @@ fn expires_after(headers: &HeaderMap) -> Option<u64> {
 }
 
 /// Reads a number of seconds, in quotes or not.
-fn seconds(text: &[u8]) -> Option<u64> {
+fn parse_seconds(text: &[u8]) -> Option<u64> {
     let text = text.trim_ascii();
     let digits = text.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\"")).unwrap_or(text);
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
@@ -145,7 +146,7 @@ mod tests {
 
     use super::*;
 
-    fn allowed(lines: &[&'static str], age: Option<&'static str>) -> Option<Allowed> {
+    fn policy(lines: &[&'static str], age: Option<&'static str>) -> Option<CachePolicy> {
         let mut headers = HeaderMap::new();
         for line in lines {
             headers.append(CACHE_CONTROL, HeaderValue::from_static(line));
@@ -153,63 +154,63 @@ mod tests {
         if let Some(age) = age {
             headers.insert(AGE, HeaderValue::from_static(age));
         }
-        Allowed::by(&headers)
+        CachePolicy::from_headers(&headers)
     }
 
-    fn of(lines: &[&'static str], age: Option<&'static str>) -> Option<u64> {
-        Some(allowed(lines, age)?.ttl?.as_secs())
+    fn ttl_secs(lines: &[&'static str], age: Option<&'static str>) -> Option<u64> {
+        Some(policy(lines, age)?.ttl?.as_secs())
     }
 
     fn reuse(line: &'static str) -> Reuse {
-        allowed(&[line], Some("5")).unwrap().reuse
+        policy(&[line], Some("5")).unwrap().reuse
     }
 
     #[test]
-    fn silence_leaves_the_ttl_open() {
-        assert_eq!(of(&[], None), None);
-        assert_eq!(of(&["", " , ,", "public, must-revalidate, stale-if-error=9"], Some("5")), None);
+    fn ttl_is_unset_without_a_lifetime_directive() {
+        assert_eq!(ttl_secs(&[], None), None);
+        assert_eq!(ttl_secs(&["", " , ,", "public, must-revalidate, stale-if-error=9"], Some("5")), None);
     }
 
     #[test]
-    fn max_age_counts_less_age() {
-        assert_eq!(of(&["max-age=60"], None), Some(60));
-        assert_eq!(of(&["public ,\tMax-Age = \"60\" "], None), Some(60));
-        assert_eq!(of(&["max-age=60"], Some("25")), Some(35));
-        assert_eq!(of(&["max-age=60"], Some("61")), Some(0));
-        assert_eq!(of(&["max-age=60"], Some("soon")), Some(60));
-        assert_eq!(of(&["max-age=0"], None), Some(0));
+    fn age_is_subtracted_from_max_age() {
+        assert_eq!(ttl_secs(&["max-age=60"], None), Some(60));
+        assert_eq!(ttl_secs(&["public ,\tMax-Age = \"60\" "], None), Some(60));
+        assert_eq!(ttl_secs(&["max-age=60"], Some("25")), Some(35));
+        assert_eq!(ttl_secs(&["max-age=60"], Some("61")), Some(0));
+        assert_eq!(ttl_secs(&["max-age=60"], Some("soon")), Some(60));
+        assert_eq!(ttl_secs(&["max-age=0"], None), Some(0));
     }
 
     #[test]
-    fn s_maxage_goes_before_max_age_wherever_it_stands() {
-        assert_eq!(of(&["s-maxage=7, max-age=60"], None), Some(7));
-        assert_eq!(of(&["max-age=60", "s-maxage=7"], None), Some(7));
+    fn s_maxage_overrides_max_age_in_any_order() {
+        assert_eq!(ttl_secs(&["s-maxage=7, max-age=60"], None), Some(7));
+        assert_eq!(ttl_secs(&["max-age=60", "s-maxage=7"], None), Some(7));
     }
 
     #[test]
-    fn what_must_not_be_kept_has_no_ttl_whatever_else_is_said() {
+    fn uncacheable_response_has_zero_ttl_despite_max_age() {
         for line in ["no-store", "max-age=60, NO-STORE", "no-cache, max-age=60", "private, max-age=60"] {
-            assert_eq!(of(&[line], None), Some(0), "{line}");
+            assert_eq!(ttl_secs(&[line], None), Some(0), "{line}");
         }
-        assert_eq!(of(&["max-age=60", "private=\"set-cookie\""], None), Some(0));
+        assert_eq!(ttl_secs(&["max-age=60", "private=\"set-cookie\""], None), Some(0));
     }
 
     #[test]
-    fn a_number_that_cannot_be_read_is_zero_and_one_too_large_is_capped() {
+    fn invalid_number_is_zero_and_large_number_is_clamped() {
         for line in ["max-age", "max-age=", "max-age=-1", "max-age=+1", "max-age=1.5", "max-age=\"", "max-age=x"] {
-            assert_eq!(of(&[line], None), Some(0), "{line}");
+            assert_eq!(ttl_secs(&[line], None), Some(0), "{line}");
         }
-        assert_eq!(of(&["max-age=99999999999999999999999"], None), Some(SECONDS_MAX));
-        assert_eq!(of(&["max-age=60, max-age=5"], None), Some(60));
+        assert_eq!(ttl_secs(&["max-age=99999999999999999999999"], None), Some(SECONDS_MAX));
+        assert_eq!(ttl_secs(&["max-age=60, max-age=5"], None), Some(60));
     }
 
     #[test]
-    fn a_comma_in_quotes_ends_no_directive() {
-        assert_eq!(of(&[r#"ext="a, no-store, \", max-age=1", max-age=9"#], None), Some(9));
+    fn quoted_comma_does_not_end_a_directive() {
+        assert_eq!(ttl_secs(&[r#"ext="a, no-store, \", max-age=1", max-age=9"#], None), Some(9));
     }
 
     #[test]
-    fn clients_keep_it_no_longer_than_any_cache_may() {
+    fn clients_get_the_shortest_lifetime() {
         for (line, seconds) in [
             ("public", None),
             ("max-age=60", Some(55)),
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_windows_are_the_origins_where_it_names_them_and_does_not_forbid_them() {
+    fn explicit_stale_windows_apply_unless_revalidation_is_required() {
         let windows = |line| {
             let Reuse { stale_while_revalidate, stale_if_error, .. } = reuse(line);
             (stale_while_revalidate.map(|window| window.as_secs()), stale_if_error.map(|window| window.as_secs()))

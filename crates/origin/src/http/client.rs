@@ -16,10 +16,10 @@ use tokio::time::Instant;
 
 use crate::{
     ConfigError,
-    tls::{self, Files, Wanted},
+    tls::{self, ClientTlsFiles, TlsUsage},
 };
 
-pub(super) type Client = ClientOf<Full<Bytes>>;
+pub(super) type Client = PooledClient<Full<Bytes>>;
 
 /// How long to try all of a host's addresses together before the load fails. An address of several that drops packets
 /// must leave time for the others within a `hard_timeout` of 10 s.
@@ -40,57 +40,57 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
 const READ_LEN_MAX: usize = 64 * 1024;
 
 /// A client whose requests have bodies of this kind. Clones share its connections.
-pub(crate) struct ClientOf<B>(Arc<Shared<B>>);
+pub(crate) struct PooledClient<B>(Arc<PooledClientState<B>>);
 
-struct Shared<B> {
+struct PooledClientState<B> {
     connector: HttpsConnector<HttpConnector>,
-    present: Mutex<Pool<B>>,
+    pool: Mutex<HttpPool<B>>,
 }
 
 /// Connections that were made since the same moment, or later.
-struct Pool<B> {
+struct HttpPool<B> {
     client: legacy::Client<HttpsConnector<HttpConnector>, B>,
-    since: Instant,
+    created_at: Instant,
 }
 
-impl<B> Clone for ClientOf<B> {
+impl<B> Clone for PooledClient<B> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<B> ClientOf<B>
+impl<B> PooledClient<B>
 where
     B: Body + Send + Unpin + 'static,
     B::Data: Send,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     /// Sets a client up that trusts, and shows, the certificates of these files.
-    pub(crate) fn new(is_https: bool, files: Files<'_>) -> Result<Self, ConfigError> {
+    pub(crate) fn new(is_https: bool, files: ClientTlsFiles<'_>) -> Result<Self, ConfigError> {
         let mut http = HttpConnector::new();
         http.enforce_http(false);
         http.set_nodelay(true);
         http.set_connect_timeout(Some(CONNECT_TIME_MAX));
-        let tls = tls::client(if is_https { Wanted::Always } else { Wanted::Never }, files)?;
+        let tls = tls::client_config(if is_https { TlsUsage::Always } else { TlsUsage::Never }, files)?;
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
         let connector = connector.wrap_connector(http);
-        let present = Mutex::new(Pool::new(connector.clone()));
-        Ok(Self(Arc::new(Shared { connector, present })))
+        let pool = Mutex::new(HttpPool::new(connector.clone()));
+        Ok(Self(Arc::new(PooledClientState { connector, pool })))
     }
 
     /// Sends a request.
     pub(crate) fn request(&self, request: Request<B>) -> ResponseFuture {
-        let Shared { connector, present } = &*self.0;
-        let mut present = present.lock();
-        if present.since.elapsed() >= CONNECTION_AGE_MAX {
+        let PooledClientState { connector, pool } = &*self.0;
+        let mut pool = pool.lock();
+        if pool.created_at.elapsed() >= CONNECTION_AGE_MAX {
             // Requests that are under way keep their connections until they end.
-            *present = Pool::new(connector.clone());
+            *pool = HttpPool::new(connector.clone());
         }
-        present.client.request(request)
+        pool.client.request(request)
     }
 }
 
-impl<B> Pool<B>
+impl<B> HttpPool<B>
 where
     B: Body + Send,
     B::Data: Send,
@@ -103,6 +103,6 @@ where
             .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
             .http1_max_buf_size(READ_LEN_MAX)
             .build(connector);
-        Self { client, since: Instant::now() }
+        Self { client, created_at: Instant::now() }
     }
 }

@@ -24,10 +24,10 @@ use hyper_util::client::legacy;
 use larder_core::{Error, Found, LoadError, LoadRequest, Loaded, Loader, Reuse, Value};
 use tokio::time::timeout;
 
-use self::{cache_control::Allowed, client::Client, url_template::UrlTemplate};
+use self::{cache_control::CachePolicy, client::Client, url_template::UrlTemplate};
 use crate::{
-    ConfigError, cause,
-    tls::{Files, Identity},
+    ConfigError, root_cause,
+    tls::{ClientIdentity, ClientTlsFiles},
     too_large,
 };
 
@@ -74,7 +74,7 @@ impl HttpConfig {
         }
     }
 
-    /// Whether the origin's `Cache-Control`, `Expires` and `Age` decide how long an answer is kept, and for how long past that it may be served
+    /// Whether the origin's `Cache-Control`, `Expires` and `HorizonPolicy` decide how long an answer is kept, and for how long past that it may be served
     /// (RFC 9111, as a shared cache, and RFC 5861); `false` unless set. What clients may keep is the origin's to say in any case.
     #[must_use]
     pub const fn respect_cache_control(mut self, respect: bool) -> Self {
@@ -117,7 +117,7 @@ impl HttpConfig {
     /// Of the settings `url`, `headers`, `cert_file` and `key_file`.
     pub fn check(&self) -> Result<(), ConfigError> {
         UrlTemplate::parse(&self.url)?;
-        Identity::of(self.cert_file.as_deref(), self.key_file.as_deref())?;
+        ClientIdentity::from_settings(self.cert_file.as_deref(), self.key_file.as_deref())?;
         add_headers(&mut HeaderMap::new(), self.headers.clone())
     }
 }
@@ -200,39 +200,41 @@ impl HttpOrigin {
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
         add_headers(&mut headers, config.headers)?;
-        let identity = Identity::of(config.cert_file.as_deref(), config.key_file.as_deref())?;
-        let client = Client::new(url.is_https(), Files { ca: config.ca_file.as_deref(), identity })?;
+        let identity = ClientIdentity::from_settings(config.cert_file.as_deref(), config.key_file.as_deref())?;
+        let client = Client::new(url.is_https(), ClientTlsFiles { ca: config.ca_file.as_deref(), identity })?;
         Ok(Self { client, url, headers, respect_cache_control: config.respect_cache_control })
     }
 
     async fn get(&self, request: &LoadRequest) -> Result<Loaded, Error> {
         let validator = request.previous.as_ref().and_then(Value::validator);
-        let condition = validator.and_then(validator::condition);
-        let mut known = request.previous.as_ref().filter(|_| condition.is_some());
+        let condition = validator.and_then(validator::conditional_header);
+        let mut cached = request.previous.as_ref().filter(|_| condition.is_some());
 
-        let mut response = self.ask(request, condition).await?;
+        let mut response = self.send_get(request, condition).await?;
         if response.status() == StatusCode::NOT_MODIFIED
             && validator.is_some_and(|validator| !validator::is_confirmed(validator, response.headers()))
         {
             drain(response.into_body()).await;
-            known = None;
-            response = self.ask(request, None).await?;
+            cached = None;
+            response = self.send_get(request, None).await?;
         }
         let status = response.status();
-        let allowed = Allowed::by(response.headers()).map(|allowed| self.heed(allowed));
-        let ttl = allowed.and_then(|allowed| allowed.ttl);
+        let policy = CachePolicy::from_headers(response.headers()).map(|policy| self.filter_directives(policy));
+        let ttl = policy.and_then(|policy| policy.ttl);
         if status == StatusCode::OK {
-            let value = self.value(response, request.value_len_max).await?;
-            let value = value.with_reuse(allowed.map(|allowed| allowed.reuse).unwrap_or_default());
+            let value = self.read_value(response, request.value_len_max).await?;
+            let value = value.with_reuse(policy.map(|policy| policy.reuse).unwrap_or_default());
             return Ok(Loaded { found: Found::Value(value), ttl });
         }
-        let retry_after = retry_after::of(status, response.headers());
+        let retry_after = retry_after::parse(status, response.headers());
         drain(response.into_body()).await;
         if status == StatusCode::NOT_MODIFIED
-            && let Some(known) = known
+            && let Some(cached) = cached
         {
-            let found = match allowed {
-                Some(Allowed { reuse, .. }) if reuse != known.reuse() => Found::Value(known.clone().with_reuse(reuse)),
+            let found = match policy {
+                Some(CachePolicy { reuse, .. }) if reuse != cached.reuse() => {
+                    Found::Value(cached.clone().with_reuse(reuse))
+                }
                 _ => Found::Unchanged,
             };
             return Ok(Loaded { found, ttl });
@@ -241,10 +243,10 @@ impl HttpOrigin {
             StatusCode::NOT_FOUND | StatusCode::GONE => Ok(Loaded { found: Found::Nothing, ttl }),
             status if status.is_redirection() => {
                 let hint = "redirects are not followed: set url to where it leads";
-                Err(self.failed(format_args!("answered {status}; {hint}")).about_one_key())
+                Err(self.origin_error(format_args!("answered {status}; {hint}")).about_one_key())
             }
             status => {
-                let error = self.failed(format_args!("answered {status}: see its log"));
+                let error = self.origin_error(format_args!("answered {status}: see its log"));
                 if let Some(after) = retry_after {
                     return Err(error.leave_origin_alone(after));
                 }
@@ -256,66 +258,66 @@ impl HttpOrigin {
     }
 
     /// What of an answer's `Cache-Control` is the origin's to say.
-    fn heed(&self, Allowed { ttl, reuse }: Allowed) -> Allowed {
+    fn filter_directives(&self, CachePolicy { ttl, reuse }: CachePolicy) -> CachePolicy {
         if !self.respect_cache_control {
             let Reuse { no_store, clients_keep, .. } = reuse;
-            return Allowed { ttl: None, reuse: Reuse { no_store, clients_keep, ..Reuse::default() } };
+            return CachePolicy { ttl: None, reuse: Reuse { no_store, clients_keep, ..Reuse::default() } };
         }
         // Clients keep nothing for longer than its ttl anyway. That there is none is said nonetheless: such a value is only kept to be
         // validated.
         let is_implied = reuse.clients_keep == ttl && ttl != Some(Duration::ZERO);
-        Allowed { ttl, reuse: Reuse { clients_keep: reuse.clients_keep.filter(|_| !is_implied), ..reuse } }
+        CachePolicy { ttl, reuse: Reuse { clients_keep: reuse.clients_keep.filter(|_| !is_implied), ..reuse } }
     }
 
-    async fn ask(
+    async fn send_get(
         &self,
         request: &LoadRequest,
         condition: Option<(HeaderName, HeaderValue)>,
     ) -> Result<Response<Incoming>, Error> {
-        let asked = self.request(request, condition).map_err(Error::origin)?;
-        self.client.request(asked).await.map_err(|error| self.unreached(&error))
+        let http_request = self.build_get(request, condition).map_err(Error::origin)?;
+        self.client.request(http_request).await.map_err(|error| self.request_error(&error))
     }
 
-    fn request(
+    fn build_get(
         &self,
         request: &LoadRequest,
         condition: Option<(HeaderName, HeaderValue)>,
     ) -> Result<Request<Full<Bytes>>, http::Error> {
-        let mut asked = Request::get(self.url.of(&request.key)?).body(Full::default())?;
-        *asked.headers_mut() = self.headers.clone();
-        asked.headers_mut().extend(condition);
-        Ok(asked)
+        let mut http_request = Request::get(self.url.for_key(&request.key)?).body(Full::default())?;
+        *http_request.headers_mut() = self.headers.clone();
+        http_request.headers_mut().extend(condition);
+        Ok(http_request)
     }
 
     /// The value that a 200 brings.
-    async fn value(&self, response: Response<Incoming>, len_max: usize) -> Result<Value, Error> {
-        let (head, body) = response.into_parts();
-        if let Some(encoding) = head.headers.get(CONTENT_ENCODING).filter(|encoding| *encoding != "identity") {
-            let error = self.failed(format_args!(
+    async fn read_value(&self, response: Response<Incoming>, len_max: usize) -> Result<Value, Error> {
+        let (parts, body) = response.into_parts();
+        if let Some(encoding) = parts.headers.get(CONTENT_ENCODING).filter(|encoding| *encoding != "identity") {
+            let error = self.origin_error(format_args!(
                 "answered in the encoding {encoding:?}, which it was not asked for: have it heed Accept-Encoding"
             ));
             return Err(error.about_one_key());
         }
-        let mut value = Value::new(self.read(body, len_max).await?);
-        let text = |name| head.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+        let mut value = Value::new(self.read_body(body, len_max).await?);
+        let text = |name| parts.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
         if let Some(content_type) = text(CONTENT_TYPE) {
             value = value.with_content_type(content_type);
         }
-        if let Some(validator) = validator::of(&head.headers) {
+        if let Some(validator) = validator::from_headers(&parts.headers) {
             value = value.with_validator(validator);
         }
         Ok(value)
     }
 
     /// Reads a body of `len_max` bytes at most, into a buffer of its own: what hyper gives is part of a larger one.
-    async fn read(&self, mut body: Incoming, len_max: usize) -> Result<Bytes, Error> {
+    async fn read_body(&self, mut body: Incoming, len_max: usize) -> Result<Bytes, Error> {
         let len_min = body.size_hint().lower();
         if len_min > len_max as u64 {
             return Err(too_large(len_max));
         }
         let mut bytes = Vec::with_capacity(usize::try_from(len_min).unwrap_or(len_max));
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| self.broke_off(&error))?;
+            let frame = frame.map_err(|error| self.incomplete_response_error(&error))?;
             let Ok(data) = frame.into_data() else { continue };
             if data.len() > len_max - bytes.len() {
                 return Err(too_large(len_max));
@@ -325,20 +327,21 @@ impl HttpOrigin {
         Ok(bytes.into_boxed_slice().into())
     }
 
-    fn unreached(&self, error: &legacy::Error) -> Error {
+    fn request_error(&self, error: &legacy::Error) -> Error {
         if error.is_connect() {
-            let cause = cause(error);
-            return self.failed(format_args!("can't be reached ({cause}): see that it runs and that url names it"));
+            let cause = root_cause(error);
+            return self
+                .origin_error(format_args!("can't be reached ({cause}): see that it runs and that url names it"));
         }
-        self.broke_off(error)
+        self.incomplete_response_error(error)
     }
 
-    fn broke_off(&self, error: &dyn std::error::Error) -> Error {
-        self.failed(format_args!("broke off its answer ({}): see its log", cause(error)))
+    fn incomplete_response_error(&self, error: &dyn std::error::Error) -> Error {
+        self.origin_error(format_args!("broke off its answer ({}): see its log", root_cause(error)))
     }
 
-    fn failed(&self, how: std::fmt::Arguments<'_>) -> Error {
-        Error::origin(format_args!("the origin {} {how}", self.url))
+    fn origin_error(&self, detail: std::fmt::Arguments<'_>) -> Error {
+        Error::origin(format_args!("the origin {} {detail}", self.url))
     }
 }
 

@@ -9,7 +9,7 @@ use http::{
 use httpdate::parse_http_date;
 
 /// What an answer of this status asks for. A date counts from the answer's own `Date`: the origin's clock may not be this node's.
-pub(super) fn of(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
+pub(super) fn parse(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
     if !matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
         return None;
     }

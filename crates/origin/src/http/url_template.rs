@@ -65,25 +65,27 @@ impl UrlTemplate {
         let template = Self { scheme, authority, parts };
         // The longest that a key can get is put in: what holds for it holds for every key.
         let longest = "%FF".repeat(KEY_LEN_MAX);
-        template.with(&longest).map_err(|error| fail(&format!("can't be requested: {error}")))?;
+        template.substitute(&longest).map_err(|error| fail(&format!("can't be requested: {error}")))?;
         let authorization = match userinfo {
-            Some(userinfo) => Some(basic(userinfo).ok_or_else(|| fail("has a user or password that can't be sent"))?),
+            Some(userinfo) => {
+                Some(basic_auth(userinfo).ok_or_else(|| fail("has a user or password that can't be sent"))?)
+            }
             None => None,
         };
         Ok((template, authorization))
     }
 
     /// The URL of `key`.
-    pub(super) fn of(&self, key: &Key) -> Result<Uri, http::Error> {
+    pub(super) fn for_key(&self, key: &Key) -> Result<Uri, http::Error> {
         match key.as_bytes() {
             // Proxies and servers take a segment of dots for a step.
-            b"." => self.with("%2E"),
-            b".." => self.with("%2E%2E"),
-            key => self.with(&percent_encode(key, ENCODED).to_string()),
+            b"." => self.substitute("%2E"),
+            b".." => self.substitute("%2E%2E"),
+            key => self.substitute(&percent_encode(key, ENCODED).to_string()),
         }
     }
 
-    fn with(&self, key: &str) -> Result<Uri, http::Error> {
+    fn substitute(&self, key: &str) -> Result<Uri, http::Error> {
         Uri::builder()
             .scheme(self.scheme.clone())
             .authority(self.authority.clone())
@@ -104,7 +106,7 @@ impl std::fmt::Display for UrlTemplate {
 }
 
 /// The `Authorization` of a URL's `user:password` (RFC 7617).
-fn basic(userinfo: &str) -> Option<HeaderValue> {
+fn basic_auth(userinfo: &str) -> Option<HeaderValue> {
     let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
     let mut credentials: Vec<u8> = percent_decode_str(user).collect();
     if credentials.contains(&b':') {
@@ -125,28 +127,28 @@ mod tests {
         UrlTemplate::parse(url).unwrap().0
     }
 
-    fn of(url: &str, key: impl AsRef<[u8]>) -> String {
-        template(url).of(&Key::copy_from(key.as_ref()).unwrap()).unwrap().to_string()
+    fn expand(url: &str, key: impl AsRef<[u8]>) -> String {
+        template(url).for_key(&Key::copy_from(key.as_ref()).unwrap()).unwrap().to_string()
     }
 
     #[test]
     fn all_but_the_unreserved_characters_are_encoded() {
-        assert_eq!(of("http://h/u/{key}", "aZ09-._~"), "http://h/u/aZ09-._~");
-        assert_eq!(of("http://h/u/{key}", "a/b c+d%2F?#é"), "http://h/u/a%2Fb%20c%2Bd%252F%3F%23%C3%A9");
-        assert_eq!(of("http://h/u/{key}", b"\x00\xff"), "http://h/u/%00%FF");
+        assert_eq!(expand("http://h/u/{key}", "aZ09-._~"), "http://h/u/aZ09-._~");
+        assert_eq!(expand("http://h/u/{key}", "a/b c+d%2F?#é"), "http://h/u/a%2Fb%20c%2Bd%252F%3F%23%C3%A9");
+        assert_eq!(expand("http://h/u/{key}", b"\x00\xff"), "http://h/u/%00%FF");
     }
 
     #[test]
-    fn dots_that_are_a_whole_key_are_encoded() {
-        assert_eq!(of("http://h/u/{key}", "."), "http://h/u/%2E");
-        assert_eq!(of("http://h/u/{key}/x", ".."), "http://h/u/%2E%2E/x");
-        assert_eq!(of("http://h/u/{key}", "../.."), "http://h/u/..%2F..");
+    fn dot_segment_keys_are_encoded() {
+        assert_eq!(expand("http://h/u/{key}", "."), "http://h/u/%2E");
+        assert_eq!(expand("http://h/u/{key}/x", ".."), "http://h/u/%2E%2E/x");
+        assert_eq!(expand("http://h/u/{key}", "../.."), "http://h/u/..%2F..");
     }
 
     #[test]
-    fn a_key_stands_wherever_the_template_has_it() {
-        assert_eq!(of("HTTPS://h:8443?k={key}&again={key}", "1&2"), "https://h:8443/?k=1%262&again=1%262");
-        assert_eq!(of("http://[::1]:80/{key}", "1"), "http://[::1]:80/1");
+    fn key_replaces_every_placeholder() {
+        assert_eq!(expand("HTTPS://h:8443?k={key}&again={key}", "1&2"), "https://h:8443/?k=1%262&again=1%262");
+        assert_eq!(expand("http://[::1]:80/{key}", "1"), "http://[::1]:80/1");
     }
 
     #[test]
@@ -155,12 +157,12 @@ mod tests {
         let authorization = authorization.unwrap();
         assert_eq!(authorization, "Basic bWU6cEBzcw==");
         assert!(authorization.is_sensitive());
-        assert_eq!(template.of(&Key::new("1").unwrap()).unwrap(), "http://h/1");
+        assert_eq!(template.for_key(&Key::new("1").unwrap()).unwrap(), "http://h/1");
         assert_eq!(template.to_string(), "http://h");
     }
 
     #[test]
-    fn a_template_that_cannot_work_is_refused() {
+    fn invalid_template_is_rejected() {
         let too_long = format!("http://h/{{key}}/{}", "x".repeat(65_000));
         for url in [
             "",

@@ -1,4 +1,4 @@
-//! [`Index`]: what is in the journal, counted, and which records are to be flushed, by age. In memory, after each commit.
+//! [`JournalIndex`]: what is in the journal, counted, and which records are to be flushed, by age. In memory, after each commit.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -7,31 +7,31 @@ use std::{
 
 use larder_core::{
     Version,
-    behind::{Holder, Place, Record, RecordId},
+    behind::{Holder, Record, RecordId, RecordKey},
     placement::SlotSet,
-    version::Reading,
+    version::HybridTime,
 };
 
-use super::{record::Outline, tables::Horizons};
+use super::{record::RecordHeader, tables::Horizons};
 
 /// What a commit changed.
 #[derive(Debug)]
-pub(super) enum Delta {
+pub(super) enum IndexDelta {
     Added { id: RecordId, is_owned: bool, written_ms: u64, cost: u64 },
     Removed { id: RecordId, is_owned: bool, written_ms: u64, cost: u64 },
-    DeadAdded { group: Arc<str>, cost: u64 },
-    DeadRemoved { group: Arc<str>, cost: u64 },
+    DeadLetterAdded { group: Arc<str>, cost: u64 },
+    DeadLetterRemoved { group: Arc<str>, cost: u64 },
     Horizon(Arc<str>, Version),
 }
 
-impl Delta {
+impl IndexDelta {
     pub(super) fn added(record: &Record, cost: u64) -> Self {
         let (id, is_owned) = (record.id.clone(), record.holder == Holder::Owner);
         Self::Added { id, is_owned, written_ms: record.written_ms, cost }
     }
 
-    pub(super) fn gone(id: RecordId, outline: &Outline, cost: u64) -> Self {
-        Self::Removed { id, is_owned: outline.is_owned, written_ms: outline.written_ms, cost }
+    pub(super) fn removed_from_header(id: RecordId, header: &RecordHeader, cost: u64) -> Self {
+        Self::Removed { id, is_owned: header.is_owned, written_ms: header.written_ms, cost }
     }
 
     pub(super) fn removed(record: &Record, cost: u64) -> Self {
@@ -58,12 +58,12 @@ pub struct GroupStats {
 }
 
 #[derive(Default)]
-struct OfGroup {
+struct GroupIndex {
     /// All of them, those of a key by version.
     ids: BTreeSet<RecordId>,
     /// Those that this node is to flush.
-    ages: BTreeSet<(u64, RecordId)>,
-    copies: u64,
+    owned_by_age: BTreeSet<(u64, RecordId)>,
+    replicas: u64,
     bytes: u64,
     owned_bytes: u64,
     dead_letters: u64,
@@ -71,8 +71,8 @@ struct OfGroup {
 
 /// What is in the journal.
 #[derive(Default)]
-pub(super) struct Index {
-    groups: HashMap<Arc<str>, OfGroup>,
+pub(super) struct JournalIndex {
+    groups: HashMap<Arc<str>, GroupIndex>,
     /// What records and dead letters take.
     pub(super) bytes: u64,
     /// What is on its way to the disk may take.
@@ -80,58 +80,58 @@ pub(super) struct Index {
     pub(super) horizons: Horizons,
 }
 
-impl Index {
-    pub(super) fn apply(&mut self, delta: Delta) {
+impl JournalIndex {
+    pub(super) fn apply(&mut self, delta: IndexDelta) {
         match delta {
-            Delta::Added { id, is_owned, written_ms, cost } => {
+            IndexDelta::Added { id, is_owned, written_ms, cost } => {
                 let group = self.groups.entry(Arc::clone(&id.place.group)).or_default();
                 group.bytes += cost;
                 self.bytes += cost;
                 group.ids.insert(id.clone());
                 if is_owned {
                     group.owned_bytes += cost;
-                    group.ages.insert((written_ms, id));
+                    group.owned_by_age.insert((written_ms, id));
                 } else {
-                    group.copies += 1;
+                    group.replicas += 1;
                 }
             }
-            Delta::Removed { id, is_owned, written_ms, cost } => {
+            IndexDelta::Removed { id, is_owned, written_ms, cost } => {
                 let group = self.groups.entry(Arc::clone(&id.place.group)).or_default();
                 group.bytes = group.bytes.saturating_sub(cost);
                 self.bytes = self.bytes.saturating_sub(cost);
                 group.ids.remove(&id);
                 if is_owned {
                     group.owned_bytes = group.owned_bytes.saturating_sub(cost);
-                    group.ages.remove(&(written_ms, id));
+                    group.owned_by_age.remove(&(written_ms, id));
                 } else {
-                    group.copies = group.copies.saturating_sub(1);
+                    group.replicas = group.replicas.saturating_sub(1);
                 }
             }
-            Delta::DeadAdded { group, cost } => {
+            IndexDelta::DeadLetterAdded { group, cost } => {
                 self.groups.entry(group).or_default().dead_letters += 1;
                 self.bytes += cost;
             }
-            Delta::DeadRemoved { group, cost } => {
+            IndexDelta::DeadLetterRemoved { group, cost } => {
                 let group = self.groups.entry(group).or_default();
                 group.dead_letters = group.dead_letters.saturating_sub(1);
                 self.bytes = self.bytes.saturating_sub(cost);
             }
-            Delta::Horizon(group, version) => self.horizons.raise(group, version),
+            IndexDelta::Horizon(group, version) => self.horizons.raise(group, version),
         }
     }
 
     /// Takes another's counts. What is reserved stays so.
-    pub(super) fn replace(&mut self, counted: Self) {
-        *self = Self { reserved: self.reserved, ..counted };
+    pub(super) fn replace(&mut self, rebuilt: Self) {
+        *self = Self { reserved: self.reserved, ..rebuilt };
     }
 
-    pub(super) fn group(&self, group: &str) -> GroupStats {
-        self.groups.get(group).map(OfGroup::stats).unwrap_or_default()
+    pub(super) fn group_stats(&self, group: &str) -> GroupStats {
+        self.groups.get(group).map(GroupIndex::stats).unwrap_or_default()
     }
 
-    pub(super) fn all(&self) -> GroupStats {
+    pub(super) fn total_stats(&self) -> GroupStats {
         let mut sum = GroupStats::default();
-        for stats in self.groups.values().map(OfGroup::stats) {
+        for stats in self.groups.values().map(GroupIndex::stats) {
             sum.records += stats.records;
             sum.copies += stats.copies;
             sum.bytes += stats.bytes;
@@ -143,42 +143,42 @@ impl Index {
     }
 
     pub(super) fn oldest(&self, group: &str, len_max: usize) -> Vec<RecordId> {
-        let ages = self.groups.get(group).into_iter().flat_map(|group| &group.ages);
+        let ages = self.groups.get(group).into_iter().flat_map(|group| &group.owned_by_age);
         ages.take(len_max).map(|(_, id)| id.clone()).collect()
     }
 
     /// The records of a group in these slots that this node is to flush.
     pub(super) fn owned(&self, group: &str, slots: &SlotSet) -> Vec<RecordId> {
-        let ages = self.groups.get(group).into_iter().flat_map(|group| &group.ages);
+        let ages = self.groups.get(group).into_iter().flat_map(|group| &group.owned_by_age);
         ages.map(|(_, id)| id).filter(|id| slots.contains(id.place.slot)).cloned().collect()
     }
 
-    pub(super) fn has(&self, id: &RecordId) -> bool {
+    pub(super) fn contains(&self, id: &RecordId) -> bool {
         self.groups.get(&id.place.group).is_some_and(|group| group.ids.contains(id))
     }
 
-    pub(super) fn before(&self, id: &RecordId) -> Option<Version> {
+    pub(super) fn version_before(&self, id: &RecordId) -> Option<Version> {
         let before = self.groups.get(&id.place.group)?.ids.range(..id).next_back()?;
         (before.place == id.place).then_some(before.version)
     }
 
-    pub(super) fn newest(&self, place: &Place) -> Option<Version> {
-        let last = Version::new(Reading::from_bits(u64::MAX), u32::MAX);
+    pub(super) fn newest_version(&self, place: &RecordKey) -> Option<Version> {
+        let last = Version::new(HybridTime::from_bits(u64::MAX), u32::MAX);
         let (first, last) = (place.clone().at(Version::ZERO), place.clone().at(last));
         let ids = &self.groups.get(&place.group)?.ids;
         ids.range(first..=last).next_back().map(|id| id.version)
     }
 }
 
-impl OfGroup {
+impl GroupIndex {
     fn stats(&self) -> GroupStats {
         GroupStats {
-            records: self.ages.len() as u64,
-            copies: self.copies,
+            records: self.owned_by_age.len() as u64,
+            copies: self.replicas,
             bytes: self.bytes,
             records_bytes: self.owned_bytes,
             dead_letters: self.dead_letters,
-            oldest_ms: self.ages.first().map(|(written_ms, _)| *written_ms),
+            oldest_ms: self.owned_by_age.first().map(|(written_ms, _)| *written_ms),
         }
     }
 }

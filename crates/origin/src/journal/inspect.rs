@@ -5,25 +5,25 @@
 
 use std::{collections::BTreeMap, fmt, io, path::Path, sync::Arc};
 
-use larder_core::version::Reading;
+use larder_core::version::HybridTime;
 use parking_lot::Mutex;
 use redb::{ReadOnlyTable, ReadableTable};
 
 use super::{
     DeadLetter, JournalError, Mark, Record,
-    database::Database,
-    reading::{Named, Reads},
-    record::{self, Wrong},
+    database::JournalDatabase,
+    queries::{EntryLabel, JournalSnapshot},
+    record::{self, Corruption},
     tables,
 };
 use crate::storage::{ReadOnlyFile, StorageFile};
 
 /// Damaged things that a report names; the others it counts.
-pub const BAD_NAMED_MAX: usize = 1000;
+pub const DAMAGED_ITEMS_MAX: usize = 1000;
 
 /// What is met while a journal is read.
 #[derive(Clone, Debug)]
-pub enum Met {
+pub enum JournalItem {
     /// A record.
     Record(Record),
     /// A mark.
@@ -34,14 +34,14 @@ pub enum Met {
 
 /// Something that is not what was written.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Bad {
+pub struct DamagedItem {
     /// What and where, as far as that can be told.
     pub what: String,
     /// What is wrong with it.
     pub why: String,
 }
 
-impl fmt::Display for Bad {
+impl fmt::Display for DamagedItem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.what, self.why)
     }
@@ -59,20 +59,20 @@ pub struct Report {
     /// Sound dead letters.
     pub dead_letters: u64,
     /// The clock reading that is reserved.
-    pub clock: Reading,
+    pub clock: HybridTime,
     /// The members of the last view, if any were remembered.
     pub members: Option<Vec<Arc<str>>>,
     /// How many things are damaged.
     pub bad_count: u64,
-    /// The first [`BAD_NAMED_MAX`] of them.
-    pub bad: Vec<Bad>,
+    /// The first [`DAMAGED_ITEMS_MAX`] of them.
+    pub bad: Vec<DamagedItem>,
 }
 
 impl Report {
-    fn damaged(&mut self, what: &impl fmt::Display, why: Wrong) {
+    fn add_damaged(&mut self, what: &impl fmt::Display, why: Corruption) {
         self.bad_count += 1;
-        if self.bad.len() < BAD_NAMED_MAX {
-            self.bad.push(Bad { what: what.to_string(), why: why.to_string() });
+        if self.bad.len() < DAMAGED_ITEMS_MAX {
+            self.bad.push(DamagedItem { what: what.to_string(), why: why.to_string() });
         }
     }
 }
@@ -95,128 +95,130 @@ impl Report {
 /// assert!(missing.unwrap_err().to_string().contains("journal.larder can't be opened"));
 /// # Ok::<(), std::io::Error>(())
 /// ```
-pub fn inspect(path: &Path, mut visit: impl FnMut(Met)) -> Result<Report, JournalError> {
+pub fn inspect(path: &Path, mut visit: impl FnMut(JournalItem)) -> Result<Report, JournalError> {
     let name: Arc<str> = path.display().to_string().into();
     let file = ReadOnlyFile::open(path).and_then(Overlay::new).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => JournalError::Locked { file: Arc::clone(&name) },
         _ => JournalError::Open { file: Arc::clone(&name), cause: error.to_string().into() },
     })?;
-    let (database, commit) = Database::open(Arc::new(file), &name)?;
-    let reads = Reads::new(&database, name)?;
+    let (database, commit) = JournalDatabase::open(Arc::new(file), &name)?;
+    let snapshot = JournalSnapshot::new(&database, name)?;
     let mut report = Report { commit, ..Report::default() };
-    match tables::singles(&reads.txn).map_err(|error| reads.failed(error))? {
-        Ok(singles) => {
-            report.clock = singles.clock;
-            report.members = singles.members;
+    match tables::read_metadata(&snapshot.txn).map_err(|error| snapshot.read_error(error))? {
+        Ok(metadata) => {
+            report.clock = metadata.clock;
+            report.members = metadata.members;
         }
-        Err((what, wrong)) => report.damaged(&what, wrong),
+        Err((what, damage)) => report.add_damaged(&what, damage),
     }
-    let records = reads.table(tables::RECORDS)?;
-    each(&reads, &records, |at, bytes| match record::decode(at, bytes) {
+    let records = snapshot.table(tables::RECORDS)?;
+    for_each_entry(&snapshot, &records, |at, bytes| match record::decode(at, bytes) {
         Ok(record) => {
             report.records += 1;
-            visit(Met::Record(record));
+            visit(JournalItem::Record(record));
         }
-        Err(wrong) => report.damaged(&Named { what: "a record", at }, wrong),
+        Err(damage) => report.add_damaged(&EntryLabel { kind: "a record", table_key: at }, damage),
     })?;
-    let marks = reads.table(tables::MARKS)?;
-    each(&reads, &marks, |at, bytes| match record::decode_mark(at, bytes) {
+    let marks = snapshot.table(tables::MARKS)?;
+    for_each_entry(&snapshot, &marks, |at, bytes| match record::decode_mark(at, bytes) {
         Ok(mark) => {
             report.marks += 1;
-            visit(Met::Mark(mark));
+            visit(JournalItem::Mark(mark));
         }
-        Err(wrong) => report.damaged(&Named { what: "a mark", at }, wrong),
+        Err(damage) => report.add_damaged(&EntryLabel { kind: "a mark", table_key: at }, damage),
     })?;
-    for entry in reads.table(tables::DEAD)?.iter().map_err(|error| reads.failed(error))? {
-        let (id, bytes) = entry.map_err(|error| reads.failed(error))?;
-        match record::decode_dead(id.value(), bytes.value()) {
+    for entry in snapshot.table(tables::DEAD_LETTERS)?.iter().map_err(|error| snapshot.read_error(error))? {
+        let (id, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
+        match record::decode_dead_letter(id.value(), bytes.value()) {
             Ok(letter) => {
                 report.dead_letters += 1;
-                visit(Met::DeadLetter(letter));
+                visit(JournalItem::DeadLetter(letter));
             }
-            Err(wrong) => report.damaged(&format_args!("dead letter {}", id.value()), wrong),
+            Err(damage) => report.add_damaged(&format_args!("dead letter {}", id.value()), damage),
         }
     }
     Ok(report)
 }
 
-fn each(
-    reads: &Reads,
+fn for_each_entry(
+    snapshot: &JournalSnapshot,
     table: &ReadOnlyTable<&'static [u8], &'static [u8]>,
     mut visit: impl FnMut(&[u8], &[u8]),
 ) -> Result<(), JournalError> {
-    for entry in reads.range(table, &[], None)? {
-        let (at, bytes) = entry.map_err(|error| reads.failed(error))?;
+    for entry in snapshot.range(table, &[], None)? {
+        let (at, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
         visit(at.value(), bytes.value());
     }
     Ok(())
 }
 
 /// Bytes that are written together in an overlay.
-const PAGE: u64 = 4096;
+const PAGE_LEN: u64 = 4096;
 
 /// A file with changes over it that stay in memory: as many as a recovery makes, which are a few pages.
 #[derive(Debug)]
 struct Overlay {
-    below: ReadOnlyFile,
-    above: Mutex<Above>,
+    base: ReadOnlyFile,
+    changes: Mutex<OverlayChanges>,
 }
 
 #[derive(Debug)]
-struct Above {
+struct OverlayChanges {
     len: u64,
     /// From here on the file below does not show.
-    below_len: u64,
+    base_len: u64,
     pages: BTreeMap<u64, Vec<u8>>,
 }
 
 impl Overlay {
-    fn new(below: ReadOnlyFile) -> io::Result<Self> {
-        let len = below.len()?;
-        Ok(Self { below, above: Mutex::new(Above { len, below_len: len, pages: BTreeMap::new() }) })
+    fn new(base: ReadOnlyFile) -> io::Result<Self> {
+        let len = base.len()?;
+        Ok(Self { base, changes: Mutex::new(OverlayChanges { len, base_len: len, pages: BTreeMap::new() }) })
     }
 
     /// A page as it was below, with zeroes where nothing was.
-    fn page_below(&self, above: &Above, page: u64) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; usize::try_from(PAGE).unwrap_or_default()];
-        let shown = above.below_len.saturating_sub(page * PAGE).min(PAGE);
-        self.below.read(page * PAGE, &mut bytes[..usize::try_from(shown).unwrap_or_default()])?;
+    fn read_base_page(&self, changes: &OverlayChanges, page: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; usize::try_from(PAGE_LEN).unwrap_or_default()];
+        let visible_len = changes.base_len.saturating_sub(page * PAGE_LEN).min(PAGE_LEN);
+        self.base.read(page * PAGE_LEN, &mut bytes[..usize::try_from(visible_len).unwrap_or_default()])?;
         Ok(bytes)
     }
 }
 
 /// The pages that `len` bytes at `at` touch: of each its number, where in it they begin, and how many they are.
-fn pages(at: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
+fn split_into_pages(at: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
     let (mut at, mut left) = (at, len);
     std::iter::from_fn(move || {
         if left == 0 {
             return None;
         }
-        let within = at % PAGE;
-        let here = left.min(usize::try_from(PAGE - within).unwrap_or(left));
-        let page = at / PAGE;
-        at += here as u64;
-        left -= here;
-        Some((page, usize::try_from(within).unwrap_or_default(), here))
+        let page_offset = at % PAGE_LEN;
+        let chunk_len = left.min(usize::try_from(PAGE_LEN - page_offset).unwrap_or(left));
+        let page = at / PAGE_LEN;
+        at += chunk_len as u64;
+        left -= chunk_len;
+        Some((page, usize::try_from(page_offset).unwrap_or_default(), chunk_len))
     })
 }
 
 impl StorageFile for Overlay {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.above.lock().len)
+        Ok(self.changes.lock().len)
     }
 
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        let above = self.above.lock();
-        if at.saturating_add(into.len() as u64) > above.len {
+        let changes = self.changes.lock();
+        if at.saturating_add(into.len() as u64) > changes.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let mut rest = into;
-        for (page, within, here) in pages(at, rest.len()) {
-            let (part, after) = rest.split_at_mut(here);
-            match above.pages.get(&page) {
-                Some(bytes) => part.copy_from_slice(&bytes[within..within + here]),
-                None => part.copy_from_slice(&self.page_below(&above, page)?[within..within + here]),
+        for (page, page_offset, chunk_len) in split_into_pages(at, rest.len()) {
+            let (part, after) = rest.split_at_mut(chunk_len);
+            match changes.pages.get(&page) {
+                Some(bytes) => part.copy_from_slice(&bytes[page_offset..page_offset + chunk_len]),
+                None => {
+                    part.copy_from_slice(&self.read_base_page(&changes, page)?[page_offset..page_offset + chunk_len])
+                }
             }
             rest = after;
         }
@@ -224,33 +226,33 @@ impl StorageFile for Overlay {
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut above = self.above.lock();
-        above.len = above.len.max(at + bytes.len() as u64);
+        let mut changes = self.changes.lock();
+        changes.len = changes.len.max(at + bytes.len() as u64);
         let mut rest = bytes;
-        for (page, within, here) in pages(at, rest.len()) {
-            let (part, after) = rest.split_at(here);
-            let mut changed = match above.pages.remove(&page) {
+        for (page, page_offset, chunk_len) in split_into_pages(at, rest.len()) {
+            let (part, after) = rest.split_at(chunk_len);
+            let mut changed = match changes.pages.remove(&page) {
                 Some(changed) => changed,
-                None => self.page_below(&above, page)?,
+                None => self.read_base_page(&changes, page)?,
             };
-            changed[within..within + here].copy_from_slice(part);
-            above.pages.insert(page, changed);
+            changed[page_offset..page_offset + chunk_len].copy_from_slice(part);
+            changes.pages.insert(page, changed);
             rest = after;
         }
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut above = self.above.lock();
-        above.len = len;
-        above.below_len = above.below_len.min(len);
-        let cut = above.pages.split_off(&len.div_ceil(PAGE));
+        let mut changes = self.changes.lock();
+        changes.len = len;
+        changes.base_len = changes.base_len.min(len);
+        let cut = changes.pages.split_off(&len.div_ceil(PAGE_LEN));
         drop(cut);
-        let within = usize::try_from(len % PAGE).unwrap_or_default();
-        if within > 0
-            && let Some(last) = above.pages.get_mut(&(len / PAGE))
+        let page_offset = usize::try_from(len % PAGE_LEN).unwrap_or_default();
+        if page_offset > 0
+            && let Some(last) = changes.pages.get_mut(&(len / PAGE_LEN))
         {
-            last[within..].fill(0);
+            last[page_offset..].fill(0);
         }
         Ok(())
     }
@@ -266,24 +268,24 @@ mod tests {
 
     use super::*;
     use crate::{
-        journal::{Place, opening, path_in, record::places},
+        journal::{RecordKey, path_in, record::table_keys, scan},
         storage::{DiskStorage, Storage},
     };
 
     #[test]
-    fn a_record_with_a_wrong_checksum_is_named_and_no_journal_opens_on_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = path_in(folder.path());
+    fn record_with_bad_checksum_is_reported_and_prevents_opening() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = path_in(dir.path());
         let storage = DiskStorage::new(&path);
         let name: Arc<str> = storage.name().into();
-        let (database, _) = Database::open(storage.open(&mut Database::create).unwrap(), &name).unwrap();
-        let place = |key| Place::new("users", Key::new(key).unwrap());
+        let (database, _) = JournalDatabase::open(storage.open(&mut JournalDatabase::create).unwrap(), &name).unwrap();
+        let place = |key| RecordKey::new("users", Key::new(key).unwrap());
         let good = Record::new(place("good").at(Version::ZERO), Change::Put("x".into()));
         let bad = Record::new(place("bad").at(Version::ZERO), Change::Put("x".into()));
         let txn = database.redb().begin_write().unwrap();
         let mut records = txn.open_table(tables::RECORDS).unwrap();
         for (record, flip) in [(&good, 0), (&bad, 1)] {
-            let at = places::record(&record.id);
+            let at = table_keys::record(&record.id);
             let mut bytes = record::encode(&at, record);
             bytes[3] ^= flip;
             records.insert(&at[..], &bytes[..]).unwrap();
@@ -292,44 +294,44 @@ mod tests {
         txn.commit().unwrap();
         drop(database);
 
-        let mut met = Vec::new();
-        let report = inspect(&path, |record| met.push(record)).unwrap();
-        assert_eq!((report.records, report.bad_count, met.len()), (1, 1, 1));
+        let mut items = Vec::new();
+        let report = inspect(&path, |record| items.push(record)).unwrap();
+        assert_eq!((report.records, report.bad_count, items.len()), (1, 1, 1));
         let named = report.bad[0].to_string();
         assert!(named.starts_with("a record of users Key(bad, 3 bytes) of version 0"), "{named}");
         assert!(named.ends_with("its checksum is wrong"), "{named}");
-        let Err(error) = opening::open(&storage, &name) else { panic!("it was opened") };
+        let Err(error) = scan::open(&storage, &name) else { panic!("it was opened") };
         assert!(error.to_string().contains(&format!("{} is damaged: {named}", path.display())), "{error}");
     }
 
     #[test]
-    fn what_is_written_over_a_file_shows_and_the_file_stays() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("file");
-        let mut seen: Vec<u8> = (0..20_000_u32).map(|at| at.to_le_bytes()[0]).collect();
-        std::fs::write(&path, &seen).unwrap();
-        let before = seen.clone();
+    fn overlay_writes_are_readable_and_leave_the_file_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        let mut expected: Vec<u8> = (0..20_000_u32).map(|at| at.to_le_bytes()[0]).collect();
+        std::fs::write(&path, &expected).unwrap();
+        let before = expected.clone();
         let overlay = Overlay::new(ReadOnlyFile::open(&path).unwrap()).unwrap();
         let mut random = fastrand::Rng::with_seed(7);
         for _ in 0..500 {
-            let at = random.usize(..seen.len() + 100);
+            let at = random.usize(..expected.len() + 100);
             match random.u8(..8) {
                 0 => {
                     overlay.set_len(at as u64).unwrap();
-                    seen.resize(at, 0);
+                    expected.resize(at, 0);
                 }
                 _ => {
                     let bytes: Vec<u8> = (0..random.usize(..9000)).map(|_| random.u8(..)).collect();
                     overlay.write(at as u64, &bytes).unwrap();
-                    seen.resize(seen.len().max(at + bytes.len()), 0);
-                    seen[at..at + bytes.len()].copy_from_slice(&bytes);
+                    expected.resize(expected.len().max(at + bytes.len()), 0);
+                    expected[at..at + bytes.len()].copy_from_slice(&bytes);
                 }
             }
-            let mut read = vec![0; seen.len()];
-            assert_eq!(overlay.len().unwrap(), seen.len() as u64);
+            let mut read = vec![0; expected.len()];
+            assert_eq!(overlay.len().unwrap(), expected.len() as u64);
             overlay.read(0, &mut read).unwrap();
-            assert!(read == seen);
-            assert!(overlay.read(seen.len() as u64, &mut [0]).is_err());
+            assert!(read == expected);
+            assert!(overlay.read(expected.len() as u64, &mut [0]).is_err());
         }
         assert_eq!(std::fs::read(&path).unwrap(), before);
     }

@@ -13,11 +13,11 @@ mod database;
 mod error;
 mod index;
 mod inspect;
-mod opening;
 mod ops;
-mod reading;
+mod queries;
 mod record;
 mod reserve;
+mod scan;
 mod tables;
 mod writer;
 
@@ -32,24 +32,24 @@ use std::{
 use larder_core::{
     Clock, Key, Version,
     placement::{Slot, SlotSet},
-    version::Reading,
+    version::HybridTime,
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::{
-    opening::Opened,
-    ops::{Age, Op, Ready, Receipt},
-    record::places,
-    writer::{Job, Message, Shared, Writer},
+    ops::{EncodedRecord, HorizonPolicy, JournalOp, OpOutcome},
+    record::table_keys,
+    scan::OpenedJournal,
+    writer::{JournalState, JournalWriter, QueuedOp, WriterMessage},
 };
-use crate::{blocking::Threads, storage::Storage};
+use crate::{blocking::BlockingPool, storage::Storage};
 
 pub use error::JournalError;
 pub use index::GroupStats;
-pub use inspect::{BAD_NAMED_MAX, Bad, Met, Report, inspect};
-pub use larder_core::behind::{Appended, Holder, Mark, Place, Record, RecordId};
-pub use reading::PAGE_LEN_MAX;
+pub use inspect::{DAMAGED_ITEMS_MAX, DamagedItem, JournalItem, Report, inspect};
+pub use larder_core::behind::{Appended, Holder, Mark, Record, RecordId, RecordKey};
+pub use queries::PAGE_LEN_MAX;
 pub use record::{DeadLetter, RECORD_OVERHEAD, TEXT_LEN_MAX};
 
 /// Operations that wait for a commit: some commits' worth.
@@ -92,21 +92,21 @@ pub enum Scope {
     /// A slot of a group.
     Slot(Arc<str>, Slot),
     /// A key of a group.
-    Key(Place),
+    Key(RecordKey),
 }
 
 impl Scope {
     /// A key of a group.
     pub fn key(group: impl Into<Arc<str>>, key: Key) -> Self {
-        Self::Key(Place::new(group, key))
+        Self::Key(RecordKey::new(group, key))
     }
 
     fn prefix(&self) -> Vec<u8> {
         match self {
             Self::All => Vec::new(),
-            Self::Group(group) => places::group(group),
-            Self::Slot(group, slot) => places::slot(group, *slot),
-            Self::Key(place) => places::key(place),
+            Self::Group(group) => table_keys::group(group),
+            Self::Slot(group, slot) => table_keys::slot(group, *slot),
+            Self::Key(place) => table_keys::key(place),
         }
     }
 }
@@ -164,12 +164,12 @@ pub struct JournalStats {
 /// ```
 #[derive(Clone)]
 pub struct Journal {
-    shared: Arc<Shared>,
-    queue: mpsc::Sender<Message>,
-    readers: Arc<Threads>,
+    shared: Arc<JournalState>,
+    queue: mpsc::Sender<WriterMessage>,
+    readers: Arc<BlockingPool>,
     bytes_max: u64,
     /// As it was when the journal was opened, and reserved since.
-    floor: Arc<Mutex<Reading>>,
+    floor: Arc<Mutex<HybridTime>>,
     members: Arc<Mutex<Option<Vec<Arc<str>>>>>,
 }
 
@@ -190,18 +190,18 @@ impl Journal {
         let name: Arc<str> = storage.name().into();
         let (sender, receiver) = oneshot::channel();
         let (queue, messages) = mpsc::channel(QUEUE_LEN_MAX);
-        let (cause_of, started) = (Arc::clone(&name), thread::Builder::new().name("journal".to_owned()));
-        let thread = move || match opening::open(&storage, &name) {
+        let (file_name, builder) = (Arc::clone(&name), thread::Builder::new().name("journal".to_owned()));
+        let thread = move || match scan::open(&storage, &name) {
             Err(error) => drop(sender.send(Err(error))),
-            Ok(Opened { database, number, counted }) => {
+            Ok(OpenedJournal { database, last_commit: number, contents }) => {
                 let file = Arc::clone(database.file());
-                let shared = Arc::new(Shared {
+                let shared = Arc::new(JournalState {
                     name,
                     clock: Arc::new(clock),
                     marks_max: config.marks_max,
                     mark_age_max: config.mark_age_max,
                     database: RwLock::new(Some(Arc::new(database))),
-                    index: Mutex::new(counted.index),
+                    index: Mutex::new(contents.index),
                     failure: Mutex::default(),
                     full_until: Mutex::default(),
                     reopened: watch::Sender::new(()),
@@ -212,22 +212,22 @@ impl Journal {
                     records: 0.into(),
                     bytes: 0.into(),
                 });
-                let writer = Writer::new(Arc::clone(&shared), file, messages, number);
-                if sender.send(Ok((shared, counted.floor, counted.members))).is_ok() {
+                let writer = JournalWriter::new(Arc::clone(&shared), file, messages, number);
+                if sender.send(Ok((shared, contents.clock_floor, contents.members))).is_ok() {
                     writer.run();
                 }
             }
         };
-        let unstarted = |cause: String| JournalError::Open { file: cause_of, cause: cause.into() };
-        if let Err(error) = started.spawn(thread) {
-            return Err(unstarted(error.to_string()));
+        let open_error = |cause: String| JournalError::Open { file: file_name, cause: cause.into() };
+        if let Err(error) = builder.spawn(thread) {
+            return Err(open_error(error.to_string()));
         }
         let (shared, floor, members) =
-            receiver.await.map_err(|_| unstarted("its thread ended while it was opened".to_owned()))??;
+            receiver.await.map_err(|_| open_error("its thread ended while it was opened".to_owned()))??;
         Ok(Self {
             shared,
             queue,
-            readers: Arc::new(Threads::new(READS_MAX)),
+            readers: Arc::new(BlockingPool::new(READS_MAX)),
             bytes_max: config.bytes_max,
             floor: Arc::new(Mutex::new(floor)),
             members: Arc::new(Mutex::new(members)),
@@ -237,7 +237,7 @@ impl Journal {
     /// Ends it: what waits is written, what comes later is refused, and the file is closed when this returns.
     pub async fn close(&self) {
         let (done, closed) = oneshot::channel();
-        if self.queue.send(Message::Close(done)).await.is_ok() {
+        if self.queue.send(WriterMessage::Close(done)).await.is_ok() {
             // The writer may have ended meanwhile, which is as well.
             let _ = closed.await;
         }
@@ -261,7 +261,7 @@ impl Journal {
     ///
     /// As [`append`](Self::append); all of them or none.
     pub async fn append_all(&self, records: Vec<Record>) -> Result<Vec<Appended>, JournalError> {
-        self.append_of(records, Age::Counts).await
+        self.encode_and_append(records, HorizonPolicy::Enforce).await
     }
 
     /// The same of records that are known to wait, or of which that will be known: they are taken down however old they are, and none is
@@ -271,21 +271,25 @@ impl Journal {
     ///
     /// As [`append_all`](Self::append_all).
     pub async fn append_of_any_age(&self, records: Vec<Record>) -> Result<Vec<Appended>, JournalError> {
-        self.append_of(records, Age::Any).await
+        self.encode_and_append(records, HorizonPolicy::Ignore).await
     }
 
-    async fn append_of(&self, mut records: Vec<Record>, age: Age) -> Result<Vec<Appended>, JournalError> {
+    async fn encode_and_append(
+        &self,
+        mut records: Vec<Record>,
+        age: HorizonPolicy,
+    ) -> Result<Vec<Appended>, JournalError> {
         let now_ms = self.shared.clock.wall_ms();
         for record in &mut records {
-            if let Some(what) = record::too_long(record) {
-                return Err(JournalError::invalid(format!("the {what} has more than {TEXT_LEN_MAX} bytes")));
+            if let Some(field) = record::find_oversized_field(record) {
+                return Err(JournalError::invalid(format!("the {field} has more than {TEXT_LEN_MAX} bytes")));
             }
             if record.written_ms == 0 {
                 record.written_ms = now_ms;
             }
         }
-        let ready: Vec<Ready> = records.iter().map(Ready::new).collect();
-        Ok(self.ask(Op::Append(ready, age)).await?.appended)
+        let encoded: Vec<EncodedRecord> = records.iter().map(EncodedRecord::new).collect();
+        Ok(self.submit(JournalOp::Append(encoded, age)).await?.appended)
     }
 
     /// Everything of these keys up to these versions is at the origin, or need not go there: their records go, their marks
@@ -301,7 +305,7 @@ impl Journal {
         // In the order in which they stand in the file, and each key once, with the newest version.
         marks.sort_unstable_by(|one, other| one.place.cmp(&other.place).then(other.version.cmp(&one.version)));
         marks.dedup_by(|later, kept| later.place == kept.place);
-        Ok(self.ask(Op::Settle(marks)).await?.affected)
+        Ok(self.submit(JournalOp::MarkFlushed(marks)).await?.affected)
     }
 
     /// These writes are given up for these reasons, with what was gathered under them: they become dead letters, and their keys are
@@ -311,12 +315,12 @@ impl Journal {
     ///
     /// As [`append`](Self::append).
     pub async fn bury(&self, letters: Vec<(RecordId, Arc<str>)>) -> Result<Vec<u64>, JournalError> {
-        let cut = |reason: Arc<str>| match reason.char_indices().find(|(at, c)| at + c.len_utf8() > TEXT_LEN_MAX) {
+        let truncate = |reason: Arc<str>| match reason.char_indices().find(|(at, c)| at + c.len_utf8() > TEXT_LEN_MAX) {
             Some((at, _)) => reason[..at].into(),
             None => reason,
         };
-        let letters = letters.into_iter().map(|(id, reason)| (id, cut(reason))).collect();
-        Ok(self.ask(Op::Bury(letters)).await?.buried)
+        let letters = letters.into_iter().map(|(id, reason)| (id, truncate(reason))).collect();
+        Ok(self.submit(JournalOp::DeadLetter(letters)).await?.dead_letter_ids)
     }
 
     /// Holds these records for another reason from now on. Gives back how many of them are here.
@@ -325,7 +329,7 @@ impl Journal {
     ///
     /// As [`append`](Self::append).
     pub async fn hold(&self, ids: Vec<RecordId>, holder: Holder) -> Result<usize, JournalError> {
-        Ok(self.ask(Op::Hold(ids, holder)).await?.affected)
+        Ok(self.submit(JournalOp::SetHolder(ids, holder)).await?.affected)
     }
 
     /// Drops records that others have, without marks. Gives back how many went.
@@ -334,7 +338,7 @@ impl Journal {
     ///
     /// As [`append`](Self::append).
     pub async fn drop_records(&self, ids: Vec<RecordId>) -> Result<usize, JournalError> {
-        Ok(self.ask(Op::Drop(ids)).await?.affected)
+        Ok(self.submit(JournalOp::Drop(ids)).await?.affected)
     }
 
     /// Drops a dead letter for good.
@@ -343,7 +347,7 @@ impl Journal {
     ///
     /// [`JournalError::Invalid`] if there is no such dead letter.
     pub async fn drop_dead_letter(&self, id: u64) -> Result<(), JournalError> {
-        self.ask(Op::DropDead(id)).await.map(drop)
+        self.submit(JournalOp::DropDeadLetter(id)).await.map(drop)
     }
 
     /// Reserves the clock up to `reading`: after a restart [`clock_floor`](Self::clock_floor) is not below.
@@ -351,8 +355,8 @@ impl Journal {
     /// # Errors
     ///
     /// As [`append`](Self::append).
-    pub async fn reserve_clock(&self, reading: Reading) -> Result<(), JournalError> {
-        let reserved = self.ask(Op::ReserveClock(reading)).await?.reserved.unwrap_or(reading);
+    pub async fn reserve_clock(&self, reading: HybridTime) -> Result<(), JournalError> {
+        let reserved = self.submit(JournalOp::ReserveClock(reading)).await?.reserved.unwrap_or(reading);
         let mut floor = self.floor.lock();
         *floor = reserved.max(*floor);
         Ok(())
@@ -360,7 +364,7 @@ impl Journal {
 
     /// Where a clock has to go on above: the greatest reading that was reserved, or stood in the journal when it was opened.
     #[must_use]
-    pub fn clock_floor(&self) -> Reading {
+    pub fn clock_floor(&self) -> HybridTime {
         *self.floor.lock()
     }
 
@@ -374,7 +378,7 @@ impl Journal {
         if members.len() > tables::MEMBERS_MAX || members.iter().any(is_long) {
             return Err(JournalError::invalid("the view has more members, or longer names, than a cluster may have"));
         }
-        self.ask(Op::Remember(members.clone())).await?;
+        self.submit(JournalOp::SaveMembers(members.clone())).await?;
         *self.members.lock() = Some(members);
         Ok(())
     }
@@ -392,20 +396,20 @@ impl Journal {
     ///
     /// As [`append`](Self::append).
     pub async fn forget_old_marks(&self) -> Result<(), JournalError> {
-        self.ask(Op::Forget(usize::MAX)).await.map(drop)
+        self.submit(JournalOp::PruneMarks(usize::MAX)).await.map(drop)
     }
 
     /// The greatest version whose mark was forgotten, of whatever group.
     #[must_use]
     pub fn horizon(&self) -> Version {
-        self.shared.index.lock().horizons.last
+        self.shared.index.lock().horizons.highest
     }
 
     /// The greatest version whose mark may have been forgotten of a group, here or where it was [told](Self::raise_horizon) of. Of a record up
     /// to it that comes from elsewhere nobody knows whether it was flushed.
     #[must_use]
     pub fn horizon_of(&self, group: &str) -> Version {
-        self.shared.index.lock().horizons.of(group)
+        self.shared.index.lock().horizons.for_group(group)
     }
 
     /// Marks of a group were forgotten elsewhere, up to this version.
@@ -414,7 +418,7 @@ impl Journal {
     ///
     /// As [`append`](Self::append).
     pub async fn raise_horizon(&self, group: Arc<str>, to: Version) -> Result<(), JournalError> {
-        self.ask(Op::Raise(group, to)).await.map(drop)
+        self.submit(JournalOp::RaiseHorizon(group, to)).await.map(drop)
     }
 
     /// The records of a group that this node is to flush, the oldest first.
@@ -431,13 +435,13 @@ impl Journal {
 
     /// The version of a key's newest record, whatever it is held for. It is told from memory, as of the last commit.
     #[must_use]
-    pub fn newest_version(&self, place: &Place) -> Option<Version> {
-        self.shared.index.lock().newest(place)
+    pub fn newest_version(&self, place: &RecordKey) -> Option<Version> {
+        self.shared.index.lock().newest_version(place)
     }
 
     /// The version of the key's newest record that is older than this one.
     pub(crate) fn version_before(&self, id: &RecordId) -> Option<Version> {
-        self.shared.index.lock().before(id)
+        self.shared.index.lock().version_before(id)
     }
 
     /// What it has done and what is in it.
@@ -451,7 +455,7 @@ impl Journal {
             records_written: shared.records.load(Relaxed),
             bytes_written: shared.bytes.load(Relaxed),
             waiting: shared.waiting.load(Relaxed),
-            held: index.all(),
+            held: index.total_stats(),
             bytes: index.bytes,
         }
     }
@@ -459,7 +463,7 @@ impl Journal {
     /// What a group has in it.
     #[must_use]
     pub fn group_stats(&self, group: &str) -> GroupStats {
-        self.shared.index.lock().group(group)
+        self.shared.index.lock().group_stats(group)
     }
 
     /// Why nothing is written any more, if that is so: the node has to say so and to be started anew.
@@ -468,14 +472,14 @@ impl Journal {
         self.shared.failure.lock().clone()
     }
 
-    async fn ask(&self, op: Op) -> Result<Receipt, JournalError> {
+    async fn submit(&self, op: JournalOp) -> Result<OpOutcome, JournalError> {
         if let Some(failure) = self.failure() {
             return Err(failure);
         }
         let (done, result) = oneshot::channel();
         let len = op.len();
-        let cost = self.reserve(&op, len)?;
-        let Err(error) = self.queue.try_send(Message::Job(Job { op, len, cost, done })) else {
+        let cost = self.reserve_capacity(&op, len)?;
+        let Err(error) = self.queue.try_send(WriterMessage::Job(QueuedOp { op, len, cost, done })) else {
             return result.await.unwrap_or(Err(JournalError::Closed));
         };
         self.shared.waiting.fetch_sub(1, Relaxed);
@@ -489,7 +493,7 @@ impl Journal {
     }
 
     /// Reserves what an operation with so many bytes of records may add to the journal, and gives that back.
-    fn reserve(&self, op: &Op, len: u64) -> Result<u64, JournalError> {
+    fn reserve_capacity(&self, op: &JournalOp, len: u64) -> Result<u64, JournalError> {
         let full_until = *self.shared.full_until.lock();
         let mut index = self.shared.index.lock();
         let cost = op.cost(&index);

@@ -8,10 +8,10 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use larder_core::{
     Change, Key, Value, Version,
-    behind::{Holder, Mark, Place, Record, RecordId},
+    behind::{Holder, Mark, Record, RecordId, RecordKey},
     placement::Slot,
     store::{Tag, Tags},
-    version::Reading,
+    version::HybridTime,
 };
 
 /// What a record takes beside its own bytes: its entry in the file's pages, and in the table of ages in memory.
@@ -25,14 +25,14 @@ const ENCODING: u8 = 1;
 
 /// The way in which records are written that have a ttl or tags. An older version, which would take those for a part of the value,
 /// does not read it: it refuses such a journal.
-const ENCODING_WITH_MORE: u8 = 2;
+const ENCODING_EXTENDED: u8 = 2;
 
 /// What a version takes, in bytes, and what a checksum.
 const VERSION_LEN: usize = 12;
 const CHECKSUM_LEN: usize = 4;
 
 /// What is longer than it can be written, if anything is.
-pub(super) fn too_long(record: &Record) -> Option<&'static str> {
+pub(super) fn find_oversized_field(record: &Record) -> Option<&'static str> {
     let content_type = match &record.change {
         Change::Put(value) => value.content_type(),
         Change::Delete => None,
@@ -60,7 +60,7 @@ pub struct DeadLetter {
 }
 
 /// Writes what sorts as it does.
-pub(super) mod places {
+pub(super) mod table_keys {
     use super::*;
 
     /// What all places of a group begin with. Names of groups have no zero.
@@ -76,7 +76,7 @@ pub(super) mod places {
     }
 
     /// A key's place, and what those of its records begin with.
-    pub(in super::super) fn key(place: &Place) -> Vec<u8> {
+    pub(in super::super) fn key(place: &RecordKey) -> Vec<u8> {
         let mut bytes = slot(&place.group, place.slot);
         let key = place.key.as_bytes();
         // A key has 1,024 bytes at most.
@@ -86,24 +86,24 @@ pub(super) mod places {
     }
 
     /// The place of the key of the record at this place.
-    pub(in super::super) fn of_key(record: &[u8]) -> &[u8] {
+    pub(in super::super) fn strip_version(record: &[u8]) -> &[u8] {
         &record[..record.len() - VERSION_LEN]
     }
 
     /// A record's place.
     pub(in super::super) fn record(id: &RecordId) -> Vec<u8> {
         let mut bytes = key(&id.place);
-        version(id.version, &mut bytes);
+        push_version(id.version, &mut bytes);
         bytes
     }
 
-    pub(in super::super) fn version(version: Version, bytes: &mut Vec<u8>) {
+    pub(in super::super) fn push_version(version: Version, bytes: &mut Vec<u8>) {
         bytes.extend_from_slice(&version.reading().to_bits().to_be_bytes());
         bytes.extend_from_slice(&version.incarnation().to_be_bytes());
     }
 
     /// The first place after all those that begin with `prefix`; none if there can't be any.
-    pub(in super::super) fn after(prefix: &[u8]) -> Option<Vec<u8>> {
+    pub(in super::super) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
         let mut end = prefix.to_vec();
         while let Some(last) = end.pop() {
             if last < u8::MAX {
@@ -120,15 +120,15 @@ pub(super) mod places {
         std::str::from_utf8(&bytes[..end]).ok()
     }
 
-    pub(in super::super) fn read_key(bytes: &[u8]) -> Option<Place> {
-        let mut fields = Fields(bytes);
-        let place = fields.place()?;
+    pub(in super::super) fn read_key(bytes: &[u8]) -> Option<RecordKey> {
+        let mut fields = FieldReader(bytes);
+        let place = fields.group_key()?;
         fields.0.is_empty().then_some(place)
     }
 
     pub(in super::super) fn read_record(bytes: &[u8]) -> Option<RecordId> {
-        let mut fields = Fields(bytes);
-        let id = fields.place()?.at(fields.version()?);
+        let mut fields = FieldReader(bytes);
+        let id = fields.group_key()?.at(fields.version()?);
         fields.0.is_empty().then_some(id)
     }
 }
@@ -158,7 +158,7 @@ pub(super) fn encode(place: &[u8], record: &Record) -> Vec<u8> {
     }
     let tags = value.map_or(Tags::NONE, Value::tags);
     flags |= record.ttl.map_or(0, |_| HAS_TTL) | if tags.is_empty() { 0 } else { HAS_TAGS };
-    let encoding = if flags & (HAS_TTL | HAS_TAGS) == 0 { ENCODING } else { ENCODING_WITH_MORE };
+    let encoding = if flags & (HAS_TTL | HAS_TAGS) == 0 { ENCODING } else { ENCODING_EXTENDED };
     let mut bytes = Vec::with_capacity(64 + value.map_or(0, |value| value.len()));
     bytes.extend_from_slice(&[encoding, flags]);
     bytes.extend_from_slice(&record.written_ms.to_be_bytes());
@@ -175,17 +175,17 @@ pub(super) fn encode(place: &[u8], record: &Record) -> Vec<u8> {
     if let Some(value) = value {
         bytes.extend_from_slice(value);
     }
-    seal(place, bytes)
+    append_checksum(place, bytes)
 }
 
 /// The record that stands at `place`, or what is wrong with it.
-pub(super) fn decode(place: &[u8], bytes: &[u8]) -> Result<Record, Wrong> {
-    let id = places::read_record(place).ok_or(Wrong::Place)?;
-    let mut fields = Fields(unseal(place, bytes)?);
+pub(super) fn decode(place: &[u8], bytes: &[u8]) -> Result<Record, Corruption> {
+    let id = table_keys::read_record(place).ok_or(Corruption::TableKey)?;
+    let mut fields = FieldReader(verify_checksum(place, bytes)?);
     let record = (|| {
         let [encoding, flags] = fields.array()?;
-        let has_more = flags & (HAS_TTL | HAS_TAGS) != 0;
-        if encoding != (if has_more { ENCODING_WITH_MORE } else { ENCODING }) {
+        let is_extended = flags & (HAS_TTL | HAS_TAGS) != 0;
+        if encoding != (if is_extended { ENCODING_EXTENDED } else { ENCODING }) {
             return None;
         }
         let written_ms = fields.u64()?;
@@ -202,7 +202,7 @@ pub(super) fn decode(place: &[u8], bytes: &[u8]) -> Result<Record, Wrong> {
         };
         Some(Record { id, change, ttl, idempotency_key: idempotency_key.map(Arc::from), holder, written_ms })
     })();
-    record.ok_or(Wrong::Content)
+    record.ok_or(Corruption::Content)
 }
 
 fn read_tags(numbers: &[u8]) -> Option<Tags> {
@@ -211,20 +211,20 @@ fn read_tags(numbers: &[u8]) -> Option<Tags> {
 }
 
 /// What is looked at of a record that goes, without making the record of it.
-pub(super) struct Outline {
+pub(super) struct RecordHeader {
     pub(super) is_owned: bool,
     pub(super) written_ms: u64,
 }
 
 /// The outline of the record that stands at `place`, or what is wrong with it.
-pub(super) fn outline(place: &[u8], bytes: &[u8]) -> Result<Outline, Wrong> {
-    let mut fields = Fields(unseal(place, bytes)?);
-    let outline = (|| {
+pub(super) fn decode_header(place: &[u8], bytes: &[u8]) -> Result<RecordHeader, Corruption> {
+    let mut fields = FieldReader(verify_checksum(place, bytes)?);
+    let header = (|| {
         let [encoding, flags] = fields.array()?;
-        let is_known = matches!(encoding, ENCODING | ENCODING_WITH_MORE);
-        is_known.then_some(Outline { is_owned: flags & IS_COPY == 0, written_ms: fields.u64()? })
+        let is_known = matches!(encoding, ENCODING | ENCODING_EXTENDED);
+        is_known.then_some(RecordHeader { is_owned: flags & IS_COPY == 0, written_ms: fields.u64()? })
     })();
-    outline.ok_or(Wrong::Content)
+    header.ok_or(Corruption::Content)
 }
 
 /// A mark's bytes at `place`.
@@ -232,67 +232,67 @@ pub(super) fn encode_mark(place: &[u8], version: Version, written_ms: u64) -> Ve
     let mut bytes = Vec::with_capacity(2 + 8 + VERSION_LEN + CHECKSUM_LEN);
     bytes.extend_from_slice(&[ENCODING, 0]);
     bytes.extend_from_slice(&written_ms.to_be_bytes());
-    places::version(version, &mut bytes);
-    seal(place, bytes)
+    table_keys::push_version(version, &mut bytes);
+    append_checksum(place, bytes)
 }
 
 /// The mark that stands at `place`, or what is wrong with it.
-pub(super) fn decode_mark(place: &[u8], bytes: &[u8]) -> Result<Mark, Wrong> {
-    let Stamp { version, written_ms } = stamp(place, bytes)?;
-    let place = places::read_key(place).ok_or(Wrong::Place)?;
+pub(super) fn decode_mark(place: &[u8], bytes: &[u8]) -> Result<Mark, Corruption> {
+    let MarkValue { version, written_ms } = decode_mark_value(place, bytes)?;
+    let place = table_keys::read_key(place).ok_or(Corruption::TableKey)?;
     Ok(Mark { place, version, written_ms })
 }
 
 /// What a mark says of its place.
 #[derive(Clone, Copy)]
-pub(super) struct Stamp {
+pub(super) struct MarkValue {
     pub(super) version: Version,
     pub(super) written_ms: u64,
 }
 
 /// What the mark at `place` says, or what is wrong with it.
-pub(super) fn stamp(place: &[u8], bytes: &[u8]) -> Result<Stamp, Wrong> {
-    let mut fields = Fields(unseal(place, bytes)?);
-    let stamp = (|| {
-        fields.head()?;
-        Some(Stamp { written_ms: fields.u64()?, version: fields.version()? })
+pub(super) fn decode_mark_value(place: &[u8], bytes: &[u8]) -> Result<MarkValue, Corruption> {
+    let mut fields = FieldReader(verify_checksum(place, bytes)?);
+    let mark_value = (|| {
+        fields.header()?;
+        Some(MarkValue { written_ms: fields.u64()?, version: fields.version()? })
     })();
-    stamp.ok_or(Wrong::Content)
+    mark_value.ok_or(Corruption::Content)
 }
 
 /// A dead letter's bytes.
-pub(super) fn encode_dead(letter: &DeadLetter) -> Vec<u8> {
-    let place = places::record(&letter.record.id);
+pub(super) fn encode_dead_letter(letter: &DeadLetter) -> Vec<u8> {
+    let place = table_keys::record(&letter.record.id);
     let mut bytes = vec![ENCODING, 0];
     bytes.extend_from_slice(&letter.buried_ms.to_be_bytes());
     push_text(&letter.reason, &mut bytes);
     push_bytes(&place, &mut bytes);
     bytes.extend_from_slice(&encode(&place, &letter.record));
-    seal(&letter.id.to_be_bytes(), bytes)
+    append_checksum(&letter.id.to_be_bytes(), bytes)
 }
 
 /// The dead letter of this number, or what is wrong with it.
-pub(super) fn decode_dead(id: u64, bytes: &[u8]) -> Result<DeadLetter, Wrong> {
-    let mut fields = Fields(unseal(&id.to_be_bytes(), bytes)?);
-    let head = (|| {
-        fields.head()?;
+pub(super) fn decode_dead_letter(id: u64, bytes: &[u8]) -> Result<DeadLetter, Corruption> {
+    let mut fields = FieldReader(verify_checksum(&id.to_be_bytes(), bytes)?);
+    let header = (|| {
+        fields.header()?;
         Some((fields.u64()?, fields.text()?, fields.bytes()?))
     })();
-    let (buried_ms, reason, place) = head.ok_or(Wrong::Content)?;
+    let (buried_ms, reason, place) = header.ok_or(Corruption::Content)?;
     Ok(DeadLetter { id, record: decode(place, fields.0)?, reason: reason.into(), buried_ms })
 }
 
 /// Some bytes under a name.
-pub(super) fn seal(place: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
+pub(super) fn append_checksum(place: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
     let checksum = checksum(place, &bytes);
     bytes.extend_from_slice(&checksum.to_be_bytes());
     bytes
 }
 
 /// What was sealed.
-pub(super) fn unseal<'a>(place: &[u8], bytes: &'a [u8]) -> Result<&'a [u8], Wrong> {
-    let (bytes, stored) = bytes.split_last_chunk().ok_or(Wrong::Content)?;
-    if checksum(place, bytes) == u32::from_be_bytes(*stored) { Ok(bytes) } else { Err(Wrong::Checksum) }
+pub(super) fn verify_checksum<'a>(place: &[u8], bytes: &'a [u8]) -> Result<&'a [u8], Corruption> {
+    let (bytes, stored) = bytes.split_last_chunk().ok_or(Corruption::Content)?;
+    if checksum(place, bytes) == u32::from_be_bytes(*stored) { Ok(bytes) } else { Err(Corruption::Checksum) }
 }
 
 fn checksum(place: &[u8], bytes: &[u8]) -> u32 {
@@ -304,9 +304,9 @@ fn checksum(place: &[u8], bytes: &[u8]) -> u32 {
 
 /// What is wrong with something that was read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(super) enum Wrong {
+pub(super) enum Corruption {
     #[error("its place is none")]
-    Place,
+    TableKey,
     #[error("its checksum is wrong")]
     Checksum,
     #[error("it can't be read")]
@@ -325,9 +325,9 @@ fn push_bytes(text: &[u8], bytes: &mut Vec<u8>) {
 }
 
 /// What is left to read.
-pub(super) struct Fields<'a>(pub(super) &'a [u8]);
+pub(super) struct FieldReader<'a>(pub(super) &'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     fn take(&mut self, len: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(len)?;
         self.0 = rest;
@@ -339,7 +339,7 @@ impl<'a> Fields<'a> {
     }
 
     /// The flags after the encoding, if that is the one known.
-    fn head(&mut self) -> Option<u8> {
+    fn header(&mut self) -> Option<u8> {
         let [encoding, flags] = self.array()?;
         (encoding == ENCODING).then_some(flags)
     }
@@ -358,17 +358,17 @@ impl<'a> Fields<'a> {
     }
 
     pub(super) fn version(&mut self) -> Option<Version> {
-        let reading = Reading::from_bits(self.u64()?);
+        let reading = HybridTime::from_bits(self.u64()?);
         Some(Version::new(reading, u32::from_be_bytes(self.array()?)))
     }
 
-    fn place(&mut self) -> Option<Place> {
+    fn group_key(&mut self) -> Option<RecordKey> {
         let end = self.0.iter().position(|byte| *byte == 0)?;
         let group = Arc::from(std::str::from_utf8(self.take(end)?).ok()?);
         self.take(1)?;
         let slot = Slot::new(u16::from_be_bytes(self.array()?))?;
         let key = Key::copy_from(self.bytes()?).ok()?;
-        Some(Place { group, slot, key })
+        Some(RecordKey { group, slot, key })
     }
 }
 
@@ -378,12 +378,12 @@ mod tests {
 
     use super::*;
 
-    fn place(group: &str, key: &[u8]) -> Place {
-        Place::new(group, Key::copy_from(key).unwrap())
+    fn place(group: &str, key: &[u8]) -> RecordKey {
+        RecordKey::new(group, Key::copy_from(key).unwrap())
     }
 
     fn version(bits: u64, incarnation: u32) -> Version {
-        Version::new(Reading::from_bits(bits), incarnation)
+        Version::new(HybridTime::from_bits(bits), incarnation)
     }
 
     prop_compose! {
@@ -414,8 +414,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_record_comes_back_and_no_flipped_bit_goes_unseen(record in a_record(), flip in any::<prop::sample::Index>()) {
-            let place = places::record(&record.id);
+        fn record_round_trips_and_any_bit_flip_is_detected(record in a_record(), flip in any::<prop::sample::Index>()) {
+            let place = table_keys::record(&record.id);
             let mut bytes = encode(&place, &record);
             prop_assert_eq!(decode(&place, &bytes).unwrap(), record);
             let bit = flip.index(bytes.len() * 8);
@@ -424,38 +424,38 @@ mod tests {
         }
 
         #[test]
-        fn places_sort_by_group_slot_key_and_version(left in a_record(), right in a_record()) {
+        fn table_keys_sort_by_group_slot_key_and_version(left in a_record(), right in a_record()) {
             let sort = |record: &Record| {
                 let key = record.id.place.key.as_bytes();
                 (record.id.place.slot, key.len(), key.to_vec(), record.id.version)
             };
-            prop_assert_eq!(places::record(&left.id).cmp(&places::record(&right.id)), sort(&left).cmp(&sort(&right)));
+            prop_assert_eq!(table_keys::record(&left.id).cmp(&table_keys::record(&right.id)), sort(&left).cmp(&sort(&right)));
         }
     }
 
     #[test]
-    fn a_record_at_another_place_is_wrong() {
+    fn record_under_a_different_key_fails_its_checksum() {
         let record = Record::new(place("users", b"a").at(Version::ZERO), Change::Delete);
-        let bytes = encode(&places::record(&record.id), &record);
-        let other = places::record(&place("users", b"a").at(version(1, 1)));
-        assert_eq!(decode(&other, &bytes), Err(Wrong::Checksum));
+        let bytes = encode(&table_keys::record(&record.id), &record);
+        let other = table_keys::record(&place("users", b"a").at(version(1, 1)));
+        assert_eq!(decode(&other, &bytes), Err(Corruption::Checksum));
     }
 
     #[test]
-    fn dead_letters_and_marks_come_back() {
+    fn dead_letters_and_marks_round_trip() {
         let record = Record::new(place("users", b"a").at(version(7, 1)), Change::Put("x".into()));
         let letter = DeadLetter { id: 3, record, reason: "too long".into(), buried_ms: 9 };
-        assert_eq!(decode_dead(3, &encode_dead(&letter)).unwrap(), letter);
-        assert_eq!(decode_dead(4, &encode_dead(&letter)), Err(Wrong::Checksum));
+        assert_eq!(decode_dead_letter(3, &encode_dead_letter(&letter)).unwrap(), letter);
+        assert_eq!(decode_dead_letter(4, &encode_dead_letter(&letter)), Err(Corruption::Checksum));
         let mark = Mark { place: place("users", b"a"), version: version(7, 1), written_ms: 5 };
-        let at = places::key(&mark.place);
-        assert_eq!(decode_mark(&at, &encode_mark(&at, mark.version, mark.written_ms)).unwrap(), mark);
+        let table_key = table_keys::key(&mark.place);
+        assert_eq!(decode_mark(&table_key, &encode_mark(&table_key, mark.version, mark.written_ms)).unwrap(), mark);
     }
 
     #[test]
-    fn the_end_of_a_prefix_is_after_all_that_begin_with_it() {
-        assert_eq!(places::after(b"ab"), Some(b"ac".to_vec()));
-        assert_eq!(places::after(&[1, 255]), Some(vec![2]));
-        assert_eq!(places::after(&[255]), None);
+    fn prefix_end_sorts_after_all_keys_with_the_prefix() {
+        assert_eq!(table_keys::prefix_end(b"ab"), Some(b"ac".to_vec()));
+        assert_eq!(table_keys::prefix_end(&[1, 255]), Some(vec![2]));
+        assert_eq!(table_keys::prefix_end(&[255]), None);
     }
 }

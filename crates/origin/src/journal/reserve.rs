@@ -1,4 +1,4 @@
-//! [`Reserve`]: room on the disk that is kept for taking flushed writes off a journal that has filled it.
+//! [`DiskReserve`]: room on the disk that is kept for taking flushed writes off a journal that has filled it.
 //!
 //! redb writes changed pages to new places, so that a commit needs room even if it only removes. On a disk that records have filled there is
 //! none, and the journal would stay full. Therefore a file beside it holds some room that no record may take, as CockroachDB's ballast
@@ -15,7 +15,7 @@ use crate::storage::StorageFile;
 const LEN_MAX: u64 = 32 << 20;
 
 /// The part of a smaller disk that it takes.
-const DISK_PART: u64 = 16;
+const DISK_DIVISOR: u64 = 16;
 
 /// It is set aside and freed in steps of this part of it. Each is a call or two to the file system.
 const STEPS: u64 = 16;
@@ -28,7 +28,7 @@ const STEPS_MIN: u64 = 10;
 const FREED_MIN: u64 = 64 << 10;
 
 /// The reserve of a journal's file. A journal that has none, as there never was room for it or the file system has no such thing, goes on without.
-pub(super) struct Reserve {
+pub(super) struct DiskReserve {
     file: Arc<dyn StorageFile>,
     name: Arc<str>,
     step: u64,
@@ -36,17 +36,18 @@ pub(super) struct Reserve {
     is_missing: bool,
 }
 
-impl Reserve {
+impl DiskReserve {
     /// The one that is beside the file, if it has one. It is [refilled](Self::refill) only when that is asked for.
     pub(super) fn new(file: Arc<dyn StorageFile>, name: Arc<str>) -> Self {
         let mut reserve = Self { file, name, step: 0, is_missing: false };
-        reserve.step = reserve.usable(reserve.file.disk_len()).map_or(0, |len| (len / DISK_PART).min(LEN_MAX) / STEPS);
+        reserve.step =
+            reserve.ok_or_warn(reserve.file.disk_len()).map_or(0, |len| (len / DISK_DIVISOR).min(LEN_MAX) / STEPS);
         reserve
     }
 
     /// How long it is now; `None` if there is none.
     pub(super) fn len(&self) -> Option<u64> {
-        self.usable(self.file.reserve_len()).flatten()
+        self.ok_or_warn(self.file.reserve_len()).flatten()
     }
 
     /// Whether so much of it was used that it has to be refilled first.
@@ -55,12 +56,12 @@ impl Reserve {
     }
 
     /// Whether the disk has room for so many more bytes. Without a reserve only a try can tell: then it is taken to have.
-    pub(super) fn has_room_beside(&self, len: u64) -> bool {
-        let Some(own) = self.len() else { return true };
-        match self.file.set_reserve_len(own + len) {
+    pub(super) fn has_free_space(&self, len: u64) -> bool {
+        let Some(current_len) = self.len() else { return true };
+        match self.file.set_reserve_len(current_len + len) {
             Err(error) => !is_full(&error),
             Ok(()) => {
-                self.usable(self.file.set_reserve_len(own));
+                self.ok_or_warn(self.file.set_reserve_len(current_len));
                 true
             }
         }
@@ -68,7 +69,7 @@ impl Reserve {
 
     /// Sets aside what it lacks, as far as there is room.
     pub(super) fn refill(&mut self) {
-        self.usable(self.try_refill());
+        self.ok_or_warn(self.try_refill());
         let (file, bytes) = (&self.name, self.step * STEPS);
         match (self.is_missing, bytes > 0 && self.len().is_none()) {
             (false, true) => tracing::warn!(
@@ -95,7 +96,7 @@ impl Reserve {
         Ok(())
     }
 
-    fn usable<T>(&self, result: io::Result<T>) -> Option<T> {
+    fn ok_or_warn<T>(&self, result: io::Result<T>) -> Option<T> {
         let warn = |error: &io::Error| {
             if error.kind() != io::ErrorKind::Unsupported {
                 tracing::warn!(file = %self.name, %error, "the journal's reserve for a full disk can't be used");
@@ -107,9 +108,9 @@ impl Reserve {
 
 /// Frees enough of a file's reserve for a write of `len` bytes, as far as it goes; false if nothing is left.
 pub(super) fn free(file: &dyn StorageFile, len: u64) -> io::Result<bool> {
-    let left = file.reserve_len()?.unwrap_or(0);
-    if left > 0 {
-        file.set_reserve_len(left.saturating_sub(len.max(left / STEPS).max(FREED_MIN)))?;
+    let remaining = file.reserve_len()?.unwrap_or(0);
+    if remaining > 0 {
+        file.set_reserve_len(remaining.saturating_sub(len.max(remaining / STEPS).max(FREED_MIN)))?;
     }
-    Ok(left > 0)
+    Ok(remaining > 0)
 }

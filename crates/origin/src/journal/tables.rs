@@ -10,16 +10,16 @@ use std::{
 
 use larder_core::{
     Version,
-    behind::{Appended, Holder, Mark, Place, Record, RecordId},
-    version::Reading,
+    behind::{Appended, Holder, Mark, Record, RecordId, RecordKey},
+    version::HybridTime,
 };
 use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, Table, TableDefinition, WriteTransaction};
 
 use super::{
     JournalError,
-    index::Delta,
-    ops::{Age, Op, Ready, Receipt, cost},
-    record::{self, DeadLetter, Fields, Stamp, Wrong, places},
+    index::IndexDelta,
+    ops::{EncodedRecord, HorizonPolicy, JournalOp, OpOutcome, cost},
+    record::{self, Corruption, DeadLetter, FieldReader, MarkValue, table_keys},
 };
 
 type Bytes = &'static [u8];
@@ -31,7 +31,7 @@ pub(super) const MARKS: TableDefinition<'static, Bytes, Bytes> = TableDefinition
 /// The places of marks, each behind the time of its mark: which to forget first.
 const MARK_AGES: TableDefinition<'static, Bytes, ()> = TableDefinition::new("mark_ages");
 /// Dead letters by number.
-pub(super) const DEAD: TableDefinition<'static, u64, Bytes> = TableDefinition::new("dead_letters");
+pub(super) const DEAD_LETTERS: TableDefinition<'static, u64, Bytes> = TableDefinition::new("dead_letters");
 /// What there is one of.
 const META: TableDefinition<'static, &str, Bytes> = TableDefinition::new("meta");
 
@@ -42,11 +42,11 @@ const CLOCK: &str = "clock";
 /// The greatest version whose mark was forgotten, of whatever group.
 const HORIZON: &str = "horizon";
 /// Before a group's name: the greatest version whose mark was forgotten of that group.
-const HORIZON_OF: &str = "horizon of ";
+const GROUP_HORIZON_PREFIX: &str = "horizon of ";
 /// The number of the last commit that knew of horizons of groups. Releases that know one [`HORIZON`] for all of them don't write it.
 const HORIZONS_AS_OF: &str = "horizons as of";
 /// The next dead letter's number.
-const NEXT_DEAD: &str = "next_dead_letter";
+const NEXT_DEAD_LETTER_ID: &str = "next_dead_letter";
 /// The last view's members.
 const MEMBERS: &str = "members";
 
@@ -54,31 +54,31 @@ const MEMBERS: &str = "members";
 pub(super) const MEMBERS_MAX: usize = 4096;
 
 /// Marks that are forgotten for each that comes: more than one, so that those too many become fewer.
-const FORGOTTEN_PER_MARK: usize = 2;
+const PRUNED_PER_MARK: usize = 2;
 
 /// Makes the tables, so that reading never finds one missing.
 pub(super) fn create(txn: &WriteTransaction) -> Result<(), redb::Error> {
     let mut tables = Tables::open(txn)?;
-    tables.put(COMMIT, 0_u64.to_be_bytes().to_vec())
+    tables.put_meta(COMMIT, 0_u64.to_be_bytes().to_vec())
 }
 
 /// Leaves the tables as a release does that has one horizon for all groups.
 #[cfg(all(test, feature = "testing"))]
-pub(super) fn forget_groups_horizons(txn: &WriteTransaction) -> Result<(), redb::Error> {
+pub(super) fn remove_group_horizons(txn: &WriteTransaction) -> Result<(), redb::Error> {
     let mut tables = Tables::open(txn)?;
-    tables.meta.retain(|name, _| !name.starts_with(HORIZON_OF) && name != HORIZONS_AS_OF)?;
+    tables.meta.retain(|name, _| !name.starts_with(GROUP_HORIZON_PREFIX) && name != HORIZONS_AS_OF)?;
     Ok(())
 }
 
 /// The number of the last commit; nothing if it can't be read.
 pub(super) fn last_commit(txn: &ReadTransaction) -> Result<Option<u64>, redb::Error> {
-    Ok(meta(txn, COMMIT)?.ok().flatten().and_then(|bytes| Fields(&bytes).u64()))
+    Ok(read_meta_entry(txn, COMMIT)?.ok().flatten().and_then(|bytes| FieldReader(&bytes).u64()))
 }
 
 /// What there is one of.
-pub(super) struct Singles {
+pub(super) struct JournalMetadata {
     /// The clock reading that is reserved.
-    pub(super) clock: Reading,
+    pub(super) clock: HybridTime,
     pub(super) horizons: Horizons,
     /// The last view's members, if any were remembered.
     pub(super) members: Option<Vec<Arc<str>>>,
@@ -88,73 +88,78 @@ pub(super) struct Singles {
 #[derive(Clone, Default, Debug)]
 pub(super) struct Horizons {
     /// Of one group or another.
-    pub(super) last: Version,
+    pub(super) highest: Version,
     /// Of each group.
-    of: HashMap<Arc<str>, Version>,
+    by_group: HashMap<Arc<str>, Version>,
     /// The last commit was of a release that knows one for all groups. What it has forgotten may have been of any that has marks; the next
     /// commit takes that down.
-    pub(super) are_one: bool,
+    pub(super) is_legacy: bool,
 }
 
 impl Horizons {
-    pub(super) fn of(&self, group: &str) -> Version {
-        self.of.get(group).copied().unwrap_or_default()
+    pub(super) fn for_group(&self, group: &str) -> Version {
+        self.by_group.get(group).copied().unwrap_or_default()
     }
 
     pub(super) fn raise(&mut self, group: Arc<str>, to: Version) {
-        let of_group = self.of.entry(group).or_default();
-        *of_group = to.max(*of_group);
-        self.last = to.max(self.last);
+        let horizon = self.by_group.entry(group).or_default();
+        *horizon = to.max(*horizon);
+        self.highest = to.max(self.highest);
     }
 }
 
 /// Reads what there is one of, or says of what the checksum is wrong.
-pub(super) fn singles(txn: &ReadTransaction) -> Result<Result<Singles, (&'static str, Wrong)>, redb::Error> {
+pub(super) fn read_metadata(
+    txn: &ReadTransaction,
+) -> Result<Result<JournalMetadata, (&'static str, Corruption)>, redb::Error> {
     let mut read = Vec::with_capacity(5);
     for name in [CLOCK, MEMBERS, COMMIT, HORIZON, HORIZONS_AS_OF] {
-        match meta(txn, name)? {
+        match read_meta_entry(txn, name)? {
             Ok(bytes) => read.push(bytes),
-            Err(wrong) => return Ok(Err((name, wrong))),
+            Err(damage) => return Ok(Err((name, damage))),
         }
     }
-    let [clock, members, commit, last, as_of] = &read[..] else { return Ok(Err((COMMIT, Wrong::Content))) };
-    let last = last.as_ref().and_then(|bytes| Fields(bytes).version()).unwrap_or_default();
-    let mut horizons = Horizons { last, are_one: as_of != commit, ..Horizons::default() };
-    for entry in txn.open_table(META)?.range(HORIZON_OF..)? {
+    let [clock, members, commit, last, as_of] = &read[..] else { return Ok(Err((COMMIT, Corruption::Content))) };
+    let last = last.as_ref().and_then(|bytes| FieldReader(bytes).version()).unwrap_or_default();
+    let mut horizons = Horizons { highest: last, is_legacy: as_of != commit, ..Horizons::default() };
+    for entry in txn.open_table(META)?.range(GROUP_HORIZON_PREFIX..)? {
         let (name, stored) = entry?;
-        let Some(group) = name.value().strip_prefix(HORIZON_OF) else { break };
-        let horizon = record::unseal(name.value().as_bytes(), stored.value());
-        match horizon.and_then(|bytes| Fields(bytes).version().ok_or(Wrong::Content)) {
+        let Some(group) = name.value().strip_prefix(GROUP_HORIZON_PREFIX) else { break };
+        let horizon = record::verify_checksum(name.value().as_bytes(), stored.value());
+        match horizon.and_then(|bytes| FieldReader(bytes).version().ok_or(Corruption::Content)) {
             Ok(horizon) => horizons.raise(group.into(), horizon),
-            Err(wrong) => return Ok(Err((HORIZON, wrong))),
+            Err(damage) => return Ok(Err((HORIZON, damage))),
         }
     }
-    Ok(Ok(Singles {
-        clock: clock.as_ref().and_then(|bytes| Fields(bytes).u64()).map(Reading::from_bits).unwrap_or_default(),
+    Ok(Ok(JournalMetadata {
+        clock: clock.as_ref().and_then(|bytes| FieldReader(bytes).u64()).map(HybridTime::from_bits).unwrap_or_default(),
         horizons,
         members: members.as_ref().map(|bytes| {
-            let mut fields = Fields(bytes);
+            let mut fields = FieldReader(bytes);
             std::iter::from_fn(|| fields.text().map(Arc::from)).collect()
         }),
     }))
 }
 
-fn meta(txn: &ReadTransaction, name: &'static str) -> Result<Result<Option<Vec<u8>>, Wrong>, redb::Error> {
+fn read_meta_entry(
+    txn: &ReadTransaction,
+    name: &'static str,
+) -> Result<Result<Option<Vec<u8>>, Corruption>, redb::Error> {
     let table = txn.open_table(META)?;
     let stored = table.get(name)?;
     let Some(stored) = stored else { return Ok(Ok(None)) };
-    Ok(record::unseal(name.as_bytes(), stored.value()).map(|bytes| Some(bytes.to_vec())))
+    Ok(record::verify_checksum(name.as_bytes(), stored.value()).map(|bytes| Some(bytes.to_vec())))
 }
 
 /// Why an operation did nothing.
-pub(super) enum Stop {
+pub(super) enum ApplyError {
     /// It alone.
     Operation(JournalError),
     /// The whole commit.
     Commit(redb::Error),
 }
 
-impl<E: Into<redb::Error>> From<E> for Stop {
+impl<E: Into<redb::Error>> From<E> for ApplyError {
     fn from(error: E) -> Self {
         Self::Commit(error.into())
     }
@@ -170,18 +175,21 @@ pub(super) struct Tables<'a> {
 }
 
 /// What operations need to know beside the tables.
-pub(super) struct Context<'a> {
+pub(super) struct ApplyContext<'a> {
     pub(super) file: &'a Arc<str>,
     pub(super) now_ms: u64,
     /// Marks of before are forgotten.
-    pub(super) marks_from_ms: u64,
+    pub(super) mark_cutoff_ms: u64,
     pub(super) marks_max: u64,
-    pub(super) deltas: &'a mut Vec<Delta>,
+    pub(super) deltas: &'a mut Vec<IndexDelta>,
 }
 
-impl Context<'_> {
-    fn damaged(&self, what: &impl std::fmt::Display, wrong: Wrong) -> Stop {
-        Stop::Operation(JournalError::Damaged { file: Arc::clone(self.file), what: format!("{what}: {wrong}").into() })
+impl ApplyContext<'_> {
+    fn damaged(&self, what: &impl std::fmt::Display, damage: Corruption) -> ApplyError {
+        ApplyError::Operation(JournalError::Damaged {
+            file: Arc::clone(self.file),
+            what: format!("{what}: {damage}").into(),
+        })
     }
 }
 
@@ -191,345 +199,396 @@ impl<'a> Tables<'a> {
             records: txn.open_table(RECORDS)?,
             marks: txn.open_table(MARKS)?,
             mark_ages: txn.open_table(MARK_AGES)?,
-            dead: txn.open_table(DEAD)?,
+            dead: txn.open_table(DEAD_LETTERS)?,
             meta: txn.open_table(META)?,
         })
     }
 
     /// Takes down which commit this is, and `horizons` where it is the first that has one for each group.
     pub(super) fn begin(&mut self, number: u64, horizons: Option<&Horizons>) -> Result<(), redb::Error> {
-        for (group, horizon) in horizons.iter().flat_map(|horizons| &horizons.of) {
-            self.put_horizon(&horizon_of(group), *horizon)?;
+        for (group, horizon) in horizons.iter().flat_map(|horizons| &horizons.by_group) {
+            self.put_horizon(&group_horizon_key(group), *horizon)?;
         }
-        self.put(HORIZONS_AS_OF, number.to_be_bytes().to_vec())?;
-        self.put(COMMIT, number.to_be_bytes().to_vec())
+        self.put_meta(HORIZONS_AS_OF, number.to_be_bytes().to_vec())?;
+        self.put_meta(COMMIT, number.to_be_bytes().to_vec())
     }
 
-    pub(super) fn apply(&mut self, op: &Op, context: &mut Context<'_>) -> Result<Receipt, Stop> {
+    pub(super) fn apply(&mut self, op: &JournalOp, context: &mut ApplyContext<'_>) -> Result<OpOutcome, ApplyError> {
         match op {
-            Op::Append(records, age) => self.append(records, *age, context),
-            Op::Settle(marks) => self.settle(marks, context),
-            Op::Bury(letters) => self.bury(letters, context),
-            Op::Hold(ids, holder) => self.hold(ids, holder, context),
-            Op::Drop(ids) => self.drop_records(ids, context),
-            Op::DropDead(id) => self.drop_dead(*id, context),
-            Op::ReserveClock(reading) => self.reserve_clock(*reading, context),
-            Op::Remember(members) => self.remember(members),
-            Op::Forget(count) => {
-                self.forget_marks(*count, context)?;
-                Ok(Receipt::default())
+            JournalOp::Append(records, age) => self.append(records, *age, context),
+            JournalOp::MarkFlushed(marks) => self.mark_flushed(marks, context),
+            JournalOp::DeadLetter(letters) => self.move_to_dead_letters(letters, context),
+            JournalOp::SetHolder(ids, holder) => self.set_holder(ids, holder, context),
+            JournalOp::Drop(ids) => self.drop_records(ids, context),
+            JournalOp::DropDeadLetter(id) => self.drop_dead_letter(*id, context),
+            JournalOp::ReserveClock(reading) => self.reserve_clock(*reading, context),
+            JournalOp::SaveMembers(members) => self.save_members(members),
+            JournalOp::PruneMarks(count) => {
+                self.prune_marks(*count, context)?;
+                Ok(OpOutcome::default())
             }
-            Op::Raise(group, to) => {
+            JournalOp::RaiseHorizon(group, to) => {
                 self.raise_horizon(group, *to, context)?;
-                Ok(Receipt::default())
+                Ok(OpOutcome::default())
             }
         }
     }
 
-    fn append(&mut self, records: &[Ready], age: Age, context: &mut Context<'_>) -> Result<Receipt, Stop> {
+    fn append(
+        &mut self,
+        records: &[EncodedRecord],
+        age: HorizonPolicy,
+        context: &mut ApplyContext<'_>,
+    ) -> Result<OpOutcome, ApplyError> {
         let mut appended = Vec::with_capacity(records.len());
         for record in records {
-            let at = places::of_key(&record.place);
-            let settled = self.stamp(at, &record.id.place, context)?.map(|stamp| stamp.version);
-            appended.push(match settled {
-                Some(settled) if settled >= record.id.version => Appended::Settled,
+            let table_key = table_keys::strip_version(&record.table_key);
+            let flushed = self.get_mark(table_key, &record.id.place, context)?.map(|mark_value| mark_value.version);
+            appended.push(match flushed {
+                Some(flushed) if flushed >= record.id.version => Appended::Settled,
                 // A record that is here already was never flushed, whatever is forgotten.
-                None if age == Age::Counts
+                None if age == HorizonPolicy::Enforce
                     && record.id.version <= self.horizon(&record.id.place.group, context)?
-                    && self.records.get(&record.place[..])?.is_none() =>
+                    && self.records.get(&record.table_key[..])?.is_none() =>
                 {
                     Appended::Buried
                 }
                 _ => Appended::Stored,
             });
         }
-        let mut receipt = Receipt { appended, ..Receipt::default() };
-        for (record, appended) in records.iter().zip(&receipt.appended) {
+        let mut outcome = OpOutcome { appended, ..OpOutcome::default() };
+        for (record, appended) in records.iter().zip(&outcome.appended) {
             match appended {
                 Appended::Stored => self.store(record, context)?,
                 Appended::Settled => {}
                 Appended::Buried => {
                     let reason = "it is older than the marks that are kept: nobody knows whether it was flushed; see what the origin has, \
                                   then retry or drop it";
-                    let record = record::decode(&record.place, &record.bytes);
-                    let record = record.map_err(|wrong| context.damaged(&"a record on its way", wrong))?;
-                    receipt.buried.push(self.add_dead(record, reason.into(), context)?);
+                    let record = record::decode(&record.table_key, &record.bytes);
+                    let record = record.map_err(|damage| context.damaged(&"a record on its way", damage))?;
+                    outcome.dead_letter_ids.push(self.add_dead_letter(record, reason.into(), context)?);
                 }
             }
         }
-        Ok(receipt)
+        Ok(outcome)
     }
 
-    fn store(&mut self, ready: &Ready, context: &mut Context<'_>) -> Result<(), Stop> {
-        let replaced = self.records.insert(&ready.place[..], &ready.bytes[..])?;
+    fn store(&mut self, encoded: &EncodedRecord, context: &mut ApplyContext<'_>) -> Result<(), ApplyError> {
+        let replaced = self.records.insert(&encoded.table_key[..], &encoded.bytes[..])?;
         if let Some(old) = replaced.map(|old| old.value().to_vec()) {
-            let old = record::decode(&ready.place, &old).map(|record| (record, cost(&ready.place, &old)));
+            let old = record::decode(&encoded.table_key, &old).map(|record| (record, cost(&encoded.table_key, &old)));
             // The new one takes the place of one that could not be read.
             if let Ok((record, cost)) = old {
-                context.deltas.push(Delta::removed(&record, cost));
+                context.deltas.push(IndexDelta::removed(&record, cost));
             }
         }
-        context.deltas.push(Delta::Added {
-            id: ready.id.clone(),
-            is_owned: ready.holder == Holder::Owner,
-            written_ms: ready.written_ms,
-            cost: ready.cost(),
+        context.deltas.push(IndexDelta::Added {
+            id: encoded.id.clone(),
+            is_owned: encoded.holder == Holder::Owner,
+            written_ms: encoded.written_ms,
+            cost: encoded.cost(),
         });
         Ok(())
     }
 
     /// Each key comes once.
-    fn settle(&mut self, marks: &[Mark], context: &mut Context<'_>) -> Result<Receipt, Stop> {
+    fn mark_flushed(&mut self, marks: &[Mark], context: &mut ApplyContext<'_>) -> Result<OpOutcome, ApplyError> {
         let mut removed = Vec::with_capacity(marks.len());
         let mut old = Vec::with_capacity(marks.len());
         for mark in marks {
-            let at = places::key(&mark.place);
-            self.up_to(&mark.place, mark.version, context, record::outline, |id, place, cost, outline| {
-                removed.push((Delta::gone(id, &outline, cost), place));
-            })?;
-            old.push((self.stamp(&at, &mark.place, context)?, at));
+            let table_key = table_keys::key(&mark.place);
+            self.for_each_record_up_to(
+                &mark.place,
+                mark.version,
+                context,
+                record::decode_header,
+                |id, place, cost, header| {
+                    removed.push((IndexDelta::removed_from_header(id, &header, cost), place));
+                },
+            )?;
+            old.push((self.get_mark(&table_key, &mark.place, context)?, table_key));
         }
         let affected = removed.len();
         for (delta, place) in removed {
             self.remove(delta, &place, context)?;
         }
-        for (mark, (old, at)) in marks.iter().zip(old) {
-            self.put_mark(mark, &at, old, context)?;
+        for (mark, (old, table_key)) in marks.iter().zip(old) {
+            self.put_mark(mark, &table_key, old, context)?;
         }
-        self.forget_marks(marks.len().saturating_mul(FORGOTTEN_PER_MARK), context)?;
-        Ok(Receipt { affected, ..Receipt::default() })
+        self.prune_marks(marks.len().saturating_mul(PRUNED_PER_MARK), context)?;
+        Ok(OpOutcome { affected, ..OpOutcome::default() })
     }
 
     /// Finds the records of a key up to a version: which, where, what each counts, and what is read of it.
-    fn up_to<T>(
+    fn for_each_record_up_to<T>(
         &self,
-        place: &Place,
+        place: &RecordKey,
         version: Version,
-        context: &Context<'_>,
-        read: impl Fn(&[u8], &[u8]) -> Result<T, Wrong>,
+        context: &ApplyContext<'_>,
+        read: impl Fn(&[u8], &[u8]) -> Result<T, Corruption>,
         mut found: impl FnMut(RecordId, Vec<u8>, u64, T),
-    ) -> Result<(), Stop> {
-        let (first, last) = (places::key(place), places::record(&place.clone().at(version)));
+    ) -> Result<(), ApplyError> {
+        let (first, last) = (table_keys::key(place), table_keys::record(&place.clone().at(version)));
         for entry in self.records.range::<&[u8]>(&first[..]..=&last[..])? {
-            let (at, bytes) = entry?;
-            let (at, bytes) = (at.value(), bytes.value());
-            let its =
-                Fields(&at[first.len()..]).version().ok_or(Wrong::Place).and_then(|its| Ok((its, read(at, bytes)?)));
-            let (its, read) = its.map_err(|wrong| context.damaged(&format_args!("a record of {place}"), wrong))?;
-            found(place.clone().at(its), at.to_vec(), cost(at, bytes), read);
+            let (table_key, bytes) = entry?;
+            let (table_key, bytes) = (table_key.value(), bytes.value());
+            let entry_version = FieldReader(&table_key[first.len()..])
+                .version()
+                .ok_or(Corruption::TableKey)
+                .and_then(|entry_version| Ok((entry_version, read(table_key, bytes)?)));
+            let (entry_version, read) =
+                entry_version.map_err(|damage| context.damaged(&format_args!("a record of {place}"), damage))?;
+            found(place.clone().at(entry_version), table_key.to_vec(), cost(table_key, bytes), read);
         }
         Ok(())
     }
 
-    fn remove(&mut self, gone: Delta, place: &[u8], context: &mut Context<'_>) -> Result<(), Stop> {
+    fn remove(&mut self, delta: IndexDelta, place: &[u8], context: &mut ApplyContext<'_>) -> Result<(), ApplyError> {
         // One commit may settle a key twice.
         if self.records.remove(place)?.is_some() {
-            context.deltas.push(gone);
+            context.deltas.push(delta);
         }
         Ok(())
     }
 
-    /// What a key's mark says, which stands at `at`.
-    fn stamp(&self, at: &[u8], place: &Place, context: &Context<'_>) -> Result<Option<Stamp>, Stop> {
-        let Some(stored) = self.marks.get(at)? else { return Ok(None) };
-        let stamp = record::stamp(at, stored.value());
-        Ok(Some(stamp.map_err(|wrong| context.damaged(&format_args!("the mark of {place}"), wrong))?))
+    /// What a key's mark says, which stands at `table_key`.
+    fn get_mark(
+        &self,
+        table_key: &[u8],
+        place: &RecordKey,
+        context: &ApplyContext<'_>,
+    ) -> Result<Option<MarkValue>, ApplyError> {
+        let Some(stored) = self.marks.get(table_key)? else { return Ok(None) };
+        let mark_value = record::decode_mark_value(table_key, stored.value());
+        Ok(Some(mark_value.map_err(|damage| context.damaged(&format_args!("the mark of {place}"), damage))?))
     }
 
     /// Takes a mark down, in the place of the one that says `old`.
-    fn put_mark(&mut self, mark: &Mark, at: &[u8], old: Option<Stamp>, context: &Context<'_>) -> Result<(), Stop> {
+    fn put_mark(
+        &mut self,
+        mark: &Mark,
+        table_key: &[u8],
+        old: Option<MarkValue>,
+        context: &ApplyContext<'_>,
+    ) -> Result<(), ApplyError> {
         if let Some(old) = old {
             if old.version >= mark.version {
                 return Ok(());
             }
-            self.mark_ages.remove(&age_at(old.written_ms, at)[..])?;
+            self.mark_ages.remove(&mark_age_key(old.written_ms, table_key)[..])?;
         }
         let written_ms = if mark.written_ms == 0 { context.now_ms } else { mark.written_ms };
-        self.marks.insert(at, &record::encode_mark(at, mark.version, written_ms)[..])?;
-        self.mark_ages.insert(&age_at(written_ms, at)[..], ())?;
+        self.marks.insert(table_key, &record::encode_mark(table_key, mark.version, written_ms)[..])?;
+        self.mark_ages.insert(&mark_age_key(written_ms, table_key)[..], ())?;
         Ok(())
     }
 
     /// Forgets marks that are too old or too many, up to `count` of them, the oldest first.
-    fn forget_marks(&mut self, count: usize, context: &mut Context<'_>) -> Result<(), Stop> {
-        let mut forgotten: BTreeMap<Arc<str>, Version> = BTreeMap::new();
+    fn prune_marks(&mut self, count: usize, context: &mut ApplyContext<'_>) -> Result<(), ApplyError> {
+        let mut pruned: BTreeMap<Arc<str>, Version> = BTreeMap::new();
         for _ in 0..count {
-            let is_over = self.marks.len()? > context.marks_max;
+            let is_over_limit = self.marks.len()? > context.marks_max;
             let Some(age) = self.mark_ages.first()?.map(|(age, _)| age.value().to_vec()) else { break };
-            let Some((written, at)) = age.split_first_chunk() else { break };
-            if !is_over && u64::from_be_bytes(*written) >= context.marks_from_ms {
+            let Some((written, table_key)) = age.split_first_chunk() else { break };
+            if !is_over_limit && u64::from_be_bytes(*written) >= context.mark_cutoff_ms {
                 break;
             }
-            if let Some(mark) = self.marks.get(at)? {
-                let of = places::read_group(at).ok_or(Wrong::Place);
-                let of = of.and_then(|group| Ok((group, record::stamp(at, mark.value())?.version)));
-                let (group, version) = of.map_err(|wrong| context.damaged(&"a mark", wrong))?;
-                match forgotten.get_mut(group) {
+            if let Some(mark) = self.marks.get(table_key)? {
+                let decoded = table_keys::read_group(table_key).ok_or(Corruption::TableKey);
+                let decoded =
+                    decoded.and_then(|group| Ok((group, record::decode_mark_value(table_key, mark.value())?.version)));
+                let (group, version) = decoded.map_err(|damage| context.damaged(&"a mark", damage))?;
+                match pruned.get_mut(group) {
                     Some(last) => *last = version.max(*last),
-                    None => drop(forgotten.insert(group.into(), version)),
+                    None => drop(pruned.insert(group.into(), version)),
                 }
             }
-            self.marks.remove(at)?;
+            self.marks.remove(table_key)?;
             self.mark_ages.remove(&age[..])?;
         }
-        for (group, version) in forgotten {
+        for (group, version) in pruned {
             self.raise_horizon(&group, version, context)?;
         }
         Ok(())
     }
 
     /// Marks of a group were forgotten up to a version, here or elsewhere.
-    fn raise_horizon(&mut self, group: &Arc<str>, to: Version, context: &mut Context<'_>) -> Result<(), Stop> {
+    fn raise_horizon(
+        &mut self,
+        group: &Arc<str>,
+        to: Version,
+        context: &mut ApplyContext<'_>,
+    ) -> Result<(), ApplyError> {
         if to <= self.horizon(group, context)? {
             return Ok(());
         }
-        if to > self.version(HORIZON, context)? {
+        if to > self.get_meta_version(HORIZON, context)? {
             self.put_horizon(HORIZON, to)?;
         }
-        self.put_horizon(&horizon_of(group), to)?;
-        context.deltas.push(Delta::Horizon(Arc::clone(group), to));
+        self.put_horizon(&group_horizon_key(group), to)?;
+        context.deltas.push(IndexDelta::Horizon(Arc::clone(group), to));
         Ok(())
     }
 
-    fn bury(&mut self, letters: &[(RecordId, Arc<str>)], context: &mut Context<'_>) -> Result<Receipt, Stop> {
+    fn move_to_dead_letters(
+        &mut self,
+        letters: &[(RecordId, Arc<str>)],
+        context: &mut ApplyContext<'_>,
+    ) -> Result<OpOutcome, ApplyError> {
         let mut found = Vec::with_capacity(letters.len());
         for (id, reason) in letters {
             let mut records = Vec::new();
-            self.up_to(&id.place, id.version, context, record::decode, |_, place, cost, record| {
+            self.for_each_record_up_to(&id.place, id.version, context, record::decode, |_, place, cost, record| {
                 records.push((record, place, cost));
             })?;
-            let at = places::key(&id.place);
-            self.stamp(&at, &id.place, context)?;
-            found.push((id, reason, records, at));
+            let table_key = table_keys::key(&id.place);
+            self.get_mark(&table_key, &id.place, context)?;
+            found.push((id, reason, records, table_key));
         }
-        let mut receipt = Receipt::default();
-        for (id, reason, records, at) in found {
+        let mut outcome = OpOutcome::default();
+        for (id, reason, records, table_key) in found {
             for (record, place, cost) in records {
-                self.remove(Delta::removed(&record, cost), &place, context)?;
+                self.remove(IndexDelta::removed(&record, cost), &place, context)?;
                 let reason = if record.id == *id {
                     Arc::clone(reason)
                 } else {
                     format!("it was gathered with version {}, which was given up: {reason}", id.version).into()
                 };
-                receipt.buried.push(self.add_dead(record, reason, context)?);
+                outcome.dead_letter_ids.push(self.add_dead_letter(record, reason, context)?);
             }
             // So that copies elsewhere go as well. The same key may come twice.
-            let old = self.stamp(&at, &id.place, context)?;
-            self.put_mark(&Mark::new(id.place.clone(), id.version), &at, old, context)?;
+            let old = self.get_mark(&table_key, &id.place, context)?;
+            self.put_mark(&Mark::new(id.place.clone(), id.version), &table_key, old, context)?;
         }
-        receipt.affected = receipt.buried.len();
-        Ok(receipt)
+        outcome.affected = outcome.dead_letter_ids.len();
+        Ok(outcome)
     }
 
-    fn add_dead(&mut self, record: Record, reason: Arc<str>, context: &mut Context<'_>) -> Result<u64, Stop> {
-        let id = self.get(NEXT_DEAD, context)?.and_then(|bytes| Fields(&bytes).u64()).unwrap_or(1);
+    fn add_dead_letter(
+        &mut self,
+        record: Record,
+        reason: Arc<str>,
+        context: &mut ApplyContext<'_>,
+    ) -> Result<u64, ApplyError> {
+        let id = self.get_meta(NEXT_DEAD_LETTER_ID, context)?.and_then(|bytes| FieldReader(&bytes).u64()).unwrap_or(1);
         let letter = DeadLetter { id, record, reason, buried_ms: context.now_ms };
-        let bytes = record::encode_dead(&letter);
+        let bytes = record::encode_dead_letter(&letter);
         self.dead.insert(id, &bytes[..])?;
-        self.put(NEXT_DEAD, (id + 1).to_be_bytes().to_vec())?;
-        context.deltas.push(Delta::DeadAdded { group: letter.record.id.place.group, cost: cost(&[], &bytes) });
+        self.put_meta(NEXT_DEAD_LETTER_ID, (id + 1).to_be_bytes().to_vec())?;
+        context
+            .deltas
+            .push(IndexDelta::DeadLetterAdded { group: letter.record.id.place.group, cost: cost(&[], &bytes) });
         Ok(id)
     }
 
-    fn hold(&mut self, ids: &[RecordId], holder: &Holder, context: &mut Context<'_>) -> Result<Receipt, Stop> {
+    fn set_holder(
+        &mut self,
+        ids: &[RecordId],
+        holder: &Holder,
+        context: &mut ApplyContext<'_>,
+    ) -> Result<OpOutcome, ApplyError> {
         let mut found = Vec::with_capacity(ids.len());
         for id in ids {
-            found.extend(self.record(id, context)?);
+            found.extend(self.get_record(id, context)?);
         }
         let affected = found.len();
         for (record, place, cost) in found {
-            self.remove(Delta::removed(&record, cost), &place, context)?;
-            self.store(&Ready::new(&record.held_as(holder.clone())), context)?;
+            self.remove(IndexDelta::removed(&record, cost), &place, context)?;
+            self.store(&EncodedRecord::new(&record.held_as(holder.clone())), context)?;
         }
-        Ok(Receipt { affected, ..Receipt::default() })
+        Ok(OpOutcome { affected, ..OpOutcome::default() })
     }
 
-    fn drop_records(&mut self, ids: &[RecordId], context: &mut Context<'_>) -> Result<Receipt, Stop> {
+    fn drop_records(&mut self, ids: &[RecordId], context: &mut ApplyContext<'_>) -> Result<OpOutcome, ApplyError> {
         let mut found = Vec::with_capacity(ids.len());
         for id in ids {
-            found.extend(self.record(id, context)?);
+            found.extend(self.get_record(id, context)?);
         }
         let affected = found.len();
         for (record, place, cost) in found {
-            self.remove(Delta::removed(&record, cost), &place, context)?;
+            self.remove(IndexDelta::removed(&record, cost), &place, context)?;
         }
-        Ok(Receipt { affected, ..Receipt::default() })
+        Ok(OpOutcome { affected, ..OpOutcome::default() })
     }
 
-    fn record(&self, id: &RecordId, context: &Context<'_>) -> Result<Option<(Record, Vec<u8>, u64)>, Stop> {
-        let at = places::record(id);
-        let Some(stored) = self.records.get(&at[..])? else { return Ok(None) };
-        let record = record::decode(&at, stored.value()).map_err(|wrong| context.damaged(id, wrong))?;
-        let cost = cost(&at, stored.value());
-        Ok(Some((record, at, cost)))
+    fn get_record(
+        &self,
+        id: &RecordId,
+        context: &ApplyContext<'_>,
+    ) -> Result<Option<(Record, Vec<u8>, u64)>, ApplyError> {
+        let table_key = table_keys::record(id);
+        let Some(stored) = self.records.get(&table_key[..])? else { return Ok(None) };
+        let record = record::decode(&table_key, stored.value()).map_err(|damage| context.damaged(id, damage))?;
+        let cost = cost(&table_key, stored.value());
+        Ok(Some((record, table_key, cost)))
     }
 
-    fn dead_letter(&self, id: u64, context: &Context<'_>) -> Result<(DeadLetter, u64), Stop> {
-        let none = || Stop::Operation(JournalError::invalid(format!("there is no dead letter {id}")));
-        let stored = self.dead.get(id)?.ok_or_else(none)?;
-        let letter = record::decode_dead(id, stored.value());
-        let letter = letter.map_err(|wrong| context.damaged(&format_args!("dead letter {id}"), wrong))?;
+    fn get_dead_letter(&self, id: u64, context: &ApplyContext<'_>) -> Result<(DeadLetter, u64), ApplyError> {
+        let not_found = || ApplyError::Operation(JournalError::invalid(format!("there is no dead letter {id}")));
+        let stored = self.dead.get(id)?.ok_or_else(not_found)?;
+        let letter = record::decode_dead_letter(id, stored.value());
+        let letter = letter.map_err(|damage| context.damaged(&format_args!("dead letter {id}"), damage))?;
         Ok((letter, cost(&[], stored.value())))
     }
 
-    fn drop_dead(&mut self, id: u64, context: &mut Context<'_>) -> Result<Receipt, Stop> {
-        let (letter, cost) = self.dead_letter(id, context)?;
+    fn drop_dead_letter(&mut self, id: u64, context: &mut ApplyContext<'_>) -> Result<OpOutcome, ApplyError> {
+        let (letter, cost) = self.get_dead_letter(id, context)?;
         self.dead.remove(id)?;
-        context.deltas.push(Delta::DeadRemoved { group: letter.record.id.place.group, cost });
-        Ok(Receipt { affected: 1, ..Receipt::default() })
+        context.deltas.push(IndexDelta::DeadLetterRemoved { group: letter.record.id.place.group, cost });
+        Ok(OpOutcome { affected: 1, ..OpOutcome::default() })
     }
 
-    fn reserve_clock(&mut self, reading: Reading, context: &Context<'_>) -> Result<Receipt, Stop> {
-        let before = self.get(CLOCK, context)?.and_then(|bytes| Fields(&bytes).u64()).unwrap_or_default();
+    fn reserve_clock(&mut self, reading: HybridTime, context: &ApplyContext<'_>) -> Result<OpOutcome, ApplyError> {
+        let before = self.get_meta(CLOCK, context)?.and_then(|bytes| FieldReader(&bytes).u64()).unwrap_or_default();
         let bits = reading.to_bits().max(before);
         if bits > before {
-            self.put(CLOCK, bits.to_be_bytes().to_vec())?;
+            self.put_meta(CLOCK, bits.to_be_bytes().to_vec())?;
         }
-        Ok(Receipt { reserved: Some(Reading::from_bits(bits)), ..Receipt::default() })
+        Ok(OpOutcome { reserved: Some(HybridTime::from_bits(bits)), ..OpOutcome::default() })
     }
 
-    fn remember(&mut self, members: &[Arc<str>]) -> Result<Receipt, Stop> {
+    fn save_members(&mut self, members: &[Arc<str>]) -> Result<OpOutcome, ApplyError> {
         let mut bytes = Vec::new();
         for member in members {
             record::push_text(member, &mut bytes);
         }
-        self.put(MEMBERS, bytes)?;
-        Ok(Receipt::default())
+        self.put_meta(MEMBERS, bytes)?;
+        Ok(OpOutcome::default())
     }
 
     /// The greatest version whose mark may have been forgotten of a group.
-    fn horizon(&self, group: &str, context: &Context<'_>) -> Result<Version, Stop> {
-        self.version(&horizon_of(group), context)
+    fn horizon(&self, group: &str, context: &ApplyContext<'_>) -> Result<Version, ApplyError> {
+        self.get_meta_version(&group_horizon_key(group), context)
     }
 
     fn put_horizon(&mut self, name: &str, horizon: Version) -> Result<(), redb::Error> {
         let mut bytes = Vec::with_capacity(12);
-        places::version(horizon, &mut bytes);
-        self.put(name, bytes)
+        table_keys::push_version(horizon, &mut bytes);
+        self.put_meta(name, bytes)
     }
 
-    fn version(&self, name: &str, context: &Context<'_>) -> Result<Version, Stop> {
-        Ok(self.get(name, context)?.and_then(|bytes| Fields(&bytes).version()).unwrap_or_default())
+    fn get_meta_version(&self, name: &str, context: &ApplyContext<'_>) -> Result<Version, ApplyError> {
+        Ok(self.get_meta(name, context)?.and_then(|bytes| FieldReader(&bytes).version()).unwrap_or_default())
     }
 
-    fn get(&self, name: &str, context: &Context<'_>) -> Result<Option<Vec<u8>>, Stop> {
+    fn get_meta(&self, name: &str, context: &ApplyContext<'_>) -> Result<Option<Vec<u8>>, ApplyError> {
         let Some(stored) = self.meta.get(name)? else { return Ok(None) };
-        let bytes = record::unseal(name.as_bytes(), stored.value());
-        Ok(Some(bytes.map_err(|wrong| context.damaged(&name, wrong))?.to_vec()))
+        let bytes = record::verify_checksum(name.as_bytes(), stored.value());
+        Ok(Some(bytes.map_err(|damage| context.damaged(&name, damage))?.to_vec()))
     }
 
-    fn put(&mut self, name: &str, bytes: Vec<u8>) -> Result<(), redb::Error> {
-        self.meta.insert(name, &record::seal(name.as_bytes(), bytes)[..])?;
+    fn put_meta(&mut self, name: &str, bytes: Vec<u8>) -> Result<(), redb::Error> {
+        self.meta.insert(name, &record::append_checksum(name.as_bytes(), bytes)[..])?;
         Ok(())
     }
 }
 
 /// Where the horizon of a group stands.
-fn horizon_of(group: &str) -> String {
-    [HORIZON_OF, group].concat()
+fn group_horizon_key(group: &str) -> String {
+    [GROUP_HORIZON_PREFIX, group].concat()
 }
 
-/// Where the age of a mark at `at` stands, which was written then.
-fn age_at(written_ms: u64, at: &[u8]) -> Vec<u8> {
-    [&written_ms.to_be_bytes(), at].concat()
+/// Where the age of a mark at `table_key` stands, which was written then.
+fn mark_age_key(written_ms: u64, table_key: &[u8]) -> Vec<u8> {
+    [&written_ms.to_be_bytes(), table_key].concat()
 }

@@ -18,7 +18,7 @@
 //! this one is in all the same. If the system runs out of room only while it syncs (some file systems over a network do), that is
 //! a failed sync. What is done on a full disk from then on is told in `full`.
 
-mod full;
+mod full_disk;
 
 use std::{
     collections::BTreeMap,
@@ -37,11 +37,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     JournalError,
-    database::{Database, is_full},
-    index::{Delta, Index},
-    ops::{Op, Ready, Receipt},
-    reserve::Reserve,
-    tables::{Context, Stop, Tables},
+    database::{JournalDatabase, is_full},
+    index::{IndexDelta, JournalIndex},
+    ops::{EncodedRecord, JournalOp, OpOutcome},
+    reserve::DiskReserve,
+    tables::{ApplyContext, ApplyError, Tables},
 };
 use crate::storage::StorageFile;
 
@@ -52,51 +52,51 @@ const COMMIT_LEN_MAX: usize = 4096;
 const COMMIT_BYTES_MAX: u64 = 16 << 20;
 
 /// Operations that are enough for a commit. It is waited for more only if there are fewer.
-const GATHERED_ENOUGH: usize = 32;
+const BATCH_LEN_TARGET: usize = 32;
 
 /// And only if there are as many: others write at the same time, and some of them are on their way.
-const GATHERED_MIN: usize = 4;
+const COMMIT_SIBLINGS_MIN: usize = 4;
 
 /// The longest that is waited for more, however long commits take.
-const GATHER_TIME_MAX: Duration = Duration::from_millis(2);
+const COMMIT_DELAY_MAX: Duration = Duration::from_millis(2);
 
 /// How often it is looked meanwhile.
-const GATHER_LOOKS: u32 = 8;
+const COMMIT_DELAY_POLLS: u32 = 8;
 
 /// The weight of the last commit in what commits are taken to take.
-const TOOK_WEIGHT: u32 = 4;
+const COMMIT_TIME_SMOOTHING: u32 = 4;
 
 /// An operation, and who waits for it.
-pub(super) struct Job {
-    pub(super) op: Op,
+pub(super) struct QueuedOp {
+    pub(super) op: JournalOp,
     /// Bytes of the records that it brings.
     pub(super) len: u64,
     /// What it may add to the journal.
     pub(super) cost: u64,
-    pub(super) done: oneshot::Sender<Result<Receipt, JournalError>>,
+    pub(super) done: oneshot::Sender<Result<OpOutcome, JournalError>>,
 }
 
-impl Job {
+impl QueuedOp {
     /// Whether it adds records.
-    const fn adds(&self) -> bool {
+    const fn adds_records(&self) -> bool {
         self.cost > 0
     }
 }
 
-pub(super) enum Message {
-    Job(Job),
+pub(super) enum WriterMessage {
+    Job(QueuedOp),
     Close(oneshot::Sender<()>),
 }
 
 /// What the writer shares with those who ask.
-pub(super) struct Shared {
+pub(super) struct JournalState {
     pub(super) name: Arc<str>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) marks_max: u64,
     pub(super) mark_age_max: Duration,
     /// None while it is opened anew, and after the end.
-    pub(super) database: RwLock<Option<Arc<Database>>>,
-    pub(super) index: Mutex<Index>,
+    pub(super) database: RwLock<Option<Arc<JournalDatabase>>>,
+    pub(super) index: Mutex<JournalIndex>,
     /// Why nothing is written any more.
     pub(super) failure: Mutex<Option<JournalError>>,
     /// The disk was full a little ago: what needs room is not tried.
@@ -112,48 +112,48 @@ pub(super) struct Shared {
 }
 
 /// The writer's thread.
-pub(super) struct Writer {
-    shared: Arc<Shared>,
+pub(super) struct JournalWriter {
+    shared: Arc<JournalState>,
     file: Arc<dyn StorageFile>,
-    queue: mpsc::Receiver<Message>,
+    queue: mpsc::Receiver<WriterMessage>,
     /// The last commit.
-    number: u64,
+    last_commit: u64,
     /// On a full disk: when to open the file again.
     closed_until: Option<Moment>,
     /// How long commits take, the last ones more than those before.
-    took: Duration,
+    average_commit_time: Duration,
     /// There was no room for the last record that was to be added, or for the last seal.
-    is_full: bool,
+    is_disk_full: bool,
     /// The last commit has its seal.
     is_sealed: bool,
     /// When a record may be tried again, after one that seemed to have room on a full disk and had none.
-    untried_until: Option<Moment>,
+    append_retry_at: Option<Moment>,
     /// The file is compacted before a record is added when fewer bytes are in the journal.
     compact_below: u64,
-    reserve: Reserve,
+    reserve: DiskReserve,
     /// How long the reserve was when it was last refilled because it was low. There is nothing to gain before more of it is used.
-    reserve_left: Option<u64>,
+    reserve_len_after_refill: Option<u64>,
     /// When it is next seen to whether the reserve lacks anything.
-    reserve_due: Moment,
+    next_reserve_check: Moment,
 }
 
 /// What goes into one commit.
 #[derive(Default)]
-struct Gathered {
-    jobs: Vec<Job>,
+struct CommitBatch {
+    jobs: Vec<QueuedOp>,
     bytes: u64,
     /// Who wants the journal closed after it.
     close: Option<oneshot::Sender<()>>,
 }
 
-impl Gathered {
-    fn add(&mut self, message: Message) {
+impl CommitBatch {
+    fn add(&mut self, message: WriterMessage) {
         match message {
-            Message::Job(job) => {
+            WriterMessage::Job(job) => {
                 self.bytes += job.len;
                 self.jobs.push(job);
             }
-            Message::Close(done) => self.close = Some(done),
+            WriterMessage::Close(done) => self.close = Some(done),
         }
     }
 
@@ -162,39 +162,39 @@ impl Gathered {
     }
 }
 
-type Results = Vec<Result<Receipt, JournalError>>;
+type OpResults = Vec<Result<OpOutcome, JournalError>>;
 
 /// How a commit failed as a whole.
-enum Failure {
-    NoRoom,
-    Broken(Arc<str>),
+enum CommitError {
+    DiskFull,
+    Fatal(Arc<str>),
 }
 
-impl Writer {
-    /// `number` is that of the last commit.
+impl JournalWriter {
+    /// `last_commit` is that of the last commit.
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<JournalState>,
         file: Arc<dyn StorageFile>,
-        queue: mpsc::Receiver<Message>,
+        queue: mpsc::Receiver<WriterMessage>,
         number: u64,
     ) -> Self {
-        let mut reserve = Reserve::new(Arc::clone(&file), Arc::clone(&shared.name));
+        let mut reserve = DiskReserve::new(Arc::clone(&file), Arc::clone(&shared.name));
         reserve.refill();
-        let (is_full, reserve_due) = (reserve.is_low(), shared.clock.now() + full::RESERVE_PAUSE);
+        let (is_full, reserve_due) = (reserve.is_low(), shared.clock.now() + full_disk::RESERVE_CHECK_INTERVAL);
         Self {
             shared,
             file,
             queue,
-            number,
+            last_commit: number,
             closed_until: None,
-            took: Duration::ZERO,
-            is_full,
+            average_commit_time: Duration::ZERO,
+            is_disk_full: is_full,
             is_sealed: true,
-            untried_until: None,
+            append_retry_at: None,
             compact_below: u64::MAX,
             reserve,
-            reserve_left: None,
-            reserve_due,
+            reserve_len_after_refill: None,
+            next_reserve_check: reserve_due,
         }
     }
 
@@ -203,21 +203,22 @@ impl Writer {
         let mut close = None;
         while close.is_none() {
             let Some(first) = self.queue.blocking_recv() else { break };
-            let mut gathered = Gathered::default();
-            gathered.add(first);
-            self.gather(&mut gathered);
-            let began = self.shared.clock.now();
-            self.work(gathered.jobs);
+            let mut batch = CommitBatch::default();
+            batch.add(first);
+            self.fill_batch(&mut batch);
+            let started = self.shared.clock.now();
+            self.process_batch(batch.jobs);
             let ended = self.shared.clock.now();
-            self.took = (self.took * (TOOK_WEIGHT - 1) + ended.since(began)) / TOOK_WEIGHT;
-            self.see_to_reserve(ended);
-            close = gathered.close;
+            self.average_commit_time =
+                (self.average_commit_time * (COMMIT_TIME_SMOOTHING - 1) + ended.since(started)) / COMMIT_TIME_SMOOTHING;
+            self.maintain_reserve(ended);
+            close = batch.close;
         }
         self.queue.close();
         while let Ok(message) = self.queue.try_recv() {
             match message {
-                Message::Job(job) => self.answer(vec![job], &JournalError::Closed),
-                Message::Close(done) => drop(done.send(())),
+                WriterMessage::Job(job) => self.fail_jobs(vec![job], &JournalError::Closed),
+                WriterMessage::Close(done) => drop(done.send(())),
             }
         }
         // The last one to hold it closes the file.
@@ -231,104 +232,107 @@ impl Writer {
         clippy::disallowed_methods,
         reason = "this thread has nothing else to do, and is not woken for each that comes"
     )]
-    fn gather(&mut self, gathered: &mut Gathered) {
-        self.add_waiting(gathered);
-        if gathered.jobs.len() < GATHERED_MIN {
+    fn fill_batch(&mut self, batch: &mut CommitBatch) {
+        self.drain_queue(batch);
+        if batch.jobs.len() < COMMIT_SIBLINGS_MIN {
             return;
         }
-        let pause = self.took.min(GATHER_TIME_MAX) / GATHER_LOOKS;
-        for _ in 0..GATHER_LOOKS {
-            if gathered.jobs.len() >= GATHERED_ENOUGH || gathered.is_full() {
+        let poll_interval = self.average_commit_time.min(COMMIT_DELAY_MAX) / COMMIT_DELAY_POLLS;
+        for _ in 0..COMMIT_DELAY_POLLS {
+            if batch.jobs.len() >= BATCH_LEN_TARGET || batch.is_full() {
                 return;
             }
-            thread::sleep(pause);
-            self.add_waiting(gathered);
+            thread::sleep(poll_interval);
+            self.drain_queue(batch);
         }
     }
 
-    fn add_waiting(&mut self, gathered: &mut Gathered) {
-        while !gathered.is_full() {
+    fn drain_queue(&mut self, batch: &mut CommitBatch) {
+        while !batch.is_full() {
             let Ok(message) = self.queue.try_recv() else { return };
-            gathered.add(message);
+            batch.add(message);
         }
     }
 
-    fn work(&mut self, jobs: Vec<Job>) {
+    fn process_batch(&mut self, jobs: Vec<QueuedOp>) {
         if jobs.is_empty() {
             return;
         }
-        let (adds, began) = (jobs.iter().any(Job::adds), self.shared.clock.now());
-        if self.is_full && !(adds && self.has_room(&jobs)) {
-            return self.work_on_a_full_disk(jobs);
+        let (adds_records, started) = (jobs.iter().any(QueuedOp::adds_records), self.shared.clock.now());
+        if self.is_disk_full && !(adds_records && self.can_resume_appends(&jobs)) {
+            return self.process_batch_on_full_disk(jobs);
         }
-        let ops: Vec<&Op> = jobs.iter().map(|job| &job.op).collect();
+        let ops: Vec<&JournalOp> = jobs.iter().map(|job| &job.op).collect();
         let cost = jobs.iter().map(|job| job.cost).sum();
-        match self.commit(&ops, cost, !adds) {
+        match self.commit(&ops, cost, !adds_records) {
             Ok(results) => {
-                self.is_full = false;
+                self.is_disk_full = false;
                 if !self.is_sealed {
-                    self.fills();
+                    self.mark_disk_full();
                 }
                 self.acknowledge(jobs, results);
             }
             Err(JournalError::NoRoom { .. }) => {
-                if self.is_full {
-                    self.tried_in_vain(began);
+                if self.is_disk_full {
+                    self.back_off_appends(started);
                 }
-                self.fills();
-                self.work_on_a_full_disk(jobs);
+                self.mark_disk_full();
+                self.process_batch_on_full_disk(jobs);
             }
-            Err(error) => self.answer(jobs, &error),
+            Err(error) => self.fail_jobs(jobs, &error),
         }
     }
 
-    fn no_room(&self) -> JournalError {
+    fn disk_full_error(&self) -> JournalError {
         JournalError::NoRoom { file: Arc::clone(&self.shared.name) }
     }
 
     /// One commit of everything, for which `cost` was reserved. An error is that of all operations: nothing became of them, or nobody knows.
-    fn commit(&mut self, ops: &[&Op], cost: u64, may_use_reserve: bool) -> Result<Results, JournalError> {
+    fn commit(&mut self, ops: &[&JournalOp], cost: u64, may_use_reserve: bool) -> Result<OpResults, JournalError> {
         let failure = self.shared.failure.lock().clone();
         if let Some(failure) = failure {
             return Err(failure);
         }
-        let Some(database) = self.database() else { return Err(self.failure_or_no_room()) };
+        let Some(database) = self.database() else { return Err(self.failure_or_disk_full()) };
         let (mut results, mut deltas) = (Vec::with_capacity(ops.len()), Vec::new());
         database.faults().allow_reserve(may_use_reserve);
         let attempt = catch_unwind(AssertUnwindSafe(|| self.try_commit(&database, ops, &mut results, &mut deltas)));
         database.faults().allow_reserve(false);
-        match attempt.unwrap_or_else(|_| Err(Failure::Broken("redb panicked".into()))) {
+        match attempt.unwrap_or_else(|_| Err(CommitError::Fatal("redb panicked".into()))) {
             Ok(()) => {
-                self.number += 1;
-                let sealed = database.seal(self.number);
-                self.count(cost, deltas);
+                self.last_commit += 1;
+                let sealed = database.seal(self.last_commit);
+                self.record_commit(cost, deltas);
                 // Without room for its seal the commit is on the disk all the same, and the next one's seal says so of both.
                 self.is_sealed = !sealed.as_ref().is_err_and(is_full);
                 if let (true, Err(error)) = (self.is_sealed, sealed) {
-                    self.broken(&error.to_string().into());
+                    self.fail_permanently(&error.to_string().into());
                 }
                 Ok(results)
             }
-            Err(Failure::NoRoom) => {
-                let before = self.number;
-                if self.reopen_full(database).is_some() && self.number > before && results.len() == ops.len() {
+            Err(CommitError::DiskFull) => {
+                let before = self.last_commit;
+                if self.reopen_after_disk_full(database).is_some()
+                    && self.last_commit > before
+                    && results.len() == ops.len()
+                {
                     // It was whole, as redb only tidied up after it; and opening it has synced it. What it changed is counted already.
-                    self.count(cost, Vec::new());
+                    self.record_commit(cost, Vec::new());
                     return Ok(results);
                 }
-                Err(self.failure_or_no_room())
+                Err(self.failure_or_disk_full())
             }
-            Err(Failure::Broken(cause)) => Err(self.broken(&cause)),
+            Err(CommitError::Fatal(cause)) => Err(self.fail_permanently(&cause)),
         }
     }
 
-    fn failure_or_no_room(&self) -> JournalError {
+    fn failure_or_disk_full(&self) -> JournalError {
         let failure = self.shared.failure.lock().clone();
-        failure.unwrap_or_else(|| self.no_room())
+        failure.unwrap_or_else(|| self.disk_full_error())
     }
 
     /// The database, opened anew if the disk was full and it is time to.
-    fn database(&mut self) -> Option<Arc<Database>> {
+    fn database(&mut self) -> Option<Arc<JournalDatabase>> {
         let database = self.shared.database.read().clone();
         if database.is_some() {
             return database;
@@ -342,86 +346,86 @@ impl Writer {
     /// An operation that fails alone has changed nothing.
     fn try_commit(
         &self,
-        database: &Database,
-        ops: &[&Op],
-        results: &mut Results,
-        deltas: &mut Vec<Delta>,
-    ) -> Result<(), Failure> {
+        database: &JournalDatabase,
+        ops: &[&JournalOp],
+        results: &mut OpResults,
+        deltas: &mut Vec<IndexDelta>,
+    ) -> Result<(), CommitError> {
         let shared = &*self.shared;
         let now_ms = shared.clock.wall_ms();
         let mark_age_ms = u64::try_from(shared.mark_age_max.as_millis()).unwrap_or(u64::MAX);
-        let horizons = Some(&shared.index.lock().horizons).filter(|horizons| horizons.are_one).cloned();
+        let horizons = Some(&shared.index.lock().horizons).filter(|horizons| horizons.is_legacy).cloned();
         let mut attempt = || -> Result<(), redb::Error> {
             let txn = database.redb().begin_write()?;
             let mut tables = Tables::open(&txn)?;
-            tables.begin(self.number + 1, horizons.as_ref())?;
+            tables.begin(self.last_commit + 1, horizons.as_ref())?;
             for op in ops {
-                let mut context = Context {
+                let mut context = ApplyContext {
                     file: &shared.name,
                     now_ms,
-                    marks_from_ms: now_ms.saturating_sub(mark_age_ms),
+                    mark_cutoff_ms: now_ms.saturating_sub(mark_age_ms),
                     marks_max: shared.marks_max,
                     deltas,
                 };
                 match tables.apply(op, &mut context) {
                     Ok(receipt) => results.push(Ok(receipt)),
-                    Err(Stop::Operation(error)) => results.push(Err(error)),
-                    Err(Stop::Commit(error)) => return Err(error),
+                    Err(ApplyError::Operation(error)) => results.push(Err(error)),
+                    Err(ApplyError::Commit(error)) => return Err(error),
                 }
             }
             drop(tables);
             Ok(txn.commit()?)
         };
         let done = attempt();
-        match (done, database.faults().broken()) {
+        match (done, database.faults().fatal_error()) {
             (Ok(()), None) => Ok(()),
-            (_, Some(cause)) => Err(Failure::Broken(cause)),
-            (Err(_), None) if database.faults().is_out_of_room() => Err(Failure::NoRoom),
-            (Err(error), None) => Err(Failure::Broken(error.to_string().into())),
+            (_, Some(cause)) => Err(CommitError::Fatal(cause)),
+            (Err(_), None) if database.faults().is_disk_full() => Err(CommitError::DiskFull),
+            (Err(error), None) => Err(CommitError::Fatal(error.to_string().into())),
         }
     }
 
     /// Ends all writing. Gives back what those are told whose commit it was.
-    fn broken(&self, cause: &Arc<str>) -> JournalError {
+    fn fail_permanently(&self, cause: &Arc<str>) -> JournalError {
         let file = Arc::clone(&self.shared.name);
         let failed = JournalError::Failed { file: Arc::clone(&file), cause: Arc::clone(cause) };
         tracing::error!(error = %failed, "the journal failed");
         *self.shared.failure.lock() = Some(failed);
         if let Some(database) = &*self.shared.database.read() {
-            database.faults().end(cause);
+            database.faults().block_writes(cause);
         }
         JournalError::Unknown { file, cause: Arc::clone(cause) }
     }
 
     /// Counts a commit and what it changed. What was reserved for it is so no more.
-    fn count(&self, cost: u64, deltas: Vec<Delta>) {
+    fn record_commit(&self, cost: u64, deltas: Vec<IndexDelta>) {
         let shared = &*self.shared;
         let mut index = shared.index.lock();
         for delta in deltas {
-            if let Delta::Added { cost, .. } = delta {
+            if let IndexDelta::Added { cost, .. } = delta {
                 shared.records.fetch_add(1, Relaxed);
                 shared.bytes.fetch_add(cost, Relaxed);
             }
             index.apply(delta);
         }
-        index.horizons.are_one = false;
+        index.horizons.is_legacy = false;
         index.reserved = index.reserved.saturating_sub(cost);
         drop(index);
         shared.commits.fetch_add(1, Relaxed);
     }
 
-    fn acknowledge(&self, jobs: Vec<Job>, results: Results) {
+    fn acknowledge(&self, jobs: Vec<QueuedOp>, results: OpResults) {
         self.shared.operations.fetch_add(jobs.len() as u64, Relaxed);
         for (job, result) in jobs.into_iter().zip(results) {
-            if let (Op::Append(records, _), Ok(receipt)) = (&job.op, &result) {
-                log_buried(records, &receipt.appended);
+            if let (JournalOp::Append(records, _), Ok(receipt)) = (&job.op, &result) {
+                log_dead_letters(records, &receipt.appended);
             }
             self.finish(job, result);
         }
     }
 
     /// Nothing became of these.
-    fn answer(&self, jobs: Vec<Job>, error: &JournalError) {
+    fn fail_jobs(&self, jobs: Vec<QueuedOp>, error: &JournalError) {
         let reserved = jobs.iter().map(|job| job.cost).sum();
         let mut index = self.shared.index.lock();
         index.reserved = index.reserved.saturating_sub(reserved);
@@ -431,7 +435,7 @@ impl Writer {
         }
     }
 
-    fn finish(&self, job: Job, result: Result<Receipt, JournalError>) {
+    fn finish(&self, job: QueuedOp, result: Result<OpOutcome, JournalError>) {
         self.shared.waiting.fetch_sub(1, Relaxed);
         self.shared.waiting_bytes.fetch_sub(job.len, Relaxed);
         // Who asked may have gone.
@@ -440,12 +444,12 @@ impl Writer {
 }
 
 /// Says of which groups records were buried as they came.
-fn log_buried(records: &[Ready], appended: &[Appended]) {
-    let mut buried: BTreeMap<&str, usize> = BTreeMap::new();
-    for (record, _) in records.iter().zip(appended).filter(|(_, came_to)| **came_to == Appended::Buried) {
-        *buried.entry(&record.id.place.group).or_default() += 1;
+fn log_dead_letters(records: &[EncodedRecord], appended: &[Appended]) {
+    let mut dead_letters: BTreeMap<&str, usize> = BTreeMap::new();
+    for (record, _) in records.iter().zip(appended).filter(|(_, outcome)| **outcome == Appended::Buried) {
+        *dead_letters.entry(&record.id.place.group).or_default() += 1;
     }
-    for (group, count) in buried {
+    for (group, count) in dead_letters {
         tracing::warn!(group, count, "writes that came late are dead letters: nobody knows whether they were flushed");
     }
 }

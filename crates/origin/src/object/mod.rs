@@ -1,10 +1,10 @@
 //! [`ObjectOrigin`]: an object a key, in S3 and what speaks like it, in Google's and Microsoft's stores, behind WebDAV, or in files.
 
+mod connector;
 mod encoding;
 mod name;
 mod open;
 mod store;
-mod wire;
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -15,18 +15,18 @@ use object_store::{Attribute, GetOptions, GetResult, ObjectStore, path::Path};
 use tokio::time::{Instant, sleep};
 
 use self::{
-    encoding::Encoding,
-    name::{Names, Unsigned},
-    open::{Opened, Trusted},
-    wire::Answered,
+    connector::StatusError,
+    encoding::ContentEncoding,
+    name::{NamingScheme, SigningError},
+    open::{OpenedStore, TrustRoots},
 };
 use crate::{ConfigError, too_large};
 
 /// How often a store is asked that answers that it is asked for too much: by the last time some 1.5 s have passed.
-const TRIES_MAX: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 
 /// The longest wait before the second try. It doubles with each.
-const PAUSE_FIRST: Duration = Duration::from_millis(100);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 
 /// Where an [`ObjectOrigin`] looks.
 ///
@@ -129,11 +129,11 @@ pub struct ObjectOrigin {
     store: Arc<dyn ObjectStore>,
     /// What all names begin with.
     base: Path,
-    names: Names,
+    naming: NamingScheme,
     /// The folder, where objects are files.
-    folder: Option<Arc<std::path::Path>>,
+    directory: Option<Arc<std::path::Path>>,
     /// Whether it keeps versions and puts on conditions.
-    compares: bool,
+    has_conditional_put: bool,
 }
 
 impl ObjectOrigin {
@@ -144,47 +144,53 @@ impl ObjectOrigin {
     /// Of the settings `url`, `options` and `ca_file`.
     pub fn open(config: ObjectConfig) -> Result<Self, ConfigError> {
         let ObjectConfig { url, options, ca_file } = config;
-        let opened = open::open(&url, &options, Trusted::By(ca_file.as_deref()))?;
-        let Opened { store, base, names, folder, compares } = opened;
-        Ok(Self { store, base, names, folder, compares })
+        let opened = open::open(&url, &options, TrustRoots::Load(ca_file.as_deref()))?;
+        let OpenedStore { store, base, naming, directory, has_conditional_put } = opened;
+        Ok(Self { store, base, naming, directory, has_conditional_put })
     }
 
     /// The name of a key's object, if there can be one.
-    fn name_of(&self, key: &Key) -> Option<Path> {
-        self.names.of(&self.base, key)
+    fn object_name(&self, key: &Key) -> Option<Path> {
+        self.naming.object_name(&self.base, key)
     }
 
     /// Asks for an object, and again where the store asks for time, as long as the answer comes before the deadline.
-    async fn ask(&self, name: &Path, options: GetOptions, deadline: Instant) -> object_store::Result<GetResult> {
-        let mut pause = PAUSE_FIRST;
-        for _ in 1..TRIES_MAX {
+    async fn get_with_retries(
+        &self,
+        name: &Path,
+        options: GetOptions,
+        deadline: Instant,
+    ) -> object_store::Result<GetResult> {
+        let mut backoff = BACKOFF_INITIAL;
+        for _ in 1..ATTEMPTS_MAX {
             match self.store.get_opts(name, options.clone()).await {
                 Err(error)
-                    if find(&error).is_some_and(Answered::asks_for_time) && Instant::now() + pause < deadline =>
+                    if find_source(&error).is_some_and(StatusError::is_throttled)
+                        && Instant::now() + backoff < deadline =>
                 {
-                    sleep(spread(pause, name)).await;
-                    pause *= 2;
+                    sleep(add_jitter(backoff, name)).await;
+                    backoff *= 2;
                 }
-                answer => return answer,
+                result => return result,
             }
         }
         self.store.get_opts(name, options).await
     }
 
     async fn get(&self, request: LoadRequest) -> Result<Loaded, Error> {
-        let Some(name) = self.name_of(&request.key) else { return Ok(Loaded::nothing()) };
+        let Some(name) = self.object_name(&request.key) else { return Ok(Loaded::nothing()) };
         // A validator that is none of an ETag's characters can't have come from here.
-        let validator = request.previous.as_ref().and_then(Value::validator).filter(|text| is_header(text));
+        let validator = request.previous.as_ref().and_then(Value::validator).filter(|text| is_valid_header_value(text));
         let validator = validator.map(str::to_owned);
         let may_be_unchanged = validator.is_some();
         let options = GetOptions { if_none_match: validator, ..GetOptions::default() };
-        let found = match self.ask(&name, options, request.deadline).await {
+        let found = match self.get_with_retries(&name, options, request.deadline).await {
             Ok(found) => found,
             Err(object_store::Error::NotModified { .. }) if may_be_unchanged => {
                 return Ok(Loaded { found: Found::Unchanged, ttl: None });
             }
-            Err(error) if self.is_nothing(&error).await => return Ok(Loaded::nothing()),
-            Err(error) => return Err(failed("answered with an error", &error)),
+            Err(error) if self.is_not_found(&error).await => return Ok(Loaded::nothing()),
+            Err(error) => return Err(load_error("answered with an error", &error)),
         };
         if found.meta.size > request.value_len_max as u64 {
             return Err(too_large(request.value_len_max));
@@ -193,9 +199,9 @@ impl ObjectOrigin {
             found.meta.e_tag.clone(),
             found.attributes.get(&Attribute::ContentType).map(|text| text.as_ref().to_owned()),
         );
-        let encoding = Encoding::of(found.attributes.get(&Attribute::ContentEncoding).map(AsRef::as_ref))?;
+        let encoding = ContentEncoding::parse(found.attributes.get(&Attribute::ContentEncoding).map(AsRef::as_ref))?;
         let len = usize::try_from(found.meta.size).unwrap_or(request.value_len_max);
-        let bytes = read(found.into_stream(), len, request.value_len_max).await?;
+        let bytes = read_body(found.into_stream(), len, request.value_len_max).await?;
         let mut value = Value::new(encoding.decode(bytes, request.value_len_max).await?);
         if let Some(content_type) = content_type {
             value = value.with_content_type(content_type);
@@ -207,20 +213,20 @@ impl ObjectOrigin {
     }
 
     /// Whether an error says that there is no such object, and no more than that.
-    async fn is_nothing(&self, error: &object_store::Error) -> bool {
+    async fn is_not_found(&self, error: &object_store::Error) -> bool {
         match error {
             object_store::Error::NotFound { .. } => {}
             // A name that no file can have, or a folder's.
             object_store::Error::InvalidPath { .. } => return true,
             error => match io_kind(error) {
-                Some(kind) if is_no_files(kind) => {}
+                Some(kind) if is_invalid_path(kind) => {}
                 _ => return false,
             },
         }
-        match &self.folder {
-            Some(folder) => {
-                let folder = Arc::clone(folder);
-                tokio::task::spawn_blocking(move || folder.is_dir()).await.unwrap_or(false)
+        match &self.directory {
+            Some(directory) => {
+                let directory = Arc::clone(directory);
+                tokio::task::spawn_blocking(move || directory.is_dir()).await.unwrap_or(false)
             }
             None => true,
         }
@@ -240,25 +246,25 @@ impl Loader for ObjectOrigin {
 }
 
 /// From a half of a wait to all of it, by the object's name: so requests that were turned away together don't come back together.
-fn spread(pause: Duration, name: &Path) -> Duration {
+fn add_jitter(backoff: Duration, name: &Path) -> Duration {
     let hash = name.as_ref().bytes().fold(0_u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
-    pause / 2 + pause / 2 * (hash % 1000) / 1000
+    backoff / 2 + backoff / 2 * (hash % 1000) / 1000
 }
 
 /// Whether text can be sent as the value of a header.
-fn is_header(text: &str) -> bool {
+fn is_valid_header_value(text: &str) -> bool {
     http::HeaderValue::from_str(text).is_ok()
 }
 
 /// Reads an object of presumably `len` bytes, into a buffer of its own.
-async fn read(
+async fn read_body(
     mut stream: BoxStream<'static, object_store::Result<Bytes>>,
     len: usize,
     len_max: usize,
 ) -> Result<Bytes, Error> {
     let mut bytes = Vec::with_capacity(len);
     while let Some(part) = stream.next().await {
-        let part = part.map_err(|error| failed("broke off its answer", &error))?;
+        let part = part.map_err(|error| load_error("broke off its answer", &error))?;
         if part.len() > len_max - bytes.len() {
             return Err(too_large(len_max));
         }
@@ -268,19 +274,19 @@ async fn read(
 }
 
 /// An error of the store, without its own words: those have names and URLs in them.
-fn failed(how: &str, error: &object_store::Error) -> Error {
-    let failed = Error::origin(format_args!("the object store {how} ({}): see its log", reason(error)));
+fn load_error(problem: &str, error: &object_store::Error) -> Error {
+    let failed = Error::origin(format_args!("the object store {problem} ({}): see its log", describe_cause(error)));
     // Other names can be signed.
-    if find::<Unsigned>(error).is_some() { failed.about_one_key() } else { failed }
+    if find_source::<SigningError>(error).is_some() { failed.about_one_key() } else { failed }
 }
 
 /// What lies behind an error, in few words.
-fn reason(error: &object_store::Error) -> String {
-    if let Some(answered) = find::<Answered>(error) {
-        return answered.to_string();
+fn describe_cause(error: &object_store::Error) -> String {
+    if let Some(status_error) = find_source::<StatusError>(error) {
+        return status_error.to_string();
     }
-    if let Some(unsigned) = find::<Unsigned>(error) {
-        return unsigned.to_string();
+    if let Some(signing_error) = find_source::<SigningError>(error) {
+        return signing_error.to_string();
     }
     if let Some(kind) = io_kind(error) {
         return kind.to_string();
@@ -297,7 +303,7 @@ fn reason(error: &object_store::Error) -> String {
 }
 
 /// The error in the chain of another that is of this type.
-fn find<'a, E: std::error::Error + 'static>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a E> {
+fn find_source<'a, E: std::error::Error + 'static>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a E> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(found) = error.downcast_ref() {
@@ -309,11 +315,11 @@ fn find<'a, E: std::error::Error + 'static>(error: &'a (dyn std::error::Error + 
 }
 
 fn io_kind(error: &object_store::Error) -> Option<io::ErrorKind> {
-    find::<io::Error>(error).map(io::Error::kind)
+    find_source::<io::Error>(error).map(io::Error::kind)
 }
 
 /// Whether no file can be there by the rules of the file system.
-fn is_no_files(kind: io::ErrorKind) -> bool {
+fn is_invalid_path(kind: io::ErrorKind) -> bool {
     use io::ErrorKind as E;
     matches!(kind, E::InvalidFilename | E::InvalidInput | E::IsADirectory | E::NotADirectory)
 }

@@ -1,6 +1,6 @@
-//! [`Names`]: how a key is the name of an object, also where the crate `object_store` has no word for it.
+//! [`NamingScheme`]: how a key is the name of an object, also where the crate `object_store` has no word for it.
 //!
-//! Stores know names with empty parts, such as `a//b` and `folder/`; `object_store` doesn't. So an empty part goes through it as [`EMPTY`],
+//! Stores know names with empty parts, such as `a//b` and `folder/`; `object_store` doesn't. So an empty part goes through it as [`EMPTY_SEGMENT`],
 //! and the request that it makes gets its real path, and with S3 a new signature, before it is sent.
 
 use std::sync::{Arc, OnceLock};
@@ -22,23 +22,23 @@ const NAME_LEN_MAX: usize = 1024;
 
 /// What stands for an empty part of a name: a character that Unicode has set aside and no text has. A key that has it alone in a part is
 /// nothing.
-const EMPTY: &str = "\u{10ffff}";
+const EMPTY_SEGMENT: &str = "\u{10ffff}";
 
 /// The same in a request's path.
-const EMPTY_ENCODED: &str = "%F4%8F%BF%BF";
+const EMPTY_SEGMENT_ENCODED: &str = "%F4%8F%BF%BF";
 
 /// Which names a store has.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Names {
+pub(super) enum NamingScheme {
     /// Those of files.
     Paths,
     /// Any text, in which `/` has no meaning to the store.
-    Texts,
+    Flat,
 }
 
-impl Names {
+impl NamingScheme {
     /// The name of a key's object below `base`, if there can be one.
-    pub(super) fn of(self, base: &Path, key: &Key) -> Option<Path> {
+    pub(super) fn object_name(self, base: &Path, key: &Key) -> Option<Path> {
         let text = str::from_utf8(key.as_bytes()).ok()?;
         let (base, slash) = if base.as_ref().is_empty() { ("", "") } else { (base.as_ref(), "/") };
         if base.len() + slash.len() + text.len() > NAME_LEN_MAX {
@@ -49,8 +49,8 @@ impl Names {
             let part = match part {
                 // Left out of the name, it would be that of another key.
                 "" if self == Self::Paths => return None,
-                "" => EMPTY,
-                EMPTY => return None,
+                "" => EMPTY_SEGMENT,
+                EMPTY_SEGMENT => return None,
                 part => PathPart::parse(part).ok().map(|_| part)?,
             };
             name += if number == 0 { "" } else { "/" };
@@ -66,32 +66,33 @@ pub(super) type Signer = Arc<OnceLock<AwsCredentialProvider>>;
 /// Why a request was not sent.
 #[derive(Debug, thiserror::Error)]
 #[error("a name with an empty part can't be signed for this store")]
-pub(super) struct Unsigned;
+pub(super) struct SigningError;
 
 /// Gives a request its real path.
-pub(super) async fn finish(request: &mut HttpRequest, signer: &Signer) -> Result<(), HttpError> {
+pub(super) async fn restore_empty_segments(request: &mut HttpRequest, signer: &Signer) -> Result<(), HttpError> {
     let path = request.uri().path();
-    if !path.contains(EMPTY_ENCODED) {
+    if !path.contains(EMPTY_SEGMENT_ENCODED) {
         return Ok(());
     }
     let failed = |error| HttpError::new(HttpErrorKind::Request, error);
-    let parts: Vec<&str> = path.split('/').map(|part| if part == EMPTY_ENCODED { "" } else { part }).collect();
+    let parts: Vec<&str> = path.split('/').map(|part| if part == EMPTY_SEGMENT_ENCODED { "" } else { part }).collect();
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
-    let path = PathAndQuery::try_from(parts.join("/") + &query).map_err(|_| failed(Unsigned))?;
+    let path = PathAndQuery::try_from(parts.join("/") + &query).map_err(|_| failed(SigningError))?;
     let mut uri = Parts::from(request.uri().clone());
     uri.path_and_query = Some(path);
-    *request.uri_mut() = Uri::from_parts(uri).map_err(|_| failed(Unsigned))?;
+    *request.uri_mut() = Uri::from_parts(uri).map_err(|_| failed(SigningError))?;
 
     // A token is good for any path.
     let Some(signed) = request.headers().get(AUTHORIZATION).filter(|value| !value.as_bytes().starts_with(b"Bearer "))
     else {
         return Ok(());
     };
-    let region = region(signed).ok_or_else(|| failed(Unsigned))?.to_owned();
-    let credentials = signer.get().ok_or_else(|| failed(Unsigned))?.get_credential().await;
+    let region = parse_region(signed).ok_or_else(|| failed(SigningError))?.to_owned();
+    let credentials = signer.get().ok_or_else(|| failed(SigningError))?.get_credential().await;
     let credentials = credentials.map_err(|error| HttpError::new(HttpErrorKind::Request, error))?;
     // The body is as it was, and so is its hash, which the first signature was made with.
-    let hash = request.headers().get(HASH).and_then(|hash| hash.to_str().ok()).unwrap_or_default().to_owned();
+    let hash =
+        request.headers().get(PAYLOAD_HASH_HEADER).and_then(|hash| hash.to_str().ok()).unwrap_or_default().to_owned();
     request.headers_mut().remove(AUTHORIZATION);
     let authorizer = AwsAuthorizer::new(&credentials, "s3", &region).with_sign_payload(hash != "UNSIGNED-PAYLOAD");
     let signed = authorizer.try_authorize(request, from_hex(&hash).as_deref());
@@ -99,7 +100,7 @@ pub(super) async fn finish(request: &mut HttpRequest, signer: &Signer) -> Result
 }
 
 /// The header with the hash of a request's body.
-const HASH: &str = "x-amz-content-sha256";
+const PAYLOAD_HASH_HEADER: &str = "x-amz-content-sha256";
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {
     let digits = text.chars().map(|digit| u8::try_from(digit.to_digit(16)?).ok()).collect::<Option<Vec<u8>>>()?;
@@ -107,7 +108,7 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
 }
 
 /// The region that a signature is for: `AWS4-HMAC-SHA256 Credential=ID/20260101/eu-central-1/s3/aws4_request, …`.
-fn region(signed: &HeaderValue) -> Option<&str> {
+fn parse_region(signed: &HeaderValue) -> Option<&str> {
     let scope = signed.to_str().ok()?.strip_prefix("AWS4-HMAC-SHA256 ")?.split(',').next()?;
     // An ID may have slashes.
     scope.rsplit('/').nth(2)

@@ -10,19 +10,22 @@ use object_store::{
 
 use tokio::time::Instant;
 
-use super::{ObjectOrigin, find, io_kind, is_header, is_no_files, name::Unsigned, reason, wire::Answered};
+use super::{
+    ObjectOrigin, connector::StatusError, describe_cause, find_source, io_kind, is_invalid_path, is_valid_header_value,
+    name::SigningError,
+};
 
 /// The metadata that an object's version stands in. Microsoft's store takes letters only, and S3 none but small ones.
 const VERSION: Attribute = Attribute::Metadata(std::borrow::Cow::Borrowed("larderversion"));
 
 /// How often a put is tried whose object was changed between the look and the put. One key is written by one node as a rule.
-const RACES_MAX: usize = 4;
+const PUT_ATTEMPTS_MAX: usize = 4;
 
 /// What is there of an object.
-struct Held {
+struct ExistingObject {
     /// What it was put under, if Larder put it.
     version: Option<Version>,
-    update: UpdateVersion,
+    precondition: UpdateVersion,
 }
 
 impl Store for ObjectOrigin {
@@ -32,17 +35,17 @@ impl Store for ObjectOrigin {
                 Change::Put(value) => value.content_type(),
                 Change::Delete => None,
             };
-            let name = match self.name_of(&update.key) {
+            let name = match self.object_name(&update.key) {
                 Some(name) => name,
                 None if update.change == Change::Delete => return Ok(()),
                 None => return Err(UpdateError::refused("no object can have the key as its name")),
             };
-            if !content_type.is_none_or(is_header) {
+            if !content_type.is_none_or(is_valid_header_value) {
                 return Err(UpdateError::refused("no object can have the value's content type"));
             }
-            match self.compares {
+            match self.has_conditional_put {
                 true => self.compare_and_write(&name, &update).await,
-                false => self.write(&name, &update, PutMode::Overwrite).await.map_err(|error| outcome(&error)),
+                false => self.write(&name, &update, PutMode::Overwrite).await.map_err(|error| update_error(&error)),
             }
         })
     }
@@ -50,24 +53,25 @@ impl Store for ObjectOrigin {
 
 impl ObjectOrigin {
     async fn compare_and_write(&self, name: &Path, update: &Update) -> Result<(), UpdateError> {
-        for _ in 0..RACES_MAX {
+        for _ in 0..PUT_ATTEMPTS_MAX {
             // Nothing is changed by looking, whatever comes of it.
-            let held = self.look(name, update.deadline).await.map_err(|error| match outcome(&error) {
-                UpdateError::Unknown(cause) => UpdateError::Unreached(cause),
-                other => other,
-            })?;
-            let mode = match held {
-                Some(Held { version: Some(version), .. }) if version > update.version => {
+            let existing =
+                self.fetch_metadata(name, update.deadline).await.map_err(|error| match update_error(&error) {
+                    UpdateError::Unknown(cause) => UpdateError::Unreached(cause),
+                    other => other,
+                })?;
+            let mode = match existing {
+                Some(ExistingObject { version: Some(version), .. }) if version > update.version => {
                     return Err(UpdateError::Conflict);
                 }
-                Some(held) => PutMode::Update(held.update),
+                Some(existing) => PutMode::Update(existing.precondition),
                 None => PutMode::Create,
             };
             match self.write(name, update, mode).await {
                 Ok(()) => return Ok(()),
                 // Another change came in between: it may be a later one.
                 Err(Error::Precondition { .. } | Error::AlreadyExists { .. } | Error::NotModified { .. }) => {}
-                Err(error) => return Err(outcome(&error)),
+                Err(error) => return Err(update_error(&error)),
             }
         }
         Err(UpdateError::unreached(
@@ -75,13 +79,13 @@ impl ObjectOrigin {
         ))
     }
 
-    async fn look(&self, name: &Path, deadline: Instant) -> object_store::Result<Option<Held>> {
+    async fn fetch_metadata(&self, name: &Path, deadline: Instant) -> object_store::Result<Option<ExistingObject>> {
         let options = GetOptions { head: true, ..GetOptions::default() };
-        match self.ask(name, options, deadline).await {
+        match self.get_with_retries(name, options, deadline).await {
             Ok(found) => {
                 let version = found.attributes.get(&VERSION).and_then(|version| version.parse().ok());
                 let update = UpdateVersion { e_tag: found.meta.e_tag, version: found.meta.version };
-                Ok(Some(Held { version, update }))
+                Ok(Some(ExistingObject { version, precondition: update }))
             }
             Err(Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(error),
@@ -92,11 +96,11 @@ impl ObjectOrigin {
         match &update.change {
             Change::Put(value) => {
                 let mut attributes = Attributes::new();
-                if self.compares {
+                if self.has_conditional_put {
                     attributes.insert(VERSION, update.version.to_string().into());
                 }
                 // Files have none.
-                if let Some(content_type) = value.content_type().filter(|_| self.folder.is_none()) {
+                if let Some(content_type) = value.content_type().filter(|_| self.directory.is_none()) {
                     attributes.insert(Attribute::ContentType, content_type.to_owned().into());
                 }
                 let options = PutOptions { mode, attributes, ..PutOptions::default() };
@@ -104,7 +108,7 @@ impl ObjectOrigin {
             }
             Change::Delete => match self.store.delete(name).await {
                 Err(Error::NotFound { .. }) => Ok(()),
-                Err(error) if io_kind(&error).is_some_and(is_no_files) => Ok(()),
+                Err(error) if io_kind(&error).is_some_and(is_invalid_path) => Ok(()),
                 deleted => deleted,
             },
         }
@@ -112,31 +116,37 @@ impl ObjectOrigin {
 }
 
 /// What an error says of a change.
-fn outcome(error: &Error) -> UpdateError {
-    let told = reason(error);
-    let refused = || UpdateError::refused(format_args!("the object store refused the change ({told}): see its log"));
+fn update_error(error: &Error) -> UpdateError {
+    let detail = describe_cause(error);
+    let refused = || UpdateError::refused(format_args!("the object store refused the change ({detail}): see its log"));
     let unreached =
-        || UpdateError::unreached(format_args!("the object store did not take the change ({told}): see its log"));
+        || UpdateError::unreached(format_args!("the object store did not take the change ({detail}): see its log"));
     let unknown = || {
-        UpdateError::unknown(format_args!("the object store did not say what became of a change ({told}): see its log"))
+        UpdateError::unknown(format_args!(
+            "the object store did not say what became of a change ({detail}): see its log"
+        ))
     };
     match error {
         // Nothing that the change could be blamed for.
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } | Error::NotFound { .. } => unreached(),
         Error::InvalidPath { .. } | Error::NotSupported { .. } | Error::NotImplemented { .. } => refused(),
-        _ => match find::<Answered>(error) {
-            Some(Answered { is_refusal: true, .. }) => refused(),
+        _ => match find_source::<StatusError>(error) {
+            Some(StatusError { is_permanent: true, .. }) => refused(),
             // As stores say that know no conditions. They are all that a change needs beyond what every store has.
-            Some(Answered { status: http::StatusCode::NOT_IMPLEMENTED, .. }) => UpdateError::unreached(format_args!(
-                "the object store did not take the change ({told}): if it knows no If-Match, set aws_conditional_put to disabled in options"
-            )),
+            Some(StatusError { status: http::StatusCode::NOT_IMPLEMENTED, .. }) => {
+                UpdateError::unreached(format_args!(
+                    "the object store did not take the change ({detail}): if it knows no If-Match, set aws_conditional_put to disabled in options"
+                ))
+            }
             // The server gave up waiting for the request, of which it may have had all.
-            Some(Answered { status: http::StatusCode::REQUEST_TIMEOUT, .. }) => unknown(),
-            Some(Answered { status, .. }) if status.is_client_error() || status.is_redirection() => unreached(),
+            Some(StatusError { status: http::StatusCode::REQUEST_TIMEOUT, .. }) => unknown(),
+            Some(StatusError { status, .. }) if status.is_client_error() || status.is_redirection() => unreached(),
             Some(_) => unknown(),
-            None if find::<Unsigned>(error).is_some() => refused(),
-            None if find::<HttpError>(error).is_some_and(|error| error.kind() == HttpErrorKind::Connect) => unreached(),
-            None if io_kind(error).is_some_and(is_no_files) => refused(),
+            None if find_source::<SigningError>(error).is_some() => refused(),
+            None if find_source::<HttpError>(error).is_some_and(|error| error.kind() == HttpErrorKind::Connect) => {
+                unreached()
+            }
+            None if io_kind(error).is_some_and(is_invalid_path) => refused(),
             None => unknown(),
         },
     }

@@ -13,10 +13,10 @@ use tokio::{
 };
 use tokio_postgres::{Client, Config, config::Host, tls::MakeTlsConnect};
 
-use super::tls::Tls;
+use super::tls::PostgresTls;
 
 /// Asks the server at `address`, where `client` is connected. If it can't be told, it finds out when the query has ended.
-pub(super) async fn cancel(client: &Client, address: &Config, mut tls: Tls) -> io::Result<()> {
+pub(super) async fn cancel(client: &Client, address: &Config, mut tls: PostgresTls) -> io::Result<()> {
     let token = client.cancel_token();
     let (port, name) = match (address.get_ports(), address.get_hosts()) {
         ([port], [Host::Tcp(name)]) => (*port, name.as_str()),
@@ -27,20 +27,20 @@ pub(super) async fn cancel(client: &Client, address: &Config, mut tls: Tls) -> i
         [ip, ..] => TcpStream::connect((*ip, port)).await?,
         [] => TcpStream::connect((name, port)).await?,
     };
-    let tls = MakeTlsConnect::<Patient<TcpStream>>::make_tls_connect(&mut tls, name)?;
-    token.cancel_query_raw(Patient(stream), tls).await.map_err(io::Error::other)
+    let tls = MakeTlsConnect::<LingeringStream<TcpStream>>::make_tls_connect(&mut tls, name)?;
+    token.cancel_query_raw(LingeringStream(stream), tls).await.map_err(io::Error::other)
 }
 
 /// A connection that is closed only after the other end has closed it.
-struct Patient<S>(S);
+struct LingeringStream<S>(S);
 
-impl<S: AsyncRead + Unpin> AsyncRead for Patient<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for LingeringStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, buffer)
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Patient<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }

@@ -1,4 +1,4 @@
-//! [`PostgresChanges`]: rows that others change, as the database tells them by `NOTIFY`. What a notification says is in `notice.rs`.
+//! [`PostgresChanges`]: rows that others change, as the database tells them by `NOTIFY`. What a notification says is in `notification.rs`.
 //!
 //! They come over a connection of its own, which is asked all the time whether it is alive: one that has gone silent would look like a table
 //! that nobody changes.
@@ -25,25 +25,25 @@ use tokio::{
 use tokio_postgres::{AsyncMessage, Client, Config};
 
 use super::{
-    notice,
-    pool::unconnected,
-    servers::{CONNECT_TIME_MAX, Servers},
-    session::is_session,
-    tls::Tls,
-    url::Target,
+    notification,
+    pool::connect_error,
+    pooler::is_direct_connection,
+    servers::{CONNECT_TIME_MAX, PostgresServers},
+    tls::PostgresTls,
+    url::PostgresUrl,
 };
-use crate::{ConfigError, PostgresConfig, cause};
+use crate::{ConfigError, PostgresConfig, root_cause};
 
 /// How often the connection is asked whether it is alive, and how long the answer may take.
-const ASK_EVERY: Duration = Duration::from_millis(2_400);
+const PING_INTERVAL: Duration = Duration::from_millis(2_400);
 
-const _: () = assert!(2 * ASK_EVERY.as_millis() <= SILENCE_MAX.as_millis());
+const _: () = assert!(2 * PING_INTERVAL.as_millis() <= SILENCE_MAX.as_millis());
 
 /// What to do about a pooler, which passes on no notifications.
-const POOLED: &str = "the URL leads to a pooler that lends connections for a transaction each, and so tells no changes: set listen_url to the server itself";
+const POOLER_ERROR: &str = "the URL leads to a pooler that lends connections for a transaction each, and so tells no changes: set listen_url to the server itself";
 
 /// How many notifications may wait to be looked at. While more do, the server keeps them.
-const WAITING_MAX: usize = 4_096;
+const QUEUED_NOTIFICATIONS_MAX: usize = 4_096;
 
 /// The longest name of a channel, in bytes: PostgreSQL cuts longer ones.
 const CHANNEL_LEN_MAX: usize = 63;
@@ -67,7 +67,7 @@ const CHANNEL_LEN_MAX: usize = 63;
 /// # }
 /// ```
 pub struct PostgresChanges {
-    servers: Servers,
+    servers: PostgresServers,
     ca_file: Option<PathBuf>,
     channel: String,
 }
@@ -83,7 +83,7 @@ impl PostgresChanges {
         let channel = channel.into();
         Self::check(&channel, None)?;
         let ca_file = config.ca_file.clone();
-        Ok(Self { servers: servers(&config.url, ca_file.as_deref())?, ca_file, channel })
+        Ok(Self { servers: parse_servers(&config.url, ca_file.as_deref())?, ca_file, channel })
     }
 
     /// Whether a channel can be heard at `url`, as far as the settings say it themselves: no file is read, and nobody is asked.
@@ -95,7 +95,7 @@ impl PostgresChanges {
         if channel.is_empty() || channel.len() > CHANNEL_LEN_MAX || channel.contains('\0') {
             return Err(ConfigError::new("listen", "must be the name of a channel, 1 to 63 bytes long"));
         }
-        url.map_or(Ok(()), |url| Target::parse(url).map(drop).map_err(|error| of_listen_url(&error)))
+        url.map_or(Ok(()), |url| PostgresUrl::parse(url).map(drop).map_err(|error| listen_url_error(&error)))
     }
 
     /// The same, heard at another URL: that of the server itself, where the configuration's leads to a pooler.
@@ -104,19 +104,19 @@ impl PostgresChanges {
     ///
     /// Of the setting `listen_url`.
     pub fn at(self, url: &str) -> Result<Self, ConfigError> {
-        let servers = servers(url, self.ca_file.as_deref()).map_err(|error| of_listen_url(&error))?;
+        let servers = parse_servers(url, self.ca_file.as_deref()).map_err(|error| listen_url_error(&error))?;
         Ok(Self { servers, ..self })
     }
 }
 
-fn of_listen_url(error: &ConfigError) -> ConfigError {
+fn listen_url_error(error: &ConfigError) -> ConfigError {
     ConfigError::new("listen_url", error.message())
 }
 
-fn servers(url: &str, ca_file: Option<&Path>) -> Result<Servers, ConfigError> {
-    let target = Target::parse(url)?;
-    let tls = Tls::new(&target.security, ca_file)?;
-    Ok(Servers::new(target, tls))
+fn parse_servers(url: &str, ca_file: Option<&Path>) -> Result<PostgresServers, ConfigError> {
+    let target = PostgresUrl::parse(url)?;
+    let tls = PostgresTls::new(&target.security, ca_file)?;
+    Ok(PostgresServers::new(target, tls))
 }
 
 impl std::fmt::Debug for PostgresChanges {
@@ -130,64 +130,65 @@ impl ChangeFeed for PostgresChanges {
         Box::pin(async move {
             let open = |address: Config| {
                 let tls = self.servers.tls();
-                async move { address.connect(tls).await.map_err(|error| unconnected(&error)) }.boxed()
+                async move { address.connect(tls).await.map_err(|error| connect_error(&error)) }.boxed()
             };
-            let (client, mut connection) = self.servers.reach(open).await.map_err(|error| error.told())?;
-            let (tell, told) = mpsc::channel(WAITING_MAX);
+            let (client, mut connection) =
+                self.servers.connect_to_any(open).await.map_err(|error| error.client_message())?;
+            let (sender, payloads) = mpsc::channel(QUEUED_NOTIFICATIONS_MAX);
             let reader = tokio::spawn(async move {
-                let ended = loop {
+                let close_reason = loop {
                     match poll_fn(|context| connection.poll_message(context)).await {
                         Some(Ok(AsyncMessage::Notification(notice))) => {
-                            if tell.send(Ok(notice.payload().to_owned())).await.is_err() {
+                            if sender.send(Ok(notice.payload().to_owned())).await.is_err() {
                                 return;
                             }
                         }
                         Some(Ok(_)) => {}
-                        Some(Err(error)) => break cause(&error),
+                        Some(Err(error)) => break root_cause(&error),
                         None => break "the server has closed the connection".to_owned(),
                     }
                 };
                 // Nobody listens any more where that can't be told.
-                drop(tell.send(Err(ended)).await);
+                drop(sender.send(Err(close_reason)).await);
             });
-            let reader = Reader(reader.abort_handle());
-            let begins = async {
-                let failed = |error: tokio_postgres::Error| LoadError::from(cause(&error));
-                if !is_session(&client).await.map_err(failed)? {
-                    return Err(POOLED.into());
+            let reader = ReaderGuard(reader.abort_handle());
+            let subscribe = async {
+                let failed = |error: tokio_postgres::Error| LoadError::from(root_cause(&error));
+                if !is_direct_connection(&client).await.map_err(failed)? {
+                    return Err(POOLER_ERROR.into());
                 }
                 let channel = self.channel.replace('"', "\"\"");
                 client.batch_execute(&format!("LISTEN \"{channel}\"")).await.map_err(failed)
             };
-            timeout(CONNECT_TIME_MAX, begins).await.map_err(|_| "the server does not answer")??;
-            let told = stream::unfold((told, reader), |(mut told, reader)| async move {
-                Some((told.recv().await?, (told, reader)))
+            timeout(CONNECT_TIME_MAX, subscribe).await.map_err(|_| "the server does not answer")??;
+            let payloads = stream::unfold((payloads, reader), |(mut payloads, reader)| async move {
+                Some((payloads.recv().await?, (payloads, reader)))
             });
-            let changes = told.flat_map(|notice| match notice {
-                Ok(text) => stream::iter(notice::read(&text).into_iter().map(Ok).collect::<Vec<_>>()),
+            let changes = payloads.flat_map(|notice| match notice {
+                Ok(text) => stream::iter(notification::parse(&text).into_iter().map(Ok).collect::<Vec<_>>()),
                 Err(error) => stream::iter(vec![Err(error.into())]),
             });
-            Ok(stream::select(changes, stream::once(silence(client)).map(Err)).boxed())
+            Ok(stream::select(changes, stream::once(ping_until_failure(client)).map(Err)).boxed())
         })
     }
 }
 
 /// Reads a connection until it is dropped.
-struct Reader(AbortHandle);
+struct ReaderGuard(AbortHandle);
 
-impl Drop for Reader {
+impl Drop for ReaderGuard {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 /// Ends when the server does not answer any more.
-async fn silence(client: Client) -> LoadError {
+async fn ping_until_failure(client: Client) -> LoadError {
     loop {
-        sleep(ASK_EVERY).await;
-        match timeout(ASK_EVERY, client.simple_query("")).await {
+        sleep(PING_INTERVAL).await;
+        match timeout(PING_INTERVAL, client.simple_query("")).await {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => return cause(&error).into(),
+            Ok(Err(error)) => return root_cause(&error).into(),
             Err(_) => return "the server does not answer any more".into(),
         }
     }

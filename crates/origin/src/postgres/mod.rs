@@ -1,13 +1,13 @@
 //! [`PostgresOrigin`]: a row a key, in a PostgreSQL database.
 
-mod binding;
 mod cancel;
-mod form;
+mod channel_binding;
+mod column_type;
 mod listen;
-mod notice;
+mod notification;
 mod pool;
+mod pooler;
 mod servers;
-mod session;
 mod statement;
 mod store;
 mod tls;
@@ -23,12 +23,12 @@ use tokio_postgres::{Client, Row};
 pub use listen::PostgresChanges;
 
 use self::{
-    form::Column,
-    pool::{Lent, Pool, Unconnected},
-    servers::Servers,
-    statement::{Select, Sql, is_outdated},
-    tls::Tls,
-    url::Target,
+    column_type::ColumnValue,
+    pool::{ConnectError, PooledConnection, PostgresPool},
+    servers::PostgresServers,
+    statement::{PreparedSelect, SqlStatements, is_stale_statement},
+    tls::PostgresTls,
+    url::PostgresUrl,
 };
 use crate::{ConfigError, too_large};
 
@@ -61,7 +61,7 @@ const BATCH_LEN_MAX: usize = 100;
 pub struct PostgresConfig {
     url: String,
     ca_file: Option<PathBuf>,
-    sql: Sql,
+    sql: SqlStatements,
     batch_len_max: usize,
     connections_max: usize,
 }
@@ -85,7 +85,13 @@ impl PostgresConfig {
         Self {
             url: url.into(),
             ca_file: None,
-            sql: Sql { select: select.into(), select_many: None, upsert: None, delete: None, upsert_many: None },
+            sql: SqlStatements {
+                select: select.into(),
+                select_many: None,
+                upsert: None,
+                delete: None,
+                upsert_many: None,
+            },
             batch_len_max: BATCH_LEN_MAX,
             connections_max: CONNECTIONS_MAX,
         }
@@ -166,11 +172,11 @@ impl PostgresConfig {
     ///
     /// Of the settings `url`, `upsert_many`, `batch_len_max` and `connections_max`.
     pub fn check(&self) -> Result<(), ConfigError> {
-        self.target().map(drop)
+        self.parse_url().map(drop)
     }
 
     /// The servers, if the settings go together.
-    fn target(&self) -> Result<Target, ConfigError> {
+    fn parse_url(&self) -> Result<PostgresUrl, ConfigError> {
         if self.batch_len_max == 0 {
             return Err(ConfigError::new("batch_len_max", "is 0: give it at least 1"));
         }
@@ -183,7 +189,7 @@ impl PostgresConfig {
                 "needs upsert beside it, for what it can't take: set that too",
             ));
         }
-        Target::parse(&self.url)
+        PostgresUrl::parse(&self.url)
     }
 }
 
@@ -229,8 +235,8 @@ impl std::fmt::Debug for PostgresConfig {
 /// # }
 /// ```
 pub struct PostgresOrigin {
-    pool: Pool,
-    sql: Sql,
+    pool: PostgresPool,
+    sql: SqlStatements,
     batch_len_max: usize,
 }
 
@@ -241,10 +247,14 @@ impl PostgresOrigin {
     ///
     /// Of the settings `url`, `ca_file`, `upsert_many`, `batch_len_max` and `connections_max`.
     pub fn new(config: PostgresConfig) -> Result<Self, ConfigError> {
-        let target = config.target()?;
-        let tls = Tls::new(&target.security, config.ca_file.as_deref())?;
+        let target = config.parse_url()?;
+        let tls = PostgresTls::new(&target.security, config.ca_file.as_deref())?;
         let PostgresConfig { sql, batch_len_max, connections_max, .. } = config;
-        Ok(Self { pool: Pool::new(Servers::new(target, tls), sql.clone(), connections_max), sql, batch_len_max })
+        Ok(Self {
+            pool: PostgresPool::new(PostgresServers::new(target, tls), sql.clone(), connections_max),
+            sql,
+            batch_len_max,
+        })
     }
 
     /// Connects to the database and checks the statements against its tables; `false` if it can't be reached now. Then they are checked
@@ -254,10 +264,10 @@ impl PostgresOrigin {
     ///
     /// Of the settings `url`, if the server doesn't let us in, `select`, `select_many`, `upsert`, `delete` and `upsert_many`.
     pub async fn check(&self) -> Result<bool, ConfigError> {
-        match self.pool.lend_asked().await {
-            Ok(lent) => lent.give_back(),
-            Err(Unconnected::Away(_)) => return Ok(false),
-            Err(Unconnected::Mistaken(error)) => return Err(error),
+        match self.pool.acquire_verified().await {
+            Ok(connection) => connection.release(),
+            Err(ConnectError::Unavailable(_)) => return Ok(false),
+            Err(ConnectError::Misconfigured(error)) => return Err(error),
         }
         Ok(true)
     }
@@ -278,23 +288,23 @@ impl std::fmt::Debug for PostgresOrigin {
 impl Loader for PostgresOrigin {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
-            let mut lent = self.pool.lend().await.map_err(Error::from)?;
-            renew_for(&mut lent, &[&request.key]).await?;
-            let mut found = find(&lent, &request.key).await;
+            let mut connection = self.pool.acquire().await.map_err(Error::from)?;
+            refresh_types_for_keys(&mut connection, &[&request.key]).await?;
+            let mut found = select_one(&connection, &request.key).await;
             if let Err(error) = &found
-                && is_outdated(error)
-                && lent.renew(Some(error)).await
+                && is_stale_statement(error)
+                && connection.reprepare(Some(error)).await
             {
-                found = find(&lent, &request.key).await;
+                found = select_one(&connection, &request.key).await;
             }
             match found {
                 Ok(value) => {
-                    lent.give_back();
-                    Ok(answer(value, request.value_len_max)?)
+                    connection.release();
+                    Ok(into_loaded(value, request.value_len_max)?)
                 }
                 Err(error) => {
-                    lent.give_back_after(&error);
-                    Err(failed(&error).into())
+                    connection.release_after_error(&error);
+                    Err(load_error(&error).into())
                 }
             }
         })
@@ -309,25 +319,25 @@ impl Loader for PostgresOrigin {
         requests: Vec<LoadRequest>,
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
         Box::pin(async move {
-            let mut lent = self.pool.lend().await.map_err(Error::from)?;
+            let mut connection = self.pool.acquire().await.map_err(Error::from)?;
             let keys: Vec<&Key> = requests.iter().map(|request| &request.key).collect();
-            renew_for(&mut lent, &keys).await?;
-            let mut found = find_all(&lent, &keys).await;
+            refresh_types_for_keys(&mut connection, &keys).await?;
+            let mut found = select_all(&connection, &keys).await;
             if let Err(error) = &found
-                && is_outdated(error)
-                && lent.renew(Some(error)).await
+                && is_stale_statement(error)
+                && connection.reprepare(Some(error)).await
             {
-                found = find_all(&lent, &keys).await;
+                found = select_all(&connection, &keys).await;
             }
             match found {
                 Ok(found) => {
-                    lent.give_back();
-                    let answers = requests.iter().zip(found);
-                    Ok(answers.map(|(request, value)| Ok(answer(value, request.value_len_max)?)).collect())
+                    connection.release();
+                    let results = requests.iter().zip(found);
+                    Ok(results.map(|(request, value)| Ok(into_loaded(value, request.value_len_max)?)).collect())
                 }
                 Err(error) => {
-                    lent.give_back_after(&error);
-                    Err(failed(&error).into())
+                    connection.release_after_error(&error);
+                    Err(load_error(&error).into())
                 }
             }
         })
@@ -335,70 +345,75 @@ impl Loader for PostgresOrigin {
 }
 
 /// What a query found, or why it failed.
-type Queried<T> = Result<T, tokio_postgres::Error>;
+type QueryResult<T> = Result<T, tokio_postgres::Error>;
 
 /// Where a column can't have one of the keys, sees whether it can by now: nothing else would tell that an `int` has become a `bigint`.
-async fn renew_for(lent: &mut Lent, keys: &[&Key]) -> Result<(), Error> {
-    if !keys.iter().all(|key| lent.prepared().select.key.fits(key.as_bytes())) {
+async fn refresh_types_for_keys(connection: &mut PooledConnection, keys: &[&Key]) -> Result<(), Error> {
+    if !keys.iter().all(|key| connection.prepared().select.key_type.can_hold(key.as_bytes())) {
         // If the server refuses to say it, they are nothing, as before.
-        let _renewed = lent.renew(None).await;
+        let _reprepared = connection.reprepare(None).await;
     }
-    if lent.is_spoilt() {
+    if connection.is_poisoned() {
         return Err(Error::origin("the PostgreSQL origin can't be reached: see that it runs"));
     }
     Ok(())
 }
 
 /// The value of `key`, `None` if there is none.
-async fn find(lent: &Lent, key: &Key) -> Queried<Option<Bytes>> {
-    let select = &lent.prepared().select;
-    if !select.key.fits(key.as_bytes()) {
+async fn select_one(connection: &PooledConnection, key: &Key) -> QueryResult<Option<Bytes>> {
+    let select = &connection.prepared().select;
+    if !select.key_type.can_hold(key.as_bytes()) {
         return Ok(None);
     }
-    let rows = select.run(lent.client(), key.as_bytes()).await?;
-    rows.first().map_or(Ok(None), |row| value(row, 0))
+    let rows = select.run(connection.client(), key.as_bytes()).await?;
+    rows.first().map_or(Ok(None), |row| copy_column(row, 0))
 }
 
 /// A row's value. What the connection has read is part of a larger buffer.
-fn value(row: &Row, at: usize) -> Queried<Option<Bytes>> {
-    Ok(row.try_get::<_, Option<Column<'_>>>(at)?.map(|Column(value)| Bytes::copy_from_slice(&value)))
+fn copy_column(row: &Row, index: usize) -> QueryResult<Option<Bytes>> {
+    Ok(row.try_get::<_, Option<ColumnValue<'_>>>(index)?.map(|ColumnValue(value)| Bytes::copy_from_slice(&value)))
 }
 
 /// The values of all keys, in their order.
-async fn find_all(lent: &Lent, keys: &[&Key]) -> Queried<Vec<Option<Bytes>>> {
-    let mut found = match &lent.prepared().select_many {
-        Some(select_many) => find_many(lent.client(), select_many, keys).await?,
+async fn select_all(connection: &PooledConnection, keys: &[&Key]) -> QueryResult<Vec<Option<Bytes>>> {
+    let mut found = match &connection.prepared().select_many {
+        Some(select_many) => select_batch(connection.client(), select_many, keys).await?,
         None => vec![None; keys.len()],
     };
     // All of those that no row has are on their way at once.
     let missing = keys.iter().zip(&mut found).filter(|(_, found)| found.is_none());
-    let singly = missing.map(async |(key, found)| {
-        *found = Some(find(lent, key).await?);
+    let lookups = missing.map(async |(key, found)| {
+        *found = Some(select_one(connection, key).await?);
         Ok::<_, tokio_postgres::Error>(())
     });
-    try_join_all(singly).await?;
+    try_join_all(lookups).await?;
     Ok(found.into_iter().map(Option::flatten).collect())
 }
 
 /// What `select_many` has rows for, in the order of the keys.
-async fn find_many(client: &Client, select_many: &Select, keys: &[&Key]) -> Queried<Vec<Option<Option<Bytes>>>> {
-    let form = select_many.key;
-    let fitting = keys.iter().map(|key| key.as_bytes()).filter(|key| form.fits(key));
+async fn select_batch(
+    client: &Client,
+    select_many: &PreparedSelect,
+    keys: &[&Key],
+) -> QueryResult<Vec<Option<Option<Bytes>>>> {
+    let key_type = select_many.key_type;
+    let valid_keys = keys.iter().map(|key| key.as_bytes()).filter(|key| key_type.can_hold(key));
     // A row's value, once there is one. A key that nobody asked for is the database's own spelling of one that was.
-    let mut found: HashMap<_, Option<Option<Bytes>>> = fitting.map(|key| (form.spelled(key), None)).collect();
+    let mut found: HashMap<_, Option<Option<Bytes>>> =
+        valid_keys.map(|key| (key_type.canonicalize(key), None)).collect();
     if !found.is_empty() {
-        let asked: Vec<&[u8]> = found.keys().map(|key| &**key).collect();
-        for row in select_many.run_many(client, &asked).await? {
-            let key = row.try_get::<_, Option<Column<'_>>>(0)?.map_or(Cow::default(), |Column(key)| key);
+        let requested: Vec<&[u8]> = found.keys().map(|key| &**key).collect();
+        for row in select_many.run_many(client, &requested).await? {
+            let key = row.try_get::<_, Option<ColumnValue<'_>>>(0)?.map_or(Cow::default(), |ColumnValue(key)| key);
             if let Some(first @ None) = found.get_mut(&*key) {
-                *first = Some(value(&row, 1)?);
+                *first = Some(copy_column(&row, 1)?);
             }
         }
     }
-    Ok(keys.iter().map(|key| found.get(&form.spelled(key.as_bytes())).cloned().flatten()).collect())
+    Ok(keys.iter().map(|key| found.get(&key_type.canonicalize(key.as_bytes())).cloned().flatten()).collect())
 }
 
-fn answer(value: Option<Bytes>, len_max: usize) -> Result<Loaded, Error> {
+fn into_loaded(value: Option<Bytes>, len_max: usize) -> Result<Loaded, Error> {
     match value {
         None => Ok(Loaded::nothing()),
         Some(value) if value.len() > len_max => Err(too_large(len_max)),
@@ -407,10 +422,10 @@ fn answer(value: Option<Bytes>, len_max: usize) -> Result<Loaded, Error> {
 }
 
 /// The server's words may hold anything: its log has them.
-fn failed(error: &tokio_postgres::Error) -> Error {
+fn load_error(error: &tokio_postgres::Error) -> Error {
     match error.as_db_error() {
-        Some(told) => {
-            let code = told.code().code();
+        Some(db_error) => {
+            let code = db_error.code().code();
             let error = Error::origin(format_args!(
                 "the PostgreSQL origin's query failed (SQLSTATE {code}): see its statements and its log"
             ));
@@ -419,7 +434,7 @@ fn failed(error: &tokio_postgres::Error) -> Error {
         }
         None => Error::origin(format_args!(
             "the PostgreSQL origin broke off its answer ({}): see its log",
-            crate::cause(error)
+            crate::root_cause(error)
         )),
     }
 }

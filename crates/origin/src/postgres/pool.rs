@@ -1,4 +1,4 @@
-//! [`Pool`]: a bounded number of connections to one database, each with the statements prepared.
+//! [`PostgresPool`]: a bounded number of connections to one database, each with the statements prepared.
 
 use std::{
     sync::{
@@ -20,47 +20,47 @@ use tokio_postgres::{Client, Config, Error as PostgresError, error::Severity};
 
 use super::{
     cancel::cancel,
-    servers::{CONNECT_TIME_MAX, Servers},
-    session::is_session,
-    statement::{Prepared, Sql, Unprepared, has_lost_names},
-    tls::Tls,
+    pooler::is_direct_connection,
+    servers::{CONNECT_TIME_MAX, PostgresServers},
+    statement::{PrepareError, PreparedStatements, SqlStatements, is_statement_name_error},
+    tls::PostgresTls,
 };
-use crate::{ConfigError, cause};
+use crate::{ConfigError, root_cause};
 
 /// How long a connection has to show that it is alive: a round trip, and time for a busy server.
-const ASK_TIME_MAX: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the server is given to hear that a query is not wanted any more. Its connection counts until then.
 const CANCEL_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// For how long an idle connection is taken for alive. After that it is asked first: a change that was sent over one that is gone
 /// would be one of which nobody knows what became.
-const TRUSTED_TIME: Duration = Duration::from_millis(500);
+const PING_AFTER_IDLE: Duration = Duration::from_millis(500);
 
 /// Connections to one database, made when they are first needed. Clones are the same pool.
 #[derive(Clone)]
-pub(super) struct Pool(Arc<Inner>);
+pub(super) struct PostgresPool(Arc<PostgresPoolState>);
 
-struct Inner {
-    servers: Servers,
-    sql: Sql,
+struct PostgresPoolState {
+    servers: PostgresServers,
+    sql: SqlStatements,
     /// Whether a session was seen to lose the names of statements, though it looked like one of the server's own.
-    loses_names: AtomicBool,
-    idle: Mutex<Vec<(Connection, Instant)>>,
-    connections: Arc<Semaphore>,
+    are_names_unreliable: AtomicBool,
+    idle: Mutex<Vec<(PreparedConnection, Instant)>>,
+    permits: Arc<Semaphore>,
 }
 
 /// A connection with the statements prepared. Clones are the same one.
 #[derive(Clone)]
-struct Connection {
-    link: Arc<Link>,
-    prepared: Arc<Prepared>,
+struct PreparedConnection {
+    raw: Arc<RawConnection>,
+    prepared: Arc<PreparedStatements>,
     /// Whether the server knows the statements by name.
-    is_session: bool,
+    uses_names: bool,
 }
 
 /// A client, and the task that reads and writes its socket.
-struct Link {
+struct RawConnection {
     client: Client,
     /// Where it is connected to.
     address: Config,
@@ -68,207 +68,217 @@ struct Link {
 }
 
 /// Why there is no connection. Nothing was asked of the database.
-pub(super) enum Unconnected {
+pub(super) enum ConnectError {
     /// The server is away, or not ready.
-    Away(String),
+    Unavailable(String),
     /// It doesn't let us in, or a statement is mistaken.
-    Mistaken(ConfigError),
+    Misconfigured(ConfigError),
 }
 
-impl Pool {
-    pub(super) fn new(servers: Servers, sql: Sql, connections_max: usize) -> Self {
+impl PostgresPool {
+    pub(super) fn new(servers: PostgresServers, sql: SqlStatements, connections_max: usize) -> Self {
         let connections = Arc::new(Semaphore::new(connections_max));
-        Self(Arc::new(Inner { servers, sql, loses_names: AtomicBool::new(false), idle: Mutex::default(), connections }))
+        Self(Arc::new(PostgresPoolState {
+            servers,
+            sql,
+            are_names_unreliable: AtomicBool::new(false),
+            idle: Mutex::default(),
+            permits: connections,
+        }))
     }
 
     /// A connection that nobody else uses, as soon as there is one.
-    pub(super) async fn lend(&self) -> Result<Lent, Unconnected> {
-        self.lend_after(TRUSTED_TIME).await
+    pub(super) async fn acquire(&self) -> Result<PooledConnection, ConnectError> {
+        self.acquire_with_ping_after(PING_AFTER_IDLE).await
     }
 
     /// The same, with one that has just been seen to be alive.
-    pub(super) async fn lend_asked(&self) -> Result<Lent, Unconnected> {
-        self.lend_after(Duration::ZERO).await
+    pub(super) async fn acquire_verified(&self) -> Result<PooledConnection, ConnectError> {
+        self.acquire_with_ping_after(Duration::ZERO).await
     }
 
-    async fn lend_after(&self, trusted_time: Duration) -> Result<Lent, Unconnected> {
-        let permit = Arc::clone(&self.0.connections).acquire_owned().await;
-        let permit = permit.map_err(|error| Unconnected::Away(error.to_string()))?;
-        let connection = self.idle(trusted_time).await;
+    async fn acquire_with_ping_after(&self, ping_after: Duration) -> Result<PooledConnection, ConnectError> {
+        let permit = Arc::clone(&self.0.permits).acquire_owned().await;
+        let permit = permit.map_err(|error| ConnectError::Unavailable(error.to_string()))?;
+        let connection = self.take_idle(ping_after).await;
         let connection = match connection {
             Some(connection) => connection,
             None => self.0.connect().await?,
         };
-        Ok(Lent { pool: self.clone(), connection, is_spoilt: false, permit: Some(permit) })
+        Ok(PooledConnection { pool: self.clone(), connection, is_poisoned: false, permit: Some(permit) })
     }
 
     /// An idle connection that is alive.
-    async fn idle(&self, trusted_time: Duration) -> Option<Connection> {
+    async fn take_idle(&self, ping_after: Duration) -> Option<PreparedConnection> {
         loop {
             // The one that was used last is the least likely to be closed by the server.
             let (connection, since) = self.0.idle.lock().pop()?;
-            if connection.link.client.is_closed() {
+            if connection.raw.client.is_closed() {
                 continue;
             }
-            if since.elapsed() < trusted_time {
+            if since.elapsed() < ping_after {
                 return Some(connection);
             }
-            if let Ok(Ok(())) = timeout(ASK_TIME_MAX, connection.link.client.check_connection()).await {
+            if let Ok(Ok(())) = timeout(PING_TIMEOUT, connection.raw.client.check_connection()).await {
                 return Some(connection);
             }
         }
     }
 }
 
-impl Inner {
-    async fn connect(&self) -> Result<Connection, Unconnected> {
-        self.servers.reach(|address| Box::pin(async move { self.open(&address).await })).await
+impl PostgresPoolState {
+    async fn connect(&self) -> Result<PreparedConnection, ConnectError> {
+        self.servers.connect_to_any(|address| Box::pin(async move { self.open(&address).await })).await
     }
 
     /// Stops naming statements on new connections if the error says that sessions lose the names.
-    fn note(&self, error: Option<&PostgresError>) {
-        if error.is_some_and(has_lost_names) {
-            self.loses_names.store(true, Ordering::Relaxed);
+    fn record_error(&self, error: Option<&PostgresError>) {
+        if error.is_some_and(is_statement_name_error) {
+            self.are_names_unreliable.store(true, Ordering::Relaxed);
         }
     }
 
-    async fn open(&self, address: &Config) -> Result<Connection, Unconnected> {
+    async fn open(&self, address: &Config) -> Result<PreparedConnection, ConnectError> {
         let connected = address.connect(self.servers.tls()).await;
-        let (client, driver) = connected.map_err(|error| unconnected(&error))?;
+        let (client, driver) = connected.map_err(|error| connect_error(&error))?;
         // What ends it, its client is told.
         let driver = tokio::spawn(async move { driver.await.is_ok() }).abort_handle();
-        let link = Arc::new(Link { client, address: address.clone(), driver });
+        let raw = Arc::new(RawConnection { client, address: address.clone(), driver });
         // To prepare a statement the server may have to wait for a client that has locked its table.
-        let mut waited = Waited { on: Some((Arc::clone(&link), self.servers.tls(), None)) };
-        let is_session = is_session(&link.client).await.map_err(|error| unconnected(&error));
+        let mut guard = CancelGuard { target: Some((Arc::clone(&raw), self.servers.tls(), None)) };
+        let is_session = is_direct_connection(&raw.client).await.map_err(|error| connect_error(&error));
         let connection = match is_session {
-            Ok(is_session) => self.prepare(link, is_session).await,
+            Ok(is_session) => self.prepare(raw, is_session).await,
             Err(error) => Err(error),
         };
-        waited.on = None;
+        guard.target = None;
         connection
     }
 
-    async fn prepare(&self, link: Arc<Link>, is_session: bool) -> Result<Connection, Unconnected> {
-        if is_session && !self.loses_names.load(Ordering::Relaxed) {
-            match Prepared::in_session(&link.client, &self.sql).await {
-                Err(Unprepared::Taken) => self.loses_names.store(true, Ordering::Relaxed),
-                prepared => return Ok(Connection { link, prepared: Arc::new(prepared?), is_session: true }),
+    async fn prepare(&self, raw: Arc<RawConnection>, is_session: bool) -> Result<PreparedConnection, ConnectError> {
+        if is_session && !self.are_names_unreliable.load(Ordering::Relaxed) {
+            match PreparedStatements::in_session(&raw.client, &self.sql).await {
+                Err(PrepareError::NameConflict) => self.are_names_unreliable.store(true, Ordering::Relaxed),
+                prepared => return Ok(PreparedConnection { raw, prepared: Arc::new(prepared?), uses_names: true }),
             }
         }
-        let prepared = Arc::new(Prepared::in_transaction(&link.client, &self.sql).await?);
-        Ok(Connection { link, prepared, is_session: false })
+        let prepared = Arc::new(PreparedStatements::in_transaction(&raw.client, &self.sql).await?);
+        Ok(PreparedConnection { raw, prepared, uses_names: false })
     }
 }
 
-impl From<Unprepared> for Unconnected {
-    fn from(unprepared: Unprepared) -> Self {
-        match unprepared {
-            Unprepared::Mistaken(error) => Self::Mistaken(error),
-            Unprepared::Taken => Self::Away("its pooler has statements of others under our names".to_owned()),
-            Unprepared::Failed(error) => unconnected(&error),
+impl From<PrepareError> for ConnectError {
+    fn from(failure: PrepareError) -> Self {
+        match failure {
+            PrepareError::Invalid(error) => Self::Misconfigured(error),
+            PrepareError::NameConflict => {
+                Self::Unavailable("its pooler has statements of others under our names".to_owned())
+            }
+            PrepareError::Failed(error) => connect_error(&error),
         }
     }
 }
 
-pub(super) fn unconnected(error: &PostgresError) -> Unconnected {
+pub(super) fn connect_error(error: &PostgresError) -> ConnectError {
     match error.as_db_error() {
         // 28: who we are; 3D: the database's name; 42: our rights.
-        Some(told) if ["28", "3D", "42"].contains(&&told.code().code()[..2]) => {
-            Unconnected::Mistaken(ConfigError::new("url", format!("doesn't let us in: {}", told.message())))
+        Some(db_error) if ["28", "3D", "42"].contains(&&db_error.code().code()[..2]) => {
+            ConnectError::Misconfigured(ConfigError::new("url", format!("doesn't let us in: {}", db_error.message())))
         }
         // PgBouncer takes `options` only if it is told to, and has no transactions where it pools statements.
-        Some(told) if ["startup parameter", "statement pooling"].iter().any(|it| told.message().contains(it)) => {
-            Unconnected::Mistaken(ConfigError::new(
+        Some(db_error)
+            if ["startup parameter", "statement pooling"].iter().any(|phrase| db_error.message().contains(phrase)) =>
+        {
+            ConnectError::Misconfigured(ConfigError::new(
                 "url",
-                format!("names a pooler that refuses us: {}", told.message()),
+                format!("names a pooler that refuses us: {}", db_error.message()),
             ))
         }
-        Some(told) => Unconnected::Away(format!("SQLSTATE {}", told.code().code())),
+        Some(db_error) => ConnectError::Unavailable(format!("SQLSTATE {}", db_error.code().code())),
         None if error.to_string() == "invalid configuration" || error.to_string() == "authentication error" => {
-            Unconnected::Mistaken(ConfigError::new("url", format!("doesn't let us in: {}", cause(error))))
+            ConnectError::Misconfigured(ConfigError::new("url", format!("doesn't let us in: {}", root_cause(error))))
         }
-        None if error.to_string() == "error performing TLS handshake" => Unconnected::Away(format!(
+        None if error.to_string() == "error performing TLS handshake" => ConnectError::Unavailable(format!(
             "{}; whom to trust is said by ca_file, or by sslrootcert and sslmode in url",
-            cause(error)
+            root_cause(error)
         )),
-        None => Unconnected::Away(cause(error)),
+        None => ConnectError::Unavailable(root_cause(error)),
     }
 }
 
-impl Unconnected {
+impl ConnectError {
     /// What those hear who asked for a key. The server's own words are for the operator.
-    pub(super) fn told(&self) -> String {
+    pub(super) fn client_message(&self) -> String {
         match self {
-            Self::Away(why) => {
-                format!("the PostgreSQL origin can't be reached ({why}): see that it runs and that url names it")
+            Self::Unavailable(reason) => {
+                format!("the PostgreSQL origin can't be reached ({reason}): see that it runs and that url names it")
             }
-            Self::Mistaken(error) => {
+            Self::Misconfigured(error) => {
                 format!("the PostgreSQL origin is set up wrongly: see its {} and the server's log", error.setting())
             }
         }
     }
 }
 
-impl From<Unconnected> for Error {
-    fn from(unconnected: Unconnected) -> Self {
-        Self::origin(unconnected.told())
+impl From<ConnectError> for Error {
+    fn from(error: ConnectError) -> Self {
+        Self::origin(error.client_message())
     }
 }
 
-impl From<Unconnected> for UpdateError {
-    fn from(unconnected: Unconnected) -> Self {
-        Self::unreached(unconnected.told())
+impl From<ConnectError> for UpdateError {
+    fn from(error: ConnectError) -> Self {
+        Self::unreached(error.client_message())
     }
 }
 
-/// A connection for one piece of work. Dropped before it is [given back](Self::give_back), what it does is cancelled at the
+/// A connection for one piece of work. Dropped before it is [given back](Self::release), what it does is cancelled at the
 /// server and the connection ended.
-pub(super) struct Lent {
-    pool: Pool,
-    connection: Connection,
+pub(super) struct PooledConnection {
+    pool: PostgresPool,
+    connection: PreparedConnection,
     /// Whether a transaction may be open that was begun to prepare statements. What is written in it would never be committed.
-    is_spoilt: bool,
+    is_poisoned: bool,
     /// `None` once the work is done.
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Lent {
+impl PooledConnection {
     pub(super) fn client(&self) -> &Client {
-        &self.connection.link.client
+        &self.connection.raw.client
     }
 
-    pub(super) fn prepared(&self) -> &Prepared {
+    pub(super) fn prepared(&self) -> &PreparedStatements {
         &self.connection.prepared
     }
 
     /// Prepares the statements anew, as tables have changed or names are gone, and says whether it could: after an error that
-    /// [is outdated](super::statement::is_outdated), or for a key that its column can't have, as it may have been widened.
-    pub(super) async fn renew(&mut self, error: Option<&PostgresError>) -> bool {
+    /// [is outdated](super::statement::is_stale_statement), or for a key that its column can't have, as it may have been widened.
+    pub(super) async fn reprepare(&mut self, error: Option<&PostgresError>) -> bool {
         let pool = &self.pool.0;
-        pool.note(error);
-        let Connection { link, is_session, .. } = &self.connection;
-        let renewed = match timeout(CONNECT_TIME_MAX, pool.prepare(Arc::clone(link), *is_session)).await {
+        pool.record_error(error);
+        let PreparedConnection { raw, uses_names: is_session, .. } = &self.connection;
+        let result = match timeout(CONNECT_TIME_MAX, pool.prepare(Arc::clone(raw), *is_session)).await {
             // What tokio-postgres knows of types is kept with a connection, and may be outdated as well.
-            Ok(Err(Unconnected::Away(_))) | Err(_) => {
-                self.is_spoilt = true;
+            Ok(Err(ConnectError::Unavailable(_))) | Err(_) => {
+                self.is_poisoned = true;
                 let connected = pool.connect().await;
-                self.is_spoilt = connected.is_err();
+                self.is_poisoned = connected.is_err();
                 connected
             }
             Ok(prepared) => prepared,
         };
-        renewed.map(|connection| self.connection = connection).is_ok()
+        result.map(|connection| self.connection = connection).is_ok()
     }
 
-    /// Whether nothing may be written over it any more: it could not be [renewed](Self::renew), nor could another take its place.
-    pub(super) const fn is_spoilt(&self) -> bool {
-        self.is_spoilt
+    /// Whether nothing may be written over it any more: it could not be [renewed](Self::reprepare), nor could another take its place.
+    pub(super) const fn is_poisoned(&self) -> bool {
+        self.is_poisoned
     }
 
-    /// The work is done, and went well. A connection that is [spoilt](Self::is_spoilt) ends, with its transaction and what it still waits for.
-    pub(super) fn give_back(mut self) {
-        if self.is_spoilt {
+    /// The work is done, and went well. A connection that is [spoilt](Self::is_poisoned) ends, with its transaction and what it still waits for.
+    pub(super) fn release(mut self) {
+        if self.is_poisoned {
             return;
         }
         if let Some(permit) = self.permit.take() {
@@ -280,51 +290,51 @@ impl Lent {
     }
 
     /// The work is done, and ended in this error.
-    pub(super) fn give_back_after(mut self, error: &PostgresError) {
+    pub(super) fn release_after_error(mut self, error: &PostgresError) {
         // After any other the server ends the connection.
-        if error.as_db_error().is_some_and(|told| told.parsed_severity() == Some(Severity::Error)) {
-            self.give_back();
+        if error.as_db_error().is_some_and(|db_error| db_error.parsed_severity() == Some(Severity::Error)) {
+            self.release();
         } else {
             self.permit = None;
         }
     }
 
     /// The work ended in this error, in the middle of a transaction.
-    pub(super) fn end_after(self, error: &PostgresError) {
-        self.pool.0.note(Some(error));
+    pub(super) fn close_after_error(self, error: &PostgresError) {
+        self.pool.0.record_error(Some(error));
     }
 }
 
-impl Drop for Lent {
+impl Drop for PooledConnection {
     fn drop(&mut self) {
         let Some(permit) = self.permit.take() else { return };
-        let link = Arc::clone(&self.connection.link);
-        drop(Waited { on: Some((link, self.pool.0.servers.tls(), Some(permit))) });
+        let raw = Arc::clone(&self.connection.raw);
+        drop(CancelGuard { target: Some((raw, self.pool.0.servers.tls(), Some(permit))) });
     }
 }
 
 /// A connection over which the server does something that somebody waits for. Dropped before that has ended, it is cancelled at the server, and then
 /// the connection ends. Its permit lasts as long.
-struct Waited {
-    on: Option<(Arc<Link>, Tls, Option<OwnedSemaphorePermit>)>,
+struct CancelGuard {
+    target: Option<(Arc<RawConnection>, PostgresTls, Option<OwnedSemaphorePermit>)>,
 }
 
-impl Drop for Waited {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
-        let (Some((link, tls, permit)), Ok(runtime)) = (self.on.take(), Handle::try_current()) else { return };
-        if link.client.is_closed() {
+        let (Some((raw, tls, permit)), Ok(runtime)) = (self.target.take(), Handle::try_current()) else { return };
+        if raw.client.is_closed() {
             return;
         }
         runtime.spawn(async move {
             // The server goes on with a query whose connection is gone: it has to be told. If it can't be, the connection
             // ends all the same.
-            let _told = timeout(CANCEL_TIME_MAX, cancel(&link.client, &link.address, tls)).await;
-            drop((link, permit));
+            let _result = timeout(CANCEL_TIME_MAX, cancel(&raw.client, &raw.address, tls)).await;
+            drop((raw, permit));
         });
     }
 }
 
-impl Drop for Link {
+impl Drop for RawConnection {
     fn drop(&mut self) {
         self.driver.abort();
     }

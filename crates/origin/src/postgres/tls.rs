@@ -22,61 +22,62 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
 use tokio_rustls::{TlsConnector, client::TlsStream as Encrypted};
 
-use super::{binding, url::Security};
+use super::{channel_binding, url::PostgresTlsOptions};
 use crate::{ConfigError, tls};
 
 /// What PostgreSQL wants to hear from clients that begin with TLS at once.
-const PROTOCOL: &[u8] = b"postgresql";
+const ALPN_PROTOCOL: &[u8] = b"postgresql";
 
 /// Makes connections secure.
 #[derive(Clone)]
-pub(super) struct Tls {
+pub(super) struct PostgresTls {
     connector: TlsConnector,
     /// Whether the password's exchange is bound to the certificate. Only where that is asked for: a proxy that ends TLS before the
     /// server would fail it.
-    binds: bool,
+    uses_channel_binding: bool,
 }
 
-impl Tls {
+impl PostgresTls {
     /// `ca_file` counts more than the URL's own.
-    pub(super) fn new(security: &Security, ca_file: Option<&Path>) -> Result<Self, ConfigError> {
-        let of_the_url = |error: ConfigError| match (error.setting(), ca_file) {
+    pub(super) fn new(security: &PostgresTlsOptions, ca_file: Option<&Path>) -> Result<Self, ConfigError> {
+        let as_url_error = |error: ConfigError| match (error.setting(), ca_file) {
             ("ca_file", None) => {
                 ConfigError::new("url", format!("has an sslrootcert that can't be used: {}", error.message()))
             }
             _ => error,
         };
         let file = ca_file.or(security.ca_file.as_deref());
-        let mut config = tls::client(security.wanted, tls::Files { ca: file, identity: None }).map_err(of_the_url)?;
+        let mut config = tls::client_config(security.mode, tls::ClientTlsFiles { ca: file, identity: None })
+            .map_err(as_url_error)?;
         if !security.checks_name {
-            let roots = tls::roots(security.wanted, file).map_err(of_the_url)?;
+            let roots = tls::load_roots(security.mode, file).map_err(as_url_error)?;
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider())).build();
             let verifier =
                 verifier.map_err(|error| ConfigError::new("url", format!("can't be reached by TLS: {error}")))?;
-            config.dangerous().set_certificate_verifier(Arc::new(AnyName(verifier)));
+            config.dangerous().set_certificate_verifier(Arc::new(CaOnlyVerifier(verifier)));
         }
         if security.is_direct {
-            config.alpn_protocols = vec![PROTOCOL.to_vec()];
+            config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
         }
-        Ok(Self { connector: Arc::new(config).into(), binds: security.binds })
+        Ok(Self { connector: Arc::new(config).into(), uses_channel_binding: security.uses_channel_binding })
     }
 }
 
 /// Trusts a certificate whatever name it is for, as `sslmode=verify-ca` has it.
 #[derive(Debug)]
-struct AnyName(Arc<WebPkiServerVerifier>);
+struct CaOnlyVerifier(Arc<WebPkiServerVerifier>);
 
-impl ServerCertVerifier for AnyName {
+impl ServerCertVerifier for CaOnlyVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.0.verify_server_cert(certificate, between, name, ocsp, now) {
+        match self.0.verify_server_cert(certificate, intermediates, name, ocsp, now) {
             // The name is looked at last: everything else about the certificate is well.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
@@ -108,24 +109,24 @@ impl ServerCertVerifier for AnyName {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> MakeTlsConnect<S> for Tls {
-    type Stream = Secured<Box<Encrypted<S>>>;
-    type TlsConnect = TlsTo;
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> MakeTlsConnect<S> for PostgresTls {
+    type Stream = PostgresTlsStream<Box<Encrypted<S>>>;
+    type TlsConnect = HostTlsConnector;
     type Error = io::Error;
 
-    fn make_tls_connect(&mut self, host: &str) -> io::Result<TlsTo> {
-        Ok(TlsTo { tls: self.clone(), host: host.to_owned() })
+    fn make_tls_connect(&mut self, host: &str) -> io::Result<HostTlsConnector> {
+        Ok(HostTlsConnector { tls: self.clone(), host: host.to_owned() })
     }
 }
 
 /// Makes a connection to one host secure. A host whose name can't be checked fails only once TLS is really used.
-pub(super) struct TlsTo {
-    tls: Tls,
+pub(super) struct HostTlsConnector {
+    tls: PostgresTls,
     host: String,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> TlsConnect<S> for TlsTo {
-    type Stream = Secured<Box<Encrypted<S>>>;
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> TlsConnect<S> for HostTlsConnector {
+    type Stream = PostgresTlsStream<Box<Encrypted<S>>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Stream>>;
 
@@ -133,33 +134,34 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> TlsConnect<S> for TlsTo
         Box::pin(async move {
             let host = ServerName::try_from(self.host).map_err(io::Error::other)?;
             let stream = Box::new(self.tls.connector.connect(host, stream).await?);
-            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).filter(|_| self.tls.binds);
-            let binding = certificate.and_then(|certificate| binding::end_point(certificate));
-            Ok(Secured { stream, binding })
+            let certificate =
+                stream.get_ref().1.peer_certificates().and_then(<[_]>::first).filter(|_| self.tls.uses_channel_binding);
+            let binding = certificate.and_then(|certificate| channel_binding::certificate_hash(certificate));
+            Ok(PostgresTlsStream { stream, binding })
         })
     }
 }
 
 /// A connection that needs no more to be secure.
-pub(super) struct Secured<S> {
+pub(super) struct PostgresTlsStream<S> {
     pub(super) stream: S,
     /// What the password's exchange is bound to.
     pub(super) binding: Option<Vec<u8>>,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for Secured<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for PostgresTlsStream<S> {
     fn channel_binding(&self) -> ChannelBinding {
         self.binding.clone().map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Secured<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for PostgresTlsStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().stream).poll_read(cx, buffer)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Secured<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for PostgresTlsStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
     }

@@ -1,4 +1,4 @@
-//! [`Target`]: what a database's URL says, as people paste it from libpq, from hosts of databases and from other tools.
+//! [`PostgresUrl`]: what a database's URL says, as people paste it from libpq, from hosts of databases and from other tools.
 
 use std::{borrow::Cow, iter::Peekable, net::IpAddr, path::PathBuf, str::Chars};
 
@@ -8,7 +8,7 @@ use tokio_postgres::{
     config::{ChannelBinding, SslMode, SslNegotiation},
 };
 
-use crate::{ConfigError, tls::Wanted};
+use crate::{ConfigError, tls::TlsUsage};
 
 /// What the server shows in its list of connections, unless the URL says otherwise.
 const APPLICATION_NAME: &str = "larder";
@@ -18,22 +18,22 @@ const SHOWN_LEN_MAX: usize = 32;
 
 /// Which servers a URL names, and how they are reached.
 #[derive(Debug)]
-pub(super) struct Target {
+pub(super) struct PostgresUrl {
     /// One host each, in the order in which they are tried.
     pub(super) hosts: Vec<Config>,
     /// Whether connections begin with the hosts in turn, not each with the first.
-    pub(super) takes_turns: bool,
-    pub(super) security: Security,
+    pub(super) is_load_balanced: bool,
+    pub(super) security: PostgresTlsOptions,
 }
 
 /// How a connection is made secure.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Security {
-    pub(super) wanted: Wanted,
+pub(super) struct PostgresTlsOptions {
+    pub(super) mode: TlsUsage,
     /// Whether the certificate has to be for the host's name too, not only from somebody who is trusted.
     pub(super) checks_name: bool,
     /// Whether the password's exchange is bound to the certificate.
-    pub(super) binds: bool,
+    pub(super) uses_channel_binding: bool,
     /// Whether TLS begins at once, without asking the server for it.
     pub(super) is_direct: bool,
     /// The file of `sslrootcert`.
@@ -42,7 +42,7 @@ pub(super) struct Security {
 
 /// How `sslmode` has TLS used.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
+enum LibpqSslMode {
     Disable,
     Prefer,
     Require,
@@ -52,9 +52,9 @@ enum Mode {
 
 /// What has been read of a URL.
 #[derive(Default)]
-struct Parts {
+struct UrlParser {
     /// What is tokio-postgres's own affair, as words.
-    words: String,
+    passthrough: String,
     user: Option<String>,
     /// It need not be text.
     password: Option<Vec<u8>>,
@@ -62,33 +62,33 @@ struct Parts {
     hosts: Vec<String>,
     addresses: Vec<IpAddr>,
     ports: Vec<u16>,
-    mode: Option<Mode>,
+    mode: Option<LibpqSslMode>,
     ca_file: Option<PathBuf>,
-    takes_turns: bool,
+    is_load_balanced: bool,
 }
 
-fn mistaken(message: impl Into<Box<str>>) -> ConfigError {
+fn url_error(message: impl Into<Box<str>>) -> ConfigError {
     ConfigError::new("url", message)
 }
 
 fn not_a_url() -> ConfigError {
-    mistaken("must be the URL of a PostgreSQL database, such as postgres://user:password@host/database")
+    url_error("must be the URL of a PostgreSQL database, such as postgres://user:password@host/database")
 }
 
-impl Target {
+impl PostgresUrl {
     /// Reads a URL, or libpq's other form, `host=… dbname=…`.
     pub(super) fn parse(url: &str) -> Result<Self, ConfigError> {
-        let mut parts = Parts::default();
+        let mut parser = UrlParser::default();
         match ["postgres://", "postgresql://"].iter().find_map(|scheme| url.strip_prefix(scheme)) {
-            Some(rest) => parts.read_url(rest)?,
-            None => parts.read_words(url)?,
+            Some(rest) => parser.parse_url(rest)?,
+            None => parser.parse_keywords(url)?,
         }
-        parts.target()
+        parser.finish()
     }
 }
 
-impl Parts {
-    fn read_url(&mut self, url: &str) -> Result<(), ConfigError> {
+impl UrlParser {
+    fn parse_url(&mut self, url: &str) -> Result<(), ConfigError> {
         let (login, url) = url.split_once('@').map_or((None, url), |(login, url)| (Some(login), url));
         if let Some(login) = login {
             let (user, password) = login.split_once(':').map_or((login, None), |(user, rest)| (user, Some(rest)));
@@ -98,7 +98,7 @@ impl Parts {
         let (url, parameters) = url.split_once('?').unwrap_or((url, ""));
         let (hosts, database) = url.split_once('/').unwrap_or((url, ""));
         if hosts.contains('@') {
-            return Err(mistaken("has an @ in its user or password: write it as %40"));
+            return Err(url_error("has an @ in its user or password: write it as %40"));
         }
         for host in hosts.split(',').filter(|_| !hosts.is_empty()) {
             // An address of IPv6 has colons of its own.
@@ -125,68 +125,69 @@ impl Parts {
         Ok(())
     }
 
-    fn read_words(&mut self, words: &str) -> Result<(), ConfigError> {
-        let mut words = words.chars().peekable();
+    fn parse_keywords(&mut self, input: &str) -> Result<(), ConfigError> {
+        let mut input = input.chars().peekable();
         loop {
-            while words.next_if(|next| next.is_whitespace()).is_some() {}
-            if words.peek().is_none() {
+            while input.next_if(|next| next.is_whitespace()).is_some() {}
+            if input.peek().is_none() {
                 return Ok(());
             }
             let mut name = String::new();
-            while let Some(next) = words.next_if(|next| *next != '=') {
+            while let Some(next) = input.next_if(|next| *next != '=') {
                 name.push(next);
             }
-            words.next().ok_or_else(not_a_url)?;
-            while words.next_if(|next| next.is_whitespace()).is_some() {}
-            let value = word(&mut words).ok_or_else(not_a_url)?;
+            input.next().ok_or_else(not_a_url)?;
+            while input.next_if(|next| next.is_whitespace()).is_some() {}
+            let value = parse_value(&mut input).ok_or_else(not_a_url)?;
             self.set(name.trim_end(), &value)?;
         }
     }
 
     fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
-        let can_be = |expected: &str| mistaken(format!("has a {name} that can't be used: it can be {expected}"));
+        let invalid_value =
+            |expected: &str| url_error(format!("has a {name} that can't be used: it can be {expected}"));
         match name {
             "password" => self.password = Some(value.into()),
             "user" => self.user = Some(value.to_owned()),
             "host" => self.hosts.extend(value.split(',').map(str::to_owned)),
             "hostaddr" => {
                 for address in value.split(',') {
-                    self.addresses.push(address.parse().map_err(|_| can_be("IP addresses, with commas"))?);
+                    self.addresses.push(address.parse().map_err(|_| invalid_value("IP addresses, with commas"))?);
                 }
             }
             "port" => {
                 for port in value.split(',') {
                     let port = if port.is_empty() { "5432" } else { port };
-                    self.ports.push(port.parse().map_err(|_| can_be("numbers from 1 to 65535, with commas"))?);
+                    self.ports.push(port.parse().map_err(|_| invalid_value("numbers from 1 to 65535, with commas"))?);
                 }
             }
             "sslmode" => {
                 self.mode = Some(match value {
-                    "disable" => Mode::Disable,
-                    "allow" | "prefer" => Mode::Prefer,
-                    "require" => Mode::Require,
-                    "verify-ca" => Mode::VerifyCa,
-                    "verify-full" => Mode::VerifyFull,
-                    _ => return Err(can_be("disable, prefer, require, verify-ca or verify-full")),
+                    "disable" => LibpqSslMode::Disable,
+                    "allow" | "prefer" => LibpqSslMode::Prefer,
+                    "require" => LibpqSslMode::Require,
+                    "verify-ca" => LibpqSslMode::VerifyCa,
+                    "verify-full" => LibpqSslMode::VerifyFull,
+                    _ => return Err(invalid_value("disable, prefer, require, verify-ca or verify-full")),
                 });
             }
-            "sslrootcert" if value == "system" => self.mode = Some(Mode::VerifyFull),
+            "sslrootcert" if value == "system" => self.mode = Some(LibpqSslMode::VerifyFull),
             "sslrootcert" => self.ca_file = Some(value.into()),
             "fallback_application_name" => self.fallback_name = Some(value.to_owned()),
             "load_balance_hosts" => {
-                self.takes_turns = match value {
+                self.is_load_balanced = match value {
                     "random" => true,
                     "disable" => false,
-                    _ => return Err(can_be("disable or random")),
+                    _ => return Err(invalid_value("disable or random")),
                 };
             }
             "target_session_attrs" => match value {
-                "any" | "read-write" | "read-only" => self.add(name, value)?,
-                "primary" => self.add(name, "read-write")?,
-                "standby" => self.add(name, "read-only")?,
-                _ => return Err(can_be("any, read-write, read-only, primary or standby")),
+                "any" | "read-write" | "read-only" => self.pass_through(name, value)?,
+                "primary" => self.pass_through(name, "read-write")?,
+                "standby" => self.pass_through(name, "read-only")?,
+                _ => return Err(invalid_value("any, read-write, read-only, primary or standby")),
             },
-            "keepalives_count" => self.add("keepalives_retries", value)?,
+            "keepalives_count" => self.pass_through("keepalives_retries", value)?,
             "dbname"
             | "options"
             | "application_name"
@@ -198,29 +199,29 @@ impl Parts {
             | "keepalives_interval"
             | "keepalives_retries"
             | "sslnegotiation" => {
-                self.add(name, value)?;
+                self.pass_through(name, value)?;
             }
             // They say what is so anyway: no Kerberos, no compression, UTF-8; and that there is a pooler, which is noticed.
             "gssencmode" if value != "require" => {}
             "client_encoding" if ["utf8", "utf-8", "auto"].contains(&&*value.to_ascii_lowercase()) => {}
             "sslcompression" | "sslsni" | "pgbouncer" => {}
-            _ => return Err(unknown(name)),
+            _ => return Err(unsupported_parameter(name)),
         }
         Ok(())
     }
 
     /// Adds what tokio-postgres knows itself, if it can read it.
-    fn add(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
-        let word = format!("{name}='{}' ", value.replace('\\', r"\\").replace('\'', r"\'"));
-        if word.parse::<Config>().is_err() {
-            return Err(mistaken(format!("has a {name} that can't be used: see PostgreSQL's documentation of it")));
+    fn pass_through(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
+        let pair = format!("{name}='{}' ", value.replace('\\', r"\\").replace('\'', r"\'"));
+        if pair.parse::<Config>().is_err() {
+            return Err(url_error(format!("has a {name} that can't be used: see PostgreSQL's documentation of it")));
         }
-        self.words.push_str(&word);
+        self.passthrough.push_str(&pair);
         Ok(())
     }
 
-    fn target(self) -> Result<Target, ConfigError> {
-        let mut common: Config = self.words.parse().map_err(|_| not_a_url())?;
+    fn finish(self) -> Result<PostgresUrl, ConfigError> {
+        let mut common: Config = self.passthrough.parse().map_err(|_| not_a_url())?;
         if let Some(user) = &self.user {
             common.user(user);
         }
@@ -232,53 +233,55 @@ impl Parts {
         }
         let len = self.hosts.len().max(self.addresses.len());
         if len == 0 || self.hosts.iter().any(String::is_empty) {
-            return Err(mistaken("must name a host, or the folder of a socket"));
+            return Err(url_error("must name a host, or the folder of a socket"));
         }
-        let fits = |of: usize| of == 0 || of == len;
+        let fits = |count: usize| count == 0 || count == len;
         if !fits(self.hosts.len()) || !fits(self.addresses.len()) || !(fits(self.ports.len()) || self.ports.len() == 1)
         {
-            return Err(mistaken("must have as many ports and as many of hostaddr as it has hosts, or none"));
+            return Err(url_error("must have as many ports and as many of hostaddr as it has hosts, or none"));
         }
         // Without a host, only with addresses, there is no name to ask for over TLS: it has to be wanted.
-        let is_here = self.hosts.iter().all(|host| is_of_this_machine(host));
-        let mode = self.mode.unwrap_or(if is_here { Mode::Disable } else { Mode::Prefer });
+        let is_local = self.hosts.iter().all(|host| is_local_host(host));
+        let mode = self.mode.unwrap_or(if is_local { LibpqSslMode::Disable } else { LibpqSslMode::Prefer });
         let (ssl_mode, wanted) = match mode {
-            Mode::Disable => (SslMode::Disable, Wanted::Never),
-            Mode::Prefer => (SslMode::Prefer, Wanted::IfOffered),
-            Mode::Require | Mode::VerifyCa | Mode::VerifyFull => (SslMode::Require, Wanted::Always),
+            LibpqSslMode::Disable => (SslMode::Disable, TlsUsage::Never),
+            LibpqSslMode::Prefer => (SslMode::Prefer, TlsUsage::IfOffered),
+            LibpqSslMode::Require | LibpqSslMode::VerifyCa | LibpqSslMode::VerifyFull => {
+                (SslMode::Require, TlsUsage::Always)
+            }
         };
         common.ssl_mode(ssl_mode);
-        let binds = common.get_channel_binding() == ChannelBinding::Require;
-        if binds && mode == Mode::Disable {
-            return Err(mistaken("has channel_binding=require, which needs TLS: add sslmode=require, or take it out"));
+        let uses_channel_binding = common.get_channel_binding() == ChannelBinding::Require;
+        if uses_channel_binding && mode == LibpqSslMode::Disable {
+            return Err(url_error("has channel_binding=require, which needs TLS: add sslmode=require, or take it out"));
         }
-        let hosts = (0..len).map(|at| {
+        let hosts = (0..len).map(|index| {
             let mut config = common.clone();
-            if let Some(host) = self.hosts.get(at) {
+            if let Some(host) = self.hosts.get(index) {
                 config.host(host);
             }
-            if let Some(address) = self.addresses.get(at) {
+            if let Some(address) = self.addresses.get(index) {
                 config.hostaddr(*address);
             }
-            if let Some(port) = self.ports.get(at).or(self.ports.first()) {
+            if let Some(port) = self.ports.get(index).or(self.ports.first()) {
                 config.port(*port);
             }
             config
         });
-        let security = Security {
-            wanted,
-            checks_name: mode != Mode::VerifyCa,
-            binds,
+        let security = PostgresTlsOptions {
+            mode: wanted,
+            checks_name: mode != LibpqSslMode::VerifyCa,
+            uses_channel_binding,
             is_direct: common.get_ssl_negotiation() == SslNegotiation::Direct,
             ca_file: self.ca_file,
         };
-        Ok(Target { hosts: hosts.collect(), takes_turns: self.takes_turns, security })
+        Ok(PostgresUrl { hosts: hosts.collect(), is_load_balanced: self.is_load_balanced, security })
     }
 }
 
 /// What to do about a parameter that PostgreSQL's URLs don't have, or that has no use here.
-fn unknown(name: &str) -> ConfigError {
-    let what_to_do = match name {
+fn unsupported_parameter(name: &str) -> ConfigError {
+    let advice = match name {
         "schema" | "currentSchema" | "search_path" => {
             "take it out, and name the schema in the statements or write options=-csearch_path=NAME"
         }
@@ -291,10 +294,10 @@ fn unknown(name: &str) -> ConfigError {
     // A part of a password that has a ? or & in it is no name to show.
     let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
     let shown = if is_name && name.len() <= SHOWN_LEN_MAX { name } else { "with an odd name" };
-    mistaken(format!("has a parameter {shown} that means nothing here: {what_to_do}"))
+    url_error(format!("has a parameter {shown} that means nothing here: {advice}"))
 }
 
-fn is_of_this_machine(host: &str) -> bool {
+fn is_local_host(host: &str) -> bool {
     host.starts_with('/') || host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
@@ -303,23 +306,23 @@ fn decode(text: &str) -> Result<Cow<'_, str>, ConfigError> {
 }
 
 /// A value of libpq's other form, which may stand in quotes.
-fn word(words: &mut Peekable<Chars<'_>>) -> Option<String> {
-    let is_quoted = words.next_if_eq(&'\'').is_some();
+fn parse_value(input: &mut Peekable<Chars<'_>>) -> Option<String> {
+    let is_quoted = input.next_if_eq(&'\'').is_some();
     let mut value = String::new();
     loop {
-        match words.peek() {
+        match input.peek() {
             Some('\'') if is_quoted => {
-                words.next();
+                input.next();
                 return Some(value);
             }
             None if is_quoted => return None,
             None => return Some(value).filter(|value| !value.is_empty()),
             Some(next) if next.is_whitespace() && !is_quoted => return Some(value).filter(|value| !value.is_empty()),
             Some('\\') => {
-                words.next();
-                value.extend(words.next());
+                input.next();
+                value.extend(input.next());
             }
-            Some(_) => value.extend(words.next()),
+            Some(_) => value.extend(input.next()),
         }
     }
 }
@@ -332,45 +335,50 @@ mod tests {
 
     use super::*;
 
-    fn parse(url: &str) -> Target {
-        Target::parse(url).unwrap_or_else(|error| panic!("{url}: {error}"))
+    fn parse(url: &str) -> PostgresUrl {
+        PostgresUrl::parse(url).unwrap_or_else(|error| panic!("{url}: {error}"))
     }
 
     #[test]
-    fn urls_work_as_hosts_of_databases_hand_them_out() {
+    fn urls_from_hosting_providers_are_parsed() {
         let url = "postgresql://me:p%40ss@ep-x-pooler.eu.neon.tech/neondb?sslmode=require&channel_binding=require";
-        let Target { hosts, security, takes_turns } = parse(url);
+        let PostgresUrl { hosts, security, is_load_balanced } = parse(url);
         let [host] = &hosts[..] else { panic!("{hosts:?}") };
         assert_eq!(host.get_hosts(), [Host::Tcp("ep-x-pooler.eu.neon.tech".to_owned())]);
         assert_eq!((host.get_user(), host.get_password()), (Some("me"), Some(&b"p@ss"[..])));
         assert_eq!((host.get_dbname(), host.get_application_name()), (Some("neondb"), Some("larder")));
-        assert!(security.binds && security.checks_name && security.wanted == Wanted::Always && !takes_turns);
+        assert!(
+            security.uses_channel_binding
+                && security.checks_name
+                && security.mode == TlsUsage::Always
+                && !is_load_balanced
+        );
 
         let url = "postgres://u@db:6543/app?sslmode=verify-ca&sslrootcert=%2Fetc%2Frds.pem&application_name=shop&options=-c%20geqo%3Doff&pgbouncer=true&gssencmode=disable";
-        let Target { hosts, security, .. } = parse(url);
+        let PostgresUrl { hosts, security, .. } = parse(url);
         assert_eq!((hosts[0].get_ports(), hosts[0].get_options()), (&[6543][..], Some("-c geqo=off")));
         assert_eq!(hosts[0].get_application_name(), Some("shop"));
         assert!(!security.checks_name && security.ca_file.as_deref() == Some(Path::new("/etc/rds.pem")));
         let target = parse("postgres://u:p@localhost/app?host=/cloudsql/shop:eu:main&port=6543");
         assert_eq!(target.hosts[0].get_hosts(), [Host::Unix("/cloudsql/shop:eu:main".into())]);
         assert_eq!((target.hosts.len(), target.hosts[0].get_ports()), (1, &[6543][..]));
-        assert!(parse("postgres://u@db/app?sslrootcert=system").security.wanted == Wanted::Always);
+        assert!(parse("postgres://u@db/app?sslrootcert=system").security.mode == TlsUsage::Always);
     }
 
     #[test]
-    fn each_host_is_a_server_of_its_own() {
+    fn each_host_gets_its_own_config() {
         let target = parse("postgres://u@a:1,b,[::1]:3/app?target_session_attrs=primary&load_balance_hosts=random");
         let hosts = target.hosts.iter().map(|host| (host.get_hosts()[0].clone(), host.get_ports()[0]));
         let expected = [("a", 1), ("b", 5432), ("::1", 3)].map(|(host, port)| (Host::Tcp(host.to_owned()), port));
         assert_eq!(hosts.collect::<Vec<_>>(), expected);
-        assert!(target.takes_turns && target.hosts[2].get_target_session_attrs() == TargetSessionAttrs::ReadWrite);
+        assert!(target.is_load_balanced && target.hosts[2].get_target_session_attrs() == TargetSessionAttrs::ReadWrite);
         let target = parse(r"host=a,b hostaddr=127.0.0.1,127.0.0.2 port = 7 password='it\'s \\ it' user=u");
         assert_eq!(target.hosts[1].get_hostaddrs(), ["127.0.0.2".parse::<IpAddr>().unwrap()]);
         assert_eq!((target.hosts[1].get_ports(), target.hosts[1].get_password()), (&[7][..], Some(&br"it's \ it"[..])));
     }
 
     #[test]
-    fn tls_is_left_out_only_on_this_machine_and_without_a_name() {
+    fn tls_defaults_to_off_only_for_local_or_unnamed_hosts() {
         for url in [
             "postgres://u@localhost/d",
             "postgres://127.0.0.1",
@@ -378,16 +386,16 @@ mod tests {
             "postgres:///d?host=/run",
             "hostaddr=10.0.0.1",
         ] {
-            assert_eq!(parse(url).security.wanted, Wanted::Never, "{url}");
+            assert_eq!(parse(url).security.mode, TlsUsage::Never, "{url}");
         }
         for url in ["postgres://u@db/d", "postgres://localhost,db/d", "hostaddr=10.0.0.1 sslmode=prefer"] {
-            assert_eq!(parse(url).security.wanted, Wanted::IfOffered, "{url}");
+            assert_eq!(parse(url).security.mode, TlsUsage::IfOffered, "{url}");
         }
     }
 
     #[test]
-    fn a_parameter_that_cannot_work_is_named_with_what_to_do() {
-        for (parameter, told) in [
+    fn unsupported_parameter_is_reported_with_advice() {
+        for (parameter, expected) in [
             ("schema=public", "a parameter schema that means nothing here: take it out, and name the schema"),
             ("connection_limit=5", "connection_limit that means nothing here: take it out, and set connections"),
             ("sslcert=me.pem", "sslcert that means nothing here: take it out: users come in by password"),
@@ -399,11 +407,11 @@ mod tests {
             ("channel_binding=require&sslmode=disable", "needs TLS: add sslmode=require"),
             ("sec%20ret=1", "a parameter with an odd name"),
         ] {
-            let error = Target::parse(&format!("postgres://me:hunter2@db/app?{parameter}")).unwrap_err();
+            let error = PostgresUrl::parse(&format!("postgres://me:hunter2@db/app?{parameter}")).unwrap_err();
             assert_eq!(error.setting(), "url");
-            assert!(error.message().contains(told) && !error.message().contains("hunter2"), "{error}");
+            assert!(error.message().contains(expected) && !error.message().contains("hunter2"), "{error}");
         }
-        let error = Target::parse("postgres://me:p@ss@db/app").unwrap_err();
+        let error = PostgresUrl::parse("postgres://me:p@ss@db/app").unwrap_err();
         assert!(error.message().contains("write it as %40"), "{error}");
     }
 }

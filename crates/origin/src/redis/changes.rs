@@ -25,13 +25,13 @@ use tokio::{task::JoinSet, time::sleep};
 use self::{
     inbox::Inbox,
     primaries::{Discovery, Primaries},
-    tracker::Tracker,
+    tracker::KeyTracker,
 };
 use super::RedisConfig;
 use crate::ConfigError;
 
 /// How often Sentinels or a cluster are asked for their primaries. A change at a new primary shows this much later.
-const DISCOVER_EVERY: Duration = Duration::from_secs(1);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The most servers that one feed connects to: the size that Redis Cluster is designed for.
 const SERVERS_MAX: usize = 1_000;
@@ -68,7 +68,7 @@ impl RedisChanges {
     ///
     /// Of the settings `url`, `sentinel`, `ca_file`, `cert_file` and `key_file`.
     pub fn new(config: &RedisConfig) -> Result<Self, ConfigError> {
-        Ok(Self { discovery: Arc::new(Discovery::of(config)?), prefix: config.prefix.as_str().into() })
+        Ok(Self { discovery: Arc::new(Discovery::from_config(config)?), prefix: config.prefix.as_str().into() })
     }
 }
 
@@ -108,19 +108,19 @@ struct Subscription {
     feed: RedisChanges,
     inbox: Arc<Inbox>,
     /// By the server's address.
-    trackers: BTreeMap<String, Tracker>,
+    trackers: BTreeMap<String, KeyTracker>,
 }
 
 impl Subscription {
     /// Follows failovers and new primaries until a server can't be tracked.
     async fn follow(&mut self, mut known: Primaries) -> Result<Infallible, LoadError> {
-        let mut turn = 0;
+        let mut index = 0;
         loop {
-            sleep(DISCOVER_EVERY).await;
+            sleep(DISCOVERY_INTERVAL).await;
             // A cluster's nodes are asked in turn, because a node that is cut off never learns of its successor.
-            turn = (turn + 1) % self.trackers.len().max(1);
-            let asked = self.trackers.values().nth(turn).ok_or("the Redis origin has no primary")?;
-            let found = self.feed.discovery.refresh(asked).await?;
+            index = (index + 1) % self.trackers.len().max(1);
+            let tracker = self.trackers.values().nth(index).ok_or("the Redis origin has no primary")?;
+            let found = self.feed.discovery.refresh(tracker).await?;
             if let Some(found) = found.filter(|found| !found.keys().eq(known.keys())) {
                 self.track(&found).await?;
                 // A new primary may have taken writes before it was tracked, or lack the last writes of the old one.
@@ -147,7 +147,7 @@ impl Subscription {
             return Err(format!("the Redis origin has more than {SERVERS_MAX} primaries: turn listen off").into());
         }
         let starts: Vec<_> =
-            new.iter().map(|(_, server)| Tracker::start(server, &self.feed.prefix, &self.inbox)).collect();
+            new.iter().map(|(_, server)| KeyTracker::start(server, &self.feed.prefix, &self.inbox)).collect();
         let started = try_join_all(starts).await?;
         self.trackers.extend(new.into_iter().map(|(address, _)| address.clone()).zip(started));
         Ok(())

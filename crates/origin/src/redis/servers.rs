@@ -1,4 +1,4 @@
-//! [`Servers`]: where a connection is made to, which is one server, the primary that Sentinels name, or a cluster.
+//! [`RedisServers`]: where a connection is made to, which is one server, the primary that Sentinels name, or a cluster.
 
 use std::{
     fs,
@@ -29,13 +29,13 @@ const NODE_CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 const CLUSTER_RETRIES_MAX: u32 = 8;
 
 /// The longest wait between them, in milliseconds.
-const CLUSTER_PAUSE_MAX_MS: u64 = 500;
+const CLUSTER_BACKOFF_MAX_MS: u64 = 500;
 
 /// The port of a Sentinel that names none.
 const SENTINEL_PORT: u16 = 26379;
 
-pub(super) enum Servers {
-    One(Box<Client>),
+pub(super) enum RedisServers {
+    Standalone(Box<Client>),
     Sentinels(Box<SentinelClient>),
     Cluster {
         client: Box<ClusterClient>,
@@ -46,34 +46,34 @@ pub(super) enum Servers {
 
 /// A connection that all share.
 #[derive(Clone)]
-pub(super) enum Connected {
-    One(MultiplexedConnection),
+pub(super) enum RedisConnection {
+    Single(MultiplexedConnection),
     Cluster(ClusterConnection),
 }
 
-impl Connected {
-    pub(super) async fn ask<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, RedisError> {
+impl RedisConnection {
+    pub(super) async fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, RedisError> {
         match self {
-            Self::One(connection) => command.query_async(connection).await,
+            Self::Single(connection) => command.query_async(connection).await,
             Self::Cluster(connection) => command.query_async(connection).await,
         }
     }
 }
 
-impl Servers {
-    pub(super) fn of(config: &RedisConfig) -> Result<Self, ConfigError> {
+impl RedisServers {
+    pub(super) fn from_config(config: &RedisConfig) -> Result<Self, ConfigError> {
         let fail = |message: &str| ConfigError::new("url", message);
         let default_port = config.sentinel.as_ref().map(|_| SENTINEL_PORT);
-        let urls = each_url(&config.url, default_port);
-        let named: Result<Vec<ConnectionInfo>, _> =
+        let urls = split_url(&config.url, default_port);
+        let servers: Result<Vec<ConnectionInfo>, _> =
             urls.iter().map(|url| url.as_str().into_connection_info()).collect();
-        let named =
-            named.map_err(|_| fail("must be the URL of a Redis server, such as redis://user:password@host:6379/0"))?;
-        let is_tls = named.iter().any(|server| matches!(server.addr(), ConnectionAddr::TcpTls { .. }));
-        if named.iter().any(|server| matches!(server.addr(), ConnectionAddr::TcpTls { insecure: true, .. })) {
+        let servers = servers
+            .map_err(|_| fail("must be the URL of a Redis server, such as redis://user:password@host:6379/0"))?;
+        let is_tls = servers.iter().any(|server| matches!(server.addr(), ConnectionAddr::TcpTls { .. }));
+        if servers.iter().any(|server| matches!(server.addr(), ConnectionAddr::TcpTls { insecure: true, .. })) {
             return Err(fail("asks for TLS without a check of certificates: leave #insecure out, and name a ca_file"));
         }
-        let certificates = certificates(config)?;
+        let certificates = load_certificates(config)?;
         if certificates.is_some() && !is_tls {
             let setting = if config.ca_file.is_some() { "ca_file" } else { "cert_file" };
             return Err(ConfigError::new(
@@ -92,16 +92,16 @@ impl Servers {
                 "is of no use to a cluster, which finds its primaries itself: remove one",
             )),
             Some(name) => {
-                let sentinels = sentinels(config, name, &named, certificates);
+                let sentinels = build_sentinel_client(config, name, &servers, certificates);
                 Ok(Self::Sentinels(Box::new(sentinels.map_err(unusable)?)))
             }
             None if config.is_cluster => {
-                let seeds = named.iter().map(|seed| Ok(client_of(seed.clone())?.get_connection_info().clone()));
+                let seeds = servers.iter().map(|seed| Ok(client_of(seed.clone())?.get_connection_info().clone()));
                 let seeds = seeds.collect::<Result<_, ConfigError>>()?;
-                let mut builder = ClusterClientBuilder::new(named)
+                let mut builder = ClusterClientBuilder::new(servers)
                     .connection_timeout(NODE_CONNECT_TIME_MAX)
                     .retries(CLUSTER_RETRIES_MAX)
-                    .max_retry_wait(CLUSTER_PAUSE_MAX_MS);
+                    .max_retry_wait(CLUSTER_BACKOFF_MAX_MS);
                 if let Some(certificates) = certificates {
                     builder = builder.certs(certificates);
                 }
@@ -111,54 +111,56 @@ impl Servers {
                 Ok(Self::Cluster { client: Box::new(cluster), seeds })
             }
             None => {
-                let [server] = <[_; 1]>::try_from(named)
+                let [server] = <[_; 1]>::try_from(servers)
                     .map_err(|_| fail("names several servers: say by cluster or sentinel what they are"))?;
-                Ok(Self::One(Box::new(client_of(server)?)))
+                Ok(Self::Standalone(Box::new(client_of(server)?)))
             }
         }
     }
 
-    pub(super) async fn connect(&mut self) -> Result<Connected, RedisError> {
+    pub(super) async fn connect(&mut self) -> Result<RedisConnection, RedisError> {
         // Whoever asks knows how long to wait.
         let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
         let connecting = async {
             match self {
-                Self::One(client) => {
-                    client.get_multiplexed_async_connection_with_config(&config).await.map(Connected::One)
+                Self::Standalone(client) => {
+                    client.get_multiplexed_async_connection_with_config(&config).await.map(RedisConnection::Single)
                 }
-                Self::Sentinels(client) => client.get_async_connection_with_config(&config).await.map(Connected::One),
-                Self::Cluster { client, .. } => client.get_async_connection().await.map(Connected::Cluster),
+                Self::Sentinels(client) => {
+                    client.get_async_connection_with_config(&config).await.map(RedisConnection::Single)
+                }
+                Self::Cluster { client, .. } => client.get_async_connection().await.map(RedisConnection::Cluster),
             }
         };
-        let late = |_| Err(RedisError::from((ErrorKind::Io, "no connection within 5 s")));
-        timeout(CONNECT_TIME_MAX, connecting).await.unwrap_or_else(late)
+        let timed_out = |_| Err(RedisError::from((ErrorKind::Io, "no connection within 5 s")));
+        timeout(CONNECT_TIME_MAX, connecting).await.unwrap_or_else(timed_out)
     }
 }
 
 /// The URLs of the servers that one URL names: `redis://user@a:1,b:2/0` is `redis://user@a:1/0` and `redis://user@b:2/0`.
-fn each_url(url: &str, default_port: Option<u16>) -> Vec<String> {
+fn split_url(url: &str, default_port: Option<u16>) -> Vec<String> {
     let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| !scheme.ends_with("unix")) else {
         return vec![url.to_owned()];
     };
-    let (authority, below) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
     let (user, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
     let url_of = |host: &str| {
         let has_port = host.rsplit(']').next().is_some_and(|end| end.contains(':'));
         let port = default_port.filter(|_| !has_port).map(|port| format!(":{port}")).unwrap_or_default();
-        format!("{scheme}://{user}{host}{port}{below}")
+        format!("{scheme}://{user}{host}{port}{path}")
     };
     hosts.split(',').map(url_of).collect()
 }
 
-fn sentinels(
+fn build_sentinel_client(
     config: &RedisConfig,
     name: &str,
-    named: &[ConnectionInfo],
+    servers: &[ConnectionInfo],
     certificates: Option<TlsCertificates>,
 ) -> Result<SentinelClient, RedisError> {
-    let addresses = named.iter().map(|server| server.addr().clone());
+    let addresses = servers.iter().map(|server| server.addr().clone());
     let mut builder = SentinelClientBuilder::new(addresses, name, SentinelServerType::Master)?;
-    let first = named.first();
+    let first = servers.first();
     if let Some(settings) = first.map(ConnectionInfo::redis_settings) {
         builder = builder.set_client_to_redis_db(settings.db()).set_client_to_redis_protocol(settings.protocol());
         if let Some(user) = settings.username() {
@@ -183,8 +185,9 @@ fn sentinels(
 }
 
 /// Reads the files with certificates, if any is named.
-fn certificates(config: &RedisConfig) -> Result<Option<TlsCertificates>, ConfigError> {
-    let read = |setting, path: &Option<PathBuf>, part| path.as_deref().map(|path| pem(setting, path, part)).transpose();
+fn load_certificates(config: &RedisConfig) -> Result<Option<TlsCertificates>, ConfigError> {
+    let read =
+        |setting, path: &Option<PathBuf>, label| path.as_deref().map(|path| read_pem(setting, path, label)).transpose();
     let root_cert = read("ca_file", &config.ca_file, "CERTIFICATE-----")?;
     let client_cert = read("cert_file", &config.cert_file, "CERTIFICATE-----")?;
     let client_key = read("key_file", &config.key_file, "PRIVATE KEY-----")?;
@@ -194,18 +197,18 @@ fn certificates(config: &RedisConfig) -> Result<Option<TlsCertificates>, ConfigE
         (Some(_), None) => return Err(ConfigError::new("key_file", "is missing: it is the key of cert_file")),
         (None, Some(_)) => return Err(ConfigError::new("cert_file", "is missing: it is the certificate of key_file")),
     };
-    let is_any = root_cert.is_some() || client_tls.is_some();
-    Ok(is_any.then_some(TlsCertificates { client_tls, root_cert }))
+    let is_configured = root_cert.is_some() || client_tls.is_some();
+    Ok(is_configured.then_some(TlsCertificates { client_tls, root_cert }))
 }
 
 /// Reads a PEM file that has such a part.
-fn pem(setting: &'static str, path: &Path, part: &str) -> Result<Vec<u8>, ConfigError> {
-    let fail = |why: &dyn std::fmt::Display| {
-        ConfigError::new(setting, format!("{} is no PEM file to read: {why}", path.display()))
+fn read_pem(setting: &'static str, path: &Path, label: &str) -> Result<Vec<u8>, ConfigError> {
+    let fail = |reason: &dyn std::fmt::Display| {
+        ConfigError::new(setting, format!("{} is no PEM file to read: {reason}", path.display()))
     };
     let text = fs::read(path).map_err(|error| fail(&error))?;
-    if !text.windows(part.len()).any(|found| found == part.as_bytes()) {
-        return Err(fail(&format_args!("it has no \"{}\"", part.trim_end_matches('-'))));
+    if !text.windows(label.len()).any(|found| found == label.as_bytes()) {
+        return Err(fail(&format_args!("it has no \"{}\"", label.trim_end_matches('-'))));
     }
     Ok(text)
 }
@@ -215,8 +218,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_url_names_several_servers() {
-        let parts = |url, port| each_url(url, port).join(" ");
+    fn multi_host_url_is_split_into_one_url_per_host() {
+        let parts = |url, port| split_url(url, port).join(" ");
         assert_eq!(parts("redis://u:p@a:1,[::1]:2/3?x", None), "redis://u:p@a:1/3?x redis://u:p@[::1]:2/3?x");
         assert_eq!(parts("rediss://a,[::1],b:2", Some(9)), "rediss://a:9 rediss://[::1]:9 rediss://b:2");
         assert_eq!(parts("redis+unix:///a,b", None), "redis+unix:///a,b");

@@ -1,4 +1,4 @@
-//! [`Connections`]: read-only connections to one database, each on a thread of its own while it works.
+//! [`SqliteReadPool`]: read-only connections to one database, each on a thread of its own while it works.
 
 use std::{
     sync::{
@@ -12,8 +12,8 @@ use larder_core::Error;
 use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, OpenFlags, limits::Limit};
 
-use super::file::{Database, Opened};
-use crate::{blocking::Threads, too_large};
+use super::file::{FileConnection, SqliteFile};
+use crate::{blocking::BlockingPool, too_large};
 
 /// Connections at once. Reads scale with cores, and each connection costs up to 2 MiB of page cache.
 const CONNECTIONS_MAX: usize = 8;
@@ -24,34 +24,34 @@ pub(super) const LOCK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// After how many instructions of SQLite's virtual machine a query looks whether it is still wanted: well under a
 /// millisecond of work.
-pub(super) const INSTRUCTIONS_PER_LOOK: i32 = 10_000;
+pub(super) const INSTRUCTIONS_PER_CANCEL_CHECK: i32 = 10_000;
 
 /// The longest string or blob that a statement may handle, in bytes, where the group's limit on values is lower. It bounds the memory
 /// of a query that meets a huge value; the values that a statement only handles in passing, and the keys of a batch, must
 /// have room in it.
-const LENGTH_MAX_LEAST: usize = 16 * 1024 * 1024;
+const LENGTH_LIMIT_MIN: usize = 16 * 1024 * 1024;
 
 /// A bounded number of connections, opened when they are first needed.
-pub(super) struct Connections {
-    database: Database,
-    idle: Arc<Mutex<Vec<Opened>>>,
-    threads: Threads,
+pub(super) struct SqliteReadPool {
+    database: SqliteFile,
+    idle: Arc<Mutex<Vec<FileConnection>>>,
+    threads: BlockingPool,
 }
 
-impl Connections {
+impl SqliteReadPool {
     /// Opens a first connection.
     pub(super) fn open(database: &str) -> rusqlite::Result<Self> {
-        let (database, first) = Database::open_first(database, OpenFlags::SQLITE_OPEN_READ_ONLY, LOCK_TIME_MAX)?;
+        let (database, first) = SqliteFile::open_first(database, OpenFlags::SQLITE_OPEN_READ_ONLY, LOCK_TIME_MAX)?;
         // Opening reads nothing yet; this reads the file's header.
         first.connection.pragma_query_value(None, "schema_version", |_| Ok(()))?;
-        Ok(Self { database, idle: Arc::new(Mutex::new(vec![first])), threads: Threads::new(CONNECTIONS_MAX) })
+        Ok(Self { database, idle: Arc::new(Mutex::new(vec![first])), threads: BlockingPool::new(CONNECTIONS_MAX) })
     }
 
     /// Runs `work` on this thread.
-    pub(super) fn run_here<T>(&self, work: impl FnOnce(&mut Connection) -> T) -> rusqlite::Result<T> {
-        let mut opened = take(&self.database, &self.idle)?;
+    pub(super) fn run_blocking<T>(&self, work: impl FnOnce(&mut Connection) -> T) -> rusqlite::Result<T> {
+        let mut opened = take_or_open(&self.database, &self.idle)?;
         let result = work(&mut opened.connection);
-        self.database.note(&opened);
+        self.database.record_wal_files(&opened);
         self.idle.lock().push(opened);
         Ok(result)
     }
@@ -60,53 +60,53 @@ impl Connections {
     pub(super) async fn run<T: Send + 'static>(
         &self,
         value_len_max: usize,
-        work: impl FnOnce(&Connection) -> Result<T, Failed> + Send + 'static,
+        work: impl FnOnce(&Connection) -> Result<T, QueryError> + Send + 'static,
     ) -> Result<T, Error> {
-        let given_up = Arc::new(AtomicBool::new(false));
-        let _guard = GiveUp(Arc::clone(&given_up));
+        let cancelled = Arc::new(AtomicBool::new(false));
+        let _guard = InterruptGuard(Arc::clone(&cancelled));
         let idle = Arc::clone(&self.idle);
         let database = self.database.clone();
         let done = self.threads.run(move || {
-            let mut opened = take(&database, &idle)?;
+            let mut opened = take_or_open(&database, &idle)?;
             let connection = &mut opened.connection;
-            let length_max = value_len_max.max(LENGTH_MAX_LEAST);
+            let length_max = value_len_max.max(LENGTH_LIMIT_MIN);
             connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, i32::try_from(length_max).unwrap_or(i32::MAX))?;
             // Not `sqlite3_interrupt`: that stops nothing which has not begun yet, and might stop the next load.
-            connection.progress_handler(INSTRUCTIONS_PER_LOOK, Some(move || given_up.load(Relaxed)))?;
+            connection.progress_handler(INSTRUCTIONS_PER_CANCEL_CHECK, Some(move || cancelled.load(Relaxed)))?;
             let result = work(connection);
             // One that failed is opened anew, whatever was wrong with it.
             if result.is_ok() {
-                database.note(&opened);
+                database.record_wal_files(&opened);
                 idle.lock().push(opened);
             }
             result
         });
-        done.await?.map_err(|failed: Failed| failed.told(value_len_max))
+        done.await?.map_err(|failed: QueryError| failed.to_load_error(value_len_max))
     }
 }
 
 /// An idle connection to the file that is there, or a new one. Those to a file that was replaced end here.
-fn take(database: &Database, idle: &Mutex<Vec<Opened>>) -> rusqlite::Result<Opened> {
+fn take_or_open(database: &SqliteFile, idle: &Mutex<Vec<FileConnection>>) -> rusqlite::Result<FileConnection> {
     loop {
         let popped = idle.lock().pop();
         let Some(opened) = popped else { return database.open() };
-        if !database.has_left(&opened) {
+        if !database.is_replaced(&opened) {
             return Ok(opened);
         }
     }
 }
 
 /// Tells the queries of what is dropped.
-pub(super) struct GiveUp(pub(super) Arc<AtomicBool>);
+pub(super) struct InterruptGuard(pub(super) Arc<AtomicBool>);
 
-impl Drop for GiveUp {
+impl Drop for InterruptGuard {
     fn drop(&mut self) {
         self.0.store(true, Relaxed);
     }
 }
 
 /// What SQLite says, without the statement, which is none of a client's business.
-pub(super) fn message(error: &rusqlite::Error) -> String {
+pub(super) fn error_message(error: &rusqlite::Error) -> String {
     match error {
         rusqlite::Error::SqliteFailure(_, Some(message)) | rusqlite::Error::SqlInputError { msg: message, .. } => {
             message.clone()
@@ -116,29 +116,29 @@ pub(super) fn message(error: &rusqlite::Error) -> String {
 }
 
 /// Why a query has no answer.
-pub(super) struct Failed {
+pub(super) struct QueryError {
     pub(super) error: rusqlite::Error,
     /// Whether it is for what one row has, and the statement works for others.
-    is_about_a_row: bool,
+    is_row_specific: bool,
 }
 
-impl From<rusqlite::Error> for Failed {
+impl From<rusqlite::Error> for QueryError {
     fn from(error: rusqlite::Error) -> Self {
-        Self { error, is_about_a_row: false }
+        Self { error, is_row_specific: false }
     }
 }
 
-impl Failed {
+impl QueryError {
     /// The failure of a statement that was already running.
     pub(super) fn while_running(connection: &Connection, sql: &str, error: rusqlite::Error) -> Self {
         // What functions say of their values, such as "malformed JSON". SQLite says the same of a table that has gone meanwhile; but then the
         // statement can't be prepared any more.
-        let may_be = matches!(error.sqlite_error_code(), Some(ErrorCode::Unknown | ErrorCode::TypeMismatch));
-        Self { is_about_a_row: may_be && connection.prepare(sql).is_ok(), error }
+        let may_be_bad_data = matches!(error.sqlite_error_code(), Some(ErrorCode::Unknown | ErrorCode::TypeMismatch));
+        Self { is_row_specific: may_be_bad_data && connection.prepare(sql).is_ok(), error }
     }
 
-    fn told(&self, value_len_max: usize) -> Error {
-        let message = message(&self.error);
+    fn to_load_error(&self, value_len_max: usize) -> Error {
+        let message = error_message(&self.error);
         let error = match self.error.sqlite_error_code() {
             Some(ErrorCode::TooBig) => too_large(value_len_max),
             Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => Error::origin(format!(
@@ -149,6 +149,6 @@ impl Failed {
                 Error::origin(format!("the SQLite origin's query failed ({message}): see its statements and its file"))
             }
         };
-        if self.is_about_a_row { error.about_one_key() } else { error }
+        if self.is_row_specific { error.about_one_key() } else { error }
     }
 }

@@ -21,9 +21,9 @@ pub(super) enum KeyColumn {
 
 impl KeyColumn {
     /// Looks at the column that `select` compares the key with. If that is none but an expression, the statement sees to it itself.
-    pub(super) fn of(connection: &mut Connection, select: &str) -> rusqlite::Result<Self> {
-        let Some(column) = compared_with_key(select) else { return Ok(Self::Text) };
-        let tables = tables_with(connection, select, column)?;
+    pub(super) fn detect(connection: &mut Connection, select: &str) -> rusqlite::Result<Self> {
+        let Some(column) = find_key_column(select) else { return Ok(Self::Text) };
+        let tables = tables_with_column(connection, select, column)?;
         let mut column_type =
             connection.prepare("SELECT type FROM pragma_table_info(?1) WHERE name = ?2 COLLATE NOCASE")?;
         let mut is_blob = !tables.is_empty();
@@ -35,7 +35,7 @@ impl KeyColumn {
     }
 
     /// What stands for a key, one after the other until something is found. A new row has the first.
-    pub(super) fn forms(self, key: &Key) -> impl Iterator<Item = ValueRef<'_>> {
+    pub(super) fn representations(self, key: &Key) -> impl Iterator<Item = ValueRef<'_>> {
         let bytes = key.as_bytes();
         let is_text = str::from_utf8(bytes).is_ok();
         let blob = (self == Self::Blob || !is_text).then_some(ValueRef::Blob(bytes));
@@ -44,38 +44,39 @@ impl KeyColumn {
 }
 
 /// The name of the column that a statement compares its one parameter with by `=`, if it is that simple.
-fn compared_with_key(select: &str) -> Option<&str> {
+fn find_key_column(select: &str) -> Option<&str> {
     let at = select.find(['$', '?', ':', '@'])?;
     let (before, rest) = select.split_at(at);
     let after = rest[1..].trim_start_matches(|char: char| char.is_ascii_digit());
     if let Some(compared) = before.trim_end().strip_suffix('=') {
-        return name_at_end(compared.strip_suffix('=').unwrap_or(compared).trim_end());
+        return trailing_identifier(compared.strip_suffix('=').unwrap_or(compared).trim_end());
     }
     let compared = after.trim_start().strip_prefix('=')?;
     let compared = compared.strip_prefix('=').unwrap_or(compared).trim_start();
     // Up to where a name with its table's can't go on.
-    let end = compared.find(|char: char| !is_in_name(char) && !r#"."`[]"#.contains(char)).unwrap_or(compared.len());
+    let end =
+        compared.find(|char: char| !is_identifier_char(char) && !r#"."`[]"#.contains(char)).unwrap_or(compared.len());
     let is_call = compared[end..].trim_start().starts_with('(');
-    if is_call { None } else { name_at_end(&compared[..end]) }
+    if is_call { None } else { trailing_identifier(&compared[..end]) }
 }
 
-fn name_at_end(text: &str) -> Option<&str> {
+fn trailing_identifier(text: &str) -> Option<&str> {
     let quoted = |open| text[..text.len() - 1].rfind(open).map(|at| &text[at + 1..text.len() - 1]);
     let name = match text.chars().next_back()? {
         '"' => quoted('"')?,
         '`' => quoted('`')?,
         ']' => quoted('[')?,
-        _ => &text[text.rfind(|char| !is_in_name(char)).map_or(0, |at| at + 1)..],
+        _ => &text[text.rfind(|char| !is_identifier_char(char)).map_or(0, |at| at + 1)..],
     };
     (!name.is_empty()).then_some(name)
 }
 
-fn is_in_name(char: char) -> bool {
+fn is_identifier_char(char: char) -> bool {
     char.is_ascii_alphanumeric() || char == '_'
 }
 
 /// The tables of which a statement reads a column of this name, as SQLite itself understands it.
-fn tables_with(connection: &mut Connection, select: &str, column: &str) -> rusqlite::Result<Vec<String>> {
+fn tables_with_column(connection: &mut Connection, select: &str, column: &str) -> rusqlite::Result<Vec<String>> {
     let tables = Arc::new(Mutex::new(Vec::new()));
     let (found, name) = (Arc::clone(&tables), column.to_owned());
     connection.authorizer(Some(move |context: AuthContext<'_>| {
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_column_is_found_that_keys_are_compared_with() {
+    fn key_column_is_found_in_simple_comparisons() {
         for (select, expected) in [
             ("SELECT body FROM users WHERE id = $1", Some("id")),
             ("SELECT body FROM users WHERE id=?", Some("id")),
@@ -118,7 +119,7 @@ mod tests {
             ("SELECT $1", None),
             ("=$1", None),
         ] {
-            assert_eq!(compared_with_key(select), expected, "{select}");
+            assert_eq!(find_key_column(select), expected, "{select}");
         }
     }
 }

@@ -22,10 +22,10 @@ use rusqlite::{
 };
 
 use self::{
-    connections::{Connections, Failed, message},
+    connections::{QueryError, SqliteReadPool, error_message},
     key::KeyColumn,
     statement::check_read,
-    store::Writes,
+    store::SqliteWriteContext,
 };
 use crate::{ConfigError, too_large};
 
@@ -195,17 +195,17 @@ impl SqliteConfig {
 /// # }
 /// ```
 pub struct SqliteOrigin {
-    connections: Connections,
-    select: Arc<Select>,
+    connections: SqliteReadPool,
+    select: Arc<SelectStatement>,
     select_many: Option<Box<str>>,
     batch_len_max: usize,
-    writes: Option<Writes>,
+    writes: Option<SqliteWriteContext>,
 }
 
 /// The statement that finds a value.
-struct Select {
+struct SelectStatement {
     sql: Box<str>,
-    keys: KeyColumn,
+    key_column: KeyColumn,
 }
 
 impl SqliteOrigin {
@@ -218,22 +218,22 @@ impl SqliteOrigin {
         if config.batch_len_max == 0 {
             return Err(ConfigError::new("batch_len_max", "is 0: give it at least 1"));
         }
-        let unopened = |error: rusqlite::Error| {
-            let message = message(&error);
+        let open_error = |error: rusqlite::Error| {
+            let message = error_message(&error);
             ConfigError::new("url", format!("{} can't be opened to be read: {message}", config.database()))
         };
-        let connections = Connections::open(config.database()).map_err(unopened)?;
+        let connections = SqliteReadPool::open(config.database()).map_err(open_error)?;
         connections
-            .run_here(|connection| {
+            .run_blocking(|connection| {
                 check_read(connection, "select", &config.select, &["the value"])?;
                 let many = config.select_many.as_deref();
                 many.map_or(Ok(()), |many| check_read(connection, "select_many", many, &["the key", "the value"]))
             })
-            .map_err(unopened)??;
-        let keys = connections.run_here(|connection| KeyColumn::of(connection, &config.select));
-        let keys = keys.and_then(|keys| keys).map_err(unopened)?;
-        let select = Arc::new(Select { keys, sql: config.select.as_str().into() });
-        let writes = Writes::open(&config, &select)?;
+            .map_err(open_error)??;
+        let keys = connections.run_blocking(|connection| KeyColumn::detect(connection, &config.select));
+        let keys = keys.and_then(|keys| keys).map_err(open_error)?;
+        let select = Arc::new(SelectStatement { key_column: keys, sql: config.select.as_str().into() });
+        let writes = SqliteWriteContext::open(&config, &select)?;
         Ok(Self {
             connections,
             writes,
@@ -257,7 +257,7 @@ impl std::fmt::Debug for SqliteOrigin {
 }
 
 /// What a load brings; SQLite's own errors are told beside it, as they end a whole batch.
-type Answer = Result<Loaded, Error>;
+type KeyResult = Result<Loaded, Error>;
 
 impl Loader for SqliteOrigin {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
@@ -286,25 +286,30 @@ impl Loader for SqliteOrigin {
                     Some(select_many) => load_batch(connection, &select_many, &requests)?,
                     None => HashMap::new(),
                 };
-                let one_by_one = |request: &LoadRequest| match found.get(request.key.as_bytes()) {
-                    Some(answer) => Ok(answer.clone()),
+                let resolve = |request: &LoadRequest| match found.get(request.key.as_bytes()) {
+                    Some(result) => Ok(result.clone()),
                     None => load(connection, &select, &request.key, request.value_len_max),
                 };
-                requests.iter().map(one_by_one).collect::<Result<Vec<_>, Failed>>()
+                requests.iter().map(resolve).collect::<Result<Vec<_>, QueryError>>()
             };
-            let answers = self.connections.run(value_len_max, work).await?;
-            Ok(answers.into_iter().map(|answer| answer.map_err(LoadError::from)).collect())
+            let results = self.connections.run(value_len_max, work).await?;
+            Ok(results.into_iter().map(|result| result.map_err(LoadError::from)).collect())
         })
     }
 }
 
-fn load(connection: &Connection, select: &Select, key: &Key, value_len_max: usize) -> Result<Answer, Failed> {
-    for bound in select.keys.forms(key) {
+fn load(
+    connection: &Connection,
+    select: &SelectStatement,
+    key: &Key,
+    value_len_max: usize,
+) -> Result<KeyResult, QueryError> {
+    for bound in select.key_column.representations(key) {
         let mut statement = connection.prepare_cached(&select.sql)?;
         let mut rows = statement.query([ToSqlOutput::Borrowed(bound)])?;
-        let row = rows.next().map_err(|error| Failed::while_running(connection, &select.sql, error))?;
+        let row = rows.next().map_err(|error| QueryError::while_running(connection, &select.sql, error))?;
         if let Some(row) = row {
-            return Ok(answer(connection, row.get_ref(0)?, value_len_max)?);
+            return Ok(to_loaded(connection, row.get_ref(0)?, value_len_max)?);
         }
     }
     Ok(Ok(Loaded::nothing()))
@@ -315,29 +320,29 @@ fn load_batch<'requests>(
     connection: &Connection,
     select_many: &str,
     requests: &'requests [LoadRequest],
-) -> Result<HashMap<&'requests [u8], Answer>, Failed> {
+) -> Result<HashMap<&'requests [u8], KeyResult>, QueryError> {
     let text = |request: &'requests LoadRequest| str::from_utf8(request.key.as_bytes()).ok();
-    let asked: HashMap<_, _> = requests.iter().filter_map(|request| Some((text(request)?, request))).collect();
-    if asked.is_empty() {
+    let requested: HashMap<_, _> = requests.iter().filter_map(|request| Some((text(request)?, request))).collect();
+    if requested.is_empty() {
         return Ok(HashMap::new());
     }
-    let keys: serde_json::Value = asked.keys().copied().collect();
+    let keys: serde_json::Value = requested.keys().copied().collect();
     let mut statement = connection.prepare_cached(select_many)?;
     let mut rows = statement.query([keys.to_string()])?;
-    let mut found = HashMap::with_capacity(asked.len());
-    while let Some(row) = rows.next().map_err(|error| Failed::while_running(connection, select_many, error))? {
-        let key = bytes(connection, row.get_ref(0)?)?;
+    let mut found = HashMap::with_capacity(requested.len());
+    while let Some(row) = rows.next().map_err(|error| QueryError::while_running(connection, select_many, error))? {
+        let key = column_bytes(connection, row.get_ref(0)?)?;
         // A key that nobody asked for is the database's own spelling of one that was: `42` for `042`.
-        let Some(request) = key.and_then(|key| asked.get(str::from_utf8(&key).ok()?)) else { continue };
-        if let Entry::Vacant(place) = found.entry(request.key.as_bytes()) {
-            place.insert(answer(connection, row.get_ref(1)?, request.value_len_max)?);
+        let Some(request) = key.and_then(|key| requested.get(str::from_utf8(&key).ok()?)) else { continue };
+        if let Entry::Vacant(entry) = found.entry(request.key.as_bytes()) {
+            entry.insert(to_loaded(connection, row.get_ref(1)?, request.value_len_max)?);
         }
     }
     Ok(found)
 }
 
-fn answer(connection: &Connection, value: ValueRef<'_>, len_max: usize) -> rusqlite::Result<Answer> {
-    Ok(match bytes(connection, value)? {
+fn to_loaded(connection: &Connection, value: ValueRef<'_>, len_max: usize) -> rusqlite::Result<KeyResult> {
+    Ok(match column_bytes(connection, value)? {
         None => Ok(Loaded::nothing()),
         Some(bytes) if bytes.len() > len_max => Err(too_large(len_max)),
         Some(bytes) => Ok(Loaded::value(Bytes::copy_from_slice(&bytes))),
@@ -345,7 +350,7 @@ fn answer(connection: &Connection, value: ValueRef<'_>, len_max: usize) -> rusql
 }
 
 /// The bytes of a column, `None` if it is NULL.
-fn bytes<'row>(connection: &Connection, column: ValueRef<'row>) -> rusqlite::Result<Option<Cow<'row, [u8]>>> {
+fn column_bytes<'row>(connection: &Connection, column: ValueRef<'row>) -> rusqlite::Result<Option<Cow<'row, [u8]>>> {
     Ok(match column {
         ValueRef::Null => None,
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => Some(bytes.into()),

@@ -6,7 +6,7 @@ use rusqlite::{
     types::{ToSqlOutput, ValueRef},
 };
 
-use super::connections::message;
+use super::connections::error_message;
 use crate::ConfigError;
 
 /// Checks that a statement is one, reads only, takes `$1` alone and returns these columns.
@@ -46,28 +46,28 @@ fn prepare<'connection>(
             rusqlite::Error::SqlInputError { msg, offset: offset @ 0.., .. } => {
                 format!("{msg}, at byte {offset} of {sql:?}")
             }
-            error => format!("{}, in {sql:?}", message(error)),
+            error => format!("{}, in {sql:?}", error_message(error)),
         };
         ConfigError::new(setting, message)
     })
 }
 
 /// A statement that changes something.
-pub(super) struct Write {
+pub(super) struct WriteStatement {
     sql: Box<str>,
     /// Whether it names the version, so that no rows changed means that there is a newer one.
     pub(super) fences: bool,
 }
 
-/// What stands for the parameters of a [`Write`].
-pub(super) struct Parameters<'update> {
+/// What stands for the parameters of a [`WriteStatement`].
+pub(super) struct WriteParameters<'update> {
     pub(super) key: ValueRef<'update>,
     /// The value, for a statement that takes one.
     pub(super) value: ValueRef<'update>,
     pub(super) version: &'update str,
 }
 
-impl Write {
+impl WriteStatement {
     /// Checks that a statement is one, writes, takes those of `$1`, `$2` and `$3` that it has to, and returns nothing.
     pub(super) fn check(
         connection: &Connection,
@@ -80,36 +80,37 @@ impl Write {
         if statement.readonly() {
             return fail(format!("must write: {sql:?}"));
         }
-        let numbers: Vec<Option<u8>> = (1..=statement.parameter_count()).map(|at| number(&statement, at)).collect();
-        let names = |number| numbers.contains(&Some(number));
-        if numbers.contains(&None) || !names(1) || names(2) != takes_value {
-            let must = if takes_value { "$1, the key, and $2, the value" } else { "$1, the key" };
-            return fail(format!("must take {must}, and may take $3, the version, and nothing else: {sql:?}"));
+        let numbers: Vec<Option<u8>> =
+            (1..=statement.parameter_count()).map(|index| placeholder_number(&statement, index)).collect();
+        let uses = |number| numbers.contains(&Some(number));
+        if numbers.contains(&None) || !uses(1) || uses(2) != takes_value {
+            let required = if takes_value { "$1, the key, and $2, the value" } else { "$1, the key" };
+            return fail(format!("must take {required}, and may take $3, the version, and nothing else: {sql:?}"));
         }
         if statement.column_count() != 0 {
             return fail(format!("returns columns, and should return none: leave RETURNING out of {sql:?}"));
         }
-        Ok(Self { fences: names(3), sql: sql.into() })
+        Ok(Self { fences: uses(3), sql: sql.into() })
     }
 
     /// Runs it, and says how many rows it changed.
-    pub(super) fn run(&self, connection: &Connection, parameters: &Parameters<'_>) -> rusqlite::Result<usize> {
+    pub(super) fn run(&self, connection: &Connection, parameters: &WriteParameters<'_>) -> rusqlite::Result<usize> {
         let mut statement = connection.prepare_cached(&self.sql)?;
-        for at in 1..=statement.parameter_count() {
-            let bound = match number(&statement, at) {
+        for index in 1..=statement.parameter_count() {
+            let bound = match placeholder_number(&statement, index) {
                 Some(1) => parameters.key,
                 Some(2) => parameters.value,
                 _ => ValueRef::Text(parameters.version.as_bytes()),
             };
-            statement.raw_bind_parameter(at, ToSqlOutput::Borrowed(bound))?;
+            statement.raw_bind_parameter(index, ToSqlOutput::Borrowed(bound))?;
         }
         statement.raw_execute()
     }
 }
 
 /// Which of `$1` to `$3` the parameter is. SQLite takes `$3` for a name, and numbers names in the order in which it meets them.
-fn number(statement: &Statement<'_>, at: usize) -> Option<u8> {
-    let name = statement.parameter_name(at)?;
+fn placeholder_number(statement: &Statement<'_>, index: usize) -> Option<u8> {
+    let name = statement.parameter_name(index)?;
     let number = name.get(1..)?.parse().ok()?;
     (1..=3).contains(&number).then_some(number)
 }

@@ -10,51 +10,51 @@ use rusqlite::{
 };
 
 use super::{
-    Select, SqliteConfig, SqliteOrigin,
+    SelectStatement, SqliteConfig, SqliteOrigin,
     key::KeyColumn,
     load,
-    statement::{Parameters, Write},
-    writer::{Failed, Writer},
+    statement::{WriteParameters, WriteStatement},
+    writer::{SqliteWriter, TransactionError},
 };
 use crate::ConfigError;
 
 /// How changes are made.
-pub(super) struct Writes {
-    writer: Writer,
-    statements: Arc<Statements>,
+pub(super) struct SqliteWriteContext {
+    writer: SqliteWriter,
+    statements: Arc<SqliteStatements>,
 }
 
-struct Statements {
+struct SqliteStatements {
     /// Finds a value, to tell a newer one from none at all.
-    select: Arc<Select>,
-    upsert: Option<Write>,
-    delete: Option<Write>,
-    upsert_many: Option<Write>,
+    select: Arc<SelectStatement>,
+    upsert: Option<WriteStatement>,
+    delete: Option<WriteStatement>,
+    upsert_many: Option<WriteStatement>,
 }
 
 /// What became of a change.
 #[derive(Clone, Copy)]
-enum Made {
+enum SqliteWriteOutcome {
     Done,
     Conflict,
     NoStatement(&'static str),
 }
 
-impl From<Made> for Result<(), UpdateError> {
-    fn from(made: Made) -> Self {
-        match made {
-            Made::Done => Ok(()),
-            Made::Conflict => Err(UpdateError::Conflict),
-            Made::NoStatement(setting) => Err(UpdateError::refused(format_args!(
+impl From<SqliteWriteOutcome> for Result<(), UpdateError> {
+    fn from(outcome: SqliteWriteOutcome) -> Self {
+        match outcome {
+            SqliteWriteOutcome::Done => Ok(()),
+            SqliteWriteOutcome::Conflict => Err(UpdateError::Conflict),
+            SqliteWriteOutcome::NoStatement(setting) => Err(UpdateError::refused(format_args!(
                 "the SQLite origin has no statement for such a change: set its {setting}"
             ))),
         }
     }
 }
 
-impl Writes {
+impl SqliteWriteContext {
     /// Checks the statements that write; `None` if there is none.
-    pub(super) fn open(config: &SqliteConfig, select: &Arc<Select>) -> Result<Option<Self>, ConfigError> {
+    pub(super) fn open(config: &SqliteConfig, select: &Arc<SelectStatement>) -> Result<Option<Self>, ConfigError> {
         let SqliteConfig { upsert, delete, upsert_many, .. } = config;
         if upsert.is_none() && upsert_many.is_some() {
             return Err(ConfigError::new(
@@ -65,28 +65,28 @@ impl Writes {
         if upsert.is_none() && delete.is_none() {
             return Ok(None);
         }
-        let unopened = |error: rusqlite::Error| {
-            let message = super::connections::message(&error);
+        let open_error = |error: rusqlite::Error| {
+            let message = super::connections::error_message(&error);
             ConfigError::new("url", format!("{} can't be opened to be written: {message}", config.database()))
         };
-        let writer = Writer::open(config.database()).map_err(unopened)?;
+        let writer = SqliteWriter::open(config.database()).map_err(open_error)?;
         let statements = writer
-            .run_here(|connection| {
+            .run_blocking(|connection| {
                 if connection.is_readonly("main").is_ok_and(|is_readonly| is_readonly) {
                     return Err(ConfigError::new("url", format!("{} may only be read", config.database())));
                 }
                 let check = |setting, sql: &Option<String>, takes_value| {
-                    sql.as_deref().map(|sql| Write::check(connection, setting, sql, takes_value)).transpose()
+                    sql.as_deref().map(|sql| WriteStatement::check(connection, setting, sql, takes_value)).transpose()
                 };
-                Ok::<_, ConfigError>(Statements {
+                Ok::<_, ConfigError>(SqliteStatements {
                     select: Arc::clone(select),
                     upsert: check("upsert", upsert, true)?,
                     delete: check("delete", delete, false)?,
                     upsert_many: check("upsert_many", upsert_many, true)?,
                 })
             })
-            .map_err(unopened)??;
-        let fences = |write: &Option<Write>| write.as_ref().is_some_and(|write| write.fences);
+            .map_err(open_error)??;
+        let fences = |write: &Option<WriteStatement>| write.as_ref().is_some_and(|write| write.fences);
         if statements.upsert_many.is_some() && fences(&statements.upsert_many) != fences(&statements.upsert) {
             return Err(ConfigError::new("upsert_many", "must name $3, the version, if upsert does, and else not"));
         }
@@ -94,37 +94,41 @@ impl Writes {
     }
 }
 
-impl Statements {
-    fn all(&self) -> impl Iterator<Item = &Write> {
+impl SqliteStatements {
+    fn all(&self) -> impl Iterator<Item = &WriteStatement> {
         [&self.upsert, &self.delete, &self.upsert_many].into_iter().flatten()
     }
 
-    fn make(&self, connection: &Connection, update: &Update) -> rusqlite::Result<Made> {
+    fn apply(&self, connection: &Connection, update: &Update) -> rusqlite::Result<SqliteWriteOutcome> {
         let (write, value) = match &update.change {
-            Change::Put(value) => (self.upsert.as_ref().ok_or("upsert"), bound(value)),
+            Change::Put(value) => (self.upsert.as_ref().ok_or("upsert"), to_sql_value(value)),
             Change::Delete => (self.delete.as_ref().ok_or("delete"), ValueRef::Null),
         };
         let write = match write {
             Ok(write) => write,
-            Err(setting) => return Ok(Made::NoStatement(setting)),
+            Err(setting) => return Ok(SqliteWriteOutcome::NoStatement(setting)),
         };
         let version = update.version.to_string();
-        let run = |key| write.run(connection, &Parameters { key, value, version: &version });
-        let forms = self.forms(connection, &update.key)?;
+        let run = |key| write.run(connection, &WriteParameters { key, value, version: &version });
+        let forms = self.stored_representations(connection, &update.key)?;
         // A load finds the first. Were that alone deleted, it would find the next.
         let len = if update.change == Change::Delete { forms.len() } else { 1 };
         let changed = forms.into_iter().take(len).try_fold(0, |changed, key| run(key).map(|more| changed + more))?;
         let is_done = changed > 0
             || !write.fences
             // That there is nothing to delete is no conflict.
-            || update.change == Change::Delete && self.finds_nothing(connection, &update.key)?;
-        Ok(if is_done { Made::Done } else { Made::Conflict })
+            || update.change == Change::Delete && self.is_absent(connection, &update.key)?;
+        Ok(if is_done { SqliteWriteOutcome::Done } else { SqliteWriteOutcome::Conflict })
     }
 
     /// What stands for a key in the rows that are there, or in a new one if there is none. A column of blobs may have keys as text, and a second
     /// row for the same key would hide the first from some statements and not from others.
-    fn forms<'key>(&self, connection: &Connection, key: &'key Key) -> rusqlite::Result<Vec<ValueRef<'key>>> {
-        let mut forms: Vec<_> = self.select.keys.forms(key).collect();
+    fn stored_representations<'key>(
+        &self,
+        connection: &Connection,
+        key: &'key Key,
+    ) -> rusqlite::Result<Vec<ValueRef<'key>>> {
+        let mut forms: Vec<_> = self.select.key_column.representations(key).collect();
         if forms.len() > 1 {
             let mut select = connection.prepare_cached(&self.select.sql)?;
             let mut found = Vec::new();
@@ -142,92 +146,96 @@ impl Statements {
         Ok(forms)
     }
 
-    fn finds_nothing(&self, connection: &Connection, key: &Key) -> rusqlite::Result<bool> {
+    fn is_absent(&self, connection: &Connection, key: &Key) -> rusqlite::Result<bool> {
         // Of a value that is there, its length says enough.
         let found = load(connection, &self.select, key, 0).map_err(|failed| failed.error)?;
         Ok(found.is_ok_and(|loaded| loaded.found == Found::Nothing))
     }
 
     /// Makes all of them; `None` if they have to be made one by one, to see which of them is a conflict.
-    fn make_together(&self, connection: &Connection, updates: &[Update]) -> rusqlite::Result<Option<Vec<Made>>> {
+    fn apply_batch(
+        &self,
+        connection: &Connection,
+        updates: &[Update],
+    ) -> rusqlite::Result<Option<Vec<SqliteWriteOutcome>>> {
         let Some(upsert_many) = &self.upsert_many else { return Ok(None) };
-        let mut made = vec![Made::Done; updates.len()];
+        let mut outcome = vec![SqliteWriteOutcome::Done; updates.len()];
         let (mut keys, mut values, mut versions) = (Vec::new(), Vec::new(), Vec::new());
-        for (made, update) in made.iter_mut().zip(updates) {
-            match in_json(update).filter(|_| self.select.keys == KeyColumn::Text) {
+        for (outcome, update) in outcome.iter_mut().zip(updates) {
+            match as_json_strings(update).filter(|_| self.select.key_column == KeyColumn::Text) {
                 Some((key, value)) => {
                     keys.push(key);
                     values.push(value);
                     versions.push(update.version.to_string());
                 }
-                None => *made = self.make(connection, update)?,
+                None => *outcome = self.apply(connection, update)?,
             }
         }
         if keys.is_empty() {
-            return Ok(Some(made));
+            return Ok(Some(outcome));
         }
         let len = keys.len();
         let array = |texts: Vec<&str>| serde_json::Value::from(texts).to_string();
         let (keys, values, versions) = (array(keys), array(values), serde_json::Value::from(versions).to_string());
         let (key, value) = (ValueRef::Text(keys.as_bytes()), ValueRef::Text(values.as_bytes()));
-        let changed = upsert_many.run(connection, &Parameters { key, value, version: &versions })?;
-        Ok((changed == len || !upsert_many.fences).then_some(made))
+        let changed = upsert_many.run(connection, &WriteParameters { key, value, version: &versions })?;
+        Ok((changed == len || !upsert_many.fences).then_some(outcome))
     }
 }
 
 /// The key and value of a put that JSON can hold. It can hold a NUL; but where SQLite reads text, that ends it.
-fn in_json(update: &Update) -> Option<(&str, &str)> {
+fn as_json_strings(update: &Update) -> Option<(&str, &str)> {
     let Change::Put(value) = &update.change else { return None };
-    Some((text(update.key.as_bytes())?, text(value)?))
+    Some((as_text(update.key.as_bytes())?, as_text(value)?))
 }
 
-fn text(bytes: &[u8]) -> Option<&str> {
+fn as_text(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'))
 }
 
-fn bound(value: &[u8]) -> ValueRef<'_> {
-    if text(value).is_some() { ValueRef::Text(value) } else { ValueRef::Blob(value) }
+fn to_sql_value(value: &[u8]) -> ValueRef<'_> {
+    if as_text(value).is_some() { ValueRef::Text(value) } else { ValueRef::Blob(value) }
 }
 
 impl SqliteOrigin {
-    fn writes(&self) -> Result<&Writes, UpdateError> {
+    fn writes(&self) -> Result<&SqliteWriteContext, UpdateError> {
         self.writes.as_ref().ok_or_else(|| UpdateError::refused("the SQLite origin takes no writes: set its upsert"))
     }
 
     async fn write(&self, update: Update) -> Result<(), UpdateError> {
-        let Writes { writer, statements } = self.writes()?;
+        let SqliteWriteContext { writer, statements } = self.writes()?;
         let statements = Arc::clone(statements);
         // A conflict changed nothing, so that it makes no difference whether its transaction is made or undone.
-        let made = writer.transact(move |connection| statements.make(connection, &update).map(Some)).await?;
-        made.map_or(Ok(()), Result::from)
+        let outcome = writer.transact(move |connection| statements.apply(connection, &update).map(Some)).await?;
+        outcome.map_or(Ok(()), Result::from)
     }
 
     async fn write_many(&self, updates: Vec<Update>) -> Vec<Result<(), UpdateError>> {
-        let mut answers: Vec<Option<Result<(), UpdateError>>> = updates.iter().map(|_| None).collect();
+        let mut results: Vec<Option<Result<(), UpdateError>>> = updates.iter().map(|_| None).collect();
         let mut halves = Halves::of(updates.len());
-        while let Ok(Writes { writer, statements }) = self.writes()
+        while let Ok(SqliteWriteContext { writer, statements }) = self.writes()
             && let Some(part) = halves.next()
         {
-            let (statements, together) = (Arc::clone(statements), updates[part.clone()].to_vec());
-            match writer.transact(move |connection| statements.make_together(connection, &together)).await {
-                Ok(Some(made)) => {
-                    let made = made.into_iter().map(|made| Some(made.into()));
-                    answers[part].iter_mut().zip(made).for_each(|(answer, made)| *answer = made);
+            let (statements, batch) = (Arc::clone(statements), updates[part.clone()].to_vec());
+            match writer.transact(move |connection| statements.apply_batch(connection, &batch)).await {
+                Ok(Some(outcome)) => {
+                    let outcome = outcome.into_iter().map(|outcome| Some(outcome.into()));
+                    results[part].iter_mut().zip(outcome).for_each(|(result, outcome)| *result = outcome);
                 }
                 // One of them is refused or a conflict, and held the others up: nothing changed yet.
-                Ok(None) | Err(Failed::Undone(_)) => halves.failed(part),
+                Ok(None) | Err(TransactionError::Rejected(_)) => halves.failed(part),
                 // None of them could be made now. Or nobody knows which of them are made, so that making them again could only hide it.
-                Err(failed) => answers[part].fill_with(|| Some(Err(failed.clone().into()))),
+                Err(failed) => results[part].fill_with(|| Some(Err(failed.clone().into()))),
             }
         }
-        let mut made = Vec::with_capacity(updates.len());
-        for (answer, update) in answers.into_iter().zip(updates) {
-            made.push(match answer {
-                Some(answer) => answer,
+        let mut outcome = Vec::with_capacity(updates.len());
+        for (result, update) in results.into_iter().zip(updates) {
+            outcome.push(match result {
+                Some(result) => result,
                 None => self.write(update).await,
             });
         }
-        made
+        outcome
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`Writer`]: the one connection that writes, in transactions that are made as a whole or not at all.
+//! [`SqliteWriter`]: the one connection that writes, in transactions that are made as a whole or not at all.
 
 use std::{
     sync::{
@@ -14,53 +14,54 @@ use rusqlite::{Connection, ErrorCode, OpenFlags};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    connections::{GiveUp, INSTRUCTIONS_PER_LOOK, LOCK_TIME_MAX, message},
-    file::{Database, HAS_OLD_LOG, Opened},
+    connections::{INSTRUCTIONS_PER_CANCEL_CHECK, InterruptGuard, LOCK_TIME_MAX, error_message},
+    file::{FileConnection, STALE_WAL_ERROR, SqliteFile},
 };
-use crate::blocking::Threads;
+use crate::blocking::BlockingPool;
 
 /// Connections that write. SQLite has one writer at a time, so that more would only wait for each other.
 const WRITERS_MAX: usize = 1;
 
 /// How long one try waits for the lock of another process. Then whoever gave up is gone, and the next in the queue has its try;
 /// all tries together wait as long as a read does.
-const LOCK_TRY_TIME: Duration = Duration::from_millis(100);
+const LOCK_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How long to wait between tries, for the locks that SQLite doesn't wait for itself.
-const PAUSE: Duration = Duration::from_millis(5);
+const LOCK_BACKOFF: Duration = Duration::from_millis(5);
 
 /// A connection that writes, opened when it is first needed.
-pub(super) struct Writer {
-    database: Database,
-    idle: Arc<Mutex<Option<Opened>>>,
-    threads: Threads,
+pub(super) struct SqliteWriter {
+    database: SqliteFile,
+    idle: Arc<Mutex<Option<FileConnection>>>,
+    threads: BlockingPool,
 }
 
 /// Why a transaction was not made, or may not have been.
 #[derive(Clone, Debug)]
-pub(super) enum Failed {
+pub(super) enum TransactionError {
     /// Another process has the lock. Nothing changed.
     Locked(String),
     /// Nothing changed, and no change is to blame for it: there is no room or no memory, or the file may not be written.
-    Unable(String),
+    Unavailable(String),
     /// Nothing changed.
-    Undone(String),
+    Rejected(String),
     /// Nobody knows what changed.
     Unknown(String),
 }
 
-impl Writer {
+impl SqliteWriter {
     /// Opens the connection.
     pub(super) fn open(database: &str) -> rusqlite::Result<Self> {
-        let (database, first) = Database::open_first(database, OpenFlags::SQLITE_OPEN_READ_WRITE, LOCK_TRY_TIME)?;
-        Ok(Self { database, idle: Arc::new(Mutex::new(Some(first))), threads: Threads::new(WRITERS_MAX) })
+        let (database, first) =
+            SqliteFile::open_first(database, OpenFlags::SQLITE_OPEN_READ_WRITE, LOCK_ATTEMPT_TIMEOUT)?;
+        Ok(Self { database, idle: Arc::new(Mutex::new(Some(first))), threads: BlockingPool::new(WRITERS_MAX) })
     }
 
     /// Runs `work` on this thread, on the connection that [`open`](Self::open) has opened.
-    pub(super) fn run_here<T>(&self, work: impl FnOnce(&Connection) -> T) -> rusqlite::Result<T> {
-        let opened = take(&self.database, &self.idle)?;
+    pub(super) fn run_blocking<T>(&self, work: impl FnOnce(&Connection) -> T) -> rusqlite::Result<T> {
+        let opened = take_or_open(&self.database, &self.idle)?;
         let result = work(&opened.connection);
-        self.database.note(&opened);
+        self.database.record_wal_files(&opened);
         *self.idle.lock() = Some(opened);
         Ok(result)
     }
@@ -70,72 +71,74 @@ impl Writer {
     pub(super) async fn transact<T: Send + 'static>(
         &self,
         work: impl Fn(&Connection) -> rusqlite::Result<Option<T>> + Send + Sync + 'static,
-    ) -> Result<Option<T>, Failed> {
-        let begun = Instant::now();
-        let given_up = Arc::new(AtomicBool::new(false));
-        let _guard = GiveUp(Arc::clone(&given_up));
+    ) -> Result<Option<T>, TransactionError> {
+        let started = Instant::now();
+        let cancelled = Arc::new(AtomicBool::new(false));
+        let _guard = InterruptGuard(Arc::clone(&cancelled));
         let work = Arc::new(work);
         loop {
             let (idle, database) = (Arc::clone(&self.idle), self.database.clone());
-            let (work, given_up) = (Arc::clone(&work), Arc::clone(&given_up));
-            let tried = self.threads.run(move || {
-                let mut opened = take(&database, &idle).map_err(undone)?;
+            let (work, cancelled) = (Arc::clone(&work), Arc::clone(&cancelled));
+            let attempt = self.threads.run(move || {
+                let mut opened = take_or_open(&database, &idle).map_err(classify_error)?;
                 let connection = &mut opened.connection;
-                // See `Connections::run`.
-                let looked = Arc::clone(&given_up);
-                let look = move || looked.load(Relaxed);
-                connection.progress_handler(INSTRUCTIONS_PER_LOOK, Some(look)).map_err(undone)?;
+                // See `SqliteReadPool::run`.
+                let flag = Arc::clone(&cancelled);
+                let is_cancelled = move || flag.load(Relaxed);
+                connection
+                    .progress_handler(INSTRUCTIONS_PER_CANCEL_CHECK, Some(is_cancelled))
+                    .map_err(classify_error)?;
                 let result = transact(connection, |connection| {
-                    let answer = work(connection)?;
+                    let output = work(connection)?;
                     // It may have waited for the lock for longer than anybody waited for it.
-                    Ok(answer.filter(|_| !given_up.load(Relaxed)))
+                    Ok(output.filter(|_| !cancelled.load(Relaxed)))
                 });
                 // What is wrong with it, if anything is, ends with it.
-                if connection.is_autocommit() && !matches!(result, Err(Failed::Unknown(_))) {
-                    database.note(&opened);
+                if connection.is_autocommit() && !matches!(result, Err(TransactionError::Unknown(_))) {
+                    database.record_wal_files(&opened);
                     *idle.lock() = Some(opened);
                 }
                 result
             });
-            match tried.await {
-                Ok(Err(Failed::Locked(_))) if begun.elapsed() < LOCK_TIME_MAX => sleep(PAUSE).await,
+            match attempt.await {
+                Ok(Err(TransactionError::Locked(_))) if started.elapsed() < LOCK_TIME_MAX => sleep(LOCK_BACKOFF).await,
                 Ok(result) => return result,
-                Err(error) => return Err(Failed::Unknown(error.to_string())),
+                Err(error) => return Err(TransactionError::Unknown(error.to_string())),
             }
         }
     }
 }
 
 /// The idle connection if it is to the file that is there, else a new one.
-fn take(database: &Database, idle: &Mutex<Option<Opened>>) -> rusqlite::Result<Opened> {
+fn take_or_open(database: &SqliteFile, idle: &Mutex<Option<FileConnection>>) -> rusqlite::Result<FileConnection> {
     let idle = idle.lock().take();
-    idle.filter(|opened| !database.has_left(opened)).map_or_else(|| database.open(), Ok)
+    idle.filter(|opened| !database.is_replaced(opened)).map_or_else(|| database.open(), Ok)
 }
 
 fn transact<T>(
     connection: &Connection,
     work: impl FnOnce(&Connection) -> rusqlite::Result<Option<T>>,
-) -> Result<Option<T>, Failed> {
+) -> Result<Option<T>, TransactionError> {
     // The lock is taken first, so that nothing is done that it could still be missing for.
-    connection.execute_batch("BEGIN IMMEDIATE").map_err(undone)?;
-    let answer = match work(connection) {
-        Ok(Some(answer)) => answer,
+    connection.execute_batch("BEGIN IMMEDIATE").map_err(classify_error)?;
+    let output = match work(connection) {
+        Ok(Some(output)) => output,
         other => {
             // A statement may have ended the transaction by itself. One that does not end now ends with its connection.
             let _ended = connection.execute_batch("ROLLBACK");
-            return other.map_err(undone);
+            return other.map_err(classify_error);
         }
     };
     match connection.execute_batch("COMMIT") {
-        Ok(()) => Ok(Some(answer)),
+        Ok(()) => Ok(Some(output)),
         // Readers are in the way, or a constraint that is checked last: what was written is still to be undone.
         Err(error) if is_locked(&error) || error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => {
             match connection.execute_batch("ROLLBACK") {
-                Ok(()) => Err(undone(error)),
-                Err(error) => Err(Failed::Unknown(told(&error))),
+                Ok(()) => Err(classify_error(error)),
+                Err(error) => Err(TransactionError::Unknown(client_message(&error))),
             }
         }
-        Err(error) => Err(Failed::Unknown(told(&error))),
+        Err(error) => Err(TransactionError::Unknown(client_message(&error))),
     }
 }
 
@@ -145,43 +148,43 @@ fn is_locked(error: &rusqlite::Error) -> bool {
 
 /// The outcome of a transaction that was given up before it was made. What failed below SQLite proves nothing.
 #[expect(clippy::needless_pass_by_value, reason = "takes it as `map_err` gives it")]
-fn undone(error: rusqlite::Error) -> Failed {
-    let told = told(&error);
+fn classify_error(error: rusqlite::Error) -> TransactionError {
+    let detail = client_message(&error);
     match error.sqlite_error_code() {
-        _ if is_locked(&error) => Failed::Locked(told),
+        _ if is_locked(&error) => TransactionError::Locked(detail),
         Some(ErrorCode::SystemIoFailure | ErrorCode::DatabaseCorrupt | ErrorCode::FileLockingProtocolFailed) => {
-            Failed::Unknown(told)
+            TransactionError::Unknown(detail)
         }
         Some(ErrorCode::DiskFull | ErrorCode::ReadOnly | ErrorCode::CannotOpen | ErrorCode::OutOfMemory) => {
-            Failed::Unable(told)
+            TransactionError::Unavailable(detail)
         }
-        _ => Failed::Undone(told),
+        _ => TransactionError::Rejected(detail),
     }
 }
 
 /// What SQLite has for the error's number: the text of an error may come from a trigger, and hold anything.
-fn told(error: &rusqlite::Error) -> String {
-    if message(error) == HAS_OLD_LOG {
-        return HAS_OLD_LOG.to_owned();
+fn client_message(error: &rusqlite::Error) -> String {
+    if error_message(error) == STALE_WAL_ERROR {
+        return STALE_WAL_ERROR.to_owned();
     }
-    error.sqlite_error().map_or_else(|| message(error), ToString::to_string)
+    error.sqlite_error().map_or_else(|| error_message(error), ToString::to_string)
 }
 
-impl From<Failed> for UpdateError {
-    fn from(failed: Failed) -> Self {
+impl From<TransactionError> for UpdateError {
+    fn from(failed: TransactionError) -> Self {
         match failed {
-            Failed::Locked(told) => Self::unreached(format!(
-                "the SQLite origin was locked for {LOCK_TIME_MAX:?} ({told}): keep the writes of others to it short, or set its \
+            TransactionError::Locked(detail) => Self::unreached(format!(
+                "the SQLite origin was locked for {LOCK_TIME_MAX:?} ({detail}): keep the writes of others to it short, or set its \
                  journal_mode to WAL"
             )),
-            Failed::Unable(told) => Self::unreached(format!(
-                "the SQLite origin did not take the change ({told}): see its file and its disk"
+            TransactionError::Unavailable(detail) => Self::unreached(format!(
+                "the SQLite origin did not take the change ({detail}): see its file and its disk"
             )),
-            Failed::Undone(told) => Self::refused(format!(
-                "the SQLite origin refused the change ({told}): see its statements and constraints"
+            TransactionError::Rejected(detail) => Self::refused(format!(
+                "the SQLite origin refused the change ({detail}): see its statements and constraints"
             )),
-            Failed::Unknown(told) => Self::unknown(format!(
-                "the SQLite origin failed in the middle of a change ({told}): see its file and its disk"
+            TransactionError::Unknown(detail) => Self::unknown(format!(
+                "the SQLite origin failed in the middle of a change ({detail}): see its file and its disk"
             )),
         }
     }
@@ -195,8 +198,8 @@ mod tests {
 
     /// Else a disk that is full would make a dead letter of every write behind.
     #[test]
-    fn what_no_change_is_to_blame_for_may_be_made_later() {
-        for (code, is_later) in [
+    fn errors_not_caused_by_the_write_are_retryable() {
+        for (code, is_retryable) in [
             (ffi::SQLITE_FULL, true),
             (ffi::SQLITE_READONLY, true),
             (ffi::SQLITE_CANTOPEN, true),
@@ -206,8 +209,8 @@ mod tests {
             (ffi::SQLITE_TOOBIG, false),
             (ffi::SQLITE_ERROR, false),
         ] {
-            let error = UpdateError::from(undone(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None)));
-            let expected = if is_later {
+            let error = UpdateError::from(classify_error(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None)));
+            let expected = if is_retryable {
                 matches!(error, UpdateError::Unreached(_))
             } else {
                 matches!(error, UpdateError::Refused(_))

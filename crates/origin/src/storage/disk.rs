@@ -52,7 +52,7 @@ impl DiskStorage {
         &self.path
     }
 
-    fn create(&self, folder: &Path, fill: Fill<'_>) -> io::Result<()> {
+    fn create(&self, directory: &Path, fill: Fill<'_>) -> io::Result<()> {
         let new = with_suffix(&self.path, ".new");
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new)?;
         let file: Arc<dyn StorageFile> =
@@ -60,7 +60,7 @@ impl DiskStorage {
         fill(&file)?;
         file.sync()?;
         fs::rename(&new, &self.path)?;
-        sync_folder(folder)
+        sync_directory(directory)
     }
 }
 
@@ -70,14 +70,14 @@ impl Storage for DiskStorage {
     }
 
     fn open(&self, fill: Fill<'_>) -> io::Result<Arc<dyn StorageFile>> {
-        let folder = folder_of(&self.path);
-        make_folder(&folder)?;
-        let lock = OpenOptions::new().write(true).create(true).truncate(false).open(lock_of(&self.path))?;
+        let directory = parent_directory(&self.path);
+        create_directory(&directory)?;
+        let lock = OpenOptions::new().write(true).create(true).truncate(false).open(lock_path(&self.path))?;
         try_lock(&lock)?;
         let open = || OpenOptions::new().read(true).write(true).open(&self.path);
         let file = match open() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.create(&folder, fill)?;
+                self.create(&directory, fill)?;
                 open()?
             }
             opened => opened?,
@@ -110,7 +110,7 @@ impl StorageFile for DiskFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let old = self.len()?;
         if len > old
-            && let Err(error) = allot(&self.file, old, len - old)
+            && let Err(error) = preallocate(&self.file, old, len - old)
         {
             // A part may have been allotted, and is given back.
             self.file.set_len(old)?;
@@ -143,9 +143,9 @@ impl StorageFile for DiskFile {
             return reserve.sync_all();
         }
         // From the beginning, as a copy of a data folder may have holes there.
-        let grown = match allot(&reserve, 0, len) {
+        let grown = match preallocate(&reserve, 0, len) {
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => write_zeroes(&reserve, old.unwrap_or(0), len),
-            allotted => allotted.map_err(io::Error::from),
+            result => result.map_err(io::Error::from),
         };
         if grown.is_err() {
             match old {
@@ -163,16 +163,16 @@ impl StorageFile for DiskFile {
 }
 
 /// Has the file system set room aside, so that it is full when a file grows and not when it is written to. Not every one can.
-fn allot(file: &File, at: u64, len: u64) -> rustix::io::Result<()> {
+fn preallocate(file: &File, at: u64, len: u64) -> rustix::io::Result<()> {
     rustix::fs::fallocate(file, FallocateFlags::empty(), at, len)
 }
 
 fn write_zeroes(file: &File, from: u64, to: u64) -> io::Result<()> {
-    static PIECE: [u8; 1 << 16] = [0; 1 << 16];
+    static ZEROES: [u8; 1 << 16] = [0; 1 << 16];
     let mut at = from;
     while at < to {
-        let len = usize::try_from(to - at).map_or(PIECE.len(), |left| left.min(PIECE.len()));
-        file.write_all_at(&PIECE[..len], at)?;
+        let len = usize::try_from(to - at).map_or(ZEROES.len(), |left| left.min(ZEROES.len()));
+        file.write_all_at(&ZEROES[..len], at)?;
         at += len as u64;
     }
     Ok(())
@@ -188,7 +188,7 @@ pub(crate) struct ReadOnlyFile {
 impl ReadOnlyFile {
     /// Opens `path`. A folder without a lock file belongs to nobody, and none is made.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        let lock = match File::open(lock_of(path)) {
+        let lock = match File::open(lock_path(path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             opened => Some(opened?),
         };
@@ -212,7 +212,7 @@ fn try_lock(lock: &File) -> io::Result<()> {
     })
 }
 
-fn lock_of(path: &Path) -> PathBuf {
+fn lock_path(path: &Path) -> PathBuf {
     with_suffix(path, ".lock")
 }
 
@@ -222,27 +222,27 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-fn folder_of(path: &Path) -> PathBuf {
+fn parent_directory(path: &Path) -> PathBuf {
     match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder.to_owned(),
+        Some(directory) if !directory.as_os_str().is_empty() => directory.to_owned(),
         _ => PathBuf::from("."),
     }
 }
 
-/// Makes `folder` and those above it, and has each new one's name outlast the machine.
-fn make_folder(folder: &Path) -> io::Result<()> {
-    if folder.is_dir() {
+/// Makes `directory` and those above it, and has each new one's name outlast the machine.
+fn create_directory(directory: &Path) -> io::Result<()> {
+    if directory.is_dir() {
         return Ok(());
     }
-    let above = folder_of(folder);
-    make_folder(&above)?;
-    match fs::create_dir(folder) {
+    let parent = parent_directory(directory);
+    create_directory(&parent)?;
+    match fs::create_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        made => made?,
+        result => result?,
     }
-    sync_folder(&above)
+    sync_directory(&parent)
 }
 
-fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+fn sync_directory(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
 }

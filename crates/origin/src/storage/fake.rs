@@ -32,23 +32,23 @@ const BLOCK: usize = 4096;
 /// # Ok::<(), std::io::Error>(())
 /// ```
 #[derive(Clone, Debug)]
-pub struct FakeDisk(Arc<Shared>);
+pub struct FakeDisk(Arc<SharedFakeDisk>);
 
 #[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
+struct SharedFakeDisk {
+    state: Mutex<FakeDiskState>,
     gate: Condvar,
 }
 
 #[derive(Debug)]
-struct State {
+struct FakeDiskState {
     random: fastrand::Rng,
     /// What a program sees; `None` as long as there is no file.
-    seen: Option<Vec<u8>>,
+    visible: Option<Vec<u8>>,
     /// What is on the disk for certain.
-    kept: Vec<u8>,
+    durable: Vec<u8>,
     /// What was done since the last sync.
-    unsynced: Vec<Change>,
+    unsynced: Vec<UnsyncedChange>,
     is_locked: bool,
     /// Files that were opened before the last crash are of an earlier one.
     boots: u64,
@@ -56,9 +56,9 @@ struct State {
     /// This sync fails, counted from the first one.
     failing_sync: Option<u64>,
     /// Writes and syncs until the power fails.
-    doom: Option<u64>,
+    ops_until_crash: Option<u64>,
     /// Which blocks of the file take room.
-    allotted: Vec<bool>,
+    allocated: Vec<bool>,
     /// How long the reserve is; `None` if there is none.
     reserve_len: Option<usize>,
     /// Blocks that the file and the reserve may have at most.
@@ -68,7 +68,7 @@ struct State {
 }
 
 #[derive(Debug)]
-enum Change {
+enum UnsyncedChange {
     Write { at: usize, bytes: Vec<u8> },
     SetLen(usize),
 }
@@ -77,33 +77,33 @@ impl FakeDisk {
     /// An empty disk; `seed` decides what becomes of what was not synced.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self::with(seed, None)
+        Self::build(seed, None)
     }
 
     /// A disk that has this file.
     #[must_use]
-    pub fn holding(seed: u64, image: Vec<u8>) -> Self {
-        Self::with(seed, Some(image))
+    pub fn from_image(seed: u64, image: Vec<u8>) -> Self {
+        Self::build(seed, Some(image))
     }
 
-    fn with(seed: u64, image: Option<Vec<u8>>) -> Self {
-        let state = State {
+    fn build(seed: u64, image: Option<Vec<u8>>) -> Self {
+        let state = FakeDiskState {
             random: fastrand::Rng::with_seed(seed),
-            allotted: vec![true; image.as_ref().map_or(0, Vec::len).div_ceil(BLOCK)],
+            allocated: vec![true; image.as_ref().map_or(0, Vec::len).div_ceil(BLOCK)],
             reserve_len: None,
-            kept: image.clone().unwrap_or_default(),
-            seen: image,
+            durable: image.clone().unwrap_or_default(),
+            visible: image,
             unsynced: Vec::new(),
             is_locked: false,
             boots: 0,
             syncs: 0,
             failing_sync: None,
-            doom: None,
+            ops_until_crash: None,
             blocks_max: None,
             is_sparse: false,
             is_gated: false,
         };
-        Self(Arc::new(Shared { state: Mutex::new(state), gate: Condvar::new() }))
+        Self(Arc::new(SharedFakeDisk { state: Mutex::new(state), gate: Condvar::new() }))
     }
 
     /// The power fails: of what was not synced any part is kept, in any order, writes torn between sectors; and every
@@ -115,7 +115,7 @@ impl FakeDisk {
 
     /// The power fails after `count` more writes, changes of the length and syncs.
     pub fn crash_after(&self, count: u64) {
-        self.0.state.lock().doom = Some(count);
+        self.0.state.lock().ops_until_crash = Some(count);
     }
 
     /// The process ends and the machine goes on: the file stays as it is seen, and every open one is gone.
@@ -130,7 +130,7 @@ impl FakeDisk {
     /// The file as it is seen now.
     #[must_use]
     pub fn image(&self) -> Option<Vec<u8>> {
-        self.0.state.lock().seen.clone()
+        self.0.state.lock().visible.clone()
     }
 
     /// Syncs so far.
@@ -149,9 +149,9 @@ impl FakeDisk {
 
     /// Leaves room for so many more bytes, counted in whole blocks; `None` for any number. A file takes its room when it grows, if there is
     /// enough; on a [sparse](Self::sparse) disk, and otherwise, when it is written to.
-    pub fn set_room(&self, bytes: Option<usize>) {
+    pub fn set_free_space(&self, bytes: Option<usize>) {
         let mut state = self.0.state.lock();
-        state.blocks_max = bytes.map(|bytes| state.blocks() + bytes / BLOCK);
+        state.blocks_max = bytes.map(|bytes| state.used_blocks() + bytes / BLOCK);
     }
 
     /// How long the reserve is; `None` if there is none.
@@ -179,23 +179,23 @@ impl FakeDisk {
     }
 }
 
-impl State {
+impl FakeDiskState {
     fn crash(&mut self) {
         self.lose_unsynced();
         self.boots += 1;
         self.is_locked = false;
         self.is_gated = false;
         self.failing_sync = None;
-        self.doom = None;
-        if self.seen.is_some() {
-            self.seen = Some(self.kept.clone());
-            self.allotted.resize(self.kept.len().div_ceil(BLOCK), !self.is_sparse);
+        self.ops_until_crash = None;
+        if self.visible.is_some() {
+            self.visible = Some(self.durable.clone());
+            self.allocated.resize(self.durable.len().div_ceil(BLOCK), !self.is_sparse);
         }
     }
 
     /// The power may fail before something more is changed.
-    fn pass(&mut self) {
-        match &mut self.doom {
+    fn count_down_to_crash(&mut self) {
+        match &mut self.ops_until_crash {
             Some(0) => self.crash(),
             Some(left) => *left -= 1,
             None => {}
@@ -203,29 +203,29 @@ impl State {
     }
 
     fn lose_unsynced(&mut self) {
-        let lengths = self.unsynced.iter().filter(|change| matches!(change, Change::SetLen(_))).count();
+        let lengths = self.unsynced.iter().filter(|change| matches!(change, UnsyncedChange::SetLen(_))).count();
         // Lengths are of the file system's own journal, which keeps their order.
         let mut lengths_kept = self.random.usize(..=lengths);
         for change in std::mem::take(&mut self.unsynced) {
             match change {
-                Change::SetLen(len) => {
+                UnsyncedChange::SetLen(len) => {
                     if lengths_kept > 0 {
                         lengths_kept -= 1;
-                        self.kept.resize(len, 0);
+                        self.durable.resize(len, 0);
                     }
                 }
-                Change::Write { at, bytes } => {
+                UnsyncedChange::Write { at, bytes } => {
                     let fate = self.random.u8(..3);
                     for (index, sector) in bytes.chunks(SECTOR).enumerate() {
-                        let is_kept = match fate {
+                        let survives = match fate {
                             0 => false,
                             1 => true,
                             _ => self.random.bool(),
                         };
                         let at = at + index * SECTOR;
-                        let end = self.kept.len().min(at + sector.len());
-                        if is_kept && at < end {
-                            self.kept[at..end].copy_from_slice(&sector[..end - at]);
+                        let end = self.durable.len().min(at + sector.len());
+                        if survives && at < end {
+                            self.durable[at..end].copy_from_slice(&sector[..end - at]);
                         }
                     }
                 }
@@ -233,64 +233,65 @@ impl State {
         }
     }
 
-    fn keep_unsynced(&mut self) {
+    fn persist_unsynced(&mut self) {
         for change in std::mem::take(&mut self.unsynced) {
             match change {
-                Change::SetLen(len) => self.kept.resize(len, 0),
-                Change::Write { at, bytes } => {
+                UnsyncedChange::SetLen(len) => self.durable.resize(len, 0),
+                UnsyncedChange::Write { at, bytes } => {
                     let end = at + bytes.len();
-                    self.kept.resize(self.kept.len().max(end), 0);
-                    self.kept[at..end].copy_from_slice(&bytes);
+                    self.durable.resize(self.durable.len().max(end), 0);
+                    self.durable[at..end].copy_from_slice(&bytes);
                 }
             }
         }
     }
 
     /// Blocks that the file and the reserve take.
-    fn blocks(&self) -> usize {
-        self.allotted.iter().filter(|is_allotted| **is_allotted).count() + self.reserve_len.unwrap_or(0).div_ceil(BLOCK)
+    fn used_blocks(&self) -> usize {
+        self.allocated.iter().filter(|is_allocated| **is_allocated).count()
+            + self.reserve_len.unwrap_or(0).div_ceil(BLOCK)
     }
 
     fn free_blocks(&self) -> usize {
-        self.blocks_max.map_or(usize::MAX, |blocks_max| blocks_max.saturating_sub(self.blocks()))
+        self.blocks_max.map_or(usize::MAX, |blocks_max| blocks_max.saturating_sub(self.used_blocks()))
     }
 
     /// Allots what `len` bytes at `at` need, and gives back how many of them there is room for.
-    fn allot(&mut self, at: usize, len: usize) -> usize {
+    fn allocate(&mut self, at: usize, len: usize) -> usize {
         let mut free = self.free_blocks();
         for block in at / BLOCK..(at + len).div_ceil(BLOCK) {
-            if self.allotted.len() <= block {
-                self.allotted.resize(block + 1, false);
+            if self.allocated.len() <= block {
+                self.allocated.resize(block + 1, false);
             }
-            if !self.allotted[block] {
+            if !self.allocated[block] {
                 if free == 0 {
                     return (block * BLOCK).saturating_sub(at);
                 }
                 free -= 1;
-                self.allotted[block] = true;
+                self.allocated[block] = true;
             }
         }
         len
     }
 
     fn write(&mut self, at: usize, bytes: &[u8]) -> io::Result<()> {
-        let taken = self.allot(at, bytes.len());
-        let seen = self.seen.get_or_insert_default();
-        if seen.len() < at + taken {
-            seen.resize(at + taken, 0);
-            self.unsynced.push(Change::SetLen(at + taken));
+        let written = self.allocate(at, bytes.len());
+        let visible = self.visible.get_or_insert_default();
+        if visible.len() < at + written {
+            visible.resize(at + written, 0);
+            self.unsynced.push(UnsyncedChange::SetLen(at + written));
         }
-        seen[at..at + taken].copy_from_slice(&bytes[..taken]);
-        self.unsynced.push(Change::Write { at, bytes: bytes[..taken].to_vec() });
-        if taken < bytes.len() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        visible[at..at + written].copy_from_slice(&bytes[..written]);
+        self.unsynced.push(UnsyncedChange::Write { at, bytes: bytes[..written].to_vec() });
+        if written < bytes.len() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     fn set_len(&mut self, len: usize) {
         let blocks = len.div_ceil(BLOCK);
-        let has_room = blocks.saturating_sub(self.allotted.len()) <= self.free_blocks();
-        self.allotted.resize(blocks, has_room && !self.is_sparse);
-        self.seen.get_or_insert_default().resize(len, 0);
-        self.unsynced.push(Change::SetLen(len));
+        let has_room = blocks.saturating_sub(self.allocated.len()) <= self.free_blocks();
+        self.allocated.resize(blocks, has_room && !self.is_sparse);
+        self.visible.get_or_insert_default().resize(len, 0);
+        self.unsynced.push(UnsyncedChange::SetLen(len));
     }
 
     fn set_reserve_len(&mut self, len: usize) -> io::Result<()> {
@@ -310,7 +311,7 @@ impl State {
             self.lose_unsynced();
             return Err(io::Error::other("input/output error"));
         }
-        self.keep_unsynced();
+        self.persist_unsynced();
         Ok(())
     }
 }
@@ -326,7 +327,7 @@ impl Storage for FakeDisk {
             if std::mem::replace(&mut state.is_locked, true) {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
-            (state.boots, state.seen.is_none())
+            (state.boots, state.visible.is_none())
         };
         let file = Arc::new(FakeFile { disk: self.clone(), boot, has_lock: true });
         if is_new {
@@ -335,9 +336,9 @@ impl Storage for FakeDisk {
             let new: Arc<dyn StorageFile> = Arc::new(FakeFile { disk: unnamed.clone(), boot: 0, has_lock: false });
             fill(&new)?;
             let mut state = self.0.state.lock();
-            state.kept = unnamed.image().unwrap_or_default();
-            state.seen = Some(state.kept.clone());
-            state.allotted = vec![true; state.kept.len().div_ceil(BLOCK)];
+            state.durable = unnamed.image().unwrap_or_default();
+            state.visible = Some(state.durable.clone());
+            state.allocated = vec![true; state.durable.len().div_ceil(BLOCK)];
         }
         Ok(file)
     }
@@ -351,12 +352,12 @@ struct FakeFile {
 }
 
 impl FakeFile {
-    fn change(&self, work: impl FnOnce(&mut State) -> io::Result<()>) -> io::Result<()> {
-        self.disk.0.state.lock().pass();
-        self.with(work)
+    fn modify(&self, work: impl FnOnce(&mut FakeDiskState) -> io::Result<()>) -> io::Result<()> {
+        self.disk.0.state.lock().count_down_to_crash();
+        self.with_state(work)
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
+    fn with_state<T>(&self, work: impl FnOnce(&mut FakeDiskState) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.disk.0.state.lock();
         if state.boots != self.boot {
             return Err(io::Error::other("the machine was started anew since this file was opened"));
@@ -376,25 +377,25 @@ impl Drop for FakeFile {
 
 impl StorageFile for FakeFile {
     fn len(&self) -> io::Result<u64> {
-        self.with(|state| Ok(state.seen.as_ref().map_or(0, Vec::len) as u64))
+        self.with_state(|state| Ok(state.visible.as_ref().map_or(0, Vec::len) as u64))
     }
 
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        self.with(|state| {
+        self.with_state(|state| {
             let at = usize::try_from(at).map_err(io::Error::other)?;
-            let bytes = state.seen.as_ref().and_then(|seen| seen.get(at..at.checked_add(into.len())?));
+            let bytes = state.visible.as_ref().and_then(|visible| visible.get(at..at.checked_add(into.len())?));
             into.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
             Ok(())
         })
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.change(|state| state.write(usize::try_from(at).map_err(io::Error::other)?, bytes))
+        self.modify(|state| state.write(usize::try_from(at).map_err(io::Error::other)?, bytes))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let len = usize::try_from(len).map_err(io::Error::other)?;
-        self.change(|state| {
+        self.modify(|state| {
             state.set_len(len);
             Ok(())
         })
@@ -406,15 +407,15 @@ impl StorageFile for FakeFile {
             self.disk.0.gate.wait(&mut state);
         }
         drop(state);
-        self.change(State::sync)
+        self.modify(FakeDiskState::sync)
     }
 
     fn reserve_len(&self) -> io::Result<Option<u64>> {
-        self.with(|state| Ok(state.reserve_len.map(|len| len as u64)))
+        self.with_state(|state| Ok(state.reserve_len.map(|len| len as u64)))
     }
 
     fn set_reserve_len(&self, len: u64) -> io::Result<()> {
-        self.with(|state| state.set_reserve_len(usize::try_from(len).map_err(io::Error::other)?))
+        self.with_state(|state| state.set_reserve_len(usize::try_from(len).map_err(io::Error::other)?))
     }
 
     /// It is a large one, which others fill.

@@ -9,32 +9,32 @@ use super::*;
 
 /// Seeds that are tried, in parts that run side by side.
 const SEEDS: u64 = 1000;
-const PARTS: u64 = 4;
+const SHARDS: u64 = 4;
 
 /// What was asked of a journal, and what came of it.
 #[derive(Default)]
-struct Told {
+struct History {
     /// Everything that was ever appended, acknowledged or not.
-    asked: BTreeMap<RecordId, Record>,
+    attempted: BTreeMap<RecordId, Record>,
     acknowledged: Vec<RecordId>,
     /// Up to where keys were asked to be settled, and were.
-    settling: BTreeMap<Place, Version>,
-    settled: BTreeMap<Place, Version>,
+    attempted_marks: BTreeMap<RecordKey, Version>,
+    acknowledged_marks: BTreeMap<RecordKey, Version>,
 }
 
 /// What one caller did.
-enum Did {
+enum Event {
     Append(Box<Record>, bool),
-    Settle(Place, Version, bool),
+    Settle(RecordKey, Version, bool),
 }
 
 /// Some callers work until the power fails.
-async fn work(journal: &Journal, told: &mut Told, round: u64, random: &mut fastrand::Rng) {
+async fn run_workload(journal: &Journal, history: &mut History, round: u64, random: &mut fastrand::Rng) {
     let mut callers = JoinSet::new();
     for caller in 0..6_u64 {
         let (journal, mut random) = (journal.clone(), random.fork());
         callers.spawn(async move {
-            let mut did = Vec::new();
+            let mut events = Vec::new();
             for number in 1..=8 {
                 let key = format!("k{}", caller % 4);
                 let number = round * 1000 + number * 10 + caller;
@@ -48,36 +48,36 @@ async fn work(journal: &Journal, told: &mut Told, round: u64, random: &mut fastr
                 let value = Value::new(format!("{number}{padding}"));
                 let record = Record { change: Change::Put(value), ..record };
                 let result = journal.append(record.clone()).await;
-                did.push(Did::Append(Box::new(record), result.is_ok()));
+                events.push(Event::Append(Box::new(record), result.is_ok()));
                 if random.u8(..4) == 0 {
-                    let mark = Mark::new(place(&key), version(number - 20));
+                    let mark = Mark::new(group_key(&key), version(number - 20));
                     let settled = journal.settle(vec![mark.clone()]).await;
-                    did.push(Did::Settle(mark.place, mark.version, settled.is_ok()));
+                    events.push(Event::Settle(mark.place, mark.version, settled.is_ok()));
                 }
                 if result.is_err() {
                     break;
                 }
             }
-            did
+            events
         });
     }
-    while let Some(did) = callers.join_next().await {
-        for did in did.unwrap() {
-            match did {
-                Did::Append(record, is_acknowledged) => {
+    while let Some(events) = callers.join_next().await {
+        for events in events.unwrap() {
+            match events {
+                Event::Append(record, is_acknowledged) => {
                     if is_acknowledged {
-                        told.acknowledged.push(record.id.clone());
+                        history.acknowledged.push(record.id.clone());
                     }
-                    told.asked.insert(record.id.clone(), *record);
+                    history.attempted.insert(record.id.clone(), *record);
                 }
-                Did::Settle(place, version, is_acknowledged) => {
-                    let raise = |settled: &mut BTreeMap<Place, Version>| {
+                Event::Settle(place, version, is_acknowledged) => {
+                    let raise = |settled: &mut BTreeMap<RecordKey, Version>| {
                         let settled = settled.entry(place.clone()).or_default();
                         *settled = version.max(*settled);
                     };
-                    raise(&mut told.settling);
+                    raise(&mut history.attempted_marks);
                     if is_acknowledged {
-                        raise(&mut told.settled);
+                        raise(&mut history.acknowledged_marks);
                     }
                 }
             }
@@ -86,34 +86,37 @@ async fn work(journal: &Journal, told: &mut Told, round: u64, random: &mut fastr
 }
 
 /// What is in the journal is what it has to be.
-async fn check(journal: &Journal, told: &Told) {
-    let found = all(journal).await;
+async fn check(journal: &Journal, history: &History) {
+    let found = all_records(journal).await;
     assert!(found.is_sorted_by_key(|record| (record.id.place.slot, record.id.version)));
-    let there: BTreeMap<RecordId, Record> = found.into_iter().map(|record| (record.id.clone(), record)).collect();
-    for (id, record) in &there {
-        assert_eq!(Some(record), told.asked.get(id), "it is what was appended, and was not invented");
-        assert!(told.settled.get(&id.place).is_none_or(|settled| *settled < id.version), "{id} was settled");
+    let stored: BTreeMap<RecordId, Record> = found.into_iter().map(|record| (record.id.clone(), record)).collect();
+    for (id, record) in &stored {
+        assert_eq!(Some(record), history.attempted.get(id), "it is what was appended, and was not invented");
+        assert!(
+            history.acknowledged_marks.get(&id.place).is_none_or(|settled| *settled < id.version),
+            "{id} was settled"
+        );
     }
-    for id in &told.acknowledged {
-        let may_be_gone = told.settling.get(&id.place).is_some_and(|settling| *settling >= id.version);
-        assert!(may_be_gone || there.contains_key(id), "{id} was acknowledged and is lost");
+    for id in &history.acknowledged {
+        let may_be_gone = history.attempted_marks.get(&id.place).is_some_and(|settling| *settling >= id.version);
+        assert!(may_be_gone || stored.contains_key(id), "{id} was acknowledged and is lost");
     }
-    for (place, settled) in &told.settled {
+    for (place, settled) in &history.acknowledged_marks {
         let mark = journal.mark(place.clone()).await.unwrap();
         assert!(mark.is_some_and(|mark| mark.version >= *settled), "a mark that was acknowledged is lost");
     }
-    assert_eq!(journal.stats().held.records, there.len() as u64);
+    assert_eq!(journal.stats().held.records, stored.len() as u64);
 }
 
 async fn crash_and_recover(seed: u64) -> usize {
     let mut random = fastrand::Rng::with_seed(seed);
     let disk = FakeDisk::new(seed);
-    let mut told = Told::default();
+    let mut history = History::default();
     for round in 1..=2 {
         let journal = open(disk.clone()).await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        check(&journal, &told).await;
+        check(&journal, &history).await;
         disk.crash_after(random.u64(..80));
-        work(&journal, &mut told, round, &mut random).await;
+        run_workload(&journal, &mut history, round, &mut random).await;
         // If there were not enough writes for it.
         disk.crash();
         journal.close().await;
@@ -125,34 +128,34 @@ async fn crash_and_recover(seed: u64) -> usize {
     }
     disk.crash();
     let journal = open(disk).await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-    check(&journal, &told).await;
-    told.acknowledged.len()
+    check(&journal, &history).await;
+    history.acknowledged.len()
 }
 
-async fn part(part: u64) {
+async fn run_shard(shard: u64) {
     let mut acknowledged = 0;
-    for seed in (0..SEEDS).filter(|seed| seed % PARTS == part) {
+    for seed in (0..SEEDS).filter(|seed| seed % SHARDS == shard) {
         acknowledged += crash_and_recover(seed).await;
     }
     assert!(acknowledged > 1000, "{acknowledged} acknowledged: the power failed before anything could happen");
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_outlasts_failing_power_0() {
-    part(0).await;
+async fn acknowledged_writes_survive_power_failure_0() {
+    run_shard(0).await;
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_outlasts_failing_power_1() {
-    part(1).await;
+async fn acknowledged_writes_survive_power_failure_1() {
+    run_shard(1).await;
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_outlasts_failing_power_2() {
-    part(2).await;
+async fn acknowledged_writes_survive_power_failure_2() {
+    run_shard(2).await;
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_outlasts_failing_power_3() {
-    part(3).await;
+async fn acknowledged_writes_survive_power_failure_3() {
+    run_shard(3).await;
 }

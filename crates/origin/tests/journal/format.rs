@@ -14,36 +14,36 @@ use super::*;
 const FORMAT_1: &[u8] = include_bytes!("format_1/journal.larder");
 
 #[tokio::test]
-async fn the_first_journal_of_format_1_opens_whole_and_is_written_on() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(path_in(folder.path()), FORMAT_1).unwrap();
+async fn original_format_1_journal_is_readable_and_writable() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(path_in(dir.path()), FORMAT_1).unwrap();
     let tags: Tags = Tag::new(7).into_iter().collect();
     let full = Value::from("x").with_content_type("text/plain").with_tags(tags);
-    let copy = Holder::CopyFor("n2".into());
+    let replica = Holder::CopyFor("n2".into());
     let mut expected = vec![
         record("put", 11),
         record("put", 12),
         Record::new(id("deleted", 13), Change::Delete),
-        record("plain", 15).held_as(copy.clone()),
+        record("plain", 15).held_as(replica.clone()),
         Record::new(id("full", 10), Change::Put(full))
             .with_ttl(Some(Duration::from_secs(60)))
             .with_idempotency_key("once")
-            .held_as(copy),
+            .held_as(replica),
     ];
     for record in &mut expected {
         record.written_ms = 1_750_000_000_000;
     }
     for run in 0..2 {
-        let journal = open(DiskStorage::new(path_in(folder.path()))).await.unwrap();
+        let journal = open(DiskStorage::new(path_in(dir.path()))).await.unwrap();
         expected.sort_by(|one, other| one.id.cmp(&other.id));
-        let mut found = all(&journal).await;
+        let mut found = all_records(&journal).await;
         found.sort_by(|one, other| one.id.cmp(&other.id));
         assert_eq!(found, expected, "run {run}");
         let marks = journal.marks(Scope::All, None, 10).await.unwrap();
         let mut marks: Vec<_> = marks.into_iter().map(|mark| (mark.place, mark.version)).collect();
         marks.sort();
         let settled = [("settled1", 1), ("settled4", 4), ("refused", 14)];
-        let mut settled = settled.map(|(key, number)| (place(key), version(number)));
+        let mut settled = settled.map(|(key, number)| (group_key(key), version(number)));
         settled.sort();
         assert_eq!(marks, settled);
         assert_eq!(
@@ -54,7 +54,7 @@ async fn the_first_journal_of_format_1_opens_whole_and_is_written_on() {
         let letters = journal.dead_letters(0, 10).await.unwrap();
         assert_eq!(letters.len(), 1);
         assert_eq!((&letters[0].record.id, &*letters[0].reason), (&id("refused", 14), "no such table"));
-        assert_eq!(journal.clock_floor(), Reading::from_bits(100));
+        assert_eq!(journal.clock_floor(), HybridTime::from_bits(100));
         assert_eq!(journal.members().unwrap(), [Arc::<str>::from("n1"), Arc::from("n2")]);
         // What this release writes stands beside it.
         if run == 0 {
@@ -64,7 +64,7 @@ async fn the_first_journal_of_format_1_opens_whole_and_is_written_on() {
         }
         journal.close().await;
     }
-    let journal = open(DiskStorage::new(path_in(folder.path()))).await.unwrap();
-    journal.settle(vec![Mark::new(place("put"), version(12))]).await.unwrap();
+    let journal = open(DiskStorage::new(path_in(dir.path()))).await.unwrap();
+    journal.settle(vec![Mark::new(group_key("put"), version(12))]).await.unwrap();
     assert_eq!(ids(&journal).await.len(), expected.len() - 2);
 }

@@ -12,24 +12,24 @@ use super::*;
 
 /// A disk that says how often a journal was opened on it and how many syncs have begun, and whose file system may copy on write.
 #[derive(Clone, Debug)]
-struct Observed {
+struct ObservedDisk {
     disk: FakeDisk,
     openings: Arc<AtomicU64>,
     syncs: Arc<AtomicU64>,
     /// There is no room for writing the file's first page anew, nor for making it longer, until some of the reserve is freed.
-    has_no_room: Arc<AtomicBool>,
+    is_full: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
 struct ObservedFile {
     file: Arc<dyn StorageFile>,
-    by: Observed,
+    observer: ObservedDisk,
 }
 
-impl Observed {
+impl ObservedDisk {
     fn new(disk: &FakeDisk) -> Self {
-        let (openings, syncs, has_no_room) = Default::default();
-        Self { disk: disk.clone(), openings, syncs, has_no_room }
+        let (openings, syncs, is_full) = Default::default();
+        Self { disk: disk.clone(), openings, syncs, is_full }
     }
 
     fn openings(&self) -> u64 {
@@ -37,13 +37,13 @@ impl Observed {
     }
 }
 
-impl Storage for Observed {
+impl Storage for ObservedDisk {
     fn name(&self) -> String {
         self.disk.name()
     }
 
     fn open(&self, fill: Fill<'_>) -> io::Result<Arc<dyn StorageFile>> {
-        Ok(Arc::new(ObservedFile { file: self.disk.open(fill)?, by: self.clone() }))
+        Ok(Arc::new(ObservedFile { file: self.disk.open(fill)?, observer: self.clone() }))
     }
 }
 
@@ -54,26 +54,26 @@ impl StorageFile for ObservedFile {
 
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
         // What the file is stands there, and is read whenever it is opened.
-        self.by.openings.fetch_add(u64::from(at == 0), Relaxed);
+        self.observer.openings.fetch_add(u64::from(at == 0), Relaxed);
         self.file.read(at, into)
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        if at < 4096 && self.by.has_no_room.load(Relaxed) {
+        if at < 4096 && self.observer.is_full.load(Relaxed) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.file.write(at, bytes)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        if len > self.len()? && self.by.has_no_room.load(Relaxed) {
+        if len > self.len()? && self.observer.is_full.load(Relaxed) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.file.set_len(len)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.by.syncs.fetch_add(1, Relaxed);
+        self.observer.syncs.fetch_add(1, Relaxed);
         self.file.sync()
     }
 
@@ -85,7 +85,7 @@ impl StorageFile for ObservedFile {
         let is_freed = self.reserve_len()?.is_some_and(|old| len < old);
         self.file.set_reserve_len(len)?;
         if is_freed {
-            self.by.has_no_room.store(false, Relaxed);
+            self.observer.is_full.store(false, Relaxed);
         }
         Ok(())
     }
@@ -95,7 +95,7 @@ impl StorageFile for ObservedFile {
     }
 }
 
-fn sized(number: u64, len: usize) -> Record {
+fn record_of_size(number: u64, len: usize) -> Record {
     Record { change: Change::Put(Value::new(vec![b'x'; len])), ..record(&format!("k{number}"), number) }
 }
 
@@ -103,8 +103,8 @@ fn sized(number: u64, len: usize) -> Record {
 async fn fill(journal: &Journal, len: usize) -> Vec<Record> {
     let mut acknowledged = Vec::new();
     for number in 1.. {
-        match journal.append(sized(number, len)).await {
-            Ok(_) => acknowledged.push(sized(number, len)),
+        match journal.append(record_of_size(number, len)).await {
+            Ok(_) => acknowledged.push(record_of_size(number, len)),
             Err(JournalError::NoRoom { .. } | JournalError::Full { .. }) => break,
             Err(error) => panic!("{error}"),
         }
@@ -118,76 +118,76 @@ fn mark(record: &Record) -> Mark {
 
 /// After a start of all nodes each tells the others again what they have (rules B4 and B6).
 #[tokio::test]
-async fn a_full_journal_takes_records_that_it_has_and_refuses_others() {
+async fn full_journal_accepts_existing_records_and_rejects_new_ones() {
     for is_disk_full in [false, true] {
         let disk = FakeDisk::new(1);
         let bytes_max = if is_disk_full { 1 << 30 } else { 20 * (RECORD_OVERHEAD + 1000) };
         let config = JournalConfig { bytes_max, ..JournalConfig::default() };
-        let journal = Journal::open(disk.clone(), config, HandClock::default()).await.unwrap();
+        let journal = Journal::open(disk.clone(), config, ManualClock::default()).await.unwrap();
         if is_disk_full {
-            disk.set_room(Some(0));
+            disk.set_free_space(Some(0));
         }
-        let mut held = fill(&journal, 1000).await;
+        let mut records = fill(&journal, 1000).await;
         let before = journal.stats();
         for holder in [Holder::CopyFor("n2".into()), Holder::Owner] {
-            held.iter_mut().for_each(|record| record.holder = holder.clone());
-            let appended = journal.append_of_any_age(held.clone()).await.unwrap();
-            assert!(appended.len() == held.len() && appended.iter().all(|appended| *appended == Appended::Stored));
+            records.iter_mut().for_each(|record| record.holder = holder.clone());
+            let appended = journal.append_of_any_age(records.clone()).await.unwrap();
+            assert!(appended.len() == records.len() && appended.iter().all(|appended| *appended == Appended::Stored));
             let stats = journal.group_stats("users");
-            assert_eq!(if holder == Holder::Owner { stats.records } else { stats.copies }, held.len() as u64);
+            assert_eq!(if holder == Holder::Owner { stats.records } else { stats.copies }, records.len() as u64);
         }
         assert_eq!(journal.stats().bytes, before.bytes);
         // One that it has does not bring another in.
-        journal.append_of_any_age(vec![held[0].clone(), sized(9999, 1000)]).await.unwrap_err();
-        journal.settle(held.iter().map(mark).collect()).await.unwrap();
+        journal.append_of_any_age(vec![records[0].clone(), record_of_size(9999, 1000)]).await.unwrap_err();
+        journal.settle(records.iter().map(mark).collect()).await.unwrap();
         assert!(ids(&journal).await.is_empty());
     }
 }
 
 #[tokio::test]
-async fn while_its_disk_is_full_a_journal_is_not_read_anew_for_writers_that_find_no_room() {
+async fn rejected_appends_on_a_full_disk_do_not_reopen_the_journal() {
     let disk = FakeDisk::new(1);
-    let (storage, clock) = (Observed::new(&disk), HandClock::default());
+    let (storage, clock) = (ObservedDisk::new(&disk), ManualClock::default());
     let journal = Journal::open(storage.clone(), JournalConfig::default(), clock.clone()).await.unwrap();
-    disk.set_room(Some(200_000));
+    disk.set_free_space(Some(200_000));
     fill(&journal, 9000).await;
-    let (openings, mut taken, mut refused) = (storage.openings(), 0, 0);
+    let (openings, mut accepted, mut refused) = (storage.openings(), 0, 0);
     for number in 1001..=1050 {
-        clock.pass(Duration::from_secs(1));
-        match journal.append(sized(number, 9000)).await {
-            Ok(_) => taken += 1,
+        clock.advance(Duration::from_secs(1));
+        match journal.append(record_of_size(number, 9000)).await {
+            Ok(_) => accepted += 1,
             Err(_) => refused += 1,
         }
     }
     assert!(refused >= 25, "{refused} refused");
     // One after each that the last of the room was enough for.
-    assert!(storage.openings() - openings <= taken, "{} openings", storage.openings() - openings);
+    assert!(storage.openings() - openings <= accepted, "{} openings", storage.openings() - openings);
     // Others make room: it is found within a second.
     let openings = storage.openings();
-    disk.set_room(Some(1 << 20));
-    clock.pass(Duration::from_secs(1));
-    journal.append(sized(9999, 9000)).await.unwrap();
+    disk.set_free_space(Some(1 << 20));
+    clock.advance(Duration::from_secs(1));
+    journal.append(record_of_size(9999, 9000)).await.unwrap();
     assert_eq!(storage.openings(), openings);
 }
 
 #[tokio::test]
-async fn who_reads_waits_while_a_full_journal_gives_its_disk_room_back() {
+async fn reads_wait_while_the_journal_is_compacted() {
     let disk = FakeDisk::new(1);
-    let (storage, clock) = (Observed::new(&disk), HandClock::default());
+    let (storage, clock) = (ObservedDisk::new(&disk), ManualClock::default());
     let journal = Journal::open(storage.clone(), JournalConfig::default(), clock.clone()).await.unwrap();
-    disk.set_room(Some(200_000));
-    let waiting = fill(&journal, 9000).await;
-    assert!(waiting.len() > 4);
-    let (last, flushed) = waiting.split_last().unwrap();
+    disk.set_free_space(Some(200_000));
+    let pending = fill(&journal, 9000).await;
+    assert!(pending.len() > 4);
+    let (last, flushed) = pending.split_last().unwrap();
     for record in flushed {
         journal.settle(vec![mark(record)]).await.unwrap();
     }
-    clock.pass(Duration::from_secs(1));
+    clock.advance(Duration::from_secs(1));
     disk.close_gate();
     let syncs = storage.syncs.load(Relaxed);
     let append = tokio::spawn({
         let journal = journal.clone();
-        async move { journal.append(sized(9999, 9000)).await }
+        async move { journal.append(record_of_size(9999, 9000)).await }
     });
     while storage.syncs.load(Relaxed) == syncs && !append.is_finished() {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -201,32 +201,32 @@ async fn who_reads_waits_while_a_full_journal_gives_its_disk_room_back() {
 
 /// btrfs and ZFS write what changes to new places, also the journal's first page.
 #[tokio::test]
-async fn where_the_file_system_copies_on_write_a_full_disk_does_not_end_the_journal() {
+async fn full_disk_is_not_fatal_on_a_copy_on_write_file_system() {
     for has_reserve in [true, false] {
         let disk = FakeDisk::new(1);
-        let (storage, clock) = (Observed::new(&disk), HandClock::default());
+        let (storage, clock) = (ObservedDisk::new(&disk), ManualClock::default());
         if !has_reserve {
-            disk.set_room(Some(1 << 20));
+            disk.set_free_space(Some(1 << 20));
         }
         let journal = Journal::open(storage.clone(), JournalConfig::default(), clock.clone()).await.unwrap();
         assert_eq!(disk.reserve_len().is_some(), has_reserve);
         journal.append(record("a", 1)).await.unwrap();
-        storage.has_no_room.store(true, Relaxed);
+        storage.is_full.store(true, Relaxed);
         // It is on the disk by the time the seal is written.
         journal.append(record("a", 2)).await.unwrap();
         assert!(journal.failure().is_none());
-        assert_eq!(journal.settle(vec![Mark::new(place("a"), version(1))]).await.unwrap(), 1);
+        assert_eq!(journal.settle(vec![Mark::new(group_key("a"), version(1))]).await.unwrap(), 1);
         if has_reserve {
-            let long: Vec<Record> = (1..=6).map(|number| sized(number, 1 << 20)).collect();
+            let long: Vec<Record> = (1..=6).map(|number| record_of_size(number, 1 << 20)).collect();
             journal.append_all(long.clone()).await.unwrap();
-            storage.has_no_room.store(true, Relaxed);
+            storage.is_full.store(true, Relaxed);
             let ids = long.iter().map(|record| record.id.clone()).collect();
             assert_eq!(journal.hold(ids, Holder::CopyFor("b".into())).await.unwrap(), 6);
             journal.settle(long.iter().map(mark).collect()).await.unwrap();
         }
-        storage.has_no_room.store(false, Relaxed);
-        disk.set_room(None);
-        clock.pass(Duration::from_secs(1));
+        storage.is_full.store(false, Relaxed);
+        disk.set_free_space(None);
+        clock.advance(Duration::from_secs(1));
         journal.append(record("a", 3)).await.unwrap();
         journal.close().await;
         disk.crash();
@@ -235,12 +235,12 @@ async fn where_the_file_system_copies_on_write_a_full_disk_does_not_end_the_jour
 }
 
 #[tokio::test]
-async fn on_a_full_disk_small_records_change_hands_many_in_a_commit() {
+async fn small_records_are_rewritten_in_batches_on_a_full_disk() {
     let disk = FakeDisk::new(1);
     let journal = open(disk.clone()).await.unwrap();
-    let records: Vec<Record> = (1001..=1640).map(|number| sized(number, 100)).collect();
+    let records: Vec<Record> = (1001..=1640).map(|number| record_of_size(number, 100)).collect();
     journal.append_all(records.clone()).await.unwrap();
-    disk.set_room(Some(0));
+    disk.set_free_space(Some(0));
     fill(&journal, 100_000).await;
     let ids: Vec<RecordId> = records.iter().map(|record| record.id.clone()).collect();
     let commits = journal.stats().commits;
@@ -253,14 +253,14 @@ async fn on_a_full_disk_small_records_change_hands_many_in_a_commit() {
 }
 
 #[tokio::test]
-async fn a_reserve_that_there_was_no_room_for_is_made_when_there_is() {
-    let (disk, clock) = (FakeDisk::new(1), HandClock::default());
-    disk.set_room(Some(1 << 20));
+async fn missing_reserve_is_created_once_space_is_available() {
+    let (disk, clock) = (FakeDisk::new(1), ManualClock::default());
+    disk.set_free_space(Some(1 << 20));
     let journal = Journal::open(disk.clone(), JournalConfig::default(), clock.clone()).await.unwrap();
     journal.append(record("a", 1)).await.unwrap();
     assert_eq!(disk.reserve_len(), None);
-    disk.set_room(None);
-    clock.pass(Duration::from_secs(60));
+    disk.set_free_space(None);
+    clock.advance(Duration::from_secs(60));
     journal.append(record("a", 2)).await.unwrap();
     // It is seen to between commits.
     journal.append(record("a", 3)).await.unwrap();

@@ -14,56 +14,57 @@ use larder_origin::{
 use super::*;
 
 /// Names the folder of the journal, for the child, and the round.
-const CHILD: &str = "LARDER_TEST_JOURNAL";
+const CHILD_ENV: &str = "LARDER_TEST_JOURNAL";
 const ROUNDS: u64 = 20;
 const CALLERS: u64 = 8;
 
 /// Not a test by itself: what the next test kills.
 #[tokio::test]
 async fn child() {
-    let Ok(task) = std::env::var(CHILD) else { return };
-    let (round, folder) = task.split_once(' ').unwrap();
+    let Ok(task) = std::env::var(CHILD_ENV) else { return };
+    let (round, dir) = task.split_once(' ').unwrap();
     let round: u64 = round.parse().unwrap();
-    let journal = open(DiskStorage::new(path_in(folder))).await.unwrap();
-    let callers: Vec<_> = (0..CALLERS).map(|caller| tokio::spawn(call(journal.clone(), round, caller))).collect();
+    let journal = open(DiskStorage::new(path_in(dir))).await.unwrap();
+    let callers: Vec<_> =
+        (0..CALLERS).map(|caller| tokio::spawn(append_forever(journal.clone(), round, caller))).collect();
     for caller in callers {
         caller.await.unwrap();
     }
 }
 
-async fn call(journal: Journal, round: u64, caller: u64) {
+async fn append_forever(journal: Journal, round: u64, caller: u64) {
     for number in (round * 1_000_000).. {
         let key = format!("k{caller}");
         journal.append(record(&key, number)).await.unwrap();
-        say(&format!("appended {caller} {number}"));
+        report(&format!("appended {caller} {number}"));
         if number % 10 == 9 {
-            say(&format!("settling {caller} {}", number - 5));
-            journal.settle(vec![Mark::new(place(&key), version(number - 5))]).await.unwrap();
-            say(&format!("settled {caller} {}", number - 5));
+            report(&format!("settling {caller} {}", number - 5));
+            journal.settle(vec![Mark::new(group_key(&key), version(number - 5))]).await.unwrap();
+            report(&format!("settled {caller} {}", number - 5));
         }
     }
 }
 
 /// To the parent, past the test's own capture of what it prints. Once that is gone nobody listens.
-fn say(line: &str) {
+fn report(line: &str) {
     let _ = std::io::stdout().write_all(format!("@{line}\n").as_bytes());
 }
 
 /// What the children said.
 #[derive(Default)]
-struct Heard {
+struct ChildReports {
     appended: BTreeSet<(u64, u64)>,
     settling: [u64; CALLERS as usize],
     settled: [u64; CALLERS as usize],
 }
 
-impl Heard {
-    fn hear(&mut self, line: &str) -> bool {
-        let Some((_, said)) = line.split_once('@') else { return false };
-        let words: Vec<&str> = said.split(' ').collect();
-        let [what, caller, number] = words[..] else { return false };
+impl ChildReports {
+    fn parse_line(&mut self, line: &str) -> bool {
+        let Some((_, message)) = line.split_once('@') else { return false };
+        let words: Vec<&str> = message.split(' ').collect();
+        let [event, caller, number] = words[..] else { return false };
         let (caller, number): (u64, u64) = (caller.parse().unwrap(), number.parse().unwrap());
-        match what {
+        match event {
             "appended" => drop(self.appended.insert((caller, number))),
             "settling" => self.settling[usize::try_from(caller).unwrap()] = number,
             _ => self.settled[usize::try_from(caller).unwrap()] = number,
@@ -73,9 +74,9 @@ impl Heard {
 }
 
 /// Kills the child also if the test fails.
-struct Killed(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -83,15 +84,15 @@ impl Drop for Killed {
 }
 
 #[tokio::test]
-async fn what_a_killed_process_acknowledged_is_there() {
-    let folder = tempfile::tempdir().unwrap();
+async fn acknowledged_writes_survive_a_killed_process() {
+    let dir = tempfile::tempdir().unwrap();
     let mut random = fastrand::Rng::with_seed(7);
-    let mut heard = Heard::default();
+    let mut reports = ChildReports::default();
     for round in 1..=ROUNDS {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["killed::child", "--exact", "--nocapture"]).stdout(Stdio::piped());
-        command.env(CHILD, format!("{round} {}", folder.path().display()));
-        let mut child = Killed(command.spawn().unwrap());
+        command.env(CHILD_ENV, format!("{round} {}", dir.path().display()));
+        let mut child = KillOnDrop(command.spawn().unwrap());
         let mut lines = BufReader::new(child.0.stdout.take().unwrap());
         let mut left = random.u32(1..60);
         loop {
@@ -101,7 +102,7 @@ async fn what_a_killed_process_acknowledged_is_there() {
             if !line.ends_with('\n') {
                 break;
             }
-            left = left.saturating_sub(u32::from(heard.hear(line.trim_end())));
+            left = left.saturating_sub(u32::from(reports.parse_line(line.trim_end())));
             if left == 0 {
                 child.0.kill().unwrap();
             }
@@ -109,16 +110,16 @@ async fn what_a_killed_process_acknowledged_is_there() {
         assert_eq!(left, 0, "round {round}: the child ended by itself");
     }
 
-    let journal = open(DiskStorage::new(path_in(folder.path()))).await.unwrap();
-    let there: BTreeSet<RecordId> = ids(&journal).await.into_iter().collect();
-    assert!(heard.appended.len() > 100, "{}", heard.appended.len());
-    for (caller, number) in &heard.appended {
+    let journal = open(DiskStorage::new(path_in(dir.path()))).await.unwrap();
+    let stored: BTreeSet<RecordId> = ids(&journal).await.into_iter().collect();
+    assert!(reports.appended.len() > 100, "{}", reports.appended.len());
+    for (caller, number) in &reports.appended {
         let id = id(&format!("k{caller}"), *number);
-        let settling = heard.settling[usize::try_from(*caller).unwrap()];
-        assert!(there.contains(&id) || *number <= settling, "{id} was acknowledged and is lost");
+        let settling = reports.settling[usize::try_from(*caller).unwrap()];
+        assert!(stored.contains(&id) || *number <= settling, "{id} was acknowledged and is lost");
     }
-    for (caller, settled) in heard.settled.iter().enumerate() {
-        let is_settled = |number: u64| there.contains(&id(&format!("k{caller}"), number));
-        assert!((0..=*settled).rev().take(10).all(|number| !is_settled(number)), "what was flushed is back");
+    for (caller, settled) in reports.settled.iter().enumerate() {
+        let is_stored = |number: u64| stored.contains(&id(&format!("k{caller}"), number));
+        assert!((0..=*settled).rev().take(10).all(|number| !is_stored(number)), "what was flushed is back");
     }
 }

@@ -7,8 +7,8 @@ mod damage;
 mod faults;
 mod format;
 mod full;
-mod keeping;
 mod killed;
+mod operations;
 
 use std::{
     sync::{
@@ -18,23 +18,23 @@ use std::{
     time::Duration,
 };
 
-use larder_core::{Change, Clock, Key, Moment, Value, Version, version::Reading};
+use larder_core::{Change, Clock, Key, Moment, Value, Version, version::HybridTime};
 use larder_origin::{
-    journal::{Journal, JournalConfig, JournalError, Place, Record, RecordId, Scope},
+    journal::{Journal, JournalConfig, JournalError, Record, RecordId, RecordKey, Scope},
     storage::Storage,
 };
 
 /// A clock that a test moves.
 #[derive(Clone, Default)]
-struct HandClock(Arc<AtomicU64>);
+struct ManualClock(Arc<AtomicU64>);
 
-impl HandClock {
-    fn pass(&self, time: Duration) {
+impl ManualClock {
+    fn advance(&self, time: Duration) {
         self.0.fetch_add(u64::try_from(time.as_millis()).unwrap(), Relaxed);
     }
 }
 
-impl Clock for HandClock {
+impl Clock for ManualClock {
     fn now(&self) -> Moment {
         Moment::from_nanos(self.wall_ms() * 1_000_000)
     }
@@ -45,19 +45,19 @@ impl Clock for HandClock {
 }
 
 async fn open(storage: impl Storage) -> Result<Journal, JournalError> {
-    Journal::open(storage, JournalConfig::default(), HandClock::default()).await
+    Journal::open(storage, JournalConfig::default(), ManualClock::default()).await
 }
 
 fn version(number: u64) -> Version {
-    Version::new(Reading::from_bits(number), 7)
+    Version::new(HybridTime::from_bits(number), 7)
 }
 
-fn place(key: &str) -> Place {
-    Place::new("users", Key::copy_from(key.as_bytes()).unwrap())
+fn group_key(key: &str) -> RecordKey {
+    RecordKey::new("users", Key::copy_from(key.as_bytes()).unwrap())
 }
 
 fn id(key: &str, number: u64) -> RecordId {
-    place(key).at(version(number))
+    group_key(key).at(version(number))
 }
 
 fn record(key: &str, number: u64) -> Record {
@@ -66,7 +66,7 @@ fn record(key: &str, number: u64) -> Record {
 }
 
 /// Everything in it, in its order.
-async fn all(journal: &Journal) -> Vec<Record> {
+async fn all_records(journal: &Journal) -> Vec<Record> {
     let mut all: Vec<Record> = Vec::new();
     loop {
         let after = all.last().map(|record| record.id.clone());
@@ -79,5 +79,5 @@ async fn all(journal: &Journal) -> Vec<Record> {
 }
 
 async fn ids(journal: &Journal) -> Vec<RecordId> {
-    all(journal).await.into_iter().map(|record| record.id).collect()
+    all_records(journal).await.into_iter().map(|record| record.id).collect()
 }

@@ -13,20 +13,20 @@ use tokio::time::{Instant, timeout};
 
 use crate::{SELECT, key, pooled::PgBouncer, server::Server};
 
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn changes(url: String) -> PostgresChanges {
     PostgresChanges::new(&PostgresConfig::new(url, SELECT), r#"Users "changed""#).unwrap()
 }
 
 async fn next(changes: &mut Changes) -> Result<Changed, String> {
-    let next = timeout(SOON, changes.next()).await.expect("it is told soon");
+    let next = timeout(TIMEOUT, changes.next()).await.expect("it is told soon");
     next.expect("it ends with an error").map_err(|error| error.to_string())
 }
 
 /// The trigger is the one of the guide.
 #[tokio::test]
-async fn rows_that_others_change_are_told_by_a_trigger() {
+async fn trigger_reports_external_row_changes() {
     if !needs("postgres") {
         return;
     }
@@ -57,29 +57,29 @@ async fn a_connection_that_breaks_or_goes_silent_is_noticed() {
     }
     let mut server = Server::start();
     let feed = changes(server.url());
-    let mut heard = feed.listen().await.unwrap();
+    let mut stream = feed.listen().await.unwrap();
     server.admin().run(r#"SELECT pg_notify('Users "changed"', '7')"#);
-    assert_eq!(next(&mut heard).await, Ok(Changed::Key(key("7"))));
+    assert_eq!(next(&mut stream).await, Ok(Changed::Key(key("7"))));
     let since = Instant::now();
     server.signal_all(Signal::STOP);
-    let silent = next(&mut heard).await;
+    let silent = next(&mut stream).await;
     server.signal_all(Signal::CONT);
     assert!(silent.unwrap_err().contains("does not answer"));
     assert!(since.elapsed() < 2 * SILENCE_MAX, "{:?}", since.elapsed());
-    let mut heard = feed.listen().await.unwrap();
+    let mut stream = feed.listen().await.unwrap();
     server.stop();
-    assert!(next(&mut heard).await.is_err());
+    assert!(next(&mut stream).await.is_err());
     let Err(error) = feed.listen().await else { panic!("nobody is there") };
     assert!(error.to_string().contains("can't be reached"), "{error}");
 }
 
 #[tokio::test]
-async fn a_pooler_that_tells_nothing_is_refused() {
+async fn listening_through_a_transaction_pooler_is_rejected() {
     if !needs("postgres") || !needs("pgbouncer") {
         return;
     }
     let server = Server::start();
-    let pooler = PgBouncer::before(&server, 3);
+    let pooler = PgBouncer::start(&server, 3);
     let Err(error) = changes(pooler.url()).listen().await else { panic!("it would hear nothing") };
     assert!(error.to_string().contains("set listen_url"), "{error}");
 }

@@ -20,13 +20,13 @@ use larder_core::{
     Error, Found, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, loader_contract,
     store_contract,
     testing::{
-        loader::{Arrange, SECRET, request},
+        loader::{LoaderFixture, SECRET, request},
         needs::needs,
         store::{self, delete, put},
     },
 };
 use larder_origin::{ConfigError, PostgresConfig, PostgresOrigin};
-use pooled::{CONNECTIONS_USUAL, PgBouncer};
+use pooled::{DEFAULT_POOL_SIZE, PgBouncer};
 use server::{Admin, Server};
 use tokio::time::timeout;
 use tokio_postgres::types::ToSql;
@@ -41,7 +41,7 @@ async fn load(origin: &PostgresOrigin, name: impl AsRef<[u8]>) -> Result<Loaded,
 
 async fn load_many(origin: &PostgresOrigin, keys: &[&str]) -> Vec<Found> {
     let requests = keys.iter().map(|name| request(&key(name))).collect();
-    origin.load_many(requests).await.unwrap().into_iter().map(|answer| answer.unwrap().found).collect()
+    origin.load_many(requests).await.unwrap().into_iter().map(|result| result.unwrap().found).collect()
 }
 
 fn value(value: &'static str) -> Found {
@@ -49,7 +49,7 @@ fn value(value: &'static str) -> Found {
 }
 
 /// A server with these tables, and an origin on it.
-struct Postgres {
+struct PostgresFixture {
     origin: PostgresOrigin,
     admin: Admin,
     /// What stands before the server, if anything does.
@@ -57,17 +57,17 @@ struct Postgres {
     server: Server,
 }
 
-impl Postgres {
+impl PostgresFixture {
     fn new(tables: &str, select: &str) -> Self {
-        Self::with(tables, select, |config| config)
+        Self::with_config(tables, select, |config| config)
     }
 
-    fn with(tables: &str, select: &str, configure: impl FnOnce(PostgresConfig) -> PostgresConfig) -> Self {
-        Self::reached(false, tables, select, configure)
+    fn with_config(tables: &str, select: &str, configure: impl FnOnce(PostgresConfig) -> PostgresConfig) -> Self {
+        Self::start(false, tables, select, configure)
     }
 
-    fn reached(
-        by_pooler: bool,
+    fn start(
+        use_pooler: bool,
         tables: &str,
         select: &str,
         configure: impl FnOnce(PostgresConfig) -> PostgresConfig,
@@ -75,7 +75,7 @@ impl Postgres {
         let server = Server::start();
         let admin = server.admin();
         admin.run(tables);
-        let pooler = by_pooler.then(|| PgBouncer::before(&server, CONNECTIONS_USUAL));
+        let pooler = use_pooler.then(|| PgBouncer::start(&server, DEFAULT_POOL_SIZE));
         let url = pooler.as_ref().map_or_else(|| server.url(), PgBouncer::url);
         let origin = PostgresOrigin::new(configure(PostgresConfig::new(url, select))).unwrap();
         Self { origin, admin, _pooler: pooler, server }
@@ -85,11 +85,11 @@ impl Postgres {
     fn users(configure: impl FnOnce(PostgresConfig) -> PostgresConfig) -> Self {
         let tables =
             "CREATE TABLE users (id int PRIMARY KEY, body text); INSERT INTO users VALUES (42, 'Ada'), (7, 'Bo')";
-        Self::with(tables, SELECT, configure)
+        Self::with_config(tables, SELECT, configure)
     }
 
     /// The queries of the origin that run at the server.
-    fn active(&self) -> u64 {
+    fn active_queries(&self) -> u64 {
         let sql = "SELECT 1 FROM pg_stat_activity WHERE application_name = $1 AND state = 'active'";
         self.admin.run_with(sql, vec![Box::new("larder")])
     }
@@ -104,22 +104,22 @@ impl Postgres {
 const SELECT: &str = "SELECT body FROM users WHERE id = $1";
 
 /// A table whose rows may hang or fail.
-struct Held(Postgres);
+struct PostgresReadFixture(PostgresFixture);
 
-impl Held {
-    fn new(batch_len_max: usize, by_pooler: bool) -> Self {
+impl PostgresReadFixture {
+    fn new(batch_len_max: usize, use_pooler: bool) -> Self {
         const VALUE: &str = "CASE state WHEN 'hang' THEN pg_sleep(3600)::text::bytea
             WHEN 'fail' THEN convert_from(value, 'UTF8')::json::text::bytea ELSE value END";
         let many = format!("SELECT key, {VALUE} FROM held WHERE key = ANY($1)");
-        Self(Postgres::reached(
-            by_pooler,
+        Self(PostgresFixture::start(
+            use_pooler,
             "CREATE TABLE held (key bytea PRIMARY KEY, state text, value bytea)",
             &format!("SELECT {VALUE} FROM held WHERE key = $1"),
             |config| config.select_many(many).batch_len_max(batch_len_max),
         ))
     }
 
-    fn hold(&self, key: &Key, state: &'static str, value: &[u8]) -> bool {
+    fn insert_row(&self, key: &Key, state: &'static str, value: &[u8]) -> bool {
         let sql = "INSERT INTO held VALUES ($1, $2, $3)
             ON CONFLICT (key) DO UPDATE SET state = excluded.state, value = excluded.value";
         let parameters: Vec<Box<dyn ToSql + Sync + Send>> =
@@ -128,29 +128,29 @@ impl Held {
     }
 }
 
-impl Arrange for Held {
+impl LoaderFixture for PostgresReadFixture {
     fn loader(&self) -> &dyn Loader {
         &self.0.origin
     }
 
     fn put(&self, key: &Key, value: &[u8]) -> bool {
-        self.hold(key, "value", value)
+        self.insert_row(key, "value", value)
     }
 
     fn hang(&self, key: &Key) -> bool {
-        self.hold(key, "hang", &[])
+        self.insert_row(key, "hang", &[])
     }
 
     fn fail(&self, key: &Key) -> bool {
-        self.hold(key, "fail", SECRET.as_bytes())
+        self.insert_row(key, "fail", SECRET.as_bytes())
     }
 }
 
-loader_contract!(needs "postgres", contract, Held::new(60, false));
-loader_contract!(needs "pgbouncer", contract_behind_a_pooler, Held::new(60, true));
+loader_contract!(needs "postgres", contract, PostgresReadFixture::new(60, false));
+loader_contract!(needs "pgbouncer", contract_behind_a_pooler, PostgresReadFixture::new(60, true));
 
 /// A table of keys, values and versions whose trigger has what a test says happen to those who write a key.
-struct Written(Postgres);
+struct PostgresWriteFixture(PostgresFixture);
 
 const SELECT_WRITTEN: &str = "SELECT value FROM written WHERE key = $1";
 const UPSERT: &str = "INSERT INTO written VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET value = excluded.value";
@@ -165,7 +165,7 @@ const FENCED_UPSERT_MANY: &str = "INSERT INTO written SELECT * FROM unnest($1::b
     WHERE excluded.version >= written.version";
 const FENCED_DELETE: &str = "DELETE FROM written WHERE key = $1 AND version <= $3";
 
-impl Written {
+impl PostgresWriteFixture {
     /// With keys that are text.
     fn plain() -> Self {
         Self::new("text", false, |config| config.upsert(UPSERT).delete(DELETE))
@@ -178,16 +178,16 @@ impl Written {
 
     /// With keys that are bytes.
     fn fenced() -> Self {
-        Self::fenced_by(false)
+        Self::fenced_with_pooler(false)
     }
 
-    fn fenced_by(pooler: bool) -> Self {
+    fn fenced_with_pooler(pooler: bool) -> Self {
         Self::new("bytea", pooler, |config| {
             config.upsert(FENCED_UPSERT).delete(FENCED_DELETE).upsert_many(FENCED_UPSERT_MANY).batch_len_max(60)
         })
     }
 
-    fn new(key: &str, by_pooler: bool, configure: impl FnOnce(PostgresConfig) -> PostgresConfig) -> Self {
+    fn new(key: &str, use_pooler: bool, configure: impl FnOnce(PostgresConfig) -> PostgresConfig) -> Self {
         let tables = format!(
             "CREATE TABLE written (key {key} PRIMARY KEY, value bytea, version text);
              CREATE TABLE moods (key {key} PRIMARY KEY, mood text);
@@ -203,17 +203,17 @@ impl Written {
              END $$;
              CREATE TRIGGER obey BEFORE INSERT OR UPDATE ON written FOR EACH ROW EXECUTE FUNCTION obey()"
         );
-        Self(Postgres::reached(by_pooler, &tables, SELECT_WRITTEN, configure))
+        Self(PostgresFixture::start(use_pooler, &tables, SELECT_WRITTEN, configure))
     }
 
-    fn set_mood(&self, key: &Key, mood: &str) -> bool {
+    fn inject_fault(&self, key: &Key, mood: &str) -> bool {
         let key = str::from_utf8(key.as_bytes()).unwrap();
         self.0.admin.run(&format!("INSERT INTO moods VALUES ('{key}', '{mood}')"));
         true
     }
 }
 
-impl store::Arrange for Written {
+impl store::StoreFixture for PostgresWriteFixture {
     fn store(&self) -> &dyn Store {
         &self.0.origin
     }
@@ -222,37 +222,37 @@ impl store::Arrange for Written {
         &self.0.origin
     }
 
-    fn refuse(&self, key: &Key) -> bool {
-        self.set_mood(key, "refuse")
+    fn reject(&self, key: &Key) -> bool {
+        self.inject_fault(key, "refuse")
     }
 
-    fn keep_out(&self, key: &Key) -> bool {
-        self.set_mood(key, "keep out")
+    fn fail_temporarily(&self, key: &Key) -> bool {
+        self.inject_fault(key, "keep out")
     }
 
-    fn break_off(&self, key: &Key) -> bool {
-        self.set_mood(key, "break off")
+    fn disconnect_on_put(&self, key: &Key) -> bool {
+        self.inject_fault(key, "break off")
     }
 
     fn hang(&self, key: &Key) -> bool {
-        self.set_mood(key, "hang")
+        self.inject_fault(key, "hang")
     }
 }
 
-store_contract!(needs "postgres", writes, Written::plain());
-store_contract!(needs "postgres", writes_that_are_fenced_and_in_batches, Written::fenced());
+store_contract!(needs "postgres", writes, PostgresWriteFixture::plain());
+store_contract!(needs "postgres", writes_that_are_fenced_and_in_batches, PostgresWriteFixture::fenced());
 #[cfg(feature = "journal")]
-behind::behind_contract!(needs "postgres", behind_writes_in_batches, Written::fenced());
-store_contract!(needs "pgbouncer", writes_behind_a_pooler, Written::fenced_by(true));
+behind::behind_contract!(needs "postgres", behind_writes_in_batches, PostgresWriteFixture::fenced());
+store_contract!(needs "pgbouncer", writes_behind_a_pooler, PostgresWriteFixture::fenced_with_pooler(true));
 #[cfg(feature = "journal")]
-behind::behind_contract!(needs "pgbouncer", behind_writes_behind_a_pooler, Written::fenced_by(true));
+behind::behind_contract!(needs "pgbouncer", behind_writes_behind_a_pooler, PostgresWriteFixture::fenced_with_pooler(true));
 
 #[tokio::test]
 async fn keys_and_values_are_text_bytes_json_numbers_and_uuids() {
     if !needs("postgres") {
         return;
     }
-    let postgres = Postgres::new("", "SELECT ''");
+    let postgres = PostgresFixture::new("", "SELECT ''");
     let uuid = "0193a5c8-e000-7000-8010-00000000002a";
     let types = [
         ("text", "é", Some("é")),
@@ -291,21 +291,21 @@ async fn keys_and_values_are_text_bytes_json_numbers_and_uuids() {
 }
 
 #[tokio::test]
-async fn a_key_that_no_row_can_have_is_nothing_and_takes_no_write() {
+async fn key_invalid_for_the_column_is_not_found_and_cannot_be_put() {
     if !needs("postgres") {
         return;
     }
     let upsert = "INSERT INTO users VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET body = excluded.body";
-    let postgres = Postgres::users(|config| config.upsert(upsert).delete("DELETE FROM users WHERE id = $1"));
+    let postgres = PostgresFixture::users(|config| config.upsert(upsert).delete("DELETE FROM users WHERE id = $1"));
     let keys: [&[u8]; 6] = [b"x", b"042", b" 42", b"42.0", b"2147483648", b"\xff"];
     for name in keys {
         assert_eq!(load(&postgres.origin, name).await.unwrap(), Loaded::nothing());
-        let answer = postgres.origin.update(put(&key(name), "v", 1)).await;
-        assert!(matches!(answer, Err(UpdateError::Refused(_))), "{answer:?}");
+        let result = postgres.origin.update(put(&key(name), "v", 1)).await;
+        assert!(matches!(result, Err(UpdateError::Refused(_))), "{result:?}");
         postgres.origin.update(delete(&key(name), 1)).await.unwrap();
     }
-    let answer = postgres.origin.update(put(&key("42"), b"not text: \xff", 1)).await;
-    assert!(matches!(answer, Err(UpdateError::Refused(_))), "{answer:?}");
+    let result = postgres.origin.update(put(&key("42"), b"not text: \xff", 1)).await;
+    assert!(matches!(result, Err(UpdateError::Refused(_))), "{result:?}");
     assert_eq!(load(&postgres.origin, "42").await.unwrap(), Loaded::value("Ada"));
 }
 
@@ -316,26 +316,27 @@ async fn a_batch_is_one_statement() {
     }
     // The single statements fail for every key, so that only the others can have answered.
     let fails = "SELECT json_build_object($1::text, 1 / (length($1::text) - length($1::text)))";
-    let postgres = Postgres::with("CREATE TABLE written (key text PRIMARY KEY, value bytea)", fails, |config| {
-        config
-            .select_many("SELECT key, value FROM written WHERE key = ANY($1)")
-            .upsert("INSERT INTO written SELECT $1, $2 WHERE 1 / (length($1::text) - length($1::text)) > 0")
-            .upsert_many(UPSERT_MANY)
-    });
+    let postgres =
+        PostgresFixture::with_config("CREATE TABLE written (key text PRIMARY KEY, value bytea)", fails, |config| {
+            config
+                .select_many("SELECT key, value FROM written WHERE key = ANY($1)")
+                .upsert("INSERT INTO written SELECT $1, $2 WHERE 1 / (length($1::text) - length($1::text)) > 0")
+                .upsert_many(UPSERT_MANY)
+        });
     load(&postgres.origin, "a").await.unwrap_err();
     postgres.origin.update(put(&key("a"), "1", 1)).await.unwrap_err();
-    let answers = postgres.origin.update_many(vec![put(&key("a"), "1", 1), put(&key("b"), "2", 1)]).await;
-    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+    let results = postgres.origin.update_many(vec![put(&key("a"), "1", 1), put(&key("b"), "2", 1)]).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
     assert_eq!(load_many(&postgres.origin, &["b", "a"]).await, [value("2"), value("1")]);
 }
 
 /// A sequence counts what is undone as well: so many statements the server was asked for.
 #[tokio::test]
-async fn a_poison_change_is_found_in_few_statements_and_holds_up_no_other() {
+async fn poison_writes_are_isolated_in_few_statements() {
     if !needs("postgres") {
         return;
     }
-    let written = Written::in_batches();
+    let written = PostgresWriteFixture::in_batches();
     written.0.admin.run(
         "CREATE SEQUENCE asked;
          CREATE FUNCTION count_asked() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -343,14 +344,14 @@ async fn a_poison_change_is_found_in_few_statements_and_holds_up_no_other() {
          CREATE TRIGGER count BEFORE INSERT ON written FOR EACH STATEMENT EXECUTE FUNCTION count_asked()",
     );
     let poison = [17, 60];
-    for at in poison {
-        written.set_mood(&key(format!("k{at}")), "refuse");
+    for index in poison {
+        written.inject_fault(&key(format!("k{index}")), "refuse");
     }
-    let batch = (0..100).map(|at| put(&key(format!("k{at}")), "v", 1)).collect();
-    for (at, answer) in written.0.origin.update_many(batch).await.iter().enumerate() {
-        match poison.contains(&at) {
-            true => assert!(matches!(answer, Err(UpdateError::Refused(_))), "{answer:?}"),
-            false => assert!(answer.is_ok(), "{at}: {answer:?}"),
+    let batch = (0..100).map(|index| put(&key(format!("k{index}")), "v", 1)).collect();
+    for (index, result) in written.0.origin.update_many(batch).await.iter().enumerate() {
+        match poison.contains(&index) {
+            true => assert!(matches!(result, Err(UpdateError::Refused(_))), "{result:?}"),
+            false => assert!(result.is_ok(), "{index}: {result:?}"),
         }
     }
     let within = written.0.admin.run_with("SELECT FROM asked WHERE last_value <= $1", vec![Box::new(32_i64)]);
@@ -359,15 +360,15 @@ async fn a_poison_change_is_found_in_few_statements_and_holds_up_no_other() {
 
 /// The database itself failed, within the transaction of a batch.
 #[tokio::test]
-async fn a_batch_that_broke_off_leaves_nothing_to_those_that_follow() {
+async fn failed_batch_does_not_affect_later_writes() {
     if !needs("postgres") {
         return;
     }
-    let written = Written::fenced();
-    written.set_mood(&key("k0"), "fail");
-    let batch = (0..3).map(|at| put(&key(format!("k{at}")), "v", 1)).collect();
-    for answer in written.0.origin.update_many(batch).await {
-        assert!(matches!(answer, Err(UpdateError::Unknown(_))), "{answer:?}");
+    let written = PostgresWriteFixture::fenced();
+    written.inject_fault(&key("k0"), "fail");
+    let batch = (0..3).map(|index| put(&key(format!("k{index}")), "v", 1)).collect();
+    for result in written.0.origin.update_many(batch).await {
+        assert!(matches!(result, Err(UpdateError::Unknown(_))), "{result:?}");
     }
     written.0.origin.update(put(&key("k1"), "w", 2)).await.unwrap();
     assert_eq!(load(&written.0.origin, "k1").await.unwrap(), Loaded::value("w"));
@@ -375,11 +376,11 @@ async fn a_batch_that_broke_off_leaves_nothing_to_those_that_follow() {
 }
 
 #[tokio::test]
-async fn keys_that_the_database_spells_otherwise_are_found_alone_and_in_a_batch() {
+async fn padded_keys_are_found_alone_and_in_a_batch() {
     if !needs("postgres") {
         return;
     }
-    let postgres = Postgres::with(
+    let postgres = PostgresFixture::with_config(
         "CREATE TABLE t (k char(5), v text); INSERT INTO t VALUES ('ab', 'found'), ('abcde', 'whole')",
         "SELECT v FROM t WHERE k = $1",
         |config| config.select_many("SELECT k, v FROM t WHERE k = ANY($1)"),
@@ -393,31 +394,31 @@ async fn keys_that_the_database_spells_otherwise_are_found_alone_and_in_a_batch(
 }
 
 #[tokio::test]
-async fn a_batch_with_one_value_too_large_brings_the_others() {
+async fn oversized_value_does_not_fail_the_rest_of_a_batch() {
     if !needs("postgres") {
         return;
     }
     let many = "SELECT id, body FROM users WHERE id = ANY($1)";
-    let postgres = Postgres::users(|config| config.select_many(many));
+    let postgres = PostgresFixture::users(|config| config.select_many(many));
     postgres.admin.run("UPDATE users SET body = repeat('x', 5000) WHERE id = 7");
     let small = |name| LoadRequest { value_len_max: 100, ..request(&key(name)) };
-    let answers = postgres.origin.load_many(vec![small("7"), small("42")]).await.unwrap();
-    assert!(answers[0].as_ref().unwrap_err().downcast_ref::<Error>().unwrap().is_too_large());
-    assert_eq!(answers[1].as_ref().unwrap(), &Loaded::value("Ada"));
+    let results = postgres.origin.load_many(vec![small("7"), small("42")]).await.unwrap();
+    assert!(results[0].as_ref().unwrap_err().downcast_ref::<Error>().unwrap().is_too_large());
+    assert_eq!(results[1].as_ref().unwrap(), &Loaded::value("Ada"));
 }
 
 #[tokio::test]
-async fn what_the_server_refuses_before_a_commit_changed_nothing() {
+async fn write_rejected_before_commit_changes_nothing() {
     if !needs("postgres") {
         return;
     }
-    let written = Written::in_batches();
+    let written = PostgresWriteFixture::in_batches();
     written.0.admin.run(
         "ALTER TABLE written ADD CHECK (length(value) < 10);
          CREATE TABLE of (key text PRIMARY KEY, value text REFERENCES written DEFERRABLE INITIALLY DEFERRED)",
     );
-    let refused = |answer: Result<(), UpdateError>, code: &str| {
-        let Err(UpdateError::Refused(error)) = answer else { panic!("{answer:?}") };
+    let refused = |result: Result<(), UpdateError>, code: &str| {
+        let Err(UpdateError::Refused(error)) = result else { panic!("{result:?}") };
         assert!(error.to_string().contains(code), "{error}");
     };
     refused(written.0.origin.update(put(&key("k"), "much too long", 1)).await, "23514");
@@ -433,19 +434,19 @@ async fn what_the_server_refuses_before_a_commit_changed_nothing() {
     let locked = PostgresOrigin::new(locked).unwrap();
     locked.update(put(&key("k"), "v", 1)).await.unwrap();
     written.0.admin.run("BEGIN; UPDATE written SET value = 'held'");
-    let answer = locked.update(put(&key("k"), "w", 2)).await;
-    let Err(UpdateError::Unreached(error)) = answer else { panic!("whoever holds it lets go of it: {answer:?}") };
+    let result = locked.update(put(&key("k"), "w", 2)).await;
+    let Err(UpdateError::Unreached(error)) = result else { panic!("whoever holds it lets go of it: {result:?}") };
     assert!(error.to_string().contains("55P03"), "{error}");
     written.0.admin.run("ROLLBACK");
     assert_eq!(load(&written.0.origin, "k").await.unwrap(), Loaded::value("v"));
 }
 
 #[tokio::test]
-async fn a_mistaken_statement_is_named() {
+async fn invalid_statement_is_reported_with_its_setting() {
     if !needs("postgres") {
         return;
     }
-    let postgres = Postgres::users(|config| config);
+    let postgres = PostgresFixture::users(|config| config);
     let check = async |config: PostgresConfig| PostgresOrigin::new(config).unwrap().check().await.unwrap_err();
     let selects = [
         ("SELECT body FROM users", "must take one parameter, $1"),
@@ -490,7 +491,7 @@ async fn a_mistaken_statement_is_named() {
 }
 
 #[test]
-fn a_configuration_that_cannot_work_is_refused() {
+fn invalid_configuration_is_rejected() {
     let refused = |config: PostgresConfig| PostgresOrigin::new(config).unwrap_err();
     for url in ["", "users.db", "postgres://", "mysql://h/db", "postgres://h:port/db", "host=h sslmode=maybe"] {
         let error = refused(PostgresConfig::new(url, SELECT));
@@ -506,22 +507,22 @@ fn a_configuration_that_cannot_work_is_refused() {
 }
 
 #[tokio::test]
-async fn a_change_without_its_statement_is_refused() {
+async fn write_without_a_configured_statement_is_refused() {
     if !needs("postgres") {
         return;
     }
-    let postgres = Postgres::users(|config| config);
+    let postgres = PostgresFixture::users(|config| config);
     assert!(!postgres.origin.takes_writes() && !postgres.origin.fences());
     for update in [put(&key("42"), "v", 1), delete(&key("42"), 1)] {
-        let answer = postgres.origin.update(update).await;
-        assert!(matches!(answer, Err(UpdateError::Refused(_))), "{answer:?}");
+        let result = postgres.origin.update(update).await;
+        assert!(matches!(result, Err(UpdateError::Refused(_))), "{result:?}");
     }
-    assert!(Written::fenced().0.origin.fences());
-    assert!(!Written::plain().0.origin.fences());
+    assert!(PostgresWriteFixture::fenced().0.origin.fences());
+    assert!(!PostgresWriteFixture::plain().0.origin.fences());
 }
 
 #[tokio::test]
-async fn a_server_that_is_away_is_a_failure_and_is_found_once_it_is_there() {
+async fn requests_fail_while_the_server_is_down_and_recover_afterwards() {
     if !needs("postgres") {
         return;
     }
@@ -532,8 +533,8 @@ async fn a_server_that_is_away_is_a_failure_and_is_found_once_it_is_there() {
         assert!(!origin.check().await.unwrap());
         let error = load(&origin, "k").await.unwrap_err().to_string();
         assert!(error.contains("can't be reached"), "{error}");
-        let answer = origin.update(put(&key("k"), "v", 1)).await;
-        assert!(matches!(answer, Err(UpdateError::Unreached(_))), "{answer:?}");
+        let result = origin.update(put(&key("k"), "v", 1)).await;
+        assert!(matches!(result, Err(UpdateError::Unreached(_))), "{result:?}");
 
         server.restart();
         assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("k"));
@@ -544,16 +545,16 @@ async fn a_server_that_is_away_is_a_failure_and_is_found_once_it_is_there() {
 }
 
 #[tokio::test]
-async fn a_query_that_is_given_up_is_cancelled_at_the_server() {
+async fn dropped_load_is_cancelled_on_the_server() {
     if !needs("postgres") {
         return;
     }
-    let held = Held::new(1, false);
+    let fixture = PostgresReadFixture::new(1, false);
     let hanging = key("hanging");
-    assert!(held.hang(&hanging));
-    let given_up = (0..5).map(|_| timeout(Duration::from_millis(200), held.0.origin.load(request(&hanging))));
-    assert!(join_all(given_up).await.iter().all(Result::is_err));
-    while held.0.active() > 0 {
+    assert!(fixture.hang(&hanging));
+    let cancelled = (0..5).map(|_| timeout(Duration::from_millis(200), fixture.0.origin.load(request(&hanging))));
+    assert!(join_all(cancelled).await.iter().all(Result::is_err));
+    while fixture.0.active_queries() > 0 {
         tokio::task::yield_now().await;
     }
 }
@@ -563,7 +564,7 @@ async fn there_are_never_more_connections_than_configured() {
     if !needs("postgres") {
         return;
     }
-    let postgres = Postgres::with(
+    let postgres = PostgresFixture::with_config(
         "CREATE TABLE gate ()",
         "SELECT $1::text FROM (SELECT count(*) FROM gate) AS waited",
         |config| config.connections_max(3),
@@ -579,8 +580,9 @@ async fn there_are_never_more_connections_than_configured() {
             tokio::spawn(async move { load(&origin, "k").await.unwrap() })
         })
         .collect();
-    let postgres = Postgres { origin: PostgresOrigin::new(PostgresConfig::new("host=h", SELECT)).unwrap(), ..postgres };
-    while postgres.active() < 3 {
+    let postgres =
+        PostgresFixture { origin: PostgresOrigin::new(PostgresConfig::new("host=h", SELECT)).unwrap(), ..postgres };
+    while postgres.active_queries() < 3 {
         tokio::task::yield_now().await;
     }
     assert_eq!(postgres.connections(), 3);
@@ -592,19 +594,19 @@ async fn there_are_never_more_connections_than_configured() {
 }
 
 #[tokio::test]
-async fn passwords_and_certificates_are_checked_and_never_told() {
+async fn passwords_and_certificates_are_verified_and_never_revealed() {
     if !needs("postgres") {
         return;
     }
     let certificate = || rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let (made, other) = (certificate(), certificate());
+    let (generated, other) = (certificate(), certificate());
     let files = tempfile::tempdir().unwrap();
     let (ca_file, other_file) = (files.path().join("ca.pem"), files.path().join("other.pem"));
-    std::fs::write(&ca_file, made.cert.pem()).unwrap();
+    std::fs::write(&ca_file, generated.cert.pem()).unwrap();
     std::fs::write(&other_file, other.cert.pem()).unwrap();
     let server = Server::start_with_tcp(
         &["ssl=on"],
-        &[("server.crt", &made.cert.pem()), ("server.key", &made.signing_key.serialize_pem())],
+        &[("server.crt", &generated.cert.pem()), ("server.key", &generated.signing_key.serialize_pem())],
     );
     server.admin().run(&format!("CREATE USER me PASSWORD '{SECRET}'"));
     let config = |password: &str, more: &str| {
@@ -616,12 +618,12 @@ async fn passwords_and_certificates_are_checked_and_never_told() {
         );
         PostgresConfig::new(url, "SELECT ssl::text || $1 FROM pg_stat_ssl WHERE pid = pg_backend_pid()")
     };
-    let ask = async |config: PostgresConfig| load(&PostgresOrigin::new(config).unwrap(), "!").await;
-    assert_eq!(ask(config(SECRET, "")).await.unwrap(), Loaded::value("false!"));
+    let load_with = async |config: PostgresConfig| load(&PostgresOrigin::new(config).unwrap(), "!").await;
+    assert_eq!(load_with(config(SECRET, "")).await.unwrap(), Loaded::value("false!"));
     for mode in ["prefer", "require"] {
         let secured = || config(SECRET, &format!("sslmode={mode}"));
-        assert_eq!(ask(secured().ca_file(&ca_file)).await.unwrap(), Loaded::value("true!"), "{mode}");
-        let error = ask(secured().ca_file(&other_file)).await.unwrap_err().to_string();
+        assert_eq!(load_with(secured().ca_file(&ca_file)).await.unwrap(), Loaded::value("true!"), "{mode}");
+        let error = load_with(secured().ca_file(&other_file)).await.unwrap_err().to_string();
         assert!(error.contains("certificate") && !error.contains(SECRET), "{error}");
     }
     let wrong = PostgresOrigin::new(config("wrong", "")).unwrap();
@@ -632,12 +634,12 @@ async fn passwords_and_certificates_are_checked_and_never_told() {
 }
 
 #[tokio::test]
-async fn of_a_change_under_which_the_server_stops_nobody_knows_what_became() {
+async fn write_interrupted_by_server_shutdown_has_an_unknown_outcome() {
     if !needs("postgres") {
         return;
     }
-    let mut written = Written::plain();
-    assert!(written.set_mood(&key("hang"), "hang"));
+    let mut written = PostgresWriteFixture::plain();
+    assert!(written.inject_fault(&key("hang"), "hang"));
     let origin = Arc::new(std::mem::replace(
         &mut written.0.origin,
         PostgresOrigin::new(PostgresConfig::new("host=h", SELECT)).unwrap(),
@@ -652,6 +654,6 @@ async fn of_a_change_under_which_the_server_stops_nobody_knows_what_became() {
         tokio::task::yield_now().await;
     }
     written.0.server.stop();
-    let answer = changing.await.unwrap();
-    assert!(matches!(answer, Err(UpdateError::Unknown(_))), "{answer:?}");
+    let result = changing.await.unwrap();
+    assert!(matches!(result, Err(UpdateError::Unknown(_))), "{result:?}");
 }

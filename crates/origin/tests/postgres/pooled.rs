@@ -27,10 +27,10 @@ use crate::{
 const SERVER_CONNECTIONS: usize = 3;
 
 /// As many as it has unless it is told otherwise.
-pub(crate) const CONNECTIONS_USUAL: usize = 20;
+pub(crate) const DEFAULT_POOL_SIZE: usize = 20;
 
 /// Where Debian has it, which is not in everybody's `PATH`.
-const DEBIAN: &str = "/usr/sbin/pgbouncer";
+const DEBIAN_PATH: &str = "/usr/sbin/pgbouncer";
 
 /// What it says once it takes connections.
 const READY: &str = "process up";
@@ -43,7 +43,7 @@ pub(crate) struct PgBouncer {
 
 impl PgBouncer {
     /// One that has so many connections to a server, and hands them out in turn.
-    pub(crate) fn before(server: &Server, connections: usize) -> Self {
+    pub(crate) fn start(server: &Server, connections: usize) -> Self {
         let address = free_address();
         let config = format!(
             "[databases]
@@ -62,7 +62,7 @@ impl PgBouncer {
         );
         let file = server.folder().join("pgbouncer.ini");
         fs::write(&file, config.lines().map(str::trim_start).collect::<Vec<_>>().join("\n")).unwrap();
-        let mut command = Command::new(if Path::new(DEBIAN).exists() { DEBIAN } else { "pgbouncer" });
+        let mut command = Command::new(if Path::new(DEBIAN_PATH).exists() { DEBIAN_PATH } else { "pgbouncer" });
         command.arg(file).current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         // As root it doesn't run.
         if let Some((user, group)) = user() {
@@ -90,17 +90,17 @@ impl Drop for PgBouncer {
 
 /// A server behind a pooler that has all of its connections to it: no two transactions of a client that follow each other have the
 /// same.
-pub(crate) struct Pooler {
+pub(crate) struct PooledServer {
     pub(crate) pooler: PgBouncer,
     pub(crate) server: Server,
 }
 
-impl Pooler {
+impl PooledServer {
     pub(crate) async fn start(tables: &str) -> Self {
         let server = Server::start();
         server.admin().run(tables);
-        let pooler = Self { pooler: PgBouncer::before(&server, SERVER_CONNECTIONS), server };
-        pooler.on_all("SELECT 1").await;
+        let pooler = Self { pooler: PgBouncer::start(&server, SERVER_CONNECTIONS), server };
+        pooler.run_on_all_sessions("SELECT 1").await;
         pooler
     }
 
@@ -113,7 +113,7 @@ impl Pooler {
     }
 
     /// Runs statements on each of its connections to the server.
-    async fn on_all(&self, sql: &str) {
+    async fn run_on_all_sessions(&self, sql: &str) {
         let clients = (0..SERVER_CONNECTIONS).map(async |_| {
             let (client, driver) = tokio_postgres::connect(&self.url(), NoTls).await?;
             tokio::spawn(driver);
@@ -131,11 +131,11 @@ const TABLES: &str = "CREATE TABLE written (key bytea PRIMARY KEY, value bytea, 
     INSERT INTO written SELECT convert_to('k' || at, 'UTF8'), convert_to('v' || at, 'UTF8'), '' FROM generate_series(0, 9) AS at";
 
 #[tokio::test]
-async fn every_get_is_answered_whatever_connection_the_pooler_lends() {
+async fn loads_succeed_on_any_pooled_session() {
     if !needs("pgbouncer") {
         return;
     }
-    let pooler = Pooler::start(TABLES).await;
+    let pooler = PooledServer::start(TABLES).await;
     // As many nodes ask.
     let many = "SELECT key, value FROM written WHERE key = ANY($1)";
     let nodes = [(); 3].map(|()| pooler.origin(|config| config.connections_max(5).select_many(many)));
@@ -143,10 +143,10 @@ async fn every_get_is_answered_whatever_connection_the_pooler_lends() {
         assert!(origin.check().await.unwrap());
     }
     for round in 0..20 {
-        let at = round % 10;
-        let loads = nodes.iter().flat_map(|origin| [origin; 4]).map(|origin| load(origin, format!("k{at}")));
+        let index = round % 10;
+        let loads = nodes.iter().flat_map(|origin| [origin; 4]).map(|origin| load(origin, format!("k{index}")));
         for loaded in join_all(loads).await {
-            assert_eq!(loaded.unwrap(), Loaded::value(format!("v{at}")));
+            assert_eq!(loaded.unwrap(), Loaded::value(format!("v{index}")));
         }
         let found = load_many(&nodes[round % 3], &["k1", "no such", "k2"]).await;
         assert_eq!(found, [value("v1"), Found::Nothing, value("v2")]);
@@ -154,32 +154,32 @@ async fn every_get_is_answered_whatever_connection_the_pooler_lends() {
 }
 
 #[tokio::test]
-async fn every_write_is_made_whatever_connection_the_pooler_lends() {
+async fn writes_succeed_on_any_pooled_session() {
     if !needs("pgbouncer") {
         return;
     }
-    let pooler = Pooler::start(TABLES).await;
+    let pooler = PooledServer::start(TABLES).await;
     let origin =
         pooler.origin(|config| config.upsert(FENCED_UPSERT).delete(FENCED_DELETE).upsert_many(FENCED_UPSERT_MANY));
     for round in 1..20 {
         origin.update(put(&key("k0"), "single", round)).await.unwrap();
-        let batch = (1..9).map(|at| put(&key(format!("k{at}")), "in a batch", round)).collect();
+        let batch = (1..9).map(|index| put(&key(format!("k{index}")), "in a batch", round)).collect();
         assert!(origin.update_many(batch).await.iter().all(Result::is_ok));
         origin.update(delete(&key("k9"), round)).await.unwrap();
     }
-    let answer = origin.update(put(&key("k0"), "late", 1)).await;
-    assert!(matches!(answer, Err(UpdateError::Conflict)), "{answer:?}");
+    let result = origin.update(put(&key("k0"), "late", 1)).await;
+    assert!(matches!(result, Err(UpdateError::Conflict)), "{result:?}");
     assert_eq!(load_many(&origin, &["k0", "k8", "k9"]).await, [value("single"), value("in a batch"), Found::Nothing]);
 }
 
 /// Statements are prepared in a transaction there. Where that is broken off and no other connection comes about, the transaction stays open,
 /// and what is written in it is never committed.
 #[tokio::test]
-async fn a_write_is_kept_that_follows_a_preparation_that_was_broken_off() {
+async fn write_after_an_interrupted_prepare_is_committed() {
     if !needs("pgbouncer") {
         return;
     }
-    let pooler = Pooler::start("CREATE TABLE numbered (key int PRIMARY KEY, value text)").await;
+    let pooler = PooledServer::start("CREATE TABLE numbered (key int PRIMARY KEY, value text)").await;
     let config = PostgresConfig::new(pooler.url(), "SELECT value FROM numbered WHERE key = $1")
         .upsert("INSERT INTO numbered VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET value = excluded.value");
     let origin = PostgresOrigin::new(config).unwrap();
@@ -188,9 +188,9 @@ async fn a_write_is_kept_that_follows_a_preparation_that_was_broken_off() {
     admin.run("BEGIN; LOCK TABLE numbered IN ACCESS EXCLUSIVE MODE");
     // Whether the column can have such a key by now is asked, and not answered.
     let batch = vec![put(&key("no number"), "v", 1), put(&key("1"), "v", 1)];
-    let (loaded, made) = join(load(&origin, "no number"), origin.update_many(batch)).await;
+    let (loaded, results) = join(load(&origin, "no number"), origin.update_many(batch)).await;
     assert!(loaded.is_err(), "nobody knows whether there is such a key");
-    assert!(made.iter().all(|made| matches!(made, Err(UpdateError::Unreached(_)))), "{made:?}");
+    assert!(results.iter().all(|results| matches!(results, Err(UpdateError::Unreached(_)))), "{results:?}");
     admin.run("COMMIT");
     origin.update(put(&key("2"), "kept", 1)).await.unwrap();
     assert_eq!(admin.run_with("SELECT FROM numbered WHERE value = $1", vec![Box::new("kept")]), 1);
@@ -198,31 +198,31 @@ async fn a_write_is_kept_that_follows_a_preparation_that_was_broken_off() {
 
 /// Statements of other clients stay with the pooler's connections, under the very names that ours would have.
 #[tokio::test]
-async fn names_that_others_left_behind_hold_up_no_start() {
+async fn leftover_statement_names_do_not_prevent_startup() {
     if !needs("pgbouncer") {
         return;
     }
-    let pooler = Pooler::start(TABLES).await;
-    let left: Vec<String> = (0..100).map(|at| format!("PREPARE s{at} AS SELECT 'of another'")).collect();
-    pooler.on_all(&left.join("; ")).await;
+    let pooler = PooledServer::start(TABLES).await;
+    let leftovers: Vec<String> = (0..100).map(|index| format!("PREPARE s{index} AS SELECT 'of another'")).collect();
+    pooler.run_on_all_sessions(&leftovers.join("; ")).await;
     let origin = pooler.origin(|config| config.upsert(FENCED_UPSERT).delete(FENCED_DELETE));
     assert!(origin.check().await.unwrap());
-    for at in 0..10 {
-        assert_eq!(load(&origin, format!("k{at}")).await.unwrap(), Loaded::value(format!("v{at}")));
+    for index in 0..10 {
+        assert_eq!(load(&origin, format!("k{index}")).await.unwrap(), Loaded::value(format!("v{index}")));
     }
     origin.update(put(&key("k0"), "w", 1)).await.unwrap();
 }
 
 /// What such a type is has to be asked of the server, with statements too.
 #[tokio::test]
-async fn types_of_extensions_and_domains_are_known_behind_a_pooler() {
+async fn extension_and_domain_types_work_behind_a_pooler() {
     if !needs("pgbouncer") {
         return;
     }
     let tables = "CREATE EXTENSION citext; CREATE DOMAIN name AS text CHECK (value <> '');
         CREATE TABLE people (id citext PRIMARY KEY, name name);
         INSERT INTO people VALUES ('ada', 'Ada'), ('bo', 'Bo')";
-    let pooler = Pooler::start(tables).await;
+    let pooler = PooledServer::start(tables).await;
     let config = PostgresConfig::new(pooler.url(), "SELECT id FROM people WHERE id = $1")
         .select_many("SELECT id, name FROM people WHERE id = ANY($1)")
         .upsert("INSERT INTO people VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET name = excluded.name");
@@ -240,14 +240,15 @@ async fn types_of_extensions_and_domains_are_known_behind_a_pooler() {
 }
 
 #[tokio::test]
-async fn a_mistaken_statement_is_named_behind_a_pooler_too() {
+async fn invalid_statement_is_reported_behind_a_pooler() {
     if !needs("pgbouncer") {
         return;
     }
-    let pooler = Pooler::start(TABLES).await;
-    let mistaken = pooler.origin(|config| config.upsert("INSERT INTO writen VALUES ($1, $2)").delete(FENCED_DELETE));
+    let pooler = PooledServer::start(TABLES).await;
+    let misconfigured =
+        pooler.origin(|config| config.upsert("INSERT INTO writen VALUES ($1, $2)").delete(FENCED_DELETE));
     for _ in 0..SERVER_CONNECTIONS + 1 {
-        let error = mistaken.check().await.unwrap_err();
+        let error = misconfigured.check().await.unwrap_err();
         assert_eq!(error.setting(), "upsert");
         assert!(error.message().contains("relation \"writen\" does not exist"), "{error}");
     }
@@ -256,11 +257,11 @@ async fn a_mistaken_statement_is_named_behind_a_pooler_too() {
 }
 
 #[tokio::test]
-async fn what_a_pooler_refuses_is_told() {
+async fn startup_parameter_rejected_by_the_pooler_is_reported() {
     if !needs("pgbouncer") {
         return;
     }
-    let pooler = Pooler::start(TABLES).await;
+    let pooler = PooledServer::start(TABLES).await;
     let url = format!("{}?options=-cgeqo=off", pooler.url());
     let error = PostgresOrigin::new(PostgresConfig::new(url, SELECT_WRITTEN)).unwrap().check().await.unwrap_err();
     assert!(error.setting() == "url" && error.message().contains("startup parameter: options"), "{error}");

@@ -17,51 +17,57 @@ use tokio::{
 
 use crate::{
     load, load_many,
-    pooled::Pooler,
+    pooled::PooledServer,
     server::{Server, free_address},
 };
 
 /// Where a relay goes on to.
 #[derive(Clone)]
-enum To {
+enum Upstream {
     Socket(PathBuf),
     Address(std::net::SocketAddr),
 }
 
 /// Passes on what the client and the server of each connection say, and counts how often the client began to speak.
-async fn relay(to: To) -> (String, Arc<AtomicUsize>) {
+async fn relay(upstream: Upstream) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind((free_address().ip(), 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let turns = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&turns);
+    let round_trips = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&round_trips);
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            let turns = Arc::clone(&counted);
-            match to.clone() {
-                To::Socket(path) => tokio::spawn(pass_on(client, UnixStream::connect(path).await.unwrap(), turns)),
-                To::Address(address) => {
-                    tokio::spawn(pass_on(client, TcpStream::connect(address).await.unwrap(), turns))
+            let round_trips = Arc::clone(&counted);
+            match upstream.clone() {
+                Upstream::Socket(path) => {
+                    tokio::spawn(forward(client, UnixStream::connect(path).await.unwrap(), round_trips))
+                }
+                Upstream::Address(address) => {
+                    tokio::spawn(forward(client, TcpStream::connect(address).await.unwrap(), round_trips))
                 }
             };
         }
     });
-    (format!("postgres://larder@{address}/postgres"), turns)
+    (format!("postgres://larder@{address}/postgres"), round_trips)
 }
 
-async fn pass_on(mut client: TcpStream, mut server: impl AsyncRead + AsyncWrite + Unpin, turns: Arc<AtomicUsize>) {
-    let (mut asked, mut answered) = ([0; 4096], [0; 4096]);
+async fn forward(
+    mut client: TcpStream,
+    mut server: impl AsyncRead + AsyncWrite + Unpin,
+    round_trips: Arc<AtomicUsize>,
+) {
+    let (mut request, mut response) = ([0; 4096], [0; 4096]);
     let mut is_clients_turn = false;
     loop {
         tokio::select! {
-            Ok(len @ 1..) = client.read(&mut asked) => {
+            Ok(len @ 1..) = client.read(&mut request) => {
                 if !std::mem::replace(&mut is_clients_turn, true) {
-                    turns.fetch_add(1, Ordering::Relaxed);
+                    round_trips.fetch_add(1, Ordering::Relaxed);
                 }
-                server.write_all(&asked[..len]).await.unwrap();
+                server.write_all(&request[..len]).await.unwrap();
             }
-            Ok(len @ 1..) = server.read(&mut answered) => {
+            Ok(len @ 1..) = server.read(&mut response) => {
                 is_clients_turn = false;
-                client.write_all(&answered[..len]).await.unwrap();
+                client.write_all(&response[..len]).await.unwrap();
             }
             else => return,
         }
@@ -69,18 +75,18 @@ async fn pass_on(mut client: TcpStream, mut server: impl AsyncRead + AsyncWrite 
 }
 
 /// The fewest of several gets: a connection that was idle for a while is asked first whether it is alive.
-async fn fewest_turns(to: To) -> [usize; 2] {
-    let (url, turns) = relay(to).await;
+async fn min_round_trips(upstream: Upstream) -> [usize; 2] {
+    let (url, round_trips) = relay(upstream).await;
     let config = PostgresConfig::new(url, "SELECT $1::text").select_many("SELECT k, k FROM unnest($1::text[]) AS k");
     let origin = PostgresOrigin::new(config).unwrap();
     assert!(origin.check().await.unwrap());
     let mut fewest = [usize::MAX; 2];
     for _ in 0..20 {
-        let before = turns.load(Ordering::Relaxed);
+        let before = round_trips.load(Ordering::Relaxed);
         load(&origin, "k").await.unwrap();
-        let between = turns.load(Ordering::Relaxed);
+        let between = round_trips.load(Ordering::Relaxed);
         load_many(&origin, &["a", "b"]).await;
-        let after = turns.load(Ordering::Relaxed);
+        let after = round_trips.load(Ordering::Relaxed);
         fewest = [fewest[0].min(between - before), fewest[1].min(after - between)];
     }
     fewest
@@ -92,7 +98,7 @@ async fn a_get_is_one_round_trip() {
         return;
     }
     let server = Server::start();
-    assert_eq!(fewest_turns(To::Socket(server.folder().join(".s.PGSQL.5432"))).await, [1, 1]);
+    assert_eq!(min_round_trips(Upstream::Socket(server.folder().join(".s.PGSQL.5432"))).await, [1, 1]);
 }
 
 #[tokio::test]
@@ -100,20 +106,20 @@ async fn a_get_is_one_round_trip_behind_a_pooler_too() {
     if !needs("pgbouncer") {
         return;
     }
-    let pooler = Pooler::start("").await;
-    assert_eq!(fewest_turns(To::Address(pooler.pooler.address)).await, [1, 1]);
+    let pooler = PooledServer::start("").await;
+    assert_eq!(min_round_trips(Upstream::Address(pooler.pooler.address)).await, [1, 1]);
 }
 
 /// What is understood and planned once costs the server less each time.
 #[tokio::test]
-async fn statements_stay_with_a_session_and_with_no_pooler() {
+async fn statements_stay_prepared_only_on_direct_connections() {
     if !needs("pgbouncer") {
         return;
     }
-    let pooler = Pooler::start("").await;
+    let pooler = PooledServer::start("").await;
     let select = "SELECT count(*) FROM pg_prepared_statements WHERE statement LIKE '%' || $1";
-    for (url, kept) in [(pooler.server.url(), "1"), (pooler.url(), "0")] {
+    for (url, expected) in [(pooler.server.url(), "1"), (pooler.url(), "0")] {
         let origin = PostgresOrigin::new(PostgresConfig::new(url, select)).unwrap();
-        assert_eq!(load(&origin, "$1").await.unwrap(), Loaded::value(kept));
+        assert_eq!(load(&origin, "$1").await.unwrap(), Loaded::value(expected));
     }
 }

@@ -24,10 +24,10 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio_postgres::{NoTls, types::ToSql};
 
 /// Where there is memory to write to: disks of busy machines are slow.
-const MEMORY: &str = "/dev/shm";
+const TMPFS_DIR: &str = "/dev/shm";
 
 /// Where Debian has the programs, a folder for each version.
-const DEBIAN: &str = "/usr/lib/postgresql";
+const DEBIAN_DIR: &str = "/usr/lib/postgresql";
 
 /// Whom the server may run as if the tests run as root, as which it refuses to.
 const USERS: [&str; 2] = ["postgres", "nobody"];
@@ -44,7 +44,7 @@ pub(crate) struct Server {
     address: Option<SocketAddr>,
     settings: Vec<String>,
     child: Option<Child>,
-    said: Arc<Mutex<Vec<String>>>,
+    log: Arc<Mutex<Vec<String>>>,
 }
 
 impl Server {
@@ -64,7 +64,7 @@ impl Server {
             let path = server.data().join(name);
             fs::write(&path, text).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-            give_away(&path);
+            chown_to_server_user(&path);
         }
         server.restart();
         server
@@ -80,13 +80,13 @@ impl Server {
 
     /// One that is not started yet.
     pub(crate) fn stopped() -> Self {
-        Self::stopped_in(tempfile::tempdir_in(MEMORY).or_else(|_| tempfile::tempdir()).unwrap())
+        Self::stopped_in(tempfile::tempdir_in(TMPFS_DIR).or_else(|_| tempfile::tempdir()).unwrap())
     }
 
     fn stopped_in(folder: TempDir) -> Self {
-        let server = Self { folder, address: None, settings: Vec::new(), child: None, said: Arc::default() };
+        let server = Self { folder, address: None, settings: Vec::new(), child: None, log: Arc::default() };
         copy(&template(), &server.data());
-        give_away(server.folder.path());
+        chown_to_server_user(server.folder.path());
         server
     }
 
@@ -136,17 +136,17 @@ impl Server {
         let mut child = command.spawn().expect("postgres can be started");
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
         self.child = Some(child);
-        let said = Arc::clone(&self.said);
-        let mut hear = move |line: String| {
+        let log = Arc::clone(&self.log);
+        let mut record_line = move |line: String| {
             let is_ready = line.contains(READY);
-            said.lock().unwrap().push(line);
+            log.lock().unwrap().push(line);
             is_ready
         };
-        let is_ready = lines.by_ref().any(&mut hear);
+        let is_ready = lines.by_ref().any(&mut record_line);
         assert!(is_ready, "postgres ended");
         thread::spawn(move || {
             for line in lines {
-                hear(line);
+                record_line(line);
             }
         });
     }
@@ -183,8 +183,8 @@ impl Drop for Server {
             self.stop();
         }
         if thread::panicking() {
-            let said = self.said.lock().unwrap();
-            let end = said[said.len().saturating_sub(SHOWN_LINES_MAX)..].join("\n");
+            let log = self.log.lock().unwrap();
+            let end = log[log.len().saturating_sub(SHOWN_LINES_MAX)..].join("\n");
             // Who can't be told it can't be helped.
             let _shown = writeln!(std::io::stderr(), "── what postgres said ──\n{end}");
         }
@@ -192,21 +192,21 @@ impl Drop for Server {
 }
 
 /// A statement, its parameters, and who waits for the rows that it changed or found.
-type Asked = (String, Vec<Box<dyn ToSql + Sync + Send>>, mpsc::Sender<u64>);
+type AdminRequest = (String, Vec<Box<dyn ToSql + Sync + Send>>, mpsc::Sender<u64>);
 
 /// A connection on a thread of its own, so that tests can use it without awaiting.
-pub(crate) struct Admin(UnboundedSender<Asked>);
+pub(crate) struct Admin(UnboundedSender<AdminRequest>);
 
 impl Admin {
     fn connect(url: &str, address: Option<SocketAddr>) -> Self {
         let url = address.map_or_else(|| url.to_owned(), |it| format!("{url} port={}", it.port()));
-        let (send, mut receive) = unbounded_channel::<Asked>();
+        let (send, mut receive) = unbounded_channel::<AdminRequest>();
         thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async move {
                 let (client, driver) = tokio_postgres::connect(&url, NoTls).await.expect("it answers");
                 tokio::spawn(driver);
-                while let Some((sql, parameters, answer)) = receive.recv().await {
+                while let Some((sql, parameters, reply)) = receive.recv().await {
                     let rows = if parameters.is_empty() {
                         client.batch_execute(&sql).await.map(|()| 0)
                     } else {
@@ -215,7 +215,7 @@ impl Admin {
                     };
                     let rows = rows.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
                     // Who doesn't wait any more needs no answer.
-                    let _heard = answer.send(rows);
+                    let _result = reply.send(rows);
                 }
             });
         });
@@ -237,7 +237,7 @@ impl Admin {
 
 /// A program of PostgreSQL's latest version here, to be run as somebody it agrees to.
 fn program(name: &str) -> Command {
-    let versions = fs::read_dir(DEBIAN).into_iter().flatten().flatten().map(|entry| entry.path());
+    let versions = fs::read_dir(DEBIAN_DIR).into_iter().flatten().flatten().map(|entry| entry.path());
     let latest = versions.max_by_key(|path| path.file_name()?.to_str()?.parse::<u32>().ok());
     let mut command = Command::new(latest.map_or_else(|| name.into(), |folder| folder.join("bin").join(name)));
     command.env("LC_ALL", "C").current_dir("/");
@@ -262,11 +262,11 @@ pub(crate) fn user() -> Option<(u32, u32)> {
 }
 
 /// Makes a file, or a folder and all below, whom the server runs as own it.
-fn give_away(path: &Path) {
+fn chown_to_server_user(path: &Path) {
     let Some((user, group)) = user() else { return };
     chown(path, Some(user), Some(group)).unwrap();
     if path.is_dir() {
-        fs::read_dir(path).unwrap().for_each(|entry| give_away(&entry.unwrap().path()));
+        fs::read_dir(path).unwrap().for_each(|entry| chown_to_server_user(&entry.unwrap().path()));
     }
 }
 
@@ -276,21 +276,21 @@ fn template() -> PathBuf {
     if template.exists() {
         return template;
     }
-    let folder = tempfile::tempdir_in(MEMORY).or_else(|_| tempfile::tempdir()).unwrap();
-    give_away(folder.path());
+    let folder = tempfile::tempdir_in(TMPFS_DIR).or_else(|_| tempfile::tempdir()).unwrap();
+    chown_to_server_user(folder.path());
     let data = folder.path().join("data");
-    let made = program("initdb")
+    let output = program("initdb")
         .args(["--no-sync", "--no-locale", "--encoding=UTF8", "--username=larder", "--wal-segsize=1", "--pgdata"])
         .arg(&data)
         .output()
         .expect("initdb can be started");
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    let may_connect = "local all all trust\nhost all all 127.0.0.0/8 scram-sha-256\n";
-    fs::write(data.join("pg_hba.conf"), may_connect).unwrap();
-    let made = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    copy(&data, &made.path().join("data"));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let hba_rules = "local all all trust\nhost all all 127.0.0.0/8 scram-sha-256\n";
+    fs::write(data.join("pg_hba.conf"), hba_rules).unwrap();
+    let output = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    copy(&data, &output.path().join("data"));
     // Another test may have been faster; then its template is as good.
-    let _first = fs::rename(made.path().join("data"), &template);
+    let _first = fs::rename(output.path().join("data"), &template);
     template
 }
 

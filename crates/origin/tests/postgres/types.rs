@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use larder_core::{Found, Loaded, Store, testing::needs::needs, testing::store::put};
 use larder_origin::{PostgresConfig, PostgresOrigin};
 
-use crate::{Postgres, key, load, load_many, pooled::Pooler, server::Admin, value};
+use crate::{PostgresFixture, key, load, load_many, pooled::PooledServer, server::Admin, value};
 
 #[tokio::test]
 async fn a_uuid_is_found_in_upper_case_too() {
@@ -13,7 +13,7 @@ async fn a_uuid_is_found_in_upper_case_too() {
     }
     let tables = "CREATE TABLE t (k uuid PRIMARY KEY, v text);
         INSERT INTO t VALUES ('0193a5c8-e000-7000-8010-00000000002a', 'Ada')";
-    let postgres = Postgres::with(tables, "SELECT v FROM t WHERE k = $1", |config| {
+    let postgres = PostgresFixture::with_config(tables, "SELECT v FROM t WHERE k = $1", |config| {
         config
             .select_many("SELECT k, v FROM t WHERE k = ANY($1)")
             .upsert("INSERT INTO t VALUES ($1, $2) ON CONFLICT (k) DO UPDATE SET v = excluded.v")
@@ -31,43 +31,43 @@ const TABLES: &str = "CREATE TABLE t (k int PRIMARY KEY, v text); INSERT INTO t 
 /// Has types change under an origin with several connections, and sees that no get and no write fails for it.
 async fn change_types(origin: &PostgresOrigin, admin: &Admin) {
     assert!(join_all((0..5).map(|_| load(origin, "42"))).await.iter().all(Result::is_ok));
-    let to = |column: &str, of: &str, using: &str| {
-        admin.run(&format!("ALTER TABLE t ALTER COLUMN {column} TYPE {of} USING {using}"));
+    let alter_type = |column: &str, sql_type: &str, using: &str| {
+        admin.run(&format!("ALTER TABLE t ALTER COLUMN {column} TYPE {sql_type} USING {using}"));
     };
-    let ask = async |name: &str, expected: &'static str| {
+    let assert_loads = async |name: &str, expected: &'static str| {
         for loaded in join_all((0..5).map(|_| load(origin, name))).await {
             assert_eq!(loaded.unwrap(), Loaded::value(expected), "{name}");
         }
         assert_eq!(load_many(origin, &[name, "7"]).await, [value(expected), Found::Nothing], "{name}");
     };
     admin.run("ALTER TABLE t ADD COLUMN age int");
-    ask("42", "Ada").await;
-    to("v", "bytea", "convert_to(v, 'UTF8')");
-    ask("42", "Ada").await;
+    assert_loads("42", "Ada").await;
+    alter_type("v", "bytea", "convert_to(v, 'UTF8')");
+    assert_loads("42", "Ada").await;
     origin.update(put(&key("42"), "Bo", 1)).await.unwrap();
     // PostgreSQL would turn bytes into text by itself, as `\x4379`.
-    to("v", "text", "convert_from(v, 'UTF8')");
+    alter_type("v", "text", "convert_from(v, 'UTF8')");
     origin.update(put(&key("42"), "Cy", 2)).await.unwrap();
-    ask("42", "Cy").await;
-    to("v", "jsonb", "to_jsonb(v)");
-    ask("42", "\"Cy\"").await;
+    assert_loads("42", "Cy").await;
+    alter_type("v", "jsonb", "to_jsonb(v)");
+    assert_loads("42", "\"Cy\"").await;
     origin.update(put(&key("42"), "[1]", 3)).await.unwrap();
-    ask("42", "[1]").await;
+    assert_loads("42", "[1]").await;
     // More keys fit than before.
-    to("k", "bigint", "k");
+    alter_type("k", "bigint", "k");
     admin.run("INSERT INTO t VALUES (3000000000, '[2]')");
-    ask("3000000000", "[2]").await;
+    assert_loads("3000000000", "[2]").await;
     origin.update(put(&key("3000000000"), "[3]", 4)).await.unwrap();
-    ask("3000000000", "[3]").await;
-    to("k", "text", "k");
-    ask("42", "[1]").await;
+    assert_loads("3000000000", "[3]").await;
+    alter_type("k", "text", "k");
+    assert_loads("42", "[1]").await;
     assert_eq!(load(origin, "042").await.unwrap().found, Found::Nothing);
     admin.run("INSERT INTO t VALUES ('é', '[4]')");
-    ask("é", "[4]").await;
+    assert_loads("é", "[4]").await;
     admin.run("DELETE FROM t WHERE k = 'é'");
-    to("k", "int", "k::bigint % 1000000000");
+    alter_type("k", "int", "k::bigint % 1000000000");
     assert_eq!(load(origin, "042").await.unwrap().found, Found::Nothing);
-    ask("42", "[1]").await;
+    assert_loads("42", "[1]").await;
 }
 
 fn config(url: String) -> PostgresConfig {
@@ -77,11 +77,11 @@ fn config(url: String) -> PostgresConfig {
 }
 
 #[tokio::test]
-async fn types_may_change_while_it_is_open() {
+async fn column_types_can_change_while_the_origin_is_open() {
     if !needs("postgres") {
         return;
     }
-    let postgres = Postgres::new(TABLES, "SELECT v FROM t WHERE k = $1");
+    let postgres = PostgresFixture::new(TABLES, "SELECT v FROM t WHERE k = $1");
     let origin = PostgresOrigin::new(config(postgres.server.url())).unwrap();
     change_types(&origin, &postgres.admin).await;
 }
@@ -91,7 +91,7 @@ async fn types_may_change_behind_a_pooler() {
     if !needs("pgbouncer") {
         return;
     }
-    let pooler = Pooler::start(TABLES).await;
+    let pooler = PooledServer::start(TABLES).await;
     let origin = PostgresOrigin::new(config(pooler.url())).unwrap();
     change_types(&origin, &pooler.server.admin()).await;
 }

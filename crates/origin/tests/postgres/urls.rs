@@ -11,19 +11,19 @@ use crate::{
 };
 
 #[tokio::test]
-async fn certificates_are_checked_as_the_url_says() {
+async fn certificates_are_verified_according_to_sslmode() {
     if !needs("postgres") {
         return;
     }
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let files = tempfile::tempdir().unwrap();
     let (ca_file, other) = (files.path().join("ca.pem"), files.path().join("other.pem"));
-    std::fs::write(&ca_file, made.cert.pem()).unwrap();
+    std::fs::write(&ca_file, generated.cert.pem()).unwrap();
     std::fs::write(&other, rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap().cert.pem()).unwrap();
-    let key = made.signing_key.serialize_pem();
-    let server = Server::start_with_tcp(&["ssl=on"], &[("server.crt", &made.cert.pem()), ("server.key", &key)]);
+    let key = generated.signing_key.serialize_pem();
+    let server = Server::start_with_tcp(&["ssl=on"], &[("server.crt", &generated.cert.pem()), ("server.key", &key)]);
     server.admin().run(&format!("CREATE USER me PASSWORD '{SECRET}'"));
-    let ask = async |host: &str, parameters: &str, ca_file: &std::path::Path| {
+    let load_with = async |host: &str, parameters: &str, ca_file: &std::path::Path| {
         let address = server.address();
         let url = format!(
             "postgres://me:{SECRET}@{host}:{}/postgres?hostaddr={}&sslrootcert={}&{parameters}",
@@ -38,21 +38,21 @@ async fn certificates_are_checked_as_the_url_says() {
     };
     for parameters in ["sslmode=verify-full", "sslmode=require&channel_binding=require", "sslmode=verify-ca"] {
         assert_eq!(
-            ask("localhost", parameters, &ca_file).await.unwrap(),
+            load_with("localhost", parameters, &ca_file).await.unwrap(),
             Loaded::value("t larder on !"),
             "{parameters}"
         );
-        let error = ask("localhost", parameters, &other).await.unwrap_err().to_string();
+        let error = load_with("localhost", parameters, &other).await.unwrap_err().to_string();
         assert!(error.contains("certificate"), "{parameters}: {error}");
     }
     let parameters = "sslmode=verify-ca&application_name=shop&options=-c%20geqo%3Doff";
-    assert_eq!(ask("db.internal", parameters, &ca_file).await.unwrap(), Loaded::value("t shop off !"));
-    let error = ask("db.internal", "sslmode=verify-full", &ca_file).await.unwrap_err().to_string();
+    assert_eq!(load_with("db.internal", parameters, &ca_file).await.unwrap(), Loaded::value("t shop off !"));
+    let error = load_with("db.internal", "sslmode=verify-full", &ca_file).await.unwrap_err().to_string();
     assert!(error.contains("certificate"), "{error}");
 }
 
 #[tokio::test]
-async fn a_host_that_says_nothing_leaves_time_for_the_next() {
+async fn unresponsive_host_leaves_time_for_the_next() {
     if !needs("postgres") {
         return;
     }
@@ -72,7 +72,7 @@ async fn a_host_that_says_nothing_leaves_time_for_the_next() {
 }
 
 #[tokio::test]
-async fn the_host_that_takes_writes_is_found() {
+async fn target_session_attrs_selects_the_writable_host() {
     if !needs("postgres") {
         return;
     }

@@ -10,8 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::timeout;
 
 use super::{
-    SECRET, Server, free_address, key,
-    servers::{SOON, cluster_of, until},
+    RedisServer, SECRET, free_address, key,
+    servers::{TIMEOUT, start_cluster, wait_until},
 };
 
 pub(super) async fn listen(config: &RedisConfig) -> Changes {
@@ -19,12 +19,12 @@ pub(super) async fn listen(config: &RedisConfig) -> Changes {
 }
 
 pub(super) async fn next(changes: &mut Changes) -> Result<Changed, String> {
-    let next = timeout(SOON, changes.next()).await.expect("a change is reported");
+    let next = timeout(TIMEOUT, changes.next()).await.expect("a change is reported");
     next.expect("an error comes before the end").map_err(|error| error.to_string())
 }
 
 /// Sets a key, and expects it as the next changed key. A failover may be reported more than once before it.
-async fn assert_reported(server: &Server, name: &str, changes: &mut Changes) {
+async fn assert_reported(server: &RedisServer, name: &str, changes: &mut Changes) {
     server.exec(&format!("SET {name} v"));
     let mut changed = next(changes).await;
     while changed == Ok(Changed::Everything) {
@@ -33,7 +33,7 @@ async fn assert_reported(server: &Server, name: &str, changes: &mut Changes) {
     assert_eq!(changed, Ok(Changed::Key(key(name))));
 }
 
-async fn refusal(config: &RedisConfig) -> String {
+async fn listen_error(config: &RedisConfig) -> String {
     let error = RedisChanges::new(config).unwrap().listen().await.map(drop).unwrap_err().to_string();
     assert!(!error.contains(SECRET), "{error}");
     error
@@ -44,7 +44,7 @@ async fn every_kind_of_change_below_the_prefix_is_reported() {
     if !needs("redis") {
         return;
     }
-    let server = Server::start();
+    let server = RedisServer::start();
     let mut changes = listen(&RedisConfig::new(server.url(SECRET)).prefix("p:")).await;
     server.exec(&format!("MSET other v p: v p:{} v", "long".repeat(300)));
     for command in ["SET p:k 1", "INCR p:k", "RENAME p:k other", "EVAL redis.call('set',KEYS[1],1) 1 p:k", "DEL p:k"] {
@@ -60,15 +60,15 @@ async fn every_kind_of_change_below_the_prefix_is_reported() {
         assert_eq!(next(&mut changes).await, Ok(Changed::Everything), "{command}");
     }
     drop(changes);
-    until("the connection's end", || server.says("INFO clients", "tracking_clients:0")).await;
+    wait_until("the connection's end", || server.reply_contains("INFO clients", "tracking_clients:0")).await;
 }
 
 #[tokio::test]
-async fn a_flood_of_changes_is_a_change_of_everything() {
+async fn queue_overflow_is_reported_as_everything_changed() {
     if !needs("redis") {
         return;
     }
-    let server = Server::start();
+    let server = RedisServer::start();
     let mut changes = listen(&RedisConfig::new(server.url(SECRET))).await;
     server.run::<()>(&[b"EVAL", b"for n = 1, 17000 do redis.call('set', n, 1) end", b"0"]);
     assert_eq!(next(&mut changes).await, Ok(Changed::Everything));
@@ -79,7 +79,7 @@ async fn a_connection_that_breaks_or_goes_silent_is_noticed() {
     if !needs("redis") {
         return;
     }
-    let mut server = Server::start();
+    let mut server = RedisServer::start();
     let config = RedisConfig::new(server.url(SECRET));
     let mut changes = listen(&config).await;
     server.exec("CLIENT KILL TYPE normal");
@@ -93,52 +93,52 @@ async fn a_connection_that_breaks_or_goes_silent_is_noticed() {
     tokio::time::resume();
     assert!(silent.unwrap_err().contains("does not answer"));
     server.stop();
-    assert!(refusal(&config).await.contains("can't be reached"));
+    assert!(listen_error(&config).await.contains("can't be reached"));
 }
 
 #[tokio::test]
-async fn a_missing_right_or_command_is_named() {
+async fn missing_permission_or_command_is_named_in_the_error() {
     if !needs("redis") {
         return;
     }
-    let server = Server::start();
+    let server = RedisServer::start();
     server.exec(&format!("ACL SETUSER larder on >{SECRET} ~* +get"));
     let config = RedisConfig::new(format!("redis://larder:{SECRET}@{}", server.address()));
-    assert!(refusal(&config).await.ends_with("grant it +client|tracking"));
-    assert!(refusal(&config.clone().cluster()).await.ends_with("grant it +cluster|slots"));
-    let sentinel = sentinel_of(&server);
+    assert!(listen_error(&config).await.ends_with("grant it +client|tracking"));
+    assert!(listen_error(&config.clone().cluster()).await.ends_with("grant it +cluster|slots"));
+    let sentinel = start_sentinel(&server);
     let watched = RedisConfig::new(format!("redis://larder:{SECRET}@{}", sentinel.address()));
-    let error = refusal(&watched.sentinel("main").sentinel_password(SECRET)).await;
+    let error = listen_error(&watched.sentinel("main").sentinel_password(SECRET)).await;
     assert!(error.ends_with("grant it +role"), "{error}");
     server.exec("ACL SETUSER larder +client|tracking");
     assert_reported(&server, "k", &mut listen(&config).await).await;
 
     for command in ["HELLO", "CLIENT"] {
-        let old = Server::start_with(&["--rename-command", command, ""]);
-        let error = refusal(&RedisConfig::new(old.url(SECRET))).await;
+        let old = RedisServer::start_with(&["--rename-command", command, ""]);
+        let error = listen_error(&RedisConfig::new(old.url(SECRET))).await;
         assert!(error.contains(command) && error.contains("Redis 6"), "{error}");
     }
 }
 
-fn sentinel_of(primary: &Server) -> Server {
+fn start_sentinel(primary: &RedisServer) -> RedisServer {
     let port = primary.address().port();
-    Server::sentinel(&format!("sentinel monitor main 127.0.0.1 {port} 1\nsentinel auth-pass main {SECRET}\n"))
+    RedisServer::sentinel(&format!("sentinel monitor main 127.0.0.1 {port} 1\nsentinel auth-pass main {SECRET}\n"))
 }
 
 #[tokio::test]
-async fn a_failover_by_sentinels_is_followed_and_the_old_primarys_demotion_is_noticed() {
+async fn feed_follows_a_sentinel_failover_and_detects_the_demotion() {
     if !needs("redis") {
         return;
     }
-    let first = Server::start_with(&["--repl-diskless-sync-delay", "0"]);
-    let second = Server::start_with(&["--replicaof", "127.0.0.1", &first.address().port().to_string()]);
-    until("the replica", || second.says("INFO replication", "master_link_status:up")).await;
-    let mut sentinel = sentinel_of(&first);
+    let first = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]);
+    let second = RedisServer::start_with(&["--replicaof", "127.0.0.1", &first.address().port().to_string()]);
+    wait_until("the replica", || second.reply_contains("INFO replication", "master_link_status:up")).await;
+    let mut sentinel = start_sentinel(&first);
     let url = format!("redis://:{SECRET}@{},{}", free_address(), sentinel.address());
     let mut changes = listen(&RedisConfig::new(url).sentinel("main").sentinel_password(SECRET)).await;
     assert_reported(&first, "before", &mut changes).await;
 
-    until("a failover", || sentinel.says("SENTINEL FAILOVER main", "OK")).await;
+    wait_until("a failover", || sentinel.reply_contains("SENTINEL FAILOVER main", "OK")).await;
     assert_eq!(next(&mut changes).await, Ok(Changed::Everything));
     sentinel.stop();
     assert_reported(&second, "after", &mut changes).await;
@@ -148,13 +148,13 @@ async fn a_failover_by_sentinels_is_followed_and_the_old_primarys_demotion_is_no
 }
 
 #[tokio::test]
-async fn all_primaries_of_a_cluster_are_tracked_also_new_and_promoted_ones() {
+async fn feed_tracks_existing_new_and_promoted_cluster_primaries() {
     if !needs("redis") {
         return;
     }
     // The keys a, b and c are in the slots 15495, 3300 and 7365.
-    let [mut seed, other, added, replica] = cluster_of([Some("0 9999"), Some("10000 16383"), None, None]).await;
-    let id = |server: &Server| server.run::<String>(&[b"CLUSTER", b"MYID"]);
+    let [mut seed, other, added, replica] = start_cluster([Some("0 9999"), Some("10000 16383"), None, None]).await;
+    let id = |server: &RedisServer| server.run::<String>(&[b"CLUSTER", b"MYID"]);
     replica.exec(&format!("CLUSTER REPLICATE {}", id(&seed)));
     let url = format!("redis://:{SECRET}@{},{}", free_address(), seed.address());
     let feed = RedisChanges::new(&RedisConfig::new(url).cluster()).unwrap();
@@ -173,10 +173,10 @@ async fn all_primaries_of_a_cluster_are_tracked_also_new_and_promoted_ones() {
     seed.stop();
     assert!(next(&mut changes).await.is_err());
     replica.exec("CLUSTER FAILOVER TAKEOVER");
-    let knows = |node: &Server| {
+    let sees_failover = |node: &RedisServer| {
         let nodes: String = node.run(&[b"CLUSTER", b"NODES"]);
         nodes.lines().any(|line| line.starts_with(&id(&replica)) && line.contains(" 0-"))
     };
-    until("the failover", || knows(&other) && knows(&added)).await;
+    wait_until("the failover", || sees_failover(&other) && sees_failover(&added)).await;
     assert_reported(&replica, "b", &mut feed.listen().await.unwrap()).await;
 }

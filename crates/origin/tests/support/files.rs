@@ -8,31 +8,34 @@ use larder_core::{
 };
 use tempfile::TempDir;
 
-pub(crate) struct Files<O> {
+pub(crate) struct FileFixture<O> {
     pub(crate) origin: O,
-    pub(crate) folder: TempDir,
+    pub(crate) dir: TempDir,
     /// Whether a file can have this as a part of its path.
-    fits: fn(&[u8]) -> bool,
+    is_valid_component: fn(&[u8]) -> bool,
 }
 
-impl<O> Files<O> {
-    pub(crate) fn new(open: impl FnOnce(&Path) -> O, fits: fn(&[u8]) -> bool) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        Self { origin: open(folder.path()), folder, fits }
+impl<O> FileFixture<O> {
+    pub(crate) fn new(open: impl FnOnce(&Path) -> O, is_valid_component: fn(&[u8]) -> bool) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        Self { origin: open(dir.path()), dir, is_valid_component }
     }
 }
 
-impl<O: Loader> loader::Arrange for Files<O> {
+impl<O: Loader> loader::LoaderFixture for FileFixture<O> {
     fn loader(&self) -> &dyn Loader {
         &self.origin
     }
 
     fn put(&self, key: &Key, value: &[u8]) -> bool {
         let name = key.as_bytes();
-        if !name.split(|&byte| byte == b'/').all(|part| !matches!(part, b"" | b"." | b"..") && (self.fits)(part)) {
+        if !name
+            .split(|&byte| byte == b'/')
+            .all(|part| !matches!(part, b"" | b"." | b"..") && (self.is_valid_component)(part))
+        {
             return false;
         }
-        let path = self.folder.path().join(OsStr::from_bytes(name));
+        let path = self.dir.path().join(OsStr::from_bytes(name));
         fs::create_dir_all(path.parent().unwrap()).is_ok() && fs::write(path, value).is_ok()
     }
 
@@ -45,7 +48,7 @@ impl<O: Loader> loader::Arrange for Files<O> {
     }
 }
 
-impl<O: Loader + Store> store::Arrange for Files<O> {
+impl<O: Loader + Store> store::StoreFixture for FileFixture<O> {
     fn store(&self) -> &dyn Store {
         &self.origin
     }
@@ -55,16 +58,16 @@ impl<O: Loader + Store> store::Arrange for Files<O> {
     }
 
     /// By a folder in its place, unless there is a file.
-    fn refuse(&self, key: &Key) -> bool {
-        let path = self.folder.path().join(OsStr::from_bytes(key.as_bytes()));
+    fn reject(&self, key: &Key) -> bool {
+        let path = self.dir.path().join(OsStr::from_bytes(key.as_bytes()));
         !path.exists() && fs::create_dir(path).is_ok()
     }
 
-    fn keep_out(&self, _: &Key) -> bool {
+    fn fail_temporarily(&self, _: &Key) -> bool {
         false
     }
 
-    fn break_off(&self, _: &Key) -> bool {
+    fn disconnect_on_put(&self, _: &Key) -> bool {
         false
     }
 

@@ -18,23 +18,23 @@ use tokio_rustls::TlsAcceptor;
 
 /// A request, byte for byte.
 #[derive(Clone, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct RawRequest {
     head: String,
     body: Vec<u8>,
 }
 
-impl Asked {
+impl RawRequest {
     /// What stands before the target.
     pub(crate) fn method(&self) -> &str {
-        self.line().0
+        self.request_line().0
     }
 
     /// What stands between the method and ` HTTP/1.1`.
     pub(crate) fn target(&self) -> &str {
-        self.line().1
+        self.request_line().1
     }
 
-    fn line(&self) -> (&str, &str) {
+    fn request_line(&self) -> (&str, &str) {
         let line = self.head.lines().next().unwrap().strip_suffix(" HTTP/1.1").unwrap();
         line.split_once(' ').unwrap()
     }
@@ -52,7 +52,7 @@ impl Asked {
 }
 
 /// What becomes of a request.
-pub(crate) enum Answer {
+pub(crate) enum MockResponse {
     /// These bytes; the connection lives on.
     Keep(Vec<u8>),
     /// The first bytes; the second ones when the client has had time to work on them.
@@ -65,7 +65,7 @@ pub(crate) enum Answer {
     Hang(Vec<u8>),
 }
 
-impl Answer {
+impl MockResponse {
     /// A response with a `Content-Length`, and a connection that lives on; `head` is a status and headers.
     pub(crate) fn new(head: &str, body: impl AsRef<[u8]>) -> Self {
         let body = body.as_ref();
@@ -84,53 +84,53 @@ impl Answer {
 }
 
 #[derive(Default)]
-struct Seen {
-    asked: Mutex<Vec<Asked>>,
+struct ServerLog {
+    requests: Mutex<Vec<RawRequest>>,
     connections: AtomicUsize,
 }
 
 /// A server on a free port of this machine, until it is dropped.
 pub(crate) struct Server {
     addr: SocketAddr,
-    seen: Arc<Seen>,
-    gone: Arc<Semaphore>,
+    log: Arc<ServerLog>,
+    disconnects: Arc<Semaphore>,
     accepting: JoinHandle<()>,
 }
 
 impl Server {
-    pub(crate) async fn start(answer: impl Fn(&Asked) -> Answer + Send + Sync + 'static) -> Self {
-        Self::start_with(None, answer).await
+    pub(crate) async fn start(respond: impl Fn(&RawRequest) -> MockResponse + Send + Sync + 'static) -> Self {
+        Self::start_with(None, respond).await
     }
 
     pub(crate) async fn start_with(
         tls: Option<TlsAcceptor>,
-        answer: impl Fn(&Asked) -> Answer + Send + Sync + 'static,
+        respond: impl Fn(&RawRequest) -> MockResponse + Send + Sync + 'static,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let seen = Arc::new(Seen::default());
-        let gone = Arc::new(Semaphore::new(0));
-        let (seen_here, gone_here, answer) = (Arc::clone(&seen), Arc::clone(&gone), Arc::new(answer));
+        let log = Arc::new(ServerLog::default());
+        let disconnects = Arc::new(Semaphore::new(0));
+        let (task_log, task_disconnects, respond) = (Arc::clone(&log), Arc::clone(&disconnects), Arc::new(respond));
         let accepting = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                seen_here.connections.fetch_add(1, SeqCst);
-                let (seen, gone, answer, tls) =
-                    (Arc::clone(&seen_here), Arc::clone(&gone_here), Arc::clone(&answer), tls.clone());
+                task_log.connections.fetch_add(1, SeqCst);
+                let (log, disconnects, respond, tls) =
+                    (Arc::clone(&task_log), Arc::clone(&task_disconnects), Arc::clone(&respond), tls.clone());
                 tokio::spawn(async move {
                     match tls {
-                        None => _ = serve(stream, &seen, &*answer).await,
+                        None => _ = serve(stream, &log, &*respond).await,
                         Some(tls) => {
                             if let Ok(stream) = tls.accept(stream).await {
-                                let _ = serve(stream, &seen, &*answer).await;
+                                let _ = serve(stream, &log, &*respond).await;
                             }
                         }
                     }
-                    gone.add_permits(1);
+                    disconnects.add_permits(1);
                 });
             }
         });
-        Self { addr, seen, gone, accepting }
+        Self { addr, log, disconnects, accepting }
     }
 
     pub(crate) fn addr(&self) -> SocketAddr {
@@ -138,18 +138,18 @@ impl Server {
     }
 
     /// The requests that came, in order.
-    pub(crate) fn asked(&self) -> Vec<Asked> {
-        self.seen.asked.lock().unwrap().clone()
+    pub(crate) fn requests(&self) -> Vec<RawRequest> {
+        self.log.requests.lock().unwrap().clone()
     }
 
     /// How many connections were made.
     pub(crate) fn connections(&self) -> usize {
-        self.seen.connections.load(SeqCst)
+        self.log.connections.load(SeqCst)
     }
 
     /// Waits until a connection has ended.
-    pub(crate) async fn until_one_is_gone(&self) {
-        self.gone.acquire().await.unwrap().forget();
+    pub(crate) async fn wait_for_disconnect(&self) {
+        self.disconnects.acquire().await.unwrap().forget();
     }
 }
 
@@ -161,23 +161,23 @@ impl Drop for Server {
 
 async fn serve(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    seen: &Seen,
-    answer: &(dyn Fn(&Asked) -> Answer + Send + Sync),
+    log: &ServerLog,
+    respond: &(dyn Fn(&RawRequest) -> MockResponse + Send + Sync),
 ) -> std::io::Result<()> {
     loop {
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
             head.push(stream.read_u8().await?);
         }
-        let mut asked = Asked { head: String::from_utf8(head).unwrap(), body: Vec::new() };
-        if let [len] = asked.header("Content-Length")[..] {
-            asked.body = vec![0; len.parse().unwrap()];
-            stream.read_exact(&mut asked.body).await?;
+        let mut request = RawRequest { head: String::from_utf8(head).unwrap(), body: Vec::new() };
+        if let [len] = request.header("Content-Length")[..] {
+            request.body = vec![0; len.parse().unwrap()];
+            stream.read_exact(&mut request.body).await?;
         }
-        seen.asked.lock().unwrap().push(asked.clone());
-        match answer(&asked) {
-            Answer::Keep(bytes) => stream.write_all(&bytes).await?,
-            Answer::Late(head, body) => {
+        log.requests.lock().unwrap().push(request.clone());
+        match respond(&request) {
+            MockResponse::Keep(bytes) => stream.write_all(&bytes).await?,
+            MockResponse::Late(head, body) => {
                 stream.write_all(&head).await?;
                 // On a runtime of one thread the client runs in between.
                 for _ in 0..1_000 {
@@ -185,17 +185,17 @@ async fn serve(
                 }
                 stream.write_all(&body).await?;
             }
-            Answer::Close(bytes) => {
+            MockResponse::Close(bytes) => {
                 stream.write_all(&bytes).await?;
                 return stream.shutdown().await;
             }
-            Answer::Repeat(bytes, again) => {
+            MockResponse::Repeat(bytes, repeated) => {
                 stream.write_all(&bytes).await?;
                 loop {
-                    stream.write_all(again).await?;
+                    stream.write_all(repeated).await?;
                 }
             }
-            Answer::Hang(bytes) => {
+            MockResponse::Hang(bytes) => {
                 stream.write_all(&bytes).await?;
                 // The client asks nothing further: this ends when it is gone.
                 stream.read_u8().await?;

@@ -14,9 +14,9 @@ use http::{
     uri::{Authority, Scheme},
 };
 use larder_core::{
-    Error, ErrorKind, Member, PeerClient, Standing, Transport, Version,
+    Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
     claim::{SlotReply, SlotRequest},
-    peer::{Asker, PeerError, PeerWrite},
+    peer::{PeerError, PeerWrite, Requester},
     stats::Sizes,
 };
 use tokio::{
@@ -25,18 +25,18 @@ use tokio::{
 };
 
 use super::{
-    dial::greet,
+    dial::handshake,
+    frame_builder,
     lane::Lane,
     limits::{CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX, SLOTS_LEN_MAX},
-    outbox,
-    pending::{Ask, Said},
-    slots, split,
+    pending::{EncodedSlotCall, RequestKind},
+    slot_messages, split,
 };
 
 /// Links to other nodes over gRPC. A [`Member::address`] is `host:port`.
 ///
 /// A node tells a transport whose links it makes; one that belongs to no node has to be told by
-/// [`introduce`](Transport::introduce).
+/// [`set_identity`](Transport::set_identity).
 ///
 /// # Examples
 ///
@@ -57,7 +57,7 @@ use super::{
 /// ```
 #[derive(Default, Debug)]
 pub struct GrpcTransport {
-    standing: OnceLock<Arc<Standing>>,
+    standing: OnceLock<Arc<NodeIdentity>>,
 }
 
 impl GrpcTransport {
@@ -74,20 +74,20 @@ impl Transport for GrpcTransport {
     }
 
     /// The first to say so is it.
-    fn introduce(&self, node: Arc<Standing>) {
+    fn set_identity(&self, node: Arc<NodeIdentity>) {
         self.standing.get_or_init(|| node);
     }
 
-    fn carries_claims(&self) -> bool {
+    fn supports_claims(&self) -> bool {
         true
     }
 
     fn greet(&self, member: &Member) -> BoxFuture<'static, ()> {
         let (standing, member) = (self.standing.get().cloned(), member.clone());
         Box::pin(async move {
-            let (Some(standing), Ok(uri)) = (standing, parse(&member.address)) else { return };
+            let (Some(standing), Ok(uri)) = (standing, parse_address(&member.address)) else { return };
             let address = &member.address;
-            match timeout(CONNECT_TIMEOUT, greet(&member, &uri, &standing)).await {
+            match timeout(CONNECT_TIMEOUT, handshake(&member, &uri, &standing)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(reason)) => tracing::debug!(%address, reason, "a member was not met"),
                 Err(_) => tracing::debug!(%address, "a member did not say hello in time"),
@@ -99,70 +99,70 @@ impl Transport for GrpcTransport {
         let Some(standing) = self.standing.get() else {
             return Err(Error::new(ErrorKind::Invalid, "the gRPC transport belongs to no node: introduce one first"));
         };
-        let uri = parse(&member.address)?;
+        let uri = parse_address(&member.address)?;
         let batch_sizes = Arc::default();
         let lane = |number| Lane::new(member.clone(), uri.clone(), standing.clone(), Arc::clone(&batch_sizes), number);
-        Ok(Arc::new(Link { lanes: std::array::from_fn(lane), open: AtomicUsize::new(1), batch_sizes }))
+        Ok(Arc::new(GrpcLink { lanes: std::array::from_fn(lane), active_lanes: AtomicUsize::new(1), batch_sizes }))
     }
 }
 
-fn parse(address: &str) -> Result<Uri, Error> {
-    let wrong = || {
+fn parse_address(address: &str) -> Result<Uri, Error> {
+    let invalid_address = || {
         let message = format!("{address:?} can't be a node's address: give host:port");
         Error::new(ErrorKind::Invalid, message)
     };
-    let authority = Authority::try_from(address).map_err(|_| wrong())?;
+    let authority = Authority::try_from(address).map_err(|_| invalid_address())?;
     if authority.port_u16().is_none() || authority.host().is_empty() || address.contains('@') {
-        return Err(wrong());
+        return Err(invalid_address());
     }
     let uri = Uri::builder().scheme(Scheme::HTTP).authority(authority).path_and_query("/");
-    uri.build().map_err(|_| wrong())
+    uri.build().map_err(|_| invalid_address())
 }
 
-struct Link {
+struct GrpcLink {
     lanes: [Arc<Lane>; LANES_MAX],
     /// How many of them are in use, from the first.
-    open: AtomicUsize,
+    active_lanes: AtomicUsize,
     batch_sizes: Arc<Sizes>,
 }
 
-impl Link {
+impl GrpcLink {
     /// The lane with the least to do. Opens another when all have much.
-    fn lane(&self) -> &Arc<Lane> {
-        let open = self.open.load(Ordering::Relaxed);
-        let mut least = (&self.lanes[0], self.lanes[0].load());
-        if least.1 < LANE_LOAD {
-            return least.0;
+    fn pick_lane(&self) -> &Arc<Lane> {
+        let active_lanes = self.active_lanes.load(Ordering::Relaxed);
+        let mut least_loaded = (&self.lanes[0], self.lanes[0].load());
+        if least_loaded.1 < LANE_LOAD {
+            return least_loaded.0;
         }
-        for lane in &self.lanes[1..open] {
+        for lane in &self.lanes[1..active_lanes] {
             let load = lane.load();
-            if load < least.1 {
-                least = (lane, load);
+            if load < least_loaded.1 {
+                least_loaded = (lane, load);
             }
         }
-        if least.1 < LANE_LOAD || least.1 == usize::MAX || open == LANES_MAX {
-            return least.0;
+        if least_loaded.1 < LANE_LOAD || least_loaded.1 == usize::MAX || active_lanes == LANES_MAX {
+            return least_loaded.0;
         }
-        self.open.store(open + 1, Ordering::Relaxed);
-        &self.lanes[open]
+        self.active_lanes.store(active_lanes + 1, Ordering::Relaxed);
+        &self.lanes[active_lanes]
     }
 
     /// Has a request answered, and forgets it if nobody waits any more.
-    async fn put<T>(
+    async fn send_request<T>(
         &self,
         deadline: Instant,
-        ask: impl FnOnce(oneshot::Sender<Result<T, PeerError>>) -> Ask + Send,
+        make_request: impl FnOnce(oneshot::Sender<Result<T, PeerError>>) -> RequestKind + Send,
     ) -> Result<T, PeerError> {
-        let (tell, told) = oneshot::channel();
-        let lane = self.lane();
-        let mut place = Place { lane, id: lane.push(ask(tell), deadline) };
-        let answer = told.await;
-        place.id = None;
-        answer.unwrap_or_else(|_| Err(PeerError::broke_off("the link was closed")))
+        let (sender, receiver) = oneshot::channel();
+        let lane = self.pick_lane();
+        let mut cancel_guard = CancelGuard { lane, id: lane.push(make_request(sender), deadline) };
+        let response = receiver.await;
+        cancel_guard.id = None;
+        response.unwrap_or_else(|_| Err(PeerError::interrupted("the link was closed")))
     }
 }
 
-impl Drop for Link {
+impl Drop for GrpcLink {
     fn drop(&mut self) {
         for lane in &self.lanes {
             lane.close();
@@ -171,62 +171,62 @@ impl Drop for Link {
 }
 
 /// A request whose caller still waits.
-struct Place<'a> {
+struct CancelGuard<'a> {
     lane: &'a Arc<Lane>,
     id: Option<u64>,
 }
 
-impl Drop for Place<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            self.lane.give_up(id);
+            self.lane.cancel(id);
         }
     }
 }
 
-impl PeerClient for Link {
-    fn ask(self: Arc<Self>, asker: Box<dyn Asker>) {
-        self.lane().ask(asker);
+impl PeerClient for GrpcLink {
+    fn send_get(self: Arc<Self>, requester: Box<dyn Requester>) {
+        self.pick_lane().push_get(requester);
     }
 
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>> {
         let deadline = request.deadline;
-        if outbox::len_of(&request) > REQUEST_LEN_MAX {
+        if frame_builder::write_len(&request) > REQUEST_LEN_MAX {
             let message = format!(
                 "what goes with the value takes more than {REQUEST_LEN_MAX} bytes: give a shorter content type"
             );
-            return Box::pin(ready(Err(PeerError::Answered(Error::new(ErrorKind::TooLarge, message)))));
+            return Box::pin(ready(Err(PeerError::Remote(Error::new(ErrorKind::TooLarge, message)))));
         }
-        Box::pin(self.put(deadline, |tell| Ask::Write(Some(Box::new(request)), tell)))
+        Box::pin(self.send_request(deadline, |sender| RequestKind::Write(Some(Box::new(request)), sender)))
     }
 
     /// Who says it has said so when the connection was made.
     fn slots(&self, request: SlotRequest, deadline: Instant) -> BoxFuture<'_, Result<SlotReply, PeerError>> {
         Box::pin(async move {
             let SlotRequest { from, incarnation, call } = request;
-            let (group, key, op) = slots::op(&call);
+            let (group, key, op) = slot_messages::encode_op(&call);
             if op.encoded_len() > SLOTS_LEN_MAX {
                 drop(op);
-                let Some((first, rest)) = split::halves(&call) else { return split::too_long(&call) };
+                let Some((first, rest)) = split::split_in_half(&call) else { return split::oversized_result(&call) };
                 let part = |call| SlotRequest { from: from.clone(), incarnation, call };
                 let reply = self.slots(part(first), deadline).await?;
-                if !split::goes_on(&reply) {
+                if !split::should_continue(&reply) {
                     return Ok(reply);
                 }
-                return self.slots(part(rest), deadline).await.map_err(split::of_later_part);
+                return self.slots(part(rest), deadline).await.map_err(split::partial_failure);
             }
-            let said = Box::new(Said { group, key, op });
-            let reply = self.put(deadline, |tell| Ask::Slots(Some(said), tell)).await?;
-            if slots::is_reply(&call, &reply) {
+            let encoded = Box::new(EncodedSlotCall { group, key, op });
+            let reply = self.send_request(deadline, |sender| RequestKind::Slots(Some(encoded), sender)).await?;
+            if slot_messages::is_matching_reply(&call, &reply) {
                 Ok(reply)
             } else {
-                Err(PeerError::broke_off("it answered something else than it was asked"))
+                Err(PeerError::interrupted("it answered something else than it was asked"))
             }
         })
     }
 
     fn probe(&self, deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>> {
-        Box::pin(self.put(deadline, |tell| Ask::Ping(Some(tell))))
+        Box::pin(self.send_request(deadline, |sender| RequestKind::Ping(Some(sender))))
     }
 
     fn batch_sizes(&self) -> Option<&Sizes> {

@@ -58,16 +58,16 @@ impl Codec for FrameCodec {
 
 /// The asker's codec: it sends frames that are written already, and hands over those that come unread.
 #[derive(Debug)]
-pub(super) struct AskerCodec;
+pub(super) struct RawCodec;
 
-impl Codec for AskerCodec {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = RawFrame;
-    type Encoder = Written;
+    type Encoder = RawEncoder;
     type Decoder = RawDecoder;
 
     fn encoder(&mut self) -> Self::Encoder {
-        Written
+        RawEncoder
     }
 
     fn decoder(&mut self) -> Self::Decoder {
@@ -76,9 +76,9 @@ impl Codec for AskerCodec {
 }
 
 #[derive(Debug)]
-pub(super) struct Written;
+pub(super) struct RawEncoder;
 
-impl Encoder for Written {
+impl Encoder for RawEncoder {
     type Item = Bytes;
     type Error = Status;
 
@@ -96,10 +96,10 @@ pub(super) struct RawFrame {
 
 impl RawFrame {
     /// Reads all of it.
-    pub(super) fn read(self) -> Result<Frame, Status> {
+    pub(super) fn decode(self) -> Result<Frame, Status> {
         let Self { message } = self;
         let fields = checked_count(&message)?;
-        let read = wire::read(&message, fields).map_or_else(|| Frame::decode(message), Ok);
+        let read = wire::read_frame(&message, fields).map_or_else(|| Frame::decode(message), Ok);
         read.map_err(|error| Status::internal(error.to_string()))
     }
 }
@@ -124,7 +124,7 @@ impl Decoder for FrameDecoder {
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<Frame>, Status> {
-        RawDecoder.decode(bytes)?.map(RawFrame::read).transpose()
+        RawDecoder.decode(bytes)?.map(RawFrame::decode).transpose()
     }
 }
 
@@ -157,11 +157,11 @@ fn checked_count(bytes: &[u8]) -> Result<usize, Status> {
 /// How many fields a message has, as far as it can be read: prost says what is wrong with the rest.
 pub(super) fn count_fields(mut bytes: &[u8]) -> usize {
     let mut count = 0;
-    while let Some(key) = varint(&mut bytes) {
+    while let Some(key) = read_varint(&mut bytes) {
         let len = match key & 7 {
-            0 => varint(&mut bytes).map(|_| 0),
+            0 => read_varint(&mut bytes).map(|_| 0),
             1 => Some(8),
-            2 => varint(&mut bytes),
+            2 => read_varint(&mut bytes),
             5 => Some(4),
             _ => None,
         };
@@ -172,7 +172,7 @@ pub(super) fn count_fields(mut bytes: &[u8]) -> usize {
     count
 }
 
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..70).step_by(7) {
         let (first, rest) = bytes.split_first()?;
@@ -191,7 +191,7 @@ mod tests {
     use crate::grpc::proto::{Answer, Chunk, Frame, Request};
 
     #[test]
-    fn fields_of_each_kind_are_counted_and_those_within_are_not() {
+    fn only_top_level_fields_are_counted() {
         let request = || Request { id: 1, left_ms: u64::MAX, key: vec![7; 300].into(), ..Request::default() };
         let frame = Frame {
             clock: 1,
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_read_ends_the_count() {
+    fn counting_stops_at_malformed_data() {
         for bytes in [&[0x2a][..], &[0x2a, 5, 0], &[0xff; 20], &[0x2b], &[0x2a, 0xff, 0xff, 0xff, 0xff, 0xff, 1]] {
             assert_eq!(count_fields(bytes), 0, "{bytes:?}");
         }

@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use larder_core::{
-    Error, ErrorKind, Member, MemberState, Members, Reuse, Standing, Value, Version,
-    peer::{AskedAs, Condition, PeerAnswer, PeerMeta},
+    Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
+    peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
     store::{Tag, Tags},
-    version::Reading,
+    version::HybridTime,
 };
 
 use super::{
@@ -16,12 +16,12 @@ use super::{
 };
 
 /// A frame that says nothing yet but what every frame does.
-pub(super) fn frame(standing: &Standing) -> Frame {
+pub(super) fn empty_frame(standing: &NodeIdentity) -> Frame {
     Frame { clock: standing.reading().to_bits(), view: standing.view_digest(), ..Frame::default() }
 }
 
 /// The first frame.
-pub(super) fn hello(standing: &Standing) -> Frame {
+pub(super) fn hello_frame(standing: &NodeIdentity) -> Frame {
     let hello = proto::Hello {
         name: standing.name().to_string(),
         incarnation: standing.incarnation(),
@@ -29,11 +29,11 @@ pub(super) fn hello(standing: &Standing) -> Frame {
         http: standing.http().to_string(),
         cluster: standing.cluster().to_owned(),
     };
-    Frame { hello: Some(hello), ..frame(standing) }
+    Frame { hello: Some(hello), ..empty_frame(standing) }
 }
 
 /// Judges the other's first frame (rule V2), and takes down what it says of itself.
-pub(super) fn check_hello<'a>(standing: &Standing, first: &'a Frame) -> Result<&'a proto::Hello, Error> {
+pub(super) fn check_hello<'a>(standing: &NodeIdentity, first: &'a Frame) -> Result<&'a proto::Hello, Error> {
     let Some(hello) = &first.hello else {
         return Err(Error::new(ErrorKind::Invalid, "the first frame of an exchange must carry a hello"));
     };
@@ -47,7 +47,7 @@ pub(super) fn check_hello<'a>(standing: &Standing, first: &'a Frame) -> Result<&
     }
     standing.check_wall(hello.wall_ms)?;
     check_frame(standing, first)?;
-    standing.hear_http(&hello.name, &hello.http);
+    standing.set_peer_http(&hello.name, &hello.http);
     Ok(hello)
 }
 
@@ -69,59 +69,59 @@ pub(super) fn check_member(first: &Frame, member: &Member) -> Result<(), String>
 }
 
 /// Judges what every frame says. Whether what it asks can be judged: else the sender's view is to be met first (rule W1).
-pub(super) fn check_frame(standing: &Standing, frame: &Frame) -> Result<bool, Error> {
-    check_head(standing, frame.clock, frame.view)
+pub(super) fn check_frame(standing: &NodeIdentity, frame: &Frame) -> Result<bool, Error> {
+    check_frame_header(standing, frame.clock, frame.view)
 }
 
 /// The same, of a frame's clock reading and view.
-pub(super) fn check_head(standing: &Standing, clock: u64, view: u64) -> Result<bool, Error> {
-    standing.observe(Reading::from_bits(clock))?;
-    Ok(standing.hear_view(view))
+pub(super) fn check_frame_header(standing: &NodeIdentity, clock: u64, view: u64) -> Result<bool, Error> {
+    standing.observe(HybridTime::from_bits(clock))?;
+    Ok(standing.observe_view(view))
 }
 
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-pub(super) fn get(part: AskedAs, value_len_max: usize) -> proto::Get {
-    let (asked_as, term) = match part {
-        AskedAs::Owner => (proto::AskedAs::Owner, None),
-        AskedAs::StandIn => (proto::AskedAs::StandIn, None),
-        AskedAs::OwnerByStandIn => (proto::AskedAs::OwnerByStandIn, None),
-        AskedAs::Before(term) => (proto::AskedAs::Before, Some(version(term))),
-        AskedAs::Another => (proto::AskedAs::Another, None),
+pub(super) fn encode_get(role: ReceiverRole, value_len_max: usize) -> proto::Get {
+    let (asked_as, term) = match role {
+        ReceiverRole::Owner => (proto::AskedAs::Owner, None),
+        ReceiverRole::StandIn => (proto::AskedAs::StandIn, None),
+        ReceiverRole::OwnerViaStandIn => (proto::AskedAs::OwnerByStandIn, None),
+        ReceiverRole::PreviousOwner(term) => (proto::AskedAs::Before, Some(encode_version(term))),
+        ReceiverRole::CacheOnly => (proto::AskedAs::Another, None),
     };
     proto::Get { asked_as: asked_as.into(), value_len_max: value_len_max as u64, term }
 }
 
 /// What is left of a ttl, rounded up: only of a stale value nothing is.
-pub(super) fn millis_left(left: Duration) -> u64 {
+pub(super) fn millis_ceil(left: Duration) -> u64 {
     u64::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 /// `None`: a part that only a newer node knows, or one without what goes with it.
-pub(super) fn parse_asked_as(get: &proto::Get) -> Option<AskedAs> {
+pub(super) fn parse_role(get: &proto::Get) -> Option<ReceiverRole> {
     Some(match proto::AskedAs::try_from(get.asked_as).ok()? {
-        proto::AskedAs::Owner => AskedAs::Owner,
-        proto::AskedAs::StandIn => AskedAs::StandIn,
-        proto::AskedAs::OwnerByStandIn => AskedAs::OwnerByStandIn,
-        proto::AskedAs::Before => AskedAs::Before(parse_version(get.term?)),
-        proto::AskedAs::Another => AskedAs::Another,
+        proto::AskedAs::Owner => ReceiverRole::Owner,
+        proto::AskedAs::StandIn => ReceiverRole::StandIn,
+        proto::AskedAs::OwnerByStandIn => ReceiverRole::OwnerViaStandIn,
+        proto::AskedAs::Before => ReceiverRole::PreviousOwner(parse_version(get.term?)),
+        proto::AskedAs::Another => ReceiverRole::CacheOnly,
     })
 }
 
-pub(super) fn version(version: Version) -> proto::Version {
+pub(super) fn encode_version(version: Version) -> proto::Version {
     proto::Version { reading: version.reading().to_bits(), incarnation: version.incarnation() }
 }
 
 pub(super) fn parse_version(version: proto::Version) -> Version {
-    Version::new(Reading::from_bits(version.reading), version.incarnation)
+    Version::new(HybridTime::from_bits(version.reading), version.incarnation)
 }
 
-pub(super) fn condition(condition: Condition) -> Option<proto::Condition> {
+pub(super) fn encode_condition(condition: Condition) -> Option<proto::Condition> {
     let when = match condition {
         Condition::Always => return None,
-        Condition::IfVersion(expected) => When::IfVersion(version(expected)),
+        Condition::IfVersion(expected) => When::IfVersion(encode_version(expected)),
         Condition::IfAbsent => When::IfAbsent(true),
     };
     Some(proto::Condition { when: Some(when) })
@@ -140,29 +140,29 @@ pub(super) fn parse_condition(condition: Option<proto::Condition>) -> Option<Con
 }
 
 /// What an answer to a get says. Its value must be whole.
-pub(super) fn parse_found(found: proto::Found) -> PeerAnswer {
+pub(super) fn parse_found(found: proto::Found) -> PeerResponse {
     let meta = found.version.map(|version| PeerMeta {
         version: parse_version(version),
         age: Duration::from_millis(found.age_ms),
-        load_start: Reading::from_bits(found.load_start),
+        load_start: HybridTime::from_bits(found.load_start),
         ttl_left: found.ttl_left_ms.map(Duration::from_millis),
     });
     let lease = found.lease_ms.map(Duration::from_millis);
-    let value = found.value.map(|bytes| value(bytes, found.content_type));
+    let value = found.value.map(|bytes| parse_value(bytes, found.content_type));
     let value = if found.tags.is_empty() { value } else { value.map(|value| value.with_tags(parse_tags(&found.tags))) };
     let value =
         if found.reuse.is_none() { value } else { value.map(|value| value.with_reuse(parse_reuse(found.reuse))) };
-    PeerAnswer::Found { value, meta, lease }
+    PeerResponse::Found { value, meta, lease }
 }
 
 /// A value with the media type that came with it, if one did.
-pub(super) fn value(bytes: Bytes, content_type: String) -> Value {
+pub(super) fn parse_value(bytes: Bytes, content_type: String) -> Value {
     let value = Value::new(bytes);
     if content_type.is_empty() { value } else { value.with_content_type(content_type) }
 }
 
 /// What an origin allows of a value; `None`: nothing of its own.
-pub(super) fn reuse(value: &Value) -> Option<proto::Reuse> {
+pub(super) fn encode_reuse(value: &Value) -> Option<proto::Reuse> {
     let reuse = value.reuse();
     (reuse != Reuse::default()).then(|| proto::Reuse {
         no_store: reuse.no_store,
@@ -183,7 +183,7 @@ pub(super) fn parse_reuse(reuse: Option<proto::Reuse>) -> Reuse {
 }
 
 /// The numbers of tags.
-pub(super) fn tags(tags: Tags) -> Vec<u32> {
+pub(super) fn encode_tags(tags: Tags) -> Vec<u32> {
     tags.iter().map(|tag| u32::from(tag.number())).collect()
 }
 
@@ -198,16 +198,16 @@ pub(super) fn too_large(value_len_max: usize) -> Error {
     Error::new(ErrorKind::TooLarge, message)
 }
 
-pub(super) fn failed(error: &Error) -> Outcome {
+pub(super) fn encode_error(error: &Error) -> Outcome {
     Outcome::Failed(proto::Failed {
         slug: error.kind().slug().to_owned(),
-        message: cut(error.message()),
+        message: truncate_message(error.message()),
         retry_after_ms: error.retry_after().map(millis),
     })
 }
 
 /// A text of an error, which an origin may have written, and of [`ERROR_TEXT_LEN_MAX`] bytes at most.
-fn cut(text: &str) -> String {
+fn truncate_message(text: &str) -> String {
     if text.len() <= ERROR_TEXT_LEN_MAX {
         return text.to_owned();
     }
@@ -215,7 +215,7 @@ fn cut(text: &str) -> String {
 }
 
 /// An error of a kind that only a newer node knows counts as the origin's.
-pub(super) fn parse_failed(failed: proto::Failed) -> Error {
+pub(super) fn parse_error(failed: proto::Failed) -> Error {
     let kind = ErrorKind::from_slug(&failed.slug).unwrap_or(ErrorKind::Origin);
     let error = Error::new(kind, failed.message);
     match failed.retry_after_ms {
@@ -224,8 +224,8 @@ pub(super) fn parse_failed(failed: proto::Failed) -> Error {
     }
 }
 
-pub(super) fn written(new: Option<Version>) -> Outcome {
-    Outcome::Written(proto::Written { version: new.map(version) })
+pub(super) fn encode_written(new: Option<Version>) -> Outcome {
+    Outcome::Written(proto::Written { version: new.map(encode_version) })
 }
 
 pub(super) fn parse_written(written: proto::Written) -> Option<Version> {
@@ -256,7 +256,7 @@ pub(super) fn not_owner(members: &Members, to: Option<Arc<str>>) -> Outcome {
 }
 
 /// The members as the other node sees them, and who may answer.
-pub(super) fn parse_not_owner(not_owner: proto::NotOwner) -> Result<PeerAnswer, Error> {
+pub(super) fn parse_not_owner(not_owner: proto::NotOwner) -> Result<PeerResponse, Error> {
     let members = not_owner.members.into_iter().map(|member| Member {
         state: match member.state() {
             proto::MemberState::Serving => MemberState::Serving,
@@ -271,5 +271,5 @@ pub(super) fn parse_not_owner(not_owner: proto::NotOwner) -> Result<PeerAnswer, 
         zone: member.zone.into(),
     });
     let to = (!not_owner.to.is_empty()).then(|| not_owner.to.into());
-    Ok(PeerAnswer::NotOwner { members: Members::new(members)?, to })
+    Ok(PeerResponse::NotOwner { members: Members::new(members)?, to })
 }

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, future::ready, stream};
 use http::{Request, Response, Uri, uri::PathAndQuery};
 use hyper::{body::Incoming, client::conn::http2, rt::Executor};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use larder_core::{Member, Standing};
+use larder_core::{Member, NodeIdentity};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{net::TcpStream, task::JoinSet};
@@ -18,25 +18,25 @@ use tonic::{Streaming, body::Body, client::Grpc};
 use tower_service::Service;
 
 use super::{
-    codec::{AskerCodec, RawFrame},
+    codec::{RawCodec, RawFrame},
     convert, limits,
-    serve::EXCHANGE,
+    serve::EXCHANGE_PATH,
 };
 
 /// An open exchange. Dropped, it closes the connection, whatever state that is in.
-pub(super) struct Dialled {
+pub(super) struct PeerConnection {
     pub(super) frames: Streaming<RawFrame>,
-    _tasks: Tasks,
+    _tasks: ConnectionTasks,
 }
 
-impl Dialled {
+impl PeerConnection {
     /// Hears who the other is, which should be `member`. Comes before all else.
     ///
     /// # Errors
     ///
     /// Why it can't be talked to, in one sentence.
-    pub(super) async fn hello(&mut self, standing: &Standing, member: &Member) -> Result<(), String> {
-        let first = self.frames.message().await.and_then(|first| first.map(RawFrame::read).transpose());
+    pub(super) async fn receive_hello(&mut self, standing: &NodeIdentity, member: &Member) -> Result<(), String> {
+        let first = self.frames.message().await.and_then(|first| first.map(RawFrame::decode).transpose());
         let first = first.map_err(|status| format!("it refused: {}", status.message()))?;
         let first = first.ok_or_else(|| "it closed the exchange before it said hello".to_owned())?;
         convert::check_member(&first, member)?;
@@ -49,11 +49,11 @@ impl Dialled {
 /// # Errors
 ///
 /// What happened, in one sentence.
-pub(super) async fn greet(member: &Member, uri: &Uri, standing: &Standing) -> Result<(), String> {
+pub(super) async fn handshake(member: &Member, uri: &Uri, standing: &NodeIdentity) -> Result<(), String> {
     // The exchange must not end before the other has said something.
-    let hello = convert::hello(standing).encode_to_vec().into();
+    let hello = convert::hello_frame(standing).encode_to_vec().into();
     let hello = stream::once(ready(hello)).chain(stream::pending());
-    dial(&member.address, uri, hello).await?.hello(standing, member).await
+    dial(&member.address, uri, hello).await?.receive_hello(standing, member).await
 }
 
 /// Connects to `address` and opens an exchange that sends the frames of `outgoing`, each written already.
@@ -61,14 +61,14 @@ pub(super) async fn greet(member: &Member, uri: &Uri, standing: &Standing) -> Re
 /// # Errors
 ///
 /// What happened, in one sentence.
-pub(super) async fn dial<S>(address: &str, uri: &Uri, outgoing: S) -> Result<Dialled, String>
+pub(super) async fn dial<S>(address: &str, uri: &Uri, outgoing: S) -> Result<PeerConnection, String>
 where
     S: stream::Stream<Item = Bytes> + Send + 'static,
 {
     let stream = TcpStream::connect(address).await.map_err(|error| format!("connecting failed: {error}"))?;
     stream.set_nodelay(true).map_err(|error| format!("connecting failed: {error}"))?;
-    let tasks = Tasks::default();
-    let (sender, connection) = http2::Builder::new(Spawn(tasks.0.clone()))
+    let tasks = ConnectionTasks::default();
+    let (sender, connection) = http2::Builder::new(ConnectionExecutor(tasks.0.clone()))
         .timer(TokioTimer::new())
         .initial_stream_window_size(limits::STREAM_WINDOW)
         .initial_connection_window_size(limits::CONNECTION_WINDOW)
@@ -76,21 +76,21 @@ where
         .handshake(TokioIo::new(stream))
         .await
         .map_err(|error| format!("it speaks no HTTP/2: {error}"))?;
-    Spawn(tasks.0.clone()).execute(connection);
+    ConnectionExecutor(tasks.0.clone()).execute(connection);
     let mut client =
-        Grpc::with_origin(Sender(sender), uri.clone()).max_decoding_message_size(limits::ANSWERER_FRAME_LEN_MAX);
+        Grpc::with_origin(Http2Service(sender), uri.clone()).max_decoding_message_size(limits::RESPONSE_FRAME_LEN_MAX);
     client.ready().await.map_err(|error| format!("it speaks no HTTP/2: {error}"))?;
-    let (outgoing, path) = (tonic::Request::new(outgoing), PathAndQuery::from_static(EXCHANGE));
-    let answer = client.streaming(outgoing, path, AskerCodec).await;
-    let answer = answer.map_err(|status| format!("it refused: {}", status.message()))?;
-    Ok(Dialled { frames: answer.into_inner(), _tasks: tasks })
+    let (outgoing, path) = (tonic::Request::new(outgoing), PathAndQuery::from_static(EXCHANGE_PATH));
+    let response = client.streaming(outgoing, path, RawCodec).await;
+    let response = response.map_err(|status| format!("it refused: {}", status.message()))?;
+    Ok(PeerConnection { frames: response.into_inner(), _tasks: tasks })
 }
 
 /// The tasks of a connection.
 #[derive(Default)]
-struct Tasks(Arc<Mutex<JoinSet<()>>>);
+struct ConnectionTasks(Arc<Mutex<JoinSet<()>>>);
 
-impl Drop for Tasks {
+impl Drop for ConnectionTasks {
     fn drop(&mut self) {
         // They hold the set themselves, through their executor.
         self.0.lock().abort_all();
@@ -98,9 +98,9 @@ impl Drop for Tasks {
 }
 
 #[derive(Clone)]
-struct Spawn(Arc<Mutex<JoinSet<()>>>);
+struct ConnectionExecutor(Arc<Mutex<JoinSet<()>>>);
 
-impl<F> Executor<F> for Spawn
+impl<F> Executor<F> for ConnectionExecutor
 where
     F: Future + Send + 'static,
 {
@@ -112,9 +112,9 @@ where
 }
 
 /// The connection, as tonic's client takes it.
-struct Sender(http2::SendRequest<Body>);
+struct Http2Service(http2::SendRequest<Body>);
 
-impl Service<Request<Body>> for Sender {
+impl Service<Request<Body>> for Http2Service {
     type Response = Response<Incoming>;
     type Error = hyper::Error;
     type Future = futures_util::future::BoxFuture<'static, Result<Response<Incoming>, hyper::Error>>;

@@ -18,9 +18,9 @@ use futures_util::{FutureExt, Stream, future::BoxFuture};
 use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame as Piece};
 use larder_core::{
-    Error, ErrorKind, Key, PeerService, Standing, Version,
+    Error, ErrorKind, Key, NodeIdentity, PeerService, Version,
     claim::{SlotCall, SlotRequest},
-    peer::{Condition, PeerAnswer, PeerWrite, Reply, WriteOp},
+    peer::{Condition, PeerResponse, PeerWrite, ServeResult, WriteOp},
 };
 use tokio::{
     task::JoinSet,
@@ -29,20 +29,21 @@ use tokio::{
 use tonic::{Code, Status, Streaming};
 
 use super::{
-    asked::{Asked, AskedQuestion},
     codec::RawFrame,
-    convert, limits,
-    made::{MadeRoom, TakenRoom},
-    partial::PartialWrites,
+    convert,
+    get_batch::{GetBatch, IncomingGet},
+    limits,
+    partial_writes::PartialWrites,
     proto::{Chunk, Frame, Put, Request, answer::Outcome, request::Op},
-    ready::{NoRoom, ReadyAnswers},
-    slots,
-    streams::Open,
-    wire::{self, Questions},
+    response_budget::{ResponseBudget, ResponseReservation},
+    response_buffer::{BufferFull, ResponseBuffer},
+    slot_messages,
+    streams::StreamGuard,
+    wire::{self, GetFrame},
 };
 
 /// How many groups' names are kept, so that not every frame makes them anew. Most askers ask for a few.
-const NAMES_MAX: usize = 16;
+const CACHED_GROUP_NAMES_MAX: usize = 16;
 
 /// Up to this length, in bytes, a key is copied out of its frame. Longer ones share its memory until they are answered.
 const COPIED_KEY_LEN_MAX: usize = 39;
@@ -50,194 +51,195 @@ const COPIED_KEY_LEN_MAX: usize = 39;
 /// The answers to one asker.
 pub(super) struct Exchange {
     service: Arc<dyn PeerService>,
-    standing: Arc<Standing>,
+    standing: Arc<NodeIdentity>,
     /// The name and the incarnation of who asks.
-    asker: (Arc<str>, u32),
+    requester: (Arc<str>, u32),
     frames: Streaming<RawFrame>,
     /// A frame of a view that this node looks for, and when it came. What comes after it waits as well.
-    held_up: Option<(Frame, Instant, BoxFuture<'static, ()>)>,
+    blocked_frame: Option<(Frame, Instant, BoxFuture<'static, ()>)>,
     /// The hello, and later the end of a frame.
-    follows: Bytes,
-    names: Vec<Arc<str>>,
-    tasks: JoinSet<Done>,
-    made: MadeRoom,
+    tail: Bytes,
+    group_names: Vec<Arc<str>>,
+    tasks: JoinSet<TaskOutput>,
+    task_budget: ResponseBudget,
     partial: PartialWrites,
-    ready: ReadyAnswers,
+    responses: ResponseBuffer,
     /// Questions for whose answers there was no room, and the lengths of the values. The values are let go of: those that are kept are
     /// bounded, and a frame may ask for a thousand. The node is asked again when there is room.
-    postponed: VecDeque<(AskedQuestion, usize)>,
+    postponed: VecDeque<(IncomingGet, usize)>,
     /// This node goes: what was asked is answered, and nothing more is read.
-    ending: BoxFuture<'static, ()>,
-    is_ending: bool,
-    is_over: bool,
-    _open: Open,
+    shutdown: BoxFuture<'static, ()>,
+    is_shutting_down: bool,
+    is_finished: bool,
+    _stream: StreamGuard,
 }
 
 /// What a task brings.
-struct Done {
+struct TaskOutput {
     id: u64,
     /// `None`: nobody waits for it any more.
-    came_to: Option<CameTo>,
+    result: Option<RequestResult>,
 }
 
-enum CameTo {
-    Answer(Result<PeerAnswer, Error>, AskedQuestion, TakenRoom),
+enum RequestResult {
+    Get(Result<PeerResponse, Error>, IncomingGet, ResponseReservation),
     /// An answer whose value has so many bytes was let go of.
-    NoRoom(AskedQuestion, usize),
-    Written(Result<Option<Version>, Error>),
+    OverBudget(IncomingGet, usize),
+    Write(Result<Option<Version>, Error>),
     /// To what was said about slots.
-    Said(Result<(Outcome, TakenRoom), Error>),
+    SlotCall(Result<(Outcome, ResponseReservation), Error>),
 }
 
 impl Exchange {
     pub(super) fn new(
         service: Arc<dyn PeerService>,
-        standing: Arc<Standing>,
-        asker: (Arc<str>, u32),
+        standing: Arc<NodeIdentity>,
+        requester: (Arc<str>, u32),
         frames: Streaming<RawFrame>,
-        ending: BoxFuture<'static, ()>,
-        open: Open,
+        shutdown: BoxFuture<'static, ()>,
+        stream: StreamGuard,
     ) -> Self {
         Self {
-            follows: wire::write_frame(&convert::hello(&standing)),
+            tail: wire::write_frame(&convert::hello_frame(&standing)),
             service,
             standing,
-            asker,
+            requester,
             frames,
-            held_up: None,
-            names: Vec::new(),
+            blocked_frame: None,
+            group_names: Vec::new(),
             tasks: JoinSet::new(),
-            made: MadeRoom::default(),
+            task_budget: ResponseBudget::default(),
             partial: PartialWrites::default(),
-            ready: ReadyAnswers::default(),
+            responses: ResponseBuffer::default(),
             postponed: VecDeque::new(),
-            ending,
-            is_ending: false,
-            is_over: false,
-            _open: open,
+            shutdown,
+            is_shutting_down: false,
+            is_finished: false,
+            _stream: stream,
         }
     }
 
     /// Takes a frame, unless its sender's view is to be looked for first (rule W1). What it says about slots does not wait for
     /// that.
-    fn judge(&mut self, frame: RawFrame) -> Result<(), Status> {
-        if let Some(asked) = self.read_questions(&frame.message)? {
-            self.answer_all(asked);
+    fn receive_frame(&mut self, frame: RawFrame) -> Result<(), Status> {
+        if let Some(incoming) = self.decode_gets(&frame.message)? {
+            self.handle_gets(incoming);
             return Ok(());
         }
-        let mut frame = frame.read()?;
+        let mut frame = frame.decode()?;
         if frame.hello.is_some() || !frame.answers.is_empty() {
-            return Err(wrong("a frame carries what only the first one, or who answers, may send"));
+            return Err(protocol_error("a frame carries what only the first one, or who answers, may send"));
         }
-        let (can_judge, now) = (convert::check_frame(&self.standing, &frame), Instant::now());
-        if can_judge.map_err(|error| wrong(error.message()))? {
-            return self.take(frame, now);
+        let (is_view_known, now) = (convert::check_frame(&self.standing, &frame), Instant::now());
+        if is_view_known.map_err(|error| protocol_error(error.message()))? {
+            return self.handle_frame(frame, now);
         }
-        let is_about_slots = |request: &Request| slots::are_asked_for(request.op.as_ref());
-        if frame.requests.iter().any(is_about_slots) {
-            let (requests, others) = frame.requests.into_iter().partition(is_about_slots);
-            self.take(Frame { groups: frame.groups.clone(), requests, ..Frame::default() }, now)?;
+        let is_slot_request = |request: &Request| slot_messages::is_slot_op(request.op.as_ref());
+        if frame.requests.iter().any(is_slot_request) {
+            let (requests, others) = frame.requests.into_iter().partition(is_slot_request);
+            self.handle_frame(Frame { groups: frame.groups.clone(), requests, ..Frame::default() }, now)?;
             frame.requests = others;
             if frame.requests.is_empty() && frame.chunks.is_empty() && frame.given_up.is_empty() {
                 return Ok(());
             }
         }
         let (standing, view) = (self.standing.clone(), frame.view);
-        self.held_up = Some((frame, now, Box::pin(async move { standing.meet_view(view).await })));
+        self.blocked_frame = Some((frame, now, Box::pin(async move { standing.wait_for_view(view).await })));
         Ok(())
     }
 
     /// Reads a frame of plain questions that can be judged. `None`: it is another one.
-    fn read_questions(&mut self, message: &Bytes) -> Result<Option<Asked>, Status> {
-        let Some(questions) = Questions::of(message) else { return Ok(None) };
-        let can_judge = convert::check_head(&self.standing, questions.clock, questions.view);
-        if !can_judge.map_err(|error| wrong(error.message()))? {
+    fn decode_gets(&mut self, message: &Bytes) -> Result<Option<GetBatch>, Status> {
+        let Some(requests) = GetFrame::parse(message) else { return Ok(None) };
+        let is_view_known = convert::check_frame_header(&self.standing, requests.clock, requests.view);
+        if !is_view_known.map_err(|error| protocol_error(error.message()))? {
             return Ok(None);
         }
-        let groups = questions.groups.iter().map(|name| self.group_name(name)).collect::<Result<Vec<_>, Status>>()?;
-        let (now, mut asked) = (Instant::now(), Asked::with_capacity(questions.count));
-        let read = questions.each(|question| {
-            if question.left_ms == 0 {
+        let groups =
+            requests.groups.iter().map(|name| self.intern_group_name(name)).collect::<Result<Vec<_>, Status>>()?;
+        let (now, mut incoming) = (Instant::now(), GetBatch::with_capacity(requests.count));
+        let read = requests.try_for_each(|request| {
+            if request.left_ms == 0 {
                 return None;
             }
-            let key = match question.key {
+            let key = match request.key {
                 key if key.len() <= COPIED_KEY_LEN_MAX => Key::copy_from(key),
                 key => Key::new(message.slice_ref(key)),
             };
-            let deadline = deadline(now, question.left_ms);
-            let group = groups.get(question.group as usize)?;
-            asked.add(question.id, &question.get, (&self.asker.0, group), key.ok()?, deadline)
+            let deadline = deadline(now, request.left_ms);
+            let group = groups.get(request.group as usize)?;
+            incoming.add(request.id, &request.get, (&self.requester.0, group), key.ok()?, deadline)
         });
-        Ok(read.map(|()| asked))
+        Ok(read.map(|()| incoming))
     }
 
     /// Takes one frame's questions together.
-    fn take(&mut self, frame: Frame, now: Instant) -> Result<(), Status> {
+    fn handle_frame(&mut self, frame: Frame, now: Instant) -> Result<(), Status> {
         let groups =
-            frame.groups.iter().map(|name| self.group_name(name)).collect::<Result<Vec<Arc<str>>, Status>>()?;
-        let mut asked = Asked::default();
+            frame.groups.iter().map(|name| self.intern_group_name(name)).collect::<Result<Vec<Arc<str>>, Status>>()?;
+        let mut incoming = GetBatch::default();
         for request in frame.requests {
-            self.request(request, &groups, now, &mut asked)?;
+            self.handle_request(request, &groups, now, &mut incoming)?;
         }
-        self.answer_all(asked);
+        self.handle_gets(incoming);
         for chunk in frame.chunks {
-            self.chunk(&chunk)?;
+            self.handle_chunk(&chunk)?;
         }
         // After the requests: a write may lose its caller while the frame that announces it is put together.
-        frame.given_up.into_iter().for_each(|id| self.partial.forget(id));
+        frame.given_up.into_iter().for_each(|id| self.partial.cancel(id));
         Ok(())
     }
 
-    fn group_name(&mut self, name: &str) -> Result<Arc<str>, Status> {
-        if let Some(known) = self.names.iter().find(|known| &***known == name) {
+    fn intern_group_name(&mut self, name: &str) -> Result<Arc<str>, Status> {
+        if let Some(known) = self.group_names.iter().find(|known| &***known == name) {
             return Ok(known.clone());
         }
         if name.len() > limits::GROUP_LEN_MAX {
-            return Err(wrong("a group's name is too long"));
+            return Err(protocol_error("a group's name is too long"));
         }
         let name: Arc<str> = name.into();
-        if self.names.len() >= NAMES_MAX {
-            self.names.clear();
+        if self.group_names.len() >= CACHED_GROUP_NAMES_MAX {
+            self.group_names.clear();
         }
-        self.names.push(name.clone());
+        self.group_names.push(name.clone());
         Ok(name)
     }
 
     /// Does what is asked, but for the questions of the frame: those are answered together.
-    fn request(
+    fn handle_request(
         &mut self,
         request: Request,
         groups: &[Arc<str>],
         now: Instant,
-        asked: &mut Asked,
+        incoming: &mut GetBatch,
     ) -> Result<(), Status> {
         let Request { id, group, key, left_ms, op, idempotency_key } = request;
         let op = match op {
             Some(Op::Ping(ping)) => {
-                self.push(id, Outcome::Pong(ping));
+                self.respond(id, Outcome::Pong(ping));
                 return Ok(());
             }
             Some(op) => op,
             None => {
-                self.refuse(id, ErrorKind::Invalid, "this node does not know the operation: it is older");
+                self.reject(id, ErrorKind::Invalid, "this node does not know the operation: it is older");
                 return Ok(());
             }
         };
         if left_ms == 0 {
-            self.refuse(id, ErrorKind::TimedOut, "the deadline had passed when the request arrived");
+            self.reject(id, ErrorKind::TimedOut, "the deadline had passed when the request arrived");
             return Ok(());
         }
         let deadline = deadline(now, left_ms);
         let group = groups.get(group as usize);
-        if slots::are_asked_for(Some(&op)) || slots::are_locks_asked_for(Some(&op)) {
-            match slots::parse_op(op, group, &key) {
-                Ok(call) => self.slots(id, call, deadline),
-                Err(error) => self.push(id, convert::failed(&error)),
+        if slot_messages::is_slot_op(Some(&op)) || slot_messages::is_lock_op(Some(&op)) {
+            match slot_messages::parse_op(op, group, &key) {
+                Ok(call) => self.spawn_slot_call(id, call, deadline),
+                Err(error) => self.respond(id, convert::encode_error(&error)),
             }
             return Ok(());
         }
         let Some(group) = group else {
-            return Err(wrong("a request is of a group that its frame does not name"));
+            return Err(protocol_error("a request is of a group that its frame does not name"));
         };
         // A write waits, and must not keep the whole frame that it came in.
         let key = match op {
@@ -247,7 +249,7 @@ impl Exchange {
         let key = match key {
             Ok(key) => key,
             Err(error) => {
-                self.push(id, convert::failed(&error));
+                self.respond(id, convert::encode_error(&error));
                 return Ok(());
             }
         };
@@ -258,95 +260,98 @@ impl Exchange {
         };
         match op {
             Op::Get(get) => {
-                if asked.add(id, &get, (&self.asker.0, group), key, deadline).is_none() {
+                if incoming.add(id, &get, (&self.requester.0, group), key, deadline).is_none() {
                     let message = "this node does not know what it is asked as: it is older, or the term is missing";
-                    self.refuse(id, ErrorKind::Invalid, message);
+                    self.reject(id, ErrorKind::Invalid, message);
                 }
             }
             Op::Put(mut put) => {
                 let ttl = put.ttl_ms.map(Duration::from_millis);
                 let Some(condition) = convert::parse_condition(put.condition.take()) else {
-                    self.refuse(id, ErrorKind::Invalid, "this node does not know the write's condition: it is older");
+                    self.reject(id, ErrorKind::Invalid, "this node does not know the write's condition: it is older");
                     return Ok(());
                 };
                 let op = WriteOp::Put { value: Bytes::new().into(), ttl };
-                return self.put(id, write(key, op, condition), put);
+                return self.handle_put(id, write(key, op, condition), put);
             }
             Op::Delete(delete) => match convert::parse_condition(delete.condition) {
-                Some(condition) => self.write(id, write(key, WriteOp::Delete, condition)),
+                Some(condition) => self.start_write(id, write(key, WriteOp::Delete, condition)),
                 None => {
-                    self.refuse(id, ErrorKind::Invalid, "this node does not know the write's condition: it is older");
+                    self.reject(id, ErrorKind::Invalid, "this node does not know the write's condition: it is older");
                 }
             },
             Op::Invalidate(invalidate) => {
                 let op = WriteOp::Invalidate { ends_guard: invalidate.ends_guard };
-                self.write(id, write(key, op, Condition::Always));
+                self.start_write(id, write(key, op, Condition::Always));
             }
             // All others were answered above.
-            _ => self.refuse(id, ErrorKind::Invalid, "this node does not know what to do with the operation"),
+            _ => self.reject(id, ErrorKind::Invalid, "this node does not know what to do with the operation"),
         }
         Ok(())
     }
 
     /// Answers a frame's questions: at once, as far as that can be.
-    fn answer_all(&mut self, Asked { questions, kept }: Asked) {
-        if questions.is_empty() {
+    fn handle_gets(&mut self, GetBatch { requests, incoming: retained }: GetBatch) {
+        if requests.is_empty() {
             return;
         }
-        let replies = self.service.clone().answer_all(questions);
-        for (asked, reply) in kept.into_iter().zip(replies) {
+        let replies = self.service.clone().serve_batch(requests);
+        for (incoming, reply) in retained.into_iter().zip(replies) {
             match reply {
-                Reply::Now(answer) => self.answer(asked, answer),
-                Reply::Later(answer) => self.wait_for(asked, answer, None),
+                ServeResult::Ready(response) => self.respond_to_get(incoming, response),
+                ServeResult::Pending(response) => self.spawn_get(incoming, response, None),
             }
         }
     }
 
     /// Waits for an answer in a task of its own, for which room may have been taken before.
-    fn wait_for(
+    fn spawn_get(
         &mut self,
-        mut asked: AskedQuestion,
-        answer: BoxFuture<'static, Result<PeerAnswer, Error>>,
-        taken: Option<TakenRoom>,
+        mut incoming: IncomingGet,
+        response: BoxFuture<'static, Result<PeerResponse, Error>>,
+        reservation: Option<ResponseReservation>,
     ) {
-        if !self.has_room_for_task(asked.id) {
+        if !self.admit_task(incoming.id) {
             return;
         }
-        let made = self.made.clone();
+        let budget = self.task_budget.clone();
         // What waits must not keep the whole frame that the key came in.
-        asked.question.key = asked.question.key.detached();
+        incoming.request.key = incoming.request.key.detached();
         self.tasks.spawn(async move {
-            let (id, deadline) = (asked.id, asked.question.deadline);
-            let answer = timeout_at(deadline + limits::DEADLINE_GRACE, answer).await;
-            let came_to = answer.ok().map(|answer| {
-                let len = answer.as_ref().map_or(0, len_of).min(limits::READY_LEN_MAX);
-                match taken.filter(|taken| taken.is_enough_for(len)).or_else(|| made.take(len)) {
-                    Some(taken) => CameTo::Answer(answer, asked, taken),
-                    None => CameTo::NoRoom(asked, len),
+            let (id, deadline) = (incoming.id, incoming.request.deadline);
+            let response = timeout_at(deadline + limits::DEADLINE_GRACE, response).await;
+            let result = response.ok().map(|response| {
+                let len = response.as_ref().map_or(0, response_len).min(limits::READY_LEN_MAX);
+                match reservation
+                    .filter(|reservation| reservation.is_enough_for(len))
+                    .or_else(|| budget.try_reserve(len))
+                {
+                    Some(reservation) => RequestResult::Get(response, incoming, reservation),
+                    None => RequestResult::OverBudget(incoming, len),
                 }
             });
-            Done { id, came_to }
+            TaskOutput { id, result }
         });
     }
 
     /// Asks again for answers that found no room, until one has come. `false`: there is still too little room for the first of them.
-    fn answer_postponed(&mut self) -> bool {
-        while let Some((asked, len)) = self.postponed.front() {
+    fn retry_postponed(&mut self) -> bool {
+        while let Some((incoming, len)) = self.postponed.front() {
             // The asker has given it up.
-            if asked.question.deadline <= Instant::now() {
+            if incoming.request.deadline <= Instant::now() {
                 self.postponed.pop_front();
                 continue;
             }
-            if !self.ready.has_room(*len) {
+            if !self.responses.has_room(*len) {
                 return false;
             }
             // It may have to be loaded once more, and must not be let go of again then. Tasks that hold room wake this when they end.
-            let Some(taken) = self.made.take(*len) else { return true };
-            let Some((asked, _)) = self.postponed.pop_front() else { return true };
-            match self.service.clone().answer_all(vec![asked.question.clone()]).pop() {
-                Some(Reply::Later(answer)) => self.wait_for(asked, answer, Some(taken)),
-                Some(Reply::Now(answer)) => {
-                    self.answer(asked, answer);
+            let Some(reservation) = self.task_budget.try_reserve(*len) else { return true };
+            let Some((incoming, _)) = self.postponed.pop_front() else { return true };
+            match self.service.clone().serve_batch(vec![incoming.request.clone()]).pop() {
+                Some(ServeResult::Pending(response)) => self.spawn_get(incoming, response, Some(reservation)),
+                Some(ServeResult::Ready(response)) => {
+                    self.respond_to_get(incoming, response);
                     return true;
                 }
                 None => {}
@@ -355,23 +360,23 @@ impl Exchange {
         true
     }
 
-    fn put(&mut self, id: u64, mut write: PeerWrite, put: Put) -> Result<(), Status> {
+    fn handle_put(&mut self, id: u64, mut write: PeerWrite, put: Put) -> Result<(), Status> {
         let WriteOp::Put { value, .. } = &mut write.op else { return Ok(()) };
         if put.chunked_len == 0 {
             let bytes = Bytes::copy_from_slice(&put.value);
-            *value = convert::value(bytes, put.content_type).with_tags(convert::parse_tags(&put.tags));
-            self.write(id, write);
+            *value = convert::parse_value(bytes, put.content_type).with_tags(convert::parse_tags(&put.tags));
+            self.start_write(id, write);
             return Ok(());
         }
         if !put.value.is_empty() || self.partial.contains(id) {
-            return Err(wrong("a value comes both whole and in chunks, or twice"));
+            return Err(protocol_error("a value comes both whole and in chunks, or twice"));
         }
         match usize::try_from(put.chunked_len).ok().filter(|len| *len <= limits::PARTIAL_LEN_MAX) {
-            None => self.refuse(id, ErrorKind::TooLarge, "the value is longer than any that this node takes"),
+            None => self.reject(id, ErrorKind::TooLarge, "the value is longer than any that this node takes"),
             Some(len) => {
-                let about = (put.content_type, convert::parse_tags(&put.tags));
-                if !self.partial.begin(id, write, about, len) {
-                    self.overloaded(id);
+                let metadata = (put.content_type, convert::parse_tags(&put.tags));
+                if !self.partial.begin(id, write, metadata, len) {
+                    self.reject_overloaded(id);
                 }
             }
         }
@@ -379,132 +384,132 @@ impl Exchange {
     }
 
     /// Takes a piece of a value that is written.
-    fn chunk(&mut self, chunk: &Chunk) -> Result<(), Status> {
-        if let Some(write) = self.partial.add(chunk.id, &chunk.data).map_err(wrong)? {
-            self.write(chunk.id, write);
+    fn handle_chunk(&mut self, chunk: &Chunk) -> Result<(), Status> {
+        if let Some(write) = self.partial.add(chunk.id, &chunk.data).map_err(protocol_error)? {
+            self.start_write(chunk.id, write);
         }
         Ok(())
     }
 
-    fn write(&mut self, id: u64, write: PeerWrite) {
-        if !self.has_room_for_task(id) {
+    fn start_write(&mut self, id: u64, write: PeerWrite) {
+        if !self.admit_task(id) {
             return;
         }
         let (service, deadline) = (self.service.clone(), write.deadline);
         let mut writing = Box::pin(async move { service.write(write).await });
         // Most writes wait for nothing, and are spared a task and a timer.
         if let Some(written) = writing.as_mut().now_or_never() {
-            return self.done(Done { id, came_to: Some(CameTo::Written(written)) });
+            return self.complete_request(TaskOutput { id, result: Some(RequestResult::Write(written)) });
         }
         self.tasks.spawn(async move {
             let outcome = timeout_at(deadline + limits::DEADLINE_GRACE, writing).await;
-            Done { id, came_to: outcome.ok().map(CameTo::Written) }
+            TaskOutput { id, result: outcome.ok().map(RequestResult::Write) }
         });
     }
 
-    fn slots(&mut self, id: u64, call: SlotCall, deadline: Instant) {
-        if !self.has_room_for_task(id) {
+    fn spawn_slot_call(&mut self, id: u64, call: SlotCall, deadline: Instant) {
+        if !self.admit_task(id) {
             return;
         }
-        let (from, incarnation) = self.asker.clone();
-        let (service, made) = (self.service.clone(), self.made.clone());
+        let (from, incarnation) = self.requester.clone();
+        let (service, budget) = (self.service.clone(), self.task_budget.clone());
         self.tasks.spawn(async move {
             let reply = service.slots(SlotRequest { from, incarnation, call });
             let reply = timeout_at(deadline + limits::DEADLINE_GRACE, reply).await;
-            let kept = reply.ok().map(|reply| {
-                let outcome = slots::outcome(reply?);
-                let taken = made.take(outcome.encoded_len()).ok_or_else(overloaded)?;
-                Ok((outcome, taken))
+            let retained = reply.ok().map(|reply| {
+                let outcome = slot_messages::encode_outcome(reply?);
+                let reservation = budget.try_reserve(outcome.encoded_len()).ok_or_else(overloaded)?;
+                Ok((outcome, reservation))
             });
-            Done { id, came_to: kept.map(CameTo::Said) }
+            TaskOutput { id, result: retained.map(RequestResult::SlotCall) }
         });
     }
 
-    fn has_room_for_task(&mut self, id: u64) -> bool {
+    fn admit_task(&mut self, id: u64) -> bool {
         let has_room = self.tasks.len() + self.postponed.len() < limits::TASKS_MAX;
         if !has_room {
-            self.overloaded(id);
+            self.reject_overloaded(id);
         }
         has_room
     }
 
-    fn done(&mut self, done: Done) {
-        match done.came_to {
-            Some(CameTo::Answer(answer, asked, _taken)) => self.answer(asked, answer),
-            Some(CameTo::NoRoom(asked, len)) => self.postpone(asked, len),
-            Some(CameTo::Said(Ok((outcome, _taken)))) if self.ready.has_room(outcome.encoded_len()) => {
-                self.push(done.id, outcome);
+    fn complete_request(&mut self, completion: TaskOutput) {
+        match completion.result {
+            Some(RequestResult::Get(response, incoming, _taken)) => self.respond_to_get(incoming, response),
+            Some(RequestResult::OverBudget(incoming, len)) => self.postpone(incoming, len),
+            Some(RequestResult::SlotCall(Ok((outcome, _taken)))) if self.responses.has_room(outcome.encoded_len()) => {
+                self.respond(completion.id, outcome);
             }
-            Some(CameTo::Said(Ok(_))) => self.overloaded(done.id),
-            Some(CameTo::Said(Err(error))) => self.push(done.id, convert::failed(&error)),
-            Some(CameTo::Written(Ok(version))) => self.push(done.id, convert::written(version)),
-            Some(CameTo::Written(Err(error))) => self.push(done.id, convert::failed(&error)),
+            Some(RequestResult::SlotCall(Ok(_))) => self.reject_overloaded(completion.id),
+            Some(RequestResult::SlotCall(Err(error))) => self.respond(completion.id, convert::encode_error(&error)),
+            Some(RequestResult::Write(Ok(version))) => self.respond(completion.id, convert::encode_written(version)),
+            Some(RequestResult::Write(Err(error))) => self.respond(completion.id, convert::encode_error(&error)),
             None => {}
         }
     }
 
-    fn answer(&mut self, asked: AskedQuestion, answer: Result<PeerAnswer, Error>) {
-        if let Err(NoRoom(len)) = self.ready.answer(asked.id, answer, asked.value_len_max) {
-            self.postpone(asked, len);
+    fn respond_to_get(&mut self, incoming: IncomingGet, response: Result<PeerResponse, Error>) {
+        if let Err(BufferFull(len)) = self.responses.push_get(incoming.id, response, incoming.value_len_max) {
+            self.postpone(incoming, len);
         }
     }
 
-    fn postpone(&mut self, mut asked: AskedQuestion, len: usize) {
-        if self.has_room_for_task(asked.id) {
+    fn postpone(&mut self, mut incoming: IncomingGet, len: usize) {
+        if self.admit_task(incoming.id) {
             // It must not keep the whole frame that it came in.
-            asked.question.key = asked.question.key.detached();
-            self.postponed.push_back((asked, len));
+            incoming.request.key = incoming.request.key.detached();
+            self.postponed.push_back((incoming, len));
         }
     }
 
-    fn push(&mut self, id: u64, outcome: Outcome) {
-        self.ready.push(id, outcome);
+    fn respond(&mut self, id: u64, outcome: Outcome) {
+        self.responses.push(id, outcome);
     }
 
-    fn refuse(&mut self, id: u64, kind: ErrorKind, message: &str) {
-        self.push(id, convert::failed(&Error::new(kind, message)));
+    fn reject(&mut self, id: u64, kind: ErrorKind, message: &str) {
+        self.respond(id, convert::encode_error(&Error::new(kind, message)));
     }
 
-    fn overloaded(&mut self, id: u64) {
-        self.push(id, convert::failed(&overloaded()));
+    fn reject_overloaded(&mut self, id: u64) {
+        self.respond(id, convert::encode_error(&overloaded()));
     }
 
     /// Reads what has come: one frame, and others as far as there is room for the answers.
-    fn read(&mut self, cx: &mut Context<'_>) -> Result<Read, Status> {
-        for number in 0..limits::FRAMES_A_TURN {
-            if self.is_ending || number > 0 && self.is_behind() {
-                return Ok(Read::Paused);
+    fn read_frames(&mut self, cx: &mut Context<'_>) -> Result<ReadProgress, Status> {
+        for number in 0..limits::FRAMES_PER_POLL_MAX {
+            if self.is_shutting_down || number > 0 && self.is_backlogged() {
+                return Ok(ReadProgress::Paused);
             }
-            if let Some((_, _, met)) = &mut self.held_up {
-                if met.as_mut().poll(cx).is_pending() {
-                    return Ok(Read::Paused);
+            if let Some((_, _, view_refresh)) = &mut self.blocked_frame {
+                if view_refresh.as_mut().poll(cx).is_pending() {
+                    return Ok(ReadProgress::Paused);
                 }
-                if let Some((frame, came, _)) = self.held_up.take() {
-                    self.take(frame, came)?;
+                if let Some((frame, received_at, _)) = self.blocked_frame.take() {
+                    self.handle_frame(frame, received_at)?;
                 }
             }
             match Pin::new(&mut self.frames).poll_next(cx) {
-                Poll::Pending => return Ok(Read::All),
-                Poll::Ready(None) => return Ok(Read::End),
-                Poll::Ready(Some(frame)) => self.judge(frame?)?,
+                Poll::Pending => return Ok(ReadProgress::CaughtUp),
+                Poll::Ready(None) => return Ok(ReadProgress::Closed),
+                Poll::Ready(Some(frame)) => self.receive_frame(frame?)?,
             }
         }
         cx.waker().wake_by_ref();
-        Ok(Read::Paused)
+        Ok(ReadProgress::Paused)
     }
 
     /// Whether so much waits to be sent that nothing more is read.
-    fn is_behind(&self) -> bool {
-        self.ready.count() >= limits::READY_COUNT || self.ready.len() >= limits::READY_LEN
+    fn is_backlogged(&self) -> bool {
+        self.responses.count() >= limits::READY_COUNT || self.responses.len() >= limits::READY_LEN
     }
 
     /// Takes up the answers that tasks have brought, as far as there is room for them.
-    fn take_done(&mut self, cx: &mut Context<'_>) {
-        while self.ready.len() < limits::READY_LEN
-            && let Poll::Ready(Some(done)) = self.tasks.poll_join_next(cx)
+    fn collect_finished_tasks(&mut self, cx: &mut Context<'_>) {
+        while self.responses.len() < limits::READY_LEN
+            && let Poll::Ready(Some(completion)) = self.tasks.poll_join_next(cx)
         {
-            match done {
-                Ok(done) => self.done(done),
+            match completion {
+                Ok(completion) => self.complete_request(completion),
                 Err(error) => tracing::error!(%error, "answering another node's question failed"),
             }
         }
@@ -512,44 +517,44 @@ impl Exchange {
 
     /// The next piece of what is sent. `None`: nothing more is.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        if !self.follows.is_empty() {
-            return Poll::Ready(Some(Ok(mem::take(&mut self.follows))));
+        if !self.tail.is_empty() {
+            return Poll::Ready(Some(Ok(mem::take(&mut self.tail))));
         }
-        self.is_ending = self.is_ending || self.ending.as_mut().poll(cx).is_ready();
-        let mut read = Ok(Read::Paused);
+        self.is_shutting_down = self.is_shutting_down || self.shutdown.as_mut().poll(cx).is_ready();
+        let mut read = Ok(ReadProgress::Paused);
         // Whenever there is room, all have a turn: answers that tasks have brought, one that was postponed, and what is asked next.
         // Else those for which there always is something would keep the others waiting.
-        if !self.is_behind() {
-            self.take_done(cx);
-            if self.answer_postponed() {
-                read = self.read(cx);
+        if !self.is_backlogged() {
+            self.collect_finished_tasks(cx);
+            if self.retry_postponed() {
+                read = self.read_frames(cx);
             }
         }
         match read {
-            Ok(Read::All | Read::Paused) => {}
-            Ok(Read::End) => return Poll::Ready(None),
+            Ok(ReadProgress::CaughtUp | ReadProgress::Paused) => {}
+            Ok(ReadProgress::Closed) => return Poll::Ready(None),
             Err(status) => {
                 tracing::debug!(reason = status.message(), "an exchange with another node is ended");
                 return Poll::Ready(Some(Err(status)));
             }
         }
         // Once more, as there may be new tasks, which wake only who has asked for them.
-        self.take_done(cx);
-        if let Some((frame, follows)) = self.ready.next_frame(&self.standing) {
-            self.follows = follows;
+        self.collect_finished_tasks(cx);
+        if let Some((frame, tail)) = self.responses.next_frame(&self.standing) {
+            self.tail = tail;
             return Poll::Ready(Some(Ok(frame)));
         }
         let is_done = self.tasks.is_empty() && self.postponed.is_empty();
-        if self.is_ending && is_done { Poll::Ready(None) } else { Poll::Pending }
+        if self.is_shutting_down && is_done { Poll::Ready(None) } else { Poll::Pending }
     }
 }
 
 /// How much of what has come was read.
-enum Read {
-    All,
+enum ReadProgress {
+    CaughtUp,
     Paused,
     /// And no more comes.
-    End,
+    Closed,
 }
 
 impl HttpBody for Exchange {
@@ -559,7 +564,7 @@ impl HttpBody for Exchange {
     /// gRPC tells how a call ended behind its answers.
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Piece<Bytes>, Status>>> {
         let this = self.get_mut();
-        if this.is_over {
+        if this.is_finished {
             return Poll::Ready(None);
         }
         let status = match ready!(this.poll_next(cx)) {
@@ -567,7 +572,7 @@ impl HttpBody for Exchange {
             Some(Err(status)) => status,
             None => Status::new(Code::Ok, ""),
         };
-        this.is_over = true;
+        this.is_finished = true;
         let mut trailers = HeaderMap::new();
         status.add_header(&mut trailers)?;
         Poll::Ready(Some(Ok(Piece::trailers(trailers))))
@@ -580,9 +585,9 @@ fn deadline(now: Instant, left_ms: u64) -> Instant {
 }
 
 /// What an answer keeps in memory that others don't.
-fn len_of(answer: &PeerAnswer) -> usize {
-    match answer {
-        PeerAnswer::Found { value: Some(value), .. } => value.len() + value.content_type().map_or(0, str::len),
+fn response_len(response: &PeerResponse) -> usize {
+    match response {
+        PeerResponse::Found { value: Some(value), .. } => value.len() + value.content_type().map_or(0, str::len),
         _ => 0,
     }
 }
@@ -592,6 +597,6 @@ fn overloaded() -> Error {
     error.with_retry_after(Duration::from_secs(1))
 }
 
-fn wrong(message: &str) -> Status {
+fn protocol_error(message: &str) -> Status {
     Status::invalid_argument(message)
 }

@@ -15,43 +15,47 @@ use tonic_health::pb::{
 use super::limits;
 
 /// Says whether the node is ready to serve.
-pub(super) type IsReady = Arc<dyn Fn() -> bool + Send + Sync>;
+pub(super) type ReadinessCheck = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// What can be asked after: the node as a whole, and its services, which are ready when it is.
 const SERVICES: [&str; 4] = ["", "larder.v1.Cache", "larder.v1.Lock", "larder.peer.v1.Peer"];
 
 pub(super) struct HealthService {
-    pub(super) is_ready: IsReady,
+    pub(super) is_ready: ReadinessCheck,
     /// Whether the node goes.
-    pub(super) ending: watch::Receiver<bool>,
+    pub(super) shutting_down: watch::Receiver<bool>,
 }
 
 /// What a watcher is told from.
-struct Watched {
-    is_ready: IsReady,
-    ending: watch::Receiver<bool>,
-    told: Option<ServingStatus>,
+struct HealthWatcher {
+    is_ready: ReadinessCheck,
+    shutting_down: watch::Receiver<bool>,
+    last_sent: Option<ServingStatus>,
 }
 
-impl Watched {
+impl HealthWatcher {
     fn status(&self) -> ServingStatus {
-        if !*self.ending.borrow() && (self.is_ready)() { ServingStatus::Serving } else { ServingStatus::NotServing }
+        if !*self.shutting_down.borrow() && (self.is_ready)() {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        }
     }
 
     /// The next status that is another than the last one; `None` when the node goes and that was told.
     async fn next(&mut self) -> Option<ServingStatus> {
         loop {
-            let (status, ends) = (self.status(), *self.ending.borrow());
-            if self.told.replace(status) != Some(status) {
+            let (status, is_shutting_down) = (self.status(), *self.shutting_down.borrow());
+            if self.last_sent.replace(status) != Some(status) {
                 return Some(status);
             }
-            if ends {
+            if is_shutting_down {
                 return None;
             }
             tokio::select! {
                 () = sleep(limits::WATCH_EVERY) => {}
                 // The listener that it is told by is there for as long as its connections are.
-                _ = self.ending.changed() => {}
+                _ = self.shutting_down.changed() => {}
             }
         }
     }
@@ -67,8 +71,12 @@ impl Health for HealthService {
         if !SERVICES.contains(&request.get_ref().service.as_str()) {
             return Err(Status::not_found("there is no such service: list them by reflection"));
         }
-        let watched = Watched { is_ready: self.is_ready.clone(), ending: self.ending.clone(), told: None };
-        Ok(Response::new(response(watched.status())))
+        let watcher = HealthWatcher {
+            is_ready: self.is_ready.clone(),
+            shutting_down: self.shutting_down.clone(),
+            last_sent: None,
+        };
+        Ok(Response::new(response(watcher.status())))
     }
 
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
@@ -76,8 +84,12 @@ impl Health for HealthService {
     /// A service that is not there might come to be, says the protocol; here, none does.
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let is_known = SERVICES.contains(&request.get_ref().service.as_str());
-        let watched = Watched { is_ready: self.is_ready.clone(), ending: self.ending.clone(), told: None };
-        let statuses = stream::unfold(watched, |mut watched| async move { Some((watched.next().await?, watched)) });
+        let watcher = HealthWatcher {
+            is_ready: self.is_ready.clone(),
+            shutting_down: self.shutting_down.clone(),
+            last_sent: None,
+        };
+        let statuses = stream::unfold(watcher, |mut watcher| async move { Some((watcher.next().await?, watcher)) });
         let statuses = statuses.map(move |status| if is_known { status } else { ServingStatus::ServiceUnknown });
         Ok(Response::new(statuses.map(|status| Ok(response(status))).boxed()))
     }

@@ -7,7 +7,7 @@ use std::{
     task::Waker,
 };
 
-use larder_core::peer::{Asker, PeerError};
+use larder_core::peer::{PeerError, Requester};
 use tokio::time::Instant;
 
 use super::{limits, pending::overloaded};
@@ -15,27 +15,27 @@ use super::{limits, pending::overloaded};
 /// Where callers leave their questions, and what they have to know for that.
 pub(super) struct Inbox {
     /// Questions, each with its deadline.
-    pub(super) asked: Vec<(Box<dyn Asker>, Instant)>,
-    pub(super) phase: Phase,
+    pub(super) gets: Vec<(Box<dyn Requester>, Instant)>,
+    pub(super) phase: LanePhase,
     /// Of who draws frames, while there is nothing to send.
-    pub(super) outgoing: Option<Waker>,
+    pub(super) send_waker: Option<Waker>,
     /// When the sweeper looks next.
-    pub(super) alarm: Instant,
+    pub(super) next_sweep: Instant,
 }
 
 /// What is to be woken for a request that was taken, once no lock is held.
-pub(super) struct Wakes {
-    pub(super) starts: bool,
-    pub(super) rearms: bool,
-    pub(super) outgoing: Option<Waker>,
+pub(super) struct Wakeups {
+    pub(super) spawn_task: bool,
+    pub(super) rearm_sweeper: bool,
+    pub(super) send_waker: Option<Waker>,
 }
 
 impl Inbox {
     /// Whether a request may come in, of which the lane has `load` others.
-    pub(super) fn admit(&mut self, deadline: Instant, load: &AtomicUsize) -> Result<Wakes, PeerError> {
+    pub(super) fn admit(&mut self, deadline: Instant, load: &AtomicUsize) -> Result<Wakeups, PeerError> {
         match &self.phase {
-            Phase::Closed => return Err(PeerError::not_sent("the link is closed")),
-            Phase::Down { until, reason } if Instant::now() < *until => {
+            LanePhase::Closed => return Err(PeerError::not_sent("the link is closed")),
+            LanePhase::Down { until, reason } if Instant::now() < *until => {
                 return Err(PeerError::not_sent(reason.as_str()));
             }
             _ => {}
@@ -44,21 +44,21 @@ impl Inbox {
             load.fetch_sub(1, Ordering::Relaxed);
             return Err(overloaded());
         }
-        let starts = matches!(self.phase, Phase::Idle | Phase::Down { .. });
-        if starts {
-            self.phase = Phase::Connecting;
-            self.alarm = deadline;
+        let spawn_task = matches!(self.phase, LanePhase::Idle | LanePhase::Down { .. });
+        if spawn_task {
+            self.phase = LanePhase::Connecting;
+            self.next_sweep = deadline;
         }
-        let rearms = deadline < self.alarm;
-        if rearms {
-            self.alarm = deadline;
+        let rearm_sweeper = deadline < self.next_sweep;
+        if rearm_sweeper {
+            self.next_sweep = deadline;
         }
-        Ok(Wakes { starts, rearms, outgoing: self.outgoing.take() })
+        Ok(Wakeups { spawn_task, rearm_sweeper, send_waker: self.send_waker.take() })
     }
 }
 
 /// How the lane's connection is.
-pub(super) enum Phase {
+pub(super) enum LanePhase {
     /// There is no connection, and none was needed.
     Idle,
     /// No connection can be made, and none is tried until then.
@@ -79,13 +79,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_too_many_is_refused_and_does_not_count() {
+    async fn request_over_the_limit_is_rejected_and_not_counted() {
         let now = Instant::now();
-        let mut inbox = Inbox { asked: Vec::new(), phase: Phase::Up, outgoing: None, alarm: now };
+        let mut inbox = Inbox { gets: Vec::new(), phase: LanePhase::Up, send_waker: None, next_sweep: now };
         let load = AtomicUsize::new(limits::PENDING_MAX - 1);
         assert!(inbox.admit(now, &load).is_ok());
         assert!(
-            matches!(inbox.admit(now, &load), Err(PeerError::Answered(error)) if error.kind() == ErrorKind::Overloaded)
+            matches!(inbox.admit(now, &load), Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Overloaded)
         );
         load.fetch_sub(1, Ordering::Relaxed);
         assert!(inbox.admit(now, &load).is_ok());

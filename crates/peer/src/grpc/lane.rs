@@ -1,10 +1,10 @@
 //! [`Lane`]: one connection of a link, the requests on it, and the task that looks after both.
 //!
-//! Callers put questions into the [`Inbox`] and go. [`Outgoing`] is what HTTP/2 draws frames from: each takes what has come.
+//! Callers put questions into the [`Inbox`] and go. [`FrameStream`] is what HTTP/2 draws frames from: each takes what has come.
 //! The lane's task connects, hands out the answers, ends what is past its deadline and notices when the other node falls
 //! silent. There is no task, timer or channel for each request.
 //!
-//! The inbox has a lock of its own, because the [`Table`]'s is held while the questions of a frame leave, which takes each a lock of
+//! The inbox has a lock of its own, because the [`LaneTable`]'s is held while the questions of a frame leave, which takes each a lock of
 //! the caller's. **Lock order: table, then inbox. Nobody is told of anything under either**: what an asker holds may be the
 //! link itself.
 
@@ -23,7 +23,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
 use http::Uri;
-use larder_core::{Member, Standing, clock::Now, peer::Asker, stats::Sizes};
+use larder_core::{Member, NodeIdentity, clock::Now, peer::Requester, stats::Sizes};
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::{
@@ -33,33 +33,33 @@ use tokio::{
 };
 
 use super::{
+    chunks,
     codec::RawFrame,
     convert,
-    dial::{Dialled, dial},
-    inbox::{Inbox, Phase, Wakes},
+    dial::{PeerConnection, dial},
+    frame_builder::FrameBuilder,
+    inbox::{Inbox, LanePhase, Wakeups},
     limits,
-    outbox::Outbox,
-    pending::{Ask, Pending, Settled, Unanswered, Waiting},
-    pieces,
+    pending::{Completion, LinkFailure, PendingRequest, PendingRequests, RequestKind},
     proto::{Answer, Chunk, Frame},
-    wire::Answers,
+    wire::ResponseFrame,
 };
 
 /// How many requests leave while others wait for the lane's table.
-const SENT_AT_A_GO: usize = 64;
+const SEND_BATCH_LEN: usize = 64;
 
 /// How many answers are read and handed out together: they and their requests fit into the processor's nearest cache.
-const READ_AT_A_GO: usize = 32;
+const READ_BATCH_LEN: usize = 32;
 
 /// One connection of a link and what belongs to it.
 pub(super) struct Lane {
     /// Whom it leads to.
     member: Member,
     uri: Uri,
-    standing: Arc<Standing>,
+    standing: Arc<NodeIdentity>,
     /// How many requests frames carry, of all of the link.
     batch_sizes: Arc<Sizes>,
-    table: Mutex<Table>,
+    table: Mutex<LaneTable>,
     inbox: Mutex<Inbox>,
     /// The sweeper must wake earlier than it meant to.
     rearm: Notify,
@@ -71,60 +71,61 @@ pub(super) struct Lane {
 }
 
 /// The requests that are known to the lane's tasks.
-struct Table {
-    pending: Pending,
+struct LaneTable {
+    pending: PendingRequests,
     /// What was in the inbox, on its way into `pending`. Kept for its memory.
-    arrived: Vec<(Box<dyn Asker>, Instant)>,
-    pieces: pieces::Outgoing,
+    arrived: Vec<(Box<dyn Requester>, Instant)>,
+    chunks: chunks::ChunkSender,
     /// Counts the connections: what belongs to an earlier one has no say any more.
-    connection: u64,
+    generation: u64,
     /// Failures in a row.
     failures: u32,
-    chance: fastrand::Rng,
+    rng: fastrand::Rng,
 }
 
-impl Table {
+impl LaneTable {
     /// Puts some requests into a frame. Whether more may go.
-    fn send_some(&mut self, requests: &mut Outbox, abandoned: &mut Vec<Waiting>, now: Now) -> bool {
-        let Self { pending, pieces, .. } = self;
-        for _ in 0..SENT_AT_A_GO {
+    fn send_batch(&mut self, requests: &mut FrameBuilder, abandoned: &mut Vec<PendingRequest>, now: Now) -> bool {
+        let Self { pending, chunks, .. } = self;
+        for _ in 0..SEND_BATCH_LEN {
             if requests.is_full() {
                 return false;
             }
-            let sent = pending.send_held(requests, pieces).or_else(|| pending.send(requests, abandoned, pieces, now));
+            let sent =
+                pending.send_deferred(requests, chunks).or_else(|| pending.send(requests, abandoned, chunks, now));
             if sent.is_none() {
                 return false;
             }
-            for (id, value) in requests.long.drain(..) {
-                pieces.send(id, value);
+            for (id, value) in requests.large_values.drain(..) {
+                chunks.send(id, value);
             }
         }
         true
     }
 
     /// Takes over what has come.
-    fn take_in(&mut self, mut inbox: MutexGuard<'_, Inbox>) {
-        std::mem::swap(&mut inbox.asked, &mut self.arrived);
+    fn drain_inbox(&mut self, mut inbox: MutexGuard<'_, Inbox>) {
+        std::mem::swap(&mut inbox.gets, &mut self.arrived);
         drop(inbox);
-        for (asker, deadline) in self.arrived.drain(..) {
-            self.pending.push(Ask::Get(asker), deadline);
+        for (requester, deadline) in self.arrived.drain(..) {
+            self.pending.push(RequestKind::Get(requester), deadline);
         }
     }
 }
 
 /// How a connection ended.
-enum End {
+enum Disconnect {
     /// It could not be made, or the other node fell silent.
-    Failed(Unanswered),
+    Failed(LinkFailure),
     /// It broke; whether anything was ever heard on it.
-    Broke { why: Unanswered, heard: bool },
+    Broken { cause: LinkFailure, has_received: bool },
 }
 
 impl Lane {
     pub(super) fn new(
         member: Member,
         uri: Uri,
-        standing: Arc<Standing>,
+        standing: Arc<NodeIdentity>,
         batch_sizes: Arc<Sizes>,
         number: usize,
     ) -> Arc<Self> {
@@ -135,15 +136,20 @@ impl Lane {
             uri,
             standing,
             batch_sizes,
-            table: Mutex::new(Table {
-                pending: Pending::default(),
+            table: Mutex::new(LaneTable {
+                pending: PendingRequests::default(),
                 arrived: Vec::new(),
-                pieces: pieces::Outgoing::default(),
-                connection: 0,
+                chunks: chunks::ChunkSender::default(),
+                generation: 0,
                 failures: 0,
-                chance: fastrand::Rng::with_seed(seed.finish()),
+                rng: fastrand::Rng::with_seed(seed.finish()),
             }),
-            inbox: Mutex::new(Inbox { asked: Vec::new(), phase: Phase::Idle, outgoing: None, alarm: Instant::now() }),
+            inbox: Mutex::new(Inbox {
+                gets: Vec::new(),
+                phase: LanePhase::Idle,
+                send_waker: None,
+                next_sweep: Instant::now(),
+            }),
             rearm: Notify::new(),
             closing: Notify::new(),
             load: AtomicUsize::new(0),
@@ -157,47 +163,47 @@ impl Lane {
     }
 
     /// Takes a question. Its asker is told if that can't be.
-    pub(super) fn ask(self: &Arc<Self>, asker: Box<dyn Asker>) {
-        let deadline = asker.question().deadline;
+    pub(super) fn push_get(self: &Arc<Self>, requester: Box<dyn Requester>) {
+        let deadline = requester.request().deadline;
         let mut inbox = self.inbox.lock();
         match inbox.admit(deadline, &self.load) {
-            Ok(wakes) => {
-                inbox.asked.push((asker, deadline));
+            Ok(wakeups) => {
+                inbox.gets.push((requester, deadline));
                 drop(inbox);
-                self.wake(wakes);
+                self.wake(wakeups);
             }
             Err(error) => {
                 drop(inbox);
-                Ask::Get(asker).fail(error, self.standing.now());
+                RequestKind::Get(requester).fail(error, self.standing.now());
             }
         }
     }
 
     /// Queues any other request. `None`: it is settled already.
-    pub(super) fn push(self: &Arc<Self>, ask: Ask, deadline: Instant) -> Option<u64> {
+    pub(super) fn push(self: &Arc<Self>, request: RequestKind, deadline: Instant) -> Option<u64> {
         let mut table = self.table.lock();
         let mut inbox = self.inbox.lock();
         match inbox.admit(deadline, &self.load) {
-            Ok(wakes) => {
+            Ok(wakeups) => {
                 // What came before it leaves before it.
-                table.take_in(inbox);
-                let id = table.pending.push(ask, deadline);
+                table.drain_inbox(inbox);
+                let id = table.pending.push(request, deadline);
                 drop(table);
-                self.wake(wakes);
+                self.wake(wakeups);
                 Some(id)
             }
             Err(error) => {
                 drop((inbox, table));
-                ask.fail(error, self.standing.now());
+                request.fail(error, self.standing.now());
                 None
             }
         }
     }
 
-    fn wake(self: &Arc<Self>, Wakes { starts, rearms, outgoing }: Wakes) {
-        if starts {
-            tokio::spawn(run(Running { lane: self.clone(), has_ended: false }));
-        } else if rearms {
+    fn wake(self: &Arc<Self>, Wakeups { spawn_task, rearm_sweeper, send_waker: outgoing }: Wakeups) {
+        if spawn_task {
+            tokio::spawn(run(LaneTaskGuard { lane: self.clone(), has_ended: false }));
+        } else if rearm_sweeper {
             self.rearm.notify_one();
         }
         if let Some(outgoing) = outgoing {
@@ -206,120 +212,120 @@ impl Lane {
     }
 
     /// Forgets a request: who waited for it has gone.
-    pub(super) fn give_up(&self, id: u64) {
+    pub(super) fn cancel(&self, id: u64) {
         let removed = self.table.lock().pending.remove(id);
-        if let Some((_waiting, goes_on)) = removed {
+        if let Some((_request, should_resume)) = removed {
             self.load.fetch_sub(1, Ordering::Relaxed);
-            self.go_on(goes_on);
+            self.resume_sending_if(should_resume);
         }
     }
 
     pub(super) fn close(&self) {
         self.closing.notify_one();
-        self.end_all(Phase::Closed, &Unanswered::because("the link is closed"));
+        self.fail_all(LanePhase::Closed, &LinkFailure::new("the link is closed"));
     }
 
     /// Has the next frame drawn, if that had to wait.
-    fn go_on(&self, goes_on: bool) {
-        let outgoing = if goes_on { self.inbox.lock().outgoing.take() } else { None };
+    fn resume_sending_if(&self, should_resume: bool) {
+        let outgoing = if should_resume { self.inbox.lock().send_waker.take() } else { None };
         if let Some(outgoing) = outgoing {
             outgoing.wake();
         }
     }
 
     /// Lets those go who don't wait any more. What they hold may need this lane's lock.
-    fn forget(&self, abandoned: Vec<Waiting>) {
+    fn drop_abandoned(&self, abandoned: Vec<PendingRequest>) {
         self.load.fetch_sub(abandoned.len(), Ordering::Relaxed);
         drop(abandoned);
     }
 
-    fn settle(&self, settled: Vec<Settled>) {
-        self.load.fetch_sub(settled.len(), Ordering::Relaxed);
-        if settled.is_empty() {
+    fn complete_all(&self, completed: Vec<Completion>) {
+        self.load.fetch_sub(completed.len(), Ordering::Relaxed);
+        if completed.is_empty() {
             return;
         }
         let now = self.standing.now();
-        for settled in settled {
-            settled.tell(now);
+        for completed in completed {
+            completed.deliver(now);
         }
     }
 
     /// Answers all that waits, for this reason.
-    fn end_all(&self, phase: Phase, why: &Unanswered) {
-        let mut settled = Vec::new();
+    fn fail_all(&self, phase: LanePhase, cause: &LinkFailure) {
+        let mut completed = Vec::new();
         let mut table = self.table.lock();
         let mut inbox = self.inbox.lock();
-        self.is_down.store(matches!(phase, Phase::Down { .. }), Ordering::Relaxed);
+        self.is_down.store(matches!(phase, LanePhase::Down { .. }), Ordering::Relaxed);
         inbox.phase = phase;
-        table.take_in(inbox);
-        table.connection += 1;
-        table.pieces.clear();
-        table.pending.fail_all(why, &mut settled);
+        table.drain_inbox(inbox);
+        table.generation += 1;
+        table.chunks.clear();
+        table.pending.fail_all(cause, &mut completed);
         drop(table);
-        self.settle(settled);
+        self.complete_all(completed);
     }
 
     /// Connects, and does so again for as long as there is something to send.
     async fn stay_connected(self: &Arc<Self>) {
         loop {
-            let end = match timeout(limits::CONNECT_TIMEOUT, self.connect()).await {
-                Ok(Ok(dialled)) => self.exchange(dialled).await,
-                Ok(Err(reason)) => End::Failed(Unanswered::because(reason)),
-                Err(_) => End::Failed(Unanswered::because("it did not say hello in time")),
+            let disconnect = match timeout(limits::CONNECT_TIMEOUT, self.connect()).await {
+                Ok(Ok(connection)) => self.run_exchange(connection).await,
+                Ok(Err(reason)) => Disconnect::Failed(LinkFailure::new(reason)),
+                Err(_) => Disconnect::Failed(LinkFailure::new("it did not say hello in time")),
             };
-            if !self.goes_on_after(end) {
+            if !self.handle_disconnect(disconnect) {
                 return;
             }
         }
     }
 
-    async fn connect(self: &Arc<Self>) -> Result<Dialled, String> {
+    async fn connect(self: &Arc<Self>) -> Result<PeerConnection, String> {
         let number = {
             let mut table = self.table.lock();
-            table.connection += 1;
-            table.connection
+            table.generation += 1;
+            table.generation
         };
-        let hello = convert::hello(&self.standing).encode_to_vec().into();
+        let hello = convert::hello_frame(&self.standing).encode_to_vec().into();
         let buffer = BytesMut::new();
-        let outgoing = Outgoing { lane: self.clone(), connection: number, hello: Some(hello), buffer };
-        let mut dialled = dial(&self.member.address, &self.uri, outgoing).await?;
-        dialled.hello(&self.standing, &self.member).await?;
-        Ok(dialled)
+        let outgoing = FrameStream { lane: self.clone(), generation: number, hello: Some(hello), buffer };
+        let mut connection = dial(&self.member.address, &self.uri, outgoing).await?;
+        connection.receive_hello(&self.standing, &self.member).await?;
+        Ok(connection)
     }
 
     /// Lets requests out and hands answers over until the connection ends.
-    async fn exchange(&self, mut dialled: Dialled) -> End {
+    async fn run_exchange(&self, mut connection: PeerConnection) -> Disconnect {
         self.is_down.store(false, Ordering::Relaxed);
-        self.inbox.lock().phase = Phase::Up;
-        self.go_on(true);
-        let (mut heard, mut quiet_ticks, mut handed) = (false, 0, 0);
+        self.inbox.lock().phase = LanePhase::Up;
+        self.resume_sending_if(true);
+        let (mut has_received, mut quiet_ticks, mut dispatched) = (false, 0, 0);
         let mut tick = std::pin::pin!(sleep_until(Instant::now() + limits::TICK_IDLE));
         loop {
             tokio::select! {
-                frame = dialled.frames.message() => {
+                frame = connection.frames.message() => {
                     let reason = match frame {
-                        Ok(Some(frame)) => match self.take(frame, &mut handed).await {
+                        Ok(Some(frame)) => match self.receive_frame(frame, &mut dispatched).await {
                             Ok(()) => {
-                                (heard, quiet_ticks) = (true, 0);
+                                (has_received, quiet_ticks) = (true, 0);
                                 continue;
                             }
-                            Err(wrong) => wrong,
+                            Err(error) => error,
                         },
                         Ok(None) => "it ended the exchange".to_owned(),
                         Err(status) => format!("the connection broke: {}", status.message()),
                     };
-                    return End::Broke { why: Unanswered::because(reason), heard };
+                    return Disconnect::Broken { cause: LinkFailure::new(reason), has_received };
                 }
                 () = &mut tick => {
-                    let waits = self.load.load(Ordering::Relaxed) > 0;
-                    quiet_ticks = if waits { quiet_ticks + 1 } else { 0 };
+                    let has_pending = self.load.load(Ordering::Relaxed) > 0;
+                    quiet_ticks = if has_pending { quiet_ticks + 1 } else { 0 };
                     if quiet_ticks == limits::PING_AFTER_TICKS {
                         self.ping();
                     } else if quiet_ticks >= limits::GIVE_UP_AFTER_TICKS {
-                        return End::Failed(Unanswered { reason: "it gives no sign of life".to_owned(), silent: true });
+                        return Disconnect::Failed(LinkFailure { reason: "it gives no sign of life".to_owned(), is_unresponsive: true });
                     }
-                    let pause = if waits { limits::TICK } else { limits::TICK_IDLE };
-                    tick.as_mut().reset(Instant::now() + pause);
+                    let delay = if has_pending { limits::TICK } else { limits::TICK_IDLE };
+                    tick.as_mut().reset(Instant::now() + delay);
                 }
             }
         }
@@ -330,45 +336,45 @@ impl Lane {
         let deadline = Instant::now() + limits::TICK * limits::GIVE_UP_AFTER_TICKS;
         self.load.fetch_add(1, Ordering::Relaxed);
         self.table.lock().pending.push_ping(deadline);
-        self.go_on(true);
+        self.resume_sending_if(true);
     }
 
-    /// Hands out a frame's answers, a few at a time: `handed` counts them.
-    async fn take(&self, frame: RawFrame, handed: &mut usize) -> Result<(), String> {
-        let Some(mut answers) = Answers::of(&frame.message) else {
-            let frame = frame.read().map_err(|status| format!("the connection broke: {}", status.message()))?;
-            return self.take_mixed(frame, handed).await;
+    /// Hands out a frame's answers, a few at a time: `dispatched` counts them.
+    async fn receive_frame(&self, frame: RawFrame, dispatched: &mut usize) -> Result<(), String> {
+        let Some(mut responses) = ResponseFrame::parse(&frame.message) else {
+            let frame = frame.decode().map_err(|status| format!("the connection broke: {}", status.message()))?;
+            return self.receive_mixed_frame(frame, dispatched).await;
         };
         // Answers are not judged by the answering node's view: their askers need not wait for a look at the membership.
-        let _can_judge =
-            convert::check_head(&self.standing, answers.clock, answers.view).map_err(|error| error.to_string())?;
+        let _is_view_known = convert::check_frame_header(&self.standing, responses.clock, responses.view)
+            .map_err(|error| error.to_string())?;
         let mut next = Vec::new();
-        while answers.unread > 0 {
-            let count = self.take_turn(answers.unread.min(READ_AT_A_GO), handed).await;
-            answers.read(&mut next, count).ok_or("it sent an answer that can't be read")?;
-            self.hand_out(&mut next)?;
+        while responses.unread > 0 {
+            let count = self.next_batch_len(responses.unread.min(READ_BATCH_LEN), dispatched).await;
+            responses.read(&mut next, count).ok_or("it sent an answer that can't be read")?;
+            self.dispatch(&mut next)?;
         }
         Ok(())
     }
 
     /// The same for a frame that carries more than answers.
-    async fn take_mixed(&self, mut frame: Frame, handed: &mut usize) -> Result<(), String> {
-        let _can_judge = convert::check_frame(&self.standing, &frame).map_err(|error| error.to_string())?;
+    async fn receive_mixed_frame(&self, mut frame: Frame, dispatched: &mut usize) -> Result<(), String> {
+        let _is_view_known = convert::check_frame(&self.standing, &frame).map_err(|error| error.to_string())?;
         if frame.hello.is_some() || !frame.requests.is_empty() {
             return Err("it sent a frame that only an asker sends".to_owned());
         }
-        let mut answers = &mut frame.answers[..];
-        while !answers.is_empty() {
-            let count = self.take_turn(answers.len(), handed).await;
-            let (next, rest) = answers.split_at_mut(count);
-            self.hand_out(next)?;
-            answers = rest;
+        let mut responses = &mut frame.answers[..];
+        while !responses.is_empty() {
+            let count = self.next_batch_len(responses.len(), dispatched).await;
+            let (next, rest) = responses.split_at_mut(count);
+            self.dispatch(next)?;
+            responses = rest;
         }
         for chunk in frame.chunks {
-            let came = self.table.lock().pending.chunk(&chunk)?;
-            if let Some((settled, goes_on)) = came {
-                self.go_on(goes_on);
-                self.settle(vec![settled]);
+            let matched = self.table.lock().pending.add_chunk(&chunk)?;
+            if let Some((completed, should_resume)) = matched {
+                self.resume_sending_if(should_resume);
+                self.complete_all(vec![completed]);
             }
         }
         Ok(())
@@ -376,139 +382,139 @@ impl Lane {
 
     /// How many of `count` answers to hand out next. After a part of the lane's requests, their callers run and ask again. Those
     /// questions travel while the other callers get their answers, so that neither node waits for the other.
-    async fn take_turn(&self, count: usize, handed: &mut usize) -> usize {
+    async fn next_batch_len(&self, count: usize, dispatched: &mut usize) -> usize {
         // The requests that were answered in this turn still count.
-        let turn = ((self.load.load(Ordering::Relaxed) + *handed) / limits::HANDED_PART)
-            .clamp(limits::HANDED_MIN, limits::HANDED_MAX);
-        if *handed >= turn {
-            *handed = 0;
+        let batch_len = ((self.load.load(Ordering::Relaxed) + *dispatched) / limits::DISPATCH_BATCH_DIVISOR)
+            .clamp(limits::DISPATCH_BATCH_MIN, limits::DISPATCH_BATCH_MAX);
+        if *dispatched >= batch_len {
+            *dispatched = 0;
             yield_now().await;
         }
-        let count = count.min(turn - *handed);
-        *handed += count;
+        let count = count.min(batch_len - *dispatched);
+        *dispatched += count;
         count
     }
 
     /// Hands out answers. Their askers are looked up all at once, and told afterwards.
-    fn hand_out(&self, answers: &mut [Answer]) -> Result<(), String> {
-        let (mut asked, mut goes_on) = (Vec::with_capacity(answers.len()), false);
+    fn dispatch(&self, responses: &mut [Answer]) -> Result<(), String> {
+        let (mut requests, mut should_resume) = (Vec::with_capacity(responses.len()), false);
         let mut table = self.table.lock();
-        let looked_up = answers.iter_mut().try_for_each(|answer| {
-            let came = table.pending.answer(answer)?;
-            asked.push(came.map(|(ask, may_go_on)| {
-                goes_on |= may_go_on;
-                ask
+        let looked_up = responses.iter_mut().try_for_each(|response| {
+            let matched = table.pending.match_response(response)?;
+            requests.push(matched.map(|(request, is_unblocked)| {
+                should_resume |= is_unblocked;
+                request
             }));
             Ok::<_, &'static str>(())
         });
         drop(table);
-        self.go_on(goes_on);
-        self.load.fetch_sub(asked.iter().flatten().count(), Ordering::Relaxed);
+        self.resume_sending_if(should_resume);
+        self.load.fetch_sub(requests.iter().flatten().count(), Ordering::Relaxed);
         // Once for all of them.
         let now = self.standing.now();
-        for (ask, answer) in asked.into_iter().zip(answers) {
-            if let Some(ask) = ask {
-                ask.answered(&mut answer.outcome, now);
+        for (request, response) in requests.into_iter().zip(responses) {
+            if let Some(request) = request {
+                request.complete(&mut response.outcome, now);
             }
         }
         looked_up.map_err(str::to_owned)
     }
 
     /// Whether another connection is to be made right away.
-    fn goes_on_after(&self, end: End) -> bool {
-        let mut settled = Vec::new();
+    fn handle_disconnect(&self, disconnect: Disconnect) -> bool {
+        let mut completed = Vec::new();
         let mut table = self.table.lock();
-        table.connection += 1;
-        table.pieces.clear();
-        let why = match end {
-            End::Failed(why) => why,
-            End::Broke { why, heard } => {
-                table.failures = if heard { 0 } else { table.failures + 1 };
+        table.generation += 1;
+        table.chunks.clear();
+        let cause = match disconnect {
+            Disconnect::Failed(cause) => cause,
+            Disconnect::Broken { cause, has_received } => {
+                table.failures = if has_received { 0 } else { table.failures + 1 };
                 // A connection on which nothing was heard may be one of many. Those are paused between.
                 if table.failures < 2 {
-                    table.pending.requeue(&why, &mut settled);
+                    table.pending.requeue(&cause, &mut completed);
                     let mut inbox = self.inbox.lock();
-                    let goes_on = !table.pending.is_empty() || !inbox.asked.is_empty();
-                    inbox.phase = if goes_on { Phase::Connecting } else { Phase::Idle };
+                    let should_resume = !table.pending.is_empty() || !inbox.gets.is_empty();
+                    inbox.phase = if should_resume { LanePhase::Connecting } else { LanePhase::Idle };
                     drop((inbox, table));
-                    tracing::debug!(address = %self.member.address, why.reason, "a connection to another node broke");
-                    self.settle(settled);
-                    return goes_on;
+                    tracing::debug!(address = %self.member.address, cause.reason, "a connection to another node broke");
+                    self.complete_all(completed);
+                    return should_resume;
                 }
-                why
+                cause
             }
         };
         table.failures = table.failures.saturating_add(1);
         let failures = table.failures;
-        let pause = back_off(failures, &mut table.chance);
+        let delay = back_off(failures, &mut table.rng);
         drop(table);
-        tracing::debug!(address = %self.member.address, why.reason, "no connection to another node");
-        self.end_all(Phase::Down { until: Instant::now() + pause, reason: why.reason.clone() }, &why);
+        tracing::debug!(address = %self.member.address, cause.reason, "no connection to another node");
+        self.fail_all(LanePhase::Down { until: Instant::now() + delay, reason: cause.reason.clone() }, &cause);
         false
     }
 
     /// Ends requests whose deadline has passed, for ever.
     async fn sweep(&self) {
         loop {
-            let alarm = self.inbox.lock().alarm;
+            let next_sweep = self.inbox.lock().next_sweep;
             tokio::select! {
-                () = sleep_until(alarm) => {}
+                () = sleep_until(next_sweep) => {}
                 () = self.rearm.notified() => continue,
             }
             let now = Instant::now();
-            let mut settled = Vec::new();
+            let mut completed = Vec::new();
             let mut table = self.table.lock();
             let mut inbox = self.inbox.lock();
             // Who comes from here on compares with this, and moves it.
-            inbox.alarm = now + limits::SWEEP_EVERY_MAX;
-            table.take_in(inbox);
-            let next = table.pending.expire(now, &mut settled);
+            inbox.next_sweep = now + limits::SWEEP_EVERY_MAX;
+            table.drain_inbox(inbox);
+            let next = table.pending.expire(now, &mut completed);
             if let Some(next) = next {
                 let mut inbox = self.inbox.lock();
-                inbox.alarm = inbox.alarm.min(next.max(now + limits::SWEEP_EVERY_MIN));
+                inbox.next_sweep = inbox.next_sweep.min(next.max(now + limits::SWEEP_EVERY_MIN));
             }
             drop(table);
-            self.go_on(!settled.is_empty());
-            self.settle(settled);
+            self.resume_sending_if(!completed.is_empty());
+            self.complete_all(completed);
         }
     }
 }
 
-fn back_off(failures: u32, chance: &mut fastrand::Rng) -> Duration {
+fn back_off(failures: u32, rng: &mut fastrand::Rng) -> Duration {
     let full = limits::BACK_OFF_MIN * 2_u32.saturating_pow(failures.saturating_sub(1).min(16));
-    full.min(limits::BACK_OFF_MAX).mul_f64(0.5 + chance.f64() / 2.0)
+    full.min(limits::BACK_OFF_MAX).mul_f64(0.5 + rng.f64() / 2.0)
 }
 
 /// A lane's task. If it is gone before its end, with its runtime or in a panic, it leaves nobody waiting.
-struct Running {
+struct LaneTaskGuard {
     lane: Arc<Lane>,
     has_ended: bool,
 }
 
-impl Drop for Running {
+impl Drop for LaneTaskGuard {
     fn drop(&mut self) {
         if !self.has_ended {
-            let why = Unanswered::because("the task that looks after the connection was ended");
-            self.lane.end_all(Phase::Idle, &why);
+            let cause = LinkFailure::new("the task that looks after the connection was ended");
+            self.lane.fail_all(LanePhase::Idle, &cause);
         }
     }
 }
 
-async fn run(mut running: Running) {
-    let lane = &running.lane;
+async fn run(mut guard: LaneTaskGuard) {
+    let lane = &guard.lane;
     tokio::select! {
         () = lane.stay_connected() => {}
         () = lane.sweep() => {}
         () = lane.closing.notified() => {}
     }
     // The lane knows already, and may have another task by now.
-    running.has_ended = true;
+    guard.has_ended = true;
 }
 
 /// What a connection's frames are drawn from.
-struct Outgoing {
+struct FrameStream {
     lane: Arc<Lane>,
-    connection: u64,
+    generation: u64,
     hello: Option<Bytes>,
     /// What frames are written into, again and again.
     buffer: BytesMut,
@@ -516,64 +522,69 @@ struct Outgoing {
 
 /// What goes into a frame beside requests.
 #[derive(Default)]
-struct Drawn {
+struct FrameExtras {
     chunk: Option<Chunk>,
-    given_up: Vec<u64>,
+    cancelled: Vec<u64>,
 }
 
-impl Outgoing {
+impl FrameStream {
     /// Draws what there is: requests, a piece of a value, and the ids of values that have lost their writers. `None`: the connection has
     /// ended.
-    fn draw(&mut self, requests: &mut Outbox, abandoned: &mut Vec<Waiting>, waker: &Waker) -> Option<Drawn> {
+    fn fill_frame(
+        &mut self,
+        requests: &mut FrameBuilder,
+        abandoned: &mut Vec<PendingRequest>,
+        waker: &Waker,
+    ) -> Option<FrameExtras> {
         let lane = &*self.lane;
         // Before any question leaves: what is lent counts from here.
         let now = lane.standing.now();
         let mut table = lane.table.lock();
         loop {
             let inbox = lane.inbox.lock();
-            let is_up = matches!(inbox.phase, Phase::Up);
-            table.take_in(inbox);
+            let is_up = matches!(inbox.phase, LanePhase::Up);
+            table.drain_inbox(inbox);
             // Who waits for the lock has a turn in between: each question takes a lock of its asker's.
-            while is_up && table.connection == self.connection && table.send_some(requests, abandoned, now) {
+            while is_up && table.generation == self.generation && table.send_batch(requests, abandoned, now) {
                 MutexGuard::bump(&mut table);
             }
-            if table.connection != self.connection {
+            if table.generation != self.generation {
                 return None;
             }
-            let Table { pieces, pending, .. } = &mut *table;
-            let mut given_up = Vec::new();
-            let chunk = pieces.next(|id| pending.is_pending(id), &mut given_up);
-            if chunk.is_some() || !requests.is_empty() || !given_up.is_empty() {
-                return Some(Drawn { chunk, given_up });
+            let LaneTable { chunks, pending, .. } = &mut *table;
+            let mut cancelled = Vec::new();
+            let chunk = chunks.next_chunk(|id| pending.is_pending(id), &mut cancelled);
+            if chunk.is_some() || !requests.is_empty() || !cancelled.is_empty() {
+                return Some(FrameExtras { chunk, cancelled });
             }
             let mut inbox = lane.inbox.lock();
             // Something may have come meanwhile, or the other's hello.
-            if !matches!(inbox.phase, Phase::Up) || is_up && inbox.asked.is_empty() {
-                inbox.outgoing = Some(waker.clone());
-                return Some(Drawn::default());
+            if !matches!(inbox.phase, LanePhase::Up) || is_up && inbox.gets.is_empty() {
+                inbox.send_waker = Some(waker.clone());
+                return Some(FrameExtras::default());
             }
         }
     }
 }
 
-impl Stream for Outgoing {
+impl Stream for FrameStream {
     type Item = Bytes;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         if let Some(hello) = self.hello.take() {
             return Poll::Ready(Some(hello));
         }
-        let (mut requests, mut abandoned) = (Outbox::new(std::mem::take(&mut self.buffer)), Vec::new());
-        let drawn = self.draw(&mut requests, &mut abandoned, cx.waker());
-        self.lane.forget(abandoned);
-        let Some(Drawn { chunk, given_up }) = drawn else { return Poll::Ready(None) };
-        if requests.is_empty() && chunk.is_none() && given_up.is_empty() {
+        let (mut requests, mut abandoned) = (FrameBuilder::new(std::mem::take(&mut self.buffer)), Vec::new());
+        let extras = self.fill_frame(&mut requests, &mut abandoned, cx.waker());
+        self.lane.drop_abandoned(abandoned);
+        let Some(FrameExtras { chunk, cancelled }) = extras else { return Poll::Ready(None) };
+        if requests.is_empty() && chunk.is_none() && cancelled.is_empty() {
             self.buffer = requests.into_buffer();
             return Poll::Pending;
         }
-        let mut frame = convert::frame(&self.lane.standing);
+        let mut frame = convert::empty_frame(&self.lane.standing);
         frame.chunks.extend(chunk);
-        frame.given_up = given_up;
+        frame.given_up = cancelled;
         if !requests.is_empty() {
             self.lane.batch_sizes.observe(requests.count());
         }

@@ -47,25 +47,25 @@ pub const SLOTS_LEN_MAX: usize = REQUEST_LEN_MAX;
 pub const CLAIM_ANSWERS_MAX: usize = 1_024;
 
 /// The longest frame that an asker may send, in bytes: [`FRAME_LEN`], the longest request, and a chunk of [`CHUNK_LEN`], with room.
-pub const ASKER_FRAME_LEN_MAX: usize = 1024 * 1024;
+pub const REQUEST_FRAME_LEN_MAX: usize = 1024 * 1024;
 
 /// The longest frame that is taken from who answers, in bytes: the same, or a view of the most members there are, or what is
 /// said to a claim.
-pub const ANSWERER_FRAME_LEN_MAX: usize = 4 * 1024 * 1024;
+pub const RESPONSE_FRAME_LEN_MAX: usize = 4 * 1024 * 1024;
 
 /// How much of a frame is for what every frame has, and for the heads of its parts, in bytes. It takes a hundred or so.
-const FRAME_HEAD_LEN_MAX: usize = 4 * 1024;
+const FRAME_OVERHEAD_MAX: usize = 4 * 1024;
 
 /// The longest answer, in bytes, but for a value that follows in chunks: it fits into a frame that was nearly full, before a chunk.
 /// Who asked for something longer is told so.
-pub const ANSWER_LEN_MAX: usize = ANSWERER_FRAME_LEN_MAX - FRAME_LEN - CHUNK_LEN - FRAME_HEAD_LEN_MAX;
+pub const ANSWER_LEN_MAX: usize = RESPONSE_FRAME_LEN_MAX - FRAME_LEN - CHUNK_LEN - FRAME_OVERHEAD_MAX;
 
 /// The longest text of an error that another node is told, in bytes: it is to be one sentence. What is longer is cut.
 pub const ERROR_TEXT_LEN_MAX: usize = 8 * 1024;
 
 const _: () = assert!(
     PUSH_LEN + PUSH_VALUE_LEN_MAX + KEY_LEN_MAX + 256 * PUSH_ENTRIES_MAX <= SLOTS_LEN_MAX
-        && FRAME_LEN + REQUEST_LEN_MAX + KEY_LEN_MAX + CHUNK_LEN + FRAME_HEAD_LEN_MAX < ASKER_FRAME_LEN_MAX
+        && FRAME_LEN + REQUEST_LEN_MAX + KEY_LEN_MAX + CHUNK_LEN + FRAME_OVERHEAD_MAX < REQUEST_FRAME_LEN_MAX
         && CLAIM_ANSWERS_MAX * 3 * 1024 + CARRIED_LEN_MAX < ANSWER_LEN_MAX
 );
 
@@ -96,17 +96,17 @@ pub const READY_COUNT: usize = 8_192;
 
 /// How many frames are read before what came is answered: those that came together are looked at together, but nobody waits
 /// for an endless row of them.
-pub const FRAMES_A_TURN: usize = 8;
+pub const FRAMES_PER_POLL_MAX: usize = 8;
 
 /// How many answers a lane hands out before those who got them have their turn, as a part of the requests that it has: the
 /// two nodes work at the same time if neither has all of them, and frames of a quarter cost little more than whole ones.
-pub const HANDED_PART: usize = 4;
+pub const DISPATCH_BATCH_DIVISOR: usize = 4;
 
 /// The fewest answers that it hands out at a go, if there are as many: smaller frames cost more than they save.
-pub const HANDED_MIN: usize = 32;
+pub const DISPATCH_BATCH_MIN: usize = 32;
 
 /// The most answers that it hands out at a go: those who wait have some hundred microseconds of work together.
-pub const HANDED_MAX: usize = 256;
+pub const DISPATCH_BATCH_MAX: usize = 256;
 
 /// The longest name of a group, in bytes.
 pub const GROUP_LEN_MAX: usize = 64;

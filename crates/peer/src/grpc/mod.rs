@@ -12,36 +12,36 @@
 //!
 //! Not here: what a question means, retries elsewhere, and when a node is left alone. Those are the core's.
 
-mod asked;
-mod cache;
+mod cache_service;
 mod call;
+mod chunks;
 mod client;
-mod clients;
+mod client_services;
 mod codec;
 mod convert;
 mod dial;
+#[cfg(test)]
+mod doc_tables;
 mod exchange;
+mod frame_builder;
+mod get_batch;
 mod health;
 mod inbox;
 mod lane;
 pub mod limits;
-mod lock;
-mod locks;
-mod made;
-mod outbox;
-mod partial;
+mod lock_messages;
+mod lock_service;
+mod partial_writes;
 mod pending;
-mod pieces;
-mod ready;
-mod records;
-#[cfg(test)]
-mod reference;
+mod record_messages;
+mod request_table;
+mod response_budget;
+mod response_buffer;
 mod serve;
-mod slots;
+mod slot_messages;
 mod split;
 pub mod status;
 mod streams;
-mod table;
 mod wire;
 
 pub use client::GrpcTransport;

@@ -1,4 +1,4 @@
-//! [`Pending`]: the requests of a lane that wait to be sent or answered.
+//! [`PendingRequests`]: the requests of a lane that wait to be sent or answered.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -6,162 +6,163 @@ use larder_core::{
     Error, ErrorKind, Key, Version,
     claim::SlotReply,
     clock::Now,
-    peer::{Asker, Leave, PeerAnswer, PeerError, PeerWrite, WriteOp},
+    peer::{PeerError, PeerResponse, PeerWrite, Requester, SendDecision, WriteOp},
 };
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
-    convert, limits,
-    outbox::Outbox,
-    pieces::{self, Incoming, Outgoing},
+    chunks::{self, ChunkAssembler, ChunkSender},
+    convert,
+    frame_builder::FrameBuilder,
+    limits,
     proto::{self, answer::Outcome, request::Op},
-    slots,
-    table::RequestTable,
+    request_table::RequestTable,
+    slot_messages,
 };
 
 /// What is asked, and who waits for the answer.
-pub(super) enum Ask {
-    Get(Box<dyn Asker>),
+pub(super) enum RequestKind {
+    Get(Box<dyn Requester>),
     /// `None` once it is sent: it never is again.
     Write(Option<Box<PeerWrite>>, oneshot::Sender<Result<Option<Version>, PeerError>>),
     /// `None` once it is sent: it never is again.
-    Slots(Option<Box<Said>>, oneshot::Sender<Result<SlotReply, PeerError>>),
+    Slots(Option<Box<EncodedSlotCall>>, oneshot::Sender<Result<SlotReply, PeerError>>),
     /// Nobody waits for the link's own.
     Ping(Option<oneshot::Sender<Result<(), PeerError>>>),
 }
 
 /// What is said about slots, and of which group it is.
-pub(super) struct Said {
+pub(super) struct EncodedSlotCall {
     pub(super) group: Option<Arc<str>>,
     pub(super) key: Option<Key>,
     pub(super) op: Op,
 }
 
 /// A request that waits.
-pub(super) struct Waiting {
-    ask: Ask,
-    sent: bool,
+pub(super) struct PendingRequest {
+    kind: RequestKind,
+    is_sent: bool,
     /// Whether it was on a connection that broke.
-    repeated: bool,
+    is_retry: bool,
     /// The value of its answer, as far as that has come.
-    partial: Option<Box<(proto::Found, Incoming)>>,
+    partial: Option<Box<(proto::Found, ChunkAssembler)>>,
 }
 
 /// Why requests are not answered.
 #[derive(Clone)]
-pub(super) struct Unanswered {
+pub(super) struct LinkFailure {
     pub(super) reason: String,
     /// Whether the other node gives no sign of life.
-    pub(super) silent: bool,
+    pub(super) is_unresponsive: bool,
 }
 
-impl Unanswered {
-    pub(super) fn because(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), silent: false }
+impl LinkFailure {
+    pub(super) fn new(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), is_unresponsive: false }
     }
 }
 
 /// A request that has waited long enough: who is to be told, and what.
-pub(super) enum Settled {
-    Get(Box<dyn Asker>, Result<PeerAnswer, PeerError>),
+pub(super) enum Completion {
+    Get(Box<dyn Requester>, Result<PeerResponse, PeerError>),
     Write(oneshot::Sender<Result<Option<Version>, PeerError>>, Result<Option<Version>, PeerError>),
     Slots(oneshot::Sender<Result<SlotReply, PeerError>>, Result<SlotReply, PeerError>),
     Ping(Option<oneshot::Sender<Result<(), PeerError>>>, Result<(), PeerError>),
 }
 
 #[derive(Default)]
-pub(super) struct Pending {
+pub(super) struct PendingRequests {
     /// The unsent ones are in its queue.
-    waiting: RequestTable<Waiting>,
+    table: RequestTable<PendingRequest>,
     in_flight: usize,
     /// The lengths of the values of which pieces are to come.
     announced_len: usize,
     /// Writes of long values that are out of the queue and not sent: the other node has no room for them yet. Some may have been given
     /// up.
-    held: VecDeque<u64>,
+    deferred: VecDeque<u64>,
 }
 
-impl Ask {
+impl RequestKind {
     /// Tells the asker of the other node's answer, which is large: a value is taken from where it was read.
     #[inline]
-    pub(super) fn answered(self, outcome: &mut Option<Outcome>, now: Now) {
+    pub(super) fn complete(self, outcome: &mut Option<Outcome>, now: Now) {
         match (self, outcome) {
-            (Self::Get(mut asker), Some(Outcome::Found(found))) => {
-                asker.answered_at(Ok(convert::parse_found(std::mem::take(found))), now);
+            (Self::Get(mut requester), Some(Outcome::Found(found))) => {
+                requester.on_response_at(Ok(convert::parse_found(std::mem::take(found))), now);
             }
-            (ask, outcome) => {
-                let newer = || PeerError::broke_off("it answered something that only a newer node knows");
-                ask.settled(outcome.take().ok_or_else(newer)).tell(now);
+            (kind, outcome) => {
+                let unknown_response = || PeerError::interrupted("it answered something that only a newer node knows");
+                kind.into_completion(outcome.take().ok_or_else(unknown_response)).deliver(now);
             }
         }
     }
 
     /// Tells the asker why there is no answer.
     pub(super) fn fail(self, error: PeerError, now: Now) {
-        self.settled(Err(error)).tell(now);
+        self.into_completion(Err(error)).deliver(now);
     }
 
-    fn settled(self, outcome: Result<Outcome, PeerError>) -> Settled {
+    fn into_completion(self, outcome: Result<Outcome, PeerError>) -> Completion {
         match self {
-            Self::Get(asker) => Settled::Get(asker, outcome.and_then(get_answer)),
-            Self::Write(_, tell) => Settled::Write(tell, outcome.and_then(write_answer)),
-            Self::Slots(_, tell) => Settled::Slots(tell, outcome.and_then(slots_answer)),
-            Self::Ping(tell) => Settled::Ping(tell, outcome.map(drop)),
+            Self::Get(requester) => Completion::Get(requester, outcome.and_then(parse_get_response)),
+            Self::Write(_, sender) => Completion::Write(sender, outcome.and_then(parse_write_response)),
+            Self::Slots(_, sender) => Completion::Slots(sender, outcome.and_then(parse_slot_response)),
+            Self::Ping(sender) => Completion::Ping(sender, outcome.map(drop)),
         }
     }
 }
 
-impl Settled {
+impl Completion {
     /// Tells who waits. Those who gave up need no answer.
-    pub(super) fn tell(self, now: Now) {
+    pub(super) fn deliver(self, now: Now) {
         match self {
-            Self::Get(mut asker, answer) => asker.answered_at(answer, now),
-            Self::Write(tell, outcome) => drop(tell.send(outcome)),
-            Self::Slots(tell, outcome) => drop(tell.send(outcome)),
-            Self::Ping(tell, outcome) => drop(tell.map(|tell| tell.send(outcome))),
+            Self::Get(mut requester, response) => requester.on_response_at(response, now),
+            Self::Write(sender, outcome) => drop(sender.send(outcome)),
+            Self::Slots(sender, outcome) => drop(sender.send(outcome)),
+            Self::Ping(sender, outcome) => drop(sender.map(|sender| sender.send(outcome))),
         }
     }
 }
 
-fn get_answer(outcome: Outcome) -> Result<PeerAnswer, PeerError> {
+fn parse_get_response(outcome: Outcome) -> Result<PeerResponse, PeerError> {
     match outcome {
         Outcome::Found(found) => Ok(convert::parse_found(found)),
-        Outcome::NotHeld(_) => Ok(PeerAnswer::NotHeld),
+        Outcome::NotHeld(_) => Ok(PeerResponse::NotHeld),
         Outcome::NotOwner(members) => convert::parse_not_owner(members)
-            .map_err(|error| PeerError::broke_off(format!("it sent a view that can't be one: {error}"))),
-        other => Err(not_an_answer(other)),
+            .map_err(|error| PeerError::interrupted(format!("it sent a view that can't be one: {error}"))),
+        other => Err(into_peer_error(other)),
     }
 }
 
-fn write_answer(outcome: Outcome) -> Result<Option<Version>, PeerError> {
+fn parse_write_response(outcome: Outcome) -> Result<Option<Version>, PeerError> {
     match outcome {
         Outcome::Written(written) => Ok(convert::parse_written(written)),
-        other => Err(not_an_answer(other)),
+        other => Err(into_peer_error(other)),
     }
 }
 
-fn slots_answer(outcome: Outcome) -> Result<SlotReply, PeerError> {
+fn parse_slot_response(outcome: Outcome) -> Result<SlotReply, PeerError> {
     if let Outcome::Failed(_) = outcome {
-        return Err(not_an_answer(outcome));
+        return Err(into_peer_error(outcome));
     }
-    slots::parse_outcome(outcome)
-        .map_err(|error| PeerError::broke_off(format!("it answered what can't be said about slots: {error}")))
+    slot_messages::parse_outcome(outcome)
+        .map_err(|error| PeerError::interrupted(format!("it answered what can't be said about slots: {error}")))
 }
 
-fn not_an_answer(outcome: Outcome) -> PeerError {
+fn into_peer_error(outcome: Outcome) -> PeerError {
     match outcome {
-        Outcome::Failed(failed) => PeerError::Answered(convert::parse_failed(failed)),
-        _ => PeerError::broke_off("it answered something else than it was asked"),
+        Outcome::Failed(failed) => PeerError::Remote(convert::parse_error(failed)),
+        _ => PeerError::interrupted("it answered something else than it was asked"),
     }
 }
 
-impl Waiting {
-    fn new(ask: Ask) -> Self {
-        Self { ask, sent: false, repeated: false, partial: None }
+impl PendingRequest {
+    fn new(kind: RequestKind) -> Self {
+        Self { kind, is_sent: false, is_retry: false, partial: None }
     }
 
-    fn settled(self, outcome: Result<Outcome, PeerError>) -> Settled {
-        self.ask.settled(outcome)
+    fn into_completion(self, outcome: Result<Outcome, PeerError>) -> Completion {
+        self.kind.into_completion(outcome)
     }
 
     /// The length of the value of which pieces are to come.
@@ -170,15 +171,15 @@ impl Waiting {
     }
 
     /// What a request comes to that is not answered.
-    fn unanswered(&self, why: &Unanswered) -> PeerError {
-        let Unanswered { reason, silent } = why;
-        PeerError::Unreachable { message: reason.as_str().into(), sent: self.sent, silent: *silent }
+    fn unreachable_error(&self, cause: &LinkFailure) -> PeerError {
+        let LinkFailure { reason, is_unresponsive: silent } = cause;
+        PeerError::Unreachable { message: reason.as_str().into(), sent: self.is_sent, silent: *silent }
     }
 
     /// What a request comes to whose deadline has passed.
-    fn late(&self) -> PeerError {
-        match &self.ask {
-            Ask::Write(..) | Ask::Slots(..) if !self.sent => {
+    fn timeout_error(&self) -> PeerError {
+        match &self.kind {
+            RequestKind::Write(..) | RequestKind::Slots(..) if !self.is_sent => {
                 PeerError::not_sent("the deadline passed before it could be sent")
             }
             _ => PeerError::TimedOut,
@@ -186,106 +187,106 @@ impl Waiting {
     }
 }
 
-impl Pending {
+impl PendingRequests {
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.table.is_empty()
     }
 
     /// Queues a request.
-    pub(super) fn push(&mut self, ask: Ask, deadline: Instant) -> u64 {
-        self.waiting.push_last(Waiting::new(ask), deadline)
+    pub(super) fn push(&mut self, kind: RequestKind, deadline: Instant) -> u64 {
+        self.table.push_back(PendingRequest::new(kind), deadline)
     }
 
     /// Queues the lane's own ping before all others. There is one at a time.
     pub(super) fn push_ping(&mut self, deadline: Instant) {
-        self.waiting.push_first(Waiting::new(Ask::Ping(None)), deadline);
+        self.table.push_front(PendingRequest::new(RequestKind::Ping(None)), deadline);
     }
 
     pub(super) fn is_pending(&self, id: u64) -> bool {
-        self.waiting.contains(id)
+        self.table.contains(id)
     }
 
     /// Takes a request out. Says also whether the queue, which had to wait, can go on.
     #[inline]
-    pub(super) fn remove(&mut self, id: u64) -> Option<(Waiting, bool)> {
-        let waiting = self.waiting.remove(id)?;
-        let goes_on = self.has_left(&waiting);
-        Some((waiting, goes_on))
+    pub(super) fn remove(&mut self, id: u64) -> Option<(PendingRequest, bool)> {
+        let request = self.table.remove(id)?;
+        let is_unblocked = self.record_removal(&request);
+        Some((request, is_unblocked))
     }
 
     /// Counts a request that was taken out. Whether the queue, which had to wait, can go on.
-    fn has_left(&mut self, waiting: &Waiting) -> bool {
-        self.announced_len -= waiting.announced_len();
+    fn record_removal(&mut self, request: &PendingRequest) -> bool {
+        self.announced_len -= request.announced_len();
         let was_full = self.in_flight >= limits::IN_FLIGHT_MAX;
-        self.in_flight -= usize::from(waiting.sent);
-        was_full && waiting.sent && (self.waiting.has_queued() || !self.held.is_empty())
+        self.in_flight -= usize::from(request.is_sent);
+        was_full && request.is_sent && (self.table.has_queued() || !self.deferred.is_empty())
     }
 
     /// Puts the next write that was held back into `frame`, if the other node has room for it now.
-    pub(super) fn send_held(&mut self, frame: &mut Outbox, long: &Outgoing) -> Option<()> {
+    pub(super) fn send_deferred(&mut self, frame: &mut FrameBuilder, chunks: &ChunkSender) -> Option<()> {
         while self.in_flight < limits::IN_FLIGHT_MAX {
-            let id = *self.held.front()?;
-            if let Some(waiting) = self.waiting.get_mut(id)
-                && let Ask::Write(write, _) = &mut waiting.ask
-                && let Some(due) = write
+            let id = *self.deferred.front()?;
+            if let Some(request) = self.table.get_mut(id)
+                && let RequestKind::Write(write, _) = &mut request.kind
+                && let Some(unsent) = write
             {
-                if !long.may_announce(long_len(due)) {
+                if !chunks.can_announce(chunked_len(unsent)) {
                     return None;
                 }
-                write.take().into_iter().for_each(|write| frame.write(id, *write));
-                waiting.sent = true;
+                write.take().into_iter().for_each(|write| frame.push_write(id, *write));
+                request.is_sent = true;
                 self.in_flight += 1;
-                self.held.pop_front();
+                self.deferred.pop_front();
                 return Some(());
             }
-            self.held.pop_front();
+            self.deferred.pop_front();
         }
         None
     }
 
     /// Puts the next request into `frame`, where it counts as sent. `None`: there is none that may be sent. Those that nobody
-    /// waits for any more go into `abandoned`. `long` are the values that are under way to the other node.
+    /// waits for any more go into `abandoned`. `chunks` are the values that are under way to the other node.
     pub(super) fn send(
         &mut self,
-        frame: &mut Outbox,
-        abandoned: &mut Vec<Waiting>,
-        long: &Outgoing,
+        frame: &mut FrameBuilder,
+        abandoned: &mut Vec<PendingRequest>,
+        chunks: &ChunkSender,
         now: Now,
     ) -> Option<()> {
         while self.in_flight < limits::IN_FLIGHT_MAX || self.is_ping_first() {
-            let (id, deadline, waiting) = self.waiting.pop_first()?;
-            match &mut waiting.ask {
-                Ask::Get(asker) => match asker.leaves_at(now) {
-                    Leave::Until(latest) => {
-                        frame.get(id, asker.question(), latest);
-                        waiting.sent = true;
+            let (id, deadline, request) = self.table.pop_front()?;
+            match &mut request.kind {
+                RequestKind::Get(requester) => match requester.before_send_at(now) {
+                    SendDecision::Send(latest) => {
+                        frame.push_get(id, requester.request(), latest);
+                        request.is_sent = true;
                         if latest != deadline {
-                            self.waiting.set_deadline(id, latest);
+                            self.table.set_deadline(id, latest);
                         }
                         self.in_flight += 1;
                         return Some(());
                     }
-                    Leave::Not => {
-                        abandoned.extend(self.waiting.remove(id));
+                    SendDecision::Cancel => {
+                        abandoned.extend(self.table.remove(id));
                         continue;
                     }
                 },
-                Ask::Write(write, _) => {
-                    let Some(due) = write else { continue };
-                    let len = long_len(due);
-                    if len > 0 && !(self.held.is_empty() && long.may_announce(len)) {
-                        self.hold(id);
+                RequestKind::Write(write, _) => {
+                    let Some(unsent) = write else { continue };
+                    let len = chunked_len(unsent);
+                    if len > 0 && !(self.deferred.is_empty() && chunks.can_announce(len)) {
+                        self.defer(id);
                         continue;
                     }
-                    write.take().into_iter().for_each(|write| frame.write(id, *write));
+                    write.take().into_iter().for_each(|write| frame.push_write(id, *write));
                 }
-                Ask::Slots(said, _) => match said.take() {
-                    Some(said) => frame.slots(id, *said, deadline),
+                RequestKind::Slots(call, _) => match call.take() {
+                    Some(call) => frame.push_slot_call(id, *call, deadline),
                     None => continue,
                 },
-                Ask::Ping(_) => frame.ping(id, deadline),
+                RequestKind::Ping(_) => frame.push_ping(id, deadline),
             }
-            waiting.sent = true;
+            request.is_sent = true;
             self.in_flight += 1;
             return Some(());
         }
@@ -293,17 +294,17 @@ impl Pending {
     }
 
     /// Keeps a write back until there is room for its value.
-    fn hold(&mut self, id: u64) {
+    fn defer(&mut self, id: u64) {
         // So that those that were given up are never more than the others.
-        if self.held.len() >= 2 * self.waiting.len() {
-            self.held.retain(|id| self.waiting.contains(*id));
+        if self.deferred.len() >= 2 * self.table.len() {
+            self.deferred.retain(|id| self.table.contains(*id));
         }
-        self.held.push_back(id);
+        self.deferred.push_back(id);
     }
 
     /// A ping goes out even where nothing else may: it says whether there will be answers.
     fn is_ping_first(&mut self) -> bool {
-        self.waiting.first().is_some_and(|waiting| matches!(waiting.ask, Ask::Ping(_)))
+        self.table.front().is_some_and(|request| matches!(request.kind, RequestKind::Ping(_)))
     }
 
     /// Says who waits for an answer, which may become another one; and whether the queue, which had to wait, can go on. `None`:
@@ -313,27 +314,30 @@ impl Pending {
     ///
     /// What is wrong with it.
     #[inline]
-    pub(super) fn answer(&mut self, answer: &mut proto::Answer) -> Result<Option<(Ask, bool)>, &'static str> {
-        let proto::Answer { id, outcome } = answer;
-        let Some(waiting) = self.waiting.get_mut(*id) else { return Ok(None) };
-        if !waiting.sent || waiting.partial.is_some() {
+    pub(super) fn match_response(
+        &mut self,
+        response: &mut proto::Answer,
+    ) -> Result<Option<(RequestKind, bool)>, &'static str> {
+        let proto::Answer { id, outcome } = response;
+        let Some(request) = self.table.get_mut(*id) else { return Ok(None) };
+        if !request.is_sent || request.partial.is_some() {
             return Err("it answered a request that was not sent, or twice");
         }
-        if let (Some(Outcome::Found(found)), Ask::Get(asker)) = (&mut *outcome, &waiting.ask) {
-            let value_len_max = asker.question().value_len_max;
+        if let (Some(Outcome::Found(found)), RequestKind::Get(requester)) = (&mut *outcome, &request.kind) {
+            let value_len_max = requester.request().value_len_max;
             let inline_len = found.value.as_ref().map_or(0, |value| value.len());
             let len = usize::try_from(found.chunked_len).unwrap_or(usize::MAX);
             if len.max(inline_len) > value_len_max {
-                *outcome = Some(convert::failed(&convert::too_large(value_len_max)));
+                *outcome = Some(convert::encode_error(&convert::too_large(value_len_max)));
             } else if len > 0 && self.announced_len + len > limits::ANNOUNCED_LEN_MAX {
-                *outcome = Some(convert::failed(&too_many()));
+                *outcome = Some(convert::encode_error(&too_many_requests()));
             } else if len > 0 {
-                waiting.partial = Some(Box::new((std::mem::take(found), Incoming::new(len))));
+                request.partial = Some(Box::new((std::mem::take(found), ChunkAssembler::new(len))));
                 self.announced_len += len;
                 return Ok(None);
             }
         }
-        Ok(self.remove(*id).map(|(waiting, goes_on)| (waiting.ask, goes_on)))
+        Ok(self.remove(*id).map(|(request, is_unblocked)| (request.kind, is_unblocked)))
     }
 
     /// Takes a piece of an answer's value. `None`: nobody waits for it, or more is to come.
@@ -341,72 +345,74 @@ impl Pending {
     /// # Errors
     ///
     /// What is wrong with it.
-    pub(super) fn chunk(&mut self, chunk: &proto::Chunk) -> Result<Option<(Settled, bool)>, &'static str> {
-        let Some(waiting) = self.waiting.get_mut(chunk.id) else { return Ok(None) };
-        let Some(partial) = &mut waiting.partial else { return Err("a chunk came before its answer") };
+    pub(super) fn add_chunk(&mut self, chunk: &proto::Chunk) -> Result<Option<(Completion, bool)>, &'static str> {
+        let Some(request) = self.table.get_mut(chunk.id) else { return Ok(None) };
+        let Some(partial) = &mut request.partial else { return Err("a chunk came before its answer") };
         let Some(value) = partial.1.add(&chunk.data)? else { return Ok(None) };
         let found = proto::Found { value: Some(value), ..std::mem::take(&mut partial.0) };
-        Ok(self.remove(chunk.id).map(|(waiting, goes_on)| (waiting.settled(Ok(Outcome::Found(found))), goes_on)))
+        Ok(self
+            .remove(chunk.id)
+            .map(|(request, is_unblocked)| (request.into_completion(Ok(Outcome::Found(found))), is_unblocked)))
     }
 
     /// Takes out those whose deadline has passed, and says when the next one passes.
-    pub(super) fn expire(&mut self, now: Instant, settled: &mut Vec<Settled>) -> Option<Instant> {
-        while let Some(waiting) = self.waiting.remove_late(now) {
-            self.has_left(&waiting);
-            let late = waiting.late();
-            settled.push(waiting.settled(Err(late)));
+    pub(super) fn expire(&mut self, now: Instant, completed: &mut Vec<Completion>) -> Option<Instant> {
+        while let Some(request) = self.table.remove_expired(now) {
+            self.record_removal(&request);
+            let error = request.timeout_error();
+            completed.push(request.into_completion(Err(error)));
         }
-        self.waiting.next_look()
+        self.table.next_check()
     }
 
     /// Takes out all, for this reason.
-    pub(super) fn fail_all(&mut self, why: &Unanswered, settled: &mut Vec<Settled>) {
+    pub(super) fn fail_all(&mut self, cause: &LinkFailure, completed: &mut Vec<Completion>) {
         (self.in_flight, self.announced_len) = (0, 0);
-        self.held.clear();
-        settled.extend(self.waiting.drain().map(|waiting| {
-            let error = waiting.unanswered(why);
-            waiting.settled(Err(error))
+        self.deferred.clear();
+        completed.extend(self.table.drain().map(|request| {
+            let error = request.unreachable_error(cause);
+            request.into_completion(Err(error))
         }));
     }
 
     /// The connection broke, for this reason. Questions go back to the head of the queue, once each, and so do writes that were held
     /// back; all else that was sent is taken out.
-    pub(super) fn requeue(&mut self, why: &Unanswered, settled: &mut Vec<Settled>) {
-        self.held.clear();
-        for id in self.waiting.sent().into_iter().rev() {
-            let Some(waiting) = self.waiting.get_mut(id) else { continue };
-            if !waiting.sent {
-                self.waiting.put_first(id);
-            } else if matches!(waiting.ask, Ask::Get(_)) && !waiting.repeated {
-                waiting.sent = false;
-                waiting.repeated = true;
-                let announced_len = waiting.announced_len();
-                waiting.partial = None;
+    pub(super) fn requeue(&mut self, cause: &LinkFailure, completed: &mut Vec<Completion>) {
+        self.deferred.clear();
+        for id in self.table.sent().into_iter().rev() {
+            let Some(request) = self.table.get_mut(id) else { continue };
+            if !request.is_sent {
+                self.table.requeue_front(id);
+            } else if matches!(request.kind, RequestKind::Get(_)) && !request.is_retry {
+                request.is_sent = false;
+                request.is_retry = true;
+                let announced_len = request.announced_len();
+                request.partial = None;
                 self.announced_len -= announced_len;
                 self.in_flight -= 1;
-                self.waiting.put_first(id);
-            } else if let Some((waiting, _)) = self.remove(id) {
-                let error = waiting.unanswered(why);
-                settled.push(waiting.settled(Err(error)));
+                self.table.requeue_front(id);
+            } else if let Some((request, _)) = self.remove(id) {
+                let error = request.unreachable_error(cause);
+                completed.push(request.into_completion(Err(error)));
             }
         }
     }
 }
 
 /// The length of a value that is to be sent in pieces; 0 for any other write.
-fn long_len(write: &PeerWrite) -> usize {
+fn chunked_len(write: &PeerWrite) -> usize {
     match &write.op {
-        WriteOp::Put { value, .. } if pieces::is_long(value.len()) => value.len(),
+        WriteOp::Put { value, .. } if chunks::needs_chunking(value.len()) => value.len(),
         _ => 0,
     }
 }
 
 /// The refusal of a request that finds [`limits::PENDING_MAX`] others.
 pub(super) fn overloaded() -> PeerError {
-    PeerError::Answered(too_many())
+    PeerError::Remote(too_many_requests())
 }
 
-fn too_many() -> Error {
+fn too_many_requests() -> Error {
     Error::new(ErrorKind::Overloaded, "too many requests to the key's owner are under way")
 }
 
@@ -417,37 +423,38 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_late_answer_does_not_meet_the_request_that_has_its_place_now() {
-        let mut pending = Pending::default();
+    async fn late_response_does_not_match_a_request_that_reuses_its_index() {
+        let mut pending = PendingRequests::default();
         let (deadline, now) = (Instant::now(), Now { moment: Moment::default(), wall_ms: 0 });
-        let given_up = pending.push(Ask::Ping(None), deadline);
-        assert!(pending.send(&mut Outbox::default(), &mut Vec::new(), &Outgoing::default(), now).is_some());
-        assert!(pending.remove(given_up).is_some());
-        let next = pending.push(Ask::Ping(None), deadline);
-        assert!(pending.send(&mut Outbox::default(), &mut Vec::new(), &Outgoing::default(), now).is_some());
-        assert_eq!(given_up as u32, next as u32, "they have the same place");
+        let cancelled = pending.push(RequestKind::Ping(None), deadline);
+        assert!(pending.send(&mut FrameBuilder::default(), &mut Vec::new(), &ChunkSender::default(), now).is_some());
+        assert!(pending.remove(cancelled).is_some());
+        let next = pending.push(RequestKind::Ping(None), deadline);
+        assert!(pending.send(&mut FrameBuilder::default(), &mut Vec::new(), &ChunkSender::default(), now).is_some());
+        assert_eq!(cancelled as u32, next as u32, "they have the same place");
         let pong = |id| proto::Answer { id, outcome: Some(Outcome::Pong(proto::Ping {})) };
-        assert!(matches!(pending.answer(&mut pong(given_up)), Ok(None)));
-        assert!(matches!(pending.answer(&mut pong(next)), Ok(Some(_))));
+        assert!(matches!(pending.match_response(&mut pong(cancelled)), Ok(None)));
+        assert!(matches!(pending.match_response(&mut pong(next)), Ok(Some(_))));
         assert!(pending.is_empty());
     }
 
     #[tokio::test]
-    async fn a_write_that_waits_for_room_and_is_given_up_holds_up_no_other() {
-        let (mut pending, mut frame, mut long) = (Pending::default(), Outbox::default(), Outgoing::default());
+    async fn cancelled_deferred_write_does_not_block_later_writes() {
+        let (mut pending, mut frame, mut chunks) =
+            (PendingRequests::default(), FrameBuilder::default(), ChunkSender::default());
         let (deadline, now) = (Instant::now(), Now { moment: Moment::default(), wall_ms: 0 });
         let value = Value::from(vec![0; limits::PARTIAL_LEN_MAX]);
         let ids = [(); 3].map(|()| {
             let put = write("k", WriteOp::Put { value: value.clone(), ttl: None });
-            pending.push(Ask::Write(Some(Box::new(put)), oneshot::channel().0), deadline)
+            pending.push(RequestKind::Write(Some(Box::new(put)), oneshot::channel().0), deadline)
         });
-        while pending.send(&mut frame, &mut Vec::new(), &long, now).is_some() {
-            frame.long.drain(..).for_each(|(id, value)| long.send(id, value));
+        while pending.send(&mut frame, &mut Vec::new(), &chunks, now).is_some() {
+            frame.large_values.drain(..).for_each(|(id, value)| chunks.send(id, value));
         }
-        assert!(pending.send_held(&mut frame, &long).is_none() && frame.count() == 1);
+        assert!(pending.send_deferred(&mut frame, &chunks).is_none() && frame.count() == 1);
         assert!(pending.remove(ids[1]).is_some());
-        long.clear();
-        assert!(pending.send_held(&mut frame, &long).is_some());
-        assert_eq!(frame.long[0].0, ids[2]);
+        chunks.clear();
+        assert!(pending.send_deferred(&mut frame, &chunks).is_some());
+        assert_eq!(frame.large_values[0].0, ids[2]);
     }
 }

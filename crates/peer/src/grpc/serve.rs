@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request, Response, header::CONTENT_TYPE};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use larder_core::{Locks, Node, PeerService, Standing, stats::Protocol};
+use larder_core::{Locks, Node, NodeIdentity, PeerService, stats::Protocol};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
@@ -22,16 +22,16 @@ use tokio::{
 use tonic::{Status, Streaming, body::Body};
 
 use super::{
-    clients::{Admitted, Clients, turned_away, unimplemented},
+    client_services::{ClientServices, ConnectionPermit, too_many_connections, unimplemented},
     codec::{RawDecoder, RawFrame},
     convert,
     exchange::Exchange,
     limits,
-    streams::{End, Streams},
+    streams::{CloseMode, StreamTracker},
 };
 
 /// The path of the exchanges of nodes.
-pub(super) const EXCHANGE: &str = "/larder.peer.v1.Peer/Exchange";
+pub(super) const EXCHANGE_PATH: &str = "/larder.peer.v1.Peer/Exchange";
 
 /// Answers other nodes on `listener`, with what `service` knows and as the node of `standing`.
 ///
@@ -53,12 +53,12 @@ pub(super) const EXCHANGE: &str = "/larder.peer.v1.Peer/Exchange";
 pub async fn serve(
     listener: TcpListener,
     service: Arc<dyn PeerService>,
-    standing: Arc<Standing>,
+    standing: Arc<NodeIdentity>,
     shutdown: impl Future<Output = ()>,
 ) {
-    let (end, ending) = watch::channel(false);
-    let served = Served { service, standing, clients: None, ending };
-    accept(listener, served, end, shutdown).await;
+    let (end, shutting_down) = watch::channel(false);
+    let context = ListenerContext { service, standing, clients: None, shutting_down };
+    accept_loop(listener, context, end, shutdown).await;
 }
 
 /// Answers other nodes on `listener`, as [`serve()`] does, and clients: the services `larder.v1.Cache` and `larder.v1.Lock`, which takes
@@ -72,8 +72,8 @@ pub async fn serve(
 /// ```no_run
 /// # async fn run(node: larder_core::Node, locks: larder_core::Locks) -> std::io::Result<()> {
 /// let listener = tokio::net::TcpListener::bind("127.0.0.1:5274").await?;
-/// let asked = node.clone();
-/// let is_ready = move || asked.view().is_serving();
+/// let handle = node.clone();
+/// let is_ready = move || handle.view().is_serving();
 /// larder_peer::grpc::serve_node(listener, node, locks, is_ready, std::future::pending()).await;
 /// # Ok(())
 /// # }
@@ -85,24 +85,29 @@ pub async fn serve_node(
     is_ready: impl Fn() -> bool + Send + Sync + 'static,
     shutdown: impl Future<Output = ()>,
 ) {
-    let (end, ending) = watch::channel(false);
-    let (service, standing) = (node.service(Protocol::Grpc), node.standing().clone());
-    let clients = Clients::new(node, locks, Arc::new(is_ready), ending.clone());
-    let served = Served { service, standing, clients: Some(Arc::new(clients)), ending };
-    accept(listener, served, end, shutdown).await;
+    let (end, shutting_down) = watch::channel(false);
+    let (service, standing) = (node.service(Protocol::Grpc), node.identity().clone());
+    let clients = ClientServices::new(node, locks, Arc::new(is_ready), shutting_down.clone());
+    let context = ListenerContext { service, standing, clients: Some(Arc::new(clients)), shutting_down };
+    accept_loop(listener, context, end, shutdown).await;
 }
 
 /// What a listener answers with.
 #[derive(Clone)]
-struct Served {
+struct ListenerContext {
     service: Arc<dyn PeerService>,
-    standing: Arc<Standing>,
-    clients: Option<Arc<Clients>>,
+    standing: Arc<NodeIdentity>,
+    clients: Option<Arc<ClientServices>>,
     /// Whether the node goes.
-    ending: watch::Receiver<bool>,
+    shutting_down: watch::Receiver<bool>,
 }
 
-async fn accept(listener: TcpListener, served: Served, end: watch::Sender<bool>, shutdown: impl Future<Output = ()>) {
+async fn accept_loop(
+    listener: TcpListener,
+    context: ListenerContext,
+    end: watch::Sender<bool>,
+    shutdown: impl Future<Output = ()>,
+) {
     let mut connections = JoinSet::new();
     let mut shutdown = pin!(shutdown);
     loop {
@@ -110,7 +115,7 @@ async fn accept(listener: TcpListener, served: Served, end: watch::Sender<bool>,
             () = &mut shutdown => break,
             accepted = listener.accept(), if connections.len() < limits::CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(connection(stream, served.clone()));
+                    connections.spawn(serve_connection(stream, context.clone()));
                 }
                 // Too many open files, mostly: wait for some to close.
                 Err(error) => {
@@ -126,12 +131,12 @@ async fn accept(listener: TcpListener, served: Served, end: watch::Sender<bool>,
     while connections.join_next().await.is_some() {}
 }
 
-async fn connection(stream: TcpStream, served: Served) {
+async fn serve_connection(stream: TcpStream, context: ListenerContext) {
     if stream.set_nodelay(true).is_err() {
         return;
     }
-    let (streams, mut ending) = (Streams::new(), served.ending.clone());
-    let connection = Connection::new(served, streams.clone());
+    let (streams, mut shutting_down) = (StreamTracker::new(), context.shutting_down.clone());
+    let connection = ConnectionRouter::new(context, streams.clone());
     let mut http = http2::Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
         .initial_stream_window_size(limits::STREAM_WINDOW)
@@ -141,67 +146,67 @@ async fn connection(stream: TcpStream, served: Served) {
         .max_header_list_size(limits::HEADERS_LEN_MAX)
         .keep_alive_interval(limits::KEEP_ALIVE_EVERY)
         .keep_alive_timeout(limits::KEEP_ALIVE_TIMEOUT);
-    let answer = service_fn(|request| connection.clone().answer(request));
-    let mut http = pin!(http.serve_connection(TokioIo::new(stream), answer));
+    let service = service_fn(|request| connection.clone().handle(request));
+    let mut http = pin!(http.serve_connection(TokioIo::new(stream), service));
     // Ends by itself when the other side goes, or fails; both are its own affair.
     tokio::select! {
         _ = http.as_mut() => return,
-        end = streams.end() => if end == End::Cut {
+        end = streams.wait_for_close() => if end == CloseMode::Abort {
             tracing::debug!("a connection is cut: its client reads no answers");
             return;
         },
-        _ = ending.wait_for(|ending| *ending) => {}
+        _ = shutting_down.wait_for(|shutting_down| *shutting_down) => {}
     }
     http.as_mut().graceful_shutdown();
     tokio::select! {
         _ = http => {}
-        () = streams.closed() => {}
+        () = streams.wait_until_drained() => {}
     }
 }
 
 /// What the requests of one connection meet.
 #[derive(Clone)]
-struct Connection {
-    exchanges: Arc<Exchanges>,
-    clients: Option<Arc<Clients>>,
-    streams: Arc<Streams>,
+struct ConnectionRouter {
+    exchanges: Arc<ExchangeAcceptor>,
+    clients: Option<Arc<ClientServices>>,
+    streams: Arc<StreamTracker>,
     /// Whether clients may call on it. Decided with the first call.
-    admitted: Arc<OnceLock<Option<Admitted>>>,
+    permit: Arc<OnceLock<Option<ConnectionPermit>>>,
 }
 
-impl Connection {
-    fn new(served: Served, streams: Arc<Streams>) -> Self {
-        let Served { service, standing, clients, ending } = served;
-        let exchanges = Arc::new(Exchanges { service, standing, streams: streams.clone(), ending });
-        Self { exchanges, clients, streams, admitted: Arc::default() }
+impl ConnectionRouter {
+    fn new(context: ListenerContext, streams: Arc<StreamTracker>) -> Self {
+        let ListenerContext { service, standing, clients, shutting_down } = context;
+        let exchanges = Arc::new(ExchangeAcceptor { service, standing, streams: streams.clone(), shutting_down });
+        Self { exchanges, clients, streams, permit: Arc::default() }
     }
 
-    async fn answer(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-        if request.uri().path() == EXCHANGE {
-            return Ok(self.exchanges.answer(request).await);
+    async fn handle(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+        if request.uri().path() == EXCHANGE_PATH {
+            return Ok(self.exchanges.handle(request).await);
         }
         let Some(clients) = &self.clients else { return Ok(unimplemented()) };
-        let Some(admitted) = self.admitted.get_or_init(|| clients.admit()) else {
-            self.streams.turn_away();
-            return Ok(turned_away());
+        let Some(permit) = self.permit.get_or_init(|| clients.admit()) else {
+            self.streams.request_close();
+            return Ok(too_many_connections());
         };
-        Ok(clients.answer(request, admitted, &self.streams).await)
+        Ok(clients.handle(request, permit, &self.streams).await)
     }
 }
 
 /// Begins exchanges.
-struct Exchanges {
+struct ExchangeAcceptor {
     service: Arc<dyn PeerService>,
-    standing: Arc<Standing>,
-    streams: Arc<Streams>,
-    ending: watch::Receiver<bool>,
+    standing: Arc<NodeIdentity>,
+    streams: Arc<StreamTracker>,
+    shutting_down: watch::Receiver<bool>,
 }
 
-impl Exchanges {
+impl ExchangeAcceptor {
     /// What tonic's server does for a stream in both directions, but that the answers are written already.
-    async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
-        let frames = Streaming::new_request(RawDecoder, request.into_body(), None, Some(limits::ASKER_FRAME_LEN_MAX));
-        match self.begin(frames).await {
+    async fn handle(&self, request: Request<Incoming>) -> Response<Body> {
+        let frames = Streaming::new_request(RawDecoder, request.into_body(), None, Some(limits::REQUEST_FRAME_LEN_MAX));
+        match self.handshake(frames).await {
             Ok(exchange) => {
                 let mut response = Response::new(Body::new(exchange));
                 response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -211,20 +216,21 @@ impl Exchanges {
         }
     }
 
-    async fn begin(&self, mut frames: Streaming<RawFrame>) -> Result<Exchange, Status> {
-        let open = self.streams.exchange();
-        let open = open.ok_or_else(|| Status::failed_precondition("a connection has one exchange: open another"))?;
+    async fn handshake(&self, mut frames: Streaming<RawFrame>) -> Result<Exchange, Status> {
+        let stream = self.streams.open_exchange();
+        let stream =
+            stream.ok_or_else(|| Status::failed_precondition("a connection has one exchange: open another"))?;
         let first = timeout(limits::HELLO_TIMEOUT, frames.message()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("no hello came"))??;
-        let first = first.ok_or_else(|| Status::invalid_argument("the exchange ended before a hello"))?.read()?;
+        let first = first.ok_or_else(|| Status::invalid_argument("the exchange ended before a hello"))?.decode()?;
         let hello = convert::check_hello(&self.standing, &first);
         let hello = hello.map_err(|error| Status::failed_precondition(error.message()))?;
-        let asker = (hello.name.as_str().into(), hello.incarnation);
-        let mut ending = self.ending.clone();
-        let ending: BoxFuture<'static, ()> = Box::pin(async move {
+        let requester = (hello.name.as_str().into(), hello.incarnation);
+        let mut shutting_down = self.shutting_down.clone();
+        let shutting_down: BoxFuture<'static, ()> = Box::pin(async move {
             // The listener is gone as well if it can't be waited for.
-            let _gone = ending.wait_for(|ending| *ending).await;
+            let _result = shutting_down.wait_for(|shutting_down| *shutting_down).await;
         });
-        Ok(Exchange::new(self.service.clone(), self.standing.clone(), asker, frames, ending, open))
+        Ok(Exchange::new(self.service.clone(), self.standing.clone(), requester, frames, shutting_down, stream))
     }
 }

@@ -57,44 +57,50 @@ pub const fn code(kind: ErrorKind) -> Code {
 
 /// An error as the outcome of a call.
 #[expect(clippy::needless_pass_by_value, reason = "it is made for map_err")]
-pub(super) fn of(error: Error) -> Status {
+pub(super) fn from_error(error: Error) -> Status {
     let code = code(error.kind());
-    let unless_told = (code == Code::Unavailable).then_some(RETRY_AFTER);
-    told(code, error.kind().slug(), error.message(), HashMap::new(), error.retry_after().or(unless_told))
+    let default_retry_after = (code == Code::Unavailable).then_some(RETRY_AFTER);
+    build_status(
+        code,
+        error.kind().slug(),
+        error.message(),
+        HashMap::new(),
+        error.retry_after().or(default_retry_after),
+    )
 }
 
 /// There is no value, which is known in this way.
 pub(super) fn not_found(cache_status: &str) -> Status {
-    let known = HashMap::from([(CACHE_STATUS.to_owned(), cache_status.to_owned())]);
-    told(Code::NotFound, NOT_FOUND, "there is no such key: check it, or put a value there", known, None)
+    let info = HashMap::from([(CACHE_STATUS.to_owned(), cache_status.to_owned())]);
+    build_status(Code::NotFound, NOT_FOUND, "there is no such key: check it, or put a value there", info, None)
 }
 
 /// What no [`ErrorKind`] is behind: its code, and its kind as HTTP names it.
-pub const OF_CLIENTS: [(Code, &str); 3] =
+pub const CLIENT_ONLY_ERRORS: [(Code, &str); 3] =
     // A lock that another holds may be free in a moment; one that was lost will not be had again by asking once more.
     [(Code::NotFound, NOT_FOUND), (Code::Aborted, LOCK_HELD), (Code::FailedPrecondition, LOCK_LOST)];
 
 /// Another holds the lock.
 pub(super) fn lock_held() -> Status {
     let message = "another held the lock all the time: wait longer with wait_ms, or try again later";
-    told(Code::Aborted, LOCK_HELD, message, HashMap::new(), None)
+    build_status(Code::Aborted, LOCK_HELD, message, HashMap::new(), None)
 }
 
 /// The lock is not held with this token.
 pub(super) fn lock_lost() -> Status {
     let message =
         "the lock ran out, was freed, or never was held with this token: stop what it protects, and take it anew";
-    told(Code::FailedPrecondition, LOCK_LOST, message, HashMap::new(), None)
+    build_status(Code::FailedPrecondition, LOCK_LOST, message, HashMap::new(), None)
 }
 
-fn told(
+fn build_status(
     code: Code,
     slug: &'static str,
     message: &str,
-    known: HashMap<String, String>,
+    info: HashMap<String, String>,
     retry_after: Option<Duration>,
 ) -> Status {
-    let mut details = ErrorDetails::with_error_info(slug, DOMAIN, known);
+    let mut details = ErrorDetails::with_error_info(slug, DOMAIN, info);
     if retry_after.is_some() {
         details.set_retry_info(retry_after);
     }
@@ -108,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_error_has_the_code_of_its_meaning() {
+    fn error_kinds_map_to_the_expected_codes() {
         let codes = ErrorKind::ALL.map(|kind| (kind.slug(), code(kind)));
         let expected = [
             ("bad-request", Code::InvalidArgument),
@@ -129,9 +135,9 @@ mod tests {
     }
 
     #[test]
-    fn a_status_carries_kind_sentence_and_when_to_try_again() {
+    fn status_carries_the_kind_message_and_retry_delay() {
         for kind in ErrorKind::ALL {
-            let status = of(Error::new(kind, "it went wrong: größer"));
+            let status = from_error(Error::new(kind, "it went wrong: größer"));
             assert_eq!((status.code(), status.message()), (code(kind), "it went wrong: größer"));
             assert_eq!(status.metadata().get(ERROR).unwrap(), kind.slug());
             let info = status.get_details_error_info().unwrap();
@@ -139,13 +145,14 @@ mod tests {
             let retries = status.get_details_retry_info().and_then(|info| info.retry_delay);
             assert_eq!(retries, (code(kind) == Code::Unavailable).then_some(RETRY_AFTER), "{kind:?}");
         }
-        let later = of(Error::new(ErrorKind::Overloaded, "later").with_retry_after(Duration::from_millis(2_500)));
+        let later =
+            from_error(Error::new(ErrorKind::Overloaded, "later").with_retry_after(Duration::from_millis(2_500)));
         let retries = later.get_details_retry_info().unwrap();
         assert_eq!(retries.retry_delay, Some(Duration::from_millis(2_500)));
     }
 
     #[test]
-    fn what_is_not_there_says_how_that_is_known() {
+    fn not_found_includes_the_cache_status() {
         let status = not_found("larder; hit; detail=negative");
         assert_eq!(status.code(), Code::NotFound);
         assert_eq!(status.metadata().get(ERROR).unwrap(), "not-found");

@@ -16,15 +16,16 @@ use http_body_util::Full;
 use hyper_util::client::legacy::connect::HttpConnector;
 use larder_core::{
     Error, ErrorKind, Member, PeerClient, Transport, Value, Version,
-    peer::{Asker, Condition, Leave, PeerAnswer, PeerError, PeerWrite, WriteOp},
+    peer::{Condition, PeerError, PeerResponse, PeerWrite, Requester, SendDecision, WriteOp},
 };
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    groupcache, headers, message, path,
-    pool::{Answer, Connect, Pool},
-    watch::{Knock, Watch},
+    groupcache, headers,
+    liveness::{LivenessMonitor, Pinger},
+    message, path,
+    pool::{BufferedResponse, Connect, ConnectionPool},
 };
 
 /// The longest error that is read, in bytes. A longer one counts without its text.
@@ -79,20 +80,25 @@ impl<C: Connect> Transport for HttpTransport<C> {
     }
 
     fn link(&self, member: &Member) -> Result<Arc<dyn PeerClient>, Error> {
-        let Address { node, host, base } = Address::parse(&member.address)?;
-        Ok(Arc::new(HttpLink { pool: Pool::new(self.connector.clone(), node), watch: Watch::default(), host, base }))
+        let PeerAddress { node, host, base } = PeerAddress::parse(&member.address)?;
+        Ok(Arc::new(HttpLink {
+            pool: ConnectionPool::new(self.connector.clone(), node),
+            liveness: LivenessMonitor::default(),
+            host,
+            base,
+        }))
     }
 }
 
 struct HttpLink<C> {
-    pool: Pool<C>,
-    watch: Watch,
+    pool: ConnectionPool<C>,
+    liveness: LivenessMonitor,
     host: HeaderValue,
     base: String,
 }
 
 /// Where a member is reached, in the pieces that requests need.
-struct Address {
+struct PeerAddress {
     /// Scheme and authority, to connect to.
     node: Uri,
     host: HeaderValue,
@@ -100,10 +106,10 @@ struct Address {
     base: String,
 }
 
-impl Address {
+impl PeerAddress {
     /// Taken as it is: like a Go node, which puts its path right behind the URL that it was given.
     fn parse(address: &str) -> Result<Self, Error> {
-        let wrong = || {
+        let invalid_address = || {
             let message = format!("{address:?} can't be a node's address: give host:port or http://host:port");
             Error::new(ErrorKind::Invalid, message)
         };
@@ -112,100 +118,104 @@ impl Address {
             None => (address, false),
         };
         let (authority, base) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let authority = Authority::try_from(authority).map_err(|_| wrong())?;
-        let whole = authority.port_u16().is_some() || (is_url && authority.as_str() == authority.host());
-        if !whole || authority.host().is_empty() || authority.as_str().contains('@') || base.contains(['?', '#']) {
-            return Err(wrong());
+        let authority = Authority::try_from(authority).map_err(|_| invalid_address())?;
+        let has_valid_port = authority.port_u16().is_some() || (is_url && authority.as_str() == authority.host());
+        if !has_valid_port
+            || authority.host().is_empty()
+            || authority.as_str().contains('@')
+            || base.contains(['?', '#'])
+        {
+            return Err(invalid_address());
         }
-        let host = HeaderValue::from_str(authority.as_str()).map_err(|_| wrong())?;
-        PathAndQuery::try_from(format!("{base}/")).map_err(|_| wrong())?;
+        let host = HeaderValue::from_str(authority.as_str()).map_err(|_| invalid_address())?;
+        PathAndQuery::try_from(format!("{base}/")).map_err(|_| invalid_address())?;
         let node = Uri::builder()
             .scheme(Scheme::HTTP)
             .authority(authority)
             .path_and_query("/")
             .build()
-            .map_err(|_| wrong())?;
+            .map_err(|_| invalid_address())?;
         Ok(Self { node, host, base: base.to_owned() })
     }
 }
 
 impl<C: Connect> PeerClient for HttpLink<C> {
-    fn ask(self: Arc<Self>, mut asker: Box<dyn Asker>) {
+    fn send_get(self: Arc<Self>, mut requester: Box<dyn Requester>) {
         tokio::spawn(async move {
-            let deadline = asker.question().deadline;
-            let asked = self.watch.unless_silent(self.question(&mut *asker), &*self);
-            let answer = timeout_at(deadline, asked).await.unwrap_or(Err(PeerError::TimedOut));
-            asker.answered(answer);
+            let deadline = requester.request().deadline;
+            let request = self.liveness.wait_while_alive(self.perform_get(&mut *requester), &*self);
+            let response = timeout_at(deadline, request).await.unwrap_or(Err(PeerError::TimedOut));
+            requester.on_response(response);
         });
     }
 
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>> {
         Box::pin(async move {
             let uri = self.uri("/v1/groups/", &request.group, "/keys/", request.key.as_bytes());
-            let left = AtomicBool::new(false);
-            let order = || {
-                left.store(true, Ordering::Relaxed);
-                Some(self.order(&uri, &request))
+            let was_sent = AtomicBool::new(false);
+            let build_request = || {
+                was_sent.store(true, Ordering::Relaxed);
+                Some(self.build_write_request(&uri, &request))
             };
-            let exchange = self.pool.exchange(order, false, |_| ERROR_LEN_MAX);
-            let exchange = self.watch.unless_silent(exchange, self);
+            let exchange = self.pool.send(build_request, false, |_| ERROR_LEN_MAX);
+            let exchange = self.liveness.wait_while_alive(exchange, self);
             match timeout_at(request.deadline, exchange).await {
-                Ok(outcome) => outcome_of(outcome?),
-                Err(_) if left.into_inner() => Err(PeerError::TimedOut),
+                Ok(outcome) => parse_write_response(outcome?),
+                Err(_) if was_sent.into_inner() => Err(PeerError::TimedOut),
                 Err(_) => Err(PeerError::not_sent("the deadline passed before there was a connection to it")),
             }
         })
     }
 
     fn probe(&self, deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>> {
-        let probe = self.watch.probe(self, deadline);
+        let probe = self.liveness.probe(self, deadline);
         Box::pin(async move { timeout_at(deadline, probe).await.unwrap_or(Err(PeerError::TimedOut)) })
     }
 }
 
-impl<C: Connect> Knock for HttpLink<C> {
-    fn knock(&self, until: Instant) -> BoxFuture<'_, Result<(), PeerError>> {
+impl<C: Connect> Pinger for HttpLink<C> {
+    fn ping(&self, deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>> {
         Box::pin(async move {
             // Bad to a Go node and to a Larder node alike: neither goes on to look for a key.
-            let head = self.head(Method::GET, &self.uri(groupcache::PREFIX, "", "", b""), until);
-            let knock = self.pool.knock(Request::from_parts(head, Full::default()));
-            timeout_at(until, knock).await.unwrap_or(Err(PeerError::TimedOut))
+            let head = self.request_parts(Method::GET, &self.uri(groupcache::PREFIX, "", "", b""), deadline);
+            let ping = self.pool.ping(Request::from_parts(head, Full::default()));
+            timeout_at(deadline, ping).await.unwrap_or(Err(PeerError::TimedOut))
         })
     }
 }
 
 impl<C: Connect> HttpLink<C> {
-    async fn question(&self, asker: &mut dyn Asker) -> Result<PeerAnswer, PeerError> {
-        let question = asker.question();
-        let uri = self.uri(groupcache::PREFIX, &question.group, "/", question.key.as_bytes());
-        let len_max = question.value_len_max;
-        let Some(asked_as) = headers::asked_as(question.asked_as) else {
+    async fn perform_get(&self, requester: &mut dyn Requester) -> Result<PeerResponse, PeerError> {
+        let perform_get = requester.request();
+        let uri = self.uri(groupcache::PREFIX, &perform_get.group, "/", perform_get.key.as_bytes());
+        let len_max = perform_get.value_len_max;
+        let Some(role) = headers::format_role(perform_get.role) else {
             let error = Error::new(ErrorKind::Invalid, "over HTTP nobody is asked for what it held before");
-            return Err(PeerError::Answered(error));
+            return Err(PeerError::Remote(error));
         };
         let request = || {
-            let Leave::Until(deadline) = asker.leaves() else { return None };
-            let mut head = self.head(Method::GET, &uri, deadline);
-            head.headers.insert(headers::ASKED_AS, asked_as.clone());
+            let SendDecision::Send(deadline) = requester.before_send() else { return None };
+            let mut head = self.request_parts(Method::GET, &uri, deadline);
+            head.headers.insert(headers::ASKED_AS, role.clone());
             Some(Request::from_parts(head, Full::default()))
         };
         let body_len_max = |head: &Parts| match head.status {
             StatusCode::OK => len_max.saturating_add(message::OVERHEAD_LEN_MAX),
             _ => ERROR_LEN_MAX,
         };
-        answer_of(self.pool.exchange(request, true, body_len_max).await?, len_max)
+        parse_get_response(self.pool.send(request, true, body_len_max).await?, len_max)
     }
 
     #[expect(clippy::expect_used, reason = "the base was checked with the address, the rest is encoded")]
-    fn uri(&self, prefix: &str, group: &str, between: &str, key: &[u8]) -> Uri {
+    fn uri(&self, prefix: &str, group: &str, separator: &str, key: &[u8]) -> Uri {
         let mut path = self.base.clone() + prefix;
         path::encode_into(&mut path, group.as_bytes());
-        path += between;
+        path += separator;
         path::encode_into(&mut path, key);
         path.parse().expect("a path")
     }
 
-    fn head(&self, method: Method, uri: &Uri, deadline: Instant) -> request::Parts {
+    fn request_parts(&self, method: Method, uri: &Uri, deadline: Instant) -> request::Parts {
         let (mut head, ()) = Request::new(()).into_parts();
         head.method = method;
         head.uri = uri.clone();
@@ -216,12 +226,12 @@ impl<C: Connect> HttpLink<C> {
     }
 
     /// The request that a client of the owner's would make, but for [`headers::PASSED_ON`].
-    fn order(&self, uri: &Uri, write: &PeerWrite) -> Request<Full<Bytes>> {
+    fn build_write_request(&self, uri: &Uri, write: &PeerWrite) -> Request<Full<Bytes>> {
         let (method, value) = match &write.op {
             WriteOp::Put { value, .. } => (Method::PUT, value.clone()),
             WriteOp::Delete | WriteOp::Invalidate { .. } => (Method::DELETE, Value::new(Bytes::new())),
         };
-        let mut head = self.head(method, uri, write.deadline);
+        let mut head = self.request_parts(method, uri, write.deadline);
         head.headers.insert(headers::PASSED_ON, HeaderValue::from_static("1"));
         match write.condition {
             Condition::Always => None,
@@ -248,17 +258,20 @@ impl<C: Connect> HttpLink<C> {
 }
 
 /// What an answer on the groupcache path means.
-fn answer_of(Answer { head, body }: Answer, value_len_max: usize) -> Result<PeerAnswer, PeerError> {
-    let slug = text(&head.headers, &headers::ERROR);
-    let found = |value| PeerAnswer::Found { value, meta: headers::parse_meta(&head.headers), lease: None };
+fn parse_get_response(
+    BufferedResponse { head, body }: BufferedResponse,
+    value_len_max: usize,
+) -> Result<PeerResponse, PeerError> {
+    let slug = header_str(&head.headers, &headers::ERROR);
+    let found = |value| PeerResponse::Found { value, meta: headers::parse_meta(&head.headers), lease: None };
     if head.status == StatusCode::OK {
         let value = body.map(message::decode).transpose();
-        let value = value.map_err(|error| PeerError::broke_off(format!("it sent no groupcache message: {error}")))?;
+        let value = value.map_err(|error| PeerError::interrupted(format!("it sent no groupcache message: {error}")))?;
         let Some(value) = value.filter(|value| value.len() <= value_len_max) else {
             let message = format!("the value is longer than the {value_len_max} bytes that the group allows");
-            return Err(PeerError::Answered(Error::new(ErrorKind::TooLarge, message)));
+            return Err(PeerError::Remote(Error::new(ErrorKind::TooLarge, message)));
         };
-        let media_type = text(&head.headers, &headers::VALUE_TYPE);
+        let media_type = header_str(&head.headers, &headers::VALUE_TYPE);
         let value = Value::new(value).with_reuse(headers::parse_reuse(&head.headers));
         return Ok(found(Some(match media_type {
             Some(media_type) => value.with_content_type(media_type),
@@ -275,9 +288,9 @@ fn answer_of(Answer { head, body }: Answer, value_len_max: usize) -> Result<Peer
         _ => None,
     });
     let message = body.map(|body| String::from_utf8_lossy(&body).trim_end().to_owned());
-    Err(match refused(&head, kind, message) {
+    Err(match to_peer_error(&head, kind, message) {
         // A Larder node says what went wrong, a Go node no more than the status.
-        PeerError::Answered(error) if slug.is_none() => PeerError::Unexplained(error),
+        PeerError::Remote(error) if slug.is_none() => PeerError::Unexplained(error),
         error => error,
     })
 }
@@ -292,7 +305,7 @@ struct Problem {
 }
 
 /// What an answer on the client API means to a writer.
-fn outcome_of(Answer { head, body }: Answer) -> Result<Option<Version>, PeerError> {
+fn parse_write_response(BufferedResponse { head, body }: BufferedResponse) -> Result<Option<Version>, PeerError> {
     if head.status.is_success() {
         return Ok(head.headers.get(header::ETAG).and_then(headers::parse_etag));
     }
@@ -311,26 +324,26 @@ fn outcome_of(Answer { head, body }: Answer) -> Result<Option<Version>, PeerErro
             _ => None,
         };
         let (kind, message) = known.unzip();
-        return Err(refused(&head, kind, message.map(str::to_owned)));
+        return Err(to_peer_error(&head, kind, message.map(str::to_owned)));
     };
     // The problem says it in a word that older nodes know, the header more exactly.
-    let exact = text(&head.headers, &headers::ERROR).and_then(ErrorKind::from_slug);
-    Err(refused(&head, exact.or_else(|| ErrorKind::from_slug(&slug)), detail.or(title)))
+    let exact = header_str(&head.headers, &headers::ERROR).and_then(ErrorKind::from_slug);
+    Err(to_peer_error(&head, exact.or_else(|| ErrorKind::from_slug(&slug)), detail.or(title)))
 }
 
 /// An answer that is an error, if it is one of a node's. Others come from something that stands before it.
-fn refused(head: &Parts, kind: Option<ErrorKind>, message: Option<String>) -> PeerError {
+fn to_peer_error(head: &Parts, kind: Option<ErrorKind>, message: Option<String>) -> PeerError {
     let Some(kind) = kind else {
-        return PeerError::broke_off(format!("it answered {}, which no node does", head.status));
+        return PeerError::interrupted(format!("it answered {}, which no node does", head.status));
     };
     let message = message.filter(|message| !message.is_empty()).unwrap_or_else(|| head.status.to_string());
     let error = Error::new(kind, message);
-    PeerError::Answered(match headers::parse_retry_after(&head.headers) {
+    PeerError::Remote(match headers::parse_retry_after(&head.headers) {
         Some(after) => error.with_retry_after(after),
         None => error,
     })
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
+fn header_str<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }

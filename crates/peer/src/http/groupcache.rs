@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use larder_core::{
     Clock, Error, ErrorKind, Key, PeerService,
-    peer::{PeerAnswer, PeerMeta, PeerQuestion},
+    peer::{PeerMeta, PeerResponse, ReceivedGet},
 };
 use tokio::time::Instant;
 
@@ -28,66 +28,66 @@ pub async fn serve(
     raw_path: &str,
     request: &HeaderMap,
 ) -> Response<Body> {
-    let answer = match question(raw_path, request) {
-        Ok(question) => service.answer(question).await,
+    let answer = match parse_request(raw_path, request) {
+        Ok(peer_request) => service.serve_get(peer_request).await,
         Err(error) => Err(error),
     };
     match answer {
         // The asker would take its head for rubbish, and this node for broken.
-        Ok(PeerAnswer::Found { value: Some(value), .. })
+        Ok(PeerResponse::Found { value: Some(value), .. })
             if value.content_type().is_some_and(|media_type| media_type.len() > headers::VALUE_TYPE_LEN_MAX) =>
         {
             let message = "the value's media type is too long to be handed to another node: give it a shorter one";
-            failure(&Error::new(ErrorKind::TooLarge, message))
+            error_response(&Error::new(ErrorKind::TooLarge, message))
         }
-        Ok(PeerAnswer::Found { value: Some(value), meta, .. }) => {
-            let expire = meta.and_then(|meta| meta.ttl_left).map(|left| unix_ns(clock, left));
+        Ok(PeerResponse::Found { value: Some(value), meta, .. }) => {
+            let expire = meta.and_then(|meta| meta.ttl_left).map(|time_left| expiry_unix_ns(clock, time_left));
             let mut response = Response::new(Body::value(value.to_bytes(), expire));
             let headers = response.headers_mut();
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(message::MEDIA_TYPE));
             if let Some(media_type) = value.content_type().and_then(|it| HeaderValue::from_str(it).ok()) {
                 headers.insert(headers::VALUE_TYPE, media_type);
             }
-            if let Some(reuse) = headers::reuse(value.reuse()) {
+            if let Some(reuse) = headers::format_reuse(value.reuse()) {
                 headers.insert(header::CACHE_CONTROL, reuse);
             }
             with_meta(response, meta.as_ref())
         }
-        Ok(PeerAnswer::Found { value: None, meta, .. }) => {
-            with_meta(refusal(StatusCode::NOT_FOUND, headers::NOT_FOUND, "no such key"), meta.as_ref())
+        Ok(PeerResponse::Found { value: None, meta, .. }) => {
+            with_meta(text_error(StatusCode::NOT_FOUND, headers::NOT_FOUND, "no such key"), meta.as_ref())
         }
         // This wire has no word for it: a node answers nonetheless if it knows what it is asked over.
-        Ok(PeerAnswer::NotOwner { .. } | PeerAnswer::NotHeld) => failure(&Error::new(
+        Ok(PeerResponse::NotOwner { .. } | PeerResponse::NotHeld) => error_response(&Error::new(
             ErrorKind::OwnerUnreachable,
             "the node that was asked is not the key's owner: check that all nodes have the same members",
         )),
-        Err(error) => failure(&error),
+        Err(error) => error_response(&error),
     }
 }
 
-fn question(raw_path: &str, request: &HeaderMap) -> Result<PeerQuestion, Error> {
-    let bad = |message: &str| Error::new(ErrorKind::Invalid, message);
-    let path = path::decode(raw_path).ok_or_else(|| bad("bad request: a % without two hexadecimal digits"))?;
+fn parse_request(raw_path: &str, request: &HeaderMap) -> Result<ReceivedGet, Error> {
+    let invalid = |message: &str| Error::new(ErrorKind::Invalid, message);
+    let path = path::decode(raw_path).ok_or_else(|| invalid("bad request: a % without two hexadecimal digits"))?;
     let rest = path.strip_prefix(PREFIX.as_bytes()).unwrap_or_default();
-    let slash = rest.iter().position(|&byte| byte == b'/').ok_or_else(|| bad("bad request"))?;
-    let group = str::from_utf8(&rest[..slash]).map_err(|_| bad("bad request: the group is not UTF-8"))?;
-    Ok(PeerQuestion {
-        asker: None,
+    let slash = rest.iter().position(|&byte| byte == b'/').ok_or_else(|| invalid("bad request"))?;
+    let group = str::from_utf8(&rest[..slash]).map_err(|_| invalid("bad request: the group is not UTF-8"))?;
+    Ok(ReceivedGet {
+        requester: None,
         group: group.into(),
         key: Key::copy_from(&rest[slash + 1..])?,
-        asked_as: headers::parse_asked_as(request).ok_or_else(|| bad("the Larder-Asked-As header is unknown"))?,
+        role: headers::parse_role(request).ok_or_else(|| invalid("the Larder-Asked-As header is unknown"))?,
         deadline: Instant::now() + headers::timeout(request)?,
     })
 }
 
 /// Go's programs know 400, 404 for the group and 500 for all else; Larder nodes read the header.
-fn failure(error: &Error) -> Response<Body> {
+fn error_response(error: &Error) -> Response<Body> {
     let status = match error.kind() {
         ErrorKind::Invalid | ErrorKind::TooLarge => StatusCode::BAD_REQUEST,
         ErrorKind::UnknownGroup => StatusCode::NOT_FOUND,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    let mut response = refusal(status, error.kind().slug(), error.message());
+    let mut response = text_error(status, error.kind().slug(), error.message());
     if let Some(after) = error.retry_after() {
         response.headers_mut().insert(header::RETRY_AFTER, headers::retry_after(after));
     }
@@ -95,7 +95,7 @@ fn failure(error: &Error) -> Response<Body> {
 }
 
 /// As Go's `http.Error` writes it.
-fn refusal(status: StatusCode, slug: &'static str, message: &str) -> Response<Body> {
+fn text_error(status: StatusCode, slug: &'static str, message: &str) -> Response<Body> {
     let mut response = Response::new(Body::text(format!("{message}\n")));
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -113,9 +113,9 @@ fn with_meta(mut response: Response<Body>, meta: Option<&PeerMeta>) -> Response<
 }
 
 /// When the value expires, as forks of groupcache have it: they keep a copy until then.
-fn unix_ns(clock: &dyn Clock, left: Duration) -> i64 {
+fn expiry_unix_ns(clock: &dyn Clock, time_left: Duration) -> i64 {
     let now = Duration::from_millis(clock.wall_ms());
-    i64::try_from(now.saturating_add(left).as_nanos()).unwrap_or(i64::MAX)
+    i64::try_from(now.saturating_add(time_left).as_nanos()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
@@ -125,16 +125,16 @@ mod tests {
     use http_body_util::BodyExt;
     use larder_core::{
         Moment, Value, Version,
-        peer::{AskedAs, PeerWrite},
+        peer::{PeerWrite, ReceiverRole},
         testing::peer::{EchoNode, found},
     };
 
     use super::*;
 
     /// A clock that shows 2001-09-09T01:46:40Z.
-    struct Stands;
+    struct FixedClock;
 
-    impl Clock for Stands {
+    impl Clock for FixedClock {
         fn now(&self) -> Moment {
             Moment::default()
         }
@@ -145,11 +145,11 @@ mod tests {
     }
 
     /// A node with the same answer to everything, which remembers what it was asked.
-    struct Says(Result<PeerAnswer, Error>, parking_lot::Mutex<Option<PeerQuestion>>);
+    struct StubService(Result<PeerResponse, Error>, parking_lot::Mutex<Option<ReceivedGet>>);
 
-    impl PeerService for Says {
-        fn answer(&self, question: PeerQuestion) -> BoxFuture<'_, Result<PeerAnswer, Error>> {
-            self.1.lock().replace(question);
+    impl PeerService for StubService {
+        fn serve_get(&self, peer_request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+            self.1.lock().replace(peer_request);
             Box::pin(async { self.0.clone() })
         }
 
@@ -158,12 +158,12 @@ mod tests {
         }
     }
 
-    fn says(answer: Result<PeerAnswer, Error>) -> Says {
-        Says(answer, parking_lot::Mutex::default())
+    fn stub(answer: Result<PeerResponse, Error>) -> StubService {
+        StubService(answer, parking_lot::Mutex::default())
     }
 
-    async fn ask(service: &dyn PeerService, path: &str) -> (StatusCode, HeaderMap, Bytes) {
-        let (head, body) = serve(service, &Stands, path, &HeaderMap::new()).await.into_parts();
+    async fn send_get(service: &dyn PeerService, path: &str) -> (StatusCode, HeaderMap, Bytes) {
+        let (head, body) = serve(service, &FixedClock, path, &HeaderMap::new()).await.into_parts();
         (head.status, head.headers, body.collect().await.unwrap().to_bytes())
     }
 
@@ -177,7 +177,7 @@ mod tests {
             ("/%5Fgroupcache/%67/a+b%2B%252B", b"a+b+%2B"),
             ("/_groupcache/g/%FF%00%0A", b"\xff\0\n"),
         ] {
-            let (status, headers, body) = ask(&EchoNode, path).await;
+            let (status, headers, body) = send_get(&EchoNode, path).await;
             assert_eq!(
                 (status, &headers[header::CONTENT_TYPE]),
                 (StatusCode::OK, &HeaderValue::from_static(message::MEDIA_TYPE))
@@ -187,34 +187,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_path_that_names_no_key_is_a_bad_request() {
+    async fn path_without_a_valid_key_is_a_bad_request() {
         let too_long = format!("/_groupcache/g/{}", "k".repeat(1025));
         let paths =
             ["/_groupcache/", "/_groupcache/g", "/_groupcache/g/", "/_groupcache/g/%", "/_groupcache/%FF/k", &too_long];
         for path in paths {
-            let (status, headers, body) = ask(&EchoNode, path).await;
+            let (status, headers, body) = send_get(&EchoNode, path).await;
             assert_eq!(status, StatusCode::BAD_REQUEST, "{path}");
             assert_eq!(headers[header::CONTENT_TYPE], "text/plain; charset=utf-8");
             assert_eq!(body.last(), Some(&b'\n'));
         }
-        assert_eq!(ask(&EchoNode, "/_groupcache/g").await.2, "bad request\n");
+        assert_eq!(send_get(&EchoNode, "/_groupcache/g").await.2, "bad request\n");
     }
 
     #[tokio::test]
-    async fn a_go_node_that_says_nothing_asks_the_owner() {
-        let node = says(Err(Error::origin("down")));
-        ask(&node, "/_groupcache/users/k").await;
-        let question = node.1.into_inner().unwrap();
-        assert_eq!((&*question.group, question.asked_as), ("users", AskedAs::Owner));
-        let left = question.deadline - Instant::now();
-        assert!(left <= headers::TIMEOUT_DEFAULT && left > headers::TIMEOUT_DEFAULT / 2);
+    async fn request_without_larder_headers_uses_the_defaults() {
+        let node = stub(Err(Error::origin("down")));
+        send_get(&node, "/_groupcache/users/k").await;
+        let peer_request = node.1.into_inner().unwrap();
+        assert_eq!((&*peer_request.group, peer_request.role), ("users", ReceiverRole::Owner));
+        let time_left = peer_request.deadline - Instant::now();
+        assert!(time_left <= headers::TIMEOUT_DEFAULT && time_left > headers::TIMEOUT_DEFAULT / 2);
     }
 
     #[tokio::test]
-    async fn headers_that_mean_nothing_are_a_bad_request() {
+    async fn malformed_headers_are_a_bad_request() {
         for (name, value) in [(headers::ASKED_AS, "cook"), (headers::TIMEOUT_MS, "soon")] {
             let request = HeaderMap::from_iter([(name, HeaderValue::from_static(value))]);
-            let response = serve(&EchoNode, &Stands, "/_groupcache/g/k", &request).await;
+            let response = serve(&EchoNode, &FixedClock, "/_groupcache/g/k", &request).await;
             assert_eq!(response.status(), StatusCode::BAD_REQUEST);
         }
     }
@@ -222,7 +222,7 @@ mod tests {
     #[tokio::test]
     async fn a_go_node_sees_400_404_and_500() {
         for kind in ErrorKind::ALL {
-            let (status, headers, body) = ask(&says(Err(Error::new(kind, "it failed"))), "/_groupcache/g/k").await;
+            let (status, headers, body) = send_get(&stub(Err(Error::new(kind, "it failed"))), "/_groupcache/g/k").await;
             let expected = match kind {
                 ErrorKind::Invalid | ErrorKind::TooLarge => 400,
                 ErrorKind::UnknownGroup => 404,
@@ -231,25 +231,25 @@ mod tests {
             assert_eq!((status.as_u16(), &body[..]), (expected, &b"it failed\n"[..]), "{kind:?}");
             assert_eq!(headers[headers::ERROR], kind.slug());
         }
-        let nothing = PeerAnswer::Found { value: None, meta: None, lease: None };
-        let (status, headers, _) = ask(&says(Ok(nothing)), "/_groupcache/g/k").await;
+        let nothing = PeerResponse::Found { value: None, meta: None, lease: None };
+        let (status, headers, _) = send_get(&stub(Ok(nothing)), "/_groupcache/g/k").await;
         assert_eq!((status.as_u16(), headers[headers::ERROR].as_bytes()), (404, &b"not-found"[..]));
         let members = larder_core::Members::default();
-        let (status, ..) = ask(&says(Ok(PeerAnswer::NotOwner { members, to: None })), "/_groupcache/g/k").await;
+        let (status, ..) = send_get(&stub(Ok(PeerResponse::NotOwner { members, to: None })), "/_groupcache/g/k").await;
         assert_eq!(status.as_u16(), 500);
     }
 
     #[tokio::test]
-    async fn a_media_type_that_no_head_can_carry_is_an_error() {
+    async fn oversized_media_type_is_an_error() {
         let typed = |len: usize| Ok(found(Value::from("v").with_content_type("t".repeat(len))));
-        let (status, headers, _) = ask(&says(typed(headers::VALUE_TYPE_LEN_MAX)), "/_groupcache/g/k").await;
+        let (status, headers, _) = send_get(&stub(typed(headers::VALUE_TYPE_LEN_MAX)), "/_groupcache/g/k").await;
         assert_eq!((status.as_u16(), headers[headers::VALUE_TYPE].len()), (200, headers::VALUE_TYPE_LEN_MAX));
-        let (_, headers, _) = ask(&says(typed(headers::VALUE_TYPE_LEN_MAX + 1)), "/_groupcache/g/k").await;
+        let (_, headers, _) = send_get(&stub(typed(headers::VALUE_TYPE_LEN_MAX + 1)), "/_groupcache/g/k").await;
         assert_eq!(headers[headers::ERROR], ErrorKind::TooLarge.slug());
     }
 
     #[tokio::test]
-    async fn forks_are_told_when_the_value_expires() {
+    async fn response_includes_the_expiry_time_for_forks() {
         let meta = PeerMeta {
             version: Version::ZERO,
             age: Duration::ZERO,
@@ -258,7 +258,7 @@ mod tests {
         };
         let value = Some(Value::from("v"));
         let (_, headers, body) =
-            ask(&says(Ok(PeerAnswer::Found { value, meta: Some(meta), lease: None })), "/_groupcache/g/k").await;
+            send_get(&stub(Ok(PeerResponse::Found { value, meta: Some(meta), lease: None })), "/_groupcache/g/k").await;
         // Field 3 as a varint: 1,000,000,001 s in nanoseconds.
         assert_eq!(body, &b"\x18\x80\x94\xfb\x97\xbe\xd6\xad\xf0\x0d\x0a\x01v"[..]);
         assert_eq!(headers[headers::TTL_MS], "1000");

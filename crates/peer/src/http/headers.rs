@@ -5,8 +5,8 @@ use std::{str::FromStr, time::Duration};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use larder_core::{
     Error, ErrorKind, Reuse, Version,
-    peer::{AskedAs, PeerMeta},
-    version::Reading,
+    peer::{PeerMeta, ReceiverRole},
+    version::HybridTime,
 };
 
 /// How many milliseconds the whole work may still take.
@@ -52,7 +52,7 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// [`ErrorKind::Invalid`] if it is no number.
 pub fn timeout(headers: &HeaderMap) -> Result<Duration, Error> {
     let Some(value) = headers.get(TIMEOUT_MS) else { return Ok(TIMEOUT_DEFAULT) };
-    let timeout = parsed(value).map(Duration::from_millis).ok_or_else(|| {
+    let timeout = parse_value(value).map(Duration::from_millis).ok_or_else(|| {
         Error::new(ErrorKind::Invalid, "the Larder-Timeout-Ms header is no number: give whole milliseconds")
     })?;
     Ok(timeout.min(TIMEOUT_MAX))
@@ -69,7 +69,7 @@ pub fn etag(version: Version) -> HeaderValue {
     for (index, digit) in tag[1..25].iter_mut().rev().enumerate() {
         *digit = DIGITS[(bits >> (4 * index)) as usize & 15];
     }
-    ascii(&tag)
+    from_ascii(&tag)
 }
 
 /// The version in an entity tag; `None` if it is none of Larder's.
@@ -80,7 +80,7 @@ pub fn parse_etag(value: &HeaderValue) -> Option<Version> {
 
 /// The `Cache-Control` that asks for a ttl, in whole seconds, rounded down.
 pub(super) fn max_age(ttl: Duration) -> HeaderValue {
-    ascii(format!("max-age={}", ttl.as_secs()).as_bytes())
+    from_ascii(format!("max-age={}", ttl.as_secs()).as_bytes())
 }
 
 /// A duration in whole milliseconds, rounded down.
@@ -92,7 +92,7 @@ pub fn millis(duration: Duration) -> HeaderValue {
 /// The duration that a header gives in milliseconds.
 #[must_use]
 pub fn parse_millis(headers: &HeaderMap, name: &HeaderName) -> Option<Duration> {
-    headers.get(name).and_then(parsed).map(Duration::from_millis)
+    headers.get(name).and_then(parse_value).map(Duration::from_millis)
 }
 
 /// When to try again: whole seconds, rounded up (RFC 9110, section 10.2.3).
@@ -104,67 +104,67 @@ pub fn retry_after(after: Duration) -> HeaderValue {
 /// When to try again, if the headers say so in seconds.
 #[must_use]
 pub fn parse_retry_after(headers: &HeaderMap) -> Option<Duration> {
-    headers.get(header::RETRY_AFTER).and_then(parsed).map(Duration::from_secs)
+    headers.get(header::RETRY_AFTER).and_then(parse_value).map(Duration::from_secs)
 }
 
 /// `None`: it has no word, where nothing is passed on.
-pub(super) fn asked_as(part: AskedAs) -> Option<HeaderValue> {
-    Some(HeaderValue::from_static(match part {
-        AskedAs::Owner => "owner",
-        AskedAs::StandIn => "stand-in",
-        AskedAs::OwnerByStandIn => "owner-by-stand-in",
-        AskedAs::Before(_) | AskedAs::Another => return None,
+pub(super) fn format_role(role: ReceiverRole) -> Option<HeaderValue> {
+    Some(HeaderValue::from_static(match role {
+        ReceiverRole::Owner => "owner",
+        ReceiverRole::StandIn => "stand-in",
+        ReceiverRole::OwnerViaStandIn => "owner-by-stand-in",
+        ReceiverRole::PreviousOwner(_) | ReceiverRole::CacheOnly => return None,
     }))
 }
 
 /// A Go node says nothing: it asks whom it takes for the owner.
-pub(super) fn parse_asked_as(headers: &HeaderMap) -> Option<AskedAs> {
-    let Some(part) = headers.get(ASKED_AS) else { return Some(AskedAs::Owner) };
-    match part.as_bytes() {
-        b"owner" => Some(AskedAs::Owner),
-        b"stand-in" => Some(AskedAs::StandIn),
-        b"owner-by-stand-in" => Some(AskedAs::OwnerByStandIn),
+pub(super) fn parse_role(headers: &HeaderMap) -> Option<ReceiverRole> {
+    let Some(role) = headers.get(ASKED_AS) else { return Some(ReceiverRole::Owner) };
+    match role.as_bytes() {
+        b"owner" => Some(ReceiverRole::Owner),
+        b"stand-in" => Some(ReceiverRole::StandIn),
+        b"owner-by-stand-in" => Some(ReceiverRole::OwnerViaStandIn),
         _ => None,
     }
 }
 
 /// What clients of the node that asks may do with a value, as `Cache-Control` has it; `None`: the origin does not say. Its `max-age`
 /// counts from the start of the load.
-pub(super) fn reuse(reuse: Reuse) -> Option<HeaderValue> {
+pub(super) fn format_reuse(reuse: Reuse) -> Option<HeaderValue> {
     if reuse.no_store { Some(HeaderValue::from_static("no-store")) } else { reuse.clients_keep.map(max_age) }
 }
 
 pub(super) fn parse_reuse(headers: &HeaderMap) -> Reuse {
-    let said = headers.get(header::CACHE_CONTROL).map_or(&b""[..], HeaderValue::as_bytes);
-    let seconds = said.strip_prefix(b"max-age=").and_then(|seconds| str::from_utf8(seconds).ok()?.parse().ok());
-    Reuse { no_store: said == b"no-store", clients_keep: seconds.map(Duration::from_secs), ..Reuse::default() }
+    let directives = headers.get(header::CACHE_CONTROL).map_or(&b""[..], HeaderValue::as_bytes);
+    let seconds = directives.strip_prefix(b"max-age=").and_then(|seconds| str::from_utf8(seconds).ok()?.parse().ok());
+    Reuse { no_store: directives == b"no-store", clients_keep: seconds.map(Duration::from_secs), ..Reuse::default() }
 }
 
 pub(super) fn put_meta(headers: &mut HeaderMap, meta: &PeerMeta) {
     headers.insert(header::ETAG, etag(meta.version));
     headers.insert(AGE_MS, millis(meta.age));
-    if let Some(left) = meta.ttl_left {
+    if let Some(ttl_left) = meta.ttl_left {
         // Rounded up: only of a stale value nothing is left.
-        headers.insert(TTL_MS, millis(left.saturating_add(Duration::from_nanos(999_999))));
+        headers.insert(TTL_MS, millis(ttl_left.saturating_add(Duration::from_nanos(999_999))));
     }
 }
 
 /// `None` unless all of it is there: golang/groupcache sends none of it.
 pub(super) fn parse_meta(headers: &HeaderMap) -> Option<PeerMeta> {
     Some(PeerMeta {
-        load_start: Reading::default(),
+        load_start: HybridTime::default(),
         version: headers.get(header::ETAG).and_then(parse_etag)?,
         age: parse_millis(headers, &AGE_MS)?,
         ttl_left: parse_millis(headers, &TTL_MS),
     })
 }
 
-fn parsed<T: FromStr>(value: &HeaderValue) -> Option<T> {
+fn parse_value<T: FromStr>(value: &HeaderValue) -> Option<T> {
     value.to_str().ok()?.parse().ok()
 }
 
 #[expect(clippy::expect_used, reason = "given only what this module writes")]
-fn ascii(text: &[u8]) -> HeaderValue {
+fn from_ascii(text: &[u8]) -> HeaderValue {
     HeaderValue::from_bytes(text).expect("visible characters")
 }
 
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entity_tag_comes_back_as_its_version() {
+    fn entity_tag_round_trips() {
         let version: Version = "0193a5c8e00000010000002a".parse().unwrap();
         assert_eq!(etag(version), "\"0193a5c8e00000010000002a\"");
         assert_eq!(parse_etag(&etag(version)), Some(version));
@@ -183,10 +183,10 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_may_do_with_a_value_comes_back_as_it_was() {
+    fn caching_directives_round_trip() {
         let keep = |seconds| Reuse { clients_keep: Some(Duration::from_secs(seconds)), ..Reuse::default() };
         for allowed in [Reuse::default(), keep(0), keep(60), Reuse { no_store: true, ..Reuse::default() }] {
-            let headers = HeaderMap::from_iter(reuse(allowed).map(|value| (header::CACHE_CONTROL, value)));
+            let headers = HeaderMap::from_iter(format_reuse(allowed).map(|value| (header::CACHE_CONTROL, value)));
             assert_eq!(parse_reuse(&headers), allowed);
         }
         let foreign = HeaderMap::from_iter([(header::CACHE_CONTROL, HeaderValue::from_static("public"))]);
@@ -195,18 +195,20 @@ mod tests {
 
     #[test]
     fn a_timeout_is_bounded_and_has_a_default() {
-        let of = |value: &'static str| timeout(&HeaderMap::from_iter([(TIMEOUT_MS, HeaderValue::from_static(value))]));
+        let timeout_for =
+            |value: &'static str| timeout(&HeaderMap::from_iter([(TIMEOUT_MS, HeaderValue::from_static(value))]));
         assert_eq!(timeout(&HeaderMap::new()).unwrap(), TIMEOUT_DEFAULT);
-        assert_eq!(of("250").unwrap(), Duration::from_millis(250));
-        assert_eq!(of("9999999").unwrap(), TIMEOUT_MAX);
-        assert!(of("soon").unwrap_err().is_invalid());
-        assert!(of("-1").unwrap_err().is_invalid());
+        assert_eq!(timeout_for("250").unwrap(), Duration::from_millis(250));
+        assert_eq!(timeout_for("9999999").unwrap(), TIMEOUT_MAX);
+        assert!(timeout_for("soon").unwrap_err().is_invalid());
+        assert!(timeout_for("-1").unwrap_err().is_invalid());
     }
 
     /// Zero says that a value is stale.
     #[test]
-    fn only_of_a_stale_value_nothing_is_left() {
-        for (left, told) in [(Duration::ZERO, "0"), (Duration::from_nanos(1), "1"), (Duration::from_millis(7), "7")] {
+    fn remaining_ttl_is_rounded_up() {
+        for (left, expected) in [(Duration::ZERO, "0"), (Duration::from_nanos(1), "1"), (Duration::from_millis(7), "7")]
+        {
             let mut headers = HeaderMap::new();
             put_meta(
                 &mut headers,
@@ -217,12 +219,12 @@ mod tests {
                     load_start: Default::default(),
                 },
             );
-            assert_eq!(headers[TTL_MS], told);
+            assert_eq!(headers[TTL_MS], expected);
         }
     }
 
     #[test]
-    fn the_time_to_try_again_is_rounded_up() {
+    fn retry_after_is_rounded_up() {
         assert_eq!(retry_after(Duration::from_millis(1)), "1");
         assert_eq!(retry_after(Duration::from_secs(2)), "2");
     }

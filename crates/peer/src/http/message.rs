@@ -94,14 +94,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_bytes_are_those_of_the_go_program() {
+    async fn encoding_matches_go() {
         // proto.Marshal(&pb.GetResponse{Value: []byte("abc")})
         assert_eq!(bytes_of(Body::value("abc".into(), None)).await, &b"\x0a\x03abc"[..]);
         assert_eq!(bytes_of(Body::value("abc".into(), Some(300))).await, &b"\x18\xac\x02\x0a\x03abc"[..]);
     }
 
     #[tokio::test]
-    async fn a_value_comes_back_and_is_not_copied() {
+    async fn value_round_trips_without_a_copy() {
         for len in [0, 1, 127, 128, 70_000] {
             let value = Bytes::from(vec![7; len]);
             let message = bytes_of(Body::value(value.clone(), Some(i64::MAX))).await;
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_others_are_passed_over_and_rubbish_is_refused() {
+    fn unknown_fields_are_ignored_and_garbage_is_rejected() {
         // Value "v", minute_qps 1.0, a field 9 of a fork.
         let foreign = Bytes::from_static(b"\x0a\x01v\x11\0\0\0\0\0\0\xf0\x3f\x48\x05");
         assert_eq!(decode(foreign).unwrap(), "v");

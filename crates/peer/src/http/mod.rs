@@ -15,9 +15,9 @@
 mod client;
 pub mod groupcache;
 pub mod headers;
+mod liveness;
 mod message;
 pub mod path;
 mod pool;
-mod watch;
 
 pub use client::HttpTransport;

@@ -32,8 +32,8 @@ pub fn encode_into(path: &mut String, bytes: &[u8]) {
 /// ```
 #[must_use]
 pub fn decode(path: &str) -> Option<Vec<u8>> {
-    let whole = |escape: &str| escape.len() >= 2 && escape.as_bytes()[..2].iter().all(u8::is_ascii_hexdigit);
-    path.split('%').skip(1).all(whole).then(|| percent_decode(path.as_bytes()).collect())
+    let is_valid_escape = |escape: &str| escape.len() >= 2 && escape.as_bytes()[..2].iter().all(u8::is_ascii_hexdigit);
+    path.split('%').skip(1).all(is_valid_escape).then(|| percent_decode(path.as_bytes()).collect())
 }
 
 #[cfg(test)]
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_comes_back() {
+    fn every_byte_round_trips() {
         let bytes: Vec<u8> = (0..=255).collect();
         let mut text = String::new();
         encode_into(&mut text, &bytes);

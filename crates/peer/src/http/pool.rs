@@ -41,7 +41,7 @@ const CONNECTING_MAX: usize = 16;
 /// How long connecting may take: a lost packet is repeated after one second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The longest head of an answer, in bytes: the longest media type, with room for the other headers.
-const HEAD_LEN_MAX: usize = VALUE_TYPE_LEN_MAX + 16 * 1024;
+const HEADERS_LEN_MAX: usize = VALUE_TYPE_LEN_MAX + 16 * 1024;
 
 /// What makes connections: hyper-util's `HttpConnector`, or a simulated network.
 pub trait Connect: Clone + Send + Sync + 'static {
@@ -72,39 +72,39 @@ where
 }
 
 /// The connections to one node.
-pub(super) struct Pool<C> {
+pub(super) struct ConnectionPool<C> {
     connector: C,
     /// Scheme and authority.
     node: Uri,
-    idle: Arc<Mutex<Vec<Idle>>>,
-    turns: Semaphore,
+    idle: Arc<Mutex<Vec<IdleConnection>>>,
+    in_flight: Semaphore,
     queue: Semaphore,
     connecting: Semaphore,
     /// Wakes all who wait when the node can't be reached: they would only find out one after the other.
     unreachable: Notify,
 }
 
-type Sender = SendRequest<Full<Bytes>>;
+type Http1Sender = SendRequest<Full<Bytes>>;
 
-struct Idle {
-    sender: Sender,
+struct IdleConnection {
+    sender: Http1Sender,
     since: Instant,
 }
 
 /// An answer, read to its end.
-pub(super) struct Answer {
+pub(super) struct BufferedResponse {
     pub(super) head: response::Parts,
     /// `None` if it is longer than allowed.
     pub(super) body: Option<Bytes>,
 }
 
-impl<C: Connect> Pool<C> {
+impl<C: Connect> ConnectionPool<C> {
     pub(super) fn new(connector: C, node: Uri) -> Self {
         Self {
             connector,
             node,
             idle: Arc::default(),
-            turns: Semaphore::new(CONNECTIONS_MAX),
+            in_flight: Semaphore::new(CONNECTIONS_MAX),
             queue: Semaphore::new(WAITING_MAX),
             connecting: Semaphore::new(CONNECTING_MAX),
             unreachable: Notify::new(),
@@ -116,57 +116,59 @@ impl<C: Connect> Pool<C> {
     /// `request` is made when there is a connection to write it to: from then on nobody has a say in when it leaves. It
     /// is made once more if a connection that had been used before turns out to be closed, and nothing was written to
     /// it or the request is `repeatable`. If it is `None`, nobody needs it any more.
-    pub(super) async fn exchange(
+    pub(super) async fn send(
         &self,
         mut request: impl FnMut() -> Option<Request<Full<Bytes>>>,
         repeatable: bool,
         body_len_max: impl Fn(&response::Parts) -> usize,
-    ) -> Result<Answer, PeerError> {
-        let _turn = self.turn().await?;
+    ) -> Result<BufferedResponse, PeerError> {
+        let _permit = self.acquire_permit().await?;
         let (mut sender, mut reused) = self.checkout().await?;
         let response = loop {
             let Some(request) = request() else {
-                self.give_back(sender);
+                self.checkin(sender);
                 return Err(PeerError::not_sent("nobody waits for the answer any more"));
             };
-            let lost = match sender.try_send_request(request).await {
+            let send_error = match sender.try_send_request(request).await {
                 Ok(response) => break response,
-                Err(lost) => lost,
+                Err(send_error) => send_error,
             };
-            let unsent = lost.message().is_some();
-            if !(reused && (unsent || repeatable && !lost.error().is_parse())) {
-                let message = self.says("it broke the connection off", lost.error());
-                return Err(if unsent { PeerError::not_sent(message) } else { PeerError::broke_off(message) });
+            let unsent = send_error.message().is_some();
+            if !(reused && (unsent || repeatable && !send_error.error().is_parse())) {
+                let message = self.describe_error("it broke the connection off", send_error.error());
+                return Err(if unsent { PeerError::not_sent(message) } else { PeerError::interrupted(message) });
             }
             (sender, reused) = (self.connect().await?, false);
         };
         let (head, body) = response.into_parts();
-        let body = read(body, body_len_max(&head))
+        let body = read_body(body, body_len_max(&head))
             .await
-            .map_err(|error| PeerError::broke_off(self.says("it broke its answer off", &error)))?;
+            .map_err(|error| PeerError::interrupted(self.describe_error("it broke its answer off", &error)))?;
         if body.is_some() {
-            self.give_back(sender);
+            self.checkin(sender);
         }
-        Ok(Answer { head, body })
+        Ok(BufferedResponse { head, body })
     }
 
     /// Sends a request on a new connection, past all that wait, and is content with any answer.
-    pub(super) async fn knock(&self, request: Request<Full<Bytes>>) -> Result<(), PeerError> {
+    pub(super) async fn ping(&self, request: Request<Full<Bytes>>) -> Result<(), PeerError> {
         let mut sender = self.connect().await?;
-        let answer = sender.send_request(request).await;
-        answer.map(drop).map_err(|error| PeerError::broke_off(self.says("it broke the connection off", &error)))
+        let response = sender.send_request(request).await;
+        response
+            .map(drop)
+            .map_err(|error| PeerError::interrupted(self.describe_error("it broke the connection off", &error)))
     }
 
-    async fn turn(&self) -> Result<SemaphorePermit<'_>, PeerError> {
-        if let Ok(turn) = self.turns.try_acquire() {
-            return Ok(turn);
+    async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, PeerError> {
+        if let Ok(permit) = self.in_flight.try_acquire() {
+            return Ok(permit);
         }
-        let full = |_| {
+        let overloaded = |_| {
             let message = format!("{WAITING_MAX} requests already wait for {}: try again later", self.name());
-            PeerError::Answered(Error::new(ErrorKind::Overloaded, message))
+            PeerError::Remote(Error::new(ErrorKind::Overloaded, message))
         };
-        let _place = self.queue.try_acquire().map_err(full)?;
-        self.wait_for(&self.turns).await
+        let _queue_permit = self.queue.try_acquire().map_err(overloaded)?;
+        self.wait_for(&self.in_flight).await
     }
 
     async fn wait_for<'a>(&self, permits: &'a Semaphore) -> Result<SemaphorePermit<'a>, PeerError> {
@@ -181,7 +183,7 @@ impl<C: Connect> Pool<C> {
     }
 
     /// A connection, and whether it was used before.
-    async fn checkout(&self) -> Result<(Sender, bool), PeerError> {
+    async fn checkout(&self) -> Result<(Http1Sender, bool), PeerError> {
         if let Some(sender) = self.take_idle() {
             return Ok((sender, true));
         }
@@ -197,10 +199,10 @@ impl<C: Connect> Pool<C> {
     }
 
     /// The connection that was used last: what is left over grows old, and is closed.
-    fn take_idle(&self) -> Option<Sender> {
+    fn take_idle(&self) -> Option<Http1Sender> {
         let now = Instant::now();
         let mut idle = self.idle.lock();
-        while let Some(Idle { sender, since }) = idle.pop() {
+        while let Some(IdleConnection { sender, since }) = idle.pop() {
             if now - since < IDLE_TIMEOUT && sender.is_ready() {
                 return Some(sender);
             }
@@ -208,7 +210,7 @@ impl<C: Connect> Pool<C> {
         None
     }
 
-    fn give_back(&self, mut sender: Sender) {
+    fn checkin(&self, mut sender: Http1Sender) {
         let idle = self.idle.clone();
         if sender.is_ready() {
             put_idle(&idle, sender);
@@ -223,14 +225,15 @@ impl<C: Connect> Pool<C> {
         });
     }
 
-    async fn connect(&self) -> Result<Sender, PeerError> {
-        let failed = |cause: &dyn std::error::Error| PeerError::not_sent(self.says("could not connect", cause));
+    async fn connect(&self) -> Result<Http1Sender, PeerError> {
+        let failed =
+            |cause: &dyn std::error::Error| PeerError::not_sent(self.describe_error("could not connect", cause));
         let stream = timeout(CONNECT_TIMEOUT, self.connector.connect(self.node.clone()))
             .await
             .map_err(|elapsed| failed(&elapsed))?
             .map_err(|error| failed(&*error))?;
         let (sender, connection) = http1::Builder::new()
-            .max_header_size(HEAD_LEN_MAX)
+            .max_header_size(HEADERS_LEN_MAX)
             .handshake(stream)
             .await
             .map_err(|error| failed(&error))?;
@@ -248,8 +251,8 @@ impl<C: Connect> Pool<C> {
     }
 
     /// A sentence with all causes of an error, which tell each its own part.
-    fn says(&self, what: &str, error: &dyn std::error::Error) -> Box<str> {
-        let mut message = format!("{}: {what}: {error}", self.name());
+    fn describe_error(&self, context: &str, error: &dyn std::error::Error) -> Box<str> {
+        let mut message = format!("{}: {context}: {error}", self.name());
         let mut cause = error.source();
         while let Some(error) = cause {
             message.push_str(": ");
@@ -260,29 +263,29 @@ impl<C: Connect> Pool<C> {
     }
 }
 
-fn put_idle(idle: &Mutex<Vec<Idle>>, sender: Sender) {
+fn put_idle(idle: &Mutex<Vec<IdleConnection>>, sender: Http1Sender) {
     let mut idle = idle.lock();
     if idle.len() < IDLE_MAX {
-        idle.push(Idle { sender, since: Instant::now() });
+        idle.push(IdleConnection { sender, since: Instant::now() });
     }
 }
 
 /// Reads a body; `None` if it is longer than allowed, without reading it where the head says so.
-async fn read(mut body: Incoming, len_max: usize) -> Result<Option<Bytes>, hyper::Error> {
+async fn read_body(mut body: Incoming, len_max: usize) -> Result<Option<Bytes>, hyper::Error> {
     if body.size_hint().lower() > len_max as u64 {
         return Ok(None);
     }
-    let mut pieces: Vec<Bytes> = Vec::with_capacity(1);
+    let mut chunks: Vec<Bytes> = Vec::with_capacity(1);
     let mut len = 0;
     while let Some(frame) = body.frame().await {
-        let Ok(piece) = frame?.into_data() else { continue };
-        len += piece.len();
+        let Ok(chunk) = frame?.into_data() else { continue };
+        len += chunk.len();
         if len > len_max {
             return Ok(None);
         }
-        pieces.push(piece);
+        chunks.push(chunk);
     }
-    Ok(Some(if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() }))
+    Ok(Some(if chunks.len() == 1 { chunks.swap_remove(0) } else { chunks.concat().into() }))
 }
 
 #[cfg(test)]
@@ -298,22 +301,22 @@ mod tests {
 
     use super::*;
 
-    const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
+    const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 
     /// What the other end does with a connection.
     #[derive(Clone, Copy, PartialEq)]
-    enum Other {
-        Answers,
-        Waits,
-        IsNotThere,
-        CannotBeReached,
+    enum PeerBehavior {
+        Responds,
+        Hangs,
+        RefusesConnection,
+        Unreachable,
     }
 
     /// A network of one node, which counts the connections to it, and those being made.
     #[derive(Clone)]
-    struct Net(Other, Arc<AtomicUsize>, Arc<AtomicUsize>);
+    struct FakeConnector(PeerBehavior, Arc<AtomicUsize>, Arc<AtomicUsize>);
 
-    impl Service<Uri> for Net {
+    impl Service<Uri> for FakeConnector {
         type Response = TokioIo<DuplexStream>;
         type Error = std::io::Error;
         type Future = std::pin::Pin<Box<dyn Future<Output = std::io::Result<Self::Response>> + Send>>;
@@ -323,44 +326,47 @@ mod tests {
         }
 
         fn call(&mut self, _: Uri) -> Self::Future {
-            let Self(other, made, making) = self.clone();
+            let Self(other, opened, connecting) = self.clone();
             Box::pin(async move {
-                assert!(making.fetch_add(1, Ordering::Relaxed) < CONNECTING_MAX);
+                assert!(connecting.fetch_add(1, Ordering::Relaxed) < CONNECTING_MAX);
                 tokio::task::yield_now().await;
-                making.fetch_sub(1, Ordering::Relaxed);
+                connecting.fetch_sub(1, Ordering::Relaxed);
                 match other {
-                    Other::CannotBeReached => return std::future::pending().await,
-                    Other::IsNotThere => return Err(std::io::ErrorKind::ConnectionRefused.into()),
-                    Other::Answers | Other::Waits => {}
+                    PeerBehavior::Unreachable => return std::future::pending().await,
+                    PeerBehavior::RefusesConnection => return Err(std::io::ErrorKind::ConnectionRefused.into()),
+                    PeerBehavior::Responds | PeerBehavior::Hangs => {}
                 }
-                made.fetch_add(1, Ordering::Relaxed);
-                let (here, mut there) = duplex(1024);
+                opened.fetch_add(1, Ordering::Relaxed);
+                let (client, mut server) = duplex(1024);
                 tokio::spawn(async move {
                     let mut tail = [0; 4];
-                    while let Ok(byte) = there.read_u8().await {
+                    while let Ok(byte) = server.read_u8().await {
                         tail.rotate_left(1);
                         tail[3] = byte;
-                        if other == Other::Answers && &tail == b"\r\n\r\n" {
-                            there.write_all(ANSWER).await.unwrap();
+                        if other == PeerBehavior::Responds && &tail == b"\r\n\r\n" {
+                            server.write_all(RESPONSE).await.unwrap();
                         }
                     }
                 });
-                Ok(TokioIo::new(here))
+                Ok(TokioIo::new(client))
             })
         }
     }
 
-    fn pool(other: Other) -> (Pool<Net>, Arc<AtomicUsize>) {
-        let made = Arc::new(AtomicUsize::new(0));
-        (Pool::new(Net(other, made.clone(), Arc::default()), Uri::from_static("http://b:1/")), made)
+    fn pool(other: PeerBehavior) -> (ConnectionPool<FakeConnector>, Arc<AtomicUsize>) {
+        let opened = Arc::new(AtomicUsize::new(0));
+        (
+            ConnectionPool::new(FakeConnector(other, opened.clone(), Arc::default()), Uri::from_static("http://b:1/")),
+            opened,
+        )
     }
 
-    async fn exchange(pool: &Pool<Net>) -> Result<Answer, PeerError> {
+    async fn send_get(pool: &ConnectionPool<FakeConnector>) -> Result<BufferedResponse, PeerError> {
         let request = || Some(Request::get("/").header("host", "b:1").body(Full::default()).unwrap());
-        pool.exchange(request, true, |_| 0).await
+        pool.send(request, true, |_| 0).await
     }
 
-    fn sent<T>(outcome: Result<T, PeerError>) -> bool {
+    fn was_sent<T>(outcome: Result<T, PeerError>) -> bool {
         match outcome {
             Err(PeerError::Unreachable { sent, .. }) => sent,
             Err(other) => panic!("{other:?}"),
@@ -369,55 +375,55 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_that_nobody_used_for_long_is_not_used_again() {
-        let (pool, made) = pool(Other::Answers);
+    async fn expired_idle_connection_is_not_reused() {
+        let (pool, opened) = pool(PeerBehavior::Responds);
         for (wait, connections) in
             [(Duration::ZERO, 1), (IDLE_TIMEOUT / 2, 1), (IDLE_TIMEOUT, 2), (IDLE_TIMEOUT * 2, 3)]
         {
             advance(wait).await;
-            assert!(exchange(&pool).await.is_ok());
-            assert_eq!(made.load(Ordering::Relaxed), connections, "after {wait:?}");
+            assert!(send_get(&pool).await.is_ok());
+            assert_eq!(opened.load(Ordering::Relaxed), connections, "after {wait:?}");
         }
         assert_eq!(pool.idle.lock().len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_burst_leaves_few_connections() {
-        let (pool, made) = pool(Other::Answers);
-        let answers = futures_util::future::join_all((0..1_000).map(|_| exchange(&pool))).await;
-        assert!(answers.iter().all(Result::is_ok));
-        assert!(made.load(Ordering::Relaxed) <= CONNECTIONS_MAX);
+    async fn idle_connections_are_limited_after_a_burst() {
+        let (pool, opened) = pool(PeerBehavior::Responds);
+        let responses = futures_util::future::join_all((0..1_000).map(|_| send_get(&pool))).await;
+        assert!(responses.iter().all(Result::is_ok));
+        assert!(opened.load(Ordering::Relaxed) <= CONNECTIONS_MAX);
         assert!((1..=IDLE_MAX).contains(&pool.idle.lock().len()));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn connections_and_those_who_wait_for_one_are_limited() {
-        let (pool, made) = pool(Other::Waits);
-        let mut asked: Vec<_> = (0..CONNECTIONS_MAX + WAITING_MAX).map(|_| Box::pin(exchange(&pool))).collect();
+    async fn connections_and_waiting_requests_are_limited() {
+        let (pool, opened) = pool(PeerBehavior::Hangs);
+        let mut asked: Vec<_> = (0..CONNECTIONS_MAX + WAITING_MAX).map(|_| Box::pin(send_get(&pool))).collect();
         for _ in 0..CONNECTIONS_MAX {
             for exchange in &mut asked {
                 assert!(exchange.now_or_never().is_none());
             }
-            if made.load(Ordering::Relaxed) == CONNECTIONS_MAX {
+            if opened.load(Ordering::Relaxed) == CONNECTIONS_MAX {
                 break;
             }
             tokio::task::yield_now().await;
         }
-        assert_eq!(made.load(Ordering::Relaxed), CONNECTIONS_MAX);
-        let one_more = exchange(&pool).now_or_never();
-        let Some(Err(PeerError::Answered(error))) = one_more else { panic!("it waits") };
+        assert_eq!(opened.load(Ordering::Relaxed), CONNECTIONS_MAX);
+        let one_more = send_get(&pool).now_or_never();
+        let Some(Err(PeerError::Remote(error))) = one_more else { panic!("it waits") };
         assert_eq!(error.kind(), ErrorKind::Overloaded);
         asked.pop();
-        assert!(exchange(&pool).now_or_never().is_none(), "there is a place again");
+        assert!(send_get(&pool).now_or_never().is_none(), "there is a place again");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_cannot_be_reached_keeps_nobody_waiting_longer_than_the_first() {
-        for other in [Other::CannotBeReached, Other::IsNotThere] {
+    async fn failed_connection_attempt_fails_all_waiting_requests() {
+        for other in [PeerBehavior::Unreachable, PeerBehavior::RefusesConnection] {
             let (pool, _) = pool(other);
             let asked = Instant::now();
-            let answers = futures_util::future::join_all((0..1_000).map(|_| exchange(&pool))).await;
-            assert!(answers.into_iter().all(|answer| !sent(answer)));
+            let responses = futures_util::future::join_all((0..1_000).map(|_| send_get(&pool))).await;
+            assert!(responses.into_iter().all(|response| !was_sent(response)));
             assert!(asked.elapsed() <= CONNECT_TIMEOUT + Duration::from_millis(1));
         }
     }

@@ -31,7 +31,7 @@ pub(crate) const PLAIN: &str = "plain";
 /// A group with an origin.
 pub(crate) const USERS: &str = "users";
 
-pub(crate) struct Served {
+pub(crate) struct TestServer {
     pub(crate) address: SocketAddr,
     pub(crate) node: Node,
     pub(crate) origin: FakeOrigin,
@@ -42,14 +42,14 @@ pub(crate) struct Served {
     pub(crate) listener: JoinHandle<()>,
 }
 
-impl Served {
+impl TestServer {
     /// A node on its own.
     pub(crate) async fn start() -> Self {
-        Self::among(&["a"]).await
+        Self::with_members(&["a"]).await
     }
 
     /// A node named `a`, one of these members.
-    pub(crate) async fn among(names: &[&str]) -> Self {
+    pub(crate) async fn with_members(names: &[&str]) -> Self {
         let network = FakeNetwork::default();
         let clock = TokioClock::new();
         let locks = FakeLocks::new(clock);
@@ -77,10 +77,10 @@ impl Served {
         let ready = Arc::new(AtomicBool::new(true));
         let is_ready = ready.clone();
         let (stop, stopped) = oneshot::channel::<()>();
-        let (served, by) = (node.clone(), Locks::new(locks.clone(), clock));
+        let (served_node, lock_service) = (node.clone(), Locks::new(locks.clone(), clock));
         let listener = tokio::spawn(async move {
             let is_ready = move || is_ready.load(Ordering::Relaxed);
-            serve_node(listener, served, by, is_ready, async { drop(stopped.await) }).await;
+            serve_node(listener, served_node, lock_service, is_ready, async { drop(stopped.await) }).await;
         });
         Self { address, node, origin, network, locks, ready, stop: Some(stop), listener }
     }
@@ -100,7 +100,7 @@ impl Served {
     }
 
     /// A key of a group that `owner` owns.
-    pub(crate) fn key_of(&self, group: &str, owner: &str) -> String {
+    pub(crate) fn key_owned_by(&self, group: &str, owner: &str) -> String {
         let owned = |key: &String| self.node.place(group, key.as_bytes()).owner.as_deref() == Some(owner);
         (0..).map(|number| format!("key{number}")).find(owned).unwrap()
     }
@@ -131,7 +131,7 @@ pub(crate) fn delete(group: &str, key: impl AsRef<[u8]>) -> DeleteRequest {
 
 /// The code of an error, and the kind that it names.
 #[track_caller]
-pub(crate) fn error<T: std::fmt::Debug>(outcome: Result<T, Status>) -> (Code, String) {
+pub(crate) fn unwrap_error<T: std::fmt::Debug>(outcome: Result<T, Status>) -> (Code, String) {
     let status = outcome.unwrap_err();
     let kind = status.metadata().get(ERROR).unwrap_or_else(|| panic!("no kind: {status:?}"));
     (status.code(), kind.to_str().unwrap().to_owned())

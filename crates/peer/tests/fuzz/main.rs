@@ -8,9 +8,9 @@
 
 #![expect(clippy::unwrap_used, reason = "the helpers of tests fail them")]
 
-mod answerer;
-mod asker;
-mod flipped;
+mod corrupting_stream;
+mod hostile_requester;
+mod hostile_responder;
 mod memory;
 mod mutate;
 

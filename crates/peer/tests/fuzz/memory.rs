@@ -9,8 +9,8 @@ use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, ErrorKind, PeerService, Version,
     claim::{SlotCall, SlotRequest},
-    peer::{Leave, PeerAnswer, PeerError, PeerGet, PeerQuestion, PeerWrite, WriteOp},
-    testing::peer::{deadline, found, get_leaving, question, write},
+    peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, SendDecision, WriteOp},
+    testing::peer::{deadline, found, get_request, get_with_send_hook, write},
 };
 use larder_peer::grpc::{
     limits,
@@ -23,52 +23,52 @@ use crate::{
     ALLOCATOR,
     node::{link, node},
     raw::{self, Raw, RawNode, framed},
-    run::alone,
+    run::run_exclusively,
 };
 
 const MIB: usize = 1 << 20;
 
 /// How long what is sent may take to have its effect.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a link and a connection keep whatever happens: buffers, tasks, HTTP/2's own.
-const FIXED: usize = 4 * MIB;
+const FIXED_OVERHEAD: usize = 4 * MIB;
 
 /// What is allocated from here on.
-struct Gauge(usize);
+struct MemoryGauge(usize);
 
-impl Gauge {
+impl MemoryGauge {
     fn start() -> Self {
         ALLOCATOR.reset_peak_usage();
         Self(ALLOCATOR.current_usage())
     }
 
     /// The most at any moment.
-    fn most(&self) -> usize {
+    fn peak_bytes(&self) -> usize {
         ALLOCATOR.peak_usage() - self.0
     }
 
     #[track_caller]
-    fn stays_below(&self, bytes: usize) {
-        println!("{} KiB of {} KiB", self.most() / 1024, bytes / 1024);
-        assert!(self.most() < bytes, "{} bytes are more than {bytes}", self.most());
+    fn assert_below(&self, bytes: usize) {
+        println!("{} KiB of {} KiB", self.peak_bytes() / 1024, bytes / 1024);
+        assert!(self.peak_bytes() < bytes, "{} bytes are more than {bytes}", self.peak_bytes());
     }
 }
 
 /// Answers and writes nothing before it is let, and then one after the other. A key begins with the length of its value.
-struct Slow(Semaphore);
+struct GatedService(Semaphore);
 
-impl Slow {
+impl GatedService {
     fn new() -> Arc<Self> {
         Arc::new(Self(Semaphore::new(0)))
     }
 }
 
-impl PeerService for Slow {
-    fn answer(&self, question: PeerQuestion) -> BoxFuture<'_, Result<PeerAnswer, Error>> {
+impl PeerService for GatedService {
+    fn serve_get(&self, question: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
         Box::pin(async move {
             let len = str::from_utf8(question.key.as_bytes()).unwrap().split(' ').next().unwrap().parse().unwrap();
-            let _one = self.0.acquire().await;
+            let _permit = self.0.acquire().await;
             tokio::task::yield_now().await;
             Ok(found(vec![0; len]))
         })
@@ -76,7 +76,7 @@ impl PeerService for Slow {
 
     fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
         Box::pin(async move {
-            let _one = self.0.acquire().await;
+            let _permit = self.0.acquire().await;
             drop(write);
             Ok(None)
         })
@@ -113,86 +113,86 @@ async fn until_pong(raw: &mut Raw, id: u64) -> Vec<Answer> {
             }
         }
     };
-    timeout(PATIENCE, pong).await.unwrap();
+    timeout(TEST_TIMEOUT, pong).await.unwrap();
     answers
 }
 
-fn count(answers: &[Answer], slug: &str) -> usize {
+fn count_errors(answers: &[Answer], slug: &str) -> usize {
     let failed = |answer: &&Answer| matches!(&answer.outcome, Some(Outcome::Failed(failed)) if failed.slug == slug);
     answers.iter().filter(failed).count()
 }
 
 #[tokio::test]
-async fn ten_thousand_callers_cost_little_each() {
+async fn memory_per_concurrent_caller_is_small() {
     const CALLERS: usize = 10_000;
     /// At both ends, with the caller's own.
-    const EACH: usize = 4 * 1024;
-    let _alone = alone().await;
-    let gauge = Gauge::start();
-    let slow = Slow::new();
+    const BYTES_PER_CALLER: usize = 4 * 1024;
+    let _exclusive = run_exclusively().await;
+    let gauge = MemoryGauge::start();
+    let slow = GatedService::new();
     let (address, _node) = node(slow.clone()).await;
     let link = link(address);
-    let ask = |number| get_leaving(&link, question(format!("100 {number}")), Leave::Until);
+    let send_get = |number| get_with_send_hook(&link, get_request(format!("100 {number}")), SendDecision::Send);
     for _ in 0..2 {
-        let answers: Vec<_> = (0..CALLERS).map(ask).collect();
+        let answers: Vec<_> = (0..CALLERS).map(send_get).collect();
         tokio::task::yield_now().await;
         slow.0.add_permits(CALLERS);
         assert!(join_all(answers).await.iter().all(Result::is_ok));
     }
-    gauge.stays_below(CALLERS * EACH + FIXED);
+    gauge.assert_below(CALLERS * BYTES_PER_CALLER + FIXED_OVERHEAD);
 }
 
 #[tokio::test]
-async fn writes_that_are_announced_and_never_come_cost_little() {
-    let _alone = alone().await;
-    let (address, _node) = node(Slow::new()).await;
+async fn announced_but_unsent_writes_use_little_memory() {
+    let _exclusive = run_exclusively().await;
+    let (address, _node) = node(GatedService::new()).await;
     let mut raw = Raw::hello(address).await;
-    let gauge = Gauge::start();
+    let gauge = MemoryGauge::start();
     raw.send(&frame((0..100).map(|id| request(id, "k", chunked(64 << 20))).collect()).encode_to_vec());
-    assert_eq!(count(&until_pong(&mut raw, u64::MAX).await, "overloaded"), 99);
+    assert_eq!(count_errors(&until_pong(&mut raw, u64::MAX).await, "overloaded"), 99);
     let mut raw = Raw::hello(address).await;
     let mut refused = 0;
     for part in 0..2 {
         let requests = (0..10_000).map(|id| request(part * 10_000 + id, "k", chunked(1)));
         raw.send(&frame(requests.collect()).encode_to_vec());
-        refused += count(&until_pong(&mut raw, u64::MAX).await, "overloaded");
+        refused += count_errors(&until_pong(&mut raw, u64::MAX).await, "overloaded");
     }
     assert_eq!(refused, 20_000 - limits::PARTIAL_COUNT_MAX);
-    gauge.stays_below(16 * MIB);
+    gauge.assert_below(16 * MIB);
 }
 
 #[tokio::test]
-async fn an_asker_that_does_not_read_is_not_read_from() {
-    let _alone = alone().await;
-    let slow = Slow::new();
+async fn peer_that_stops_reading_uses_bounded_memory() {
+    let _exclusive = run_exclusively().await;
+    let slow = GatedService::new();
     slow.0.add_permits(1);
     let (address, _node) = node(slow).await;
     let raw = Raw::hello(address).await;
-    let gauge = Gauge::start();
+    let gauge = MemoryGauge::start();
     raw.send(&frame((0..1_000).map(|id| request(id, format!("{MIB} {id}"), get())).collect()).encode_to_vec());
     // Another one is served meanwhile, and when that has been so for long, all has happened that will.
-    let other = link(address);
+    let peer = link(address);
     for number in 0..200 {
-        other.get(question(format!("100 {number}"))).await.unwrap();
+        peer.get(get_request(format!("100 {number}"))).await.unwrap();
     }
-    gauge.stays_below(2 * limits::READY_LEN_MAX + raw::WIDE as usize + 16 * MIB);
+    gauge.assert_below(2 * limits::READY_LEN_MAX + raw::WIDE as usize + 16 * MIB);
 }
 
 #[tokio::test]
-async fn what_takes_long_is_limited_and_keeps_no_more_than_it_needs() {
+async fn slow_requests_are_limited_and_do_not_retain_their_frames() {
     const FRAMES: u64 = 64;
-    let _alone = alone().await;
-    let (address, _node) = node(Slow::new()).await;
+    let _exclusive = run_exclusively().await;
+    let (address, _node) = node(GatedService::new()).await;
     let mut raw = Raw::hello(address).await;
-    let gauge = Gauge::start();
+    let gauge = MemoryGauge::start();
     let requests = (0..10_000).map(|id| request(id, format!("100 {id}"), get()));
     raw.send(&frame(requests.collect()).encode_to_vec());
-    let refused = count(&until_pong(&mut raw, u64::MAX).await, "overloaded");
+    let refused = count_errors(&until_pong(&mut raw, u64::MAX).await, "overloaded");
     assert_eq!(refused, 10_000 - limits::TASKS_MAX);
-    gauge.stays_below(32 * MIB);
+    gauge.assert_below(32 * MIB);
 
     let mut raw = Raw::hello(address).await;
-    let gauge = Gauge::start();
+    let gauge = MemoryGauge::start();
     for id in 0..FRAMES {
         // A piece that nobody waits for fills the frame. The node must not keep that for the sake of a key.
         let filler = Frame { chunks: vec![Chunk { id: 1, data: vec![0; 900_000].into() }], ..Frame::default() };
@@ -204,78 +204,81 @@ async fn what_takes_long_is_limited_and_keeps_no_more_than_it_needs() {
         raw.send(&bytes);
         until_pong(&mut raw, u64::MAX).await;
     }
-    gauge.stays_below(16 * MIB);
+    gauge.assert_below(16 * MIB);
 }
 
 /// Each takes two bytes in the frame, and many times that as a message.
 #[tokio::test]
-async fn a_frame_of_empty_things_is_no_bomb() {
-    let _alone = alone().await;
-    let (address, _node) = node(Slow::new()).await;
+async fn frame_of_empty_elements_does_not_amplify_memory() {
+    let _exclusive = run_exclusively().await;
+    let (address, _node) = node(GatedService::new()).await;
     for field in [0x2a, 0x32] {
         let mut raw = Raw::hello(address).await;
-        let gauge = Gauge::start();
-        raw.send(&[field, 0].repeat(limits::ASKER_FRAME_LEN_MAX / 2));
-        let reason = timeout(PATIENCE, raw.end()).await.unwrap();
+        let gauge = MemoryGauge::start();
+        raw.send(&[field, 0].repeat(limits::REQUEST_FRAME_LEN_MAX / 2));
+        let reason = timeout(TEST_TIMEOUT, raw.end()).await.unwrap();
         assert!(reason.contains("things"), "{reason}");
-        gauge.stays_below(8 * MIB);
+        gauge.assert_below(8 * MIB);
     }
     for field in [0x2a, 0x32] {
-        let mut other = RawNode::start().await;
-        let link = link(other.address);
-        let gauge = Gauge::start();
+        let mut peer = RawNode::start().await;
+        let link = link(peer.address);
+        let gauge = MemoryGauge::start();
         let bomb = async {
-            let mut raw = other.greet().await;
+            let mut raw = peer.greet().await;
             raw.frame().await;
-            raw.send(&[field, 0].repeat(limits::ANSWERER_FRAME_LEN_MAX / 2));
+            raw.send(&[field, 0].repeat(limits::RESPONSE_FRAME_LEN_MAX / 2));
             raw.end().await;
         };
         let (outcome, ()) = tokio::join!(link.write(write("k", WriteOp::Delete)), bomb);
         assert!(outcome.is_err());
-        gauge.stays_below(32 * MIB);
+        gauge.assert_below(32 * MIB);
     }
 }
 
 /// They stand deeper, where they are not counted with what the frame carries.
 #[tokio::test]
-async fn a_list_of_empty_things_is_no_bomb() {
-    let _alone = alone().await;
+async fn nested_list_of_empty_elements_does_not_amplify_memory() {
+    let _exclusive = run_exclusively().await;
     let empty = |len: usize| Bytes::from([0x0a, 0].repeat((len - 1_000) / 2));
-    let (address, _node) = node(Slow::new()).await;
+    let (address, _node) = node(GatedService::new()).await;
     let mut raw = Raw::hello(address).await;
-    let gauge = Gauge::start();
+    let gauge = MemoryGauge::start();
     let term = Some(proto::Version::default());
-    let push = proto::Push { term, entries: empty(limits::ASKER_FRAME_LEN_MAX) };
+    let push = proto::Push { term, entries: empty(limits::REQUEST_FRAME_LEN_MAX) };
     raw.send(&frame(vec![request(1, "", Op::Push(push))]).encode_to_vec());
-    assert_eq!(count(&until_pong(&mut raw, u64::MAX).await, "bad-request"), 1);
-    gauge.stays_below(8 * MIB);
+    assert_eq!(count_errors(&until_pong(&mut raw, u64::MAX).await, "bad-request"), 1);
+    gauge.assert_below(8 * MIB);
 
-    let mut other = RawNode::start().await;
-    let link = link(other.address);
-    let gauge = Gauge::start();
+    let mut peer = RawNode::start().await;
+    let link = link(peer.address);
+    let gauge = MemoryGauge::start();
     let bomb = async {
-        let mut raw = other.greet().await;
+        let mut raw = peer.greet().await;
         let id = raw.frame().await.requests[0].id;
-        let claimed = proto::Claimed { answers: empty(limits::ANSWERER_FRAME_LEN_MAX), ..proto::Claimed::default() };
+        let claimed = proto::Claimed { answers: empty(limits::RESPONSE_FRAME_LEN_MAX), ..proto::Claimed::default() };
         let answers = vec![Answer { id, outcome: Some(Outcome::Claimed(claimed)) }];
         raw.send(&Frame { answers, ..Frame::default() }.encode_to_vec());
         raw
     };
-    let recall =
-        SlotRequest { from: "a".into(), incarnation: 1, call: SlotCall::Recall { has_yours: true, begins: true } };
+    let recall = SlotRequest {
+        from: "a".into(),
+        incarnation: 1,
+        call: SlotCall::Reconcile { served_your_slots: true, is_starting: true },
+    };
     let (reply, _raw) = tokio::join!(link.slots(recall, deadline()), bomb);
     assert!(matches!(reply, Err(PeerError::Unreachable { sent: true, .. })), "{reply:?}");
-    gauge.stays_below(32 * MIB);
+    gauge.assert_below(32 * MIB);
 }
 
 #[tokio::test]
-async fn a_write_that_is_answered_with_a_value_takes_none_of_it() {
-    let _alone = alone().await;
-    let mut other = RawNode::start().await;
-    let link = link(other.address);
-    let gauge = Gauge::start();
+async fn chunked_response_to_a_write_is_not_buffered() {
+    let _exclusive = run_exclusively().await;
+    let mut peer = RawNode::start().await;
+    let link = link(peer.address);
+    let gauge = MemoryGauge::start();
     let flood = async {
-        let mut raw = other.greet().await;
+        let mut raw = peer.greet().await;
         let id = raw.frame().await.requests[0].id;
         let found = proto::Found { chunked_len: u64::MAX, ..proto::Found::default() };
         let answers = vec![Answer { id, outcome: Some(Outcome::Found(found)) }];
@@ -294,38 +297,38 @@ async fn a_write_that_is_answered_with_a_value_takes_none_of_it() {
         raw.send(&Frame { answers: vec![pong], ..Frame::default() }.encode_to_vec());
     });
     assert!(alive.is_ok());
-    gauge.stays_below(32 * MIB);
+    gauge.assert_below(32 * MIB);
 }
 
 #[tokio::test]
-async fn long_values_that_never_become_whole_are_limited() {
-    const ASKED: usize = 60;
+async fn incomplete_chunked_responses_are_limited() {
+    const REQUEST_COUNT: usize = 60;
     const LEN: usize = 8 * MIB;
-    let _alone = alone().await;
-    let mut other = RawNode::start().await;
-    let link = link(other.address);
-    let gauge = Gauge::start();
-    let ask = |number: usize| {
-        let question = PeerGet { value_len_max: LEN, ..question(format!("key {number}")) };
-        get_leaving(&link, question, Leave::Until)
+    let _exclusive = run_exclusively().await;
+    let mut peer = RawNode::start().await;
+    let link = link(peer.address);
+    let gauge = MemoryGauge::start();
+    let send_get = |number: usize| {
+        let question = PeerGet { value_len_max: LEN, ..get_request(format!("key {number}")) };
+        get_with_send_hook(&link, question, SendDecision::Send)
     };
-    let mut answers: Vec<_> = (0..ASKED).map(ask).collect();
-    let mut raw = other.greet().await;
-    let mut asked = Vec::new();
-    while asked.len() < ASKED {
-        asked.extend(raw.frame().await.requests);
+    let mut answers: Vec<_> = (0..REQUEST_COUNT).map(send_get).collect();
+    let mut raw = peer.greet().await;
+    let mut sent = Vec::new();
+    while sent.len() < REQUEST_COUNT {
+        sent.extend(raw.frame().await.requests);
     }
     let found = proto::Found { chunked_len: LEN as u64, ..proto::Found::default() };
-    let announced = asked.iter().map(|asked| Answer { id: asked.id, outcome: Some(Outcome::Found(found.clone())) });
+    let announced = sent.iter().map(|sent| Answer { id: sent.id, outcome: Some(Outcome::Found(found.clone())) });
     raw.send(&Frame { answers: announced.collect(), ..Frame::default() }.encode_to_vec());
-    for asked in asked {
-        let chunks = vec![Chunk { id: asked.id, data: vec![0; 1_000].into() }];
+    for sent in sent {
+        let chunks = vec![Chunk { id: sent.id, data: vec![0; 1_000].into() }];
         raw.send(&Frame { chunks, ..Frame::default() }.encode_to_vec());
     }
     for refused in answers.split_off(limits::ANNOUNCED_LEN_MAX / LEN) {
-        let answer = timeout(PATIENCE, refused).await.unwrap();
-        assert!(matches!(answer, Err(PeerError::Answered(error)) if error.kind() == ErrorKind::Overloaded));
+        let answer = timeout(TEST_TIMEOUT, refused).await.unwrap();
+        assert!(matches!(answer, Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Overloaded));
     }
     drop(raw);
-    gauge.stays_below(16 * MIB);
+    gauge.assert_below(16 * MIB);
 }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The most changes that a case has.
-const CHANGES_MAX: usize = 5;
+const MUTATIONS_MAX: usize = 5;
 
 /// The most steps that a case has, so that none takes long.
 const STEPS_MAX: usize = 24;
@@ -23,7 +23,7 @@ const STEPS_MAX: usize = 24;
 const ELEMENTS_MAX: usize = 64;
 
 /// Numbers at which something changes.
-const NUMBERS: [u64; 16] = [
+const BOUNDARY_NUMBERS: [u64; 16] = [
     0,
     1,
     2,
@@ -43,33 +43,33 @@ const NUMBERS: [u64; 16] = [
 ];
 
 /// Lengths of bytes and texts at which something changes.
-const LENGTHS: [usize; 7] = [0, 1, 64, 65, 1_024, 1_025, limits::CHUNK_LEN + 1];
+const BOUNDARY_LENGTHS: [usize; 7] = [0, 1, 64, 65, 1_024, 1_025, limits::CHUNK_LEN + 1];
 
 /// A case made of the corpus.
-pub(crate) fn case(corpus: &[(String, Script)], chance: &mut Rng) -> Script {
-    let mut script = corpus[chance.usize(..corpus.len())].1.clone();
-    for _ in 0..chance.usize(1..=CHANGES_MAX) {
-        let donor = &corpus[chance.usize(..corpus.len())].1;
-        match chance.u8(..100) {
-            0..60 => change_a_field(&mut script.0, &donor.0, chance),
-            60..80 => change_the_steps(&mut script, donor, chance),
-            80..95 => change_an_encoding(&mut script, chance),
-            _ => flip_a_byte(&mut script, chance),
+pub(crate) fn generate_case(corpus: &[(String, Script)], rng: &mut Rng) -> Script {
+    let mut script = corpus[rng.usize(..corpus.len())].1.clone();
+    for _ in 0..rng.usize(1..=MUTATIONS_MAX) {
+        let donor = &corpus[rng.usize(..corpus.len())].1;
+        match rng.u8(..100) {
+            0..60 => mutate_random_field(&mut script.0, &donor.0, rng),
+            60..80 => mutate_steps(&mut script, donor, rng),
+            80..95 => mutate_encoding(&mut script, rng),
+            _ => flip_a_byte(&mut script, rng),
         }
     }
     script
 }
 
 /// A number that stands in the script, as ids that meet do more than ids that don't.
-fn number(script: &DynamicMessage, chance: &mut Rng) -> u64 {
-    if chance.bool() {
-        return NUMBERS[chance.usize(..NUMBERS.len())];
+fn pick_number(script: &DynamicMessage, rng: &mut Rng) -> u64 {
+    if rng.bool() {
+        return BOUNDARY_NUMBERS[rng.usize(..BOUNDARY_NUMBERS.len())];
     }
     let mut numbers = Vec::new();
     visit(&mut script.clone(), &mut |message| {
         numbers.extend(message.fields().filter_map(|(_, value)| value.as_u64()));
     });
-    chance.choice(numbers).unwrap_or(1)
+    rng.choice(numbers).unwrap_or(1)
 }
 
 /// Every message in this one, and itself.
@@ -84,71 +84,72 @@ fn visit(message: &mut DynamicMessage, at: &mut impl FnMut(&mut DynamicMessage))
     }
 }
 
-fn change_a_field(script: &mut DynamicMessage, donor: &DynamicMessage, chance: &mut Rng) {
-    let number = number(script, chance);
+fn mutate_random_field(script: &mut DynamicMessage, donor: &DynamicMessage, rng: &mut Rng) {
+    let number = pick_number(script, rng);
     let mut count = 0;
     // What wraps the frames is changed elsewhere.
-    let is_frames = |message: &DynamicMessage| message.descriptor().parent_file().package_name() != "larder.fuzz";
-    visit(script, &mut |message| count += usize::from(is_frames(message)));
+    let is_protocol_message =
+        |message: &DynamicMessage| message.descriptor().parent_file().package_name() != "larder.fuzz";
+    visit(script, &mut |message| count += usize::from(is_protocol_message(message)));
     if count == 0 {
         return;
     }
-    let chosen = chance.usize(..count);
+    let chosen = rng.usize(..count);
     let mut at = 0;
     visit(script, &mut |message| {
-        if !is_frames(message) {
+        if !is_protocol_message(message) {
             return;
         }
         if at == chosen {
             let fields: Vec<FieldDescriptor> = message.descriptor().fields().collect();
             let set: Vec<FieldDescriptor> = message.fields().map(|(field, _)| field).collect();
-            let among = if set.is_empty() || chance.u8(..4) == 0 { fields } else { set };
-            if let Some(field) = chance.choice(among) {
-                change(message, &field, donor, number, chance);
+            let candidates = if set.is_empty() || rng.u8(..4) == 0 { fields } else { set };
+            if let Some(field) = rng.choice(candidates) {
+                mutate_field(message, &field, donor, number, rng);
             }
         }
         at += 1;
     });
 }
 
-fn change(
+fn mutate_field(
     message: &mut DynamicMessage,
     field: &FieldDescriptor,
     donor: &DynamicMessage,
     number: u64,
-    chance: &mut Rng,
+    rng: &mut Rng,
 ) {
-    if chance.u8(..8) == 0 {
+    if rng.u8(..8) == 0 {
         message.clear_field(field);
         return;
     }
     if !field.is_list() {
-        let value = single(message.get_field(field).into_owned(), &field.kind(), number, chance);
+        let value = mutate_value(message.get_field(field).into_owned(), &field.kind(), number, rng);
         message.set_field(field, value);
         return;
     }
     let Value::List(list) = message.get_field_mut(field) else { return };
-    let at = chance.usize(..list.len().max(1));
-    match chance.u8(..6) {
+    let at = rng.usize(..list.len().max(1));
+    match rng.u8(..6) {
         0 if !list.is_empty() => drop(list.remove(at)),
         1 if list.len() > 1 => {
-            let other = chance.usize(..list.len());
+            let other = rng.usize(..list.len());
             list.swap(at, other);
         }
         2 if !list.is_empty() => {
-            let again = vec![list[at].clone(); chance.usize(1..ELEMENTS_MAX)];
-            list.extend(again);
+            let duplicate = vec![list[at].clone(); rng.usize(1..ELEMENTS_MAX)];
+            list.extend(duplicate);
         }
-        3 => list.extend(elsewhere(donor, field, chance)),
+        3 => list.extend(list_from_donor(donor, field, rng)),
         4 if !list.is_empty() => {
-            list[at] = single(list[at].clone(), &field.kind(), number, chance);
+            list[at] = mutate_value(list[at].clone(), &field.kind(), number, rng);
         }
-        _ => list.insert(at, single(Value::default_value(&field.kind()), &field.kind(), number, chance)),
+        _ => list.insert(at, mutate_value(Value::default_value(&field.kind()), &field.kind(), number, rng)),
     }
 }
 
 /// What another script has in some message's field of this name and kind.
-fn elsewhere(donor: &DynamicMessage, field: &FieldDescriptor, chance: &mut Rng) -> Vec<Value> {
+fn list_from_donor(donor: &DynamicMessage, field: &FieldDescriptor, rng: &mut Rng) -> Vec<Value> {
     let mut found = Vec::new();
     visit(&mut donor.clone(), &mut |message| {
         if message.descriptor() == *field.parent_message()
@@ -157,38 +158,38 @@ fn elsewhere(donor: &DynamicMessage, field: &FieldDescriptor, chance: &mut Rng) 
             found.push(list.clone());
         }
     });
-    chance.choice(found).unwrap_or_default()
+    rng.choice(found).unwrap_or_default()
 }
 
 /// Another value of this kind.
-fn single(value: Value, kind: &Kind, number: u64, chance: &mut Rng) -> Value {
-    let len = LENGTHS[chance.usize(..LENGTHS.len())];
+fn mutate_value(value: Value, kind: &Kind, number: u64, rng: &mut Rng) -> Value {
+    let len = BOUNDARY_LENGTHS[rng.usize(..BOUNDARY_LENGTHS.len())];
     match (kind, value) {
         (Kind::Uint64 | Kind::Fixed64, _) => Value::U64(number),
         (Kind::Uint32 | Kind::Fixed32, _) => Value::U32(number as u32),
         (Kind::Bool, Value::Bool(value)) => Value::Bool(!value),
-        (Kind::Enum(_), _) => Value::EnumNumber([-1, 0, 1, 2, 3, 77, i32::MAX][chance.usize(..7)]),
-        (Kind::String, _) => Value::String(["k", "é", "\0"][chance.usize(..3)].repeat(len)),
-        (Kind::Bytes, Value::Bytes(bytes)) if chance.bool() => Value::Bytes(bytes.slice(..bytes.len() / 2)),
+        (Kind::Enum(_), _) => Value::EnumNumber([-1, 0, 1, 2, 3, 77, i32::MAX][rng.usize(..7)]),
+        (Kind::String, _) => Value::String(["k", "é", "\0"][rng.usize(..3)].repeat(len)),
+        (Kind::Bytes, Value::Bytes(bytes)) if rng.bool() => Value::Bytes(bytes.slice(..bytes.len() / 2)),
         (Kind::Bytes, _) => Value::Bytes(vec![b'k'; len].into()),
         (Kind::Message(message), _) => Value::Message(DynamicMessage::new(message.clone())),
         (_, value) => value,
     }
 }
 
-fn change_the_steps(script: &mut Script, donor: &Script, chance: &mut Rng) {
+fn mutate_steps(script: &mut Script, donor: &Script, rng: &mut Rng) {
     let donated = donor.0.get_field_by_name("steps").unwrap().into_owned();
     let Some(Value::List(steps)) = script.0.get_field_by_name_mut("steps") else { return };
-    let at = chance.usize(..steps.len().max(1));
-    match chance.u8(..4) {
+    let at = rng.usize(..steps.len().max(1));
+    match rng.u8(..4) {
         0 if !steps.is_empty() => drop(steps.remove(at)),
         1 if !steps.is_empty() => {
-            let other = chance.usize(..steps.len());
+            let other = rng.usize(..steps.len());
             steps.swap(at, other);
         }
         2 if !steps.is_empty() => {
-            let again = steps[at].clone();
-            steps.insert(at, again);
+            let duplicate = steps[at].clone();
+            steps.insert(at, duplicate);
         }
         _ => {
             let rest = steps.split_off(at.min(steps.len()));
@@ -200,24 +201,24 @@ fn change_the_steps(script: &mut Script, donor: &Script, chance: &mut Rng) {
 }
 
 /// Turns a step into bytes, and changes those.
-fn change_an_encoding(script: &mut Script, chance: &mut Rng) {
-    let Some(step) = chance.choice(script.steps().into_iter().enumerate()) else { return };
+fn mutate_encoding(script: &mut Script, rng: &mut Rng) {
+    let Some(step) = rng.choice(script.steps().into_iter().enumerate()) else { return };
     let mut new = DynamicMessage::new(descriptor("larder.fuzz.Step"));
     let (name, mut bytes) = match step.1 {
-        Step::Frame(frame) if chance.u8(..4) > 0 => ("message", frame.encode_to_vec()),
+        Step::Frame(frame) if rng.u8(..4) > 0 => ("message", frame.encode_to_vec()),
         Step::Frame(frame) => ("raw", framed(&frame.encode_to_vec()).to_vec()),
         Step::Message(message) => ("message", message.to_vec()),
         Step::Raw(raw) => ("raw", raw.to_vec()),
     };
-    for _ in 0..chance.usize(1..4) {
+    for _ in 0..rng.usize(1..4) {
         // What decides how the rest is read stands at the beginning.
-        let near = if chance.bool() { bytes.len().min(16) } else { bytes.len() };
-        let at = chance.usize(..near.max(1));
-        match chance.u8(..5) {
+        let range_len = if rng.bool() { bytes.len().min(16) } else { bytes.len() };
+        let at = rng.usize(..range_len.max(1));
+        match rng.u8(..5) {
             0 => bytes.truncate(at),
-            1 => bytes.insert(at.min(bytes.len()), chance.u8(..)),
+            1 => bytes.insert(at.min(bytes.len()), rng.u8(..)),
             2 if at < bytes.len() => drop(bytes.remove(at)),
-            _ if at < bytes.len() => bytes[at] = if chance.bool() { chance.u8(..) } else { 0xff },
+            _ if at < bytes.len() => bytes[at] = if rng.bool() { rng.u8(..) } else { 0xff },
             _ => {}
         }
     }
@@ -227,11 +228,11 @@ fn change_an_encoding(script: &mut Script, chance: &mut Rng) {
     }
 }
 
-fn flip_a_byte(script: &mut Script, chance: &mut Rng) {
+fn flip_a_byte(script: &mut Script, rng: &mut Rng) {
     let mut flip = DynamicMessage::new(descriptor("larder.fuzz.Flip"));
-    let reach = if chance.bool() { 200 } else { 20_000 };
-    flip.set_field_by_name("at", Value::U64(chance.u64(..reach)));
-    flip.set_field_by_name("with", Value::U32(chance.u32(1..256)));
+    let offset_max = if rng.bool() { 200 } else { 20_000 };
+    flip.set_field_by_name("at", Value::U64(rng.u64(..offset_max)));
+    flip.set_field_by_name("with", Value::U32(rng.u32(1..256)));
     if let Some(Value::List(flips)) = script.0.get_field_by_name_mut("flips") {
         flips.push(Value::Message(flip));
     }

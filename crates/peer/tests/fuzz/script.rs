@@ -33,9 +33,9 @@ pub(crate) fn descriptor(name: &str) -> MessageDescriptor {
 
 impl Script {
     /// Those in a folder of the corpus, by file name.
-    pub(crate) fn corpus(folder: &str) -> Vec<(String, Self)> {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(folder);
-        let mut scripts: Vec<_> = fs::read_dir(folder)
+    pub(crate) fn corpus(directory: &str) -> Vec<(String, Self)> {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(directory);
+        let mut scripts: Vec<_> = fs::read_dir(directory)
             .unwrap()
             .map(|entry| {
                 let path = entry.unwrap().path();
@@ -63,8 +63,8 @@ impl Script {
         let flips = self.0.get_field_by_name("flips").unwrap();
         let flip = |flip: &Value| {
             let flip = flip.as_message().unwrap();
-            let with = flip.get_field_by_name("with").unwrap().as_u32().unwrap();
-            (flip.get_field_by_name("at").unwrap().as_u64().unwrap(), with.to_le_bytes()[0])
+            let mask = flip.get_field_by_name("with").unwrap().as_u32().unwrap();
+            (flip.get_field_by_name("at").unwrap().as_u64().unwrap(), mask.to_le_bytes()[0])
         };
         flips.as_list().unwrap().iter().map(flip).collect()
     }

@@ -39,17 +39,17 @@ impl GoNode {
         let stdin = child.stdin.take().expect("it is piped");
         let stdout = BufReader::new(child.stdout.take().expect("it is piped")).lines();
         let mut node = Self { url: String::new(), child, stdin, stdout };
-        node.url = node.line();
+        node.url = node.read_line();
         node
     }
 
     /// Tells it the URLs of all peers, its own among them.
     pub(crate) fn join(&mut self, urls: &[&str]) {
         writeln!(self.stdin, "{}", urls.join(" ")).expect("it reads its peers");
-        assert_eq!(self.line(), "ready");
+        assert_eq!(self.read_line(), "ready");
     }
 
-    fn line(&mut self) -> String {
+    fn read_line(&mut self) -> String {
         self.stdout.next().expect("it says more").expect("UTF-8")
     }
 
@@ -97,8 +97,8 @@ pub(crate) async fn fetch(url: &str) -> (StatusCode, Bytes) {
 fn program() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     PROGRAM.get_or_init(|| {
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        let program = folder.join(format!("groupcache-node-{}", env!("CARGO_CRATE_NAME")));
+        let directory = Path::new(env!("CARGO_TARGET_TMPDIR"));
+        let program = directory.join(format!("groupcache-node-{}", env!("CARGO_CRATE_NAME")));
         // Other processes may be building or running it.
         let built = program.with_extension(std::process::id().to_string());
         let build = Command::new("go")
@@ -107,16 +107,16 @@ fn program() -> &'static Path {
             .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../peer/tests/groupcache/node.go"))
             .env("GO111MODULE", "off")
             .env("GOPATH", GOPATH)
-            .env("GOCACHE", folder.join("go-build"))
+            .env("GOCACHE", directory.join("go-build"))
             .output();
-        let how = "install Debian's golang-go and golang-github-golang-groupcache-dev, or set LARDER_WITHOUT=go";
+        let hint = "install Debian's golang-go and golang-github-golang-groupcache-dev, or set LARDER_WITHOUT=go";
         match build {
             Ok(output) if output.status.success() => {
                 fs::rename(&built, &program).expect("both are in one folder");
                 program
             }
-            Ok(output) => panic!("node.go does not build: {how}\n{}", String::from_utf8_lossy(&output.stderr)),
-            Err(error) => panic!("go does not run: {how}: {error}"),
+            Ok(output) => panic!("node.go does not build: {hint}\n{}", String::from_utf8_lossy(&output.stderr)),
+            Err(error) => panic!("go does not run: {hint}: {error}"),
         }
     })
 }

@@ -75,9 +75,9 @@ impl Origin {
 }
 
 /// Reads from an [`Origin`].
-struct FromOrigin(String);
+struct OriginLoader(String);
 
-impl Loader for FromOrigin {
+impl Loader for OriginLoader {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
             let mut url = self.0.clone();
@@ -108,7 +108,7 @@ impl LarderNode {
 
     pub(crate) fn start(url: &str, listener: TcpListener, origin: &str, urls: &[&str]) -> Self {
         static INCARNATION: AtomicU32 = AtomicU32::new(1);
-        let clock = Arc::new(Ticks(Instant::now()));
+        let clock = Arc::new(TestClock(Instant::now()));
         let config = NodeConfig {
             name: url.into(),
             http: "".into(),
@@ -120,7 +120,7 @@ impl LarderNode {
         };
         let members = Members::new(urls.iter().map(|url| Member::new(*url, *url))).unwrap();
         let node = Node::new(config, members).unwrap();
-        let loader = Arc::new(FromOrigin(origin.to_owned()));
+        let loader = Arc::new(OriginLoader(origin.to_owned()));
         let group = node.open_group(GROUP, GroupConfig::default(), Some(loader)).unwrap();
         let service = node.service(Protocol::Http);
         let server = tokio::spawn(serve(listener, move |request| {
@@ -164,9 +164,9 @@ where
     }
 }
 
-struct Ticks(Instant);
+struct TestClock(Instant);
 
-impl Clock for Ticks {
+impl Clock for TestClock {
     fn now(&self) -> Moment {
         Moment::default() + self.0.elapsed()
     }

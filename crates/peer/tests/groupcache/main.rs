@@ -17,11 +17,11 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(larders: usize) -> Self {
+    async fn start(larder_count: usize) -> Self {
         let origin = Origin::start().await;
         let mut go: Vec<GoNode> = (0..2).map(|_| GoNode::start(&origin.url)).collect();
         let mut bound = Vec::new();
-        for _ in 0..larders {
+        for _ in 0..larder_count {
             bound.push(LarderNode::bind().await);
         }
         let urls: Vec<String> =
@@ -51,22 +51,23 @@ impl Cluster {
     }
 
     /// A key that begins with `name` and belongs to the node of this URL.
-    fn key_of(&self, name: &str, url: &str) -> String {
+    fn key_owned_by(&self, name: &str, url: &str) -> String {
         let mut keys = (0..).map(|number| format!("{name}:{number}"));
         keys.find(|key| self.larder[0].owner(key) == url).unwrap()
     }
 }
 
 #[tokio::test]
-async fn every_node_names_the_same_owner_and_every_value_is_right() {
+async fn all_nodes_agree_on_owners_and_values() {
     if !needs("go") {
         return;
     }
-    for larders in [1, 2] {
-        let cluster = Cluster::start(larders).await;
-        let odd = ["+", "%2F", "a/b", "//", "..", "/../x", "größe", "?a=b&c#d", "\n", "a%20b"].map(str::to_owned);
+    for larder_count in [1, 2] {
+        let cluster = Cluster::start(larder_count).await;
+        let unusual_keys =
+            ["+", "%2F", "a/b", "//", "..", "/../x", "größe", "?a=b&c#d", "\n", "a%20b"].map(str::to_owned);
         let mut owned = std::collections::HashMap::<String, usize>::new();
-        for key in (0..300).map(|number| format!("user:{number}")).chain(odd) {
+        for key in (0..300).map(|number| format!("user:{number}")).chain(unusual_keys) {
             let owner = cluster.larder[0].owner(&key);
             for node in &cluster.larder {
                 assert_eq!(node.owner(&key), owner, "{key:?} at Larder's {}", node.url);
@@ -78,17 +79,17 @@ async fn every_node_names_the_same_owner_and_every_value_is_right() {
             assert_eq!(cluster.origin.loads(&key), 1, "{key:?}");
             *owned.entry(owner).or_default() += 1;
         }
-        assert_eq!(owned.len(), 2 + larders, "each owns some: {owned:?}");
+        assert_eq!(owned.len(), 2 + larder_count, "each owns some: {owned:?}");
     }
 }
 
 #[tokio::test]
-async fn whichever_node_dies_the_others_serve() {
+async fn cluster_keeps_serving_after_any_node_dies() {
     if !needs("go") {
         return;
     }
-    for (larders, victim) in [(1, 0), (1, 2), (2, 1), (2, 3)] {
-        let mut cluster = Cluster::start(larders).await;
+    for (larder_count, victim) in [(1, 0), (1, 2), (2, 1), (2, 3)] {
+        let mut cluster = Cluster::start(larder_count).await;
         for number in 0..20 {
             cluster.check(&format!("before:{number}")).await;
         }
@@ -105,40 +106,40 @@ async fn whichever_node_dies_the_others_serve() {
 }
 
 #[tokio::test]
-async fn a_missing_key_and_a_failing_origin_are_told_as_far_as_the_protocol_can() {
+async fn missing_keys_and_origin_errors_propagate_where_the_protocol_allows() {
     if !needs("go") {
         return;
     }
     let cluster = Cluster::start(2).await;
-    let (here, there) = (&cluster.larder[0], &cluster.larder[1]);
+    let (local, remote) = (&cluster.larder[0], &cluster.larder[1]);
     // Among Larder nodes "no such key" is an answer; Go has no word for it.
-    let missing = cluster.key_of("missing", &there.url);
-    assert_eq!(here.get(&missing).await.unwrap(), None);
+    let missing = cluster.key_owned_by("missing", &remote.url);
+    assert_eq!(local.get(&missing).await.unwrap(), None);
     assert_eq!(cluster.go[0].get(&missing).await, None);
     // What a Go node failed to load the others load themselves.
-    let missing = cluster.key_of("missing", &cluster.go[0].url);
-    assert_eq!(here.get(&missing).await.unwrap(), None);
+    let missing = cluster.key_owned_by("missing", &cluster.go[0].url);
+    assert_eq!(local.get(&missing).await.unwrap(), None);
     assert_eq!(cluster.origin.loads(&missing), 2);
 
-    for (owner, loads) in [(&there.url, 1), (&cluster.go[0].url, 2)] {
-        let broken = cluster.key_of("broken", owner);
-        let error = here.get(&broken).await.unwrap_err();
+    for (owner, loads) in [(&remote.url, 1), (&cluster.go[0].url, 2)] {
+        let broken = cluster.key_owned_by("broken", owner);
+        let error = local.get(&broken).await.unwrap_err();
         assert!(error.is_origin() && error.message().contains("the origin answered 500"), "{error}");
         assert_eq!(cluster.origin.loads(&broken), loads, "a Larder node's error is the answer");
     }
-    let broken = cluster.key_of("broken:too", &here.url);
+    let broken = cluster.key_owned_by("broken:too", &local.url);
     assert_eq!(cluster.go[0].get(&broken).await, None);
 }
 
 /// golang/groupcache's client escapes a key as if for a query, and no server undoes that, its own neither.
 #[tokio::test]
-async fn a_space_reaches_another_node_from_a_go_node_as_a_plus() {
+async fn go_node_sends_a_space_in_a_key_as_a_plus() {
     if !needs("go") {
         return;
     }
     let cluster = Cluster::start(1).await;
     for owner in [&cluster.larder[0].url, &cluster.go[1].url] {
-        let key = cluster.key_of("a b", owner);
+        let key = cluster.key_owned_by("a b", owner);
         let got = cluster.go[0].get(&key).await;
         assert_eq!(got, Some(value(&key.replace(' ', "+"))), "from {owner}");
         assert_eq!(cluster.larder[0].get(&key).await.unwrap().unwrap()[..], value(&key));

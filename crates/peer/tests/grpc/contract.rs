@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use larder_core::{
     PeerService, Transport, peer_transport_contract, slots_transport_contract,
-    testing::peer::{Bench, RunningNode},
+    testing::peer::{RunningNode, TransportFixture},
 };
 use tokio::task::JoinHandle;
 
@@ -23,7 +23,7 @@ struct GrpcNode {
 peer_transport_contract!(GrpcBench);
 slots_transport_contract!(GrpcBench);
 
-impl Bench for GrpcBench {
+impl TransportFixture for GrpcBench {
     type Node = GrpcNode;
 
     fn transport(&self) -> Arc<dyn Transport> {
@@ -41,7 +41,7 @@ impl RunningNode for GrpcNode {
         self.proxy.address.to_string()
     }
 
-    async fn cut(&self) {
+    async fn break_connections(&self) {
         self.proxy.cut().await;
     }
 

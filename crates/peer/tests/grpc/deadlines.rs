@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use larder_core::{
     Error, Key, PeerService, Version,
-    peer::{PeerAnswer, PeerError, PeerGet, PeerQuestion, PeerWrite},
-    testing::peer::{EchoNode, found, question},
+    peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
+    testing::peer::{EchoNode, found, get_request},
 };
 use larder_peer::grpc::{
     limits::DEADLINE_MAX,
@@ -23,12 +23,12 @@ use crate::{
 
 /// Keeps what it was asked, and until when.
 #[derive(Default)]
-struct Asked(Mutex<Vec<(Key, Instant)>>);
+struct RecordingService(Mutex<Vec<(Key, Instant)>>);
 
-impl PeerService for Asked {
-    fn answer(&self, question: PeerQuestion) -> BoxFuture<'_, Result<PeerAnswer, Error>> {
-        self.0.lock().push((question.key.clone(), question.deadline));
-        EchoNode.answer(question)
+impl PeerService for RecordingService {
+    fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        self.0.lock().push((request.key.clone(), request.deadline));
+        EchoNode.serve_get(request)
     }
 
     fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
@@ -45,18 +45,18 @@ fn get() -> Op {
     Op::Get(proto::Get { value_len_max: 1024, ..proto::Get::default() })
 }
 
-fn requests(requests: Vec<Request>) -> Vec<u8> {
+fn encode_frame(requests: Vec<Request>) -> Vec<u8> {
     Frame { groups: vec!["g".into()], requests, ..Frame::default() }.encode_to_vec()
 }
 
 #[tokio::test]
-async fn a_request_that_is_late_on_arrival_is_refused_and_not_served() {
-    let asked = Arc::new(Asked::default());
-    let mut raw = Raw::hello(node(asked.clone()).await.0).await;
+async fn expired_request_is_rejected_without_being_served() {
+    let recorder = Arc::new(RecordingService::default());
+    let mut raw = Raw::hello(node(recorder.clone()).await.0).await;
     let put = proto::Put { value: "v".into(), ..proto::Put::default() };
-    let late = [get(), Op::Put(put), Op::Delete(proto::Delete::default())];
-    let late = late.into_iter().zip(1..).map(|(op, id)| request(id, 0, op));
-    raw.send(&requests(late.chain([request(4, 1_000, get())]).collect()));
+    let expired = [get(), Op::Put(put), Op::Delete(proto::Delete::default())];
+    let expired = expired.into_iter().zip(1..).map(|(op, id)| request(id, 0, op));
+    raw.send(&encode_frame(expired.chain([request(4, 1_000, get())]).collect()));
     let mut answers: Vec<Answer> = Vec::new();
     while answers.len() < 4 {
         answers.extend(raw.frame().await.answers);
@@ -65,35 +65,35 @@ async fn a_request_that_is_late_on_arrival_is_refused_and_not_served() {
         match (answer.id, answer.outcome) {
             (1..=3, Some(Outcome::Failed(failed))) => assert_eq!(failed.slug, "timed-out"),
             (4, Some(Outcome::Found(_))) => {}
-            other => panic!("{other:?}"),
+            peer => panic!("{peer:?}"),
         }
     }
-    let keys: Vec<Key> = asked.0.lock().iter().map(|(key, _)| key.clone()).collect();
+    let keys: Vec<Key> = recorder.0.lock().iter().map(|(key, _)| key.clone()).collect();
     assert_eq!(keys, [Key::new("key 4").unwrap()]);
 }
 
 #[tokio::test]
-async fn more_than_a_minute_counts_as_a_minute() {
-    let asked = Arc::new(Asked::default());
-    let mut raw = Raw::hello(node(asked.clone()).await.0).await;
-    raw.send(&requests(vec![request(1, u64::MAX, get())]));
+async fn timeout_is_capped_at_one_minute() {
+    let recorder = Arc::new(RecordingService::default());
+    let mut raw = Raw::hello(node(recorder.clone()).await.0).await;
+    raw.send(&encode_frame(vec![request(1, u64::MAX, get())]));
     raw.frame().await;
-    assert!(asked.0.lock()[0].1 <= Instant::now() + DEADLINE_MAX);
+    assert!(recorder.0.lock()[0].1 <= Instant::now() + DEADLINE_MAX);
 }
 
 #[tokio::test]
-async fn what_is_left_when_a_request_leaves_is_what_travels() {
+async fn request_carries_the_time_remaining_when_it_is_sent() {
     const WAITED: Duration = Duration::from_millis(200);
-    let mut other = RawNode::start().await;
-    let link = link(other.address);
+    let mut peer = RawNode::start().await;
+    let link = link(peer.address);
     let start = Instant::now();
-    let ask = |key: &'static str, time: Duration| {
+    let spawn_get = |key: &'static str, time: Duration| {
         let link = link.clone();
-        tokio::spawn(async move { link.get(PeerGet { deadline: start + time, ..question(key) }).await })
+        tokio::spawn(async move { link.get(PeerGet { deadline: start + time, ..get_request(key) }).await })
     };
-    let (brief, long) = (ask("brief", WAITED / 2), ask("long", Duration::from_secs(5)));
-    let mut raw = other.accept().await;
-    raw.hears_hello().await;
+    let (brief, long) = (spawn_get("brief", WAITED / 2), spawn_get("long", Duration::from_secs(5)));
+    let mut raw = peer.accept().await;
+    raw.expect_hello().await;
     sleep(WAITED).await;
     // Its deadline passed while it could not leave.
     assert!(matches!(brief.await.unwrap(), Err(PeerError::TimedOut)));

@@ -11,8 +11,8 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, PeerService, Version,
-    peer::{Leave, PeerAnswer, PeerError, PeerQuestion, PeerWrite, WriteOp},
-    testing::peer::{EchoNode, found, get_leaving, question, write},
+    peer::{PeerError, PeerResponse, PeerWrite, ReceivedGet, SendDecision, WriteOp},
+    testing::peer::{EchoNode, found, get_request, get_with_send_hook, write},
 };
 use tokio::{
     net::TcpListener,
@@ -26,7 +26,7 @@ use crate::{
 };
 
 #[tokio::test]
-async fn cut_under_load_each_gets_its_own_answer_or_an_error() {
+async fn broken_connections_never_mix_up_responses() {
     let (address, _node) = node(Arc::new(EchoNode)).await;
     let proxy = Proxy::before(address).await;
     let link = link(proxy.address);
@@ -35,10 +35,10 @@ async fn cut_under_load_each_gets_its_own_answer_or_an_error() {
     let callers = join_all((0..64).map(|caller| {
         let (link, asked, answered, progress) = (&link, &asked, &answered, &progress);
         async move {
-            for turn in 0..50 {
-                let key = format!("key {caller} {turn}");
+            for round in 0..50 {
+                let key = format!("key {caller} {round}");
                 asked.fetch_add(1, Ordering::Relaxed);
-                match link.get(question(key.clone())).await {
+                match link.get(get_request(key.clone())).await {
                     Ok(answer) => {
                         assert_eq!(answer, found(key));
                         answered.fetch_add(1, Ordering::Relaxed);
@@ -60,23 +60,23 @@ async fn cut_under_load_each_gets_its_own_answer_or_an_error() {
     assert_eq!(asked.into_inner(), 64 * 50);
     let answered = answered.into_inner();
     assert!(answered > 64 * 45, "{answered}: what was asked when one broke is repeated on the next");
-    let again = async {
-        while link.get(question("k")).await.is_err() {
+    let recovered = async {
+        while link.get(get_request("k")).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(Duration::from_secs(2), again).await.expect("the link heals by itself");
+    timeout(Duration::from_secs(2), recovered).await.expect("the link heals by itself");
 }
 
 #[tokio::test]
-async fn a_node_that_falls_silent_is_given_up_before_the_deadline() {
+async fn unresponsive_peer_is_detected_before_the_deadline() {
     let (address, _node) = node(Arc::new(EchoNode)).await;
     let proxy = Proxy::before(address).await;
     let link = link(proxy.address);
-    link.get(question("k")).await.unwrap();
+    link.get(get_request("k")).await.unwrap();
     proxy.set(Mode::Stall);
     let asked = Instant::now();
-    let (get, put) = tokio::join!(link.get(question("k")), link.write(write("k", WriteOp::Delete)));
+    let (get, put) = tokio::join!(link.get(get_request("k")), link.write(write("k", WriteOp::Delete)));
     assert!(matches!(get, Err(PeerError::Unreachable { .. })), "{get:?}");
     assert!(matches!(put, Err(PeerError::Unreachable { sent: true, .. })), "{put:?}");
     assert!(asked.elapsed() < Duration::from_secs(10), "the deadline is 20 s");
@@ -84,49 +84,49 @@ async fn a_node_that_falls_silent_is_given_up_before_the_deadline() {
 }
 
 #[tokio::test]
-async fn one_that_answers_slowly_is_not_silent() {
-    struct Slow;
-    impl PeerService for Slow {
-        fn answer(&self, question: PeerQuestion) -> BoxFuture<'_, Result<PeerAnswer, Error>> {
+async fn slow_peer_is_not_treated_as_unresponsive() {
+    struct SlowService;
+    impl PeerService for SlowService {
+        fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
             Box::pin(async move {
                 tokio::time::sleep(Duration::from_millis(2_500)).await;
-                EchoNode.answer(question).await
+                EchoNode.serve_get(request).await
             })
         }
         fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
             EchoNode.write(write)
         }
     }
-    let (address, _node) = node(Arc::new(Slow)).await;
-    assert_eq!(link(address).get(question("k")).await.unwrap(), found("k"));
+    let (address, _node) = node(Arc::new(SlowService)).await;
+    assert_eq!(link(address).get(get_request("k")).await.unwrap(), found("k"));
 }
 
 #[tokio::test]
-async fn one_that_accepts_and_says_nothing_was_sent_nothing() {
+async fn requests_count_as_unsent_if_the_handshake_never_completes() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
-        let mut kept = Vec::new();
+        let mut open_streams = Vec::new();
         while let Ok((stream, _)) = listener.accept().await {
-            kept.push(stream);
+            open_streams.push(stream);
         }
     });
     let link = link(address);
-    let mut brief = question("k");
+    let mut brief = get_request("k");
     brief.deadline = Instant::now() + Duration::from_millis(50);
     let mut put = write("k", WriteOp::Delete);
     put.deadline = brief.deadline;
-    let (brief, long, put) = tokio::join!(link.get(brief), link.get(question("k")), link.write(put));
+    let (brief, long, put) = tokio::join!(link.get(brief), link.get(get_request("k")), link.write(put));
     assert!(matches!(brief, Err(PeerError::TimedOut)), "{brief:?}");
     assert!(matches!(long, Err(PeerError::Unreachable { sent: false, .. })), "{long:?}");
     assert!(matches!(put, Err(PeerError::Unreachable { sent: false, .. })), "{put:?}");
 }
 
 #[tokio::test]
-async fn a_link_that_is_dropped_leaves_nobody_waiting() {
+async fn dropping_a_link_fails_its_pending_requests() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let link = link(listener.local_addr().unwrap());
-    let answer = get_leaving(&link, question("k"), Leave::Until);
+    let answer = get_with_send_hook(&link, get_request("k"), SendDecision::Send);
     drop(link);
     assert!(matches!(answer.await, Err(PeerError::Unreachable { sent: false, .. })));
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use larder_core::{
     Member, Transport,
     peer::PeerError,
-    testing::peer::{EchoNode, found, question},
+    testing::peer::{EchoNode, found, get_request},
 };
 use larder_peer::grpc::{
     GrpcTransport,
@@ -30,13 +30,13 @@ fn frame(requests: Vec<Request>) -> Frame {
     Frame { groups: vec!["g".into()], requests, ..Frame::default() }
 }
 
-async fn echo() -> SocketAddr {
+async fn start_echo_node() -> SocketAddr {
     node(Arc::new(EchoNode)).await.0
 }
 
 #[tokio::test]
-async fn a_frame_against_the_rules_ends_the_connection_with_a_reason() {
-    let node = echo().await;
+async fn protocol_violation_closes_the_connection_with_a_reason() {
+    let node = start_echo_node().await;
     let chunk = |len| proto::Chunk { id: 9, data: vec![0; len].into() };
     let put = proto::Put { chunked_len: 10, ..proto::Put::default() };
     let put = || Request { op: Some(Op::Put(put.clone())), ..get(9, "k") };
@@ -52,30 +52,30 @@ async fn a_frame_against_the_rules_ends_the_connection_with_a_reason() {
         (Frame { chunks: vec![chunk(0)], ..frame(vec![put()]) }, "a%20chunk"),
         (Frame { chunks: vec![chunk(11)], ..frame(vec![put()]) }, "a%20chunk"),
     ];
-    for (bad, says) in cases {
+    for (bad, expected) in cases {
         let mut raw = Raw::hello(node).await;
         raw.send(&bad.encode_to_vec());
         let reason = timeout(Duration::from_secs(10), raw.end()).await.unwrap();
-        assert!(reason.replace("%20", " ").contains(&says.replace("%20", " ")), "{reason} for {bad:?}");
-        timeout(Duration::from_secs(10), raw.is_gone()).await.unwrap();
+        assert!(reason.replace("%20", " ").contains(&expected.replace("%20", " ")), "{reason} for {bad:?}");
+        timeout(Duration::from_secs(10), raw.wait_until_closed()).await.unwrap();
     }
-    assert_eq!(link(node).get(question("k")).await.unwrap(), found("k"));
+    assert_eq!(link(node).get(get_request("k")).await.unwrap(), found("k"));
 }
 
 #[tokio::test]
-async fn a_frame_that_is_too_long_ends_the_connection() {
-    let node = echo().await;
+async fn oversized_frame_closes_the_connection() {
+    let node = start_echo_node().await;
     let mut raw = Raw::hello(node).await;
     raw.send_bytes(Bytes::from_static(&[0, 0xff, 0xff, 0xff, 0xff]));
     timeout(Duration::from_secs(10), raw.end()).await.unwrap();
-    assert_eq!(link(node).get(question("k")).await.unwrap(), found("k"));
+    assert_eq!(link(node).get(get_request("k")).await.unwrap(), found("k"));
 }
 
 #[tokio::test]
-async fn an_exchange_begins_with_a_hello_of_about_the_same_time() {
-    let node = echo().await;
-    for (wall_ms, is_taken) in [(WALL_MS - 11_000, false), (WALL_MS + 11_000, false), (WALL_MS + 9_000, true)] {
-        assert_eq!(Raw::begin(node, &hello(wall_ms).encode_to_vec()).await.is_ok(), is_taken, "{wall_ms}");
+async fn exchange_requires_a_hello_with_limited_clock_skew() {
+    let node = start_echo_node().await;
+    for (wall_ms, is_accepted) in [(WALL_MS - 11_000, false), (WALL_MS + 11_000, false), (WALL_MS + 9_000, true)] {
+        assert_eq!(Raw::begin(node, &hello(wall_ms).encode_to_vec()).await.is_ok(), is_accepted, "{wall_ms}");
     }
     let reason = Raw::begin(node, &frame(vec![get(1, "k")]).encode_to_vec()).await.err().unwrap();
     assert!(reason.contains("hello"), "{reason}");
@@ -83,49 +83,52 @@ async fn an_exchange_begins_with_a_hello_of_about_the_same_time() {
 
 /// The address of a member that is gone may be another's by now.
 #[tokio::test]
-async fn a_node_that_is_not_the_member_at_its_address_is_not_asked() {
-    let address = echo().await.to_string();
+async fn link_rejects_a_peer_with_the_wrong_name_or_incarnation() {
+    let address = start_echo_node().await.to_string();
     let member = |name: &str, incarnation| Member { incarnation, ..Member::new(name, address.as_str()) };
-    for (member, says) in [(member("c", 0), "node \"b\" is there, and not \"c\""), (member("b", 2), "not the one")] {
-        match transport().link(&member).unwrap().get(question("k")).await {
-            Err(PeerError::Unreachable { message, sent: false, .. }) => assert!(message.contains(says), "{message}"),
+    for (member, expected) in [(member("c", 0), "node \"b\" is there, and not \"c\""), (member("b", 2), "not the one")]
+    {
+        match transport().link(&member).unwrap().get(get_request("k")).await {
+            Err(PeerError::Unreachable { message, sent: false, .. }) => {
+                assert!(message.contains(expected), "{message}")
+            }
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(transport().link(&member("b", 1)).unwrap().get(question("k")).await.unwrap(), found("k"));
+    assert_eq!(transport().link(&member("b", 1)).unwrap().get(get_request("k")).await.unwrap(), found("k"));
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_is_not_asked() {
-    let of_cluster = |name, cluster: &str| {
+async fn link_rejects_a_peer_from_another_cluster() {
+    let in_cluster = |name, cluster: &str| {
         let standing = standing(name, WALL_MS);
         standing.name_cluster(cluster.into());
         standing
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let member = Member::new("b", listener.local_addr().unwrap().to_string());
-    tokio::spawn(serve(listener, Arc::new(EchoNode), of_cluster("b", "shop"), std::future::pending()));
-    let ask_from = async |cluster| {
+    tokio::spawn(serve(listener, Arc::new(EchoNode), in_cluster("b", "shop"), std::future::pending()));
+    let get_from = async |cluster| {
         let transport = GrpcTransport::new();
-        transport.introduce(of_cluster("a", cluster));
-        transport.link(&member).unwrap().get(question("k")).await
+        transport.set_identity(in_cluster("a", cluster));
+        transport.link(&member).unwrap().get(get_request("k")).await
     };
-    assert!(ask_from("shop").await.is_ok() && ask_from("").await.is_ok());
-    let refused = ask_from("blog").await.unwrap_err().to_string();
+    assert!(get_from("shop").await.is_ok() && get_from("").await.is_ok());
+    let refused = get_from("blog").await.unwrap_err().to_string();
     assert!(refused.contains("shop") && refused.contains("blog"), "{refused}");
 }
 
 #[tokio::test]
-async fn a_node_whose_clock_is_off_is_not_asked() {
+async fn link_rejects_a_peer_with_a_skewed_clock() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(serve(listener, Arc::new(EchoNode), standing("b", WALL_MS + 11_000), std::future::pending()));
-    match link(address).get(question("k")).await {
+    match link(address).get(get_request("k")).await {
         Err(PeerError::Unreachable { message, sent: false, .. }) => assert!(message.contains("clocks"), "{message}"),
         other => panic!("{other:?}"),
     }
     let same = GrpcTransport::new();
-    same.introduce(standing("a", WALL_MS + 11_000));
+    same.set_identity(standing("a", WALL_MS + 11_000));
     let link = same.link(&Member::new("b", address.to_string())).unwrap();
-    assert_eq!(link.get(question("k")).await.unwrap(), found("k"));
+    assert_eq!(link.get(get_request("k")).await.unwrap(), found("k"));
 }

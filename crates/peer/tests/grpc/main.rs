@@ -4,13 +4,14 @@
 
 mod batches;
 mod contract;
-mod crowd;
-mod cuts;
 mod deadlines;
+mod fairness;
 mod faults;
+mod faults_under_load;
+mod forward_compatibility;
 mod hostile;
-mod long;
-mod newer;
+mod large_values;
+mod many_callers;
 #[path = "../shared/node.rs"]
 mod node;
 #[path = "../shared/proxy.rs"]
@@ -18,7 +19,6 @@ mod proxy;
 #[path = "../shared/raw.rs"]
 #[expect(dead_code, reason = "the fuzzing tests need more of it")]
 mod raw;
-mod room;
 #[path = "../shared/schema.rs"]
 mod schema;
 mod sizes;

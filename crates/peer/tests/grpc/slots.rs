@@ -6,13 +6,16 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use larder_core::{
     Error, Member, Members, Membership, NodeConfig, PeerService, Ring, Version,
-    claim::{Carried, ClaimAnswer, PUSH_ENTRIES_MAX, PUSH_VALUE_LEN_MAX, SlotCall, SlotReply, SlotRequest, SlotsClaim},
+    claim::{
+        ClaimResponse, PUSH_ENTRIES_MAX, PUSH_VALUE_LEN_MAX, ReleasedState, SlotCall, SlotReply, SlotRequest,
+        SlotsClaim,
+    },
     lock::CarriedLocks,
-    peer::{PeerAnswer, PeerError, PeerQuestion, PeerWrite},
+    peer::{PeerError, PeerResponse, PeerWrite, ReceivedGet},
     placement::{Slot, SlotSet},
     testing::{
         clock::TokioClock,
-        peer::{EchoNode, deadline, found, question},
+        peer::{EchoNode, deadline, found, get_request},
     },
 };
 use larder_peer::grpc::{
@@ -28,14 +31,14 @@ use crate::{
     raw::{Raw, RawNode},
 };
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Confirms whatever it is told.
-struct Confirms;
+struct ConfirmingService;
 
-impl PeerService for Confirms {
-    fn answer(&self, question: PeerQuestion) -> BoxFuture<'_, Result<PeerAnswer, Error>> {
-        EchoNode.answer(question)
+impl PeerService for ConfirmingService {
+    fn serve_get(&self, question: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        EchoNode.serve_get(question)
     }
 
     fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
@@ -81,18 +84,18 @@ fn frame(requests: Vec<Request>) -> Frame {
 }
 
 /// The answers that come, by id.
-async fn answers(raw: &mut Raw, count: usize) -> Vec<Outcome> {
+async fn receive_responses(raw: &mut Raw, count: usize) -> Vec<Outcome> {
     let mut answers = Vec::new();
     while answers.len() < count {
-        answers.extend(timeout(PATIENCE, raw.frame()).await.unwrap().answers);
+        answers.extend(timeout(TEST_TIMEOUT, raw.frame()).await.unwrap().answers);
     }
     answers.sort_by_key(|answer| answer.id);
     answers.into_iter().map(|answer| answer.outcome.unwrap()).collect()
 }
 
 #[tokio::test]
-async fn what_is_said_against_the_rules_is_refused_and_nothing_else() {
-    let mut raw = Raw::hello(node(Arc::new(Confirms)).await.0).await;
+async fn only_malformed_slot_requests_are_rejected() {
+    let mut raw = Raw::hello(node(Arc::new(ConfirmingService)).await.0).await;
     let short = || slots().slice(1..);
     let long = || vec![0; 2_049].into();
     let given_up = Some(proto::GivenUp::default());
@@ -122,7 +125,7 @@ async fn what_is_said_against_the_rules_is_refused_and_nothing_else() {
         bytes(b"no message"),
         Op::Push(proto::Push { term: None, ..proto::Push::default() }),
     ];
-    let taken = [
+    let accepted = [
         Op::Claim(claim()),
         Op::Claim(proto::Claim { sent_by: "c".into(), given_up, ..claim() }),
         confirm(slots()),
@@ -132,22 +135,22 @@ async fn what_is_said_against_the_rules_is_refused_and_nothing_else() {
         push(vec![entry(); PUSH_ENTRIES_MAX]),
         push(vec![key(1_024), value(PUSH_VALUE_LEN_MAX), proto::Entry { value: None, ..entry() }]),
     ];
-    let cases = refused.into_iter().map(|op| (op, true)).chain(taken.into_iter().map(|op| (op, false)));
+    let cases = refused.into_iter().map(|op| (op, true)).chain(accepted.into_iter().map(|op| (op, false)));
     for (number, (op, is_refused)) in cases.enumerate() {
         raw.send(&frame(vec![request(1, op), get(2)]).encode_to_vec());
-        let answers = answers(&mut raw, 2).await;
-        let is_right = match &answers[0] {
+        let answers = receive_responses(&mut raw, 2).await;
+        let is_expected = match &answers[0] {
             Outcome::Failed(failed) => is_refused && failed.slug == "bad-request",
             outcome => !is_refused && matches!(outcome, Outcome::Confirmed(_)),
         };
-        assert!(is_right, "case {number}: {:?}", answers[0]);
+        assert!(is_expected, "case {number}: {:?}", answers[0]);
         assert!(matches!(answers[1], Outcome::Found(_)), "case {number}");
     }
     let acquire = || proto::AcquireLock { token: "t".into(), ttl_ms: 100, wait_ms: 60_000 };
     let renew = |token: &str| Op::RenewLock(proto::RenewLock { token: token.into() });
     let release = |token: &str| Op::ReleaseLock(proto::ReleaseLock { token: token.into() });
     let longest = "t".repeat(128);
-    let of_locks = [
+    let lock_cases = [
         (1, Op::AcquireLock(acquire()), false),
         (1_024, Op::AcquireLock(proto::AcquireLock { ttl_ms: 60_000, token: longest.clone(), ..acquire() }), false),
         (1, renew("t"), false),
@@ -161,10 +164,10 @@ async fn what_is_said_against_the_rules_is_refused_and_nothing_else() {
         (1, renew("a b"), true),
         (1, release(&format!("{longest}t")), true),
     ];
-    for (number, (name_len, op, is_refused)) in of_locks.into_iter().enumerate() {
-        let of_lock = Request { key: vec![0xff; name_len].into(), ..request(1, op) };
-        raw.send(&frame(vec![of_lock, get(2)]).encode_to_vec());
-        let answers = answers(&mut raw, 2).await;
+    for (number, (name_len, op, is_refused)) in lock_cases.into_iter().enumerate() {
+        let lock_request = Request { key: vec![0xff; name_len].into(), ..request(1, op) };
+        raw.send(&frame(vec![lock_request, get(2)]).encode_to_vec());
+        let answers = receive_responses(&mut raw, 2).await;
         let is_failed =
             matches!(&answers[0], Outcome::Failed(failed) if ["bad-request", "too-large"].contains(&&*failed.slug));
         assert_eq!(is_failed, is_refused, "case {number}: {:?}", answers[0]);
@@ -172,25 +175,27 @@ async fn what_is_said_against_the_rules_is_refused_and_nothing_else() {
     }
     let unnamed = Request { group: 1, ..request(1, push(vec![entry()])) };
     raw.send(&frame(vec![unnamed, get(2)]).encode_to_vec());
-    assert!(matches!(&answers(&mut raw, 2).await[0], Outcome::Failed(failed) if failed.slug == "bad-request"));
+    assert!(
+        matches!(&receive_responses(&mut raw, 2).await[0], Outcome::Failed(failed) if failed.slug == "bad-request")
+    );
 }
 
 #[tokio::test]
 async fn a_peek_without_its_term_is_refused() {
-    let mut raw = Raw::hello(node(Arc::new(Confirms)).await.0).await;
+    let mut raw = Raw::hello(node(Arc::new(ConfirmingService)).await.0).await;
     let peek = |term| {
         let asked_as = proto::AskedAs::Before.into();
         Op::Get(proto::Get { asked_as, value_len_max: 100, term })
     };
     let requests = [(1, None), (2, term())].map(|(id, term)| Request { key: "k".into(), ..request(id, peek(term)) });
     raw.send(&frame(requests.into()).encode_to_vec());
-    let answers = answers(&mut raw, 2).await;
+    let answers = receive_responses(&mut raw, 2).await;
     assert!(matches!(&answers[0], Outcome::Failed(failed) if failed.slug == "bad-request"), "{answers:?}");
     assert!(matches!(answers[1], Outcome::Found(_)), "{answers:?}");
 }
 
 /// Has a link claim slots, and answers that and a get with these.
-async fn claimed(outcome: Outcome) -> Result<SlotReply, PeerError> {
+async fn claim_with_outcome(outcome: Outcome) -> Result<SlotReply, PeerError> {
     let mut other = RawNode::start().await;
     let link = link(other.address);
     let node = async {
@@ -200,29 +205,30 @@ async fn claimed(outcome: Outcome) -> Result<SlotReply, PeerError> {
             requests.extend(raw.frame().await.requests);
         }
         let found = proto::Found { value: Some("v".into()), ..proto::Found::default() };
-        let of = |request: &Request| match request.op {
+        let convert = |request: &Request| match request.op {
             Some(Op::Claim(_)) => outcome.clone(),
             _ => Outcome::Found(found.clone()),
         };
-        let answers = requests.iter().map(|request| Answer { id: request.id, outcome: Some(of(request)) }).collect();
+        let answers =
+            requests.iter().map(|request| Answer { id: request.id, outcome: Some(convert(request)) }).collect();
         raw.send(&Frame { answers, ..Frame::default() }.encode_to_vec());
         raw
     };
     let claim = SlotsClaim {
         term: Version::ZERO,
-        acted: Version::ZERO,
-        gave_up: None,
+        last_active_term: Version::ZERO,
+        redirected_by: None,
         is_polite: false,
         slots: SlotSet::default(),
     };
     let request = SlotRequest { from: "a".into(), incarnation: 1, call: SlotCall::Claim(claim) };
-    let ask = async { tokio::join!(link.slots(request, deadline()), link.get(question("k"))) };
+    let ask = async { tokio::join!(link.slots(request, deadline()), link.get(get_request("k"))) };
     let (_raw, (reply, value)) = tokio::join!(node, ask);
     assert_eq!(value.unwrap(), found("v"));
     reply
 }
 
-fn says(answers: Vec<proto::ClaimAnswer>) -> Outcome {
+fn claimed_outcome(answers: Vec<proto::ClaimAnswer>) -> Outcome {
     Outcome::Claimed(proto::Claimed {
         answers: proto::Answers { answers }.encode_to_vec().into(),
         ..proto::Claimed::default()
@@ -246,14 +252,14 @@ fn claim_answer(says: Says) -> proto::ClaimAnswer {
 }
 
 #[tokio::test]
-async fn an_answer_that_can_not_be_one_is_an_error_of_its_request_alone() {
+async fn malformed_response_fails_only_its_own_request() {
     let released = || claim_answer(Says::Released(proto::Released { had: true }));
     let elsewhere = |at: &str, given_up| claim_answer(Says::Elsewhere(proto::Elsewhere { at: at.into(), given_up }));
     let answers = [
-        says(vec![proto::ClaimAnswer { slots: slots().slice(1..), ..released() }]),
-        says(vec![released(), elsewhere("", Some(proto::GivenUp::default()))]),
-        says(vec![elsewhere("c", None)]),
-        says(vec![proto::ClaimAnswer::default(); 10_000]),
+        claimed_outcome(vec![proto::ClaimAnswer { slots: slots().slice(1..), ..released() }]),
+        claimed_outcome(vec![released(), elsewhere("", Some(proto::GivenUp::default()))]),
+        claimed_outcome(vec![elsewhere("c", None)]),
+        claimed_outcome(vec![proto::ClaimAnswer::default(); 10_000]),
         with_locks(vec![proto::CarriedLock { fence: 0, ..lock() }]),
         with_locks(vec![proto::CarriedLock { fence: 1 << 53, ..lock() }]),
         with_locks(vec![proto::CarriedLock { left_ms: 60_001, ..lock() }]),
@@ -271,56 +277,63 @@ async fn an_answer_that_can_not_be_one_is_an_error_of_its_request_alone() {
         Outcome::NotHeld(proto::NotHeld {}),
     ];
     for outcome in answers {
-        let reply = claimed(outcome.clone()).await;
+        let reply = claim_with_outcome(outcome.clone()).await;
         assert!(matches!(reply, Err(PeerError::Unreachable { sent: true, .. })), "{reply:?} to {outcome:?}");
     }
 }
 
 /// Who does not say a word of locks is older, and does not know of them.
 #[tokio::test]
-async fn what_an_older_node_does_not_say_of_locks_is_not_taken_for_none() {
-    let of = |reply| match reply {
+async fn missing_locks_field_differs_from_an_empty_lock_list() {
+    let convert = |reply| match reply {
         Ok(SlotReply::Claimed(_, carried)) => carried.locks,
         reply => panic!("{reply:?}"),
     };
-    assert_eq!(of(claimed(says(Vec::new())).await), None);
-    assert_eq!(of(claimed(with_locks(Vec::new())).await), Some(CarriedLocks::default()));
-    assert_eq!(of(claimed(with_locks(vec![lock(); 4_096])).await).map(|locks| locks.held.len()), Some(4_096));
+    assert_eq!(convert(claim_with_outcome(claimed_outcome(Vec::new())).await), None);
+    assert_eq!(convert(claim_with_outcome(with_locks(Vec::new())).await), Some(CarriedLocks::default()));
+    assert_eq!(
+        convert(claim_with_outcome(with_locks(vec![lock(); 4_096])).await).map(|locks| locks.held.len()),
+        Some(4_096)
+    );
 }
 
 #[tokio::test]
-async fn what_only_a_newer_node_says_to_a_claim_is_passed_over() {
+async fn unknown_parts_of_a_claim_response_are_ignored() {
     let released = claim_answer(Says::Released(proto::Released { had: true }));
     let newer = proto::ClaimAnswer { slots: slots(), says: None };
     let mut answers = proto::Answers { answers: vec![newer, released] }.encode_to_vec();
     // A field of which this node does not know.
     answers.extend([0x98, 0x06, 0x01]);
-    let reply = claimed(Outcome::Claimed(proto::Claimed { answers: answers.into(), ..proto::Claimed::default() }))
-        .await
-        .unwrap();
+    let reply =
+        claim_with_outcome(Outcome::Claimed(proto::Claimed { answers: answers.into(), ..proto::Claimed::default() }))
+            .await
+            .unwrap();
     let slots = SlotSet::from_bytes(&slots()).unwrap();
-    assert_eq!(reply, SlotReply::Claimed(vec![(slots, ClaimAnswer::Released { had: true })], Carried::default()));
+    assert_eq!(
+        reply,
+        SlotReply::Claimed(vec![(slots, ClaimResponse::Released { was_active: true })], ReleasedState::default())
+    );
 }
 
 /// A membership that has the same members for ever, and tells when somebody looks.
-struct Looked {
+struct CountingMembership {
     list: watch::Sender<Members>,
-    looks: watch::Sender<usize>,
+    refreshes: watch::Sender<usize>,
 }
 
-impl Membership for Looked {
+impl Membership for CountingMembership {
     fn members(&self) -> watch::Receiver<Members> {
         self.list.subscribe()
     }
 
     fn look(&self) -> BoxFuture<'_, ()> {
-        self.looks.send_modify(|looks| *looks += 1);
+        self.refreshes.send_modify(|refreshes| *refreshes += 1);
         Box::pin(std::future::pending())
     }
 }
 
 /// A node that follows a membership. Gives where it is, and how often it has looked there.
-async fn looking() -> (SocketAddr, watch::Receiver<usize>) {
+async fn start_node_counting_refreshes() -> (SocketAddr, watch::Receiver<usize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let members = Members::new([Member::new("b", address.to_string())]).unwrap();
@@ -334,15 +347,15 @@ async fn looking() -> (SocketAddr, watch::Receiver<usize>) {
         transport: Arc::new(GrpcTransport::new()),
     };
     let node = larder_core::Node::new(config, members.clone()).unwrap();
-    let (looks, looked) = watch::channel(0);
-    tokio::spawn(node.clone().follow(Arc::new(Looked { list: watch::Sender::new(members), looks })));
-    tokio::spawn(serve(listener, Arc::new(Confirms), node.standing().clone(), std::future::pending()));
-    (address, looked)
+    let (refreshes, refresh_count) = watch::channel(0);
+    tokio::spawn(node.clone().follow(Arc::new(CountingMembership { list: watch::Sender::new(members), refreshes })));
+    tokio::spawn(serve(listener, Arc::new(ConfirmingService), node.identity().clone(), std::future::pending()));
+    (address, refresh_count)
 }
 
 #[tokio::test]
-async fn what_is_said_of_an_unknown_view_does_not_wait_for_a_look_and_a_get_does() {
-    let (node, mut looked) = looking().await;
+async fn unknown_view_delays_gets_but_not_slot_requests() {
+    let (node, mut refresh_count) = start_node_counting_refreshes().await;
     let ops = [Op::Claim(claim()), Op::Confirm(proto::Confirm { term: term(), slots: slots() })];
     let others = [Op::Recall(proto::Recall::default()), push(vec![entry()])];
     let mut raw = Raw::hello(node).await;
@@ -354,8 +367,8 @@ async fn what_is_said_of_an_unknown_view_does_not_wait_for_a_look_and_a_get_does
         }
     }
     // A look begins all the same.
-    let before = *looked.borrow();
+    let before = *refresh_count.borrow();
     raw.send(&Frame { view: 2_000, ..frame(vec![request(1, Op::Claim(claim()))]) }.encode_to_vec());
-    assert!(matches!(answers(&mut raw, 1).await[..], [Outcome::Confirmed(_)]));
-    timeout(PATIENCE, looked.wait_for(|looks| *looks > before)).await.unwrap().unwrap();
+    assert!(matches!(receive_responses(&mut raw, 1).await[..], [Outcome::Confirmed(_)]));
+    timeout(TEST_TIMEOUT, refresh_count.wait_for(|refreshes| *refreshes > before)).await.unwrap().unwrap();
 }

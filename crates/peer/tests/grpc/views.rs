@@ -12,7 +12,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use larder_core::{
     GroupConfig, Key, Member, Members, Membership, Node, NodeConfig, Ring, Transport,
-    peer::{AskedAs, PeerAnswer, PeerGet},
+    peer::{PeerGet, PeerResponse, ReceiverRole},
     stats::Protocol,
     testing::{clock::TokioClock, origin::FakeOrigin},
 };
@@ -24,20 +24,20 @@ use tokio::{
 };
 
 /// A membership that learns of this list when somebody looks, and of no other.
-struct Learns {
+struct LazyMembership {
     list: watch::Sender<Members>,
     later: Members,
-    looks: Arc<AtomicUsize>,
+    refreshes: Arc<AtomicUsize>,
 }
 
-impl Membership for Learns {
+impl Membership for LazyMembership {
     fn members(&self) -> watch::Receiver<Members> {
         self.list.subscribe()
     }
 
     fn look(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            self.looks.fetch_add(1, Ordering::Relaxed);
+            self.refreshes.fetch_add(1, Ordering::Relaxed);
             self.list.send_replace(self.later.clone());
         })
     }
@@ -63,34 +63,35 @@ fn node(name: &str, transport: &Arc<GrpcTransport>, list: Members) -> Node {
 }
 
 #[tokio::test]
-async fn a_question_of_an_unknown_view_waits_for_one_look_at_the_membership() {
+async fn request_with_unknown_view_waits_for_one_membership_refresh() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (here, nowhere) = (listener.local_addr().unwrap(), SocketAddr::from(([127, 0, 0, 1], 1)));
-    let (before, later) = (members(&[("a", here), ("c", nowhere)]), members(&[("a", here), ("b", nowhere)]));
-    let (asked_over, asks_over) = (Arc::new(GrpcTransport::new()), Arc::new(GrpcTransport::new()));
-    let (asked, asks) = (node("a", &asked_over, before.clone()), node("b", &asks_over, later.clone()));
-    let looks = Arc::new(AtomicUsize::new(0));
-    let membership = Arc::new(Learns { list: watch::Sender::new(before), later, looks: looks.clone() });
-    tokio::spawn(asked.clone().follow(membership));
-    let (service, standing) = (asked.service(Protocol::Grpc), asked.standing().clone());
+    let (address, dead_address) = (listener.local_addr().unwrap(), SocketAddr::from(([127, 0, 0, 1], 1)));
+    let (before, later) =
+        (members(&[("a", address), ("c", dead_address)]), members(&[("a", address), ("b", dead_address)]));
+    let (server_transport, client_transport) = (Arc::new(GrpcTransport::new()), Arc::new(GrpcTransport::new()));
+    let (server, client) = (node("a", &server_transport, before.clone()), node("b", &client_transport, later.clone()));
+    let refreshes = Arc::new(AtomicUsize::new(0));
+    let membership = Arc::new(LazyMembership { list: watch::Sender::new(before), later, refreshes: refreshes.clone() });
+    tokio::spawn(server.clone().follow(membership));
+    let (service, standing) = (server.service(Protocol::Grpc), server.identity().clone());
     tokio::spawn(serve(listener, service, standing, std::future::pending()));
 
-    let link = asks_over.link(&Member::new("a", here.to_string())).unwrap();
+    let link = client_transport.link(&Member::new("a", address.to_string())).unwrap();
     let is_moved = |key: &String| {
         let owner = |node: &Node| node.place("g", key.as_bytes()).owner.unwrap();
-        &*owner(&asked) == "c" && &*owner(&asks) == "a"
+        &*owner(&server) == "c" && &*owner(&client) == "a"
     };
     let keys: Vec<String> = (0..).map(|number| format!("key{number}")).filter(is_moved).take(50).collect();
     for key in keys {
-        let question = PeerGet {
+        let request = PeerGet {
             group: "g".into(),
             key: Key::copy_from(key.as_bytes()).unwrap(),
-            asked_as: AskedAs::Owner,
+            role: ReceiverRole::Owner,
             value_len_max: 1 << 20,
             deadline: Instant::now() + Duration::from_secs(30),
         };
-        let answer = timeout(Duration::from_secs(60), link.get(question)).await.unwrap();
-        assert!(matches!(answer, Ok(PeerAnswer::Found { value: Some(_), .. })), "{answer:?}");
+        let answer = timeout(Duration::from_secs(60), link.get(request)).await.unwrap();
+        assert!(matches!(answer, Ok(PeerResponse::Found { value: Some(_), .. })), "{answer:?}");
     }
-    assert_eq!(looks.load(Ordering::Relaxed), 1);
+    assert_eq!(refreshes.load(Ordering::Relaxed), 1);
 }

@@ -11,7 +11,7 @@ use larder_core::{
     Clock, Error, Key, Moment, PeerService, Transport, Value,
     peer::{Condition, PeerWrite, WriteOp},
     peer_transport_contract,
-    testing::peer::{Bench, RunningNode},
+    testing::peer::{RunningNode, TransportFixture},
 };
 use larder_peer::http::{HttpTransport, groupcache, headers, path};
 use tokio::{
@@ -22,16 +22,16 @@ use tokio::{
 
 use crate::proxy::Proxy;
 
-struct HttpBench;
+struct HttpHarness;
 
 struct HttpNode {
     proxy: Proxy,
     node: JoinHandle<()>,
 }
 
-peer_transport_contract!(HttpBench);
+peer_transport_contract!(HttpHarness);
 
-impl Bench for HttpBench {
+impl TransportFixture for HttpHarness {
     type Node = HttpNode;
 
     fn transport(&self) -> Arc<dyn Transport> {
@@ -46,7 +46,7 @@ impl Bench for HttpBench {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 let service = service.clone();
-                let node = service_fn(move |request| answer(service.clone(), request));
+                let node = service_fn(move |request| handle_request(service.clone(), request));
                 connections.spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), node));
             }
         });
@@ -59,7 +59,7 @@ impl RunningNode for HttpNode {
         self.proxy.address.to_string()
     }
 
-    async fn cut(&self) {
+    async fn break_connections(&self) {
         self.proxy.cut().await;
     }
 
@@ -70,9 +70,9 @@ impl RunningNode for HttpNode {
 }
 
 /// A wall clock that stands.
-pub(crate) struct Wall(pub(crate) u64);
+pub(crate) struct FrozenClock(pub(crate) u64);
 
-impl Clock for Wall {
+impl Clock for FrozenClock {
     fn now(&self) -> Moment {
         Moment::default()
     }
@@ -84,15 +84,18 @@ impl Clock for Wall {
 
 type Body = Either<groupcache::Body, Full<Bytes>>;
 
-async fn answer(service: Arc<dyn PeerService>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+async fn handle_request(
+    service: Arc<dyn PeerService>,
+    request: Request<Incoming>,
+) -> Result<Response<Body>, Infallible> {
     let (head, body) = request.into_parts();
     if head.uri.path().starts_with(groupcache::PREFIX) {
-        let response = groupcache::serve(&*service, &Wall(0), head.uri.path(), &head.headers).await;
+        let response = groupcache::serve(&*service, &FrozenClock(0), head.uri.path(), &head.headers).await;
         return Ok(response.map(Either::Left));
     }
     let body = body.collect().await.map_or_else(|_| Bytes::new(), |body| body.to_bytes());
     let mut response = Response::new(Either::Right(Full::default()));
-    match service.write(write(&head, body)).await {
+    match service.write(parse_write(&head, body)).await {
         Ok(version) => {
             *response.status_mut() = StatusCode::NO_CONTENT;
             response.headers_mut().extend(version.map(|version| (header::ETAG, headers::etag(version))));
@@ -113,7 +116,7 @@ fn problem(error: &Error) -> String {
 }
 
 /// The client API's PUT and DELETE, as another node sends them.
-fn write(head: &Parts, body: Bytes) -> PeerWrite {
+fn parse_write(head: &Parts, body: Bytes) -> PeerWrite {
     let text = |name| head.headers.get(name).map(|value: &http::HeaderValue| value.to_str().unwrap());
     assert_eq!(text(headers::PASSED_ON), Some("1"));
     let (group, key) = head.uri.path().strip_prefix("/v1/groups/").unwrap().split_once("/keys/").unwrap();
@@ -123,7 +126,7 @@ fn write(head: &Parts, body: Bytes) -> PeerWrite {
                 Some(media_type) => Value::new(body).with_content_type(media_type),
                 None => Value::new(body),
             },
-            ttl: ttl(&head.headers),
+            ttl: parse_ttl(&head.headers),
         },
         Method::DELETE => WriteOp::Delete,
         ref other => panic!("{other}"),
@@ -144,7 +147,7 @@ fn write(head: &Parts, body: Bytes) -> PeerWrite {
     }
 }
 
-fn ttl(request: &HeaderMap) -> Option<Duration> {
+fn parse_ttl(request: &HeaderMap) -> Option<Duration> {
     let max_age = request.get(header::CACHE_CONTROL)?.to_str().unwrap().strip_prefix("max-age=").unwrap();
     let seconds = Duration::from_secs(max_age.parse().unwrap());
     let exact = headers::parse_millis(request, &headers::TTL_MS);

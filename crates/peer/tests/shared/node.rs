@@ -2,14 +2,14 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use larder_core::{Clock, Member, Moment, PeerClient, PeerService, Standing, Transport};
+use larder_core::{Clock, Member, Moment, NodeIdentity, PeerClient, PeerService, Transport};
 use larder_peer::grpc::{GrpcTransport, serve};
 use tokio::{net::TcpListener, task::JoinHandle};
 
 /// A wall clock that stands.
-pub(crate) struct Wall(pub(crate) u64);
+pub(crate) struct FrozenClock(pub(crate) u64);
 
-impl Clock for Wall {
+impl Clock for FrozenClock {
     fn now(&self) -> Moment {
         Moment::default()
     }
@@ -22,13 +22,13 @@ impl Clock for Wall {
 /// What all wall clocks show unless one is wrong.
 pub(crate) const WALL_MS: u64 = 1_750_000_000_000;
 
-pub(crate) fn standing(name: &str, wall_ms: u64) -> Arc<Standing> {
-    Arc::new(Standing::new(name, 1, Arc::new(Wall(wall_ms))))
+pub(crate) fn standing(name: &str, wall_ms: u64) -> Arc<NodeIdentity> {
+    Arc::new(NodeIdentity::new(name, 1, Arc::new(FrozenClock(wall_ms))))
 }
 
 pub(crate) fn transport() -> GrpcTransport {
     let transport = GrpcTransport::new();
-    transport.introduce(standing("a", WALL_MS));
+    transport.set_identity(standing("a", WALL_MS));
     transport
 }
 

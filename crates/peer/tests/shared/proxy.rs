@@ -14,7 +14,7 @@ use tokio::{
 };
 
 /// What is read at a go.
-const PIECE_LEN: usize = 64 * 1024;
+const READ_BUFFER_LEN: usize = 64 * 1024;
 
 /// What becomes of the bytes that pass.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -35,11 +35,11 @@ pub(crate) enum Mode {
 /// A proxy before a node. Dropped, it breaks its connections and is gone.
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<ProxyCommand>,
     mode: watch::Sender<Mode>,
 }
 
-enum Order {
+enum ProxyCommand {
     Cut(oneshot::Sender<()>),
     Stop(oneshot::Sender<()>),
 }
@@ -52,10 +52,10 @@ impl Proxy {
     /// A proxy before a node that may yet have to start.
     pub(crate) fn at(listener: TcpListener, node: SocketAddr) -> Self {
         let address = listener.local_addr().unwrap();
-        let (orders, given) = mpsc::channel(1);
-        let (mode, watched) = watch::channel(Mode::Pass);
-        tokio::spawn(run(listener, given, node, watched));
-        Self { address, orders, mode }
+        let (commands, command_rx) = mpsc::channel(1);
+        let (mode, mode_rx) = watch::channel(Mode::Pass);
+        tokio::spawn(run(listener, command_rx, node, mode_rx));
+        Self { address, commands, mode }
     }
 
     pub(crate) fn set(&self, mode: Mode) {
@@ -65,33 +65,38 @@ impl Proxy {
     /// Breaks all connections that there are.
     pub(crate) async fn cut(&self) {
         let (done, cut) = oneshot::channel();
-        assert!(self.orders.send(Order::Cut(done)).await.is_ok());
+        assert!(self.commands.send(ProxyCommand::Cut(done)).await.is_ok());
         cut.await.unwrap();
     }
 
     /// The same, and accepts no more.
     pub(crate) async fn stop(self) {
         let (done, stopped) = oneshot::channel();
-        assert!(self.orders.send(Order::Stop(done)).await.is_ok());
+        assert!(self.commands.send(ProxyCommand::Stop(done)).await.is_ok());
         stopped.await.unwrap();
     }
 }
 
-async fn run(listener: TcpListener, mut given: mpsc::Receiver<Order>, node: SocketAddr, mode: watch::Receiver<Mode>) {
+async fn run(
+    listener: TcpListener,
+    mut command_rx: mpsc::Receiver<ProxyCommand>,
+    node: SocketAddr,
+    mode: watch::Receiver<Mode>,
+) {
     let mut connections = JoinSet::new();
     let done = loop {
         tokio::select! {
             accepted = listener.accept() => {
-                connections.spawn(carry(accepted.unwrap().0, node, mode.clone()));
+                connections.spawn(proxy_connection(accepted.unwrap().0, node, mode.clone()));
             }
             Some(_) = connections.join_next() => {}
-            order = given.recv() => match order {
-                Some(Order::Cut(done)) => {
+            command = command_rx.recv() => match command {
+                Some(ProxyCommand::Cut(done)) => {
                     connections.shutdown().await;
                     // Whoever ordered it may have gone.
                     let _ = done.send(());
                 }
-                Some(Order::Stop(done)) => break Some(done),
+                Some(ProxyCommand::Stop(done)) => break Some(done),
                 None => break None,
             },
         }
@@ -103,29 +108,29 @@ async fn run(listener: TcpListener, mut given: mpsc::Receiver<Order>, node: Sock
     }
 }
 
-async fn carry(mut here: TcpStream, node: SocketAddr, mode: watch::Receiver<Mode>) {
-    let Ok(mut there) = TcpStream::connect(node).await else { return };
-    there.set_nodelay(true).unwrap();
-    here.set_nodelay(true).unwrap();
-    let (from_here, to_here) = here.split();
-    let (from_there, to_there) = there.split();
+async fn proxy_connection(mut client: TcpStream, node: SocketAddr, mode: watch::Receiver<Mode>) {
+    let Ok(mut server) = TcpStream::connect(node).await else { return };
+    server.set_nodelay(true).unwrap();
+    client.set_nodelay(true).unwrap();
+    let (from_client, to_client) = client.split();
+    let (from_server, to_server) = server.split();
     tokio::select! {
-        () = pass(from_here, to_there, mode.clone()) => {}
-        () = pass(from_there, to_here, mode) => {}
+        () = forward(from_client, to_server, mode.clone()) => {}
+        () = forward(from_server, to_client, mode) => {}
     }
 }
 
-async fn pass(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, mut mode: watch::Receiver<Mode>) {
-    let mut buffer = vec![0; PIECE_LEN];
+async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, mut mode: watch::Receiver<Mode>) {
+    let mut buffer = vec![0; READ_BUFFER_LEN];
     let (mut carried, mut has_lost) = (0, false);
     while let Ok(len @ 1..) = from.read(&mut buffer).await {
-        let Ok(now) = mode.wait_for(|mode| *mode != Mode::Stall).await.map(|mode| *mode) else { return };
+        let Ok(current_mode) = mode.wait_for(|mode| *mode != Mode::Stall).await.map(|mode| *mode) else { return };
         carried += len;
-        has_lost |= now == Mode::Swallow;
+        has_lost |= current_mode == Mode::Swallow;
         if has_lost {
             continue;
         }
-        match now {
+        match current_mode {
             Mode::Reset(after) if carried > after => {
                 from.as_ref().set_zero_linger().unwrap();
                 to.as_ref().set_zero_linger().unwrap();

@@ -28,7 +28,7 @@ pub(crate) const WIDE: u32 = 8 << 20;
 
 /// The asker's end, or the other's.
 pub(crate) struct Raw {
-    send: Sending,
+    send: FrameSender,
     body: Incoming,
     unread: BytesMut,
     connection: Connection,
@@ -36,7 +36,7 @@ pub(crate) struct Raw {
 
 /// How an exchange went on.
 #[derive(Debug)]
-pub(crate) enum Heard {
+pub(crate) enum ExchangeEvent {
     Frame(proto::Frame),
     /// With this reason.
     Ended(String),
@@ -46,25 +46,25 @@ pub(crate) enum Heard {
 /// The connection of an exchange.
 #[derive(Clone, Default)]
 struct Connection {
-    breaks: Arc<Notify>,
+    abort: Arc<Notify>,
     /// It has no more senders once the connection is gone.
-    ends: Option<watch::Receiver<()>>,
+    closed: Option<watch::Receiver<()>>,
 }
 
 impl Connection {
     /// Gives a connection with what drives it.
-    fn of<T>(drive: impl Future<Output = T>) -> (Self, impl Future<Output = ()>) {
-        let breaks = Arc::new(Notify::new());
-        let (lives, ends) = watch::channel(());
-        let broken = breaks.clone();
+    fn new<T>(drive: impl Future<Output = T>) -> (Self, impl Future<Output = ()>) {
+        let abort = Arc::new(Notify::new());
+        let (alive, ends) = watch::channel(());
+        let aborted = abort.clone();
         let drive = async move {
-            let _lives = lives;
+            let _lives = alive;
             tokio::select! {
                 _ = drive => {}
-                () = broken.notified() => {}
+                () = aborted.notified() => {}
             }
         };
-        (Self { breaks, ends: Some(ends) }, drive)
+        (Self { abort, closed: Some(ends) }, drive)
     }
 }
 
@@ -79,7 +79,7 @@ impl Raw {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (send, frames) = frames();
+        let (send, frames) = frame_channel();
         // Both ends of the channel are here.
         let _ = send.send(body::Frame::data(framed(first)));
         Self::open(stream, window, send, frames).await
@@ -90,14 +90,14 @@ impl Raw {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (send, frames) = frames();
+        let (send, frames) = frame_channel();
         bytes.into_iter().for_each(|bytes| drop(send.send(body::Frame::data(bytes))));
-        let kept = if ends { mpsc::unbounded_channel().0 } else { send.clone() };
+        let sender = if ends { mpsc::unbounded_channel().0 } else { send.clone() };
         drop(send);
-        Self::open(stream, WIDE, kept, frames).await
+        Self::open(stream, WIDE, sender, frames).await
     }
 
-    async fn open<S>(stream: S, window: u32, send: Sending, frames: Frames) -> Result<Self, String>
+    async fn open<S>(stream: S, window: u32, send: FrameSender, frames: FrameStream) -> Result<Self, String>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -108,7 +108,7 @@ impl Raw {
             .handshake(TokioIo::new(stream))
             .await
             .map_err(text)?;
-        let (connection, drive) = Connection::of(connection);
+        let (connection, drive) = Connection::new(connection);
         tokio::spawn(drive);
         let request = Request::post("http://node/larder.peer.v1.Peer/Exchange")
             .header(header::CONTENT_TYPE, "application/grpc")
@@ -124,11 +124,11 @@ impl Raw {
     /// Begins one as a node does, and hears the other's hello.
     pub(crate) async fn hello(node: SocketAddr) -> Self {
         let mut raw = Self::begin(node, &hello(WALL_MS).encode_to_vec()).await.unwrap();
-        raw.hears_hello().await;
+        raw.expect_hello().await;
         raw
     }
 
-    pub(crate) async fn hears_hello(&mut self) {
+    pub(crate) async fn expect_hello(&mut self) {
         assert!(self.frame().await.hello.is_some());
     }
 
@@ -143,36 +143,38 @@ impl Raw {
 
     /// Breaks the connection.
     pub(crate) fn break_off(&self) {
-        self.connection.breaks.notify_one();
+        self.connection.abort.notify_one();
     }
 
     /// Ready when the connection is gone.
-    pub(crate) async fn is_gone(&mut self) {
-        if let Some(ends) = &mut self.connection.ends {
+    pub(crate) async fn wait_until_closed(&mut self) {
+        if let Some(ends) = &mut self.connection.closed {
             // It ends with an error: its sender has gone.
             let _ = ends.changed().await;
         }
     }
 
-    pub(crate) async fn hear(&mut self) -> Heard {
+    pub(crate) async fn receive(&mut self) -> ExchangeEvent {
         loop {
-            if let Some(message) = message(&mut self.unread) {
-                return Heard::Frame(proto::Frame::decode(message).unwrap());
+            if let Some(message) = take_message(&mut self.unread) {
+                return ExchangeEvent::Frame(proto::Frame::decode(message).unwrap());
             }
             match self.body.frame().await {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => self.unread.extend_from_slice(&data),
-                    Err(frame) => return Heard::Ended(reason(frame.trailers_ref().unwrap()).unwrap_or_default()),
+                    Err(frame) => {
+                        return ExchangeEvent::Ended(reason(frame.trailers_ref().unwrap()).unwrap_or_default());
+                    }
                 },
-                Some(Err(_)) | None => return Heard::Broke,
+                Some(Err(_)) | None => return ExchangeEvent::Broke,
             }
         }
     }
 
     /// The next frame.
     pub(crate) async fn frame(&mut self) -> proto::Frame {
-        match self.hear().await {
-            Heard::Frame(frame) => frame,
+        match self.receive().await {
+            ExchangeEvent::Frame(frame) => frame,
             other => panic!("{other:?}"),
         }
     }
@@ -180,10 +182,10 @@ impl Raw {
     /// Why the other ends the exchange, after whatever else it says.
     pub(crate) async fn end(&mut self) -> String {
         loop {
-            match self.hear().await {
-                Heard::Frame(_) => {}
-                Heard::Ended(reason) => return reason,
-                Heard::Broke => return "it broke".to_owned(),
+            match self.receive().await {
+                ExchangeEvent::Frame(_) => {}
+                ExchangeEvent::Ended(reason) => return reason,
+                ExchangeEvent::Broke => return "it broke".to_owned(),
             }
         }
     }
@@ -219,12 +221,12 @@ impl RawNode {
     {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (begun, exchanges) = mpsc::unbounded_channel();
+        let (exchange_tx, exchanges) = mpsc::unbounded_channel();
         let task = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 stream.set_nodelay(true).unwrap();
-                serve(wrap(stream), window, begun.clone());
+                serve(wrap(stream), window, exchange_tx.clone());
             }
         });
         Self { address, exchanges, task: task.abort_handle() }
@@ -238,7 +240,7 @@ impl RawNode {
     /// The next exchange, with the hellos done.
     pub(crate) async fn greet(&mut self) -> Raw {
         let mut raw = self.accept().await;
-        raw.hears_hello().await;
+        raw.expect_hello().await;
         raw.send(&hello(WALL_MS).encode_to_vec());
         raw
     }
@@ -250,17 +252,17 @@ impl Drop for RawNode {
     }
 }
 
-fn serve<S>(stream: S, window: u32, begun: mpsc::UnboundedSender<Raw>)
+fn serve<S>(stream: S, window: u32, exchange_tx: mpsc::UnboundedSender<Raw>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let of: Arc<std::sync::OnceLock<Connection>> = Arc::default();
-    let known = of.clone();
+    let connection_cell: Arc<std::sync::OnceLock<Connection>> = Arc::default();
+    let shared_cell = connection_cell.clone();
     let answer = service_fn(move |request: Request<Incoming>| {
-        let connection = known.get().cloned().unwrap_or_default();
-        let (send, frames) = frames();
+        let connection = shared_cell.get().cloned().unwrap_or_default();
+        let (send, frames) = frame_channel();
         // Nobody may be interested any more.
-        let _ = begun.send(Raw { send, body: request.into_body(), unread: BytesMut::new(), connection });
+        let _ = exchange_tx.send(Raw { send, body: request.into_body(), unread: BytesMut::new(), connection });
         let response = Response::builder().header(header::CONTENT_TYPE, "application/grpc");
         std::future::ready(response.body(StreamBody::new(frames)))
     });
@@ -268,17 +270,17 @@ where
         .initial_stream_window_size(window)
         .initial_connection_window_size(WIDE)
         .serve_connection(TokioIo::new(stream), answer);
-    let (connection, drive) = Connection::of(http);
-    let _ = of.set(connection);
+    let (connection, drive) = Connection::new(http);
+    let _ = connection_cell.set(connection);
     tokio::spawn(drive);
 }
 
-type Sending = mpsc::UnboundedSender<body::Frame<Bytes>>;
+type FrameSender = mpsc::UnboundedSender<body::Frame<Bytes>>;
 
-type Frames = std::pin::Pin<Box<dyn Stream<Item = Result<body::Frame<Bytes>, Infallible>> + Send>>;
+type FrameStream = std::pin::Pin<Box<dyn Stream<Item = Result<body::Frame<Bytes>, Infallible>> + Send>>;
 
 /// What is sent, on its way to HTTP/2.
-fn frames() -> (Sending, Frames) {
+fn frame_channel() -> (FrameSender, FrameStream) {
     let (send, sent) = mpsc::unbounded_channel();
     let frames = stream::unfold(sent, |mut sent| async { sent.recv().await.map(|frame| (Ok(frame), sent)) });
     (send, Box::pin(frames))
@@ -299,7 +301,7 @@ pub(crate) fn framed(message: &[u8]) -> Bytes {
 }
 
 /// The first whole message among these bytes.
-fn message(bytes: &mut BytesMut) -> Option<BytesMut> {
+fn take_message(bytes: &mut BytesMut) -> Option<BytesMut> {
     let len = u32::from_be_bytes(bytes.get(1..5)?.try_into().unwrap()) as usize;
     if bytes.len() < 5 + len {
         return None;

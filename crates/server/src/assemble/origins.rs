@@ -24,9 +24,9 @@ pub struct Origin {
 }
 
 impl Origin {
-    fn new(origin: impl Loader + Store, takes_writes: bool) -> Self {
+    fn new(origin: impl Loader + Store, is_writable: bool) -> Self {
         let origin = Arc::new(origin);
-        Self { store: takes_writes.then(|| origin.clone() as Arc<dyn Store>), loader: Some(origin), changes: None }
+        Self { store: is_writable.then(|| origin.clone() as Arc<dyn Store>), loader: Some(origin), changes: None }
     }
 }
 
@@ -41,17 +41,17 @@ pub async fn origin(origin: &OriginConfig) -> Result<Origin, ConfigError> {
         OriginConfig::Http(origin) => Origin::new(HttpOrigin::new(origin.settings())?, true),
         OriginConfig::Sqlite(origin) => {
             let sqlite = SqliteOrigin::open(origin.settings())?;
-            let takes_writes = sqlite.takes_writes();
-            Origin::new(sqlite, takes_writes)
+            let is_writable = sqlite.takes_writes();
+            Origin::new(sqlite, is_writable)
         }
         OriginConfig::Postgres(origin) => {
             let postgres = PostgresOrigin::new(origin.settings())?;
             if !postgres.check().await? {
                 tracing::warn!("a PostgreSQL origin can't be reached: keys are loaded from it once it is there");
             }
-            let takes_writes = postgres.takes_writes();
+            let is_writable = postgres.takes_writes();
             let changes = origin.changes()?.map(|changes| Arc::new(changes) as Arc<dyn ChangeFeed>);
-            Origin { changes, ..Origin::new(postgres, takes_writes) }
+            Origin { changes, ..Origin::new(postgres, is_writable) }
         }
         OriginConfig::Directory(origin) => Origin::new(DirectoryOrigin::open(&origin.path)?, true),
         OriginConfig::Object(origin) => Origin::new(ObjectOrigin::open(origin.settings())?, true),
@@ -65,8 +65,8 @@ pub async fn origin(origin: &OriginConfig) -> Result<Origin, ConfigError> {
 
 /// What an origin lacks on this machine: a file, a folder, certificates. No server is asked, and no database opened: SQLite would leave files
 /// beside it that belong to the user who ran the check.
-pub(crate) fn lack(origin: &OriginConfig) -> Option<String> {
-    let lack = match origin {
+pub(crate) fn missing_resource(origin: &OriginConfig) -> Option<String> {
+    let result = match origin {
         OriginConfig::None => Ok(()),
         OriginConfig::Redis(origin) => RedisOrigin::new(origin.settings()).map(drop),
         OriginConfig::Http(origin) => HttpOrigin::new(origin.settings()).map(drop),
@@ -74,8 +74,8 @@ pub(crate) fn lack(origin: &OriginConfig) -> Option<String> {
             let file = origin.database();
             // SQLite's own URLs and names are for it to understand.
             let is_path = !file.starts_with("file:") && !file.starts_with(':');
-            let unread = |error: io::Error| format!("url: {file} can't be read: {error}");
-            return is_path.then(|| File::open(&file).map_err(unread).err()).flatten();
+            let read_error = |error: io::Error| format!("url: {file} can't be read: {error}");
+            return is_path.then(|| File::open(&file).map_err(read_error).err()).flatten();
         }
         OriginConfig::Postgres(origin) => {
             PostgresOrigin::new(origin.settings()).and_then(|_| origin.changes()).map(drop)
@@ -83,7 +83,7 @@ pub(crate) fn lack(origin: &OriginConfig) -> Option<String> {
         OriginConfig::Directory(origin) => DirectoryOrigin::open(&origin.path).map(drop),
         OriginConfig::Object(origin) => ObjectOrigin::open(origin.settings()).map(drop),
     };
-    lack.err().map(|error| error.to_string())
+    result.err().map(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -91,16 +91,16 @@ mod tests {
     use super::*;
     use crate::config::Config;
 
-    async fn made(table: &str) -> Result<Origin, ConfigError> {
+    async fn open_origin(table: &str) -> Result<Origin, ConfigError> {
         let text = format!("[groups.users.origin]\n{table}");
         let config = Config::parse(&text, &[]).unwrap_or_else(|mistakes| panic!("{mistakes}"));
         origin(&config.groups["users"].origin).await
     }
 
     #[tokio::test]
-    async fn an_origin_takes_writes_where_it_can_be_told_how() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("users.db");
+    async fn origin_is_writable_unless_write_statements_are_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("users.db");
         let database = rusqlite::Connection::open(&file).unwrap();
         database.execute_batch("CREATE TABLE users (id TEXT PRIMARY KEY, body TEXT)").unwrap();
         let sqlite = |more: &str| {
@@ -112,14 +112,14 @@ mod tests {
         let origins = [
             ("kind = 'none'".to_owned(), false, false),
             ("kind = 'http'\nurl = 'http://127.0.0.1:1/{key}'".to_owned(), true, true),
-            (format!("kind = 'directory'\npath = '{}'", folder.path().display()), true, true),
+            (format!("kind = 'directory'\npath = '{}'", dir.path().display()), true, true),
             (sqlite(""), true, false),
             (sqlite(upsert), true, true),
             (sqlite("delete = 'DELETE FROM users WHERE id = $1'"), true, true),
             (postgres.to_owned(), true, false),
             (format!("{postgres}\n{upsert}"), true, true),
             ("kind = 'redis'\nurl = 'redis://127.0.0.1:1'".to_owned(), true, true),
-            (format!("kind = 'object'\nurl = 'file://{}'", folder.path().display()), true, true),
+            (format!("kind = 'object'\nurl = 'file://{}'", dir.path().display()), true, true),
             (
                 "kind = 'object'\nurl = 's3://bucket/path'\noptions = { aws_endpoint = 'http://127.0.0.1:1' }"
                     .to_owned(),
@@ -127,12 +127,13 @@ mod tests {
                 true,
             ),
         ];
-        for (table, loads, takes_writes) in origins {
-            let Origin { loader, store, .. } = made(&table).await.unwrap_or_else(|error| panic!("{table}: {error}"));
-            assert_eq!((loader.is_some(), store.is_some()), (loads, takes_writes), "{table}");
+        for (table, loads, is_writable) in origins {
+            let Origin { loader, store, .. } =
+                open_origin(&table).await.unwrap_or_else(|error| panic!("{table}: {error}"));
+            assert_eq!((loader.is_some(), store.is_some()), (loads, is_writable), "{table}");
         }
-        let mistaken = made(&sqlite("upsert = 'INSERT INTO usrs VALUES ($1, $2)'")).await;
-        let error = mistaken.map(drop).unwrap_err();
+        let invalid = open_origin(&sqlite("upsert = 'INSERT INTO usrs VALUES ($1, $2)'")).await;
+        let error = invalid.map(drop).unwrap_err();
         assert_eq!(error.to_string(), r#"upsert: no such table: usrs, in "INSERT INTO usrs VALUES ($1, $2)""#);
     }
 }

@@ -23,7 +23,7 @@ const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
 
 /// How the time that a node has to stop is shared out. What a step leaves goes to the next ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct StopTimes {
+pub(super) struct DrainBudget {
     /// All of it: `node.drain_timeout`. What is not said below is for the requests under way.
     total: Duration,
     /// For its writes that are not at their origins yet: half of it first of all, half in the end.
@@ -34,10 +34,10 @@ pub(super) struct StopTimes {
     leave: Duration,
 }
 
-impl StopTimes {
+impl DrainBudget {
     /// For a node that registers itself with the others or doesn't, and may have writes that are not at their origins.
     pub(super) fn new(total: Duration, is_registered: bool, writes_behind: bool) -> Self {
-        let part = |has_part: bool, of: u32| if has_part { total / of } else { Duration::ZERO };
+        let part = |applies: bool, divisor: u32| if applies { total / divisor } else { Duration::ZERO };
         // Where nodes don't register themselves, nobody hears that this one is about to leave.
         let (hand_over, leave) = (part(is_registered, 2), part(is_registered, 10));
         Self { total, flush: part(writes_behind, 4), hand_over, leave }
@@ -51,12 +51,12 @@ impl Daemon {
     pub async fn run(self, shutdown: impl Future<Output = ()>) -> usize {
         let Self {
             node,
-            followed,
+            feeds,
             membership,
             listeners,
             api,
             locks,
-            note,
+            expiry_file,
             limits,
             draining,
             reload,
@@ -64,37 +64,41 @@ impl Daemon {
             behind,
             ..
         } = self;
-        let times = self.stop_times;
-        let mut follows = JoinSet::new();
-        for (group, changes) in followed {
+        let budget = self.drain_budget;
+        let mut feed_tasks = JoinSet::new();
+        for (group, changes) in feeds {
             let locks = node.locks().clone();
-            follows.spawn(async move { match group.follow_changes(changes, locks).await {} });
+            feed_tasks.spawn(async move { match group.follow_changes(changes, locks).await {} });
         }
-        let begun = OnceLock::new();
+        let drain_start = OnceLock::new();
         // When all of the time has passed but for this much.
-        let until = |but_for: Duration| *begun.get_or_init(Instant::now) + times.total.saturating_sub(but_for);
-        let last_step_until = |but_for: Duration| until(but_for).max(Instant::now() + LAST_STEP_TIME_MIN);
+        let until = |reserved: Duration| *drain_start.get_or_init(Instant::now) + budget.total.saturating_sub(reserved);
+        let last_step_until = |reserved: Duration| until(reserved).max(Instant::now() + LAST_STEP_TIME_MIN);
         // Each is told, once the listeners are to close, until when requests may take: those of clients and nodes, and those of operators.
         let (closing, ending) = (watch::Sender::new(None), watch::Sender::new(None));
         let operations = Operations { draining: draining.clone(), reload, journal: journal.clone() };
         // Operators are answered to the end: that is how they learn that this node is leaving.
-        let admin =
-            http::serve_until(listeners.admin, api.admin(operations), limits.clone(), end_of(ending.subscribe()));
-        let drains = |mut draining: watch::Receiver<bool>| async move {
+        let admin = http::serve_until(
+            listeners.admin,
+            api.admin(operations),
+            limits.clone(),
+            wait_for_deadline(ending.subscribe()),
+        );
+        let drain_started = |mut draining: watch::Receiver<bool>| async move {
             // The sender is there until all is served.
             drop(draining.wait_for(|draining| *draining).await);
         };
-        let (closes, ends) = (end_of(closing.subscribe()), end_of(closing.subscribe()));
-        let asked_to_leave = drains(draining.subscribe());
-        let states = tell_states(&*membership, drains(draining.subscribe()));
+        let (closes, ends) = (wait_for_deadline(closing.subscribe()), wait_for_deadline(closing.subscribe()));
+        let drain_requested = drain_started(draining.subscribe());
+        let states = announce_states(&*membership, drain_started(draining.subscribe()));
         let peers = async {
             let Some(listener) = listeners.peers else { return };
-            let asked = api.clone();
+            let readiness = api.clone();
             let stop = async {
                 let _until = closes.await;
             };
             tokio::select! {
-                () = grpc::serve_node(listener, node.core().clone(), locks, move || asked.is_ready(), stop) => {}
+                () = grpc::serve_node(listener, node.core().clone(), locks, move || readiness.is_ready(), stop) => {}
                 // Whoever was not answered by then asks the stand-in.
                 () = async { sleep_until(ends.await).await } => {}
             }
@@ -103,25 +107,25 @@ impl Daemon {
             let stop = async {
                 tokio::select! {
                     () = shutdown => {}
-                    () = asked_to_leave => {}
+                    () = drain_requested => {}
                 }
-                begun.get_or_init(Instant::now);
+                drain_start.get_or_init(Instant::now);
                 draining.send_replace(true);
                 // Another node takes over what changes at the origins while this one still has all that it heard.
-                follows.abort_all();
+                feed_tasks.abort_all();
                 if let Some(behind) = &behind {
-                    behind.flush_all(times.flush / 2).await;
+                    behind.flush_all(budget.flush / 2).await;
                 }
                 let handed_over = async {
                     node.core().handed_over().await;
                     // Whoever takes a slot over has what was not flushed of it, too, a moment later.
                     let now = Instant::now();
-                    node.core().drain_records(now, now + times.hand_over).await;
+                    node.core().drain_records(now, now + budget.hand_over).await;
                 };
-                if timeout(times.hand_over, handed_over).await.is_err() && !times.hand_over.is_zero() {
+                if timeout(budget.hand_over, handed_over).await.is_err() && !budget.hand_over.is_zero() {
                     tracing::warn!("the other nodes did not take over all slots in time: they load them anew");
                 }
-                let until = until(times.leave + times.flush / 2);
+                let until = until(budget.leave + budget.flush / 2);
                 closing.send_replace(Some(until));
                 until
             };
@@ -135,7 +139,7 @@ impl Daemon {
                 served = served => served,
                 never = states => match never {},
             };
-            let until = last_step_until(times.flush / 2);
+            let until = last_step_until(budget.flush / 2);
             if timeout_at(until, membership.leave()).await.is_err() {
                 tracing::warn!(
                     "the other nodes could not be told in time that this one leaves: they find out by its silence"
@@ -147,14 +151,17 @@ impl Daemon {
         let (cut_off, _) = tokio::join!(served, admin);
         if let Some(behind) = behind {
             // What was taken meanwhile. What is under way then may be waited for, but no longer: it is in the journal.
-            let left = behind.flush_all(times.flush / 4).await;
-            if left > 0 {
-                tracing::warn!(keys = left, "not all writes reached their origins in time: the journal keeps them");
+            let unflushed = behind.flush_all(budget.flush / 4).await;
+            if unflushed > 0 {
+                tracing::warn!(
+                    keys = unflushed,
+                    "not all writes reached their origins in time: the journal keeps them"
+                );
             }
-            let _in_time = timeout(times.flush / 4, behind.close()).await;
+            let _in_time = timeout(budget.flush / 4, behind.close()).await;
         }
-        if let Some(note) = note.filter(|_| node.core().kept_locks().is_empty()) {
-            note.remove();
+        if let Some(expiry_file) = expiry_file.filter(|_| node.core().kept_locks().is_empty()) {
+            expiry_file.remove();
         }
         drop(node);
         if let Some(journal) = journal
@@ -167,7 +174,7 @@ impl Daemon {
 }
 
 /// Waits until it is known when all has to end.
-async fn end_of(mut ending: watch::Receiver<Option<Instant>>) -> Instant {
+async fn wait_for_deadline(mut ending: watch::Receiver<Option<Instant>>) -> Instant {
     match ending.wait_for(Option::is_some).await.map(|at| *at) {
         Ok(Some(at)) => at,
         // The sender lives as long as who waits here.
@@ -176,16 +183,16 @@ async fn end_of(mut ending: watch::Receiver<Option<Instant>>) -> Instant {
 }
 
 /// Tells the others what the node does: that it serves, and once it drains, that.
-async fn tell_states(membership: &dyn Membership, drains: impl Future<Output = ()>) -> Infallible {
+async fn announce_states(membership: &dyn Membership, drain_started: impl Future<Output = ()>) -> Infallible {
     let announce = async |state| {
         if let Err(error) = membership.announce(state).await {
             tracing::error!(%state, %error, "the other nodes can't be told what this one does");
         }
     };
-    tokio::pin!(drains);
+    tokio::pin!(drain_started);
     tokio::select! {
         () = async { announce(MemberState::Serving).await; pending().await } => {}
-        () = &mut drains => {}
+        () = &mut drain_started => {}
     }
     announce(MemberState::Draining).await;
     pending().await

@@ -5,7 +5,7 @@
 use larder_core::Key;
 use serde_json::Value;
 
-use super::{Failure, NodeUrl, client::ask_json};
+use super::{Failure, NodeUrl, client::get_json};
 
 /// The most groups that an error lists: about one line.
 const GROUPS_SHOWN_MAX: usize = 10;
@@ -27,7 +27,7 @@ impl Attempt {
     }
 
     /// Puts the fact before a node's refusal. Other failures, such as an unreachable node, begin with their own fact.
-    pub(super) fn failed(&self, failure: Failure) -> Failure {
+    pub(super) fn explain(&self, failure: Failure) -> Failure {
         let Some((status, problem)) = &failure.refusal else { return failure };
         let fact = match self.change {
             _ if matches!(problem.as_str(), "not-found" | "unknown-dead-letter") => "was not found".to_owned(),
@@ -40,7 +40,7 @@ impl Attempt {
     }
 
     /// Awaits a request about `group`. A refusal gets the fact, and advice that fits the group.
-    pub(super) async fn in_group<T>(
+    pub(super) async fn run_in_group<T>(
         &self,
         node: &NodeUrl,
         group: &str,
@@ -48,18 +48,18 @@ impl Attempt {
     ) -> Result<T, Failure> {
         match request.await {
             Ok(answer) => Ok(answer),
-            Err(failure) => Err(self.failed_in(node, group, failure).await),
+            Err(failure) => Err(self.explain_for_group(node, group, failure).await),
         }
     }
 
-    /// As [`failed`](Self::failed), with advice that fits `group`.
-    pub(super) async fn failed_in(&self, node: &NodeUrl, group: &str, mut failure: Failure) -> Failure {
+    /// As [`explain`](Self::explain), with advice that fits `group`.
+    pub(super) async fn explain_for_group(&self, node: &NodeUrl, group: &str, mut failure: Failure) -> Failure {
         if let Some((_, problem)) = &failure.refusal
             && let Some(advice) = advice(node, group, problem).await
         {
             failure.message = advice;
         }
-        self.failed(failure)
+        self.explain(failure)
     }
 }
 
@@ -72,19 +72,19 @@ pub(super) fn key_name(group: &str, key: &Key) -> String {
 }
 
 /// One setting of a group; `None` if the node doesn't tell it.
-pub(super) async fn setting(node: &NodeUrl, group: &str, name: &str) -> Option<Value> {
-    groups(node).await?.iter().find(|listed| listed["name"] == group)?["settings"].get(name).cloned()
+pub(super) async fn fetch_setting(node: &NodeUrl, group: &str, name: &str) -> Option<Value> {
+    fetch_groups(node).await?.iter().find(|listed| listed["name"] == group)?["settings"].get(name).cloned()
 }
 
 /// Best effort: the command has failed already, and only its advice depends on the answer.
-async fn groups(node: &NodeUrl) -> Option<Vec<Value>> {
-    ask_json(node, "/v1/groups").await.ok()?["groups"].as_array().cloned()
+async fn fetch_groups(node: &NodeUrl) -> Option<Vec<Value>> {
+    get_json(node, "/v1/groups").await.ok()?["groups"].as_array().cloned()
 }
 
 /// `None`: the node's own words stand.
 async fn advice(node: &NodeUrl, group: &str, problem: &str) -> Option<String> {
     Some(match problem {
-        "not-found" => match setting(node, group, "has_origin").await.and_then(|has| has.as_bool()) {
+        "not-found" => match fetch_setting(node, group, "has_origin").await.and_then(|has| has.as_bool()) {
             Some(true) => "check the key, or add it at the group's origin, which has none such",
             Some(false) => {
                 "check the key, or put a value there with `larder set`, as it may have expired or been evicted"
@@ -93,7 +93,7 @@ async fn advice(node: &NodeUrl, group: &str, problem: &str) -> Option<String> {
         }
         .to_owned(),
         "unknown-group" => {
-            let groups = groups(node).await?;
+            let groups = fetch_groups(node).await?;
             let names: Vec<&str> = groups.iter().filter_map(|listed| listed["name"].as_str()).collect();
             match names.len() {
                 1..=GROUPS_SHOWN_MAX => format!("there is no group {group:?}; use one of: {}", names.join(", ")),

@@ -7,10 +7,10 @@ use std::{
 
 use super::{Failure, print};
 use crate::{
-    assemble::lack,
+    assemble::missing_resource,
     cli::CheckArgs,
-    config::{Config, Discovery, LockKeeper},
-    memory, reach,
+    config::{Config, Discovery, LockBackend},
+    memory, reachability,
 };
 
 /// Prints every mistake with its line, or what the configuration makes. What this machine lacks, such as a file or memory, is told on stderr and is
@@ -21,41 +21,42 @@ use crate::{
 /// If there are mistakes, or the file can't be read.
 pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     let path = args.config.as_path();
-    let config = Config::load(Some(path), &args.set).map_err(|mistakes| Failure::mistaken(Some(path), &mistakes))?;
-    reach::check(&config)?;
+    let config = Config::load(Some(path), &args.set).map_err(|errors| Failure::invalid_config(Some(path), &errors))?;
+    reachability::check(&config)?;
     let groups: Vec<&str> = config.groups.keys().map(String::as_str).collect();
     let (path, groups) = (path.display(), groups.join(", "));
     print(format!("{path} is right; its groups: {groups}\n").as_bytes())?;
-    for lack in lacks(&config).into_iter().chain(memory::shortage(&config)) {
+    for warning in startup_warnings(&config).into_iter().chain(memory::capacity_warning(&config)) {
         // If stderr is closed, nobody wants to know.
-        let _ = writeln!(io::stderr(), "larder: warning: on this machine, {lack}");
+        let _ = writeln!(io::stderr(), "larder: warning: on this machine, {warning}");
     }
     Ok(())
 }
 
 /// What a node would not start without.
-fn lacks(config: &Config) -> Vec<String> {
+fn startup_warnings(config: &Config) -> Vec<String> {
     let Config { node, cluster, groups, .. } = config;
-    let told = |lack: String| format!("serve would not start: {lack}");
-    let origins =
-        groups.iter().filter_map(|(name, group)| Some(format!("groups.{name}.origin.{}", lack(&group.origin)?)));
-    let uses = |word, keeper| cluster.discovery == word || cluster.locks == keeper;
-    let is_tls = uses(Discovery::Etcd, LockKeeper::Etcd) && cluster.etcd.iter().any(|url| url.starts_with("https:"));
+    let to_warning = |warning: String| format!("serve would not start: {warning}");
+    let origins = groups
+        .iter()
+        .filter_map(|(name, group)| Some(format!("groups.{name}.origin.{}", missing_resource(&group.origin)?)));
+    let uses = |discovery, backend| cluster.discovery == discovery || cluster.locks == backend;
+    let is_tls = uses(Discovery::Etcd, LockBackend::Etcd) && cluster.etcd.iter().any(|url| url.starts_with("https:"));
     let etcd = [("etcd_ca", &cluster.etcd_ca), ("etcd_cert", &cluster.etcd_cert), ("etcd_key", &cluster.etcd_key)];
-    let is_consul = uses(Discovery::Consul, LockKeeper::Consul) && cluster.consul.starts_with("https:");
+    let is_consul = uses(Discovery::Consul, LockBackend::Consul) && cluster.consul.starts_with("https:");
     let consul =
         [("consul_ca", &cluster.consul_ca), ("consul_cert", &cluster.consul_cert), ("consul_key", &cluster.consul_key)];
     let consul = consul.into_iter().filter(|_| is_consul);
     let redis =
         [("redis_ca", &cluster.redis_ca), ("redis_cert", &cluster.redis_cert), ("redis_key", &cluster.redis_key)];
-    let redis = redis.into_iter().filter(|_| cluster.locks == LockKeeper::Redis);
+    let redis = redis.into_iter().filter(|_| cluster.locks == LockBackend::Redis);
     let files = etcd.into_iter().filter(|_| is_tls).chain(consul).chain(redis).filter_map(|(key, path)| {
         let path = path.as_deref()?;
         let error = File::open(path).err()?;
         Some(format!("cluster.{key}: {} can't be read: {error}", path.display()))
     });
-    let folder = config.data_dir().or_else(|| node.data_dir.clone());
-    let folder = folder.filter(|path| path.exists() && !path.is_dir());
-    let folder = folder.map(|path| format!("node.data_dir: {} is no folder", path.display()));
-    origins.chain(files).chain(folder).map(told).collect()
+    let dir = config.data_dir().or_else(|| node.data_dir.clone());
+    let dir = dir.filter(|path| path.exists() && !path.is_dir());
+    let dir = dir.map(|path| format!("node.data_dir: {} is no folder", path.display()));
+    origins.chain(files).chain(dir).map(to_warning).collect()
 }

@@ -17,13 +17,13 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 
 use super::{Exit, Failure};
-use crate::config::names_host;
+use crate::config::is_valid_authority;
 
 /// How long a connection may take: longer than a lost packet, shorter than patience.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long an answer may take to begin, and each part of it to follow: a node answers within 10 s unless asked otherwise.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The longest answer that is read as JSON; a thousand members and as many groups fit.
 const JSON_BYTES_MAX: usize = 16 << 20;
@@ -55,7 +55,7 @@ impl FromStr for NodeUrl {
             Ok(uri)
                 if uri.scheme_str() == Some("http")
                     && uri.query().is_none()
-                    && uri.authority().is_some_and(names_host) =>
+                    && uri.authority().is_some_and(is_valid_authority) =>
             {
                 Ok(Self(url.to_owned()))
             }
@@ -72,16 +72,16 @@ impl fmt::Display for NodeUrl {
 
 /// An error as a node tells it (RFC 9457).
 #[derive(Deserialize)]
-pub(super) struct Problem {
+pub(super) struct ErrorResponse {
     pub(super) r#type: String,
     title: String,
     #[serde(default)]
     detail: String,
 }
 
-impl Problem {
+impl ErrorResponse {
     /// What happened and what to do, worded to follow a colon.
-    pub(super) fn sentence(self) -> String {
+    pub(super) fn into_message(self) -> String {
         let mut text = if self.detail.is_empty() { self.title } else { self.detail };
         // Other first words may be names, such as Redis or If-Match.
         if ["A ", "No ", "The ", "There ", "This ", "Too "].iter().any(|word| text.starts_with(word)) {
@@ -132,7 +132,7 @@ impl NodeClient {
     }
 
     /// A client of where a node serves operators.
-    pub(super) fn of_admin(node: NodeUrl) -> Self {
+    pub(super) fn for_admin(node: NodeUrl) -> Self {
         Self { flag: "--admin", ..Self::new(node) }
     }
 
@@ -148,7 +148,7 @@ impl NodeClient {
             .uri(format!("{node}{path}"))
             .body(Full::new(body))
             .map_err(|error| Failure::usage(format!("{node} can't be asked: {error}")))?;
-        self.http.request(request).await.map_err(|error| self.unreachable(&innermost(&error)))
+        self.http.request(request).await.map_err(|error| self.unreachable(&root_cause(&error)))
     }
 
     /// Waits for an answer to begin.
@@ -156,32 +156,32 @@ impl NodeClient {
     /// # Errors
     ///
     /// If the node can't be reached, or its answer is an error.
-    pub(super) async fn ask(&self, method: Method, path: &str, body: Bytes) -> Result<Response<Incoming>, Failure> {
-        let response = match tokio::time::timeout(ANSWER_TIMEOUT, self.send(method, path, body)).await {
+    pub(super) async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Response<Incoming>, Failure> {
+        let response = match tokio::time::timeout(RESPONSE_TIMEOUT, self.send(method, path, body)).await {
             Ok(response) => response?,
             Err(_) => return Err(self.unreachable("it did not answer in time")),
         };
-        if response.status().is_success() { Ok(response) } else { Err(refused(response, self.flag).await) }
+        if response.status().is_success() { Ok(response) } else { Err(response_failure(response, self.flag).await) }
     }
 
     /// Asks for JSON.
     ///
     /// # Errors
     ///
-    /// As for [`ask`](Self::ask), and if something else comes.
-    pub(super) async fn ask_json(&self, path: &str) -> Result<serde_json::Value, Failure> {
-        self.ask_for_json(Method::GET, path, Bytes::new()).await
+    /// As for [`request`](Self::request), and if something else comes.
+    pub(super) async fn get_json(&self, path: &str) -> Result<serde_json::Value, Failure> {
+        self.request_json(Method::GET, path, Bytes::new()).await
     }
 
-    /// As [`ask_json`](Self::ask_json), with an order.
-    pub(super) async fn ask_for_json(
+    /// As [`get_json`](Self::get_json), with an order.
+    pub(super) async fn request_json(
         &self,
         method: Method,
         path: &str,
         body: Bytes,
     ) -> Result<serde_json::Value, Failure> {
-        let response = self.ask(method, path, body).await?;
-        serde_json::from_slice(&whole(response).await?)
+        let response = self.request(method, path, body).await?;
+        serde_json::from_slice(&read_body(response).await?)
             .map_err(|error| Failure::failed(format!("{} does not answer as a Larder node does: {error}", self.node)))
     }
 
@@ -197,23 +197,23 @@ impl NodeClient {
 /// # Errors
 ///
 /// If the node can't be reached, or its answer is an error.
-pub(super) async fn ask(
+pub(super) async fn send_request(
     node: &NodeUrl,
     method: Method,
     path: &str,
     body: Bytes,
 ) -> Result<Response<Incoming>, Failure> {
-    NodeClient::new(node.clone()).ask(method, path, body).await
+    NodeClient::new(node.clone()).request(method, path, body).await
 }
 
 /// Asks a node for JSON once.
-pub(super) async fn ask_json(node: &NodeUrl, path: &str) -> Result<serde_json::Value, Failure> {
-    NodeClient::new(node.clone()).ask_json(path).await
+pub(super) async fn get_json(node: &NodeUrl, path: &str) -> Result<serde_json::Value, Failure> {
+    NodeClient::new(node.clone()).get_json(path).await
 }
 
-pub(super) async fn whole(response: Response<Incoming>) -> Result<Bytes, Failure> {
+pub(super) async fn read_body(response: Response<Incoming>) -> Result<Bytes, Failure> {
     let body = Limited::new(response.into_body(), JSON_BYTES_MAX).collect();
-    match tokio::time::timeout(ANSWER_TIMEOUT, body).await {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, body).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
             Err(Failure::failed(format!("the answer is longer than {JSON_BYTES_MAX} bytes")))
@@ -224,7 +224,7 @@ pub(super) async fn whole(response: Response<Incoming>) -> Result<Bytes, Failure
 }
 
 /// What lies at the bottom of an error, which says it best: "Connection refused".
-fn innermost(error: &dyn std::error::Error) -> String {
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;
@@ -233,14 +233,14 @@ fn innermost(error: &dyn std::error::Error) -> String {
 }
 
 /// The error that an answer tells; `None` if it is no Larder node's.
-pub(super) async fn problem(response: Response<Incoming>) -> Option<Problem> {
-    serde_json::from_slice(&whole(response).await.ok()?).ok()
+pub(super) async fn read_problem(response: Response<Incoming>) -> Option<ErrorResponse> {
+    serde_json::from_slice(&read_body(response).await.ok()?).ok()
 }
 
 /// `flag` is the one that named the node.
-async fn refused(response: Response<Incoming>, flag: &str) -> Failure {
+async fn response_failure(response: Response<Incoming>, flag: &str) -> Failure {
     let status = response.status();
-    let Some(problem) = problem(response).await else {
+    let Some(problem) = read_problem(response).await else {
         return Failure::failed(format!("the node answered {status}, which no Larder node would: is it one?"));
     };
     let exit = match (status, problem.r#type.as_str()) {
@@ -250,15 +250,15 @@ async fn refused(response: Response<Incoming>, flag: &str) -> Failure {
     };
     let refusal = Some((status, problem.r#type.clone()));
     let message = match problem.r#type.as_str() {
-        "unknown-path" => wrong_port(flag),
+        "unknown-path" => wrong_port_advice(flag),
         "unknown-dead-letter" => "`larder dead-letters list` shows the letters of this node".to_owned(),
-        _ => problem.sentence(),
+        _ => problem.into_message(),
     };
     Failure { exit, message, refusal }
 }
 
 /// The advice when a listener doesn't know a command's path: most likely it is the node's other listener.
-pub(super) fn wrong_port(flag: &str) -> String {
+pub(super) fn wrong_port_advice(flag: &str) -> String {
     let key = if flag == "--admin" { "node.admin" } else { "node.listen" };
     format!("that address does not serve this command; give {flag} the address of {key}")
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::Method;
 use serde_json::Value;
 
-use super::{Failure, attempt::Attempt, client::NodeClient, print, time, wait_for};
+use super::{Failure, attempt::Attempt, client::NodeClient, format_timestamp, print, run_single_threaded};
 use crate::cli::{DeadLetterArgs, DeadLettersArgs};
 
 /// Letters that are asked for at once.
@@ -16,13 +16,13 @@ const PAGE_LEN: usize = 1000;
 ///
 /// If the node can't be asked.
 pub fn list(args: &DeadLettersArgs) -> Result<(), Failure> {
-    wait_for(async {
-        let node = NodeClient::of_admin(args.admin.url.clone());
+    run_single_threaded(async {
+        let node = NodeClient::for_admin(args.admin.url.clone());
         let mut after = Value::from(0);
         loop {
-            let page = node.ask_json(&format!("/v1/dead-letters?after={after}&n={PAGE_LEN}")).await?;
+            let page = node.get_json(&format!("/v1/dead-letters?after={after}&n={PAGE_LEN}")).await?;
             let letters = page["dead_letters"].as_array().map(Vec::as_slice).unwrap_or_default();
-            let line = |letter| if args.json { format!("{letter}\n") } else { format!("{}\n", told(letter)) };
+            let line = |letter| if args.json { format!("{letter}\n") } else { format!("{}\n", format_letter(letter)) };
             print(letters.iter().map(line).collect::<String>().as_bytes())?;
             after = page["next"].clone();
             if !after.is_u64() || letters.is_empty() {
@@ -30,7 +30,7 @@ pub fn list(args: &DeadLettersArgs) -> Result<(), Failure> {
             }
         }
     })
-    .map_err(|failure| Attempt::read("the dead letters").failed(failure))
+    .map_err(|failure| Attempt::read("the dead letters").explain(failure))
 }
 
 /// Prints one dead letter and its value.
@@ -39,8 +39,8 @@ pub fn list(args: &DeadLettersArgs) -> Result<(), Failure> {
 ///
 /// If there is no such letter, or the node can't be asked.
 pub fn show(args: &DeadLetterArgs) -> Result<(), Failure> {
-    let letter = wait_for(async { client(args).ask_json(&path(args.id)).await })
-        .map_err(|failure| Attempt::read(name(args.id)).failed(failure))?;
+    let letter = run_single_threaded(async { client(args).get_json(&path(args.id)).await })
+        .map_err(|failure| Attempt::read(name(args.id)).explain(failure))?;
     print(format!("{letter:#}\n").as_bytes())
 }
 
@@ -51,8 +51,8 @@ pub fn show(args: &DeadLetterArgs) -> Result<(), Failure> {
 /// If there is no such letter, the key was written since, the write fails again, or the node can't be asked.
 pub fn retry(args: &DeadLetterArgs) -> Result<(), Failure> {
     let path = format!("{}/retry", path(args.id));
-    wait_for(async { client(args).ask(Method::POST, &path, Bytes::new()).await.map(drop) })
-        .map_err(|failure| Attempt::change(name(args.id), "retried").failed(failure))
+    run_single_threaded(async { client(args).request(Method::POST, &path, Bytes::new()).await.map(drop) })
+        .map_err(|failure| Attempt::change(name(args.id), "retried").explain(failure))
 }
 
 /// Drops one for good.
@@ -61,12 +61,12 @@ pub fn retry(args: &DeadLetterArgs) -> Result<(), Failure> {
 ///
 /// If there is no such letter, or the node can't be asked.
 pub fn drop_letter(args: &DeadLetterArgs) -> Result<(), Failure> {
-    wait_for(async { client(args).ask(Method::DELETE, &path(args.id), Bytes::new()).await.map(drop) })
-        .map_err(|failure| Attempt::change(name(args.id), "dropped").failed(failure))
+    run_single_threaded(async { client(args).request(Method::DELETE, &path(args.id), Bytes::new()).await.map(drop) })
+        .map_err(|failure| Attempt::change(name(args.id), "dropped").explain(failure))
 }
 
 fn client(args: &DeadLetterArgs) -> NodeClient {
-    NodeClient::of_admin(args.admin.url.clone())
+    NodeClient::for_admin(args.admin.url.clone())
 }
 
 fn name(id: u64) -> String {
@@ -78,9 +78,9 @@ fn path(id: u64) -> String {
 }
 
 /// A letter in one line.
-fn told(letter: &Value) -> String {
+fn format_letter(letter: &Value) -> String {
     let text = |name: &str| letter[name].as_str().unwrap_or("-");
-    let at = |name: &str| letter[name].as_u64().map_or_else(|| "-".to_owned(), time);
+    let at = |name: &str| letter[name].as_u64().map_or_else(|| "-".to_owned(), format_timestamp);
     let change = match letter["len"].as_u64() {
         Some(len) => format!("put of {len} bytes"),
         None => "delete".to_owned(),

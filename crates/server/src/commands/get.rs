@@ -9,8 +9,8 @@ use http_body_util::BodyExt;
 use super::{
     Failure,
     attempt::{Attempt, key_name},
-    client::{ANSWER_TIMEOUT, ask, key_path},
-    print, wait_for,
+    client::{RESPONSE_TIMEOUT, key_path, send_request},
+    print, run_single_threaded,
 };
 use crate::cli::KeyArgs;
 
@@ -20,13 +20,13 @@ use crate::cli::KeyArgs;
 ///
 /// If there is no such key or group, or the node can't be asked.
 pub fn run(args: &KeyArgs) -> Result<(), Failure> {
-    wait_for(async {
+    run_single_threaded(async {
         let path = key_path(&args.group, &args.key);
-        let request = ask(&args.node.url, Method::GET, &path, Bytes::new());
+        let request = send_request(&args.node.url, Method::GET, &path, Bytes::new());
         let attempt = Attempt::read(key_name(&args.group, &args.key));
-        let response = attempt.in_group(&args.node.url, &args.group, request).await?;
+        let response = attempt.run_in_group(&args.node.url, &args.group, request).await?;
         let mut body = response.into_body();
-        while let Some(frame) = tokio::time::timeout(ANSWER_TIMEOUT, body.frame())
+        while let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, body.frame())
             .await
             .map_err(|_| Failure::failed("the value stopped coming: what was written is not all of it"))?
         {

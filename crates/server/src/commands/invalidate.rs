@@ -7,8 +7,8 @@ use serde_json::json;
 use super::{
     Failure,
     attempt::{Attempt, key_name},
-    client::ask,
-    wait_for,
+    client::send_request,
+    run_single_threaded,
 };
 use crate::cli::InvalidateArgs;
 
@@ -28,6 +28,6 @@ pub fn run(args: &InvalidateArgs) -> Result<(), Failure> {
     let keys: Vec<String> = keys.iter().map(|key| STANDARD.encode(key.as_bytes())).collect();
     let body = json!({ "keys_b64": keys, "tags": tags, "all": all }).to_string();
     let path = format!("/v1/groups/{group}/invalidate");
-    let request = ask(&node.url, Method::POST, &path, body.into());
-    wait_for(Attempt::change(subject, "invalidated").in_group(&node.url, group, request)).map(drop)
+    let request = send_request(&node.url, Method::POST, &path, body.into());
+    run_single_threaded(Attempt::change(subject, "invalidated").run_in_group(&node.url, group, request)).map(drop)
 }

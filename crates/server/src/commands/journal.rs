@@ -1,15 +1,15 @@
 //! `larder journal`: what is in the write-behind journal of a node that does not run. It changes nothing.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use larder::origin::journal::{self, DeadLetter, Holder, JournalError, Met, Record, Report};
+use larder::origin::journal::{self, DeadLetter, Holder, JournalError, JournalItem, Record, Report};
 use larder_core::{Change, Key};
 use serde_json::{Value, json};
 
-use super::{Failure, print, time};
+use super::{Failure, format_timestamp, print};
 use crate::cli::JournalArgs;
 
 /// What is gathered before it is written.
-const GATHERED_BYTES: usize = 64 << 10;
+const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 
 /// Prints records and dead letters, one a line.
 ///
@@ -18,29 +18,35 @@ const GATHERED_BYTES: usize = 64 << 10;
 /// If the journal can't be read, or something in it is damaged.
 pub fn list(args: &JournalArgs) -> Result<(), Failure> {
     let (mut text, mut failed) = (String::new(), None);
-    let report = inspect(args, |met| {
+    let report = inspect(args, |item| {
         if failed.is_some() {
             return;
         }
-        let line = match &met {
-            Met::Record(record) if args.json => json!({ "record": of_record(record) }).to_string(),
-            Met::DeadLetter(letter) if args.json => json!({ "dead_letter": of_letter(letter) }).to_string(),
-            Met::Record(record) => format!("record         {}", told(record)),
-            Met::DeadLetter(letter) => {
-                let DeadLetter { id, record, reason, buried_ms } = letter;
-                format!("dead letter {id}  {}  given up {}: {reason}", told(record), time(*buried_ms))
+        let line = match &item {
+            JournalItem::Record(record) if args.json => json!({ "record": record_json(record) }).to_string(),
+            JournalItem::DeadLetter(letter) if args.json => {
+                json!({ "dead_letter": dead_letter_json(letter) }).to_string()
             }
-            Met::Mark(_) => return,
+            JournalItem::Record(record) => format!("record         {}", format_record(record)),
+            JournalItem::DeadLetter(letter) => {
+                let DeadLetter { id, record, reason, buried_ms } = letter;
+                format!(
+                    "dead letter {id}  {}  given up {}: {reason}",
+                    format_record(record),
+                    format_timestamp(*buried_ms)
+                )
+            }
+            JournalItem::Mark(_) => return,
         };
         text.push_str(&line);
         text.push('\n');
-        if text.len() >= GATHERED_BYTES {
+        if text.len() >= OUTPUT_BUFFER_BYTES {
             failed = print(std::mem::take(&mut text).as_bytes()).err();
         }
     })?;
     failed.map_or(Ok(()), Err)?;
     print(text.as_bytes())?;
-    sound(args, &report)
+    ensure_intact(args, &report)
 }
 
 /// Prints what it holds, or what is damaged.
@@ -64,13 +70,13 @@ pub fn check(args: &JournalArgs) -> Result<(), Failure> {
         print(format!("{object}\n").as_bytes())?;
     } else {
         let Report { commit, records, marks, dead_letters, .. } = report;
-        let held = format!("{records} records, {marks} marks, {dead_letters} dead letters");
-        print(format!("commit {commit}: {held}, {} damaged\n", report.bad_count).as_bytes())?;
+        let counts = format!("{records} records, {marks} marks, {dead_letters} dead letters");
+        print(format!("commit {commit}: {counts}, {} damaged\n", report.bad_count).as_bytes())?;
     }
-    sound(args, &report)
+    ensure_intact(args, &report)
 }
 
-fn inspect(args: &JournalArgs, visit: impl FnMut(Met)) -> Result<Report, Failure> {
+fn inspect(args: &JournalArgs, visit: impl FnMut(JournalItem)) -> Result<Report, Failure> {
     let path = journal::path_in(&args.data_dir);
     journal::inspect(&path, visit).map_err(|error| match error {
         JournalError::Locked { .. } => {
@@ -81,18 +87,18 @@ fn inspect(args: &JournalArgs, visit: impl FnMut(Met)) -> Result<Report, Failure
     })
 }
 
-fn sound(args: &JournalArgs, report: &Report) -> Result<(), Failure> {
+fn ensure_intact(args: &JournalArgs, report: &Report) -> Result<(), Failure> {
     if report.bad_count == 0 {
         return Ok(());
     }
     let path = journal::path_in(&args.data_dir);
     let bad: Vec<String> = report.bad.iter().map(ToString::to_string).collect();
-    let head = format!("{} is damaged in {} places: no node starts on it", path.display(), report.bad_count);
-    Err(Failure::failed(format!("{head}\n{}", bad.join("\n"))))
+    let summary = format!("{} is damaged in {} places: no node starts on it", path.display(), report.bad_count);
+    Err(Failure::failed(format!("{summary}\n{}", bad.join("\n"))))
 }
 
 /// A record in one line, without its value.
-fn told(record: &Record) -> String {
+fn format_record(record: &Record) -> String {
     let Record { id, change, holder, written_ms, .. } = record;
     let change = match change {
         Change::Put(value) => format!("put of {} bytes", value.len()),
@@ -103,10 +109,10 @@ fn told(record: &Record) -> String {
         Holder::CopyFor(node) => format!("as copy for {node}"),
     };
     let (group, key) = (&id.place.group, id.place.key.as_bytes().escape_ascii());
-    format!("{group}/{key}  version {}  {change}  held {holder}  written {}", id.version, time(*written_ms))
+    format!("{group}/{key}  version {}  {change}  held {holder}  written {}", id.version, format_timestamp(*written_ms))
 }
 
-fn of_record(record: &Record) -> Value {
+fn record_json(record: &Record) -> Value {
     let Record { id, change, idempotency_key, holder, written_ms, ttl } = record;
     let copy_for = match holder {
         Holder::Owner => None,
@@ -128,21 +134,21 @@ fn of_record(record: &Record) -> Value {
         "copy_for": copy_for,
         "written_ms": written_ms,
     });
-    let (name, key) = of_key(&id.place.key);
+    let (name, key) = key_field(&id.place.key);
     object[name] = key.into();
     object
 }
 
 /// A key as the HTTP API writes it.
-fn of_key(key: &Key) -> (&'static str, String) {
+fn key_field(key: &Key) -> (&'static str, String) {
     match std::str::from_utf8(key.as_bytes()) {
         Ok(text) => ("key", text.to_owned()),
         Err(_) => ("key_b64", STANDARD.encode(key.as_bytes())),
     }
 }
 
-fn of_letter(letter: &DeadLetter) -> Value {
-    let mut object = of_record(&letter.record);
+fn dead_letter_json(letter: &DeadLetter) -> Value {
+    let mut object = record_json(&letter.record);
     object["id"] = letter.id.into();
     object["reason"] = (*letter.reason).into();
     object["buried_ms"] = letter.buried_ms.into();

@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    config::{Mistake, Mistakes, Place},
+    config::{Location, ValidationError, ValidationErrors},
     output::Output,
 };
 
@@ -81,16 +81,16 @@ impl Failure {
         Self::new(Exit::Usage, message)
     }
 
-    /// Its configuration has `mistakes`: wrong usage if all of them are in flags.
+    /// Its configuration has `errors`: wrong usage if all of them are in flags.
     #[must_use]
-    pub fn mistaken(config: Option<&Path>, mistakes: &Mistakes) -> Self {
-        let tell = |mistake: &Mistake| match (config, mistake.place) {
-            (Some(path), Place::Line(_)) => format!("{}, {mistake}", path.display()),
-            (Some(path), Place::Unwritten) => format!("{}: {mistake}", path.display()),
-            _ => mistake.to_string(),
+    pub fn invalid_config(config: Option<&Path>, errors: &ValidationErrors) -> Self {
+        let describe = |error: &ValidationError| match (config, error.place) {
+            (Some(path), Location::Line(_)) => format!("{}, {error}", path.display()),
+            (Some(path), Location::Unwritten) => format!("{}: {error}", path.display()),
+            _ => error.to_string(),
         };
-        let told: Vec<String> = mistakes.iter().map(tell).collect();
-        Self::new(if mistakes.are_all_in_flags() { Exit::Usage } else { Exit::Failed }, told.join("\n"))
+        let lines: Vec<String> = errors.iter().map(describe).collect();
+        Self::new(if errors.are_all_in_flags() { Exit::Usage } else { Exit::Failed }, lines.join("\n"))
     }
 
     /// The exit code.
@@ -111,9 +111,9 @@ impl Failure {
     }
 
     /// The same for a node, which must end also where nobody reads what it says.
-    pub(crate) fn report_at_once(&self) -> ExitCode {
-        let told: String = self.message.lines().map(|line| format!("larder: {line}\n")).collect();
-        Output::stderr().say(told.as_bytes());
+    pub(crate) fn report_nonblocking(&self) -> ExitCode {
+        let lines: String = self.message.lines().map(|line| format!("larder: {line}\n")).collect();
+        Output::stderr().write_lines(lines.as_bytes());
         ExitCode::from(self.exit as u8)
     }
 }
@@ -127,7 +127,7 @@ impl fmt::Display for Failure {
 impl std::error::Error for Failure {}
 
 /// Runs a command that only waits: for one node's answer.
-fn wait_for<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+fn run_single_threaded<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -136,7 +136,7 @@ fn wait_for<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Fa
 }
 
 /// Runs a command that has work for all cores.
-fn run_on_threads<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+fn run_multi_threaded<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -145,7 +145,7 @@ fn run_on_threads<T>(future: impl Future<Output = Result<T, Failure>>) -> Result
 }
 
 /// A time by the wall clock, in milliseconds since 1970, as people write it.
-fn time(ms: u64) -> String {
+fn format_timestamp(ms: u64) -> String {
     let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms));
     time.map_or_else(|| ms.to_string(), |time| humantime::format_rfc3339_millis(time).to_string())
 }

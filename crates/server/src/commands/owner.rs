@@ -5,14 +5,14 @@ use serde::Deserialize;
 use super::{
     Failure,
     attempt::{Attempt, key_name},
-    client::{ask_json, owner_path},
-    print, wait_for,
+    client::{get_json, owner_path},
+    print, run_single_threaded,
 };
 use crate::cli::OwnerArgs;
 
 /// A key's place, as the node tells it.
 #[derive(Deserialize)]
-struct Place {
+struct OwnerResponse {
     /// None on golang/groupcache's ring, which has no slots.
     slot: Option<u16>,
     /// None while no member takes keys.
@@ -30,14 +30,15 @@ pub fn run(args: &OwnerArgs) -> Result<(), Failure> {
     let key = &args.key;
     let path = owner_path(&key.group, &key.key);
     let attempt = Attempt::read(format!("the owner of {}", key_name(&key.group, &key.key)));
-    let answer = wait_for(attempt.in_group(&key.node.url, &key.group, ask_json(&key.node.url, &path)))?;
+    let response =
+        run_single_threaded(attempt.run_in_group(&key.node.url, &key.group, get_json(&key.node.url, &path)))?;
     if args.json {
-        return print(format!("{answer}\n").as_bytes());
+        return print(format!("{response}\n").as_bytes());
     }
-    let place: Place = serde_json::from_value(answer)
+    let placement: OwnerResponse = serde_json::from_value(response)
         .map_err(|error| Failure::failed(format!("the node's answer can't be understood: {error}")))?;
-    let known = |what: Option<String>| what.unwrap_or_else(|| "-".to_owned());
-    let slot = known(place.slot.map(|slot| slot.to_string()));
-    let (owner, stand_in) = (known(place.owner), known(place.stand_in));
+    let or_dash = |field: Option<String>| field.unwrap_or_else(|| "-".to_owned());
+    let slot = or_dash(placement.slot.map(|slot| slot.to_string()));
+    let (owner, stand_in) = (or_dash(placement.owner), or_dash(placement.stand_in));
     print(format!("owner     {owner}\nstand-in  {stand_in}\nslot      {slot}\n").as_bytes())
 }

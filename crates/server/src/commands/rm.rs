@@ -6,8 +6,8 @@ use http::Method;
 use super::{
     Failure,
     attempt::{Attempt, key_name},
-    client::{ask, key_path},
-    wait_for,
+    client::{key_path, send_request},
+    run_single_threaded,
 };
 use crate::cli::KeyArgs;
 
@@ -18,7 +18,7 @@ use crate::cli::KeyArgs;
 /// If the node refuses or can't be asked.
 pub fn run(args: &KeyArgs) -> Result<(), Failure> {
     let path = key_path(&args.group, &args.key);
-    let request = ask(&args.node.url, Method::DELETE, &path, Bytes::new());
+    let request = send_request(&args.node.url, Method::DELETE, &path, Bytes::new());
     let attempt = Attempt::change(key_name(&args.group, &args.key), "removed");
-    wait_for(attempt.in_group(&args.node.url, &args.group, request)).map(drop)
+    run_single_threaded(attempt.run_in_group(&args.node.url, &args.group, request)).map(drop)
 }

@@ -15,12 +15,12 @@ use crate::{
     config::Config,
     logging, memory,
     output::Output,
-    reach,
+    reachability,
     reload::{Reload, Reloaded},
 };
 
 /// How long the process waits in the end for what can't be cancelled, such as an answer of the system's name service.
-const LAST_CALLS_TIME_MAX: Duration = Duration::from_millis(100);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Runs a node.
 ///
@@ -28,10 +28,10 @@ const LAST_CALLS_TIME_MAX: Duration = Duration::from_millis(100);
 ///
 /// If its configuration has mistakes, or it can't start.
 pub fn run(args: &ServeArgs) -> Result<(), Failure> {
-    let config = read(args)?;
+    let config = load_config(args)?;
     logging::start(&args.log.level, args.log.format)?;
-    reach::check(&config)?;
-    if let Some(shortage) = memory::shortage(&config) {
+    reachability::check(&config)?;
+    if let Some(shortage) = memory::capacity_warning(&config) {
         tracing::warn!("{shortage}");
     }
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -41,35 +41,35 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     let runtime = runtime.enable_all().build();
     let runtime = runtime.map_err(|error| Failure::failed(format!("threads can't be started: {error}")))?;
     let served = runtime.block_on(serve(&config, args.clone()));
-    runtime.shutdown_timeout(LAST_CALLS_TIME_MAX);
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     served
 }
 
-fn read(args: &ServeArgs) -> Result<Config, Failure> {
-    args.load().map_err(|mistakes| Failure::mistaken(args.config.as_deref(), &mistakes))
+fn load_config(args: &ServeArgs) -> Result<Config, Failure> {
+    args.load().map_err(|errors| Failure::invalid_config(args.config.as_deref(), &errors))
 }
 
 async fn serve(config: &Config, args: ServeArgs) -> Result<(), Failure> {
-    let unheard = |error: io::Error| Failure::failed(format!("signals can't be heard: {error}"));
-    let signals = Signals::listen().map_err(unheard)?;
-    let hangup = signal(SignalKind::hangup()).map_err(unheard)?;
+    let signal_error = |error: io::Error| Failure::failed(format!("signals can't be heard: {error}"));
+    let signals = ShutdownSignals::listen().map_err(signal_error)?;
+    let hangup = signal(SignalKind::hangup()).map_err(signal_error)?;
     let (stop, stopped) = watch::channel(false);
     // From here on, because a start may take as long as a registry is away.
-    tokio::spawn(signals.attend(stop));
-    let is_stopped = |mut stopped: watch::Receiver<bool>| async move {
+    tokio::spawn(signals.handle(stop));
+    let wait_for_stop = |mut stopped: watch::Receiver<bool>| async move {
         // The sender is only dropped with the runtime.
         drop(stopped.wait_for(|stopped| *stopped).await);
     };
     let listeners = Listeners::bind(config).await?;
-    let (is_first_start, read) = (args.first_start, move || read(&args));
-    let assembled = assemble_unless(config, listeners, is_first_start, read, is_stopped(stopped.clone())).await?;
+    let (is_first_start, read) = (args.first_start, move || load_config(&args));
+    let assembled = assemble_unless(config, listeners, is_first_start, read, wait_for_stop(stopped.clone())).await?;
     let Some(daemon) = assembled else {
         tracing::info!("stopped before it served");
         return Ok(());
     };
-    announce(daemon.node().core().name(), daemon.addresses());
-    tokio::spawn(reload_at(hangup, daemon.reload()));
-    let cut_off = daemon.run(is_stopped(stopped)).await;
+    print_addresses(daemon.node().core().name(), daemon.addresses());
+    tokio::spawn(reload_on_hangup(hangup, daemon.reload()));
+    let cut_off = daemon.run(wait_for_stop(stopped)).await;
     if cut_off > 0 {
         tracing::warn!(cut_off, "drain_timeout passed with requests under way; their connections were cut");
     }
@@ -78,7 +78,7 @@ async fn serve(config: &Config, args: ServeArgs) -> Result<(), Failure> {
 }
 
 /// Says on stdout where the node is, a line each that a script can read: ports may have been chosen by the system.
-fn announce(name: &str, Addresses { clients, peers, gossip, admin }: Addresses) {
+fn print_addresses(name: &str, Addresses { clients, peers, gossip, admin }: Addresses) {
     let mut text = format!("larder: node {name} is serving\n  clients  http://{clients}\n");
     if let Some(peers) = peers {
         text += &format!("  peers    {peers}\n");
@@ -88,12 +88,12 @@ fn announce(name: &str, Addresses { clients, peers, gossip, admin }: Addresses) 
     }
     text += &format!("  admin    http://{admin}\n");
     // Who doesn't read it doesn't want to know.
-    Output::stdout().say(text.as_bytes());
+    Output::stdout().write_lines(text.as_bytes());
     tracing::info!(node = name, %clients, %admin, "serving");
 }
 
 /// Takes the configuration up anew at each signal. What signals can't be told is in the log.
-async fn reload_at(mut hangup: Signal, reload: Reload) {
+async fn reload_on_hangup(mut hangup: Signal, reload: Reload) {
     while hangup.recv().await.is_some() {
         let reload = reload.clone();
         match spawn_blocking(move || reload.reload()).await {
@@ -107,18 +107,18 @@ async fn reload_at(mut hangup: Signal, reload: Reload) {
 }
 
 /// What asks a process to stop.
-struct Signals {
+struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl Signals {
+impl ShutdownSignals {
     fn listen() -> io::Result<Self> {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
     /// The first signal asks for a good end, the second one ends the process at once.
-    async fn attend(mut self, stop: watch::Sender<bool>) {
+    async fn handle(mut self, stop: watch::Sender<bool>) {
         self.next().await;
         tracing::info!("stopping; a second signal ends this at once");
         stop.send_replace(true);

@@ -7,9 +7,9 @@ use http::Method;
 
 use super::{
     Exit, Failure,
-    attempt::{Attempt, key_name, setting},
-    client::{ask, key_path},
-    wait_for,
+    attempt::{Attempt, fetch_setting, key_name},
+    client::{key_path, send_request},
+    run_single_threaded,
 };
 use crate::cli::{KeyArgs, SetArgs};
 
@@ -31,18 +31,18 @@ pub fn run(args: SetArgs) -> Result<(), Failure> {
     };
     let key = args.key;
     let attempt = Attempt::change(key_name(&key.group, &key.key), "set");
-    wait_for(attempt.in_group(&key.node.url, &key.group, put(&key, value)))
+    run_single_threaded(attempt.run_in_group(&key.node.url, &key.group, put(&key, value)))
 }
 
 async fn put(args: &KeyArgs, value: Bytes) -> Result<(), Failure> {
     let (node, group, len) = (&args.node.url, &args.group, value.len() as u64);
-    let Err(failure) = ask(node, Method::PUT, &key_path(group, &args.key), value).await else { return Ok(()) };
+    let Err(failure) = send_request(node, Method::PUT, &key_path(group, &args.key), value).await else { return Ok(()) };
     let may_be_too_long = match &failure.refusal {
         Some((_, problem)) => problem == "too-large",
         None => failure.exit == Exit::Unreachable && len > DRAINED_BYTES_MAX,
     };
     if may_be_too_long
-        && let Some(len_max) = setting(node, group, "max_value_bytes").await.and_then(|max| max.as_u64())
+        && let Some(len_max) = fetch_setting(node, group, "max_value_bytes").await.and_then(|max| max.as_u64())
         && len > len_max
     {
         let name = key_name(group, &args.key);

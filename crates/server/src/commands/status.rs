@@ -3,7 +3,7 @@
 use comfy_table::{CellAlignment, Table, presets};
 use serde_json::{Value, json};
 
-use super::{Failure, attempt::Attempt, client::ask_json, print, wait_for};
+use super::{Failure, attempt::Attempt, client::get_json, print, run_single_threaded};
 use crate::cli::StatusArgs;
 
 /// Prints the members, the groups' counters, and the locks if there are any.
@@ -12,29 +12,29 @@ use crate::cli::StatusArgs;
 ///
 /// If the node can't be asked.
 pub fn run(args: &StatusArgs) -> Result<(), Failure> {
-    let (cluster, groups, locks) = wait_for(async {
+    let (cluster, groups, locks) = run_single_threaded(async {
         let node = &args.node.url;
-        tokio::try_join!(ask_json(node, "/v1/cluster"), ask_json(node, "/v1/groups"), ask_json(node, "/v1/locks"))
+        tokio::try_join!(get_json(node, "/v1/cluster"), get_json(node, "/v1/groups"), get_json(node, "/v1/locks"))
     })
-    .map_err(|failure| Attempt::read("the status").failed(failure))?;
+    .map_err(|failure| Attempt::read("the status").explain(failure))?;
     if args.json {
         return print(format!("{}\n", json!({ "cluster": cluster, "groups": groups, "locks": locks })).as_bytes());
     }
     let view = &cluster["view"];
     let settled = if view["settled"] == true { "settled" } else { "changing" };
-    let head = format!("asked {}, view {} ({settled})", text(&cluster["self"]), text(&view["digest"]));
+    let heading = format!("asked {}, view {} ({settled})", text(&cluster["self"]), text(&view["digest"]));
     let failure = match &cluster["journal_failure"] {
         Value::String(failure) => format!("the journal has failed: {failure}\n"),
         _ => String::new(),
     };
-    let mut shown = format!("{head}\n{failure}\n{}\n\n{}\n", members(&cluster), counters(&groups));
-    if let Some(held) = held(&locks) {
-        shown += &format!("\n{held}\n");
+    let mut output = format!("{heading}\n{failure}\n{}\n\n{}\n", members_table(&cluster), counters_table(&groups));
+    if let Some(held) = locks_table(&locks) {
+        output += &format!("\n{held}\n");
     }
-    print(shown.as_bytes())
+    print(output.as_bytes())
 }
 
-fn members(cluster: &Value) -> Table {
+fn members_table(cluster: &Value) -> Table {
     let columns = ["name", "state", "http", "peer", "slots", "weight", "zone"];
     let mut table = table(&["member", "state", "http", "peer", "slots", "weight", "zone"], &["slots", "weight"]);
     for member in cluster["members"].as_array().into_iter().flatten() {
@@ -60,18 +60,18 @@ const COUNTERS: [(&str, &str); 9] = [
     ("bytes", "/counters/cache_bytes/main"),
 ];
 
-fn counters(groups: &Value) -> Table {
+fn counters_table(groups: &Value) -> Table {
     let names = COUNTERS.map(|(name, _)| name);
     let mut table = table(&[&["group"], names.as_slice()].concat(), &names);
     for group in groups["groups"].as_array().into_iter().flatten() {
-        let counted = COUNTERS.map(|(_, place)| group.pointer(place).map_or("-".to_owned(), text));
-        table.add_row(std::iter::once(text(&group["name"])).chain(counted));
+        let cells = COUNTERS.map(|(_, pointer)| group.pointer(pointer).map_or("-".to_owned(), text));
+        table.add_row(std::iter::once(text(&group["name"])).chain(cells));
     }
     table
 }
 
 /// The locks that are held.
-fn held(locks: &Value) -> Option<Table> {
+fn locks_table(locks: &Value) -> Option<Table> {
     let locks = locks["locks"].as_array().filter(|locks| !locks.is_empty())?;
     let mut table = table(&["lock", "node", "fence", "ttl left ms", "waiters"], &["fence", "ttl left ms", "waiters"]);
     for lock in locks {

@@ -28,18 +28,18 @@ impl<'a> Differences<'a> {
     }
 
     /// Notes this key, and takes its new value over where that may be, unless it has it.
-    pub(super) fn take_live<T: PartialEq + Clone>(&mut self, old: &mut T, new: &T) {
+    pub(super) fn compare_and_apply<T: PartialEq + Clone>(&mut self, old: &mut T, new: &T) {
         if old == new {
             return;
         }
-        self.note();
+        self.record();
         if self.live {
             old.clone_from(new);
         }
     }
 
     /// Notes this key.
-    pub(super) fn note(&mut self) {
+    pub(super) fn record(&mut self) {
         self.found.push(Difference { key: self.path.clone(), live: self.live });
     }
 }

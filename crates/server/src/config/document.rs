@@ -10,7 +10,7 @@ use toml::{
 };
 
 use super::{
-    mistake::{Mistakes, Place},
+    error::{Location, ValidationErrors},
     typography,
 };
 
@@ -26,7 +26,7 @@ pub(super) type Table = BTreeMap<String, Entry>;
 /// A value and where it was written.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
-    pub(super) place: Place,
+    pub(super) location: Location,
     pub(super) value: Value,
 }
 
@@ -52,9 +52,9 @@ pub(super) enum Value {
 
 impl Value {
     /// Text that came without TOML's types, as TOML's scalar if it is one.
-    pub(super) fn typed(text: &str) -> Option<Self> {
+    pub(super) fn parse_toml(text: &str) -> Option<Self> {
         let value = DeValue::parse(text).ok()?;
-        Some(convert(value.get_ref(), &|_| Place::Unwritten, 0))
+        Some(convert(value.get_ref(), &|_| Location::Unwritten, 0))
     }
 }
 
@@ -65,9 +65,9 @@ impl fmt::Display for Value {
             Self::Table(_) => f.write_str("a table"),
             Self::Array(_) => f.write_str("an array"),
             Self::Text(text) | Self::Plain(text) => {
-                let head: String = text.chars().take(SHOWN_CHARS_MAX).collect();
-                let dots = if head.len() < text.len() { "…" } else { "" };
-                write!(f, "{head:?}{dots}")
+                let prefix: String = text.chars().take(SHOWN_CHARS_MAX).collect();
+                let dots = if prefix.len() < text.len() { "…" } else { "" };
+                write!(f, "{prefix:?}{dots}")
             }
             Self::Fetched { source, .. } => write!(f, "something else in {source}"),
             Self::Integer(number) => write!(f, "{number}"),
@@ -124,47 +124,48 @@ pub(super) struct Document {
 
 impl Document {
     /// Reads TOML; of text that is broken, whatever can be made out.
-    pub(super) fn parse(text: &str, mistakes: &mut Mistakes) -> Self {
-        let lines = Lines::of(text);
+    pub(super) fn parse(text: &str, mistakes: &mut ValidationErrors) -> Self {
+        let lines = LineIndex::new(text);
         let (table, errors) = DeTable::parse_recoverable(text);
         for error in errors {
             let span = error.span().unwrap_or_default();
             let line = lines.line(span.start);
-            mistakes.broken(line, || cure(text, line, &span).unwrap_or_else(|| error.message().to_owned()));
+            mistakes
+                .add_syntax_error(line, || paste_hint(text, line, &span).unwrap_or_else(|| error.message().to_owned()));
         }
-        let place = |span: Range<usize>| Place::Line(lines.line(span.start));
-        let root = Entry { place: Place::Unwritten, value: convert_table(table.get_ref(), &place, 0) };
+        let location = |span: Range<usize>| Location::Line(lines.line(span.start));
+        let root = Entry { location: Location::Unwritten, value: convert_table(table.get_ref(), &location, 0) };
         Self { root }
     }
 
     /// Sets what a flag gives.
-    pub(super) fn set(&mut self, given: &Override, mistakes: &mut Mistakes) {
-        let place = Place::Flag(given.flag);
-        let names: Vec<&str> = given.key.split('.').collect();
+    pub(super) fn set(&mut self, flag: &Override, errors: &mut ValidationErrors) {
+        let location = Location::Flag(flag.flag);
+        let names: Vec<&str> = flag.key.split('.').collect();
         if names.len() > DEPTH_MAX || names.iter().any(|name| name.is_empty()) {
-            mistakes.add(place, given.key.as_str(), "this is not a key: expected a dotted path such as node.workers");
+            errors.add(location, flag.key.as_str(), "this is not a key: expected a dotted path such as node.workers");
             return;
         }
-        let value = match Value::typed(&given.value) {
+        let value = match Value::parse_toml(&flag.value) {
             Some(value @ (Value::Table(_) | Value::Array(_))) => value,
-            _ => Value::Plain(given.value.clone()),
+            _ => Value::Plain(flag.value.clone()),
         };
         let mut entry = &mut self.root;
         for name in &names {
             if !matches!(entry.value, Value::Table(_)) {
-                *entry = Entry { place, value: Value::Table(Table::new()) };
+                *entry = Entry { location, value: Value::Table(Table::new()) };
             }
             let Value::Table(table) = &mut entry.value else { return };
-            let empty = || Entry { place, value: Value::Table(Table::new()) };
+            let empty = || Entry { location, value: Value::Table(Table::new()) };
             entry = table.entry((*name).to_owned()).or_insert_with(empty);
         }
-        *entry = Entry { place, value };
-        entry.settle(place);
+        *entry = Entry { location, value };
+        entry.set_location(location);
     }
 
     /// Makes the group `name`, unless there is a group.
     pub(super) fn add_group_if_none(&mut self, name: &str) {
-        let empty = || Entry { place: Place::Unwritten, value: Value::Table(Table::new()) };
+        let empty = || Entry { location: Location::Unwritten, value: Value::Table(Table::new()) };
         if let Value::Table(root) = &mut self.root.value
             && let Value::Table(groups) = &mut root.entry("groups".to_owned()).or_insert_with(empty).value
             && groups.is_empty()
@@ -182,66 +183,66 @@ impl Document {
     }
 
     /// Where `key` was written, or else the innermost table that it would stand in.
-    pub(super) fn place(&self, key: &str) -> Place {
+    pub(super) fn location_of(&self, key: &str) -> Location {
         match (self.get(key), key.rsplit_once('.')) {
-            (Some(entry), _) => entry.place,
-            (None, Some((outer, _))) => self.place(outer),
-            (None, None) => Place::Unwritten,
+            (Some(entry), _) => entry.location,
+            (None, Some((outer, _))) => self.location_of(outer),
+            (None, None) => Location::Unwritten,
         }
     }
 }
 
 impl Entry {
     /// Gives everything within the same place.
-    pub(super) fn settle(&mut self, place: Place) {
-        self.place = place;
+    pub(super) fn set_location(&mut self, location: Location) {
+        self.location = location;
         match &mut self.value {
-            Value::Table(table) => table.values_mut().for_each(|entry| entry.settle(place)),
-            Value::Array(entries) => entries.iter_mut().for_each(|entry| entry.settle(place)),
+            Value::Table(table) => table.values_mut().for_each(|entry| entry.set_location(location)),
+            Value::Array(entries) => entries.iter_mut().for_each(|entry| entry.set_location(location)),
             _ => {}
         }
     }
 }
 
 impl Entry {
-    /// Makes it an element of the array that was written as the text of `whole`.
-    pub(super) fn came_with(&mut self, whole: &Self) {
-        self.settle(whole.place);
-        if let (Value::Text(text), Value::Fetched { source, .. }) = (&self.value, &whole.value) {
+    /// Makes it an element of the array that was written as the text of `array`.
+    pub(super) fn inherit_source(&mut self, array: &Self) {
+        self.set_location(array.location);
+        if let (Value::Text(text), Value::Fetched { source, .. }) = (&self.value, &array.value) {
             self.value = Value::Fetched { text: text.clone(), source: source.clone() };
         }
     }
 }
 
 /// What is wrong where text is not TOML, and what to do, if it is one of the things that happen to copied text.
-fn cure(text: &str, line: usize, span: &Range<usize>) -> Option<String> {
-    let begun = text.lines().nth(line - 1)?.trim_start_matches([' ', '\t']);
-    if begun.starts_with("```") {
+fn paste_hint(text: &str, line: usize, span: &Range<usize>) -> Option<String> {
+    let trimmed = text.lines().nth(line - 1)?.trim_start_matches([' ', '\t']);
+    if trimmed.starts_with("```") {
         return Some("the line belongs to the page that this was copied from: delete it".to_owned());
     }
     // Where a line begins with a character that can't be seen, the error is found behind it.
-    let first = begun.chars().next();
-    typography::first_cure(in_span(text, span)).or_else(|| first.and_then(typography::cure))
+    let first = trimmed.chars().next();
+    typography::first_lookalike_hint(span_text(text, span)).or_else(|| first.and_then(typography::lookalike_hint))
 }
 
 /// What an error is about: the text in its span, or the character that it points at.
-fn in_span<'a>(text: &'a str, span: &Range<usize>) -> &'a str {
+fn span_text<'a>(text: &'a str, span: &Range<usize>) -> &'a str {
     let rest = text.get(span.start..).unwrap_or_default();
     let first = rest.chars().next().map_or(0, char::len_utf8);
     rest.get(..span.len().max(first)).unwrap_or(&rest[..first])
 }
 
-fn convert_table(table: &DeTable<'_>, place: &dyn Fn(Range<usize>) -> Place, depth: usize) -> Value {
+fn convert_table(table: &DeTable<'_>, location: &dyn Fn(Range<usize>) -> Location, depth: usize) -> Value {
     let convert_entry = |(key, value): (&Spanned<_>, &Spanned<DeValue<'_>>)| {
         let key: &Spanned<std::borrow::Cow<'_, str>> = key;
         // A table's own span may be that of another header; its key stands where it was first named.
-        let entry = Entry { place: place(key.span()), value: convert(value.get_ref(), place, depth + 1) };
+        let entry = Entry { location: location(key.span()), value: convert(value.get_ref(), location, depth + 1) };
         (key.get_ref().to_string(), entry)
     };
     Value::Table(table.iter().map(convert_entry).collect())
 }
 
-fn convert(value: &DeValue<'_>, place: &dyn Fn(Range<usize>) -> Place, depth: usize) -> Value {
+fn convert(value: &DeValue<'_>, location: &dyn Fn(Range<usize>) -> Location, depth: usize) -> Value {
     if depth > DEPTH_MAX {
         return Value::Other("more nested tables or arrays than any key has");
     }
@@ -254,20 +255,20 @@ fn convert(value: &DeValue<'_>, place: &dyn Fn(Range<usize>) -> Place, depth: us
         DeValue::Datetime(_) => Value::Other("a date or time"),
         DeValue::Array(array) => {
             let convert_entry = |value: &Spanned<DeValue<'_>>| Entry {
-                place: place(value.span()),
-                value: convert(value.get_ref(), place, depth + 1),
+                location: location(value.span()),
+                value: convert(value.get_ref(), location, depth + 1),
             };
             Value::Array(array.iter().map(convert_entry).collect())
         }
-        DeValue::Table(table) => convert_table(table, place, depth),
+        DeValue::Table(table) => convert_table(table, location, depth),
     }
 }
 
 /// Where each line of a text begins.
-pub(super) struct Lines(Vec<usize>);
+pub(super) struct LineIndex(Vec<usize>);
 
-impl Lines {
-    pub(super) fn of(text: &str) -> Self {
+impl LineIndex {
+    pub(super) fn new(text: &str) -> Self {
         Self(std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect())
     }
 

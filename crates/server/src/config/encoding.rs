@@ -6,7 +6,7 @@ use std::char::{REPLACEMENT_CHARACTER, decode_utf16};
 
 /// Why bytes are no text.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) struct Undecodable {
+pub(crate) struct DecodeError {
     /// All text before the place that can't be read.
     pub(super) before: String,
     /// What is wrong there and what to do, after "expected UTF-8 text, but".
@@ -14,11 +14,11 @@ pub(crate) struct Undecodable {
 }
 
 /// The text in `bytes`, without a byte order mark. Lines may end as they do on any system.
-pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, Undecodable> {
+pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, DecodeError> {
     let text = match *bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
             let why = "found UTF-32: save the file as UTF-8".to_owned();
-            return Err(Undecodable { before: String::new(), why });
+            return Err(DecodeError { before: String::new(), why });
         }
         [0xff, 0xfe, ..] => utf16(&bytes[2..], u16::from_le_bytes)?,
         [0xfe, 0xff, ..] => utf16(&bytes[2..], u16::from_be_bytes)?,
@@ -31,28 +31,28 @@ pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, Undecodable> {
     Ok(if text.contains('\r') && !text.contains('\n') { text.replace('\r', "\n") } else { text })
 }
 
-fn utf8(bytes: Vec<u8>) -> Result<String, Undecodable> {
+fn utf8(bytes: Vec<u8>) -> Result<String, DecodeError> {
     let text = String::from_utf8(bytes).map_err(|error| {
         let (valid, rest) = error.as_bytes().split_at(error.utf8_error().valid_up_to());
         let before = String::from_utf8_lossy(valid).into_owned();
         let why = format!("found the byte 0x{:02X}: save the file as UTF-8", rest.first().copied().unwrap_or_default());
-        Undecodable { before, why }
+        DecodeError { before, why }
     })?;
     Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Undecodable> {
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, DecodeError> {
     let (pairs, odd) = bytes.as_chunks();
     let mut text = String::with_capacity(pairs.len());
     let units = pairs.iter().map(|pair| unit(*pair));
     // Half a character at the end is one that can't be read.
     let end = (!odd.is_empty()).then_some(REPLACEMENT_CHARACTER);
-    for letter in decode_utf16(units).map(|letter| letter.unwrap_or(REPLACEMENT_CHARACTER)).chain(end) {
-        if letter == REPLACEMENT_CHARACTER {
+    for ch in decode_utf16(units).map(|ch| ch.unwrap_or(REPLACEMENT_CHARACTER)).chain(end) {
+        if ch == REPLACEMENT_CHARACTER {
             let why = "found UTF-16 that is cut off or damaged: save the file as UTF-8".to_owned();
-            return Err(Undecodable { before: text, why });
+            return Err(DecodeError { before: text, why });
         }
-        text.push(letter);
+        text.push(ch);
     }
     Ok(text)
 }
@@ -62,21 +62,21 @@ mod tests {
     use super::*;
 
     /// The bytes of UTF-16.
-    fn utf16_of(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    fn encode_utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(bytes).collect()
     }
 
     #[test]
-    fn text_is_the_same_however_it_was_saved() {
+    fn supported_encodings_decode_to_the_same_text() {
         let text = "[node]\r\nzone = 'süd 🦀'\r\n";
-        let marked = format!("\u{feff}{text}");
+        let with_bom = format!("\u{feff}{text}");
         for bytes in [
             text.into(),
-            marked.clone().into_bytes(),
-            utf16_of(&marked, u16::to_le_bytes),
-            utf16_of(&marked, u16::to_be_bytes),
-            utf16_of(text, u16::to_le_bytes),
-            utf16_of(text, u16::to_be_bytes),
+            with_bom.clone().into_bytes(),
+            encode_utf16(&with_bom, u16::to_le_bytes),
+            encode_utf16(&with_bom, u16::to_be_bytes),
+            encode_utf16(text, u16::to_le_bytes),
+            encode_utf16(text, u16::to_be_bytes),
         ] {
             assert_eq!(decode(bytes).unwrap(), text);
         }
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_only_be_guessed_is_refused_with_its_place() {
+    fn unknown_encoding_is_rejected_with_its_position() {
         let refused = |bytes: &[u8]| decode(bytes.into()).unwrap_err();
         let found = refused(b"a = 1\nb = 's\xfcd'");
         assert_eq!(found.before, "a = 1\nb = 's");

@@ -12,19 +12,19 @@ const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// # Errors
 ///
 /// A sentence that says what is missing.
-pub(super) fn follow(value: &Value) -> Result<Option<Value>, String> {
+pub(super) fn resolve(value: &Value) -> Result<Option<Value>, String> {
     let (Value::Text(text) | Value::Plain(text)) = value else { return Ok(None) };
     let fetched = if let Some(name) = text.strip_prefix("env:") {
-        variable(name)?
+        read_env(name)?
     } else if let Some(path) = text.strip_prefix("file:") {
-        contents(path)?
+        read_file(path)?
     } else {
         return Ok(None);
     };
     Ok(Some(Value::Fetched { text: fetched, source: text.clone() }))
 }
 
-fn variable(name: &str) -> Result<String, String> {
+fn read_env(name: &str) -> Result<String, String> {
     // `env::var` takes any name, but these can't be set.
     if name.is_empty() || name.contains(['=', '\0']) {
         return Err(format!("expected the name of an environment variable after \"env:\", but found {name:?}"));
@@ -37,7 +37,7 @@ fn variable(name: &str) -> Result<String, String> {
 }
 
 /// The file's text without the line break at its end, which editors and `echo` leave there.
-fn contents(path: &str) -> Result<String, String> {
+fn read_file(path: &str) -> Result<String, String> {
     let mut bytes = Vec::new();
     let file = expand_home(path.into())?;
     File::open(file)

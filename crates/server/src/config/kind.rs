@@ -1,4 +1,4 @@
-//! [`Kind`]: what a key may hold, how it is read, and how it is described to people.
+//! [`ValueKind`]: what a key may hold, how it is read, and how it is described to people.
 
 use std::{
     collections::BTreeMap,
@@ -11,10 +11,10 @@ use std::{
 use super::{
     difference::Differences,
     document::{Entry, Value},
+    error::{ValidationErrors, nearest},
     indirect,
-    mistake::{Mistakes, nearest},
     section::{Key, Reader, Section},
-    units::{self, NoDuration},
+    units::{self, DurationError},
 };
 
 /// What messages and the reference say of a kind.
@@ -39,17 +39,17 @@ pub(super) struct SubTable {
 }
 
 /// What a key may hold.
-pub(super) trait Kind: Describe {
+pub(super) trait ValueKind: Describe {
     /// What it is read into.
     type Output: PartialEq + Clone;
 
     /// Reads it, or names the mistakes.
-    fn read(&self, path: &str, entry: &Entry, mistakes: &mut Mistakes) -> Option<Self::Output>;
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output>;
 
     /// Notes where `new` differs from `old`, as a whole unless it has keys of its own, and takes over what may change while the
     /// node runs.
-    fn take_live(&self, old: &mut Self::Output, new: &Self::Output, found: &mut Differences<'_>) {
-        found.take_live(old, new);
+    fn take_live(&self, old: &mut Self::Output, new: &Self::Output, differences: &mut Differences<'_>) {
+        differences.compare_and_apply(old, new);
     }
 }
 
@@ -59,46 +59,46 @@ pub(super) trait Scalar: Describe {
     type Value: PartialEq + Clone;
 
     /// Takes a value of TOML's own types.
-    fn take(&self, value: &Value) -> Result<Self::Value, Refusal>;
+    fn parse(&self, value: &Value) -> Result<Self::Value, ValueError>;
 
     /// Whether this text is the value itself, though it begins as one that stands elsewhere.
-    fn is_itself(&self, _text: &str) -> bool {
+    fn is_literal(&self, _text: &str) -> bool {
         false
     }
 }
 
 /// Why a value was not taken.
-pub(super) enum Refusal {
+pub(super) enum ValueError {
     /// It is not what the kind describes.
     Unexpected,
     /// For the reason that the sentence gives.
-    Because(String),
+    Custom(String),
 }
 
-impl<S: Scalar> Kind for S {
+impl<S: Scalar> ValueKind for S {
     type Output = S::Value;
 
-    fn read(&self, path: &str, entry: &Entry, mistakes: &mut Mistakes) -> Option<S::Value> {
-        let followed = match &entry.value {
-            Value::Text(text) | Value::Plain(text) if self.is_itself(text) => Ok(None),
-            value => indirect::follow(value),
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<S::Value> {
+        let resolved = match &entry.value {
+            Value::Text(text) | Value::Plain(text) if self.is_literal(text) => Ok(None),
+            value => indirect::resolve(value),
         };
-        let fetched = match followed {
+        let fetched = match resolved {
             Ok(fetched) => fetched,
             Err(message) => {
-                mistakes.add(entry.place, path, message);
+                errors.add(entry.location, path, message);
                 return None;
             }
         };
         let value = fetched.as_ref().unwrap_or(&entry.value);
-        let taken = match value {
-            Value::Plain(text) | Value::Fetched { text, .. } => take_plain(self, text),
-            value => self.take(value),
+        let parsed = match value {
+            Value::Plain(text) | Value::Fetched { text, .. } => parse_untyped(self, text),
+            value => self.parse(value),
         };
-        match taken {
-            Ok(taken) => Some(taken),
-            Err(Refusal::Because(reason)) if fetched.is_none() => {
-                mistakes.add(entry.place, path, reason);
+        match parsed {
+            Ok(parsed) => Some(parsed),
+            Err(ValueError::Custom(reason)) if fetched.is_none() => {
+                errors.add(entry.location, path, reason);
                 None
             }
             // The reason may repeat the value, which may be a secret.
@@ -108,9 +108,9 @@ impl<S: Scalar> Kind for S {
                     Some(text) => {
                         let message =
                             format!("expected {expected}, but found {value}: write {text} without quotation marks");
-                        mistakes.add(entry.place, path, message);
+                        errors.add(entry.location, path, message);
                     }
-                    None => mistakes.expected(entry.place, path, &expected, value),
+                    None => errors.add_mismatch(entry.location, path, &expected, value),
                 }
                 None
             }
@@ -119,61 +119,61 @@ impl<S: Scalar> Kind for S {
 }
 
 /// Takes text without TOML's types as whichever of them the kind wants.
-fn take_plain<S: Scalar>(kind: &S, text: &str) -> Result<S::Value, Refusal> {
-    if let Some(typed) = Value::typed(text)
-        && let Ok(taken) = kind.take(&typed)
+fn parse_untyped<S: Scalar>(kind: &S, text: &str) -> Result<S::Value, ValueError> {
+    if let Some(typed) = Value::parse_toml(text)
+        && let Ok(parsed) = kind.parse(&typed)
     {
-        return Ok(taken);
+        return Ok(parsed);
     }
-    kind.take(&Value::Text(text.to_owned()))
+    kind.parse(&Value::Text(text.to_owned()))
 }
 
 /// The text of a value that would be right if it stood in the file without quotation marks.
 fn unquoted<'a, S: Scalar>(kind: &S, value: &'a Value) -> Option<&'a str> {
     let Value::Text(text) = value else { return None };
-    let typed = Value::typed(text).filter(|typed| !matches!(typed, Value::Text(_)))?;
-    kind.take(&typed).is_ok().then_some(text)
+    let typed = Value::parse_toml(text).filter(|typed| !matches!(typed, Value::Text(_)))?;
+    kind.parse(&typed).is_ok().then_some(text)
 }
 
 /// `true` or `false`.
-pub(super) struct Flag;
+pub(super) struct Boolean;
 
-impl Describe for Flag {
+impl Describe for Boolean {
     fn expected(&self) -> String {
         "true or false".to_owned()
     }
 }
 
-impl Scalar for Flag {
+impl Scalar for Boolean {
     type Value = bool;
 
-    fn take(&self, value: &Value) -> Result<bool, Refusal> {
+    fn parse(&self, value: &Value) -> Result<bool, ValueError> {
         match value {
             Value::Boolean(flag) => Ok(*flag),
-            _ => Err(Refusal::Unexpected),
+            _ => Err(ValueError::Unexpected),
         }
     }
 }
 
 /// A whole number within limits.
-pub(super) struct Whole<T> {
+pub(super) struct IntegerRange<T> {
     pub(super) min: T,
     pub(super) max: T,
 }
 
-impl<T: fmt::Display> Describe for Whole<T> {
+impl<T: fmt::Display> Describe for IntegerRange<T> {
     fn expected(&self) -> String {
         format!("a whole number from {} to {}", self.min, self.max)
     }
 }
 
-impl<T: Clone + TryFrom<i64> + PartialOrd + fmt::Display> Scalar for Whole<T> {
+impl<T: Clone + TryFrom<i64> + PartialOrd + fmt::Display> Scalar for IntegerRange<T> {
     type Value = T;
 
-    fn take(&self, value: &Value) -> Result<T, Refusal> {
-        let Value::Integer(number) = value else { return Err(Refusal::Unexpected) };
-        let number = T::try_from(*number).map_err(|_| Refusal::Unexpected)?;
-        if (&self.min..=&self.max).contains(&&number) { Ok(number) } else { Err(Refusal::Unexpected) }
+    fn parse(&self, value: &Value) -> Result<T, ValueError> {
+        let Value::Integer(number) = value else { return Err(ValueError::Unexpected) };
+        let number = T::try_from(*number).map_err(|_| ValueError::Unexpected)?;
+        if (&self.min..=&self.max).contains(&&number) { Ok(number) } else { Err(ValueError::Unexpected) }
     }
 }
 
@@ -191,31 +191,31 @@ impl Describe for Fraction {
 impl Scalar for Fraction {
     type Value = f64;
 
-    fn take(&self, value: &Value) -> Result<f64, Refusal> {
+    fn parse(&self, value: &Value) -> Result<f64, ValueError> {
         let number = match value {
             Value::Float(number) => *number,
             Value::Integer(0) => 0.0,
             Value::Integer(1) => 1.0,
             Value::Integer(percent @ 2..=100) => {
                 let share = *percent as f64 / 100.0;
-                return Err(Refusal::Because(format!(
+                return Err(ValueError::Custom(format!(
                     "expected {}, but found {value}; {value}% is {share:?}",
                     self.expected()
                 )));
             }
-            _ => return Err(Refusal::Unexpected),
+            _ => return Err(ValueError::Unexpected),
         };
-        if (0.0..=self.max).contains(&number) { Ok(number) } else { Err(Refusal::Unexpected) }
+        if (0.0..=self.max).contains(&number) { Ok(number) } else { Err(ValueError::Unexpected) }
     }
 }
 
 /// A length of time within limits, written as people write it.
-pub(super) struct Span {
+pub(super) struct DurationRange {
     pub(super) min: Duration,
     pub(super) max: Duration,
 }
 
-impl Describe for Span {
+impl Describe for DurationRange {
     fn expected(&self) -> String {
         let mut text = r#"a duration such as "250ms" or "5m""#.to_owned();
         if self.min > Duration::ZERO {
@@ -228,47 +228,47 @@ impl Describe for Span {
     }
 }
 
-impl Scalar for Span {
+impl Scalar for DurationRange {
     type Value = Duration;
 
-    fn take(&self, value: &Value) -> Result<Duration, Refusal> {
-        let Value::Text(text) = value else { return Err(Refusal::Unexpected) };
-        let span = units::duration(text).map_err(|wrong| match wrong {
-            NoDuration::Ambiguous(why) => Refusal::Because(format!("{value} can't be told: {why}")),
-            NoDuration::Other => Refusal::Unexpected,
+    fn parse(&self, value: &Value) -> Result<Duration, ValueError> {
+        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+        let duration = units::parse_duration(text).map_err(|error| match error {
+            DurationError::Ambiguous(reason) => ValueError::Custom(format!("{value} can't be told: {reason}")),
+            DurationError::Invalid => ValueError::Unexpected,
         })?;
-        if (self.min..=self.max).contains(&span) { Ok(span) } else { Err(Refusal::Unexpected) }
+        if (self.min..=self.max).contains(&duration) { Ok(duration) } else { Err(ValueError::Unexpected) }
     }
 }
 
 /// A number of bytes within limits, written as people write it.
-pub(super) struct Size<T> {
+pub(super) struct SizeRange<T> {
     pub(super) min: T,
     pub(super) max: T,
 }
 
-impl<T: Copy + TryInto<u64>> Describe for Size<T> {
+impl<T: Copy + TryInto<u64>> Describe for SizeRange<T> {
     fn expected(&self) -> String {
         let shown = |bytes: T| bytesize::ByteSize(bytes.try_into().unwrap_or(u64::MAX));
         format!(r#"a size such as "64KiB" or "256MiB", from {} to {}"#, shown(self.min), shown(self.max))
     }
 }
 
-impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64>> Scalar for Size<T> {
+impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64>> Scalar for SizeRange<T> {
     type Value = T;
 
-    fn take(&self, value: &Value) -> Result<T, Refusal> {
-        let Value::Text(text) = value else { return Err(Refusal::Unexpected) };
-        let size: bytesize::ByteSize = text.parse().map_err(|_| Refusal::Unexpected)?;
-        let size = T::try_from(size.0).map_err(|_| Refusal::Unexpected)?;
-        if (self.min..=self.max).contains(&size) { Ok(size) } else { Err(Refusal::Unexpected) }
+    fn parse(&self, value: &Value) -> Result<T, ValueError> {
+        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+        let size: bytesize::ByteSize = text.parse().map_err(|_| ValueError::Unexpected)?;
+        let size = T::try_from(size.0).map_err(|_| ValueError::Unexpected)?;
+        if (self.min..=self.max).contains(&size) { Ok(size) } else { Err(ValueError::Unexpected) }
     }
 }
 
 /// Text of a certain shape.
 pub(super) struct Text {
     pub(super) expected: &'static str,
-    pub(super) fits: fn(&str) -> bool,
+    pub(super) is_valid: fn(&str) -> bool,
 }
 
 impl Describe for Text {
@@ -280,67 +280,69 @@ impl Describe for Text {
 impl Scalar for Text {
     type Value = String;
 
-    fn take(&self, value: &Value) -> Result<String, Refusal> {
+    fn parse(&self, value: &Value) -> Result<String, ValueError> {
         match value {
-            Value::Text(text) if (self.fits)(text) => Ok(text.clone()),
-            _ => Err(Refusal::Unexpected),
+            Value::Text(text) if (self.is_valid)(text) => Ok(text.clone()),
+            _ => Err(ValueError::Unexpected),
         }
     }
 }
 
 /// The address of a listener.
-pub(super) struct Listener;
+pub(super) struct ListenAddress;
 
-impl Describe for Listener {
+impl Describe for ListenAddress {
     fn expected(&self) -> String {
         r#"an IP address and a port such as "127.0.0.1:5273" or "[::1]:0""#.to_owned()
     }
 }
 
-impl Scalar for Listener {
+impl Scalar for ListenAddress {
     type Value = SocketAddr;
 
-    fn take(&self, value: &Value) -> Result<SocketAddr, Refusal> {
-        let Value::Text(text) = value else { return Err(Refusal::Unexpected) };
+    fn parse(&self, value: &Value) -> Result<SocketAddr, ValueError> {
+        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
         match text.strip_prefix("localhost:") {
-            Some(port) => port.parse().map(|port| (Ipv4Addr::LOCALHOST, port).into()).map_err(|_| Refusal::Unexpected),
-            None => text.parse().map_err(|_| Refusal::Unexpected),
+            Some(port) => {
+                port.parse().map(|port| (Ipv4Addr::LOCALHOST, port).into()).map_err(|_| ValueError::Unexpected)
+            }
+            None => text.parse().map_err(|_| ValueError::Unexpected),
         }
     }
 }
 
 /// One of a few words.
-pub(super) struct Choice<T: 'static>(pub(super) &'static [Works<T>]);
+pub(super) struct Choice<T: 'static>(pub(super) &'static [Keyword<T>]);
 
 /// A word of a [`Choice`], and what it stands for.
-pub(super) struct Works<T>(pub(super) &'static str, pub(super) T);
+pub(super) struct Keyword<T>(pub(super) &'static str, pub(super) T);
 
 impl<T> Choice<T> {
-    fn working(&self) -> impl Iterator<Item = &'static str> {
-        self.0.iter().map(|Works(text, _)| *text)
+    fn keywords(&self) -> impl Iterator<Item = &'static str> {
+        self.0.iter().map(|Keyword(text, _)| *text)
     }
 }
 
 impl<T> Describe for Choice<T> {
     fn expected(&self) -> String {
-        one_of(self.working())
+        one_of(self.keywords())
     }
 }
 
 impl<T: Copy + PartialEq> Scalar for Choice<T> {
     type Value = T;
 
-    fn take(&self, value: &Value) -> Result<T, Refusal> {
-        let Value::Text(text) = value else { return Err(Refusal::Unexpected) };
-        if let Some(Works(_, chosen)) = self.0.iter().find(|Works(name, _)| name == text) {
+    fn parse(&self, value: &Value) -> Result<T, ValueError> {
+        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+        if let Some(Keyword(_, chosen)) = self.0.iter().find(|Keyword(name, _)| name == text) {
             return Ok(*chosen);
         }
-        match nearest(text, self.working()) {
+        match nearest(text, self.keywords()) {
             Some(near) => {
                 let expected = self.expected();
-                Err(Refusal::Because(format!("expected {expected}, but found {value}; did you mean {near:?}?")))
+                Err(ValueError::Custom(format!("expected {expected}, but found {value}; did you mean {near:?}?")))
             }
-            None => Err(Refusal::Unexpected),
+            None => Err(ValueError::Unexpected),
         }
     }
 }
@@ -357,46 +359,46 @@ pub(super) fn one_of(words: impl Iterator<Item = &'static str>) -> String {
 
 /// An array, each element of one kind.
 pub(super) struct List<K> {
-    pub(super) of: K,
+    pub(super) element: K,
     pub(super) len_max: usize,
 }
 
 impl<K: Describe> Describe for List<K> {
     fn expected(&self) -> String {
-        format!("an array, each element {}", self.of.expected())
+        format!("an array, each element {}", self.element.expected())
     }
 }
 
-impl<K: Kind> Kind for List<K> {
+impl<K: ValueKind> ValueKind for List<K> {
     type Output = Vec<K::Output>;
 
-    fn read(&self, path: &str, entry: &Entry, mistakes: &mut Mistakes) -> Option<Self::Output> {
-        let fetched = match indirect::follow(&entry.value) {
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output> {
+        let fetched = match indirect::resolve(&entry.value) {
             Ok(fetched) => fetched,
             Err(message) => {
-                mistakes.add(entry.place, path, message);
+                errors.add(entry.location, path, message);
                 return None;
             }
         };
-        let mut entry = Entry { place: entry.place, value: fetched.unwrap_or_else(|| entry.value.clone()) };
+        let mut entry = Entry { location: entry.location, value: fetched.unwrap_or_else(|| entry.value.clone()) };
         if let Value::Plain(text) | Value::Fetched { text, .. } = &entry.value
-            && let Some(Value::Array(mut elements)) = Value::typed(text)
+            && let Some(Value::Array(mut elements)) = Value::parse_toml(text)
         {
-            elements.iter_mut().for_each(|element| element.came_with(&entry));
+            elements.iter_mut().for_each(|element| element.inherit_source(&entry));
             entry.value = Value::Array(elements);
         }
         let Value::Array(entries) = &entry.value else {
-            mistakes.expected(entry.place, path, &self.expected(), &entry.value);
+            errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
             return None;
         };
         if entries.len() > self.len_max {
             let (len, len_max) = (entries.len(), self.len_max);
-            mistakes.add(entry.place, path, format!("expected at most {len_max} elements, but found {len}"));
+            errors.add(entry.location, path, format!("expected at most {len_max} elements, but found {len}"));
             return None;
         }
         let mut read = Vec::with_capacity(entries.len());
         for (index, element) in entries.iter().enumerate() {
-            read.extend(self.of.read(&format!("{path}[{index}]"), element, mistakes));
+            read.extend(self.element.read(&format!("{path}[{index}]"), element, errors));
         }
         (read.len() == entries.len()).then_some(read)
     }
@@ -421,76 +423,76 @@ impl<S: Section> Describe for Nested<S> {
     }
 }
 
-impl<S: Section> Kind for Nested<S> {
+impl<S: Section> ValueKind for Nested<S> {
     type Output = S;
 
-    fn read(&self, path: &str, entry: &Entry, mistakes: &mut Mistakes) -> Option<S> {
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<S> {
         let Value::Table(table) = &entry.value else {
-            mistakes.expected(entry.place, path, &self.expected(), &entry.value);
+            errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
             return None;
         };
-        Reader::section(path, entry.place, table, mistakes)
+        Reader::section(path, entry.location, table, errors)
     }
 
-    fn take_live(&self, old: &mut S, new: &S, found: &mut Differences<'_>) {
-        old.take_live(new, found);
+    fn take_live(&self, old: &mut S, new: &S, differences: &mut Differences<'_>) {
+        old.take_live(new, differences);
     }
 }
 
 /// A table whose keys are names that the user gives, each with a value of one kind.
-pub(super) struct Named<K> {
+pub(super) struct NameMap<K> {
     /// What stands for the name in the reference.
     pub(super) suffix: &'static str,
     pub(super) names: Text,
-    pub(super) of: K,
+    pub(super) values: K,
     pub(super) len_max: usize,
 }
 
-impl<K: Describe> Describe for Named<K> {
+impl<K: Describe> Describe for NameMap<K> {
     fn expected(&self) -> String {
-        format!("a table of names, each with {}", self.of.expected())
+        format!("a table of names, each with {}", self.values.expected())
     }
 
     fn tables(&self) -> Vec<SubTable> {
-        self.of.tables().into_iter().map(|table| SubTable { suffix: self.suffix, ..table }).collect()
+        self.values.tables().into_iter().map(|table| SubTable { suffix: self.suffix, ..table }).collect()
     }
 }
 
-impl<K: Kind> Kind for Named<K> {
+impl<K: ValueKind> ValueKind for NameMap<K> {
     type Output = BTreeMap<String, K::Output>;
 
-    fn read(&self, path: &str, entry: &Entry, mistakes: &mut Mistakes) -> Option<Self::Output> {
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output> {
         let Value::Table(table) = &entry.value else {
-            mistakes.expected(entry.place, path, &self.expected(), &entry.value);
+            errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
             return None;
         };
         if table.len() > self.len_max {
             let (len, len_max) = (table.len(), self.len_max);
-            mistakes.add(entry.place, path, format!("expected at most {len_max} names, but found {len}"));
+            errors.add(entry.location, path, format!("expected at most {len_max} names, but found {len}"));
             return None;
         }
         let mut read = BTreeMap::new();
         for (name, entry) in table {
             let path = format!("{path}.{name}");
-            if !(self.names.fits)(name) {
+            if !(self.names.is_valid)(name) {
                 let name = Value::Text(name.clone());
-                mistakes.expected(entry.place, &path, self.names.expected, &name);
+                errors.add_mismatch(entry.location, &path, self.names.expected, &name);
             }
-            read.extend(self.of.read(&path, entry, mistakes).map(|value| (name.clone(), value)));
+            read.extend(self.values.read(&path, entry, errors).map(|value| (name.clone(), value)));
         }
         Some(read)
     }
 
-    fn take_live(&self, old: &mut Self::Output, new: &Self::Output, found: &mut Differences<'_>) {
+    fn take_live(&self, old: &mut Self::Output, new: &Self::Output, differences: &mut Differences<'_>) {
         for (name, old) in old.iter_mut() {
-            let mut found = found.at(name, false);
+            let mut differences = differences.at(name, false);
             match new.get(name) {
-                Some(new) => self.of.take_live(old, new, &mut found),
-                None => found.note(),
+                Some(new) => self.values.take_live(old, new, &mut differences),
+                None => differences.record(),
             }
         }
         for name in new.keys().filter(|name| !old.contains_key(*name)) {
-            found.at(name, false).note();
+            differences.at(name, false).record();
         }
     }
 }

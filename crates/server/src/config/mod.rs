@@ -9,10 +9,11 @@ use std::{fs, io::Read, path::Path};
 mod difference;
 mod document;
 pub(crate) mod encoding;
+mod error;
+mod formats;
 mod indirect;
 mod keys;
 mod kind;
-mod mistake;
 mod name;
 mod origin;
 mod path;
@@ -20,32 +21,31 @@ mod reference;
 mod rules;
 mod section;
 mod settings;
-mod shapes;
 pub(crate) mod typography;
 mod units;
 
 use difference::Differences;
-use document::{Document, Entry, Lines, Value};
-use encoding::Undecodable;
+use document::{Document, Entry, LineIndex, Value};
+use encoding::DecodeError;
 use origin::DEFAULT_GROUP;
 use section::{Reader, Section};
 
 pub use difference::Difference;
 pub use document::Override;
+pub use error::{ERRORS_MAX, Location, ValidationError, ValidationErrors};
+pub(crate) use formats::is_valid_authority;
+pub use formats::{GossipKey, MemberConfig};
 pub(crate) use keys::DATA_DIR;
 pub use keys::{
-    ClusterConfig, Config, Discovery, GroupConfig, LockKeeper, NodeConfig, SecurityConfig, Transport, WriteMode,
+    ClusterConfig, Config, Discovery, GroupConfig, LockBackend, NodeConfig, SecurityConfig, Transport, WriteMode,
 };
-pub use mistake::{MISTAKES_MAX, Mistake, Mistakes, Place};
 pub use origin::{
     DirectoryOriginConfig, HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig,
     Secret, SqliteOriginConfig,
 };
 pub(crate) use path::expand_home;
 pub use reference::reference;
-pub(crate) use shapes::names_host;
-pub use shapes::{GossipKey, MemberConfig};
-pub(crate) use units::{NoDuration, duration};
+pub(crate) use units::{DurationError, parse_duration};
 
 /// The longest configuration: a thousand groups with every key written out fit.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -64,9 +64,9 @@ impl Config {
     ///
     /// let config = Config::load(None, &[])?;
     /// assert_eq!(config.groups["default"].origin, OriginConfig::None);
-    /// # Ok::<(), larder_server::config::Mistakes>(())
+    /// # Ok::<(), larder_server::config::ValidationErrors>(())
     /// ```
-    pub fn load(path: Option<&Path>, overrides: &[Override]) -> Result<Self, Mistakes> {
+    pub fn load(path: Option<&Path>, overrides: &[Override]) -> Result<Self, ValidationErrors> {
         let text = path.map_or(Ok(String::new()), read_file)?;
         Self::parse(&text, overrides)
     }
@@ -85,24 +85,24 @@ impl Config {
     /// let config = Config::parse("[groups.users]\ncapacity = '64MiB'", &[])?;
     /// assert_eq!(config.groups["users"].capacity, 64 << 20);
     /// assert_eq!(config.node.listen.port(), 5273);
-    /// # Ok::<(), larder_server::config::Mistakes>(())
+    /// # Ok::<(), larder_server::config::ValidationErrors>(())
     /// ```
-    pub fn parse(text: &str, overrides: &[Override]) -> Result<Self, Mistakes> {
-        let mut mistakes = Mistakes::default();
-        let mut document = Document::parse(text, &mut mistakes);
-        for given in overrides {
-            document.set(given, &mut mistakes);
+    pub fn parse(text: &str, overrides: &[Override]) -> Result<Self, ValidationErrors> {
+        let mut errors = ValidationErrors::default();
+        let mut document = Document::parse(text, &mut errors);
+        for flag in overrides {
+            document.set(flag, &mut errors);
         }
         document.add_group_if_none(DEFAULT_GROUP);
-        let config = read(&document.root, &mut mistakes);
+        let config = read(&document.root, &mut errors);
         if let Some(config) = &config
-            && !mistakes.have_broken_lines()
+            && !errors.has_syntax_errors()
         {
-            let broken = rules::check(config, &document, &mistakes);
-            mistakes.append(broken);
+            let violations = rules::check(config, &document, &errors);
+            errors.append(violations);
         }
-        mistakes.sort();
-        config.filter(|_| mistakes.is_empty()).ok_or(mistakes)
+        errors.sort();
+        config.filter(|_| errors.is_empty()).ok_or(errors)
     }
 
     /// Takes over what `new` has other values for and may change while the node runs. Names all keys that differ.
@@ -118,34 +118,34 @@ impl Config {
     /// assert!(differences.eq([("node.name".to_owned(), false), ("groups.users.ttl".to_owned(), true)]));
     /// assert_eq!(config.groups, new.groups);
     /// assert_eq!(config.node.name, None);
-    /// # Ok::<(), larder_server::config::Mistakes>(())
+    /// # Ok::<(), larder_server::config::ValidationErrors>(())
     /// ```
     pub fn take_live(&mut self, new: &Self) -> Vec<Difference> {
-        let mut found = Vec::new();
-        Section::take_live(self, new, &mut Differences::new(&mut found));
-        found
+        let mut differences = Vec::new();
+        Section::take_live(self, new, &mut Differences::new(&mut differences));
+        differences
     }
 }
 
-fn read(root: &Entry, mistakes: &mut Mistakes) -> Option<Config> {
+fn read(root: &Entry, errors: &mut ValidationErrors) -> Option<Config> {
     let Value::Table(table) = &root.value else { return None };
-    Reader::section("", root.place, table, mistakes)
+    Reader::section("", root.location, table, errors)
 }
 
-fn read_file(path: &Path) -> Result<String, Mistakes> {
+fn read_file(path: &Path) -> Result<String, ValidationErrors> {
     let mut bytes = Vec::new();
     fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-        .map_err(|error| Mistakes::whole(Place::Unwritten, format!("the file can't be read: {error}")))?;
+        .map_err(|error| ValidationErrors::single(Location::Unwritten, format!("the file can't be read: {error}")))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(Mistakes::whole(
-            Place::Unwritten,
+        return Err(ValidationErrors::single(
+            Location::Unwritten,
             format!("the file is too long: {FILE_BYTES_MAX} bytes is the most"),
         ));
     }
-    encoding::decode(bytes).map_err(|Undecodable { before, why }| {
-        let line = Lines::of(&before).line(before.len());
-        Mistakes::whole(Place::Line(line), format!("this is not TOML: expected UTF-8 text, but {why}"))
+    encoding::decode(bytes).map_err(|DecodeError { before, why }| {
+        let line = LineIndex::new(&before).line(before.len());
+        ValidationErrors::single(Location::Line(line), format!("this is not TOML: expected UTF-8 text, but {why}"))
     })
 }
 

@@ -15,7 +15,7 @@ impl NodeConfig {
     /// let config = Config::parse("[node]\nname = 'a'", &[])?;
     /// assert_eq!(config.node.name(5274), "a");
     /// assert!(Config::parse("", &[])?.node.name(5274).ends_with("-5274"));
-    /// # Ok::<(), larder_server::config::Mistakes>(())
+    /// # Ok::<(), larder_server::config::ValidationErrors>(())
     /// ```
     #[must_use]
     pub fn name(&self, peer_port: u16) -> String {
@@ -31,7 +31,7 @@ impl NodeConfig {
     ///
     /// let config = Config::parse("[node]\nadvertise = 'web1'", &[])?;
     /// assert_eq!(config.node.advertised("127.0.0.1:5273".parse().unwrap()), "web1:5273");
-    /// # Ok::<(), larder_server::config::Mistakes>(())
+    /// # Ok::<(), larder_server::config::ValidationErrors>(())
     /// ```
     #[must_use]
     pub fn advertised(&self, bound: SocketAddr) -> String {
@@ -48,7 +48,7 @@ impl NodeConfig {
 /// The host's name, as far as it can stand in a node's name.
 fn host_name() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let fits = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | '_');
-    let name: String = name.chars().map(|letter| if fits(letter) { letter } else { '-' }).collect();
+    let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || matches!(ch, '.' | '-' | '_');
+    let name: String = name.chars().map(|ch| if is_allowed(ch) { ch } else { '-' }).collect();
     if name.is_empty() { "localhost".to_owned() } else { name }
 }

@@ -11,11 +11,11 @@ use std::{
 use super::{
     difference::Differences,
     document::{Entry, Override, Value},
-    kind::{Choice, Describe, Flag, Kind, Named, Refusal, Scalar, SubTable, Text, Whole, Works},
-    mistake::Mistakes,
+    error::ValidationErrors,
+    formats,
+    kind::{Boolean, Choice, Describe, IntegerRange, Keyword, NameMap, Scalar, SubTable, Text, ValueError, ValueKind},
     path::FilePath,
-    section::{Absent, Default, Key, Presence, Reader, Required, Section, section},
-    shapes,
+    section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
 };
 
 /// The most headers that are sent to an origin.
@@ -59,13 +59,13 @@ enum OriginKind {
 }
 
 const KIND: Choice<OriginKind> = Choice(&[
-    Works("none", OriginKind::None),
-    Works("http", OriginKind::Http),
-    Works("sqlite", OriginKind::Sqlite),
-    Works("postgres", OriginKind::Postgres),
-    Works("directory", OriginKind::Directory),
-    Works("object", OriginKind::Object),
-    Works("redis", OriginKind::Redis),
+    Keyword("none", OriginKind::None),
+    Keyword("http", OriginKind::Http),
+    Keyword("sqlite", OriginKind::Sqlite),
+    Keyword("postgres", OriginKind::Postgres),
+    Keyword("directory", OriginKind::Directory),
+    Keyword("object", OriginKind::Object),
+    Keyword("redis", OriginKind::Redis),
 ]);
 
 section! {
@@ -80,20 +80,20 @@ section! {
         /// Whether the origin's `Cache-Control` decides on the ttl (`max-age`, `no-store`; else `Expires`), and on how long a value is served past it
         /// (`stale-while-revalidate`, `stale-if-error`; `must-revalidate` and `proxy-revalidate` forbid it, and so does `s-maxage` where they
         /// are not named).
-        respect_cache_control: bool = Flag, Default("false");
+        respect_cache_control: bool = Boolean, Default("false");
         /// Headers that go with each request, such as `headers = { authorization = "env:ORIGIN_TOKEN" }`.
-        headers: BTreeMap<String, Secret> = Named {
+        headers: BTreeMap<String, Secret> = NameMap {
             suffix: "",
-            names: Text { expected: "the name of a header", fits: is_header_name },
-            of: HeaderValue,
+            names: Text { expected: "the name of a header", is_valid: is_header_name },
+            values: HeaderValue,
             len_max: HEADERS_MAX,
         }, Default("{}");
         /// A PEM file with the certificates that an `https` origin is trusted by.
-        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Absent("those that the system trusts");
+        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
         /// A PEM file with the certificate that the node shows to an `https` origin.
-        cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Absent("it shows none");
+        cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("it shows none");
         /// A PEM file with that certificate's key.
-        key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Absent("it shows none");
+        key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("it shows none");
     }
 }
 
@@ -103,18 +103,18 @@ section! {
         /// The database's file; `sqlite:` may stand before it. Or a URI of SQLite's own with parameters, such as `file:users.db?immutable=1`.
         url: String = DatabaseUrl, Required;
         /// The statement that finds a value, such as `SELECT body FROM users WHERE id = $1`.
-        select: String = shapes::SQL, Required;
+        select: String = formats::SQL, Required;
         /// The statement that finds many at once: `$1` is a JSON array of keys, and each row is a key as it was asked for and its value, such as
         /// `SELECT asked.value, users.body FROM json_each($1) AS asked JOIN users ON users.id = asked.value`.
-        select_many: Option<String> = shapes::SQL, Absent("`select` is run for each key");
+        select_many: Option<String> = formats::SQL, Optional("`select` is run for each key");
         /// The statement that writes a value. If it names `$3` it fences: it must write nothing older than what is there, and 0 rows changed is a
         /// conflict.
-        upsert: Option<String> = shapes::UPSERT, Absent("no values are written");
+        upsert: Option<String> = formats::UPSERT, Optional("no values are written");
         /// The statement that writes many values: `$1`, `$2` and `$3` are JSON arrays, such as
         /// `SELECT value, $2 ->> key, $3 ->> key FROM json_each($1)`.
-        upsert_many: Option<String> = shapes::UPSERT, Absent("`upsert` is run for each value");
+        upsert_many: Option<String> = formats::UPSERT, Optional("`upsert` is run for each value");
         /// The statement that deletes a value; with `$3` it fences too.
-        delete: Option<String> = shapes::DELETE, Absent("no values are deleted");
+        delete: Option<String> = formats::DELETE, Optional("no values are deleted");
     }
 }
 
@@ -127,26 +127,26 @@ section! {
         /// the server has it, and not on this machine.
         url: Secret = PostgresUrl, Required;
         /// The statement that finds a value, such as `SELECT body FROM users WHERE id = $1`.
-        select: String = shapes::SQL, Required;
+        select: String = formats::SQL, Required;
         /// The statement that finds many at once: `$1` is an array of keys, and each row is a key and its value, such as
         /// `SELECT id, body FROM users WHERE id = ANY($1)`.
-        select_many: Option<String> = shapes::SQL, Absent("`select` is run for each key");
+        select_many: Option<String> = formats::SQL, Optional("`select` is run for each key");
         /// The statement that writes a value. If it names `$3` it fences: it must write nothing older than what is there, and 0 rows changed is a
         /// conflict.
-        upsert: Option<String> = shapes::UPSERT, Absent("no values are written");
+        upsert: Option<String> = formats::UPSERT, Optional("no values are written");
         /// The statement that writes many values: `$1`, `$2` and `$3` are arrays, such as `unnest($1::text[], $2::text[], $3::text[])`.
-        upsert_many: Option<String> = shapes::UPSERT, Absent("`upsert` is run for each value");
+        upsert_many: Option<String> = formats::UPSERT, Optional("`upsert` is run for each value");
         /// The statement that deletes a value; with `$3` it fences too.
-        delete: Option<String> = shapes::DELETE, Absent("no values are deleted");
+        delete: Option<String> = formats::DELETE, Optional("no values are deleted");
         /// The most connections of a node.
-        connections: usize = Whole { min: 1_usize, max: 1_000 }, Default("10");
+        connections: usize = IntegerRange { min: 1_usize, max: 1_000 }, Default("10");
         /// The channel of notifications that name rows which others have changed, exactly as `pg_notify` is given it: they are invalidated on every node at
         /// once. docs/guide.md has the trigger.
-        listen: Option<String> = shapes::LABEL, Absent("changes by others show when the ttl has passed");
+        listen: Option<String> = formats::LABEL, Optional("changes by others show when the ttl has passed");
         /// The server itself, for `listen`, where `url` leads to a pooler that passes on no notifications.
-        listen_url: Option<Secret> = PostgresUrl, Absent("`url`");
+        listen_url: Option<Secret> = PostgresUrl, Optional("`url`");
         /// A PEM file with the certificates that the server is trusted by, in place of those that `sslrootcert` in `url` names.
-        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Absent("those that the system trusts");
+        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
     }
 }
 
@@ -170,14 +170,14 @@ section! {
         /// What the store needs to know, by the names of the crate object_store, such as `options = { aws_region = "eu-central-1",
         /// aws_access_key_id = "env:S3_KEY_ID", aws_secret_access_key = "env:S3_SECRET" }`; `aws_endpoint` for what speaks like S3. Nothing
         /// else is taken from the environment.
-        options: BTreeMap<String, Secret> = Named {
+        options: BTreeMap<String, Secret> = NameMap {
             suffix: "",
-            names: Text { expected: "the name of an option", fits: is_option_name },
-            of: SecretText,
+            names: Text { expected: "the name of an option", is_valid: is_option_name },
+            values: SecretText,
             len_max: OPTIONS_MAX,
         }, Default("{}");
         /// A PEM file with the certificates that the store is trusted by.
-        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Absent("those that the system trusts");
+        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
     }
 }
 
@@ -187,22 +187,22 @@ section! {
         /// The server; `rediss://` is TLS. With `cluster` or `sentinel` it may name several, as in `redis://user:password@a:6379,b:6379/0`.
         url: Secret = RedisUrl { schemes: &["redis://", "rediss://", "redis+unix://", "unix://"] }, Required;
         /// What stands before each key there.
-        prefix: String = shapes::LABEL, Default("\"\"");
+        prefix: String = formats::LABEL, Default("\"\"");
         /// Whether keys that other programs change are invalidated on every node at once. Needs Redis 6 or later; docs/guide.md names the rights.
-        listen: bool = Flag, Default("false");
+        listen: bool = Boolean, Default("false");
         /// Whether the servers are nodes of a Redis Cluster. Those that `url` leaves out are found by the others.
-        cluster: bool = Flag, Default("false");
+        cluster: bool = Boolean, Default("false");
         /// What Sentinels call the primary. The servers of `url` are then the Sentinels, on port 26379 unless it says another; its user, password
         /// and database are the primary's.
-        sentinel: Option<String> = shapes::LABEL, Absent("`url` names the server itself");
+        sentinel: Option<String> = formats::LABEL, Optional("`url` names the server itself");
         /// The password of the Sentinels themselves.
-        sentinel_password: Option<Secret> = SecretText, Absent("they have none");
+        sentinel_password: Option<Secret> = SecretText, Optional("they have none");
         /// A PEM file with the certificates that the servers are trusted by.
-        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Absent("those that the system trusts");
+        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
         /// A PEM file with the certificate that the servers are shown, and its chain.
-        cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Absent("none is shown");
+        cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("none is shown");
         /// A PEM file with the key of `cert_file`.
-        key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Absent("needed with `cert_file`");
+        key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("needed with `cert_file`");
     }
 }
 
@@ -229,42 +229,42 @@ impl Describe for OriginTable {
     }
 }
 
-impl Kind for OriginTable {
+impl ValueKind for OriginTable {
     type Output = OriginConfig;
 
-    fn read(&self, path: &str, entry: &Entry, mistakes: &mut Mistakes) -> Option<OriginConfig> {
+    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<OriginConfig> {
         let Value::Table(table) = &entry.value else {
-            mistakes.expected(entry.place, path, &self.expected(), &entry.value);
+            errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
             return None;
         };
-        let place_of = |key: &str| table.get(key).map_or(entry.place, |entry| entry.place);
+        let location_of = |key: &str| table.get(key).map_or(entry.location, |entry| entry.location);
         let mut table = table.clone();
         let kind_path = format!("{path}.kind");
         let Some(kind) = table.remove("kind") else {
-            mistakes.missing(entry.place, kind_path, &KIND.expected());
+            errors.add_missing(entry.location, kind_path, &KIND.expected());
             return None;
         };
         // Without a kind nobody can say which keys are right.
-        let kind = KIND.read(&kind_path, &kind, mistakes)?;
-        let place = entry.place;
+        let kind = KIND.read(&kind_path, &kind, errors)?;
+        let location = entry.location;
         let origin = match kind {
             OriginKind::None => {
-                Reader::empty(path, place, &table, mistakes);
+                Reader::expect_empty(path, location, &table, errors);
                 OriginConfig::None
             }
-            OriginKind::Http => OriginConfig::Http(Reader::section(path, place, &table, mistakes)?),
-            OriginKind::Sqlite => OriginConfig::Sqlite(Reader::section(path, place, &table, mistakes)?),
-            OriginKind::Postgres => OriginConfig::Postgres(Reader::section(path, place, &table, mistakes)?),
-            OriginKind::Directory => OriginConfig::Directory(Reader::section(path, place, &table, mistakes)?),
-            OriginKind::Object => OriginConfig::Object(Reader::section(path, place, &table, mistakes)?),
-            OriginKind::Redis => OriginConfig::Redis(Reader::section(path, place, &table, mistakes)?),
+            OriginKind::Http => OriginConfig::Http(Reader::section(path, location, &table, errors)?),
+            OriginKind::Sqlite => OriginConfig::Sqlite(Reader::section(path, location, &table, errors)?),
+            OriginKind::Postgres => OriginConfig::Postgres(Reader::section(path, location, &table, errors)?),
+            OriginKind::Directory => OriginConfig::Directory(Reader::section(path, location, &table, errors)?),
+            OriginKind::Object => OriginConfig::Object(Reader::section(path, location, &table, errors)?),
+            OriginKind::Redis => OriginConfig::Redis(Reader::section(path, location, &table, errors)?),
         };
         // Where a key could not be read, its default may be what is wrong.
-        if !mistakes.concern(path)
+        if !errors.affects(path)
             && let Err(error) = origin.check()
         {
             let key = error.setting();
-            mistakes.add(place_of(key), format!("{path}.{key}"), error.message());
+            errors.add(location_of(key), format!("{path}.{key}"), error.message());
         }
         Some(origin)
     }
@@ -315,10 +315,10 @@ impl Describe for SecretText {
 impl Scalar for SecretText {
     type Value = Secret;
 
-    fn take(&self, value: &Value) -> Result<Secret, Refusal> {
+    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
         match value {
             Value::Text(text) => Ok(Secret::new(text)),
-            _ => Err(Refusal::Unexpected),
+            _ => Err(ValueError::Unexpected),
         }
     }
 }
@@ -336,19 +336,19 @@ impl Describe for KeyUrl {
 impl Scalar for KeyUrl {
     type Value = Secret;
 
-    fn take(&self, value: &Value) -> Result<Secret, Refusal> {
-        let Value::Text(text) = value else { return Err(Refusal::Unexpected) };
+    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
+        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
         let uri = text.replace("{key}", "key").parse::<http::Uri>();
         let scheme = uri.is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some());
-        let below = text.splitn(4, '/').nth(3).unwrap_or_default();
-        if scheme && below.contains("{key}") {
+        let path_and_query = text.splitn(4, '/').nth(3).unwrap_or_default();
+        if scheme && path_and_query.contains("{key}") {
             return Ok(Secret::new(text));
         }
         // What stands before an `@` may be a password, which is not shown.
         Err(if text.contains('@') {
-            Refusal::Because(format!("expected {}", self.expected()))
+            ValueError::Custom(format!("expected {}", self.expected()))
         } else {
-            Refusal::Unexpected
+            ValueError::Unexpected
         })
     }
 }
@@ -358,30 +358,30 @@ struct DatabaseUrl;
 
 impl Describe for DatabaseUrl {
     fn expected(&self) -> String {
-        shapes::DATABASE.expected()
+        formats::DATABASE.expected()
     }
 }
 
 impl Scalar for DatabaseUrl {
     type Value = String;
 
-    fn take(&self, value: &Value) -> Result<String, Refusal> {
-        shapes::DATABASE.take(value)
+    fn parse(&self, value: &Value) -> Result<String, ValueError> {
+        formats::DATABASE.parse(value)
     }
 
     /// `file:` begins an SQLite URI, and here a value that stands in a file. Parameters belong to the former, and a database holds no URL.
-    fn is_itself(&self, text: &str) -> bool {
+    fn is_literal(&self, text: &str) -> bool {
         text.strip_prefix("file:").is_some_and(|path| path.contains('?') || is_sqlite(path))
     }
 }
 
 /// Whether a file is an SQLite database, by how it begins.
 fn is_sqlite(path: &str) -> bool {
-    const BEGINNING: &[u8; 16] = b"SQLite format 3\0";
-    let mut beginning = [0; BEGINNING.len()];
+    const MAGIC: &[u8; 16] = b"SQLite format 3\0";
+    let mut header = [0; MAGIC.len()];
     // Of a pipe, what is read here would be missing later.
     let is_file = fs::metadata(path).is_ok_and(|metadata| metadata.is_file());
-    is_file && File::open(path).and_then(|mut file| file.read_exact(&mut beginning)).is_ok() && &beginning == BEGINNING
+    is_file && File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok() && &header == MAGIC
 }
 
 /// The URL of a PostgreSQL database. It may hold a password, and is never shown.
@@ -396,14 +396,14 @@ impl Describe for PostgresUrl {
 impl Scalar for PostgresUrl {
     type Value = Secret;
 
-    fn take(&self, value: &Value) -> Result<Secret, Refusal> {
-        let Value::Text(text) = value else { return Err(Refusal::Unexpected) };
+    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
+        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
         let has_scheme = ["postgres://", "postgresql://"].iter().any(|scheme| text.starts_with(scheme));
         // libpq's other form, in which every part has a name.
         if has_scheme || text.contains("host=") || text.contains("hostaddr=") {
             return Ok(Secret::new(text));
         }
-        Err(Refusal::Because(format!("expected {}", self.expected())))
+        Err(ValueError::Custom(format!("expected {}", self.expected())))
     }
 }
 
@@ -435,15 +435,15 @@ impl Describe for StoreUrl {
 impl Scalar for StoreUrl {
     type Value = Secret;
 
-    fn take(&self, value: &Value) -> Result<Secret, Refusal> {
+    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
         match value {
             Value::Text(text) if STORE_SCHEMES.iter().any(|scheme| text.starts_with(scheme)) => Ok(Secret::new(text)),
-            Value::Text(_) => Err(Refusal::Because(format!("expected {}", self.expected()))),
-            _ => Err(Refusal::Unexpected),
+            Value::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected()))),
+            _ => Err(ValueError::Unexpected),
         }
     }
 
-    fn is_itself(&self, text: &str) -> bool {
+    fn is_literal(&self, text: &str) -> bool {
         text.starts_with("file:///")
     }
 }
@@ -468,11 +468,11 @@ impl Describe for RedisUrl {
 impl Scalar for RedisUrl {
     type Value = Secret;
 
-    fn take(&self, value: &Value) -> Result<Secret, Refusal> {
+    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
         match value {
             Value::Text(text) if self.schemes.iter().any(|scheme| text.starts_with(scheme)) => Ok(Secret::new(text)),
-            Value::Text(_) => Err(Refusal::Because(format!("expected {}", self.expected()))),
-            _ => Err(Refusal::Unexpected),
+            Value::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected()))),
+            _ => Err(ValueError::Unexpected),
         }
     }
 }
@@ -489,11 +489,11 @@ impl Describe for HeaderValue {
 impl Scalar for HeaderValue {
     type Value = Secret;
 
-    fn take(&self, value: &Value) -> Result<Secret, Refusal> {
+    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
         match value {
             Value::Text(text) if http::HeaderValue::from_str(text).is_ok() => Ok(Secret::new(text)),
-            Value::Text(_) => Err(Refusal::Because(format!("expected {}", self.expected()))),
-            _ => Err(Refusal::Unexpected),
+            Value::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected()))),
+            _ => Err(ValueError::Unexpected),
         }
     }
 }
@@ -513,7 +513,7 @@ impl Override {
     /// | `sqlite:FILE?select=STATEMENT` | an SQLite database; the statement stands as it is, `$1` in it is the key |
     /// | `postgres://USER@HOST/DATABASE?select=STATEMENT` | a PostgreSQL database; the statement comes last and stands as it is |
     /// | `redis://HOST:PORT/DATABASE` | a Redis server |
-    /// | `directory:PATH`, or a path with a `/` in it, or `.` | a folder |
+    /// | `directory:PATH`, or a path with a `/` in it, or `.` | a directory |
     ///
     /// # Errors
     ///
@@ -524,11 +524,11 @@ impl Override {
             format!("{{ kind = \"http\", url = {} }}", quoted(url))
         } else if let Some((file, select)) = url.strip_prefix("sqlite:").and_then(|rest| rest.split_once("?select=")) {
             format!("{{ kind = \"sqlite\", url = {}, select = {} }}", quoted(file), quoted(select))
-        } else if let Some((database, select)) = postgres(url) {
+        } else if let Some((database, select)) = split_postgres_url(url) {
             format!("{{ kind = \"postgres\", url = {}, select = {} }}", quoted(database), quoted(select))
         } else if url.starts_with("redis://") {
             format!("{{ kind = \"redis\", url = {} }}", quoted(url))
-        } else if let Some(path) = directory(url) {
+        } else if let Some(path) = directory_path(url) {
             format!("{{ kind = \"directory\", path = {} }}", quoted(path))
         } else {
             return Err(format!(
@@ -543,13 +543,13 @@ impl Override {
 }
 
 /// The database and the statement, which has no parameter of the URL behind it.
-fn postgres(url: &str) -> Option<(&str, &str)> {
+fn split_postgres_url(url: &str) -> Option<(&str, &str)> {
     let has_scheme = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
     let (at, name) = url.match_indices("select=").find(|(at, _)| url[..*at].ends_with(['?', '&']))?;
     has_scheme.then(|| (&url[..at - 1], &url[at + name.len()..]))
 }
 
-fn directory(url: &str) -> Option<&str> {
+fn directory_path(url: &str) -> Option<&str> {
     let scheme = url.split_once(':').is_some_and(|(scheme, _)| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric()));
     url.strip_prefix("directory:").or_else(|| (!scheme && (url.contains('/') || url == ".")).then_some(url))
 }

@@ -10,7 +10,7 @@ use std::{
 
 use super::{
     document::Value,
-    kind::{Describe, Refusal, Scalar},
+    kind::{Describe, Scalar, ValueError},
 };
 
 /// The path of a file or folder.
@@ -27,12 +27,12 @@ impl Describe for FilePath {
 impl Scalar for FilePath {
     type Value = PathBuf;
 
-    fn take(&self, value: &Value) -> Result<PathBuf, Refusal> {
-        let Value::Text(text) = value else { return Err(Refusal::Unexpected) };
+    fn parse(&self, value: &Value) -> Result<PathBuf, ValueError> {
+        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
         if text.is_empty() || text.contains('\0') {
-            return Err(Refusal::Unexpected);
+            return Err(ValueError::Unexpected);
         }
-        expand_home(text.into()).map(PathBuf::from).map_err(Refusal::Because)
+        expand_home(text.into()).map(PathBuf::from).map_err(ValueError::Custom)
     }
 }
 
@@ -52,15 +52,15 @@ pub(crate) fn expand_home(text: OsString) -> Result<OsString, String> {
 }
 
 fn expand_to(home: Option<PathBuf>, text: OsString) -> Result<OsString, String> {
-    let below = match text.as_bytes() {
+    let rest = match text.as_bytes() {
         b"~" => OsStr::new(""),
-        [b'~', below @ ..] if below.starts_with(b"/") => OsStr::from_bytes(below),
+        [b'~', rest @ ..] if rest.starts_with(b"/") => OsStr::from_bytes(rest),
         _ => return Ok(text),
     };
     let home = home.filter(|home| !home.as_os_str().is_empty());
     let mut path =
         home.ok_or("\"~\" is the home folder, and this user has none: write the whole path")?.into_os_string();
-    path.push(below);
+    path.push(rest);
     Ok(path)
 }
 
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_tilde_of_its_own_is_the_home_folder() {
+    fn only_a_leading_tilde_component_is_expanded() {
         let expanded = |text: &str| expand_to(Some("/h/me".into()), text.into()).unwrap().into_string().unwrap();
         for (text, path) in [("~/a/b", "/h/me/a/b"), ("~", "/h/me"), ("~/", "/h/me/")] {
             assert_eq!(expanded(text), path);
@@ -77,7 +77,7 @@ mod tests {
         for text in ["a/~/b", "./~/a", "~you/a", "/a~", ""] {
             assert_eq!(expanded(text), text);
         }
-        let why = expand_to(None, "~/a".into()).unwrap_err();
-        assert!(why.ends_with("write the whole path"), "{why}");
+        let message = expand_to(None, "~/a".into()).unwrap_err();
+        assert!(message.ends_with("write the whole path"), "{message}");
     }
 }

@@ -5,13 +5,13 @@ use super::document::Value;
 use super::{
     keys::Config,
     kind::SubTable,
-    section::{Key, Section, Shown},
+    section::{DefaultColumn, Key, Section},
 };
 
 const PROSE: &str = include_str!("reference.md");
 
 /// A table of keys with its path.
-struct Table {
+struct ReferenceTable {
     path: String,
     table: SubTable,
 }
@@ -35,7 +35,7 @@ pub fn reference() -> String {
 
 /// The path of a key that works, wherever it stands.
 pub(super) fn path_of_key(name: &str) -> Option<String> {
-    tables().iter().find_map(|Table { path, table }| {
+    tables().iter().find_map(|ReferenceTable { path, table }| {
         let found = table.keys.iter().any(|key| key.name == name);
         let of_kind = table.variant.map_or(String::new(), |kind| format!(" (of kind = {kind:?})"));
         found.then(|| format!("{path}.{name}{of_kind}"))
@@ -48,42 +48,48 @@ pub(super) fn defaults() -> Vec<(String, &'static str, String)> {
     let tables = tables().into_iter().filter(|table| table.table.variant.is_none());
     let keys = tables.flat_map(|table| table.table.keys.iter().map(move |key| (table.path.clone(), key)));
     keys.filter_map(|(path, key)| match key.shown {
-        Shown::Default(text) => Some((path, key.name, in_toml(text))),
+        DefaultColumn::Default(text) => Some((path, key.name, to_toml(text))),
         _ => None,
     })
     .collect()
 }
 
 /// Every table of keys.
-fn tables() -> Vec<Table> {
+fn tables() -> Vec<ReferenceTable> {
     let mut tables = Vec::new();
-    below("", Config::KEYS, &mut tables);
+    collect_tables("", Config::KEYS, &mut tables);
     tables
 }
 
-fn below(path: &str, keys: &'static [Key], tables: &mut Vec<Table>) {
+fn collect_tables(path: &str, keys: &'static [Key], tables: &mut Vec<ReferenceTable>) {
     for key in keys {
         for table in key.kind.tables() {
             let dot = if path.is_empty() { "" } else { "." };
             let path = format!("{path}{dot}{}{}", key.name, table.suffix);
             let keys = table.keys;
-            tables.push(Table { path: path.clone(), table });
-            below(&path, keys, tables);
+            tables.push(ReferenceTable { path: path.clone(), table });
+            collect_tables(&path, keys, tables);
         }
     }
 }
 
-impl Table {
+impl ReferenceTable {
     fn write(&self, text: &mut String) {
         let SubTable { variant, about, keys, .. } = &self.table;
         if let Some(kind) = variant {
             *text += &format!("### `kind = \"{kind}\"`\n\n");
         }
-        *text += &format!("{}\n", sentence(about));
+        *text += &format!("{}\n", join_lines(about));
         let mut rows = keys.iter().filter(|key| key.kind.tables().is_empty()).map(|key| {
-            let meaning = sentence(key.meaning) + if key.live { " *Live.*" } else { "" };
+            let meaning = join_lines(key.meaning) + if key.live { " *Live.*" } else { "" };
             let expected = key.kind.expected();
-            format!("| `{}` | {} | {} | {} |\n", key.name, key.shown.cell(), cell(&meaning), cell(&expected))
+            format!(
+                "| `{}` | {} | {} | {} |\n",
+                key.name,
+                key.shown.cell(),
+                escape_cell(&meaning),
+                escape_cell(&expected)
+            )
         });
         if let Some(first) = rows.next() {
             *text += "\n| key | default | meaning | expected |\n|---|---|---|---|\n";
@@ -94,28 +100,28 @@ impl Table {
     }
 }
 
-impl Shown {
+impl DefaultColumn {
     fn cell(self) -> String {
         match self {
-            Self::Default(text) => format!("`{}`", in_toml(text)),
-            Self::Absent(meaning) => format!("absent: {}", cell(meaning)),
+            Self::Default(text) => format!("`{}`", to_toml(text)),
+            Self::Absent(meaning) => format!("absent: {}", escape_cell(meaning)),
             Self::Required => "required".to_owned(),
         }
     }
 }
 
 /// A default as one would write it.
-fn in_toml(text: &str) -> String {
-    if Value::typed(text).is_some() { text.to_owned() } else { format!("\"{text}\"") }
+fn to_toml(text: &str) -> String {
+    if Value::parse_toml(text).is_some() { text.to_owned() } else { format!("\"{text}\"") }
 }
 
 /// The lines of a comment as one.
-fn sentence(lines: &[&str]) -> String {
+fn join_lines(lines: &[&str]) -> String {
     let lines: Vec<&str> = lines.iter().map(|line| line.trim()).collect();
     lines.join(" ")
 }
 
 /// Text that can stand in a table.
-fn cell(text: &str) -> String {
+fn escape_cell(text: &str) -> String {
     text.replace('|', "\\|")
 }

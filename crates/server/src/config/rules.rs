@@ -15,86 +15,89 @@ use larder_core::{
 
 use super::{
     document::{Document, Value},
-    keys::{Config, Discovery, LockKeeper, Transport, WriteMode},
-    mistake::Mistakes,
+    error::ValidationErrors,
+    formats,
+    keys::{Config, Discovery, LockBackend, Transport, WriteMode},
     origin::OriginConfig,
-    shapes,
 };
 
 /// A document that is being checked against the rules.
-struct Rules<'a> {
+struct RuleChecker<'a> {
     config: &'a Config,
     document: &'a Document,
     /// Those made in reading the document.
-    misread: &'a Mistakes,
-    broken: Mistakes,
+    parse_errors: &'a ValidationErrors,
+    violations: ValidationErrors,
 }
 
 /// What breaks a rule, where the keys could be read.
-pub(super) fn check(config: &Config, document: &Document, misread: &Mistakes) -> Mistakes {
-    let mut rules = Rules { config, document, misread, broken: Mistakes::default() };
-    rules.listeners();
-    rules.members();
-    rules.transport();
-    rules.dns();
-    rules.gossip();
-    rules.registries();
-    rules.reach();
-    rules.locks();
-    rules.redis_tls();
-    rules.load_locks();
-    rules.listens();
-    rules.ring();
-    rules.timeouts();
-    rules.consistency();
-    rules.writes();
-    rules.statements();
-    rules.broken
+pub(super) fn check(config: &Config, document: &Document, parse_errors: &ValidationErrors) -> ValidationErrors {
+    let mut rules = RuleChecker { config, document, parse_errors, violations: ValidationErrors::default() };
+    rules.check_listeners();
+    rules.check_members();
+    rules.check_transport();
+    rules.check_dns();
+    rules.check_gossip();
+    rules.check_registries();
+    rules.check_advertised_ip();
+    rules.check_locks();
+    rules.check_redis_tls();
+    rules.check_load_locks();
+    rules.check_change_feeds();
+    rules.check_ring();
+    rules.check_timeouts();
+    rules.check_consistency();
+    rules.check_write_modes();
+    rules.check_statements();
+    rules.violations
 }
 
-impl Rules<'_> {
+impl RuleChecker<'_> {
     /// Whether all of the keys could be read.
-    fn sound(&self, keys: &[&str]) -> bool {
-        !keys.iter().any(|key| self.misread.concern(key))
+    fn all_parsed(&self, keys: &[&str]) -> bool {
+        !keys.iter().any(|key| self.parse_errors.affects(key))
     }
 
-    fn breaks(&mut self, key: &str, message: impl Into<String>) {
-        self.broken.add(self.document.place(key), key, message);
+    fn report(&mut self, key: &str, message: impl Into<String>) {
+        self.violations.add(self.document.location_of(key), key, message);
     }
 
-    fn listeners(&mut self) {
+    fn check_listeners(&mut self) {
         let node = &self.config.node;
         let listeners = [("node.listen", node.listen), ("node.peer", node.peer), ("node.admin", node.admin)];
         for (index, (key, address)) in listeners.iter().enumerate() {
-            if !self.sound(&[key, "security.insecure"]) {
+            if !self.all_parsed(&[key, "security.insecure"]) {
                 continue;
             }
             if !is_loopback(address) && !self.config.security.insecure {
-                self.breaks(
+                self.report(
                     key,
                     format!("{address} is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant"),
                 );
             }
             let same = listeners[..index].iter().find(|(_, other)| other == address && address.port() != 0);
             if let Some((other, _)) = same {
-                self.breaks(key, format!("expected an address of its own, but {address} is also that of {other}"));
+                self.report(key, format!("expected an address of its own, but {address} is also that of {other}"));
             }
         }
     }
 
-    fn consistency(&mut self) {
-        let is_proven = matches!(self.config.cluster.discovery, Discovery::Etcd | Discovery::Consul);
+    fn check_consistency(&mut self) {
+        let can_prove_ownership = matches!(self.config.cluster.discovery, Discovery::Etcd | Discovery::Consul);
         for (name, group) in &self.config.groups {
             let key = format!("groups.{name}.consistency");
-            if group.consistency == Consistency::Strong && !is_proven && self.sound(&["cluster.discovery", &key]) {
+            if group.consistency == Consistency::Strong
+                && !can_prove_ownership
+                && self.all_parsed(&["cluster.discovery", &key])
+            {
                 let message =
                     "\"strong\" needs cluster.discovery = \"etcd\" or \"consul\": nothing else proves who owns a key";
-                self.breaks(&key, message);
+                self.report(&key, message);
             }
         }
     }
 
-    fn writes(&mut self) {
+    fn check_write_modes(&mut self) {
         for (name, group) in &self.config.groups {
             let (key, origin) = (format!("groups.{name}.write"), format!("groups.{name}.origin"));
             let word = match group.write {
@@ -102,15 +105,15 @@ impl Rules<'_> {
                 WriteMode::Through => "through",
                 WriteMode::Behind => "behind",
             };
-            if !self.sound(&[&key, &origin]) {
+            if !self.all_parsed(&[&key, &origin]) {
                 continue;
             }
             if group.write == WriteMode::Behind {
-                self.behind(name, &key, group.consistency);
+                self.check_write_behind(name, &key, group.consistency);
             }
             let statement = match &group.origin {
                 OriginConfig::None => {
-                    self.breaks(&key, format!("{word:?} needs an origin to write to: set groups.NAME.origin too"));
+                    self.report(&key, format!("{word:?} needs an origin to write to: set groups.NAME.origin too"));
                     continue;
                 }
                 OriginConfig::Sqlite(origin) => &origin.upsert,
@@ -121,26 +124,29 @@ impl Rules<'_> {
                 | OriginConfig::Redis(_) => continue,
             };
             if statement.is_none() {
-                self.breaks(&key, format!("{word:?} needs a statement that writes: set {origin}.upsert too"));
+                self.report(&key, format!("{word:?} needs a statement that writes: set {origin}.upsert too"));
             }
         }
     }
 
-    fn behind(&mut self, name: &str, key: &str, consistency: Consistency) {
+    fn check_write_behind(&mut self, name: &str, key: &str, consistency: Consistency) {
         let Config { node, cluster, .. } = self.config;
-        if consistency == Consistency::Strong && self.sound(&[&format!("groups.{name}.consistency")]) {
-            self.breaks(
+        if consistency == Consistency::Strong && self.all_parsed(&[&format!("groups.{name}.consistency")]) {
+            self.report(
                 key,
                 "\"behind\" goes with eventual consistency only: set \"through\", or leave consistency out",
             );
         }
-        let is_alone = cluster.discovery == Discovery::None;
-        if node.transport == Transport::Http && !is_alone && self.sound(&["cluster.discovery", "node.transport"]) {
-            self.breaks(key, "\"behind\" needs node.transport = \"grpc\", over which nodes pass each other what is not at the origin yet");
+        let is_standalone = cluster.discovery == Discovery::None;
+        if node.transport == Transport::Http
+            && !is_standalone
+            && self.all_parsed(&["cluster.discovery", "node.transport"])
+        {
+            self.report(key, "\"behind\" needs node.transport = \"grpc\", over which nodes pass each other what is not at the origin yet");
         }
     }
 
-    fn statements(&mut self) {
+    fn check_statements(&mut self) {
         for (name, group) in &self.config.groups {
             let (upsert, upsert_many) = match &group.origin {
                 OriginConfig::Sqlite(origin) => (&origin.upsert, &origin.upsert_many),
@@ -154,8 +160,8 @@ impl Rules<'_> {
                 }
             };
             let key = |key: &str| format!("groups.{name}.origin.{key}");
-            if upsert.is_none() && upsert_many.is_some() && self.sound(&[&key("upsert"), &key("upsert_many")]) {
-                self.breaks(
+            if upsert.is_none() && upsert_many.is_some() && self.all_parsed(&[&key("upsert"), &key("upsert_many")]) {
+                self.report(
                     &key("upsert_many"),
                     "upsert_many needs upsert beside it, for what it can't take: set it too",
                 );
@@ -163,32 +169,32 @@ impl Rules<'_> {
         }
     }
 
-    fn members(&mut self) {
+    fn check_members(&mut self) {
         let cluster = &self.config.cluster;
-        if !self.sound(&["cluster.discovery", "cluster.members", "node.name"]) {
+        if !self.all_parsed(&["cluster.discovery", "cluster.members", "node.name"]) {
             return;
         }
         let key = "cluster.members";
         match cluster.discovery {
             Discovery::None if !cluster.members.is_empty() && self.document.get("cluster.discovery").is_none() => {
-                self.breaks(key, "members are only used with discovery = \"static\": set it too");
+                self.report(key, "members are only used with discovery = \"static\": set it too");
             }
             Discovery::None | Discovery::Dns | Discovery::Gossip | Discovery::Etcd | Discovery::Consul => {}
             Discovery::Static if cluster.members.is_empty() => {
                 let message = "this key is missing: discovery = \"static\" needs every member, such as [\"a=10.0.0.1:5274\", \"b=10.0.0.2:5274\"]";
-                self.breaks(key, message);
+                self.report(key, message);
             }
             Discovery::Static => {
-                self.twins();
-                self.own_entry();
+                self.check_duplicate_members();
+                self.check_own_entry();
                 if self.config.node.weight != 1 {
-                    self.breaks("node.weight", "expected 1: the list of static members carries no weights");
+                    self.report("node.weight", "expected 1: the list of static members carries no weights");
                 }
             }
         }
     }
 
-    fn transport(&mut self) {
+    fn check_transport(&mut self) {
         let discovery = match self.config.cluster.discovery {
             Discovery::None | Discovery::Static => return,
             Discovery::Dns => "dns",
@@ -196,37 +202,37 @@ impl Rules<'_> {
             Discovery::Etcd => "etcd",
             Discovery::Consul => "consul",
         };
-        if self.config.node.transport == Transport::Http && self.sound(&["cluster.discovery", "node.transport"]) {
+        if self.config.node.transport == Transport::Http && self.all_parsed(&["cluster.discovery", "node.transport"]) {
             let message = format!(
                 "{discovery:?} needs node.transport = \"grpc\": nodes that speak HTTP need a list of static members"
             );
-            self.breaks("cluster.discovery", message);
+            self.report("cluster.discovery", message);
         }
     }
 
-    fn dns(&mut self) {
+    fn check_dns(&mut self) {
         let Config { node, cluster, .. } = self.config;
-        if !self.sound(&["cluster.discovery", "cluster.dns_name", "node.weight"]) {
+        if !self.all_parsed(&["cluster.discovery", "cluster.dns_name", "node.weight"]) {
             return;
         }
         match (cluster.discovery, &cluster.dns_name) {
             (Discovery::Dns, None) => {
                 let message = "this key is missing: discovery = \"dns\" needs a name to look members up under, such as \"larder.default.svc:5274\"";
-                self.breaks("cluster.dns_name", message);
+                self.report("cluster.dns_name", message);
             }
             (Discovery::Dns, Some(_)) if node.weight != 1 => {
-                self.breaks("node.weight", "expected 1: what a DNS name has carries no weights");
+                self.report("node.weight", "expected 1: what a DNS name has carries no weights");
             }
             (_, Some(_)) if self.document.get("cluster.discovery").is_none() => {
-                self.breaks("cluster.dns_name", "the name is only used with discovery = \"dns\": set it too");
+                self.report("cluster.dns_name", "the name is only used with discovery = \"dns\": set it too");
             }
             _ => {}
         }
     }
 
-    fn gossip(&mut self) {
+    fn check_gossip(&mut self) {
         let Config { node, cluster, security, .. } = self.config;
-        if !self.sound(&[
+        if !self.all_parsed(&[
             "cluster.discovery",
             "cluster.gossip",
             "cluster.seeds",
@@ -237,13 +243,13 @@ impl Rules<'_> {
         }
         if cluster.discovery != Discovery::Gossip {
             if !cluster.seeds.is_empty() && self.document.get("cluster.discovery").is_none() {
-                self.breaks("cluster.seeds", "seeds are only used with discovery = \"gossip\": set it too");
+                self.report("cluster.seeds", "seeds are only used with discovery = \"gossip\": set it too");
             }
             return;
         }
         let address = cluster.gossip;
         if !is_loopback(&address) && cluster.gossip_key.is_none() && !security.insecure {
-            self.breaks(
+            self.report(
                 "cluster.gossip",
                 format!("{address} is beyond loopback, where anyone may reach it: set cluster.gossip_key, or security.insecure = true if that is meant"),
             );
@@ -252,14 +258,14 @@ impl Rules<'_> {
             let message = format!(
                 "{address} is every address of this host: set node.advertise to the one that others reach it at"
             );
-            self.breaks("cluster.gossip", message);
+            self.report("cluster.gossip", message);
         }
     }
 
     /// Whether the others reach this node at the IP address that they are told. Host names are looked up elsewhere, by the node that starts.
-    fn reach(&mut self) {
+    fn check_advertised_ip(&mut self) {
         let Config { node, cluster, .. } = self.config;
-        if !self.sound(&["cluster", "node"]) {
+        if !self.all_parsed(&["cluster", "node"]) {
             return;
         }
         let gossips = cluster.discovery == Discovery::Gossip;
@@ -267,33 +273,33 @@ impl Rules<'_> {
             Discovery::None | Discovery::Static => return,
             Discovery::Dns | Discovery::Gossip | Discovery::Etcd | Discovery::Consul => {}
         }
-        let Some(told) = node.advertise.as_ref().and_then(|host| host.parse::<IpAddr>().ok()) else { return };
-        if told.to_canonical().is_loopback() {
-            let is_elsewhere = |seed: &String| seed.parse().is_ok_and(|seed| !is_loopback(&seed));
-            if let Some(seed) = cluster.seeds.iter().find(|seed| gossips && is_elsewhere(seed)) {
+        let Some(advertised) = node.advertise.as_ref().and_then(|host| host.parse::<IpAddr>().ok()) else { return };
+        if advertised.to_canonical().is_loopback() {
+            let is_remote = |seed: &String| seed.parse().is_ok_and(|seed| !is_loopback(&seed));
+            if let Some(seed) = cluster.seeds.iter().find(|seed| gossips && is_remote(seed)) {
                 let message = format!(
-                    "{told} is this machine alone, but {seed}, one of cluster.seeds, is elsewhere: set the address at which others reach this node"
+                    "{advertised} is this machine alone, but {seed}, one of cluster.seeds, is elsewhere: set the address at which others reach this node"
                 );
-                self.breaks("node.advertise", message);
+                self.report("node.advertise", message);
             }
             return;
         }
         let gossip = gossips.then_some(("cluster.gossip", cluster.gossip));
         for (key, bound) in [("node.peer", node.peer)].into_iter().chain(gossip) {
             if is_loopback(&bound) {
-                let cure = SocketAddr::new(told, bound.port());
+                let suggested = SocketAddr::new(advertised, bound.port());
                 let message = format!(
-                    "the others are told to reach this node at {told}, but {key} listens on {bound}, which only this machine reaches: set {key} = \"{cure}\" too"
+                    "the others are told to reach this node at {advertised}, but {key} listens on {bound}, which only this machine reaches: set {key} = \"{suggested}\" too"
                 );
-                self.breaks("node.advertise", message);
+                self.report("node.advertise", message);
             }
         }
     }
 
     /// etcd and Consul.
-    fn registries(&mut self) {
+    fn check_registries(&mut self) {
         let cluster = &self.config.cluster;
-        if !self.sound(&["cluster"]) {
+        if !self.all_parsed(&["cluster"]) {
             return;
         }
         for (key, word) in [("cluster.etcd", "etcd"), ("cluster.consul", "consul")] {
@@ -302,69 +308,69 @@ impl Rules<'_> {
                 let message = format!(
                     "{word} is only used with discovery = \"{word}\" or locks = \"{word}\": set one of them too"
                 );
-                self.breaks(key, message);
+                self.report(key, message);
             }
         }
         if cluster.etcd_cert.is_some() != cluster.etcd_key.is_some() {
             let key = if cluster.etcd_cert.is_some() { "cluster.etcd_cert" } else { "cluster.etcd_key" };
-            self.breaks(key, "a certificate and its key go together: set etcd_cert and etcd_key");
+            self.report(key, "a certificate and its key go together: set etcd_cert and etcd_key");
         }
         if cluster.consul_cert.is_some() != cluster.consul_key.is_some() {
             let key = if cluster.consul_cert.is_some() { "cluster.consul_cert" } else { "cluster.consul_key" };
-            self.breaks(key, "a certificate and its key go together: set consul_cert and consul_key");
+            self.report(key, "a certificate and its key go together: set consul_cert and consul_key");
         }
         if cluster.etcd_user.is_empty() != cluster.etcd_password.reveal().is_empty() {
             let key = if cluster.etcd_user.is_empty() { "cluster.etcd_password" } else { "cluster.etcd_user" };
-            self.breaks(key, "a user and a password go together: set etcd_user and etcd_password");
+            self.report(key, "a user and a password go together: set etcd_user and etcd_password");
         }
     }
 
-    fn locks(&mut self) {
-        if !self.sound(&["cluster.locks", "cluster.redis", "cluster.discovery", "node.transport"]) {
+    fn check_locks(&mut self) {
+        if !self.all_parsed(&["cluster.locks", "cluster.redis", "cluster.discovery", "node.transport"]) {
             return;
         }
         let is_set = |key: &str| self.document.get(key).is_some();
         if is_set("cluster.redis") && !is_set("cluster.locks") {
-            self.breaks("cluster.redis", "redis is only used with locks = \"redis\": set it too");
+            self.report("cluster.redis", "redis is only used with locks = \"redis\": set it too");
         }
         let redis = &self.config.cluster.redis;
-        if self.config.cluster.locks == LockKeeper::Redis && RedisConfig::new(redis.reveal()).check().is_err() {
+        if self.config.cluster.locks == LockBackend::Redis && RedisConfig::new(redis.reveal()).check().is_err() {
             // What is wrong with it is not said, because it may hold a password.
-            self.breaks(
+            self.report(
                 "cluster.redis",
                 "that is no URL of a Redis server: expected one such as \"redis://127.0.0.1:6379/0\"",
             );
         }
-        if is_set("cluster.locks") && self.keeps_no_locks() {
+        if is_set("cluster.locks") && self.are_locks_unsupported() {
             let message = "\"cluster\" needs node.transport = \"grpc\": nodes that speak HTTP don't tell each other of locks; use \"etcd\", \"consul\" or \"redis\"";
-            self.breaks("cluster.locks", message);
+            self.report("cluster.locks", message);
         }
     }
 
     /// Whether the nodes are to keep locks and can't.
-    fn keeps_no_locks(&self) -> bool {
+    fn are_locks_unsupported(&self) -> bool {
         let Config { node, cluster, .. } = self.config;
-        let is_alone = cluster.discovery == Discovery::None;
-        cluster.locks == LockKeeper::Cluster && node.transport == Transport::Http && !is_alone
+        let is_standalone = cluster.discovery == Discovery::None;
+        cluster.locks == LockBackend::Cluster && node.transport == Transport::Http && !is_standalone
     }
 
-    fn load_locks(&mut self) {
+    fn check_load_locks(&mut self) {
         for (name, group) in &self.config.groups {
             let (key, origin) = (format!("groups.{name}.load_lock"), format!("groups.{name}.origin"));
-            if group.load_lock == LoadLock::Off || !self.sound(&[&key, &origin, "cluster", "node.transport"]) {
+            if group.load_lock == LoadLock::Off || !self.all_parsed(&[&key, &origin, "cluster", "node.transport"]) {
                 continue;
             }
             if group.origin == OriginConfig::None {
-                self.breaks(&key, "a lock around loads needs an origin to load from: set groups.NAME.origin too");
-            } else if self.keeps_no_locks() {
+                self.report(&key, "a lock around loads needs an origin to load from: set groups.NAME.origin too");
+            } else if self.are_locks_unsupported() {
                 let message = "a lock around loads needs somebody who keeps locks: nodes that speak HTTP don't, so set cluster.locks to \"etcd\", \"consul\" or \"redis\"";
-                self.breaks(&key, message);
+                self.report(&key, message);
             }
         }
     }
 
-    fn redis_tls(&mut self) {
-        if !self.sound(&["cluster.redis", "cluster.redis_ca", "cluster.redis_cert", "cluster.redis_key"]) {
+    fn check_redis_tls(&mut self) {
+        if !self.all_parsed(&["cluster.redis", "cluster.redis_ca", "cluster.redis_cert", "cluster.redis_key"]) {
             return;
         }
         let cluster = &self.config.cluster;
@@ -375,13 +381,13 @@ impl Rules<'_> {
             _ => return,
         };
         if cluster.redis_cert.is_some() != cluster.redis_key.is_some() {
-            self.breaks(key, "a certificate and its key go together: set redis_cert and redis_key");
+            self.report(key, "a certificate and its key go together: set redis_cert and redis_key");
         } else if !cluster.redis.reveal().starts_with("rediss://") {
-            self.breaks(key, "certificates are only used with TLS: begin cluster.redis with rediss://");
+            self.report(key, "certificates are only used with TLS: begin cluster.redis with rediss://");
         }
     }
 
-    fn listens(&mut self) {
+    fn check_change_feeds(&mut self) {
         for (name, group) in &self.config.groups {
             let (listens, has_url) = match &group.origin {
                 OriginConfig::Postgres(origin) => (origin.listen.is_some(), origin.listen_url.is_some()),
@@ -390,30 +396,30 @@ impl Rules<'_> {
             };
             let key = format!("groups.{name}.origin.listen");
             if has_url && !listens {
-                self.breaks(&format!("{key}_url"), "listen names no channel to hear there: set that too");
+                self.report(&format!("{key}_url"), "listen names no channel to hear there: set that too");
             } else if listens && self.config.node.transport == Transport::Http {
                 let message = "nodes that speak HTTP can't invalidate whole groups, as is needed after a lost connection: set node.transport to \"grpc\"";
-                self.breaks(&key, message);
+                self.report(&key, message);
             }
         }
     }
 
-    fn twins(&mut self) {
+    fn check_duplicate_members(&mut self) {
         let (mut names, mut addresses) = (BTreeMap::new(), BTreeMap::new());
         for (index, member) in self.config.cluster.members.iter().enumerate() {
             if let Some(first) = names.insert(member.name.as_str(), index) {
                 let message =
                     format!("the name {:?} is taken by cluster.members[{first}]: names must be unique", member.name);
-                self.member(index, message);
+                self.report_member(index, message);
             }
             if let Some(first) = addresses.insert(member.address.as_str(), index) {
                 let message = format!("the address {:?} is that of cluster.members[{first}] too", member.address);
-                self.member(index, message);
+                self.report_member(index, message);
             }
         }
     }
 
-    fn own_entry(&mut self) {
+    fn check_own_entry(&mut self) {
         let node = &self.config.node;
         let own = node.name(node.peer.port());
         let members = &self.config.cluster.members;
@@ -423,23 +429,23 @@ impl Rules<'_> {
         let is_default = if node.name.is_none() { ", its default" } else { "" };
         let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
         let names = names.join(", ");
-        self.breaks(
+        self.report(
             "cluster.members",
             format!("this node's name is {own:?}{is_default}, and no entry has it: set node.name to one of {names}, or add an entry"),
         );
     }
 
-    fn ring(&mut self) {
+    fn check_ring(&mut self) {
         let cluster = &self.config.cluster;
-        if !self.sound(&["cluster.ring", "cluster.members", "cluster.discovery", "node.transport"]) {
+        if !self.all_parsed(&["cluster.ring", "cluster.members", "cluster.discovery", "node.transport"]) {
             return;
         }
         if cluster.ring == Ring::Groupcache {
             if cluster.discovery != Discovery::Static {
-                self.breaks("cluster.ring", "\"groupcache\" needs discovery = \"static\" and members");
+                self.report("cluster.ring", "\"groupcache\" needs discovery = \"static\" and members");
             }
             if self.config.node.transport != Transport::Http {
-                self.breaks(
+                self.report(
                     "cluster.ring",
                     "\"groupcache\" needs node.transport = \"http\", which Go nodes speak: set that too",
                 );
@@ -450,37 +456,37 @@ impl Rules<'_> {
         }
         for (index, member) in cluster.members.iter().enumerate() {
             let address = &member.address;
-            let (fits, expected) = match cluster.ring {
-                Ring::Slots => (shapes::is_host_and_port(address), "a host and a port such as \"a=10.0.0.1:5274\""),
+            let (is_valid, expected) = match cluster.ring {
+                Ring::Slots => (formats::is_host_and_port(address), "a host and a port such as \"a=10.0.0.1:5274\""),
                 Ring::Groupcache => (
                     is_peer_url(address),
                     "the URL exactly as the Go peers write it, such as \"a=http://10.0.0.1:8080\"",
                 ),
             };
-            if !fits {
-                self.member(index, format!("expected {expected}, but found \"{}={address}\"", member.name));
+            if !is_valid {
+                self.report_member(index, format!("expected {expected}, but found \"{}={address}\"", member.name));
             }
         }
     }
 
-    fn timeouts(&mut self) {
+    fn check_timeouts(&mut self) {
         for (name, group) in &self.config.groups {
             let (soft, hard) = (format!("groups.{name}.soft_timeout"), format!("groups.{name}.hard_timeout"));
-            if group.soft_timeout >= group.hard_timeout && self.sound(&[&soft, &hard]) {
+            if group.soft_timeout >= group.hard_timeout && self.all_parsed(&[&soft, &hard]) {
                 let limit = humantime::format_duration(group.hard_timeout);
-                self.breaks(&soft, format!("expected less than hard_timeout, which is {limit}"));
+                self.report(&soft, format!("expected less than hard_timeout, which is {limit}"));
             }
         }
     }
 
     /// Adds a mistake in an element of `cluster.members`.
-    fn member(&mut self, index: usize, message: String) {
+    fn report_member(&mut self, index: usize, message: String) {
         let key = "cluster.members";
-        let place = match self.document.get(key).map(|entry| &entry.value) {
-            Some(Value::Array(elements)) => elements[index].place,
-            _ => self.document.place(key),
+        let location = match self.document.get(key).map(|entry| &entry.value) {
+            Some(Value::Array(elements)) => elements[index].location,
+            _ => self.document.location_of(key),
         };
-        self.broken.add(place, format!("{key}[{index}]"), message);
+        self.violations.add(location, format!("{key}[{index}]"), message);
     }
 }
 
@@ -493,8 +499,8 @@ fn is_loopback(address: &SocketAddr) -> bool {
 fn is_peer_url(text: &str) -> bool {
     let authority = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     authority.is_some_and(|authority| {
-        authority
-            .parse::<http::uri::Authority>()
-            .is_ok_and(|parsed| parsed.as_str() == authority && !authority.contains('@') && shapes::names_host(&parsed))
+        authority.parse::<http::uri::Authority>().is_ok_and(|parsed| {
+            parsed.as_str() == authority && !authority.contains('@') && formats::is_valid_authority(&parsed)
+        })
     })
 }

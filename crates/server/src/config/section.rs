@@ -1,13 +1,13 @@
 //! [`section!`]: one definition of a table of keys.
 //!
 //! A section is a struct whose fields are the keys. Of the one definition come the struct, its reading with every mistake
-//! named, the defaults and the reference in `docs/configuration.md`. What a key may hold is a [`Kind`](super::kind::Kind).
+//! named, the defaults and the reference in `docs/configuration.md`. What a key may hold is a [`ValueKind`](super::kind::ValueKind).
 
 use super::{
     difference::Differences,
     document::{Entry, Table, Value},
-    kind::{Describe, Kind},
-    mistake::{Mistakes, Place, nearest},
+    error::{Location, ValidationErrors, nearest},
+    kind::{Describe, ValueKind},
     reference,
 };
 
@@ -17,21 +17,21 @@ pub(super) struct Key {
     /// The lines of its comment.
     pub(super) meaning: &'static [&'static str],
     pub(super) kind: &'static dyn Describe,
-    pub(super) shown: Shown,
+    pub(super) shown: DefaultColumn,
     /// Whether it may change while the node runs.
     pub(super) live: bool,
 }
 
 /// What holds when a key is absent, as the reference shows it.
 #[derive(Clone, Copy)]
-pub(super) enum Shown {
+pub(super) enum DefaultColumn {
     Default(&'static str),
     Absent(&'static str),
     Required,
 }
 
 /// What holds when a key is absent.
-pub(super) trait Presence<K: Kind> {
+pub(super) trait Presence<K: ValueKind> {
     /// What the section's field holds.
     type Field;
 
@@ -46,21 +46,21 @@ pub(super) trait Presence<K: Kind> {
 pub(super) struct Default(pub(super) &'static str);
 
 impl Default {
-    pub(super) const fn shown(&self) -> Shown {
-        Shown::Default(self.0)
+    pub(super) const fn shown(&self) -> DefaultColumn {
+        DefaultColumn::Default(self.0)
     }
 }
 
-impl<K: Kind> Presence<K> for Default {
+impl<K: ValueKind> Presence<K> for Default {
     type Field = K::Output;
 
     fn take(&self, kind: &K, name: &str, reader: &mut Reader<'_>) -> Option<K::Output> {
         reader.read(kind, name).or_else(|| {
-            let value = match Value::typed(self.0) {
+            let value = match Value::parse_toml(self.0) {
                 Some(value @ Value::Table(_)) => value,
                 _ => Value::Plain(self.0.to_owned()),
             };
-            kind.read(&reader.path_of(name), &Entry { place: Place::Unwritten, value }, reader.mistakes)
+            kind.read(&reader.path_of(name), &Entry { location: Location::Unwritten, value }, reader.errors)
         })
     }
 
@@ -70,15 +70,15 @@ impl<K: Kind> Presence<K> for Default {
 }
 
 /// May be absent, which means what the text says.
-pub(super) struct Absent(pub(super) &'static str);
+pub(super) struct Optional(pub(super) &'static str);
 
-impl Absent {
-    pub(super) const fn shown(&self) -> Shown {
-        Shown::Absent(self.0)
+impl Optional {
+    pub(super) const fn shown(&self) -> DefaultColumn {
+        DefaultColumn::Absent(self.0)
     }
 }
 
-impl<K: Kind> Presence<K> for Absent {
+impl<K: ValueKind> Presence<K> for Optional {
     type Field = Option<K::Output>;
 
     fn take(&self, kind: &K, name: &str, reader: &mut Reader<'_>) -> Option<Self::Field> {
@@ -86,7 +86,7 @@ impl<K: Kind> Presence<K> for Absent {
     }
 
     fn take_live(&self, _kind: &K, old: &mut Self::Field, new: &Self::Field, found: &mut Differences<'_>) {
-        found.take_live(old, new);
+        found.compare_and_apply(old, new);
     }
 }
 
@@ -94,18 +94,18 @@ impl<K: Kind> Presence<K> for Absent {
 pub(super) struct Required;
 
 impl Required {
-    pub(super) const fn shown(&self) -> Shown {
-        Shown::Required
+    pub(super) const fn shown(&self) -> DefaultColumn {
+        DefaultColumn::Required
     }
 }
 
-impl<K: Kind> Presence<K> for Required {
+impl<K: ValueKind> Presence<K> for Required {
     type Field = K::Output;
 
     fn take(&self, kind: &K, name: &str, reader: &mut Reader<'_>) -> Option<K::Output> {
         if !reader.table.contains_key(name) {
             let path = reader.path_of(name);
-            reader.mistakes.missing(reader.place, path, &kind.expected());
+            reader.errors.add_missing(reader.location, path, &kind.expected());
         }
         reader.read(kind, name)
     }
@@ -132,62 +132,62 @@ pub(super) trait Section: Clone + PartialEq {
 /// A table that is being read into a [`Section`].
 pub(super) struct Reader<'a> {
     path: &'a str,
-    place: Place,
+    location: Location,
     table: &'a Table,
-    mistakes: &'a mut Mistakes,
+    errors: &'a mut ValidationErrors,
 }
 
 impl<'a> Reader<'a> {
-    /// Reads `table`, which was written at `place` as `path`, into a section.
+    /// Reads `table`, which was written at `location` as `path`, into a section.
     pub(super) fn section<S: Section>(
         path: &'a str,
-        place: Place,
+        location: Location,
         table: &'a Table,
-        mistakes: &'a mut Mistakes,
+        errors: &'a mut ValidationErrors,
     ) -> Option<S> {
-        let mut reader = Self { path, place, table, mistakes };
-        reader.refuse_others(S::KEYS);
+        let mut reader = Self { path, location, table, errors };
+        reader.reject_unknown_keys(S::KEYS);
         S::read(&mut reader)
     }
 
     /// Checks that there is nothing in `table`.
-    pub(super) fn empty(path: &'a str, place: Place, table: &'a Table, mistakes: &'a mut Mistakes) {
-        Self { path, place, table, mistakes }.refuse_others(&[]);
+    pub(super) fn expect_empty(path: &'a str, location: Location, table: &'a Table, errors: &'a mut ValidationErrors) {
+        Self { path, location, table, errors }.reject_unknown_keys(&[]);
     }
 
     fn path_of(&self, name: &str) -> String {
         if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) }
     }
 
-    fn read<K: Kind>(&mut self, kind: &K, name: &str) -> Option<K::Output> {
+    fn read<K: ValueKind>(&mut self, kind: &K, name: &str) -> Option<K::Output> {
         let entry = self.table.get(name)?;
-        kind.read(&self.path_of(name), entry, self.mistakes)
+        kind.read(&self.path_of(name), entry, self.errors)
     }
 
     /// Names the keys that don't exist.
-    fn refuse_others(&mut self, keys: &[Key]) {
+    fn reject_unknown_keys(&mut self, keys: &[Key]) {
         for (name, entry) in self.table {
             if !keys.iter().any(|key| key.name == name) {
-                self.mistakes.add(entry.place, self.path_of(name), no_such_key(self.path, name, keys));
+                self.errors.add(entry.location, self.path_of(name), no_such_key(self.path, name, keys));
             }
         }
     }
 }
 
 fn no_such_key(path: &str, name: &str, keys: &[Key]) -> String {
-    let meant = match nearest(name, keys.iter().map(|key| key.name)) {
+    let suggestion = match nearest(name, keys.iter().map(|key| key.name)) {
         Some(near) if path.is_empty() => Some(near.to_owned()),
         Some(near) => Some(format!("{path}.{near}")),
         None => reference::path_of_key(name),
     };
-    match meant {
-        Some(meant) => format!("there is no such key; did you mean {meant}?"),
+    match suggestion {
+        Some(suggestion) => format!("there is no such key; did you mean {suggestion}?"),
         None if keys.is_empty() => "there is no such key; this table has none".to_owned(),
-        None => format!("there is no such key; see docs/configuration.md for those that {} has", whose(path)),
+        None => format!("there is no such key; see docs/configuration.md for those that {} has", table_label(path)),
     }
 }
 
-fn whose(path: &str) -> String {
+fn table_label(path: &str) -> String {
     if path.is_empty() { "the file".to_owned() } else { format!("[{path}]") }
 }
 

@@ -38,9 +38,9 @@ impl HttpOriginConfig {
         for (name, value) in &self.headers {
             http = http.header(name, value.reveal());
         }
-        http = file(http, &self.ca_file, HttpConfig::ca_file);
-        http = file(http, &self.cert_file, HttpConfig::cert_file);
-        file(http, &self.key_file, HttpConfig::key_file)
+        http = with_file(http, &self.ca_file, HttpConfig::ca_file);
+        http = with_file(http, &self.cert_file, HttpConfig::cert_file);
+        with_file(http, &self.key_file, HttpConfig::key_file)
     }
 }
 
@@ -54,21 +54,21 @@ impl SqliteOriginConfig {
 
     pub(crate) fn settings(&self) -> SqliteConfig {
         let mut sqlite = SqliteConfig::new(self.database(), &self.select);
-        sqlite = set(sqlite, &self.select_many, SqliteConfig::select_many);
-        sqlite = set(sqlite, &self.upsert, SqliteConfig::upsert);
-        sqlite = set(sqlite, &self.upsert_many, SqliteConfig::upsert_many);
-        set(sqlite, &self.delete, SqliteConfig::delete)
+        sqlite = with_text(sqlite, &self.select_many, SqliteConfig::select_many);
+        sqlite = with_text(sqlite, &self.upsert, SqliteConfig::upsert);
+        sqlite = with_text(sqlite, &self.upsert_many, SqliteConfig::upsert_many);
+        with_text(sqlite, &self.delete, SqliteConfig::delete)
     }
 }
 
 impl PostgresOriginConfig {
     pub(crate) fn settings(&self) -> PostgresConfig {
         let mut postgres = PostgresConfig::new(self.url.reveal(), self.select.as_str());
-        postgres = set(postgres, &self.select_many, PostgresConfig::select_many);
-        postgres = set(postgres, &self.upsert, PostgresConfig::upsert);
-        postgres = set(postgres, &self.upsert_many, PostgresConfig::upsert_many);
-        postgres = set(postgres, &self.delete, PostgresConfig::delete);
-        file(postgres, &self.ca_file, PostgresConfig::ca_file).connections_max(self.connections)
+        postgres = with_text(postgres, &self.select_many, PostgresConfig::select_many);
+        postgres = with_text(postgres, &self.upsert, PostgresConfig::upsert);
+        postgres = with_text(postgres, &self.upsert_many, PostgresConfig::upsert_many);
+        postgres = with_text(postgres, &self.delete, PostgresConfig::delete);
+        with_file(postgres, &self.ca_file, PostgresConfig::ca_file).connections_max(self.connections)
     }
 
     /// What tells of changes that others make, if it is to be listened to.
@@ -88,7 +88,7 @@ impl ObjectOriginConfig {
         for (name, value) in &self.options {
             object = object.option(name, value.reveal());
         }
-        file(object, &self.ca_file, ObjectConfig::ca_file)
+        with_file(object, &self.ca_file, ObjectConfig::ca_file)
     }
 }
 
@@ -98,18 +98,18 @@ impl RedisOriginConfig {
         if self.cluster {
             redis = redis.cluster();
         }
-        redis = set(redis, &self.sentinel, RedisConfig::sentinel);
+        redis = with_text(redis, &self.sentinel, RedisConfig::sentinel);
         if let Some(password) = &self.sentinel_password {
             redis = redis.sentinel_password(password.reveal());
         }
-        redis = file(redis, &self.ca_file, RedisConfig::ca_file);
-        redis = file(redis, &self.cert_file, RedisConfig::cert_file);
-        file(redis, &self.key_file, RedisConfig::key_file)
+        redis = with_file(redis, &self.ca_file, RedisConfig::ca_file);
+        redis = with_file(redis, &self.cert_file, RedisConfig::cert_file);
+        with_file(redis, &self.key_file, RedisConfig::key_file)
     }
 }
 
 /// The settings with a statement, if there is one.
-fn set<C>(settings: C, statement: &Option<String>, set: fn(C, String) -> C) -> C {
+fn with_text<C>(settings: C, statement: &Option<String>, set: fn(C, String) -> C) -> C {
     match statement {
         Some(statement) => set(settings, statement.clone()),
         None => settings,
@@ -117,7 +117,7 @@ fn set<C>(settings: C, statement: &Option<String>, set: fn(C, String) -> C) -> C
 }
 
 /// The settings with the path of a file, if there is one.
-fn file<C>(settings: C, path: &Option<PathBuf>, set: fn(C, PathBuf) -> C) -> C {
+fn with_file<C>(settings: C, path: &Option<PathBuf>, set: fn(C, PathBuf) -> C) -> C {
     match path {
         Some(path) => set(settings, path.clone()),
         None => settings,

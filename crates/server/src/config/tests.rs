@@ -1,9 +1,9 @@
 //! What a configuration comes to.
 
 mod defaults;
+mod encodings;
+mod errors;
 mod flags;
-mod mistakes;
-mod saved;
 mod secrets;
 
 use std::time::Duration;
@@ -13,11 +13,11 @@ use larder_core::Ring;
 use super::*;
 
 /// The mistakes in `text`, one a line.
-fn mistakes(text: &str) -> String {
+fn error_text(text: &str) -> String {
     Config::parse(text, &[]).unwrap_err().to_string()
 }
 
-fn set(pairs: &[&str]) -> Vec<Override> {
+fn overrides(pairs: &[&str]) -> Vec<Override> {
     pairs.iter().map(|pair| pair.parse().unwrap()).collect()
 }
 
@@ -35,19 +35,19 @@ fn an_empty_configuration_is_one_group_without_an_origin() {
 }
 
 #[test]
-fn a_group_of_ones_own_takes_the_place_of_the_default_one() {
+fn configured_group_replaces_the_default_group() {
     let config = Config::parse("[groups.users]", &[]).unwrap();
     assert_eq!(config.groups.keys().collect::<Vec<_>>(), ["users"]);
 }
 
 #[test]
-fn members_may_be_left_standing_while_discovery_is_off() {
+fn members_are_allowed_when_discovery_is_none() {
     let config = Config::parse("[cluster]\ndiscovery = 'none'\nmembers = ['a=x:1']", &[]).unwrap();
     assert_eq!(config.cluster.members.len(), 1);
 }
 
 #[test]
-fn gossip_leaves_loopback_with_a_key_or_when_told_so() {
+fn non_loopback_gossip_is_allowed_with_key_or_insecure() {
     let key = "gossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='";
     let gossip = "[cluster]\ndiscovery = 'gossip'\ngossip = '10.0.0.1:0'\nseeds = ['web1:5275', '[::1]:5275']";
     for rest in [key, "[security]\ninsecure = true"] {
@@ -58,29 +58,29 @@ fn gossip_leaves_loopback_with_a_key_or_when_told_so() {
 }
 
 #[test]
-fn locks_are_kept_by_whom_the_configuration_names() {
-    for (words, keeper) in [
-        ("", LockKeeper::Cluster),
-        ("locks = 'cluster'", LockKeeper::Cluster),
-        ("locks = 'etcd'\netcd = ['http://x:1']\netcd_prefix = '/here/'", LockKeeper::Etcd),
-        ("locks = 'consul'\nconsul = 'http://x:1'\nconsul_session_ttl_min = '1s'", LockKeeper::Consul),
-        ("locks = 'redis'\nredis = 'rediss://me:hunter2@x:1/2'", LockKeeper::Redis),
-        ("locks = 'redis'\nredis = 'env:PATH'", LockKeeper::Redis),
+fn locks_key_selects_the_backend() {
+    for (settings, backend) in [
+        ("", LockBackend::Cluster),
+        ("locks = 'cluster'", LockBackend::Cluster),
+        ("locks = 'etcd'\netcd = ['http://x:1']\netcd_prefix = '/here/'", LockBackend::Etcd),
+        ("locks = 'consul'\nconsul = 'http://x:1'\nconsul_session_ttl_min = '1s'", LockBackend::Consul),
+        ("locks = 'redis'\nredis = 'rediss://me:hunter2@x:1/2'", LockBackend::Redis),
+        ("locks = 'redis'\nredis = 'env:PATH'", LockBackend::Redis),
     ] {
-        let parsed = Config::parse(&format!("[cluster]\n{words}"), &[]);
-        if words.contains("env:") {
-            let mistakes = parsed.unwrap_err().to_string();
-            assert!(mistakes.starts_with("line 3: cluster.redis: expected the URL"), "it is followed: {mistakes}");
+        let parsed = Config::parse(&format!("[cluster]\n{settings}"), &[]);
+        if settings.contains("env:") {
+            let errors = parsed.unwrap_err().to_string();
+            assert!(errors.starts_with("line 3: cluster.redis: expected the URL"), "it is followed: {errors}");
             continue;
         }
         let cluster = parsed.unwrap().cluster;
-        assert_eq!(cluster.locks, keeper, "{words}");
+        assert_eq!(cluster.locks, backend, "{settings}");
         assert!(!format!("{cluster:?}").contains("hunter2"), "a password stays one");
     }
 }
 
 #[test]
-fn listeners_may_leave_loopback_when_told_so_and_share_port_0() {
+fn insecure_allows_public_listeners_and_port_0_can_be_shared() {
     let text = "[node]\nlisten = '0.0.0.0:0'\npeer = '127.0.0.1:0'\nadmin = 'localhost:0'\n[security]\ninsecure = true";
     let config = Config::parse(text, &[]).unwrap();
     assert_eq!(config.node.admin.to_string(), "127.0.0.1:0");
@@ -89,7 +89,7 @@ fn listeners_may_leave_loopback_when_told_so_and_share_port_0() {
 }
 
 #[test]
-fn an_origin_in_one_word_is_that_of_the_group_default() {
+fn origin_flag_configures_the_default_group() {
     let origin =
         |url: &str| Config::parse("", &[Override::origin(url).unwrap()]).unwrap().groups["default"].origin.clone();
     let OriginConfig::Http(http) = origin("http://x:9000/users/{key}?a='b'") else { panic!("not http") };
@@ -123,23 +123,23 @@ fn an_origin_in_one_word_is_that_of_the_group_default() {
 }
 
 #[test]
-fn a_data_folder_is_used_where_something_must_survive() {
-    let folder = |text: &str| {
+fn data_dir_is_used_only_when_state_must_be_durable() {
+    let data_dir = |text: &str| {
         let origin = "origin = { kind = 'directory', path = '.' }";
         Config::parse(&format!("{text}\n{origin}"), &[]).unwrap().data_dir()
     };
-    assert_eq!(folder("[groups.a]\nwrite = 'behind'"), Some("larder-data".into()));
-    assert_eq!(folder("node.data_dir = 'x'\n[groups.a]\nwrite = 'behind'"), Some("x".into()));
-    assert_eq!(folder("node.data_dir = 'x'\n[groups.a]\nwrite = 'through'"), Some("x".into()));
-    assert_eq!(folder("[groups.a]\nwrite = 'through'"), None);
-    assert_eq!(folder("node.data_dir = 'x'\n[groups.a]"), Some("x".into()), "for the fences of locks");
+    assert_eq!(data_dir("[groups.a]\nwrite = 'behind'"), Some("larder-data".into()));
+    assert_eq!(data_dir("node.data_dir = 'x'\n[groups.a]\nwrite = 'behind'"), Some("x".into()));
+    assert_eq!(data_dir("node.data_dir = 'x'\n[groups.a]\nwrite = 'through'"), Some("x".into()));
+    assert_eq!(data_dir("[groups.a]\nwrite = 'through'"), None);
+    assert_eq!(data_dir("node.data_dir = 'x'\n[groups.a]"), Some("x".into()), "for the fences of locks");
     let by_etcd = "cluster = { locks = 'etcd', etcd = ['http://127.0.0.1:2379'] }";
-    assert_eq!(folder(&format!("node.data_dir = 'x'\n{by_etcd}\n[groups.a]")), None);
-    assert_eq!(folder("[groups.a]"), None);
+    assert_eq!(data_dir(&format!("node.data_dir = 'x'\n{by_etcd}\n[groups.a]")), None);
+    assert_eq!(data_dir("[groups.a]"), None);
 }
 
 #[test]
-fn a_default_name_is_the_host_and_the_port_of_peer() {
+fn default_name_is_host_name_and_peer_port() {
     let config = Config::parse("", &[]).unwrap();
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     assert_eq!(config.node.name(1234), format!("{host}-1234"));
@@ -151,19 +151,21 @@ fn a_default_name_is_the_host_and_the_port_of_peer() {
 
 #[test]
 fn clusters_on_one_machine_may_stay_on_loopback() {
-    let ways = [
+    let discoveries = [
         "discovery = 'etcd'",
         "discovery = 'gossip'\nseeds = ['127.0.0.1:5375', '[::1]:5275', 'localhost:5275']",
         "discovery = 'static'\nmembers = ['a=127.0.0.1:5274', 'b=127.0.0.1:5374']",
     ];
-    for (way, advertise) in ways.iter().flat_map(|way| ["", "advertise = '127.0.0.1'"].map(|it| (way, it))) {
-        let config = format!("[node]\nname = 'a'\n{advertise}\n[cluster]\n{way}");
+    for (discovery, advertise) in
+        discoveries.iter().flat_map(|discovery| ["", "advertise = '127.0.0.1'"].map(|it| (discovery, it)))
+    {
+        let config = format!("[node]\nname = 'a'\n{advertise}\n[cluster]\n{discovery}");
         assert!(Config::parse(&config, &[]).is_ok(), "{config}");
     }
 }
 
 #[test]
-fn the_configurations_in_the_manual_are_right() {
+fn configurations_in_the_manual_are_valid() {
     let pages = [include_str!("../../../../docs/guide.md"), include_str!("../../../../docs/registries.md")];
     let mut checked = 0;
     for example in pages.iter().flat_map(|page| page.split("```toml\n").skip(1)) {
@@ -173,7 +175,7 @@ fn the_configurations_in_the_manual_are_right() {
         let secrets = example.split('"').filter(|part| part.starts_with("env:"));
         let secret = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
         let text = secrets.fold(example.clone(), |text, variable| text.replace(variable, secret));
-        assert!(Config::parse(&text, &[]).is_ok(), "{}\n{text}", mistakes(&text));
+        assert!(Config::parse(&text, &[]).is_ok(), "{}\n{text}", error_text(&text));
         checked += 1;
     }
     assert!(checked > 5, "{checked} configurations were found");

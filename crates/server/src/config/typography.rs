@@ -1,17 +1,17 @@
 //! Characters that word processors, chats and web pages put in the place of those that a configuration is written with. They look the same.
 
 /// What is wrong with a character, and what to write instead; `None`: nothing is.
-pub(crate) fn cure(letter: char) -> Option<String> {
-    let code = u32::from(letter);
-    Some(match letter {
+pub(crate) fn lookalike_hint(ch: char) -> Option<String> {
+    let code = u32::from(ch);
+    Some(match ch {
         '\u{201c}'..='\u{201f}' | '\u{ab}' | '\u{bb}' | '\u{2033}' | '\u{2036}' | '\u{ff02}' => {
-            format!("{letter} is a typographic quotation mark: write \" in its place")
+            format!("{ch} is a typographic quotation mark: write \" in its place")
         }
         '\u{2018}'..='\u{201b}' | '\u{2039}' | '\u{203a}' | '\u{2032}' | '\u{2035}' | '\u{b4}' | '\u{ff07}' => {
-            format!("{letter} is a typographic quotation mark: write ' in its place")
+            format!("{ch} is a typographic quotation mark: write ' in its place")
         }
         '\u{2010}'..='\u{2015}' | '\u{2212}' | '\u{ff0d}' => {
-            format!("{letter} (U+{code:04X}) is a typographic dash: write - in its place")
+            format!("{ch} (U+{code:04X}) is a typographic dash: write - in its place")
         }
         '\u{a0}' | '\u{1680}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{205f}' | '\u{3000}' => {
             format!("there is a no-break or other special space (U+{code:04X}): write a plain one in its place")
@@ -20,14 +20,14 @@ pub(crate) fn cure(letter: char) -> Option<String> {
             format!("there is a character that can't be seen (U+{code:04X}): delete it, or type the line anew")
         }
         '\u{ff01}'..='\u{ff5e}' => {
-            let plain = char::from_u32(code - 0xff01 + u32::from('!')).unwrap_or(letter);
-            format!("{letter} (U+{code:04X}) is a full-width character: write {plain} in its place")
+            let plain = char::from_u32(code - 0xff01 + u32::from('!')).unwrap_or(ch);
+            format!("{ch} (U+{code:04X}) is a full-width character: write {plain} in its place")
         }
         _ => return None,
     })
 }
 
 /// The cure for the first such character in `text`.
-pub(super) fn first_cure(text: &str) -> Option<String> {
-    text.chars().find_map(cure)
+pub(super) fn first_lookalike_hint(text: &str) -> Option<String> {
+    text.chars().find_map(lookalike_hint)
 }

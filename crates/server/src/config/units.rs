@@ -4,26 +4,26 @@ use std::time::Duration;
 
 /// Why text is no duration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum NoDuration {
+pub(crate) enum DurationError {
     /// It has a unit that people read in two ways; the text says which, and what to write.
     Ambiguous(&'static str),
     /// It is something else.
-    Other,
+    Invalid,
 }
 
 /// Reads a duration such as `250ms`, `5m` or `1h 30m`, in small or capital letters.
 ///
 /// `M` is refused: to some programs, this one's earlier versions among them, it is a month, and to people who write `5M` mostly a minute.
-pub(crate) fn duration(text: &str) -> Result<Duration, NoDuration> {
-    let mut words = text.split(|letter: char| !letter.is_alphabetic());
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, DurationError> {
+    let mut words = text.split(|ch: char| !ch.is_alphabetic());
     if words.any(|word| word == "M") {
-        return Err(NoDuration::Ambiguous(
+        return Err(DurationError::Ambiguous(
             "\"M\" may be minutes or months: write \"5m\" for minutes, \"5months\" for months",
         ));
     }
     // The Greek letter looks like the sign for a millionth.
     let text = text.to_lowercase().replace('\u{3bc}', "\u{b5}");
-    humantime::parse_duration(&text).map_err(|_| NoDuration::Other)
+    humantime::parse_duration(&text).map_err(|_| DurationError::Invalid)
 }
 
 #[cfg(test)]
@@ -31,10 +31,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_capital_m_is_refused_with_the_cure() {
+    fn capital_m_is_rejected_with_advice() {
         for text in ["5M", "1h 5M", "5 M", "5M30s", "PT5M"] {
-            let Err(NoDuration::Ambiguous(why)) = duration(text) else { panic!("{text} is taken") };
-            assert!(why.contains("write \"5m\" for minutes"), "{why}");
+            let Err(DurationError::Ambiguous(message)) = parse_duration(text) else { panic!("{text} is taken") };
+            assert!(message.contains("write \"5m\" for minutes"), "{message}");
         }
     }
 
@@ -43,13 +43,13 @@ mod tests {
         let seconds =
             [("5m", 300), ("30S", 30), ("1H 30m", 5_400), ("2D", 172_800), ("1Min", 60), ("2Months", 5_260_032)];
         for (text, seconds) in seconds {
-            assert_eq!(duration(text), Ok(Duration::from_secs(seconds)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
         }
         for (text, micros) in [("250MS", 250_000), ("250Ms", 250_000), ("5\u{b5}s", 5), ("5\u{3bc}s", 5), ("0", 0)] {
-            assert_eq!(duration(text), Ok(Duration::from_micros(micros)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_micros(micros)), "{text}");
         }
         for text in ["", "5", "soon", "5 apples", "-5s", "5,5s"] {
-            assert_eq!(duration(text), Err(NoDuration::Other), "{text}");
+            assert_eq!(parse_duration(text), Err(DurationError::Invalid), "{text}");
         }
     }
 }

@@ -10,14 +10,14 @@ use tokio::{sync::watch, task::spawn_blocking};
 
 use super::{
     Request, Response,
-    api::Inner,
-    dead_letters::DeadLetters,
-    exposition::Exposition,
+    api::ApiState,
+    dead_letters::DeadLetterApi,
+    exposition::MetricsFormat,
     json::json,
-    leftover,
     listener::Handler,
     problem::{self, Problem, ProblemKind},
     route::{self, AdminRoute},
+    unread_body,
 };
 use crate::reload::Reload;
 
@@ -46,33 +46,33 @@ pub struct Operations {
 /// Answers operators' requests.
 #[derive(Clone)]
 pub struct Admin {
-    pub(super) api: Arc<Inner>,
+    pub(super) api: Arc<ApiState>,
     pub(super) operations: Arc<Operations>,
 }
 
 impl Handler for Admin {
     async fn answer(&self, request: Request) -> Response {
-        let (head, body) = request.into_parts();
-        let answer = match route::admin(&head.method, head.uri.path()) {
-            Ok(route) => self.carry_out(route, &head).await,
+        let (parts, body) = request.into_parts();
+        let result = match route::match_admin_route(&parts.method, parts.uri.path()) {
+            Ok(route) => self.dispatch(route, &parts).await,
             Err(problem) => Err(problem),
         };
-        let refused = answer.as_ref().err().map(Problem::kind);
-        leftover::pass_over(&head, body, refused).await;
-        answer.unwrap_or_else(Response::from)
+        let error_kind = result.as_ref().err().map(Problem::kind);
+        unread_body::discard(&parts, body, error_kind).await;
+        result.unwrap_or_else(Response::from)
     }
 }
 
 impl Admin {
-    async fn carry_out(&self, route: AdminRoute<'_>, head: &Parts) -> Result<Response, Problem> {
-        let letters = DeadLetters { node: &self.api.node, journal: self.operations.journal.as_ref() };
+    async fn dispatch(&self, route: AdminRoute<'_>, parts: &Parts) -> Result<Response, Problem> {
+        let letters = DeadLetterApi { node: &self.api.node, journal: self.operations.journal.as_ref() };
         match route {
             AdminRoute::Takeover => {
                 let takeover = self.api.node.take_over_records();
                 let without: Vec<&str> = takeover.without.iter().map(|name| &**name).collect();
                 Ok(json(&json!({ "slots": takeover.slots, "without": without, "told": takeover.to_string() })))
             }
-            AdminRoute::DeadLetters => letters.list(head.uri.query()).await,
+            AdminRoute::DeadLetters => letters.list(parts.uri.query()).await,
             AdminRoute::DeadLetter(id) => letters.show(id).await,
             AdminRoute::DropDeadLetter(id) => letters.drop(id).await,
             AdminRoute::RetryDeadLetter(id) => letters.retry(id).await,
@@ -82,15 +82,15 @@ impl Admin {
                 Ok(text("ready\n".into(), "text/plain; charset=utf-8"))
             }
             AdminRoute::Metrics => {
-                let exposition = Exposition::wanted(&head.headers);
+                let exposition = MetricsFormat::negotiate(&parts.headers);
                 let metrics = self.api.metrics.text().map_err(|error| {
                     Problem::new(ErrorKind::Overloaded, format!("The metrics can't be written: {error}."))
                 })?;
-                let mut response = text(exposition.told(metrics), exposition.media_type());
+                let mut response = text(exposition.convert(metrics), exposition.media_type());
                 response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept"));
                 Ok(response)
             }
-            AdminRoute::Problem(slug) => problem::about(slug),
+            AdminRoute::Problem(slug) => problem::help_page(slug),
             AdminRoute::Drain => {
                 self.operations.draining.send_replace(true);
                 let mut response = Response::default();

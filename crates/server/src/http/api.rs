@@ -18,20 +18,21 @@ use larder_core::{
 use tokio::{sync::watch, task::spawn_blocking, time::Instant};
 
 use super::{
-    Request, Response, about,
+    Request, Response,
     admin::{Admin, Operations},
-    body::{Body, Uploads},
-    conditions, content, found,
-    get_many::{self, Wanted},
-    invalidate,
+    body::{Body, UploadLimiter},
+    conditions, content,
+    get_many::{self, GetManyRequest},
+    get_response, invalidate,
     json::{json, json_bytes},
-    leftover,
     listener::Handler,
-    locks::LockDesk,
+    locks::LockApi,
     metrics::Metrics,
+    node_info,
     problem::{self, Problem},
-    route::{self, ClientRoute, Place},
-    write::Write,
+    route::{self, ClientRoute, KeyPath},
+    unread_body,
+    write::HttpWrite,
 };
 
 /// What an [`Api`] is made of.
@@ -63,20 +64,20 @@ pub struct ApiConfig {
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct Api(Arc<Inner>);
+pub struct Api(Arc<ApiState>);
 
-pub(super) struct Inner {
+pub(super) struct ApiState {
     pub(super) node: Node,
     draining: watch::Receiver<bool>,
     pub(super) metrics: Metrics,
-    groups: BTreeMap<Arc<str>, Arc<Served>>,
-    uploads: Uploads,
+    groups: BTreeMap<Arc<str>, Arc<ServedGroup>>,
+    uploads: UploadLimiter,
     peers: Arc<dyn PeerService>,
-    locks: LockDesk,
+    locks: LockApi,
 }
 
 /// A group as it is served.
-pub(super) struct Served {
+pub(super) struct ServedGroup {
     pub(super) group: Group,
     /// How long clients may keep its values at most.
     max_age: ArcSwap<Duration>,
@@ -89,14 +90,14 @@ impl Api {
         let ApiConfig { node, locks, max_ages, draining } = config;
         let served = node.groups().into_iter().map(|group| {
             let max_age = max_ages.get(&**group.name()).copied().unwrap_or_default();
-            Arc::new(Served { group, max_age: ArcSwap::from_pointee(max_age) })
+            Arc::new(ServedGroup { group, max_age: ArcSwap::from_pointee(max_age) })
         });
-        let served: Arc<[Arc<Served>]> = served.collect();
+        let served: Arc<[Arc<ServedGroup>]> = served.collect();
         let groups = served.iter().map(|served| (served.group.name().clone(), served.clone())).collect();
         let metrics = Metrics::new(node.clone(), served, locks.clone());
         let peers = node.service(Protocol::Http);
-        let locks = LockDesk { locks, draining: draining.clone() };
-        Self(Arc::new(Inner { node, draining, metrics, groups, uploads: Uploads::default(), peers, locks }))
+        let locks = LockApi { locks, draining: draining.clone() };
+        Self(Arc::new(ApiState { node, draining, metrics, groups, uploads: UploadLimiter::default(), peers, locks }))
     }
 
     /// What answers clients, and other nodes that speak HTTP.
@@ -135,7 +136,7 @@ impl Api {
     }
 }
 
-impl Inner {
+impl ApiState {
     /// Whether the node should be asked anything: it is a serving member, and not about to leave.
     pub(super) fn check_ready(&self) -> Result<(), Problem> {
         if *self.draining.borrow() {
@@ -153,7 +154,7 @@ impl Inner {
                 "The node claims slots from the nodes that had them: this takes milliseconds, if those answer.";
             return Err(Problem::new(ErrorKind::NoAuthority, detail));
         }
-        if !self.node.has_begun_to_prove() {
+        if !self.node.has_established_authority() {
             let detail = "The node can't prove yet that it has its keys, which groups with strong consistency demand: after a \
                           start without anybody who had them before, this takes as long as the registry's lease.";
             return Err(Problem::new(ErrorKind::NoAuthority, detail));
@@ -164,82 +165,77 @@ impl Inner {
 
 /// Answers clients' requests.
 #[derive(Clone)]
-pub struct Clients(Arc<Inner>);
+pub struct Clients(Arc<ApiState>);
 
 impl Handler for Clients {
     async fn answer(&self, request: Request) -> Response {
-        let (head, mut body) = request.into_parts();
-        let answer = match route::client(&head.method, &head.uri) {
-            Ok(ClientRoute::Get(place)) => self.get(place, &head.headers).await,
+        let (parts, mut body) = request.into_parts();
+        let answer = match route::match_client_route(&parts.method, &parts.uri) {
+            Ok(ClientRoute::Get(target)) => self.get(target, &parts.headers).await,
             // In a box, so that a get doesn't carry the room that the others need.
-            Ok(route) => Box::pin(self.answer_rarer(route, &head, &mut body)).await,
+            Ok(route) => Box::pin(self.dispatch(route, &parts, &mut body)).await,
             Err(problem) => Err(problem),
         };
-        let refused = answer.as_ref().err().map(Problem::kind);
-        leftover::pass_over(&head, body, refused).await;
-        answer.unwrap_or_else(|problem| match head.headers.contains_key(headers::PASSED_ON) {
-            true => problem.for_node(),
+        let error_kind = answer.as_ref().err().map(Problem::kind);
+        unread_body::discard(&parts, body, error_kind).await;
+        answer.unwrap_or_else(|problem| match parts.headers.contains_key(headers::PASSED_ON) {
+            true => problem.into_peer_response(),
             false => problem.into(),
         })
     }
 }
 
 impl Clients {
-    async fn answer_rarer(
-        &self,
-        route: ClientRoute<'_>,
-        head: &Parts,
-        body: &mut Incoming,
-    ) -> Result<Response, Problem> {
-        let Inner { node, groups, .. } = &*self.0;
-        if route.takes_body() {
-            content::check(head)?;
+    async fn dispatch(&self, route: ClientRoute<'_>, parts: &Parts, body: &mut Incoming) -> Result<Response, Problem> {
+        let ApiState { node, groups, .. } = &*self.0;
+        if route.has_body() {
+            content::check(parts)?;
         }
         match route {
-            ClientRoute::Get(place) => self.get(place, &head.headers).await,
-            ClientRoute::Put(place) => self.put(place, &head.headers, body).await,
-            ClientRoute::Delete(place) => self.delete(place, &head.headers).await,
-            ClientRoute::GetMany(group) => self.get_many(group, &head.headers, body).await,
-            ClientRoute::Invalidate(group) => self.invalidate(group, &head.headers, body).await,
-            ClientRoute::Groups => Ok(json(&about::groups(groups.values().map(|served| &served.group)))),
-            ClientRoute::Cluster => Ok(json(&about::cluster(node).await)),
-            ClientRoute::Owner(place) => {
-                let served = self.group(place.group)?;
-                let key = route::decode(place.key)?;
+            ClientRoute::Get(target) => self.get(target, &parts.headers).await,
+            ClientRoute::Put(target) => self.put(target, &parts.headers, body).await,
+            ClientRoute::Delete(target) => self.delete(target, &parts.headers).await,
+            ClientRoute::GetMany(group) => self.get_many(group, &parts.headers, body).await,
+            ClientRoute::Invalidate(group) => self.invalidate(group, &parts.headers, body).await,
+            ClientRoute::Groups => Ok(json(&node_info::groups(groups.values().map(|served| &served.group)))),
+            ClientRoute::Cluster => Ok(json(&node_info::cluster(node).await)),
+            ClientRoute::Owner(target) => {
+                let served = self.group(target.group)?;
+                let key = route::decode(target.key)?;
                 Key::check(&key)?;
                 // Who stands in has to be worked out first, perhaps: where nobody is served.
-                let (asked, group, key) = (node.clone(), served.group.name().clone(), key.into_owned());
-                let place = spawn_blocking(move || asked.place(&group, &key)).await;
-                let place = place.map_err(|error| Problem::new(ErrorKind::Overloaded, error.to_string()))?;
-                Ok(json(&about::owner(node, &place)))
+                let (task_node, group, key) = (node.clone(), served.group.name().clone(), key.into_owned());
+                let target = spawn_blocking(move || task_node.place(&group, &key)).await;
+                let target = target.map_err(|error| Problem::new(ErrorKind::Overloaded, error.to_string()))?;
+                Ok(json(&node_info::owner(node, &target)))
             }
-            ClientRoute::Locks => Ok(json(&self.0.locks.held(node))),
-            ClientRoute::TakeLock(name) => self.0.locks.take(&self.0.uploads, name, head, body).await,
-            ClientRoute::RenewLock(name) => self.0.locks.renew(&self.0.uploads, name, head, body).await,
-            ClientRoute::FreeLock(name, query) => self.0.locks.free(name, query, head).await,
-            ClientRoute::Problem(slug) => problem::about(slug),
+            ClientRoute::Locks => Ok(json(&self.0.locks.list(node))),
+            ClientRoute::AcquireLock(name) => self.0.locks.acquire(&self.0.uploads, name, parts, body).await,
+            ClientRoute::RenewLock(name) => self.0.locks.renew(&self.0.uploads, name, parts, body).await,
+            ClientRoute::ReleaseLock(name, query) => self.0.locks.release(name, query, parts).await,
+            ClientRoute::Problem(slug) => problem::help_page(slug),
             ClientRoute::Peer => {
                 let peers = &*self.0.peers;
-                let answer = groupcache::serve(peers, node.clock(), head.uri.path(), &head.headers).await;
+                let answer = groupcache::serve(peers, node.clock(), parts.uri.path(), &parts.headers).await;
                 Ok(answer.map(Body::Peer))
             }
         }
     }
 
-    fn group(&self, part: &str) -> Result<&Served, Problem> {
+    fn group(&self, part: &str) -> Result<&ServedGroup, Problem> {
         let name = route::decode(part)?;
         let served = str::from_utf8(&name).ok().and_then(|name| self.0.groups.get(name));
         served.map(|served| &**served).ok_or_else(|| unknown_group(&name))
     }
 
-    async fn get(&self, place: Place<'_>, request: &HeaderMap) -> Result<Response, Problem> {
-        let served = self.group(place.group)?;
-        let key = route::decode(place.key)?;
+    async fn get(&self, target: KeyPath<'_>, request: &HeaderMap) -> Result<Response, Problem> {
+        let served = self.group(target.group)?;
+        let key = route::decode(target.key)?;
         let timeout = headers::timeout(request)?;
         let start = Instant::now();
         let answer = served.group.get(&key, timeout).await;
         served.group.stats().get_durations.of(GetOutcome::of(&answer)).observe(start.elapsed());
-        Ok(found::response(answer?, request, **served.max_age.load(), self.0.node.clock()))
+        Ok(get_response::response(answer?, request, **served.max_age.load(), self.0.node.clock()))
     }
 
     async fn get_many(&self, group: &str, request: &HeaderMap, body: &mut Incoming) -> Result<Response, Problem> {
@@ -248,19 +244,19 @@ impl Clients {
         self.0
             .uploads
             .read(body, get_many::REQUEST_LEN_MAX, deadline, async |body| {
-                let wanted = Wanted::parse(&body)?;
-                let answers = served.group.get_many(&wanted.keys()?, left(deadline)).await?;
-                Ok(json_bytes(wanted.answer(&answers)))
+                let batch = GetManyRequest::parse(&body)?;
+                let answers = served.group.get_many(&batch.keys()?, time_remaining(deadline)).await?;
+                Ok(json_bytes(batch.encode_response(&answers)))
             })
             .await
     }
 
-    async fn put(&self, place: Place<'_>, request: &HeaderMap, body: &mut Incoming) -> Result<Response, Problem> {
-        let served = self.group(place.group)?;
+    async fn put(&self, target: KeyPath<'_>, request: &HeaderMap, body: &mut Incoming) -> Result<Response, Problem> {
+        let served = self.group(target.group)?;
         let deadline = Instant::now() + headers::timeout(request)?;
-        let write = self.write(served, place, request, deadline)?;
+        let write = self.prepare_write(served, target, request, deadline)?;
         // Another node says what its client, or a program that it is part of, made of it.
-        let (ttl, content_type) = if write.passed_on {
+        let (ttl, content_type) = if write.is_forwarded {
             let media_type = request.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
             (conditions::ttl(request)?, media_type)
         } else {
@@ -285,21 +281,19 @@ impl Clients {
                     Some(content_type) => value.with_content_type(content_type),
                     None => value,
                 };
-                write.carry_out(WriteOp::Put { value, ttl }).await
+                write.execute(WriteOp::Put { value, ttl }).await
             })
             .await?;
-        Ok(written(version))
+        Ok(no_content(version))
     }
 
-    async fn delete(&self, place: Place<'_>, request: &HeaderMap) -> Result<Response, Problem> {
-        let served = self.group(place.group)?;
+    async fn delete(&self, target: KeyPath<'_>, request: &HeaderMap) -> Result<Response, Problem> {
+        let served = self.group(target.group)?;
         let deadline = Instant::now() + headers::timeout(request)?;
-        let write = self.write(served, place, request, deadline)?;
-        let is_cache_only = write.passed_on && request.contains_key(headers::CACHE_ONLY);
-        write
-            .carry_out(if is_cache_only { WriteOp::Invalidate { ends_guard: false } } else { WriteOp::Delete })
-            .await?;
-        Ok(written(None))
+        let write = self.prepare_write(served, target, request, deadline)?;
+        let is_cache_only = write.is_forwarded && request.contains_key(headers::CACHE_ONLY);
+        write.execute(if is_cache_only { WriteOp::Invalidate { ends_guard: false } } else { WriteOp::Delete }).await?;
+        Ok(no_content(None))
     }
 
     async fn invalidate(&self, group: &str, request: &HeaderMap, body: &mut Incoming) -> Result<Response, Problem> {
@@ -308,30 +302,30 @@ impl Clients {
         self.0
             .uploads
             .read(body, get_many::REQUEST_LEN_MAX, deadline, async |body| {
-                invalidate::carry_out(&served.group, &body, || left(deadline)).await
+                invalidate::execute(&served.group, &body, || time_remaining(deadline)).await
             })
             .await?;
-        Ok(written(None))
+        Ok(no_content(None))
     }
 
-    fn write<'a>(
+    fn prepare_write<'a>(
         &'a self,
-        served: &'a Served,
-        place: Place<'_>,
+        served: &'a ServedGroup,
+        target: KeyPath<'_>,
         request: &HeaderMap,
         deadline: Instant,
-    ) -> Result<Write<'a>, Problem> {
+    ) -> Result<HttpWrite<'a>, Problem> {
         let idempotency_key = conditions::idempotency_key(request)?;
-        let key = Key::new(route::decode(place.key)?.into_owned())?;
+        let key = Key::new(route::decode(target.key)?.into_owned())?;
         let precondition = conditions::precondition(request)?;
         // Passed on once at most: the node that passed it took this one for the owner.
-        let passed_on = request.contains_key(headers::PASSED_ON);
+        let is_forwarded = request.contains_key(headers::PASSED_ON);
         let (peers, group) = (&*self.0.peers, &served.group);
-        Ok(Write { peers, group, key, precondition, idempotency_key, deadline, passed_on })
+        Ok(HttpWrite { peers, group, key, precondition, idempotency_key, deadline, is_forwarded })
     }
 }
 
-pub(super) fn left(deadline: Instant) -> Duration {
+pub(super) fn time_remaining(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
@@ -346,7 +340,7 @@ fn unknown_group(name: &[u8]) -> Problem {
     }
 }
 
-pub(super) fn written(version: Option<Version>) -> Response {
+pub(super) fn no_content(version: Option<Version>) -> Response {
     let mut response = Response::default();
     *response.status_mut() = StatusCode::NO_CONTENT;
     if let Some(version) = version {

@@ -98,15 +98,15 @@ impl HttpBody for Body {
 
 /// Reads requests' bodies, within a limit on all longer ones together.
 #[derive(Debug)]
-pub(super) struct Uploads(Semaphore);
+pub(super) struct UploadLimiter(Semaphore);
 
-impl Default for Uploads {
+impl Default for UploadLimiter {
     fn default() -> Self {
         Self(Semaphore::new(UPLOAD_LEN_MAX / UPLOAD_UNIT_LEN))
     }
 }
 
-impl Uploads {
+impl UploadLimiter {
     /// Reads `body` whole and hands it to `then`; its room, if it is long, is given back when that is done.
     ///
     /// # Errors
@@ -121,30 +121,30 @@ impl Uploads {
         deadline: Instant,
         then: impl AsyncFnOnce(Bytes) -> Result<R, Problem>,
     ) -> Result<R, Problem> {
-        let told = body.size_hint().exact().map(|len| usize::try_from(len).unwrap_or(usize::MAX));
-        if told.is_some_and(|len| len > len_max) {
+        let declared_len = body.size_hint().exact().map(|len| usize::try_from(len).unwrap_or(usize::MAX));
+        if declared_len.is_some_and(|len| len > len_max) {
             return Err(too_large(len_max));
         }
         let mut upload = Upload { body, bytes: Vec::new(), len_max, deadline };
-        let _room = match told {
+        let _permit = match declared_len {
             Some(len) if len <= SHORT_LEN_MAX => None,
-            Some(len) => Some(self.room(len, deadline).await?),
+            Some(len) => Some(self.reserve(len, deadline).await?),
             // Whether it is long is seen when it comes.
-            None if upload.read_beyond(SHORT_LEN_MAX).await? => Some(self.room(len_max, deadline).await?),
+            None if upload.read_beyond(SHORT_LEN_MAX).await? => Some(self.reserve(len_max, deadline).await?),
             None => None,
         };
-        upload.bytes.reserve_exact(told.unwrap_or(0));
+        upload.bytes.reserve_exact(declared_len.unwrap_or(0));
         upload.read_beyond(len_max).await?;
         then(upload.bytes.into_boxed_slice().into()).await
     }
 
     /// Room for a body of this length, once there is some.
-    async fn room(&self, len: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, Problem> {
+    async fn reserve(&self, len: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, Problem> {
         let units = len.min(UPLOAD_LEN_MAX).div_ceil(UPLOAD_UNIT_LEN);
         // It fits: there are far fewer units than the type holds.
         let acquired = self.0.acquire_many(u32::try_from(units).unwrap_or(u32::MAX));
         match timeout_at(deadline, acquired).await {
-            Ok(Ok(room)) => Ok(room),
+            Ok(Ok(permit)) => Ok(permit),
             _ => Err(Problem::new(ErrorKind::Overloaded, "Too much is being sent at once: try again.")),
         }
     }

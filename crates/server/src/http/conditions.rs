@@ -17,27 +17,27 @@ use super::problem::Problem;
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Precondition {
     /// One that the key's owner judges by itself.
-    Owners(Condition),
+    Simple(Condition),
     /// One that several versions meet.
-    Versions(Versions),
+    Versions(VersionFilter),
 }
 
 /// What `If-Match` and `If-None-Match` say of the version that a key may have.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Versions {
+pub(super) struct VersionFilter {
     if_match: Option<EntityTags>,
     if_none_match: Option<EntityTags>,
 }
 
-impl Versions {
+impl VersionFilter {
     /// Whether only versions that they name are allowed: once the key has another, it never has one of them again.
-    pub(super) fn are_named(&self) -> bool {
+    pub(super) fn is_explicit_list(&self) -> bool {
         matches!((&self.if_match, &self.if_none_match), (Some(EntityTags::Listed(_)), None))
     }
 
     /// Whether they allow a write of a key that has this version; `None`: it has no value.
-    pub(super) fn allow(&self, version: Option<Version>) -> bool {
-        let names = |tags: &EntityTags, weakly| version.is_some_and(|version| tags.name(version, weakly));
+    pub(super) fn allows(&self, version: Option<Version>) -> bool {
+        let names = |tags: &EntityTags, allow_weak| version.is_some_and(|version| tags.matches(version, allow_weak));
         // RFC 9110, section 8.8.3.2: If-Match compares strongly, If-None-Match weakly.
         self.if_match.as_ref().is_none_or(|tags| names(tags, false))
             && !self.if_none_match.as_ref().is_some_and(|tags| names(tags, true))
@@ -60,10 +60,10 @@ struct ListedVersion {
 }
 
 impl EntityTags {
-    fn name(&self, version: Version, weakly: bool) -> bool {
+    fn matches(&self, version: Version, allow_weak: bool) -> bool {
         match self {
             Self::Any => true,
-            Self::Listed(tags) => tags.iter().any(|tag| tag.version == version && (weakly || !tag.is_weak)),
+            Self::Listed(tags) => tags.iter().any(|tag| tag.version == version && (allow_weak || !tag.is_weak)),
         }
     }
 
@@ -73,19 +73,19 @@ impl EntityTags {
         let tags = match &lines[..] {
             [] => return Ok(None),
             [line] if line.trim_ascii() == b"*" => Some(Self::Any),
-            lines => listed(&lines.join(&b',')).map(Self::Listed),
+            lines => parse_etag_list(&lines.join(&b',')).map(Self::Listed),
         };
-        let wrong = || {
+        let invalid = || {
             Problem::bad_request(format!(
                 "The header {name} takes *, or ETags in their quotes with commas between them: \"0193a5c8e00000010000002a\"."
             ))
         };
-        tags.map(Some).ok_or_else(wrong)
+        tags.map(Some).ok_or_else(invalid)
     }
 }
 
 /// The versions in a list of entity tags, which may hold commas themselves; `None` if it is no such list, or empty.
-fn listed(mut list: &[u8]) -> Option<Vec<ListedVersion>> {
+fn parse_etag_list(mut list: &[u8]) -> Option<Vec<ListedVersion>> {
     let (mut versions, mut is_empty) = (Vec::new(), true);
     loop {
         while let [b',' | b' ' | b'\t', rest @ ..] = list {
@@ -111,17 +111,17 @@ pub(super) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
     let if_match = EntityTags::parse(headers, &header::IF_MATCH)?;
     let if_none_match = EntityTags::parse(headers, &header::IF_NONE_MATCH)?;
     Ok(match (&if_match, &if_none_match) {
-        (None, None) => Precondition::Owners(Condition::Always),
-        (None, Some(EntityTags::Any)) => Precondition::Owners(Condition::IfAbsent),
+        (None, None) => Precondition::Simple(Condition::Always),
+        (None, Some(EntityTags::Any)) => Precondition::Simple(Condition::IfAbsent),
         // It can be judged without asking anybody.
         (Some(EntityTags::Listed(tags)), _) if tags.iter().all(|tag| tag.is_weak) => {
             let detail = "No value has such an ETag, or it is a weak one, which If-Match never takes: read the key and try again.";
             return Err(Problem::new(ErrorKind::VersionMismatch, detail));
         }
         (Some(EntityTags::Listed(tags)), None) if tags.len() == 1 => {
-            Precondition::Owners(Condition::IfVersion(tags[0].version))
+            Precondition::Simple(Condition::IfVersion(tags[0].version))
         }
-        _ => Precondition::Versions(Versions { if_match, if_none_match }),
+        _ => Precondition::Versions(VersionFilter { if_match, if_none_match }),
     })
 }
 
@@ -129,7 +129,7 @@ pub(super) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
 pub(super) fn check_match(headers: &HeaderMap, version: Option<Version>) -> Result<(), Problem> {
     match EntityTags::parse(headers, &header::IF_MATCH)? {
         None | Some(EntityTags::Any) => Ok(()),
-        Some(tags) if version.is_some_and(|version| tags.name(version, false)) => Ok(()),
+        Some(tags) if version.is_some_and(|version| tags.matches(version, false)) => Ok(()),
         Some(_) => Err(Problem::new(
             ErrorKind::VersionMismatch,
             "The key has another version than If-Match names: read it without the condition.",
@@ -138,20 +138,20 @@ pub(super) fn check_match(headers: &HeaderMap, version: Option<Version>) -> Resu
 }
 
 /// Whether `If-None-Match` of a read names the version that the client would get.
-pub(super) fn none_match(headers: &HeaderMap, version: Option<Version>) -> bool {
-    let names_it = |tag: &[u8]| {
+pub(super) fn is_not_modified(headers: &HeaderMap, version: Option<Version>) -> bool {
+    let is_match = |tag: &[u8]| {
         let tag = tag.strip_prefix(b"W/").unwrap_or(tag);
         // Compared as text: the hexadecimal digits of our versions are lower-case, and another's tags are not ours.
         tag == b"*" || version.is_some_and(|version| headers::etag(version).as_bytes() == tag)
     };
     let mut values = headers.get_all(header::IF_NONE_MATCH).iter();
-    values.any(|value| value.as_bytes().split(|byte| *byte == b',').any(|tag| names_it(tag.trim_ascii())))
+    values.any(|value| value.as_bytes().split(|byte| *byte == b',').any(|tag| is_match(tag.trim_ascii())))
 }
 
 /// The ttl that a client wants for a value; `None`: as the group has it. A value that an origin keeps as well may have none here.
 pub(super) fn client_ttl(headers: &HeaderMap, has_origin: bool) -> Result<Option<Duration>, Problem> {
     match ttl(headers)? {
-        Some(ttl) if ttl.is_zero() && is_by_browser(headers) => Ok(None),
+        Some(ttl) if ttl.is_zero() && is_added_by_browser(headers) => Ok(None),
         Some(ttl) if ttl.is_zero() && !has_origin => Err(Problem::bad_request(
             "With a ttl of 0 there would be no value: DELETE the key if that is meant, else give a ttl of at least 1 ms, or none.",
         )),
@@ -163,7 +163,7 @@ pub(super) fn client_ttl(headers: &HeaderMap, has_origin: bool) -> Result<Option
 ///
 /// `fetch` with `cache: "no-cache"` adds `Cache-Control: max-age=0` and nothing else where a script set no `Cache-Control` (Fetch Standard,
 /// HTTP-network-or-cache fetch). Browsers add `Origin` to every request that is neither GET nor HEAD, and most add `Sec-Fetch-Mode` too.
-fn is_by_browser(headers: &HeaderMap) -> bool {
+fn is_added_by_browser(headers: &HeaderMap) -> bool {
     let mut cache_control = headers.get_all(header::CACHE_CONTROL).iter();
     let is_alone = cache_control.next().is_some_and(|value| value == "max-age=0") && cache_control.next().is_none();
     let is_browser = headers.contains_key(header::ORIGIN) || headers.contains_key("sec-fetch-mode");
@@ -173,7 +173,8 @@ fn is_by_browser(headers: &HeaderMap) -> bool {
 /// The ttl that a write asks for: `Larder-Ttl-Ms`, else `Cache-Control: max-age`.
 pub(super) fn ttl(headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
     if headers.contains_key(headers::TTL_MS) {
-        let ttl = single(headers, &headers::TTL_MS)?.and_then(|_| headers::parse_millis(headers, &headers::TTL_MS));
+        let ttl =
+            single_header(headers, &headers::TTL_MS)?.and_then(|_| headers::parse_millis(headers, &headers::TTL_MS));
         return ttl.map(Some).ok_or_else(|| Problem::bad_request("Larder-Ttl-Ms takes whole milliseconds."));
     }
     let mut max_age = None;
@@ -184,7 +185,7 @@ pub(super) fn ttl(headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
             if !name.eq_ignore_ascii_case(b"max-age") {
                 continue;
             }
-            let seconds = parts.next().and_then(seconds);
+            let seconds = parts.next().and_then(parse_seconds);
             let seconds = seconds.ok_or_else(|| Problem::bad_request("max-age takes whole seconds."))?;
             if max_age.replace(Duration::from_secs(seconds)).is_some() {
                 return Err(Problem::bad_request("There is more than one max-age: give one."));
@@ -210,16 +211,16 @@ pub(super) fn tags(headers: &HeaderMap) -> Result<Tags, Problem> {
 
 /// What tells a repetition of a write from another one.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Arc<str>>, Problem> {
-    let Some(value) = single(headers, &headers::IDEMPOTENCY_KEY)? else { return Ok(None) };
+    let Some(value) = single_header(headers, &headers::IDEMPOTENCY_KEY)? else { return Ok(None) };
     let text = value.to_str().ok().filter(|text| (1..=IDEMPOTENCY_KEY_LEN_MAX).contains(&text.len()));
-    let wrong = || {
+    let invalid = || {
         Problem::bad_request(format!("Idempotency-Key takes 1 to {IDEMPOTENCY_KEY_LEN_MAX} visible ASCII characters."))
     };
-    text.map(|text| Some(Arc::from(text))).ok_or_else(wrong)
+    text.map(|text| Some(Arc::from(text))).ok_or_else(invalid)
 }
 
 /// Seconds, in quotes or without; as many as a number holds stand for more (RFC 9111, section 1.2.2).
-fn seconds(value: &[u8]) -> Option<u64> {
+fn parse_seconds(value: &[u8]) -> Option<u64> {
     let value = value.trim_ascii();
     let digits = value.strip_prefix(b"\"").and_then(|value| value.strip_suffix(b"\"")).unwrap_or(value);
     let add = |sum: u64, digit: &u8| sum.saturating_mul(10).saturating_add(u64::from(digit - b'0'));
@@ -227,7 +228,7 @@ fn seconds(value: &[u8]) -> Option<u64> {
 }
 
 /// The only value of a header; `None` without it.
-fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Problem> {
+fn single_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Problem> {
     let mut values = headers.get_all(name).iter();
     match (values.next(), values.next()) {
         (value, None) => Ok(value),
@@ -251,17 +252,17 @@ mod tests {
     }
 
     #[test]
-    fn a_write_may_name_a_version_or_ask_for_absence() {
+    fn write_can_require_a_version_or_absence() {
         let version = VERSION.parse().unwrap();
         let quoted = format!("\"{VERSION}\"");
-        let owners = |condition| Ok(Precondition::Owners(condition));
-        assert_eq!(condition(&[]), owners(Condition::Always));
-        assert_eq!(condition(&[(header::IF_MATCH, &quoted)]), owners(Condition::IfVersion(version)));
-        assert_eq!(condition(&[(header::IF_NONE_MATCH, "*")]), owners(Condition::IfAbsent));
+        let simple = |condition| Ok(Precondition::Simple(condition));
+        assert_eq!(condition(&[]), simple(Condition::Always));
+        assert_eq!(condition(&[(header::IF_MATCH, &quoted)]), simple(Condition::IfVersion(version)));
+        assert_eq!(condition(&[(header::IF_NONE_MATCH, "*")]), simple(Condition::IfAbsent));
     }
 
     #[test]
-    fn a_tag_that_no_value_has_is_a_mismatch_and_what_is_no_tag_a_bad_request() {
+    fn unknown_etag_is_a_mismatch_and_malformed_etag_is_a_bad_request() {
         let [invalid, mismatch] = [ErrorKind::Invalid, ErrorKind::VersionMismatch].map(|kind| Some(kind.into()));
         let weak = format!("W/\"{VERSION}\"");
         for (value, expected) in [
@@ -282,11 +283,11 @@ mod tests {
     }
 
     #[test]
-    fn a_write_may_name_versions_that_it_replaces_and_versions_that_it_does_not() {
+    fn write_can_list_allowed_and_forbidden_versions() {
         let [one, two]: [Version; 2] = [VERSION, "0193a5c8e00000010000002b"].map(|text| text.parse().unwrap());
         let allowed = |lines: &[(HeaderName, &str)]| {
             let Ok(Precondition::Versions(versions)) = condition(lines) else { panic!("{lines:?}") };
-            [None, Some(one), Some(two)].map(|version| versions.allow(version))
+            [None, Some(one), Some(two)].map(|version| versions.allows(version))
         };
         let (quoted, weak) = (format!("\"{VERSION}\""), format!("W/\"{VERSION}\""));
         let both = format!("\"a,b\" ,, W/\"{two}\",{quoted}");
@@ -303,16 +304,16 @@ mod tests {
     #[test]
     fn a_read_matches_any_tag_of_the_list() {
         let version = VERSION.parse().ok();
-        let matches = |value: &str| none_match(&headers_of(&[(header::IF_NONE_MATCH, value)]), version);
+        let matches = |value: &str| is_not_modified(&headers_of(&[(header::IF_NONE_MATCH, value)]), version);
         for value in ["*", &format!("\"{VERSION}\""), &format!("W/\"{VERSION}\""), &format!("\"a\" ,\t\"{VERSION}\"")] {
             assert!(matches(value), "{value}");
         }
         for value in ["\"a\"", VERSION, "", "\"0193a5c8e00000010000002b\""] {
             assert!(!matches(value), "{value}");
         }
-        assert!(!none_match(&HeaderMap::new(), version));
+        assert!(!is_not_modified(&HeaderMap::new(), version));
         let unknown = headers_of(&[(header::IF_NONE_MATCH, "\"a\"")]);
-        assert!(!none_match(&unknown, None));
+        assert!(!is_not_modified(&unknown, None));
     }
 
     #[test]
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_of_nothing_counts_only_as_a_browsers_own() {
+    fn zero_ttl_is_ignored_from_browsers_and_rejected_otherwise() {
         let ttl_of =
             |lines: &[(HeaderName, &str)]| client_ttl(&headers_of(lines), false).map_err(|problem| problem.kind());
         let (origin, zero) = ((header::ORIGIN, "null"), (header::CACHE_CONTROL, "max-age=0"));
@@ -343,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_in_milliseconds_stands_above_max_age() {
+    fn ttl_header_overrides_max_age() {
         let both = headers_of(&[(headers::TTL_MS, "250"), (header::CACHE_CONTROL, "max-age=60")]);
         assert_eq!(ttl(&both).unwrap(), Some(Duration::from_millis(250)));
         assert!(ttl(&headers_of(&[(headers::TTL_MS, "soon")])).is_err());

@@ -5,18 +5,18 @@ use http::{HeaderMap, Method, header, request::Parts};
 use super::problem::{Problem, ProblemKind};
 
 /// The media type that curl, wget and many libraries name unless they are told another, whatever they send.
-const NOBODYS_TYPE: &str = "application/x-www-form-urlencoded";
+const CLIENT_DEFAULT_TYPE: &str = "application/x-www-form-urlencoded";
 
 /// Refuses a body that would be taken for something else than it is: in a content coding, which no value keeps, or a part of a value.
-pub(super) fn check(head: &Parts) -> Result<(), Problem> {
-    if is_encoded(&head.headers) {
+pub(super) fn check(parts: &Parts) -> Result<(), Problem> {
+    if is_encoded(&parts.headers) {
         return Err(Problem::new(
             ProblemKind::ContentEncoding,
             "Send the body as it is, without Content-Encoding; or have a value keep its coding as its type: Content-Type: application/gzip.",
         ));
     }
     // RFC 9110, section 14.5.
-    if head.method == Method::PUT && head.headers.contains_key(header::CONTENT_RANGE) {
+    if parts.method == Method::PUT && parts.headers.contains_key(header::CONTENT_RANGE) {
         return Err(Problem::bad_request(
             "A PUT replaces the whole value: send all of it, without Content-Range (with curl: without -C).",
         ));
@@ -33,5 +33,5 @@ fn is_encoded(headers: &HeaderMap) -> bool {
 /// The media type that a client gives a value; `None` if it gives none, or names one without meaning it.
 pub(super) fn media_type(headers: &HeaderMap) -> Option<&str> {
     let media_type = headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
-    (!media_type.trim_ascii().eq_ignore_ascii_case(NOBODYS_TYPE)).then_some(media_type)
+    (!media_type.trim_ascii().eq_ignore_ascii_case(CLIENT_DEFAULT_TYPE)).then_some(media_type)
 }

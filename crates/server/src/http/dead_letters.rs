@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::{
     Response,
-    api::written,
+    api::no_content,
     json::json,
     problem::{Problem, ProblemKind},
 };
@@ -26,30 +26,30 @@ use super::{
 const PAGE_LEN: usize = 100;
 
 /// Answers about the dead letters of a node.
-pub(super) struct DeadLetters<'a> {
+pub(super) struct DeadLetterApi<'a> {
     pub(super) node: &'a Node,
     /// Not there where nothing is written behind: then there are none.
     pub(super) journal: Option<&'a Journal>,
 }
 
-impl DeadLetters<'_> {
+impl DeadLetterApi<'_> {
     /// `GET /v1/dead-letters`.
     pub(super) async fn list(&self, query: Option<&str>) -> Result<Response, Problem> {
-        let (after, len_max) = page(query.unwrap_or_default())?;
+        let (after, len_max) = parse_page(query.unwrap_or_default())?;
         let letters = match self.journal {
             Some(journal) => journal.dead_letters(after, len_max).await.map_err(larder_core::Error::from)?,
             None => Vec::new(),
         };
         // Many large letters make a page short: only one without any is the last.
         let next = letters.last().map(|letter| letter.id);
-        let letters: Vec<Value> = letters.iter().map(told).collect();
+        let letters: Vec<Value> = letters.iter().map(letter_json).collect();
         Ok(json(&json!({ "dead_letters": letters, "next": next })))
     }
 
     /// `GET /v1/dead-letters/{id}`.
     pub(super) async fn show(&self, id: u64) -> Result<Response, Problem> {
         let (letter, _) = self.find(id).await?;
-        let mut object = told(&letter);
+        let mut object = letter_json(&letter);
         object["value"] = match &letter.record.change {
             Change::Put(value) => STANDARD.encode(value).into(),
             Change::Delete => Value::Null,
@@ -59,16 +59,16 @@ impl DeadLetters<'_> {
 
     /// `POST /v1/dead-letters/{id}/retry`.
     pub(super) async fn retry(&self, id: u64) -> Result<Response, Problem> {
-        let Some(journal) = self.journal else { return Err(unknown(id)) };
+        let Some(journal) = self.journal else { return Err(not_found(id)) };
         match retry_dead_letter(journal, id, self.node, TIMEOUT_DEFAULT).await? {
-            Retried::Written(version) => Ok(written(version)),
+            Retried::Written(version) => Ok(no_content(version)),
             Retried::Overtaken(version) => {
                 let detail = format!(
                     "The key was written again as version {version}, which this write would undo: drop the dead letter, or put the key anew."
                 );
                 Err(Problem::new(ProblemKind::Overtaken, detail))
             }
-            Retried::Unknown => Err(unknown(id)),
+            Retried::Unknown => Err(not_found(id)),
         }
     }
 
@@ -82,25 +82,25 @@ impl DeadLetters<'_> {
                 *response.status_mut() = StatusCode::NO_CONTENT;
                 Ok(response)
             }
-            Err(JournalError::Invalid(_)) => Err(unknown(id)),
+            Err(JournalError::Invalid(_)) => Err(not_found(id)),
             Err(error) => Err(larder_core::Error::from(error).into()),
         }
     }
 
     async fn find(&self, id: u64) -> Result<(DeadLetter, &Journal), Problem> {
-        let Some(journal) = self.journal else { return Err(unknown(id)) };
+        let Some(journal) = self.journal else { return Err(not_found(id)) };
         let found = journal.dead_letter(id).await.map_err(larder_core::Error::from)?;
-        found.map(|letter| (letter, journal)).ok_or_else(|| unknown(id))
+        found.map(|letter| (letter, journal)).ok_or_else(|| not_found(id))
     }
 }
 
-fn unknown(id: u64) -> Problem {
+fn not_found(id: u64) -> Problem {
     let detail = format!("This node has no dead letter {id}: GET /v1/dead-letters lists those that it has.");
     Problem::new(ProblemKind::UnknownDeadLetter, detail)
 }
 
 /// A letter as it is listed: all but its value.
-fn told(letter: &DeadLetter) -> Value {
+fn letter_json(letter: &DeadLetter) -> Value {
     let DeadLetter { id, record, reason, buried_ms } = letter;
     let value = match &record.change {
         Change::Put(value) => Some(value),
@@ -129,15 +129,17 @@ fn told(letter: &DeadLetter) -> Value {
 }
 
 /// Which letters a query asks for: after which one, and how many.
-fn page(query: &str) -> Result<(u64, usize), Problem> {
+fn parse_page(query: &str) -> Result<(u64, usize), Problem> {
     let (mut after, mut len_max) = (0, PAGE_LEN);
     for part in query.split('&').filter(|part| !part.is_empty()) {
         match part.split_once('=') {
-            Some(("after", number)) => after = number.parse().map_err(|_| wrong("after", "the id of a dead letter"))?,
+            Some(("after", number)) => {
+                after = number.parse().map_err(|_| invalid_parameter("after", "the id of a dead letter"))?
+            }
             Some(("n", number)) => {
-                let fits = |n: &usize| (1..=PAGE_LEN_MAX).contains(n);
-                let n = number.parse().ok().filter(fits);
-                len_max = n.ok_or_else(|| wrong("n", &format!("a number from 1 to {PAGE_LEN_MAX}")))?;
+                let is_in_range = |n: &usize| (1..=PAGE_LEN_MAX).contains(n);
+                let n = number.parse().ok().filter(is_in_range);
+                len_max = n.ok_or_else(|| invalid_parameter("n", &format!("a number from 1 to {PAGE_LEN_MAX}")))?;
             }
             _ => return Err(Problem::bad_request("The query may have after=ID and n=NUMBER, and nothing else.")),
         }
@@ -145,7 +147,7 @@ fn page(query: &str) -> Result<(u64, usize), Problem> {
     Ok((after, len_max))
 }
 
-fn wrong(name: &str, expected: &str) -> Problem {
+fn invalid_parameter(name: &str, expected: &str) -> Problem {
     Problem::bad_request(format!("In the query, {name} must be {expected}."))
 }
 
@@ -154,8 +156,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_query_says_after_which_letter_and_how_many() {
-        let parsed = |query| page(query).ok();
+    fn pagination_parameters_are_parsed_and_validated() {
+        let parsed = |query| parse_page(query).ok();
         assert_eq!(parsed(""), Some((0, PAGE_LEN)));
         assert_eq!(parsed("after=7"), Some((7, PAGE_LEN)));
         assert_eq!(parsed("n=3&after=18446744073709551615"), Some((u64::MAX, 3)));

@@ -1,4 +1,4 @@
-//! [`Exposition`]: the formats in which Prometheus reads metrics.
+//! [`MetricsFormat`]: the formats in which Prometheus reads metrics.
 //!
 //! OpenMetrics is what the library writes. The older text format is what `promtool` and many other programs read; the two differ in how the
 //! families of counters are named, and in how the text ends.
@@ -7,7 +7,7 @@ use http::{HeaderMap, header};
 
 /// A format of metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Exposition {
+pub(super) enum MetricsFormat {
     /// OpenMetrics 1.0.0.
     OpenMetrics,
     /// Prometheus' text format 0.0.4.
@@ -17,9 +17,9 @@ pub(super) enum Exposition {
 /// How much a client wants something, and how exactly it named that.
 type Preference = (f32, u8);
 
-impl Exposition {
+impl MetricsFormat {
     /// The format that `Accept` prefers (RFC 9110, section 12.5.1): OpenMetrics unless a client asks for text.
-    pub(super) fn wanted(headers: &HeaderMap) -> Self {
+    pub(super) fn negotiate(headers: &HeaderMap) -> Self {
         let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
         let ranges: Vec<&str> = accepted.flat_map(|value| value.split(',')).collect();
         let text = preference(&ranges, "text", "plain");
@@ -36,7 +36,7 @@ impl Exposition {
     }
 
     /// Metrics that were written as OpenMetrics, in this format.
-    pub(super) fn told(self, open_metrics: String) -> String {
+    pub(super) fn convert(self, open_metrics: String) -> String {
         match self {
             Self::OpenMetrics => open_metrics,
             Self::Text => as_text(&open_metrics),
@@ -46,38 +46,38 @@ impl Exposition {
 
 /// What the most exact of the ranges that hold a media type says of it; of several that are equally exact, the best.
 fn preference(ranges: &[&str], main: &str, sub: &str) -> Preference {
-    let mut known: Preference = (0.0, 0);
+    let mut best: Preference = (0.0, 0);
     for range in ranges {
         let mut parts = range.split(';').map(str::trim);
-        let Some((its_main, its_sub)) = parts.next().and_then(|media_type| media_type.split_once('/')) else {
+        let Some((range_main, range_sub)) = parts.next().and_then(|media_type| media_type.split_once('/')) else {
             continue;
         };
-        let exactness = match (its_main, its_sub) {
+        let specificity = match (range_main, range_sub) {
             ("*", "*") => 1,
             (it, "*") if it.eq_ignore_ascii_case(main) => 2,
-            (it, its_sub) if it.eq_ignore_ascii_case(main) && its_sub.eq_ignore_ascii_case(sub) => 3,
+            (it, range_sub) if it.eq_ignore_ascii_case(main) && range_sub.eq_ignore_ascii_case(sub) => 3,
             _ => continue,
         };
         let quality = parts.find_map(|part| part.strip_prefix("q=").or_else(|| part.strip_prefix("Q=")));
         let quality = quality.map_or(1.0, |quality| quality.parse().unwrap_or(0.0));
-        if exactness > known.1 || (exactness == known.1 && quality > known.0) {
-            known = (quality, exactness);
+        if specificity > best.1 || (specificity == best.1 && quality > best.0) {
+            best = (quality, specificity);
         }
     }
-    known
+    best
 }
 
 fn as_text(open_metrics: &str) -> String {
     // Some names get longer.
     let mut text = String::with_capacity(open_metrics.len() + open_metrics.len() / 8);
-    let mut about = "";
+    let mut description = "";
     for line in open_metrics.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
             // How the family is named here depends on the next line.
-            about = help.split_once(' ').map_or("", |(_, about)| about);
+            description = help.split_once(' ').map_or("", |(_, description)| description);
         } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|family| family.split_once(' ')) {
-            let ending = if kind == "counter" { "_total" } else { "" };
-            for part in ["# HELP ", name, ending, " ", about, "\n# TYPE ", name, ending, " ", kind, "\n"] {
+            let suffix = if kind == "counter" { "_total" } else { "" };
+            for part in ["# HELP ", name, suffix, " ", description, "\n# TYPE ", name, suffix, " ", kind, "\n"] {
                 text += part;
             }
         } else if line != "# EOF" {
@@ -95,24 +95,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_format_is_the_one_that_is_preferred() {
-        let wanted =
-            |accept| Exposition::wanted(&HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(accept))]));
-        assert_eq!(Exposition::wanted(&HeaderMap::new()), Exposition::OpenMetrics);
+    fn format_follows_the_accept_header() {
+        let negotiate = |accept| {
+            MetricsFormat::negotiate(&HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(accept))]))
+        };
+        assert_eq!(MetricsFormat::negotiate(&HeaderMap::new()), MetricsFormat::OpenMetrics);
         for accept in
             ["", "*/*", "image/png", "text/plain;q=0", "text/plain;q=0.1, application/*;q=0.2", "text/plain;q=x"]
         {
-            assert_eq!(wanted(accept), Exposition::OpenMetrics, "{accept}");
+            assert_eq!(negotiate(accept), MetricsFormat::OpenMetrics, "{accept}");
         }
         for accept in
             ["text/plain", "TEXT/Plain; version=0.0.4", "text/*", "text/plain, */*", "*/*;q=0.5, text/plain ;q=0.6"]
         {
-            assert_eq!(wanted(accept), Exposition::Text, "{accept}");
+            assert_eq!(negotiate(accept), MetricsFormat::Text, "{accept}");
         }
     }
 
     #[test]
-    fn the_older_format_names_counters_by_their_samples() {
+    fn text_format_adds_total_to_counter_families() {
         let open_metrics =
             "# HELP a Words, some.\n# TYPE a counter\na_total{b=\"c d\"} 1\n# HELP e F.\n# TYPE e gauge\ne 2\n# EOF\n";
         let text = "# HELP a_total Words, some.\n# TYPE a_total counter\na_total{b=\"c d\"} 1\n# HELP e F.\n# TYPE e gauge\ne 2\n";

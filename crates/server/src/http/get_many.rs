@@ -14,20 +14,20 @@ pub(super) const REQUEST_LEN_MAX: usize = 8 << 20;
 /// What a client asks for.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Wanted {
+pub(super) struct GetManyRequest {
     #[serde(default)]
     keys: Vec<String>,
     #[serde(default)]
     keys_b64: Vec<String>,
 }
 
-impl Wanted {
+impl GetManyRequest {
     pub(super) fn parse(body: &[u8]) -> Result<Self, Problem> {
         let Self { keys, keys_b64 } = json::parse(body, r#"{"keys":["a","b"]}, with keys or keys_b64"#)?;
-        Ok(Self { keys: once(keys), keys_b64: once(keys_b64) })
+        Ok(Self { keys: deduplicate(keys), keys_b64: deduplicate(keys_b64) })
     }
 
-    /// The keys' bytes, in the order in which [`answer`](Self::answer) takes the answers.
+    /// The keys' bytes, in the order in which [`encode_response`](Self::encode_response) takes the answers.
     pub(super) fn keys(&self) -> Result<Vec<Vec<u8>>, Problem> {
         let texts = self.keys.iter().map(|key| Ok(key.clone().into_bytes()));
         let encoded = self.keys_b64.iter().map(|key| {
@@ -37,100 +37,100 @@ impl Wanted {
     }
 
     /// The answer's body.
-    pub(super) fn answer(&self, answers: &[Result<Answer, Error>]) -> Vec<u8> {
-        self.answer_within(GET_MANY_VALUES_LEN_MAX, answers)
+    pub(super) fn encode_response(&self, answers: &[Result<Answer, Error>]) -> Vec<u8> {
+        self.encode_response_within(GET_MANY_VALUES_LEN_MAX, answers)
     }
 
-    fn answer_within(&self, len_max: usize, answers: &[Result<Answer, Error>]) -> Vec<u8> {
+    fn encode_response_within(&self, len_max: usize, answers: &[Result<Answer, Error>]) -> Vec<u8> {
         let (texts, encoded) = answers.split_at(self.keys.len().min(answers.len()));
-        let mut left = len_max;
-        let texts = Sorted::new(&self.keys, texts, &mut left);
-        let encoded = (!self.keys_b64.is_empty()).then(|| Sorted::new(&self.keys_b64, encoded, &mut left));
-        let told = Told { texts, encoded };
+        let mut remaining = len_max;
+        let texts = GroupedResults::new(&self.keys, texts, &mut remaining);
+        let encoded = (!self.keys_b64.is_empty()).then(|| GroupedResults::new(&self.keys_b64, encoded, &mut remaining));
+        let response = GetManyResponse { texts, encoded };
         // Maps of strings: there is nothing in it that could fail to be written as JSON.
-        serde_json::to_vec(&told).unwrap_or_default()
+        serde_json::to_vec(&response).unwrap_or_default()
     }
 }
 
 /// Each key once: an answer has one place for it.
-fn once<K: Clone + Eq + Hash>(keys: Vec<K>) -> Vec<K> {
+fn deduplicate<K: Clone + Eq + Hash>(keys: Vec<K>) -> Vec<K> {
     let mut seen = HashSet::with_capacity(keys.len());
     keys.into_iter().filter(|key| seen.insert(key.clone())).collect()
 }
 
 /// Answers, sorted by what became of their keys.
 #[derive(Default)]
-struct Sorted<'a> {
+struct GroupedResults<'a> {
     values: Vec<(&'a str, &'a Value)>,
     missing: Vec<&'a str>,
     errors: Vec<(&'a str, &'a str)>,
 }
 
-impl<'a> Sorted<'a> {
-    fn new(keys: &'a [String], answers: &'a [Result<Answer, Error>], left: &mut usize) -> Self {
-        let mut sorted = Self::default();
+impl<'a> GroupedResults<'a> {
+    fn new(keys: &'a [String], answers: &'a [Result<Answer, Error>], remaining: &mut usize) -> Self {
+        let mut grouped = Self::default();
         for (key, answer) in keys.iter().zip(answers) {
             match answer {
-                Ok(Answer { value: Some(value), .. }) => match left.checked_sub(value.len()) {
+                Ok(Answer { value: Some(value), .. }) => match remaining.checked_sub(value.len()) {
                     Some(rest) => {
-                        *left = rest;
-                        sorted.values.push((key, value));
+                        *remaining = rest;
+                        grouped.values.push((key, value));
                     }
-                    None => sorted.errors.push((key, "the answer is full: ask for this key in another request")),
+                    None => grouped.errors.push((key, "the answer is full: ask for this key in another request")),
                 },
-                Ok(_) => sorted.missing.push(key),
-                Err(error) => sorted.errors.push((key, error.message())),
+                Ok(_) => grouped.missing.push(key),
+                Err(error) => grouped.errors.push((key, error.message())),
             }
         }
-        sorted
+        grouped
     }
 }
 
-struct Told<'a> {
-    texts: Sorted<'a>,
+struct GetManyResponse<'a> {
+    texts: GroupedResults<'a>,
     /// Only told to who asked so.
-    encoded: Option<Sorted<'a>>,
+    encoded: Option<GroupedResults<'a>>,
 }
 
-impl Serialize for Told<'_> {
+impl Serialize for GetManyResponse<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self { texts, encoded } = self;
         let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("values", &Pairs(&texts.values, encode))?;
+        map.serialize_entry("values", &AsMap(&texts.values, encode))?;
         map.serialize_entry("missing", &texts.missing)?;
-        map.serialize_entry("errors", &Pairs(&texts.errors, as_it_is))?;
+        map.serialize_entry("errors", &AsMap(&texts.errors, verbatim))?;
         if let Some(encoded) = encoded {
-            map.serialize_entry("values_b64", &Pairs(&encoded.values, encode))?;
+            map.serialize_entry("values_b64", &AsMap(&encoded.values, encode))?;
             map.serialize_entry("missing_b64", &encoded.missing)?;
-            map.serialize_entry("errors_b64", &Pairs(&encoded.errors, as_it_is))?;
+            map.serialize_entry("errors_b64", &AsMap(&encoded.errors, verbatim))?;
         }
         map.end()
     }
 }
 
 /// Pairs as a map, each value shown in its way.
-struct Pairs<'a, V, F>(&'a [(&'a str, V)], F);
+struct AsMap<'a, V, F>(&'a [(&'a str, V)], F);
 
-impl<'a, V, D: std::fmt::Display, F: Fn(&'a V) -> D> Serialize for Pairs<'a, V, F> {
+impl<'a, V, D: std::fmt::Display, F: Fn(&'a V) -> D> Serialize for AsMap<'a, V, F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.0.len()))?;
         for (key, value) in self.0 {
-            map.serialize_entry(key, &Shown(self.1(value)))?;
+            map.serialize_entry(key, &AsString(self.1(value)))?;
         }
         map.end()
     }
 }
 
 /// What is displayed, as a string; written without being gathered first.
-struct Shown<D>(D);
+struct AsString<D>(D);
 
-impl<D: std::fmt::Display> Serialize for Shown<D> {
+impl<D: std::fmt::Display> Serialize for AsString<D> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&self.0)
     }
 }
 
-fn as_it_is<'a>(text: &'a &str) -> &'a str {
+fn verbatim<'a>(text: &'a &str) -> &'a str {
     text
 }
 
@@ -140,7 +140,7 @@ fn encode<'a>(value: &'a &Value) -> Base64Display<'a, 'static, base64::engine::G
 
 #[cfg(test)]
 mod tests {
-    use larder_core::{Outcome, store::Tier, version::Reading};
+    use larder_core::{Outcome, store::Tier, version::HybridTime};
     use serde_json::json;
 
     use super::*;
@@ -149,53 +149,55 @@ mod tests {
         Ok(Answer {
             value: value.map(Value::from),
             version: None,
-            load_start: Reading::default(),
+            load_start: HybridTime::default(),
             ttl_left: None,
             outcome: Outcome::Hit(Tier::Main),
         })
     }
 
     #[test]
-    fn each_key_comes_back_under_what_became_of_it() {
-        let wanted = Wanted::parse(br#"{"keys":["a","b","\u00fc"],"keys_b64":["/w==","AA==","AQ=="]}"#).unwrap();
-        assert_eq!(wanted.keys().unwrap(), [&b"a"[..], b"b", "ü".as_bytes(), b"\xff", b"\0", b"\x01"]);
+    fn keys_are_grouped_by_outcome() {
+        let request =
+            GetManyRequest::parse(br#"{"keys":["a","b","\u00fc"],"keys_b64":["/w==","AA==","AQ=="]}"#).unwrap();
+        assert_eq!(request.keys().unwrap(), [&b"a"[..], b"b", "ü".as_bytes(), b"\xff", b"\0", b"\x01"]);
         let failed = || Err(Error::origin("down"));
         let answers = [found(Some("va")), found(None), failed(), found(Some("")), found(None), failed()];
-        let told: serde_json::Value = serde_json::from_slice(&wanted.answer(&answers)).unwrap();
+        let response: serde_json::Value = serde_json::from_slice(&request.encode_response(&answers)).unwrap();
         let expected = json!({
             "values": { "a": "dmE=" }, "missing": ["b"], "errors": { "ü": "down" },
             "values_b64": { "/w==": "" }, "missing_b64": ["AA=="], "errors_b64": { "AQ==": "down" },
         });
-        assert_eq!(told, expected);
+        assert_eq!(response, expected);
     }
 
     #[test]
-    fn who_asks_in_text_only_is_answered_in_text_only() {
-        let told = Wanted::parse(br#"{"keys":["a"]}"#).unwrap().answer(&[found(None)]);
-        assert_eq!(told, br#"{"values":{},"missing":["a"],"errors":{}}"#);
+    fn base64_fields_are_omitted_unless_requested() {
+        let response = GetManyRequest::parse(br#"{"keys":["a"]}"#).unwrap().encode_response(&[found(None)]);
+        assert_eq!(response, br#"{"values":{},"missing":["a"],"errors":{}}"#);
     }
 
     #[test]
-    fn a_key_that_stands_twice_is_asked_for_once() {
-        let wanted = Wanted::parse(br#"{"keys":["a","b","a"]}"#).unwrap();
-        assert_eq!(wanted.keys().unwrap().len(), 2);
+    fn duplicate_keys_are_fetched_once() {
+        let request = GetManyRequest::parse(br#"{"keys":["a","b","a"]}"#).unwrap();
+        assert_eq!(request.keys().unwrap().len(), 2);
     }
 
     #[test]
-    fn what_is_no_such_request_is_refused_with_an_example() {
+    fn malformed_request_is_rejected_with_an_example() {
         for body in ["", "[]", "{\"keys\":\"a\"}", "{\"key\":[\"a\"]}", "{\"keys\":[1]}", "{\"keys\":[\"a\"]} x"] {
-            let Err(problem) = Wanted::parse(body.as_bytes()) else { panic!("{body}") };
+            let Err(problem) = GetManyRequest::parse(body.as_bytes()) else { panic!("{body}") };
             assert!(problem.detail().contains(r#"{"keys":["a","b"]}"#));
         }
-        assert!(Wanted::parse(b"{\"keys_b64\":[\"/w\"]}").unwrap().keys().is_err());
+        assert!(GetManyRequest::parse(b"{\"keys_b64\":[\"/w\"]}").unwrap().keys().is_err());
     }
 
     #[test]
-    fn an_answer_that_grows_too_long_says_which_keys_to_ask_for_again() {
-        let wanted = Wanted::parse(br#"{"keys":["a","b","c"]}"#).unwrap();
+    fn values_beyond_the_size_limit_are_reported_as_errors() {
+        let request = GetManyRequest::parse(br#"{"keys":["a","b","c"]}"#).unwrap();
         let answers = [found(Some("six by")), found(Some("six by")), found(Some("four"))];
-        let told: serde_json::Value = serde_json::from_slice(&wanted.answer_within(10, &answers)).unwrap();
-        assert_eq!(told["values"].as_object().unwrap().keys().collect::<Vec<_>>(), ["a", "c"]);
-        assert!(told["errors"]["b"].as_str().unwrap().contains("another request"));
+        let response: serde_json::Value =
+            serde_json::from_slice(&request.encode_response_within(10, &answers)).unwrap();
+        assert_eq!(response["values"].as_object().unwrap().keys().collect::<Vec<_>>(), ["a", "c"]);
+        assert!(response["errors"]["b"].as_str().unwrap().contains("another request"));
     }
 }

@@ -11,7 +11,7 @@ use super::{json, problem::Problem};
 /// What a client wants to be gone.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Unwanted {
+struct InvalidateRequest {
     #[serde(default)]
     keys: Vec<String>,
     #[serde(default)]
@@ -22,31 +22,31 @@ struct Unwanted {
     all: bool,
 }
 
-/// Does what the request's body asks for. Each part of it may take as long as `left` says then.
-pub(super) async fn carry_out(group: &Group, body: &[u8], left: impl Fn() -> Duration) -> Result<(), Problem> {
-    let Unwanted { keys, keys_b64, tags, all } = parse(body)?;
+/// Does what the request's body asks for. Each part of it may take as long as `time_remaining` says then.
+pub(super) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn() -> Duration) -> Result<(), Problem> {
+    let InvalidateRequest { keys, keys_b64, tags, all } = parse(body)?;
     let decoded = keys_b64.iter().map(|key| {
         STANDARD.decode(key).map_err(|_| Problem::bad_request("One of keys_b64 is not Base64, padded (RFC 4648)."))
     });
     let keys = keys.into_iter().map(|key| Ok(key.into_bytes())).chain(decoded).collect::<Result<Vec<_>, Problem>>()?;
     if all {
-        group.invalidate_all(left()).await?;
+        group.invalidate_all(time_remaining()).await?;
     }
     if !tags.is_empty() {
         let trimmed: Vec<&[u8]> = tags.iter().map(|tag| tag.as_bytes().trim_ascii()).collect();
-        group.invalidate_tags(&trimmed, left()).await?;
+        group.invalidate_tags(&trimmed, time_remaining()).await?;
     }
-    Ok(group.invalidate_many(&keys, left()).await?)
+    Ok(group.invalidate_many(&keys, time_remaining()).await?)
 }
 
-fn parse(body: &[u8]) -> Result<Unwanted, Problem> {
+fn parse(body: &[u8]) -> Result<InvalidateRequest, Problem> {
     let examples = r#"{"keys":["a","b"]}, {"tags":["c"]} or {"all":true}"#;
-    let unwanted: Unwanted = json::parse(body, examples)?;
-    let Unwanted { keys, keys_b64, tags, all } = &unwanted;
+    let request: InvalidateRequest = json::parse(body, examples)?;
+    let InvalidateRequest { keys, keys_b64, tags, all } = &request;
     if keys.is_empty() && keys_b64.is_empty() && tags.is_empty() && !all {
-        return Err(json::wrong(examples, "it names nothing"));
+        return Err(json::invalid_body(examples, "it names nothing"));
     }
-    Ok(unwanted)
+    Ok(request)
 }
 
 #[cfg(test)]
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_names_nothing_or_something_unknown_is_refused() {
+    fn empty_or_malformed_request_is_rejected() {
         for body in ["", "[]", "{}", r#"{"all":false}"#, r#"{"keys":[]}"#, r#"{"keys":[1]}"#, r#"{"everything":true}"#]
         {
             assert!(parse(body.as_bytes()).is_err(), "{body}");

@@ -22,35 +22,38 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T
         return Ok(parsed);
     }
     let text = encoding::decode(body.to_vec())
-        .map_err(|error| wrong(example, &format!("expected UTF-8 text, but {}", error.why)))?;
+        .map_err(|error| invalid_body(example, &format!("expected UTF-8 text, but {}", error.why)))?;
     if !is_object(text.as_bytes()) {
-        let cure =
-            if text.trim_ascii().is_empty() { Some("it is empty".to_owned()) } else { cure(text.trim_ascii_start()) };
-        return Err(wrong(example, cure.as_deref().unwrap_or("this is no object")));
+        let hint = if text.trim_ascii().is_empty() {
+            Some("it is empty".to_owned())
+        } else {
+            syntax_hint(text.trim_ascii_start())
+        };
+        return Err(invalid_body(example, hint.as_deref().unwrap_or("this is no object")));
     }
-    serde_json::from_str(&text).map_err(|error| match cure_at(&text, &error) {
-        Some(cure) => wrong(example, &format!("at line {} column {}, {cure}", error.line(), error.column())),
-        None => wrong(example, &error.to_string()),
+    serde_json::from_str(&text).map_err(|error| match hint_for_error(&text, &error) {
+        Some(hint) => invalid_body(example, &format!("at line {} column {}, {hint}", error.line(), error.column())),
+        None => invalid_body(example, &error.to_string()),
     })
 }
 
 /// The cure, if the parser stopped at something that people take for JSON.
-fn cure_at(text: &str, error: &serde_json::Error) -> Option<String> {
+fn hint_for_error(text: &str, error: &serde_json::Error) -> Option<String> {
     let line = text.lines().nth(error.line().checked_sub(1)?)?;
-    cure(line.get(error.column().checked_sub(1)?..)?).filter(|_| error.is_syntax())
+    syntax_hint(line.get(error.column().checked_sub(1)?..)?).filter(|_| error.is_syntax())
 }
 
-fn cure(rest: &str) -> Option<String> {
+fn syntax_hint(rest: &str) -> Option<String> {
     match rest.chars().next()? {
         '/' | '#' => Some("JSON has no comments: delete the comment".to_owned()),
         '`' => Some("the backticks belong to the page that this was copied from: delete their lines".to_owned()),
         '\'' => Some("JSON has no single quotes: write \" around texts, and nothing around the object".to_owned()),
-        letter => typography::cure(letter),
+        ch => typography::lookalike_hint(ch),
     }
 }
 
 /// A body that is not like `example`, for this reason.
-pub(super) fn wrong(example: &str, reason: &str) -> Problem {
+pub(super) fn invalid_body(example: &str, reason: &str) -> Problem {
     Problem::bad_request(format!("The body must be JSON like {example}: {reason}."))
 }
 
@@ -59,11 +62,11 @@ pub(super) fn json(value: &serde_json::Value) -> Response {
 }
 
 pub(super) fn json_bytes(bytes: Vec<u8>) -> Response {
-    json_of(Bytes::from(bytes).into())
+    json_response(Bytes::from(bytes).into())
 }
 
 /// An answer with this JSON.
-pub(super) fn json_of(body: Body) -> Response {
+pub(super) fn json_response(body: Body) -> Response {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

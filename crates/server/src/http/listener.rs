@@ -1,7 +1,7 @@
 //! [`serve`]: takes connections, has their requests answered, and stops in good order.
 //!
 //! An accept loop of our own, because the ready-made ones set no limits: on how many connections there are, on how long
-//! a client may take to say what it wants ([`Intake`]), on how long to wait at the end.
+//! a client may take to say what it wants ([`GuardedSocket`]), on how long to wait at the end.
 //! It knows nothing of paths or groups; and nothing of TLS: that is for the [`Accept`] it is given.
 
 use std::{collections::HashMap, convert::Infallible, io, pin::pin, time::Duration};
@@ -21,7 +21,7 @@ use tokio::{
 
 use super::{
     Request, Response,
-    intake::{ClientEnd, Intake, Progress, Working},
+    intake::{BusyGuard, ClientEof, ConnectionProgress, GuardedSocket},
     problem::Problem,
 };
 
@@ -29,11 +29,11 @@ use super::{
 /// requests is answered 503, at once, and the connection closed. A client that hears this can go elsewhere; one that
 /// waits in the kernel's queue believes that it is connected and learns nothing until its own time-out. Beyond these
 /// the kernel's queue it is: saying no costs work too.
-const TURNED_AWAY_MAX: usize = 64;
+const OVERFLOW_CONNECTIONS_MAX: usize = 64;
 
 /// The waits after an accept failed for want of file descriptors or memory: from a moment in which a connection may end,
 /// doubled up to what a client hardly notices. A connection that ends cuts the wait short.
-const ACCEPT_RETRY_TIME: std::ops::RangeInclusive<Duration> = Duration::from_millis(5)..=Duration::from_secs(1);
+const ACCEPT_BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(5)..=Duration::from_secs(1);
 
 /// The most bytes of a request or an answer that hyper holds for a connection; longer bodies pass through in pieces.
 /// Enough that large bodies are not slow, little enough for thousands of connections.
@@ -151,13 +151,13 @@ pub(crate) async fn serve_until<A: Accept>(
 ) -> usize {
     let mut connections = JoinSet::new();
     // Dropping a connection's sender tells it to finish.
-    let mut going_on = HashMap::new();
+    let mut drain_senders = HashMap::new();
     let mut shutdown = pin!(shutdown);
-    let until = loop {
-        let room = connections.len() < limits.connections_max.saturating_add(TURNED_AWAY_MAX);
+    let deadline = loop {
+        let has_capacity = connections.len() < limits.connections_max.saturating_add(OVERFLOW_CONNECTIONS_MAX);
         tokio::select! {
             biased;
-            until = &mut shutdown => break until,
+            deadline = &mut shutdown => break deadline,
             Some(ended) = connections.join_next_with_id() => {
                 let id = match ended {
                     Ok((id, ())) => id,
@@ -166,19 +166,19 @@ pub(crate) async fn serve_until<A: Accept>(
                         panicked.id()
                     }
                 };
-                going_on.remove(&id);
+                drain_senders.remove(&id);
             }
-            io = next_connection(&mut listener), if room => {
-                let full = connections.len() >= limits.connections_max;
+            io = next_connection(&mut listener), if has_capacity => {
+                let is_full = connections.len() >= limits.connections_max;
                 let (sender, draining) = oneshot::channel::<Infallible>();
-                let task = connections.spawn(connection(io, handler.clone(), limits.clone(), full, draining));
-                going_on.insert(task.id(), sender);
+                let task = connections.spawn(serve_connection(io, handler.clone(), limits.clone(), is_full, draining));
+                drain_senders.insert(task.id(), sender);
             }
         }
     };
     drop(listener);
-    drop(going_on);
-    while let Ok(Some(_)) = tokio::time::timeout_at(until, connections.join_next()).await {}
+    drop(drain_senders);
+    while let Ok(Some(_)) = tokio::time::timeout_at(deadline, connections.join_next()).await {}
     let cut_off = connections.len();
     connections.shutdown().await;
     cut_off
@@ -186,7 +186,7 @@ pub(crate) async fn serve_until<A: Accept>(
 
 /// The next connection, however long that takes.
 async fn next_connection<A: Accept>(listener: &mut A) -> A::Io {
-    let mut wait = *ACCEPT_RETRY_TIME.start();
+    let mut backoff = *ACCEPT_BACKOFF.start();
     loop {
         match listener.accept().await {
             Ok(io) => return io,
@@ -194,39 +194,40 @@ async fn next_connection<A: Accept>(listener: &mut A) -> A::Io {
             }
             Err(error) => {
                 tracing::warn!(%error, "could not accept a connection; trying again");
-                tokio::time::sleep(wait).await;
-                wait = (wait * 2).min(*ACCEPT_RETRY_TIME.end());
+                tokio::time::sleep(backoff).await;
+                backoff = (backoff * 2).min(*ACCEPT_BACKOFF.end());
             }
         }
     }
 }
 
 /// Answers one connection's requests, until it ends or `draining` does.
-async fn connection(
+async fn serve_connection(
     io: impl AsyncRead + AsyncWrite + Unpin,
     handler: impl Handler,
     limits: HttpLimits,
-    full: bool,
+    is_full: bool,
     mut draining: oneshot::Receiver<Infallible>,
 ) {
-    let (handler, progress) = (&handler, &Progress::default());
-    let (ended, end) = ClientEnd::new();
-    let mut intake = Intake::new(io, &limits, progress, ended);
+    let (handler, progress) = (&handler, &ConnectionProgress::default());
+    let (ended, client_eof) = ClientEof::new();
+    let mut intake = GuardedSocket::new(io, &limits, progress, ended);
     let service = service_fn(move |mut request: Request| {
         if request.method() == Method::POST {
-            request.extensions_mut().insert(end.clone());
+            request.extensions_mut().insert(client_eof.clone());
         }
-        let working = Working::begin(progress);
+        let busy = BusyGuard::begin(progress);
         let body = (!request.body().is_end_stream()).then(|| progress.begin_body());
-        let is_last = full || request.headers().contains_key(header::TRANSFER_ENCODING);
-        let answer = if full { Either::Left(ready(turned_away())) } else { Either::Right(handler.answer(request)) };
+        let is_last = is_full || request.headers().contains_key(header::TRANSFER_ENCODING);
+        let answer =
+            if is_full { Either::Left(ready(overloaded_response())) } else { Either::Right(handler.answer(request)) };
         async move {
             let mut response = answer.await;
             // What is left of a body would stand where the next request is looked for: the client is told to take another connection.
-            if is_last || body.is_some_and(|number| progress.lacks_body(number)) {
+            if is_last || body.is_some_and(|number| progress.is_body_incomplete(number)) {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
-            drop(working);
+            drop(busy);
             Ok::<_, Infallible>(response)
         }
     });
@@ -253,7 +254,7 @@ async fn connection(
     intake.close(outcome.is_err()).await;
 }
 
-fn turned_away() -> Response {
+fn overloaded_response() -> Response {
     Problem::new(ErrorKind::Overloaded, "This node has all the connections it takes: ask another one, or try again.")
         .into()
 }

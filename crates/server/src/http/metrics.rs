@@ -20,7 +20,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::{api::Served, process};
+use super::{api::ServedGroup, process_metrics};
 
 /// The commit that this was built from: `LARDER_COMMIT` at build time.
 const COMMIT: &str = match option_env!("LARDER_COMMIT") {
@@ -29,34 +29,34 @@ const COMMIT: &str = match option_env!("LARDER_COMMIT") {
 };
 
 /// A metric: what it is called, and where its samples come from. The reference prints it.
-pub(super) struct Family {
+pub(super) struct MetricFamily {
     /// Without the `_total` that counters end in.
     pub(super) name: &'static str,
     pub(super) kind: MetricType,
     pub(super) labels: &'static [&'static str],
-    pub(super) about: &'static str,
-    pub(super) read: fn(&Sources, &mut Samples<'_>) -> fmt::Result,
+    pub(super) help: &'static str,
+    pub(super) read: fn(&MetricSources, &mut SampleWriter<'_>) -> fmt::Result,
 }
 
 /// Every metric.
-pub(super) fn families() -> impl Iterator<Item = &'static Family> {
-    FAMILIES.iter().chain(process::FAMILIES)
+pub(super) fn families() -> impl Iterator<Item = &'static MetricFamily> {
+    FAMILIES.iter().chain(process_metrics::FAMILIES)
 }
 
 /// Those of the node.
-const FAMILIES: &[Family] = &[
-    Family {
+const FAMILIES: &[MetricFamily] = &[
+    MetricFamily {
         name: "larder_gets",
         kind: MetricType::Counter,
         labels: &["group"],
-        about: "Gets that clients and callers asked of this node",
+        help: "Gets that clients and callers asked of this node",
         read: |sources, samples| sources.each_group(|name, served| samples.count(&[name], served.group.stats().gets())),
     },
-    Family {
+    MetricFamily {
         name: "larder_hits",
         kind: MetricType::Counter,
         labels: &["group", "tier"],
-        about: "Gets answered from the node's own store",
+        help: "Gets answered from the node's own store",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 let stats = served.group.stats();
@@ -65,29 +65,29 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_misses",
         kind: MetricType::Counter,
         labels: &["group"],
-        about: "Gets that the node's own store could not answer, but for those that another node answered with a stale value",
+        help: "Gets that the node's own store could not answer, but for those that another node answered with a stale value",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.count(&[name], served.group.stats().misses.sum()))
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_stale_hits",
         kind: MetricType::Counter,
         labels: &["group"],
-        about: "Gets answered with a value past its ttl, as the group allows; whichever node had it",
+        help: "Gets answered with a value past its ttl, as the group allows; whichever node had it",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.count(&[name], served.group.stats().stale_hits.sum()))
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_loads",
         kind: MetricType::Counter,
         labels: &["group", "source"],
-        about: "Keys loaded",
+        help: "Keys loaded",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 Source::ALL.iter().try_for_each(|source| {
@@ -96,20 +96,20 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_loads_deduped",
         kind: MetricType::Counter,
         labels: &["group"],
-        about: "Gets that shared the load of another",
+        help: "Gets that shared the load of another",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.count(&[name], served.group.stats().loads_deduped.sum()))
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_load_errors",
         kind: MetricType::Counter,
         labels: &["group", "kind"],
-        about: "Loads that failed",
+        help: "Loads that failed",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 LoadErrorKind::ALL.iter().try_for_each(|kind| {
@@ -118,11 +118,11 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_load_locks",
         kind: MetricType::Counter,
         labels: &["group", "result"],
-        about: "Loads that were to be made under a lock; `bypassed` ones were made without",
+        help: "Loads that were to be made under a lock; `bypassed` ones were made without",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 LoadLockResult::ALL.iter().try_for_each(|result| {
@@ -131,11 +131,11 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_server_requests",
         kind: MetricType::Counter,
         labels: &["group", "transport"],
-        about: "Requests that other nodes made of this one",
+        help: "Requests that other nodes made of this one",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 Protocol::ALL.iter().try_for_each(|over| {
@@ -144,11 +144,11 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_evictions",
         kind: MetricType::Counter,
         labels: &["group", "tier", "reason"],
-        about: "Entries that left the store",
+        help: "Entries that left the store",
         read: |sources, samples| {
             sources.each_tier(|name, tier, stats| {
                 let evictions = &stats.evictions;
@@ -159,20 +159,20 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_invalidations",
         kind: MetricType::Counter,
         labels: &["group"],
-        about: "Deletes and invalidations carried out at this node",
+        help: "Deletes and invalidations carried out at this node",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.count(&[name], served.group.stats().invalidations.sum()))
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_handoff_entries",
         kind: MetricType::Counter,
         labels: &["group", "direction"],
-        about: "Entries that came with slots from other nodes, or went with slots to them",
+        help: "Entries that came with slots from other nodes, or went with slots to them",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 let handoffs = &served.group.stats().handoffs;
@@ -182,11 +182,11 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_peer_requests",
         kind: MetricType::Counter,
         labels: &["peer", "result"],
-        about: "Requests that this node made of another",
+        help: "Requests that this node made of another",
         read: |sources, samples| {
             sources.node.view().peers().try_for_each(|peer| {
                 RequestResult::ALL.iter().try_for_each(|result| {
@@ -195,11 +195,11 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_writes",
         kind: MetricType::Counter,
         labels: &["group", "mode", "result"],
-        about: "Writes that this node carried out as the owner; mode is the group's `write`",
+        help: "Writes that this node carried out as the owner; mode is the group's `write`",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 let mode = match (served.group.writes_through(), served.group.writes_behind()) {
@@ -213,27 +213,27 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_dead_letters",
         kind: MetricType::Counter,
         labels: &["group"],
-        about: "Writes that were acknowledged and that the origin refused for good",
+        help: "Writes that were acknowledged and that the origin refused for good",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.count(&[name], served.group.stats().dead_letters.sum()))
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_view_changes",
         kind: MetricType::Counter,
         labels: &[],
-        about: "How often the members changed",
+        help: "How often the members changed",
         read: |sources, samples| samples.count(&[], sources.node.view_changes()),
     },
-    Family {
+    MetricFamily {
         name: "larder_origin_requests",
         kind: MetricType::Counter,
         labels: &["group", "op", "result"],
-        about: "Requests to the origin; summed over the nodes, what it saw",
+        help: "Requests to the origin; summed over the nodes, what it saw",
         read: |sources, samples| {
             sources.each_origin(|name, op, stats| {
                 RequestResult::ALL
@@ -242,11 +242,11 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_lock_acquisitions",
         kind: MetricType::Counter,
         labels: &["result"],
-        about: "Locks that somebody wanted at this node",
+        help: "Locks that somebody wanted at this node",
         read: |sources, samples| {
             let acquisitions = &sources.locks.stats().acquisitions;
             LockResult::ALL
@@ -254,32 +254,32 @@ const FAMILIES: &[Family] = &[
                 .try_for_each(|result| samples.count(&[result.as_str()], acquisitions.of(*result).sum()))
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_locks_lost",
         kind: MetricType::Counter,
         labels: &[],
-        about: "Locks that were had at this node and not freed: their ttl ran out, or they were taken away",
+        help: "Locks that were had at this node and not freed: their ttl ran out, or they were taken away",
         read: |sources, samples| samples.count(&[], sources.locks.stats().lost.sum()),
     },
-    Family {
+    MetricFamily {
         name: "larder_cache_bytes",
         kind: MetricType::Gauge,
         labels: &["group", "tier"],
-        about: "Bytes of keys, values and bookkeeping",
+        help: "Bytes of keys, values and bookkeeping",
         read: |sources, samples| sources.each_tier(|name, tier, stats| samples.gauge(&[name, tier], stats.bytes)),
     },
-    Family {
+    MetricFamily {
         name: "larder_cache_items",
         kind: MetricType::Gauge,
         labels: &["group", "tier"],
-        about: "Entries in the store",
+        help: "Entries in the store",
         read: |sources, samples| sources.each_tier(|name, tier, stats| samples.gauge(&[name, tier], stats.items)),
     },
-    Family {
+    MetricFamily {
         name: "larder_members",
         kind: MetricType::Gauge,
         labels: &["state"],
-        about: "Members of the cluster as this node sees it",
+        help: "Members of the cluster as this node sees it",
         read: |sources, samples| {
             let view = sources.node.view();
             [MemberState::Joining, MemberState::Serving, MemberState::Draining].into_iter().try_for_each(|state| {
@@ -288,11 +288,11 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_member_reached",
         kind: MetricType::Gauge,
         labels: &["member"],
-        about: "Whether this node reaches another member: 1, or 0 since it last failed to",
+        help: "Whether this node reaches another member: 1, or 0 since it last failed to",
         read: |sources, samples| {
             sources
                 .node
@@ -301,68 +301,68 @@ const FAMILIES: &[Family] = &[
                 .try_for_each(|peer| samples.gauge(&[&peer.member().name], u64::from(peer.unreached_for().is_none())))
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_owned_slots",
         kind: MetricType::Gauge,
         labels: &[],
-        about: "Slots that this node owns, of 16,384",
+        help: "Slots that this node owns, of 16,384",
         read: |sources, samples| samples.gauge(&[], sources.node.view().owned_slot_count() as u64),
     },
-    Family {
+    MetricFamily {
         name: "larder_locks_held",
         kind: MetricType::Gauge,
         labels: &[],
-        about: "Locks that were had at this node and are held",
+        help: "Locks that were had at this node and are held",
         read: |sources, samples| samples.gauge(&[], sources.locks.held().len() as u64),
     },
-    Family {
+    MetricFamily {
         name: "larder_origin_in_flight",
         kind: MetricType::Gauge,
         labels: &["group"],
-        about: "Requests to the origin under way",
+        help: "Requests to the origin under way",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.gauge(&[name], served.group.origin_in_flight() as u64))
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_write_behind_pending",
         kind: MetricType::Gauge,
         labels: &["group"],
-        about: "Writes in this node's journal that it is to bring to the origin",
-        read: |sources, samples| sources.each_behind(|name, stats| samples.gauge(&[name], stats.pending)),
+        help: "Writes in this node's journal that it is to bring to the origin",
+        read: |sources, samples| sources.each_write_behind_group(|name, stats| samples.gauge(&[name], stats.pending)),
     },
-    Family {
+    MetricFamily {
         name: "larder_write_behind_oldest_seconds",
         kind: MetricType::Gauge,
         labels: &["group"],
-        about: "How long ago the oldest of them was acknowledged; 0 if there is none",
+        help: "How long ago the oldest of them was acknowledged; 0 if there is none",
         read: |sources, samples| {
             let now_ms = sources.node.clock().wall_ms();
-            sources.each_behind(|name, stats| {
+            sources.each_write_behind_group(|name, stats| {
                 let age_ms = stats.oldest_ms.map_or(0, |oldest| now_ms.saturating_sub(oldest));
                 samples.gauge(&[name], age_ms / 1_000)
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_write_behind_failed",
         kind: MetricType::Gauge,
         labels: &[],
-        about: "1 once the journal's disk has failed: the node takes no writes that go behind until it is started again",
+        help: "1 once the journal's disk has failed: the node takes no writes that go behind until it is started again",
         read: |sources, samples| samples.gauge(&[], sources.node.records_failure().is_some().into()),
     },
-    Family {
+    MetricFamily {
         name: "larder_build_info",
         kind: MetricType::Gauge,
         labels: &["version", "commit"],
-        about: "Always 1",
+        help: "Always 1",
         read: |_, samples| samples.gauge(&[env!("CARGO_PKG_VERSION"), COMMIT], 1),
     },
-    Family {
+    MetricFamily {
         name: "larder_get_duration_seconds",
         kind: MetricType::Histogram,
         labels: &["group", "outcome"],
-        about: "How long clients' gets of single keys took in this node",
+        help: "How long clients' gets of single keys took in this node",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 let durations = &served.group.stats().get_durations;
@@ -372,38 +372,38 @@ const FAMILIES: &[Family] = &[
             })
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_origin_duration_seconds",
         kind: MetricType::Histogram,
         labels: &["group", "op"],
-        about: "How long requests to the origin took",
+        help: "How long requests to the origin took",
         read: |sources, samples| {
             sources.each_origin(|name, op, stats| samples.histogram(&[name, op], &stats.duration.snapshot()))
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_lock_wait_seconds",
         kind: MetricType::Histogram,
         labels: &[],
-        about: "How long it took until a lock was had, or not",
+        help: "How long it took until a lock was had, or not",
         read: |sources, samples| samples.histogram(&[], &sources.locks.stats().waits.snapshot()),
     },
-    Family {
+    MetricFamily {
         name: "larder_peer_duration_seconds",
         kind: MetricType::Histogram,
         labels: &["peer"],
-        about: "How long requests to another node took",
+        help: "How long requests to another node took",
         read: |sources, samples| {
             let view = sources.node.view();
             view.peers()
                 .try_for_each(|peer| samples.histogram(&[&peer.member().name], &peer.stats().duration.snapshot()))
         },
     },
-    Family {
+    MetricFamily {
         name: "larder_peer_batch_size",
         kind: MetricType::Histogram,
         labels: &["peer"],
-        about: "Requests that went to another node in one frame; of gRPC between nodes",
+        help: "Requests that went to another node in one frame; of gRPC between nodes",
         read: |sources, samples| {
             let view = sources.node.view();
             view.peers().try_for_each(|peer| {
@@ -414,18 +414,18 @@ const FAMILIES: &[Family] = &[
 ];
 
 /// Where the samples come from.
-pub(super) struct Sources {
+pub(super) struct MetricSources {
     node: Node,
-    groups: Arc<[Arc<Served>]>,
+    groups: Arc<[Arc<ServedGroup>]>,
     locks: Locks,
 }
 
-impl Sources {
-    fn each_group(&self, mut read: impl FnMut(&str, &Served) -> fmt::Result) -> fmt::Result {
+impl MetricSources {
+    fn each_group(&self, mut read: impl FnMut(&str, &ServedGroup) -> fmt::Result) -> fmt::Result {
         self.groups.iter().try_for_each(|served| read(served.group.name(), served))
     }
 
-    fn each_behind(&self, mut read: impl FnMut(&str, &RecordStats) -> fmt::Result) -> fmt::Result {
+    fn each_write_behind_group(&self, mut read: impl FnMut(&str, &RecordStats) -> fmt::Result) -> fmt::Result {
         self.each_group(|name, served| served.group.record_stats().map_or(Ok(()), |stats| read(name, &stats)))
     }
 
@@ -447,28 +447,28 @@ impl Sources {
     }
 }
 
-impl fmt::Debug for Sources {
+impl fmt::Debug for MetricSources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Sources").field("node", self.node.name()).finish_non_exhaustive()
     }
 }
 
-impl Collector for Sources {
+impl Collector for MetricSources {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         families().try_for_each(|family| {
-            let encoder = encoder.encode_descriptor(family.name, family.about, None, family.kind)?;
-            (family.read)(self, &mut Samples { encoder, labels: family.labels })
+            let encoder = encoder.encode_descriptor(family.name, family.help, None, family.kind)?;
+            (family.read)(self, &mut SampleWriter { encoder, labels: family.labels })
         })
     }
 }
 
 /// The samples of one metric, on their way out. Each is given the values of the metric's labels, in their order.
-pub(super) struct Samples<'a> {
+pub(super) struct SampleWriter<'a> {
     encoder: MetricEncoder<'a>,
     labels: &'static [&'static str],
 }
 
-impl Samples<'_> {
+impl SampleWriter<'_> {
     fn count(&mut self, values: &[&str], count: u64) -> fmt::Result {
         self.labelled(values, |encoder| encoder.encode_counter::<NoLabelSet, _, u64>(&count, None))
     }
@@ -483,7 +483,7 @@ impl Samples<'_> {
     }
 
     /// A gauge that shows a time.
-    pub(super) fn seconds_since_1970(&mut self, seconds: f64) -> fmt::Result {
+    pub(super) fn timestamp(&mut self, seconds: f64) -> fmt::Result {
         self.encoder.encode_gauge(&seconds)
     }
 
@@ -529,9 +529,9 @@ impl Samples<'_> {
 pub(super) struct Metrics(Registry);
 
 impl Metrics {
-    pub(super) fn new(node: Node, groups: Arc<[Arc<Served>]>, locks: Locks) -> Self {
+    pub(super) fn new(node: Node, groups: Arc<[Arc<ServedGroup>]>, locks: Locks) -> Self {
         let mut registry = Registry::default();
-        registry.register_collector(Box::new(Sources { node, groups, locks }));
+        registry.register_collector(Box::new(MetricSources { node, groups, locks }));
         Self(registry)
     }
 

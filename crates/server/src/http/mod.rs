@@ -1,13 +1,12 @@
 //! HTTP, as clients, other nodes and operators meet it.
 //!
 //! A connection's way in: [`serve`] takes it, `intake.rs` hands its requests on whole and vetted, hyper parses them,
-//! `route.rs` says what is asked for, [`Clients`] or [`Admin`] answers. What is answered to a get is in `found.rs`, how
+//! `route.rs` says what is asked for, [`Clients`] or [`Admin`] answers. What is answered to a get is in `get_response.rs`, how
 //! errors are told in `problem.rs`.
 //!
 //! No framework in between: there are a dozen paths, keys must not be normalised, and a hit should cost little more than
 //! hyper itself does.
 
-mod about;
 mod admin;
 mod api;
 mod body;
@@ -15,20 +14,21 @@ mod conditions;
 mod content;
 mod dead_letters;
 mod exposition;
-mod found;
+mod framing;
 mod get_many;
-mod head;
+mod get_response;
 mod intake;
 mod invalidate;
 mod json;
-mod leftover;
 mod listener;
 mod locks;
 mod metrics;
+mod node_info;
 mod problem;
-mod process;
+mod process_metrics;
 mod reference;
 mod route;
+mod unread_body;
 mod write;
 
 pub use admin::{Admin, Operations};

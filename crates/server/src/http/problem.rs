@@ -197,26 +197,26 @@ impl From<Error> for Problem {
 
 /// The body of a problem.
 #[derive(Serialize)]
-struct Told<'a> {
+struct ProblemBody<'a> {
     r#type: &'a str,
     title: &'a str,
     status: u16,
     detail: &'a str,
     /// `type` is a word that means the same wherever it is told, and no reference that depends on the path that was asked for: this is one.
-    help: Help,
+    help: HelpLink,
 }
 
 /// Where a problem is explained.
-struct Help(&'static str);
+struct HelpLink(&'static str);
 
-impl Serialize for Help {
+impl Serialize for HelpLink {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&format_args!("{PROBLEMS}{}", self.0))
     }
 }
 
 /// What the `type` of a problem means.
-pub(super) fn about(slug: &str) -> Result<Response, Problem> {
+pub(super) fn help_page(slug: &str) -> Result<Response, Problem> {
     let mut kinds = ErrorKind::ALL.into_iter().map(ProblemKind::from).chain(ProblemKind::OF_HTTP);
     let kind = kinds.find(|kind| kind.slug() == slug).ok_or_else(unknown_path)?;
     let (status, title) = kind.status_and_title();
@@ -226,19 +226,20 @@ pub(super) fn about(slug: &str) -> Result<Response, Problem> {
 impl Problem {
     /// The answer to a node that passed a write on. Each version knows the words of [`ErrorKind::slug`] that it has itself: those that came
     /// later are told in a header, which older nodes don't read.
-    pub(super) fn for_node(self) -> Response {
+    pub(super) fn into_peer_response(self) -> Response {
         let ProblemKind::Error(kind) = self.kind else { return self.into() };
-        let known = if kind == ErrorKind::IdempotencyKeyReused { ErrorKind::Invalid } else { kind };
-        let mut response = self.told_as(known.slug());
+        let compatible_kind = if kind == ErrorKind::IdempotencyKeyReused { ErrorKind::Invalid } else { kind };
+        let mut response = self.into_response_with_type(compatible_kind.slug());
         response.headers_mut().insert(ERROR, HeaderValue::from_static(kind.slug()));
         response
     }
 
-    fn told_as(self, r#type: &'static str) -> Response {
+    fn into_response_with_type(self, r#type: &'static str) -> Response {
         let (status, title) = self.kind.status_and_title();
-        let told = Told { r#type, title, status: status.as_u16(), detail: &self.detail, help: Help(r#type) };
+        let problem_body =
+            ProblemBody { r#type, title, status: status.as_u16(), detail: &self.detail, help: HelpLink(r#type) };
         // Five strings and a number: there is nothing in it that could fail to be written as JSON.
-        let body = serde_json::to_vec(&told).unwrap_or_default();
+        let body = serde_json::to_vec(&problem_body).unwrap_or_default();
         let mut response = Response::new(body.into());
         *response.status_mut() = status;
         let headers = response.headers_mut();
@@ -248,8 +249,8 @@ impl Problem {
             // RFC 9110, section 12.5.3.
             headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         }
-        let unless_told = (status == StatusCode::SERVICE_UNAVAILABLE).then_some(RETRY_AFTER);
-        if let Some(after) = self.retry_after.or(unless_told) {
+        let default_retry_after = (status == StatusCode::SERVICE_UNAVAILABLE).then_some(RETRY_AFTER);
+        if let Some(after) = self.retry_after.or(default_retry_after) {
             // Whole seconds, rounded up: trying again too early is what it is meant to prevent.
             let seconds = after.as_secs() + u64::from(after.subsec_nanos() > 0);
             headers.insert(header::RETRY_AFTER, seconds.into());
@@ -264,7 +265,7 @@ impl Problem {
 impl From<Problem> for Response {
     fn from(problem: Problem) -> Self {
         let r#type = problem.kind.slug();
-        problem.told_as(r#type)
+        problem.into_response_with_type(r#type)
     }
 }
 
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_problem_tells_type_title_status_and_detail() {
+    async fn problem_body_has_type_title_status_and_detail() {
         let (response, body) = json(Problem::new(ErrorKind::UnknownGroup, "There is no group \"x\".")).await;
         assert_eq!(response.status(), 404);
         assert_eq!(body["type"], "unknown-group");
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_503_says_when_to_try_again_in_whole_seconds() {
+    async fn retry_after_of_a_503_is_rounded_up_to_whole_seconds() {
         let (response, _) = json(Problem::new(ErrorKind::Draining, "Ask another node.")).await;
         assert_eq!(response.headers()["retry-after"], "1");
         let error = Error::new(ErrorKind::Overloaded, "later").with_retry_after(Duration::from_millis(2_001));
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_error_has_the_status_of_its_meaning() {
+    fn error_kinds_map_to_the_expected_statuses() {
         let statuses = ErrorKind::ALL.map(|kind| (kind.slug(), ProblemKind::from(kind).status_and_title().0.as_u16()));
         let expected = [
             ("bad-request", 400),
@@ -323,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_method_is_told_the_right_ones() {
+    fn method_not_allowed_lists_the_allowed_methods() {
         let response = Response::from(Problem::method_not_allowed("GET, HEAD"));
         assert_eq!(response.status(), 405);
         assert_eq!(response.headers()["allow"], "GET, HEAD");

@@ -9,7 +9,7 @@ use super::{
     body::{SHORT_LEN_MAX, UPLOAD_LEN_MAX},
     metrics::families,
     problem::ProblemKind,
-    route::{ADMIN_ROWS, CLIENT_ROWS, Row},
+    route::{ADMIN_ENDPOINTS, CLIENT_ENDPOINTS, Endpoint},
 };
 
 const PROSE: &str = include_str!("reference.md");
@@ -65,7 +65,7 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
 ];
 
 /// What comes with a value.
-const ANSWER_HEADERS: &[(&str, &str)] = &[
+const RESPONSE_HEADERS: &[(&str, &str)] = &[
     ("`ETag`", "The version in quotes: 24 hexadecimal digits, later versions greater. Also on the answer to a PUT."),
     ("`Age`", "Seconds since the value's load began."),
     ("`Larder-Ttl-Ms`", "What is left of its ttl, in milliseconds; absent if it has none."),
@@ -83,20 +83,20 @@ pub fn reference() -> String {
     let mut text = String::new();
     for line in PROSE.lines() {
         match line {
-            "<!-- paths: clients -->" => paths(&mut text, &CLIENT_ROWS),
-            "<!-- paths: operators -->" => paths(&mut text, &ADMIN_ROWS),
+            "<!-- paths: clients -->" => append_paths_table(&mut text, &CLIENT_ENDPOINTS),
+            "<!-- paths: operators -->" => append_paths_table(&mut text, &ADMIN_ENDPOINTS),
             "<!-- headers: requests -->" => {
                 let rows =
                     REQUEST_HEADERS.iter().map(|(name, methods, about)| [*name, methods, about].map(String::from));
-                table(&mut text, ["header", "methods", "meaning"], rows);
+                append_table(&mut text, ["header", "methods", "meaning"], rows);
             }
             "<!-- headers: answers -->" => {
-                let rows = ANSWER_HEADERS.iter().map(|(name, about)| [*name, about].map(String::from));
-                table(&mut text, ["header", "meaning"], rows);
+                let rows = RESPONSE_HEADERS.iter().map(|(name, about)| [*name, about].map(String::from));
+                append_table(&mut text, ["header", "meaning"], rows);
             }
-            "<!-- errors -->" => errors(&mut text),
-            "<!-- limits -->" => limits(&mut text),
-            "<!-- metrics -->" => metrics(&mut text),
+            "<!-- errors -->" => append_errors_table(&mut text),
+            "<!-- limits -->" => append_limits_table(&mut text),
+            "<!-- metrics -->" => append_metrics_table(&mut text),
             prose => {
                 text += prose;
                 text.push('\n');
@@ -106,12 +106,12 @@ pub fn reference() -> String {
     text
 }
 
-fn paths(text: &mut String, rows: &[&Row]) {
-    let rows = rows.iter().map(|row| [format!("`{}`", row.path), row.methods.to_owned(), row.about.to_owned()]);
-    table(text, ["path", "methods", "meaning"], rows);
+fn append_paths_table(text: &mut String, rows: &[&Endpoint]) {
+    let rows = rows.iter().map(|row| [format!("`{}`", row.path), row.methods.to_owned(), row.description.to_owned()]);
+    append_table(text, ["path", "methods", "meaning"], rows);
 }
 
-fn errors(text: &mut String) {
+fn append_errors_table(text: &mut String) {
     let mut kinds: Vec<ProblemKind> = ErrorKind::ALL.into_iter().map(ProblemKind::from).collect();
     kinds.extend(ProblemKind::OF_HTTP);
     kinds.sort_by_key(|kind| kind.status_and_title().0);
@@ -119,10 +119,10 @@ fn errors(text: &mut String) {
         let (status, title) = kind.status_and_title();
         [status.as_str().to_owned(), format!("`{}`", kind.slug()), title.to_owned()]
     });
-    table(text, ["status", "type", "title"], rows);
+    append_table(text, ["status", "type", "title"], rows);
 }
 
-fn limits(text: &mut String) {
+fn append_limits_table(text: &mut String) {
     let limits = HttpLimits::default();
     let seconds = |duration: std::time::Duration| format!("{} s", duration.as_secs());
     let long = format!("bodies over {} KiB, all together", SHORT_LEN_MAX >> 10);
@@ -135,10 +135,14 @@ fn limits(text: &mut String) {
         (&*long, format!("{} MiB", UPLOAD_LEN_MAX >> 20), "they wait until their deadlines, then 503"),
         ("a value that is put", "`max_value` of its group".to_owned(), "413"),
     ];
-    table(text, ["what", "limit", "beyond"], rows.map(|(what, limit, beyond)| [what.into(), limit, beyond.into()]));
+    append_table(
+        text,
+        ["what", "limit", "beyond"],
+        rows.map(|(what, limit, beyond)| [what.into(), limit, beyond.into()]),
+    );
 }
 
-fn metrics(text: &mut String) {
+fn append_metrics_table(text: &mut String) {
     let rows = families().map(|family| {
         let (kind, suffix) = match family.kind {
             MetricType::Counter => ("counter", "_total"),
@@ -147,12 +151,12 @@ fn metrics(text: &mut String) {
         };
         let labels = family.labels.join(",");
         let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
-        [format!("`{}{suffix}{labels}`", family.name), kind.to_owned(), family.about.to_owned()]
+        [format!("`{}{suffix}{labels}`", family.name), kind.to_owned(), family.help.to_owned()]
     });
-    table(text, ["metric", "kind", "meaning"], rows);
+    append_table(text, ["metric", "kind", "meaning"], rows);
 }
 
-fn table<const N: usize>(text: &mut String, head: [&str; N], rows: impl IntoIterator<Item = [String; N]>) {
+fn append_table<const N: usize>(text: &mut String, head: [&str; N], rows: impl IntoIterator<Item = [String; N]>) {
     *text += &format!("| {} |\n|{}\n", head.join(" | "), "---|".repeat(N));
     for row in rows {
         *text += &format!("| {} |\n", row.map(|cell| cell.replace('|', "\\|")).join(" | "));
@@ -167,7 +171,7 @@ mod tests {
 
     /// `UPDATE_DOCS=1 cargo test -p larder-server --lib docs` writes the file anew.
     #[test]
-    fn the_committed_docs_are_those_of_the_tables() {
+    fn committed_http_docs_are_up_to_date() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/http.md");
         if std::env::var_os("UPDATE_DOCS").is_some() {
             fs::write(&path, reference()).unwrap();

@@ -11,121 +11,128 @@ use larder::peer::http::{groupcache, path};
 use super::problem::{PROBLEMS, Problem, ProblemKind};
 
 /// A path of an API: its pattern, the methods it takes, and what for. The reference prints it.
-pub(super) struct Row {
+pub(super) struct Endpoint {
     pub(super) path: &'static str,
     pub(super) methods: &'static str,
-    pub(super) about: &'static str,
+    pub(super) description: &'static str,
 }
 
 /// The methods of a path that is only read.
-const READ: &str = "GET, HEAD";
+const READ_METHODS: &str = "GET, HEAD";
 
-const KEY: Row = Row {
+const KEY: Endpoint = Endpoint {
     path: "/v1/groups/{group}/keys/{key}",
     methods: "GET, HEAD, PUT, DELETE",
-    about: "The key's value. PUT stores the body and answers 204 with the new `ETag`; DELETE answers 204, whether or not \
+    description: "The key's value. PUT stores the body and answers 204 with the new `ETag`; DELETE answers 204, whether or not \
             there was a value.",
 };
-const GET_MANY: Row =
-    Row { path: "/v1/groups/{group}/get-many", methods: "POST", about: "The values of up to 1,000 keys." };
-const INVALIDATE: Row = Row {
+const GET_MANY: Endpoint =
+    Endpoint { path: "/v1/groups/{group}/get-many", methods: "POST", description: "The values of up to 1,000 keys." };
+const INVALIDATE: Endpoint = Endpoint {
     path: "/v1/groups/{group}/invalidate",
     methods: "POST",
-    about: "Drops what is cached on every node, the origin untouched: of `{\"keys\":[…]}` (or `keys_b64`), at most 1,000, of `{\"tags\":[…]}`, or of the whole group, `{\"all\":true}`. 204.",
+    description: "Drops what is cached on every node, the origin untouched: of `{\"keys\":[…]}` (or `keys_b64`), at most 1,000, of `{\"tags\":[…]}`, or of the whole group, `{\"all\":true}`. 204.",
 };
-const GROUPS: Row =
-    Row { path: "/v1/groups", methods: READ, about: "Each group's settings and counters at this node." };
-const CLUSTER: Row = Row {
+const GROUPS: Endpoint = Endpoint {
+    path: "/v1/groups",
+    methods: READ_METHODS,
+    description: "Each group's settings and counters at this node.",
+};
+const CLUSTER: Endpoint = Endpoint {
     path: "/v1/cluster",
-    methods: READ,
-    about: "The members as this node sees them; `unreached_ms` is for how long it has not reached one, or null; `http` is empty for one that has not said yet where its API is. \
+    methods: READ_METHODS,
+    description: "The members as this node sees them; `unreached_ms` is for how long it has not reached one, or null; `http` is empty for one that has not said yet where its API is. \
             `journal_failure` says what is wrong with the journal's disk, if it has failed.",
 };
-const OWNER: Row = Row {
+const OWNER: Endpoint = Endpoint {
     path: "/v1/cluster/owner/{group}/{key}",
-    methods: READ,
-    about: "The key's slot, its owner, and who answers while the owner can't be reached.",
+    methods: READ_METHODS,
+    description: "The key's slot, its owner, and who answers while the owner can't be reached.",
 };
-const LOCKS: Row = Row {
+const LOCKS: Endpoint = Endpoint {
     path: "/v1/locks",
-    methods: READ,
-    about: "The locks that this node keeps, and those that were had at it, at most 1,000 and how many there are beyond: `{\"locks\":[{\"name\":\"…\",\"name_b64\":null,\"node\":\"a\",\"fence\":42,\"ttl_left_ms\":9000,\"waiters\":0}],\"more\":0}`; \
+    methods: READ_METHODS,
+    description: "The locks that this node keeps, and those that were had at it, at most 1,000 and how many there are beyond: `{\"locks\":[{\"name\":\"…\",\"name_b64\":null,\"node\":\"a\",\"fence\":42,\"ttl_left_ms\":9000,\"waiters\":0}],\"more\":0}`; \
             a name that is not UTF-8 is in `name_b64`.",
 };
-const LOCK: Row = Row {
+const LOCK: Endpoint = Endpoint {
     path: "/v1/locks/{name}",
     methods: "POST, PUT, DELETE",
-    about: "A lock. POST of `{\"ttl_ms\":10000,\"wait_ms\":5000}` (those are the defaults) takes it: 200 and \
+    description: "A lock. POST of `{\"ttl_ms\":10000,\"wait_ms\":5000}` (those are the defaults) takes it: 200 and \
             `{\"token\":\"…\",\"fence\":42,\"ttl_ms\":10000}`, or 409 `lock-held`. PUT of `{\"token\":\"…\"}` renews it: 200 and `{\"ttl_ms\":10000}`, \
             and DELETE with `?token=…` frees it: 204; or 409 `lock-lost`.",
 };
-const PEER: Row =
-    Row { path: "/_groupcache/{group}/{key}", methods: "any", about: "golang/groupcache's protocol, for other nodes." };
+const PEER: Endpoint = Endpoint {
+    path: "/_groupcache/{group}/{key}",
+    methods: "any",
+    description: "golang/groupcache's protocol, for other nodes.",
+};
 
-const PROBLEM: Row = Row {
+const PROBLEM: Endpoint = Endpoint {
     path: "/problems/{type}",
-    methods: READ,
-    about: "What the `type` of a problem means. Both listeners have it.",
+    methods: READ_METHODS,
+    description: "What the `type` of a problem means. Both listeners have it.",
 };
 
 /// The paths for clients.
-pub(super) const CLIENT_ROWS: [&Row; 10] =
+pub(super) const CLIENT_ENDPOINTS: [&Endpoint; 10] =
     [&KEY, &GET_MANY, &INVALIDATE, &GROUPS, &CLUSTER, &OWNER, &LOCKS, &LOCK, &PEER, &PROBLEM];
 
-const HEALTH: Row = Row { path: "/healthz", methods: READ, about: "200 while the process works." };
-const READY: Row = Row {
+const HEALTH: Endpoint =
+    Endpoint { path: "/healthz", methods: READ_METHODS, description: "200 while the process works." };
+const READY: Endpoint = Endpoint {
     path: "/readyz",
-    methods: READ,
-    about: "200 once the node is a serving member of its view, else 503; 503 also while it drains, and once the disk of its journal has failed.",
+    methods: READ_METHODS,
+    description: "200 once the node is a serving member of its view, else 503; 503 also while it drains, and once the disk of its journal has failed.",
 };
-const METRICS: Row = Row { path: "/metrics", methods: READ, about: "The metrics below." };
+const METRICS: Endpoint = Endpoint { path: "/metrics", methods: READ_METHODS, description: "The metrics below." };
 
-const DRAIN: Row = Row {
+const DRAIN: Endpoint = Endpoint {
     path: "/v1/drain",
     methods: "POST",
-    about: "Has the node leave, as SIGTERM does: answers 202 at once; when all is done, the process ends.",
+    description: "Has the node leave, as SIGTERM does: answers 202 at once; when all is done, the process ends.",
 };
-const RELOAD: Row = Row {
+const RELOAD: Endpoint = Endpoint {
     path: "/v1/reload",
     methods: "POST",
-    about: "Reads the configuration anew, as SIGHUP does, and takes up what can change while the node runs. Answers \
+    description: "Reads the configuration anew, as SIGHUP does, and takes up what can change while the node runs. Answers \
             `{\"changed\":[…],\"needs_restart\":[…]}`, each a list of keys; or 400 and every mistake, and nothing has changed.",
 };
 
-const DEAD_LETTERS: Row = Row {
+const DEAD_LETTERS: Endpoint = Endpoint {
     path: "/v1/dead-letters",
-    methods: READ,
-    about: "The writes that this node gave up because the origin refused them: `{\"dead_letters\":[…],\"next\":17}`, the oldest first, each \
+    methods: READ_METHODS,
+    description: "The writes that this node gave up because the origin refused them: `{\"dead_letters\":[…],\"next\":17}`, the oldest first, each \
             with `id`, `group`, `key` (or `key_b64`), `version`, `op`, `len`, `content_type`, `ttl_ms`, `idempotency_key`, `reason`, `written_ms` and \
             `buried_ms`. `?n=` says how many (100; 1,024 at most), `?after=` from where to go on: after the `next` of the page before, \
             until that is null.",
 };
-const DEAD_LETTER: Row = Row {
+const DEAD_LETTER: Endpoint = Endpoint {
     path: "/v1/dead-letters/{id}",
     methods: "GET, HEAD, DELETE",
-    about: "One of them, with its `value` in Base64, null for a delete. DELETE drops it for good: 204.",
+    description: "One of them, with its `value` in Base64, null for a delete. DELETE drops it for good: 204.",
 };
-const RETRY: Row = Row {
+const RETRY: Endpoint = Endpoint {
     path: "/v1/dead-letters/{id}/retry",
     methods: "POST",
-    about: "Writes it anew, as any write of its key, and drops it once that is acknowledged: 204 with the new `ETag`. 409 if this node \
+    description: "Writes it anew, as any write of its key, and drops it once that is acknowledged: 204 with the new `ETag`. 409 if this node \
             knows of a later write of the key.",
 };
 
-const TAKEOVER: Row = Row {
+const TAKEOVER: Endpoint = Endpoint {
     path: "/v1/takeover",
     methods: "POST",
-    about: "Has the node answer for slots that wait for members which may have acknowledged writes and don't come back: \
+    description: "Has the node answer for slots that wait for members which may have acknowledged writes and don't come back: \
             `{\"slots\":5461,\"without\":[\"c\"],\"told\":\"…\"}`. What only those had is given up.",
 };
 
 /// The paths for operators.
-pub(super) const ADMIN_ROWS: [&Row; 9] =
+pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 9] =
     [&HEALTH, &READY, &METRICS, &DRAIN, &RELOAD, &DEAD_LETTERS, &DEAD_LETTER, &RETRY, &TAKEOVER];
 
 /// A group and a key as they stand in a path, still encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Place<'a> {
+pub(super) struct KeyPath<'a> {
     pub(super) group: &'a str,
     pub(super) key: &'a str,
 }
@@ -133,20 +140,20 @@ pub(super) struct Place<'a> {
 /// What a client asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ClientRoute<'a> {
-    Get(Place<'a>),
-    Put(Place<'a>),
-    Delete(Place<'a>),
+    Get(KeyPath<'a>),
+    Put(KeyPath<'a>),
+    Delete(KeyPath<'a>),
     GetMany(&'a str),
     Invalidate(&'a str),
     Groups,
     Cluster,
-    Owner(Place<'a>),
+    Owner(KeyPath<'a>),
     Locks,
     /// These have a lock's name, still encoded.
-    TakeLock(&'a str),
+    AcquireLock(&'a str),
     RenewLock(&'a str),
     /// And the query.
-    FreeLock(&'a str, &'a str),
+    ReleaseLock(&'a str, &'a str),
     /// A problem's type.
     Problem(&'a str),
     Peer,
@@ -154,8 +161,11 @@ pub(super) enum ClientRoute<'a> {
 
 impl ClientRoute<'_> {
     /// Whether a client says something in the request's body.
-    pub(super) fn takes_body(&self) -> bool {
-        matches!(self, Self::Put(_) | Self::GetMany(_) | Self::Invalidate(_) | Self::TakeLock(_) | Self::RenewLock(_))
+    pub(super) fn has_body(&self) -> bool {
+        matches!(
+            self,
+            Self::Put(_) | Self::GetMany(_) | Self::Invalidate(_) | Self::AcquireLock(_) | Self::RenewLock(_)
+        )
     }
 }
 
@@ -176,66 +186,66 @@ pub(super) enum AdminRoute<'a> {
 }
 
 /// What `method` of `uri` asks for.
-pub(super) fn client<'a>(method: &Method, uri: &'a Uri) -> Result<ClientRoute<'a>, Problem> {
+pub(super) fn match_client_route<'a>(method: &Method, uri: &'a Uri) -> Result<ClientRoute<'a>, Problem> {
     let path = uri.path();
     if let Some(rest) = path.strip_prefix("/v1/groups/") {
         // A group has no `/`, and whatever follows `keys/` is the key.
         let (group, rest) = rest.split_once('/').ok_or_else(unknown_path)?;
         if let Some(key) = rest.strip_prefix("keys/") {
-            return key_route(method, Place { group, key: whole(key, uri)? });
+            return match_key_route(method, KeyPath { group, key: reject_query(key, uri)? });
         }
         return match rest {
-            "get-many" => post(method, &GET_MANY).map(|()| ClientRoute::GetMany(group)),
-            "invalidate" => post(method, &INVALIDATE).map(|()| ClientRoute::Invalidate(group)),
+            "get-many" => require_post(method, &GET_MANY).map(|()| ClientRoute::GetMany(group)),
+            "invalidate" => require_post(method, &INVALIDATE).map(|()| ClientRoute::Invalidate(group)),
             _ => Err(unknown_path()),
         };
     }
     if let Some(rest) = path.strip_prefix("/v1/cluster/owner/") {
         let (group, key) = rest.split_once('/').ok_or_else(unknown_path)?;
-        read(method, &OWNER)?;
-        return Ok(ClientRoute::Owner(Place { group, key: whole(key, uri)? }));
+        require_get_or_head(method, &OWNER)?;
+        return Ok(ClientRoute::Owner(KeyPath { group, key: reject_query(key, uri)? }));
     }
     if let Some(name) = path.strip_prefix("/v1/locks/") {
         return match *method {
-            Method::POST => whole(name, uri).map(ClientRoute::TakeLock),
-            Method::PUT => whole(name, uri).map(ClientRoute::RenewLock),
-            Method::DELETE => Ok(ClientRoute::FreeLock(name, uri.query().unwrap_or_default())),
+            Method::POST => reject_query(name, uri).map(ClientRoute::AcquireLock),
+            Method::PUT => reject_query(name, uri).map(ClientRoute::RenewLock),
+            Method::DELETE => Ok(ClientRoute::ReleaseLock(name, uri.query().unwrap_or_default())),
             _ => Err(Problem::method_not_allowed(LOCK.methods)),
         };
     }
     if let Some(slug) = path.strip_prefix(PROBLEMS) {
-        return read(method, &PROBLEM).map(|()| ClientRoute::Problem(slug));
+        return require_get_or_head(method, &PROBLEM).map(|()| ClientRoute::Problem(slug));
     }
     match path {
-        "/v1/groups" => read(method, &GROUPS).map(|()| ClientRoute::Groups),
-        "/v1/locks" => read(method, &LOCKS).map(|()| ClientRoute::Locks),
-        "/v1/cluster" => read(method, &CLUSTER).map(|()| ClientRoute::Cluster),
+        "/v1/groups" => require_get_or_head(method, &GROUPS).map(|()| ClientRoute::Groups),
+        "/v1/locks" => require_get_or_head(method, &LOCKS).map(|()| ClientRoute::Locks),
+        "/v1/cluster" => require_get_or_head(method, &CLUSTER).map(|()| ClientRoute::Cluster),
         _ if path.starts_with(groupcache::PREFIX) => Ok(ClientRoute::Peer),
         _ => Err(unknown_path()),
     }
 }
 
 /// What `method` of `path` asks for.
-pub(super) fn admin<'a>(method: &Method, path: &'a str) -> Result<AdminRoute<'a>, Problem> {
+pub(super) fn match_admin_route<'a>(method: &Method, path: &'a str) -> Result<AdminRoute<'a>, Problem> {
     if let Some(slug) = path.strip_prefix(PROBLEMS) {
-        return read(method, &PROBLEM).map(|()| AdminRoute::Problem(slug));
+        return require_get_or_head(method, &PROBLEM).map(|()| AdminRoute::Problem(slug));
     }
     match path {
-        "/healthz" => read(method, &HEALTH).map(|()| AdminRoute::Health),
-        "/readyz" => read(method, &READY).map(|()| AdminRoute::Ready),
-        "/metrics" => read(method, &METRICS).map(|()| AdminRoute::Metrics),
-        "/v1/drain" => post(method, &DRAIN).map(|()| AdminRoute::Drain),
-        "/v1/reload" => post(method, &RELOAD).map(|()| AdminRoute::Reload),
-        "/v1/takeover" => post(method, &TAKEOVER).map(|()| AdminRoute::Takeover),
-        "/v1/dead-letters" => read(method, &DEAD_LETTERS).map(|()| AdminRoute::DeadLetters),
+        "/healthz" => require_get_or_head(method, &HEALTH).map(|()| AdminRoute::Health),
+        "/readyz" => require_get_or_head(method, &READY).map(|()| AdminRoute::Ready),
+        "/metrics" => require_get_or_head(method, &METRICS).map(|()| AdminRoute::Metrics),
+        "/v1/drain" => require_post(method, &DRAIN).map(|()| AdminRoute::Drain),
+        "/v1/reload" => require_post(method, &RELOAD).map(|()| AdminRoute::Reload),
+        "/v1/takeover" => require_post(method, &TAKEOVER).map(|()| AdminRoute::Takeover),
+        "/v1/dead-letters" => require_get_or_head(method, &DEAD_LETTERS).map(|()| AdminRoute::DeadLetters),
         _ => match path.strip_prefix("/v1/dead-letters/") {
-            Some(rest) => dead_letter(method, rest),
+            Some(rest) => match_dead_letter_route(method, rest),
             None => Err(unknown_path()),
         },
     }
 }
 
-fn dead_letter(method: &Method, rest: &str) -> Result<AdminRoute<'static>, Problem> {
+fn match_dead_letter_route(method: &Method, rest: &str) -> Result<AdminRoute<'static>, Problem> {
     let number = |id: &str| {
         let id = id.parse().ok().filter(|_| id.bytes().all(|byte| byte.is_ascii_digit()));
         id.ok_or_else(|| Problem::bad_request("The id of a dead letter is a number, as GET /v1/dead-letters has it."))
@@ -246,30 +256,34 @@ fn dead_letter(method: &Method, rest: &str) -> Result<AdminRoute<'static>, Probl
             Method::DELETE => number(rest).map(AdminRoute::DropDeadLetter),
             _ => Err(Problem::method_not_allowed(DEAD_LETTER.methods)),
         },
-        Some((id, "retry")) => post(method, &RETRY).and_then(|()| number(id)).map(AdminRoute::RetryDeadLetter),
+        Some((id, "retry")) => require_post(method, &RETRY).and_then(|()| number(id)).map(AdminRoute::RetryDeadLetter),
         Some(_) => Err(unknown_path()),
     }
 }
 
-fn key_route<'a>(method: &Method, place: Place<'a>) -> Result<ClientRoute<'a>, Problem> {
+fn match_key_route<'a>(method: &Method, key_path: KeyPath<'a>) -> Result<ClientRoute<'a>, Problem> {
     match *method {
-        Method::GET | Method::HEAD => Ok(ClientRoute::Get(place)),
-        Method::PUT => Ok(ClientRoute::Put(place)),
-        Method::DELETE => Ok(ClientRoute::Delete(place)),
+        Method::GET | Method::HEAD => Ok(ClientRoute::Get(key_path)),
+        Method::PUT => Ok(ClientRoute::Put(key_path)),
+        Method::DELETE => Ok(ClientRoute::Delete(key_path)),
         _ => Err(Problem::method_not_allowed(KEY.methods)),
     }
 }
 
-fn read(method: &Method, row: &Row) -> Result<(), Problem> {
-    if matches!(*method, Method::GET | Method::HEAD) { Ok(()) } else { Err(Problem::method_not_allowed(row.methods)) }
+fn require_get_or_head(method: &Method, endpoint: &Endpoint) -> Result<(), Problem> {
+    if matches!(*method, Method::GET | Method::HEAD) {
+        Ok(())
+    } else {
+        Err(Problem::method_not_allowed(endpoint.methods))
+    }
 }
 
-fn post(method: &Method, row: &Row) -> Result<(), Problem> {
-    if method == Method::POST { Ok(()) } else { Err(Problem::method_not_allowed(row.methods)) }
+fn require_post(method: &Method, endpoint: &Endpoint) -> Result<(), Problem> {
+    if method == Method::POST { Ok(()) } else { Err(Problem::method_not_allowed(endpoint.methods)) }
 }
 
 /// The key, if it is all of it: with a query behind it, a `?` of the key was not encoded.
-fn whole<'a>(key: &'a str, uri: &Uri) -> Result<&'a str, Problem> {
+fn reject_query<'a>(key: &'a str, uri: &Uri) -> Result<&'a str, Problem> {
     match uri.query() {
         None => Ok(key),
         Some(_) => Err(Problem::bad_request(
@@ -301,19 +315,19 @@ mod tests {
 
     fn route(method: &Method, path: &str) -> Result<String, ProblemKind> {
         let uri: Uri = path.parse().unwrap();
-        client(method, &uri).map(|route| format!("{route:?}")).map_err(|problem| problem.kind())
+        match_client_route(method, &uri).map(|route| format!("{route:?}")).map_err(|problem| problem.kind())
     }
 
     fn key(path: &str) -> Vec<u8> {
         let uri: Uri = path.parse().unwrap();
-        match client(&Method::GET, &uri) {
-            Ok(ClientRoute::Get(place)) => decode(place.key).unwrap().into_owned(),
+        match match_client_route(&Method::GET, &uri) {
+            Ok(ClientRoute::Get(key_path)) => decode(key_path.key).unwrap().into_owned(),
             other => panic!("{path}: {other:?}"),
         }
     }
 
     #[test]
-    fn a_key_is_what_follows_keys_decoded_once() {
+    fn key_is_the_rest_of_the_path_decoded_once() {
         for (path, expected) in [
             ("/v1/groups/g/keys/k", &b"k"[..]),
             ("/v1/groups/g/keys/", b""),
@@ -330,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_escape_or_a_query_is_no_key() {
+    fn key_with_invalid_escape_or_query_is_rejected() {
         for part in ["%", "a%4", "%zz", "%%41"] {
             assert_eq!(decode(part).unwrap_err().kind(), ErrorKind::Invalid.into(), "{part}");
         }
@@ -340,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_taken_literally_and_others_are_unknown() {
+    fn paths_are_matched_without_normalisation() {
         for path in [
             "/",
             "/v1",
@@ -366,22 +380,28 @@ mod tests {
     }
 
     #[test]
-    fn each_path_takes_its_own_methods() {
+    fn each_endpoint_accepts_only_its_documented_methods() {
         let all = ["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE", "CONNECT", "BREW"];
-        for row in CLIENT_ROWS {
-            let path =
-                row.path.replace("{group}", "g").replace("{key}", "k").replace("{name}", "n/m").replace("{type}", "t");
+        for endpoint in CLIENT_ENDPOINTS {
+            let path = endpoint
+                .path
+                .replace("{group}", "g")
+                .replace("{key}", "k")
+                .replace("{name}", "n/m")
+                .replace("{type}", "t");
             for method in all.map(|name| Method::from_bytes(name.as_bytes()).unwrap()) {
-                let allowed = row.methods == "any" || row.methods.split(", ").any(|name| name == method.as_str());
+                let allowed =
+                    endpoint.methods == "any" || endpoint.methods.split(", ").any(|name| name == method.as_str());
                 let expected = if allowed { Ok(()) } else { Err(ProblemKind::MethodNotAllowed) };
                 assert_eq!(route(&method, &path).map(drop), expected, "{method} {path}");
             }
         }
-        for row in ADMIN_ROWS {
+        for endpoint in ADMIN_ENDPOINTS {
             for method in all.map(|name| Method::from_bytes(name.as_bytes()).unwrap()) {
-                let allowed = row.methods.split(", ").any(|name| name == method.as_str());
-                let refused = admin(&method, &row.path.replace("{id}", "7")).err().map(|problem| problem.kind());
-                assert_eq!(refused, (!allowed).then_some(ProblemKind::MethodNotAllowed), "{method} {}", row.path);
+                let allowed = endpoint.methods.split(", ").any(|name| name == method.as_str());
+                let refused =
+                    match_admin_route(&method, &endpoint.path.replace("{id}", "7")).err().map(|problem| problem.kind());
+                assert_eq!(refused, (!allowed).then_some(ProblemKind::MethodNotAllowed), "{method} {}", endpoint.path);
             }
         }
     }

@@ -9,20 +9,20 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::{
-    behind_cluster::{got, has_all, put, takeover},
+    behind_cluster::{get_with_retry, has_all, put_with_retry, run_takeover},
     client::{get_key, put_key, within},
-    cluster::{Cluster, Over},
-    gossip::PATIENCE,
+    cluster::{Cluster, TransportKind},
+    gossip::CONVERGENCE_TIMEOUT,
     process::{Daemon, POLL_INTERVAL},
-    sink::{Mood, Sink},
+    sink::{Sink, SinkMode},
 };
 
 const KEYS: usize = 24;
 
 /// How the nodes of a cluster know of each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum By {
-    List,
+enum DiscoveryMode {
+    Static,
     Gossip,
 }
 
@@ -30,276 +30,287 @@ fn keys() -> Vec<String> {
     (0..KEYS).map(|number| format!("k{number}")).collect()
 }
 
-async fn cluster(by: By, len: usize, sink: &Sink, folder: &Path) -> Cluster {
+async fn start_cluster(discovery: DiscoveryMode, len: usize, sink: &Sink, dir: &Path) -> Cluster {
     let groups = sink.group("write_delay = '10ms'");
-    match by {
-        By::List => Cluster::with_data(Over::Grpc, len, &groups, folder).await,
-        By::Gossip => Cluster::gossiping(len, &groups, folder).await,
+    match discovery {
+        DiscoveryMode::Static => Cluster::with_data(TransportKind::Grpc, len, &groups, dir).await,
+        DiscoveryMode::Gossip => Cluster::with_gossip(len, &groups, dir).await,
     }
 }
 
 /// A cluster that writes behind to an origin that is away.
-async fn nodes(by: By, len: usize) -> (Cluster, Arc<Sink>, TempDir) {
-    let (folder, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
-    sink.be(Mood::Failing);
-    let cluster = cluster(by, len, &sink, folder.path()).await;
-    (cluster, sink, folder)
+async fn start_with_failing_origin(discovery: DiscoveryMode, len: usize) -> (Cluster, Arc<Sink>, TempDir) {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    sink.set_mode(SinkMode::Failing);
+    let cluster = start_cluster(discovery, len, &sink, dir.path()).await;
+    (cluster, sink, dir)
 }
 
 async fn put_all(nodes: &[&Daemon], keys: &[String], value: &str) {
-    join_all(keys.iter().zip(nodes.iter().cycle()).map(|(key, node)| put(node, key, value))).await;
+    join_all(keys.iter().zip(nodes.iter().cycle()).map(|(key, node)| put_with_retry(node, key, value))).await;
 }
 
 /// What a node answers for each key, where it answers.
-async fn answers(node: &Daemon, keys: &[String]) -> HashMap<String, Option<String>> {
-    let asked = join_all(keys.iter().map(|key| node.ask(get_key(key)))).await;
-    let answered = keys.iter().zip(asked).filter_map(|(key, answer)| match answer.status {
-        200 => Some((key.clone(), Some(answer.text().to_owned()))),
+async fn get_available(node: &Daemon, keys: &[String]) -> HashMap<String, Option<String>> {
+    let responses = join_all(keys.iter().map(|key| node.send(get_key(key)))).await;
+    let served = keys.iter().zip(responses).filter_map(|(key, response)| match response.status {
+        200 => Some((key.clone(), Some(response.text().to_owned()))),
         404 => Some((key.clone(), None)),
         503 => None,
-        _ => panic!("{key}: {answer:?}"),
+        _ => panic!("{key}: {response:?}"),
     });
-    answered.collect()
+    served.collect()
 }
 
 /// Fails if a node answers anything but this for a key.
-async fn answers_nothing_but(node: &Daemon, keys: &[String], value: &str) -> usize {
-    let answered = answers(node, keys).await;
-    for (key, answer) in &answered {
-        assert_eq!(answer.as_deref(), Some(value), "{key}");
+async fn assert_serves_only(node: &Daemon, keys: &[String], value: &str) -> usize {
+    let served = get_available(node, keys).await;
+    for (key, response) in &served {
+        assert_eq!(response.as_deref(), Some(value), "{key}");
     }
-    answered.len()
+    served.len()
 }
 
 /// Puts an older value of each key to the origin, and a newer one on the disks only.
-async fn written_twice(nodes: &[&Daemon], sink: &Sink, keys: &[String], old: &str, new: &str) {
-    sink.be(Mood::Well);
+async fn write_flushed_then_unflushed(nodes: &[&Daemon], sink: &Sink, keys: &[String], old: &str, new: &str) {
+    sink.set_mode(SinkMode::Healthy);
     put_all(nodes, keys, old).await;
-    sink.comes_to("the older values", has_all(keys, old)).await;
-    sink.be(Mood::Failing);
+    sink.wait_for_rows("the older values", has_all(keys, old)).await;
+    sink.set_mode(SinkMode::Failing);
     put_all(nodes, keys, new).await;
 }
 
 /// Nobody can take over what is another's.
 #[tokio::test]
-async fn the_first_of_two_listed_nodes_to_come_back_answers_for_its_own_keys_and_takes_none() {
-    let (mut cluster, sink, _folder) = nodes(By::List, 2).await;
-    let (mine, theirs) = (cluster.keys_of(0, "a", 6).await, cluster.keys_of(1, "b", 6).await);
+async fn first_static_node_to_restart_serves_its_own_keys_but_rejects_writes() {
+    let (mut cluster, sink, _dir) = start_with_failing_origin(DiscoveryMode::Static, 2).await;
+    let (mine, theirs) = (cluster.keys_owned_by(0, "a", 6).await, cluster.keys_owned_by(1, "b", 6).await);
     let all = [mine.clone(), theirs.clone()].concat();
-    written_twice(&[&cluster[0], &cluster[1]], &sink, &all, "old", "new").await;
+    write_flushed_then_unflushed(&[&cluster[0], &cluster[1]], &sink, &all, "old", "new").await;
     (0..2).for_each(|node| cluster[node].kill());
-    sink.be(Mood::Well);
+    sink.set_mode(SinkMode::Healthy);
     cluster.restart_unready(0).await;
-    answers_nothing_but(&cluster[0], &all, "new").await;
+    assert_serves_only(&cluster[0], &all, "new").await;
     for key in &mine {
-        assert_eq!(got(&cluster[0], key).await, "new");
+        assert_eq!(get_with_retry(&cluster[0], key).await, "new");
     }
-    assert_eq!(answers_nothing_but(&cluster[0], &all, "new").await, mine.len());
-    let refused = cluster[0].ask(put_key(&mine[0], "alone")).await;
+    assert_eq!(assert_serves_only(&cluster[0], &all, "new").await, mine.len());
+    let refused = cluster[0].send(put_key(&mine[0], "alone")).await;
     assert_eq!(refused.problem(), (503, "owner-unreachable".to_owned()), "there is no second disk");
     cluster.restart_unready(1).await;
     for key in &all {
-        assert_eq!(got(&cluster[0], key).await, "new");
-        assert_eq!(got(&cluster[1], key).await, "new");
+        assert_eq!(get_with_retry(&cluster[0], key).await, "new");
+        assert_eq!(get_with_retry(&cluster[1], key).await, "new");
     }
-    sink.comes_to("all that was acknowledged", has_all(&all, "new")).await;
+    sink.wait_for_rows("all that was acknowledged", has_all(&all, "new")).await;
     sink.assert_in_order();
 }
 
 /// Rule B6: the other went on without it.
 #[tokio::test]
-async fn the_first_of_two_gossiping_nodes_to_come_back_waits_for_the_other_which_knows_more() {
-    let (mut cluster, sink, _folder) = nodes(By::Gossip, 2).await;
+async fn first_gossip_node_to_restart_waits_for_the_peer_with_newer_records() {
+    let (mut cluster, sink, _dir) = start_with_failing_origin(DiscoveryMode::Gossip, 2).await;
     let keys = keys();
     put_all(&[&cluster[0], &cluster[1]], &keys, "old").await;
     cluster[0].kill();
-    cluster.agree(&[1]).await;
+    cluster.wait_for_view(&[1]).await;
     put_all(&[&cluster[1]], &keys, "new").await;
     cluster[1].kill();
-    sink.is_left().await;
-    sink.be(Mood::Well);
+    sink.wait_until_disconnected().await;
+    sink.set_mode(SinkMode::Healthy);
     cluster.restart_unready(0).await;
-    assert_eq!(answers_nothing_but(&cluster[0], &keys, "new").await, 0);
-    cluster.agree(&[0]).await;
-    assert_eq!(answers_nothing_but(&cluster[0], &keys, "new").await, 0);
-    assert_eq!(cluster[0].ask(put_key(&keys[0], "alone")).await.status, 503);
-    assert!(sink.made().is_empty(), "{:?}", sink.made());
+    assert_eq!(assert_serves_only(&cluster[0], &keys, "new").await, 0);
+    cluster.wait_for_view(&[0]).await;
+    assert_eq!(assert_serves_only(&cluster[0], &keys, "new").await, 0);
+    assert_eq!(cluster[0].send(put_key(&keys[0], "alone")).await.status, 503);
+    assert!(sink.applied_writes().is_empty(), "{:?}", sink.applied_writes());
     cluster.restart_unready(1).await;
     for key in &keys {
-        assert_eq!(got(&cluster[0], key).await, "new");
+        assert_eq!(get_with_retry(&cluster[0], key).await, "new");
     }
-    sink.comes_to("all that was acknowledged", has_all(&keys, "new")).await;
+    sink.wait_for_rows("all that was acknowledged", has_all(&keys, "new")).await;
     sink.assert_in_order();
-    assert!(sink.made().iter().all(|made| made.value.as_deref() == Some("new")), "what was overtaken is not made");
+    assert!(
+        sink.applied_writes().iter().all(|write| write.value.as_deref() == Some("new")),
+        "what was overtaken is not made"
+    );
 }
 
-const ORDERS: [[usize; 3]; 6] = [[2, 0, 1], [1, 2, 0], [0, 1, 2], [0, 2, 1], [1, 0, 2], [2, 1, 0]];
+const RESTART_ORDERS: [[usize; 3]; 6] = [[2, 0, 1], [1, 2, 0], [0, 1, 2], [0, 2, 1], [1, 0, 2], [2, 1, 0]];
 
 /// Three nodes that are killed at once and come back in one order after another.
-async fn come_back_in_every_order(by: By, unless_told: usize) {
-    let (mut cluster, sink, _folder) = nodes(by, 3).await;
+async fn check_restart_orders(discovery: DiscoveryMode, default_count: usize) {
+    let (mut cluster, sink, _dir) = start_with_failing_origin(discovery, 3).await;
     let keys = keys();
-    let count = if std::env::var_os("LARDER_TORTURE_ROUNDS").is_some() { ORDERS.len() } else { unless_told };
-    for order in &ORDERS[..count] {
+    let count = if std::env::var_os("LARDER_TORTURE_ROUNDS").is_some() { RESTART_ORDERS.len() } else { default_count };
+    for order in &RESTART_ORDERS[..count] {
         let (old, new) = (format!("older than {order:?}"), format!("{order:?}"));
-        written_twice(&[&cluster[0], &cluster[1], &cluster[2]], &sink, &keys, &old, &new).await;
+        write_flushed_then_unflushed(&[&cluster[0], &cluster[1], &cluster[2]], &sink, &keys, &old, &new).await;
         (0..3).for_each(|node| cluster[node].kill());
-        sink.be(Mood::Well);
-        for (place, node) in order.iter().enumerate() {
+        sink.set_mode(SinkMode::Healthy);
+        for (index, node) in order.iter().enumerate() {
             cluster.restart_unready(*node).await;
             // What is asked while the others are away, and how they come.
-            join_all(order[..=place].iter().map(|up| answers_nothing_but(&cluster[*up], &keys, &new))).await;
+            join_all(order[..=index].iter().map(|up| assert_serves_only(&cluster[*up], &keys, &new))).await;
         }
         for key in &keys {
             for node in 0..3 {
-                assert_eq!(got(&cluster[node], key).await, new);
+                assert_eq!(get_with_retry(&cluster[node], key).await, new);
             }
         }
-        sink.comes_to("all that was acknowledged", has_all(&keys, &new)).await;
+        sink.wait_for_rows("all that was acknowledged", has_all(&keys, &new)).await;
         sink.assert_in_order();
     }
 }
 
 #[tokio::test]
-async fn three_nodes_that_are_killed_at_once_have_lost_nothing_in_whatever_order_they_come_back() {
+async fn three_nodes_killed_together_lose_nothing_in_any_restart_order() {
     // They wait for most of the time.
-    tokio::join!(come_back_in_every_order(By::List, 2), come_back_in_every_order(By::Gossip, 1));
+    tokio::join!(check_restart_orders(DiscoveryMode::Static, 2), check_restart_orders(DiscoveryMode::Gossip, 1));
 }
 
 /// Takes over, again and again, until the node answers for all these keys. Gives back what was given up, in its words.
-async fn taken_over(node: &Daemon, keys: &[String]) -> Vec<String> {
-    let mut given_up = Vec::new();
-    within(PATIENCE, "answers after a takeover", async {
-        while answers(node, keys).await.len() < keys.len() {
-            let told = String::from_utf8(takeover(node).await.stdout).unwrap();
-            if !told.contains("nothing is given up") {
-                given_up.push(told);
+async fn take_over_until_served(node: &Daemon, keys: &[String]) -> Vec<String> {
+    let mut loss_reports = Vec::new();
+    within(CONVERGENCE_TIMEOUT, "answers after a takeover", async {
+        while get_available(node, keys).await.len() < keys.len() {
+            let report = String::from_utf8(run_takeover(node).await.stdout).unwrap();
+            if !report.contains("nothing is given up") {
+                loss_reports.push(report);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     })
     .await;
-    given_up
+    loss_reports
 }
 
 /// Has nodes read a list of these members, where they have one.
-fn relist(cluster: &mut Cluster, by: By, list: &str) {
-    if by == By::List {
-        for place in 0..3 {
-            cluster.relist(place, list);
+fn update_static_members(cluster: &mut Cluster, discovery: DiscoveryMode, list: &str) {
+    if discovery == DiscoveryMode::Static {
+        for index in 0..3 {
+            cluster.set_member_list(index, list);
         }
         cluster[0].signal(Signal::HUP);
     }
 }
 
 /// Two are killed at once, and one of them comes back. Each write is on two disks, so that nothing is lost; but nobody can know.
-async fn one_never_comes_back(by: By) {
-    let (mut cluster, sink, _folder) = nodes(by, 3).await;
+async fn check_loss_of_one_node(discovery: DiscoveryMode) {
+    let (mut cluster, sink, _dir) = start_with_failing_origin(discovery, 3).await;
     let keys = keys();
     let owners = join_all(keys.iter().map(|key| cluster.owner(key))).await;
-    let of = |owner| keys.iter().zip(&owners).filter(|(_, its)| **its == owner).map(|(key, _)| key.clone()).collect();
-    let (of_first, of_second): (Vec<String>, Vec<String>) = (of(0), of(1));
+    let keys_where = |owner| {
+        keys.iter().zip(&owners).filter(|(_, key_owner)| **key_owner == owner).map(|(key, _)| key.clone()).collect()
+    };
+    let (first_keys, second_keys): (Vec<String>, Vec<String>) = (keys_where(0), keys_where(1));
     put_all(&[&cluster[0], &cluster[1], &cluster[2]], &keys, "v").await;
     (1..3).for_each(|node| cluster[node].kill());
-    relist(&mut cluster, by, "ab");
+    update_static_members(&mut cluster, discovery, "ab");
     cluster.restart_unready(1).await;
-    cluster.agree(&[0, 1]).await;
+    cluster.wait_for_view(&[0, 1]).await;
     // What has been here all along is answered for, and goes on.
-    for key in &of_first {
-        assert_eq!(got(&cluster[0], key).await, "v");
-        put(&cluster[0], key, "w").await;
+    for key in &first_keys {
+        assert_eq!(get_with_retry(&cluster[0], key).await, "v");
+        put_with_retry(&cluster[0], key, "w").await;
     }
-    let value = |key: &String| if of_first.contains(key) { "w" } else { "v" };
+    let value = |key: &String| if first_keys.contains(key) { "w" } else { "v" };
     assert_eq!(
-        answers(&cluster[1], &of_second).await.len(),
+        get_available(&cluster[1], &second_keys).await.len(),
         0,
         "the third may have gone on alone, and had later writes"
     );
-    let given_up = taken_over(&cluster[1], &keys).await;
-    assert!(!given_up.is_empty() && given_up.iter().all(|told| told.contains("what only c has")), "{given_up:?}");
-    for (key, answer) in answers(&cluster[0], &keys).await {
-        assert_eq!(answer.as_deref(), Some(value(&key)), "{key}: nothing is only there");
+    let loss_reports = take_over_until_served(&cluster[1], &keys).await;
+    assert!(
+        !loss_reports.is_empty() && loss_reports.iter().all(|report| report.contains("what only c has")),
+        "{loss_reports:?}"
+    );
+    for (key, response) in get_available(&cluster[0], &keys).await {
+        assert_eq!(response.as_deref(), Some(value(&key)), "{key}: nothing is only there");
     }
-    put_all(&[&cluster[1]], &of_second, "w").await;
-    sink.be(Mood::Well);
-    sink.comes_to("all that was acknowledged", has_all(&[of_first, of_second].concat(), "w")).await;
-    sink.comes_to("all keys", |rows| rows.len() == KEYS).await;
+    put_all(&[&cluster[1]], &second_keys, "w").await;
+    sink.set_mode(SinkMode::Healthy);
+    sink.wait_for_rows("all that was acknowledged", has_all(&[first_keys, second_keys].concat(), "w")).await;
+    sink.wait_for_rows("all keys", |rows| rows.len() == KEYS).await;
     sink.assert_in_order();
 }
 
 #[tokio::test]
-async fn a_node_that_never_comes_back_is_done_without_after_a_takeover() {
-    tokio::join!(one_never_comes_back(By::List), one_never_comes_back(By::Gossip));
+async fn takeover_restores_service_after_a_node_is_lost_permanently() {
+    tokio::join!(check_loss_of_one_node(DiscoveryMode::Static), check_loss_of_one_node(DiscoveryMode::Gossip));
 }
 
 /// What two of three had, and nobody else, is lost with them.
-async fn two_never_come_back(by: By) {
-    let (mut cluster, sink, _folder) = nodes(by, 3).await;
+async fn check_loss_of_two_nodes(discovery: DiscoveryMode) {
+    let (mut cluster, sink, _dir) = start_with_failing_origin(discovery, 3).await;
     let keys = keys();
-    let parts = join_all(keys.iter().map(|key| cluster.owner_and_stand_in(key))).await;
+    let placements = join_all(keys.iter().map(|key| cluster.owner_and_stand_in(key))).await;
     put_all(&[&cluster[0], &cluster[1], &cluster[2]], &keys, "v").await;
     (1..3).for_each(|node| cluster[node].kill());
-    relist(&mut cluster, by, "a");
-    cluster.agree(&[0]).await;
-    let of = |is_such: fn(&(usize, usize)) -> bool| {
-        let such = keys.iter().zip(&parts).filter(|(_, parts)| is_such(parts));
-        such.map(|(key, _)| key.clone()).collect::<Vec<_>>()
+    update_static_members(&mut cluster, discovery, "a");
+    cluster.wait_for_view(&[0]).await;
+    let keys_where = |predicate: fn(&(usize, usize)) -> bool| {
+        let matching = keys.iter().zip(&placements).filter(|(_, placements)| predicate(placements));
+        matching.map(|(key, _)| key.clone()).collect::<Vec<_>>()
     };
-    let (own, gained) = (of(|(owner, _)| *owner == 0), of(|(owner, _)| *owner != 0));
-    let may_be_lost = of(|(owner, stand_in)| *owner != 0 && *stand_in != 0);
+    let (own, gained) = (keys_where(|(owner, _)| *owner == 0), keys_where(|(owner, _)| *owner != 0));
+    let may_be_lost = keys_where(|(owner, stand_in)| *owner != 0 && *stand_in != 0);
     for key in &own {
-        assert_eq!(got(&cluster[0], key).await, "v");
-        put(&cluster[0], key, "w").await;
+        assert_eq!(get_with_retry(&cluster[0], key).await, "v");
+        put_with_retry(&cluster[0], key, "w").await;
     }
-    assert_eq!(answers(&cluster[0], &gained).await.len(), 0);
-    sink.be(Mood::Well);
-    let given_up = taken_over(&cluster[0], &keys).await;
-    assert!(!given_up.is_empty() && given_up.iter().all(|told| told.contains("what only b, c has")), "{given_up:?}");
+    assert_eq!(get_available(&cluster[0], &gained).await.len(), 0);
+    sink.set_mode(SinkMode::Healthy);
+    let loss_reports = take_over_until_served(&cluster[0], &keys).await;
+    assert!(
+        !loss_reports.is_empty() && loss_reports.iter().all(|report| report.contains("what only b, c has")),
+        "{loss_reports:?}"
+    );
     let mut lost = Vec::new();
-    for (key, answer) in answers(&cluster[0], &keys).await {
-        match answer.as_deref() {
+    for (key, response) in get_available(&cluster[0], &keys).await {
+        match response.as_deref() {
             Some(value) => assert_eq!(value, if own.contains(&key) { "w" } else { "v" }, "{key}"),
             None => lost.push(key),
         }
     }
     assert!(!lost.is_empty() && lost.iter().all(|key| may_be_lost.contains(key)), "{lost:?} of {may_be_lost:?}");
     put_all(&[&cluster[0]], &keys, "x").await;
-    sink.comes_to("what was written after that", has_all(&keys, "x")).await;
+    sink.wait_for_rows("what was written after that", has_all(&keys, "x")).await;
     sink.assert_in_order();
 }
 
 #[tokio::test]
-async fn a_takeover_gives_up_what_two_nodes_had_and_nothing_else() {
-    tokio::join!(two_never_come_back(By::List), two_never_come_back(By::Gossip));
+async fn takeover_loses_only_records_whose_two_copies_are_both_lost() {
+    tokio::join!(check_loss_of_two_nodes(DiscoveryMode::Static), check_loss_of_two_nodes(DiscoveryMode::Gossip));
 }
 
 /// What a node that stands still has sent to the origin comes there after what its successor made.
 #[tokio::test]
-async fn a_late_flush_of_a_node_that_stood_still_is_turned_down_by_an_origin_that_fences() {
-    let (folder, sink) = (tempfile::tempdir().unwrap(), Sink::fencing().await);
-    let cluster = cluster(By::Gossip, 3, &sink, folder.path()).await;
-    let mut late = sink.park();
+async fn fencing_origin_rejects_a_late_flush_from_a_paused_node() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start_with_fencing().await);
+    let cluster = start_cluster(DiscoveryMode::Gossip, 3, &sink, dir.path()).await;
+    let mut late = sink.park_next_write();
     let (owner, _) = cluster.owner_and_stand_in("k").await;
-    let left: Vec<usize> = (0..3).filter(|place| *place != owner).collect();
-    put(&cluster[left[0]], "k", "old").await;
-    late.comes().await;
+    let survivors: Vec<usize> = (0..3).filter(|index| *index != owner).collect();
+    put_with_retry(&cluster[survivors[0]], "k", "old").await;
+    late.wait_for_arrival().await;
     cluster[owner].signal(Signal::STOP);
-    cluster.agree(&left).await;
-    put(&cluster[left[0]], "k", "new").await;
-    sink.comes_to("what the successor has", |rows| rows.get("k").is_some_and(|value| value == "new")).await;
-    late.goes_on();
-    within(PATIENCE, "the late one", async {
-        while sink.turned_down() == 0 {
+    cluster.wait_for_view(&survivors).await;
+    put_with_retry(&cluster[survivors[0]], "k", "new").await;
+    sink.wait_for_rows("what the successor has", |rows| rows.get("k").is_some_and(|value| value == "new")).await;
+    late.resume();
+    within(CONVERGENCE_TIMEOUT, "the late one", async {
+        while sink.fenced_writes() == 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     })
     .await;
     cluster[owner].signal(Signal::CONT);
-    cluster.agree(&[0, 1, 2]).await;
+    cluster.wait_for_view(&[0, 1, 2]).await;
     for node in &cluster.nodes {
-        assert_eq!(got(node, "k").await, "new");
+        assert_eq!(get_with_retry(node, "k").await, "new");
     }
-    within(PATIENCE, "an end of what is pending", async {
+    within(CONVERGENCE_TIMEOUT, "an end of what is pending", async {
         while cluster.metric("larder_write_behind_pending").await > 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -11,13 +11,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     client::{delete_key, get_key, within},
-    cluster::{Cluster, Over},
+    cluster::{Cluster, TransportKind},
     postgres::Server,
-    redis::{listening_group, tracked},
+    redis::{listening_group, wait_for_tracking},
 };
 
 /// How old an answer may be: the notification, the invalidation, and a busy machine.
-const LATE_MAX: Duration = Duration::from_millis(100);
+const STALENESS_MAX: Duration = Duration::from_millis(100);
 
 /// How often the row changes.
 const CHANGES: u64 = 200;
@@ -30,23 +30,23 @@ const TABLE: &str = "CREATE TABLE users (id text PRIMARY KEY, body text); INSERT
     CREATE TRIGGER tell AFTER UPDATE ON users FOR EACH ROW EXECUTE FUNCTION tell()";
 
 /// Which changes are committed, and since when.
-struct Committed {
-    began: Instant,
+struct CommitTimes {
+    start: Instant,
     /// When each was committed, in microseconds since then; 0: it isn't.
-    at: Vec<AtomicU64>,
+    offsets_us: Vec<AtomicU64>,
 }
 
-impl Committed {
+impl CommitTimes {
     /// The last change that was committed longer ago than an answer may be old.
-    fn due(&self) -> u64 {
-        let now = self.began.elapsed().saturating_sub(LATE_MAX);
+    fn last_required_update(&self) -> u64 {
+        let now = self.start.elapsed().saturating_sub(STALENESS_MAX);
         let is_due = |at: &AtomicU64| at.load(SeqCst) != 0 && u128::from(at.load(SeqCst)) < now.as_micros();
-        self.at.iter().take_while(|at| is_due(at)).count() as u64
+        self.offsets_us.iter().take_while(|at| is_due(at)).count() as u64
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_answer_is_older_than_a_moment_after_another_program_has_changed_the_row() {
+async fn external_postgres_update_is_visible_promptly() {
     if !needs("postgres") {
         return;
     }
@@ -58,7 +58,7 @@ async fn no_answer_is_older_than_a_moment_after_another_program_has_changed_the_
          select = \"SELECT body FROM users WHERE id = $1\"\nlisten = \"users\"",
         server.url(),
     );
-    let cluster = Cluster::start(Over::Grpc, 3, &group).await;
+    let cluster = Cluster::start(TransportKind::Grpc, 3, &group).await;
     // Somebody listens.
     let listens = "SELECT 1 FROM pg_stat_activity WHERE query = $1";
     while admin.run_with(listens, vec![Box::new("LISTEN \"users\"")]) == 0 {
@@ -68,34 +68,35 @@ async fn no_answer_is_older_than_a_moment_after_another_program_has_changed_the_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_answer_is_older_than_a_moment_after_redis_cli_has_changed_the_key() {
+async fn external_redis_update_is_visible_promptly() {
     if !needs("redis") {
         return;
     }
     let server = RedisServer::start();
     let commit = |change: u64| assert_eq!(server.cli(&["SET", "p:k", &change.to_string()]).trim(), "OK");
     commit(0);
-    let cluster = Cluster::start(Over::Grpc, 3, &listening_group(&server, "")).await;
-    tracked(&server).await;
+    let cluster = Cluster::start(TransportKind::Grpc, 3, &listening_group(&server, "")).await;
+    wait_for_tracking(&server).await;
     assert_fresh(&cluster, commit).await;
 }
 
 /// Reads the key `k` at every node while `commit` counts its value up at the origin.
 async fn assert_fresh(cluster: &Cluster, commit: impl Fn(u64)) {
     // In the first moments after its start the owner waits for what an earlier run of it may have lent.
-    assert_eq!(cluster[0].ask(delete_key("k")).await.status, 204);
-    let committed = Committed { began: Instant::now(), at: (0..CHANGES).map(|_| AtomicU64::new(0)).collect() };
-    let is_over = AtomicBool::new(false);
+    assert_eq!(cluster[0].send(delete_key("k")).await.status, 204);
+    let committed =
+        CommitTimes { start: Instant::now(), offsets_us: (0..CHANGES).map(|_| AtomicU64::new(0)).collect() };
+    let is_done = AtomicBool::new(false);
     // For each node, the change that would outdate the value of its last hit.
     let awaited: Vec<_> = cluster.nodes.iter().map(|_| AtomicU64::new(0)).collect();
     let reads = join_all(cluster.nodes.iter().zip(&awaited).map(async |(node, awaited)| {
         let mut hits = 0;
-        while !is_over.load(SeqCst) {
-            let due = committed.due();
-            let answer = node.ask(get_key("k")).await;
-            let value: u64 = answer.text().parse().unwrap();
-            assert!(value >= due, "{value} was answered after {due} had been there for {LATE_MAX:?}");
-            if answer.header("cache-status").contains("hit") {
+        while !is_done.load(SeqCst) {
+            let required = committed.last_required_update();
+            let response = node.send(get_key("k")).await;
+            let value: u64 = response.text().parse().unwrap();
+            assert!(value >= required, "{value} was answered after {required} had been there for {STALENESS_MAX:?}");
+            if response.header("cache-status").contains("hit") {
                 hits += 1;
                 awaited.store(value + 1, SeqCst);
             }
@@ -104,7 +105,7 @@ async fn assert_fresh(cluster: &Cluster, commit: impl Fn(u64)) {
         hits
     }));
     let writes = async {
-        for (change, at) in (1..).zip(&committed.at) {
+        for (change, at) in (1..).zip(&committed.offsets_us) {
             within(Duration::from_secs(30), "every node caches the value", async {
                 while change % CACHED_EVERY == 0 && awaited.iter().any(|awaited| awaited.load(SeqCst) != change) {
                     sleep(Duration::from_millis(1)).await;
@@ -112,11 +113,11 @@ async fn assert_fresh(cluster: &Cluster, commit: impl Fn(u64)) {
             })
             .await;
             tokio::task::block_in_place(|| commit(change));
-            at.store(u64::try_from(committed.began.elapsed().as_micros()).unwrap(), SeqCst);
+            at.store(u64::try_from(committed.start.elapsed().as_micros()).unwrap(), SeqCst);
             sleep(Duration::from_millis(10)).await;
         }
-        sleep(2 * LATE_MAX).await;
-        is_over.store(true, SeqCst);
+        sleep(2 * STALENESS_MAX).await;
+        is_done.store(true, SeqCst);
     };
     let (hits, ()) = join(reads, writes).await;
     assert!(hits.iter().all(|hits| *hits > CHANGES / 10), "it is cached all the same: {hits:?}");

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 pub(crate) const GROUP: &str = "g";
 
 /// Why there is no answer.
-pub(crate) type Broken = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type RequestError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Waits for what has to come, but not for ever.
 pub(crate) async fn within<T>(time: Duration, what: &str, future: impl Future<Output = T>) -> T {
@@ -23,13 +23,13 @@ pub(crate) async fn within<T>(time: Duration, what: &str, future: impl Future<Ou
 
 /// An answer, whole.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
 }
 
-impl Answer {
+impl HttpResponse {
     pub(crate) fn text(&self) -> &str {
         std::str::from_utf8(&self.body).unwrap()
     }
@@ -57,7 +57,7 @@ impl Answer {
 pub(crate) struct Connection(SendRequest<Full<Bytes>>);
 
 impl Connection {
-    pub(crate) async fn open(address: SocketAddr) -> Result<Self, Broken> {
+    pub(crate) async fn open(address: SocketAddr) -> Result<Self, RequestError> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
@@ -69,16 +69,19 @@ impl Connection {
         self.0.is_closed()
     }
 
-    pub(crate) async fn ask(&mut self, request: Request<Full<Bytes>>) -> Result<Answer, Broken> {
+    pub(crate) async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<HttpResponse, RequestError> {
         let (head, body) = self.0.send_request(request).await?.into_parts();
         let body = body.collect().await?.to_bytes();
-        Ok(Answer { status: head.status.as_u16(), headers: head.headers, body })
+        Ok(HttpResponse { status: head.status.as_u16(), headers: head.headers, body })
     }
 }
 
 /// Asks over a connection of its own.
-pub(crate) async fn ask(address: SocketAddr, request: Request<Full<Bytes>>) -> Result<Answer, Broken> {
-    Connection::open(address).await?.ask(request).await
+pub(crate) async fn send_request(
+    address: SocketAddr,
+    request: Request<Full<Bytes>>,
+) -> Result<HttpResponse, RequestError> {
+    Connection::open(address).await?.send(request).await
 }
 
 /// A request with these headers.
@@ -117,6 +120,6 @@ pub(crate) fn key_path(key: impl AsRef<[u8]>) -> String {
 }
 
 /// The value that the origin gives for a key.
-pub(crate) fn value_of(key: impl AsRef<[u8]>) -> String {
+pub(crate) fn origin_value(key: impl AsRef<[u8]>) -> String {
     key.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -8,8 +8,8 @@ use std::{
 use tokio::time::sleep;
 
 use crate::{
-    client::{get_key, value_of, within},
-    cluster::{Cluster, Over, Port},
+    client::{get_key, origin_value, within},
+    cluster::{Cluster, ReservedPort, TransportKind},
     origin::Origin,
     process::{Daemon, larder},
 };
@@ -20,12 +20,12 @@ const DEADLINE: Duration = Duration::from_secs(30);
 /// Runs a command against a node.
 pub(crate) async fn run(node: &Daemon, args: &[&str]) -> Output {
     let mut command = larder();
-    command.args(args).args(["--node", &format!("http://{}", node.clients)]).stdin(Stdio::null());
+    command.args(args).args(["--node", &format!("http://{}", node.client_address)]).stdin(Stdio::null());
     tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
 }
 
 #[track_caller]
-fn assert_ends(output: &Output, code: i32, stdout: &str) {
+fn assert_exits_with(output: &Output, code: i32, stdout: &str) {
     assert_eq!(output.status.code(), Some(code), "{output:?}");
     assert_eq!(String::from_utf8_lossy(&output.stdout), stdout);
     let lines = String::from_utf8_lossy(&output.stderr).lines().count();
@@ -33,39 +33,39 @@ fn assert_ends(output: &Output, code: i32, stdout: &str) {
 }
 
 #[tokio::test]
-async fn what_is_set_at_one_node_is_got_and_removed_at_others() {
-    let cluster = Cluster::start(Over::Grpc, 3, "[groups.g]").await;
+async fn set_get_and_rm_work_across_nodes() {
+    let cluster = Cluster::start(TransportKind::Grpc, 3, "[groups.g]").await;
     for key in ["plain", "a b/..", "größe", "%2F+"] {
-        assert_ends(&run(&cluster[0], &["set", "g", key, "the value"]).await, 0, "");
-        assert_ends(&run(&cluster[1], &["get", "g", key]).await, 0, "the value");
-        assert_ends(&run(&cluster[2], &["rm", "g", key]).await, 0, "");
-        assert_ends(&run(&cluster[1], &["get", "g", key]).await, 3, "");
-        assert_ends(&run(&cluster[1], &["rm", "g", key]).await, 0, "");
+        assert_exits_with(&run(&cluster[0], &["set", "g", key, "the value"]).await, 0, "");
+        assert_exits_with(&run(&cluster[1], &["get", "g", key]).await, 0, "the value");
+        assert_exits_with(&run(&cluster[2], &["rm", "g", key]).await, 0, "");
+        assert_exits_with(&run(&cluster[1], &["get", "g", key]).await, 3, "");
+        assert_exits_with(&run(&cluster[1], &["rm", "g", key]).await, 0, "");
     }
 }
 
 #[tokio::test]
-async fn a_nodes_refusal_is_told_and_has_its_code() {
+async fn node_errors_are_reported_with_their_exit_codes() {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(Over::Grpc, 2, &origin.group("")).await;
+    let cluster = Cluster::start(TransportKind::Grpc, 2, &origin.group("")).await;
     let node = &cluster[0];
-    assert_ends(&run(node, &["get", "g", "key"]).await, 0, &value_of("key"));
-    assert_ends(&run(node, &["get", "g", "missing"]).await, 3, "");
-    assert_ends(&run(node, &["get", "g", "broken"]).await, 1, "");
-    assert_ends(&run(node, &["get", "nothing", "key"]).await, 2, "");
-    assert_ends(&run(node, &["owner", "nothing", "key"]).await, 2, "");
-    assert_ends(&run(node, &["set", "g", "key", "v"]).await, 1, "");
-    assert_ends(&run(node, &["rm", "g", "key"]).await, 0, "");
-    let nobody = Port::take();
-    let output = larder().args(["get", "g", "k", "--node", &nobody.address().to_string()]).output().unwrap();
-    assert_ends(&output, 4, "");
+    assert_exits_with(&run(node, &["get", "g", "key"]).await, 0, &origin_value("key"));
+    assert_exits_with(&run(node, &["get", "g", "missing"]).await, 3, "");
+    assert_exits_with(&run(node, &["get", "g", "broken"]).await, 1, "");
+    assert_exits_with(&run(node, &["get", "nothing", "key"]).await, 2, "");
+    assert_exits_with(&run(node, &["owner", "nothing", "key"]).await, 2, "");
+    assert_exits_with(&run(node, &["set", "g", "key", "v"]).await, 1, "");
+    assert_exits_with(&run(node, &["rm", "g", "key"]).await, 0, "");
+    let closed_port = ReservedPort::reserve();
+    let output = larder().args(["get", "g", "k", "--node", &closed_port.address().to_string()]).output().unwrap();
+    assert_exits_with(&output, 4, "");
 }
 
 #[tokio::test]
 async fn owner_and_status_show_the_cluster() {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(Over::Grpc, 3, &origin.group("")).await;
-    cluster[0].ask(get_key("key")).await;
+    let cluster = Cluster::start(TransportKind::Grpc, 3, &origin.group("")).await;
+    cluster[0].send(get_key("key")).await;
     let owner = run(&cluster[1], &["owner", "g", "key"]).await;
     let stdout = String::from_utf8(owner.stdout).unwrap();
     let letter = ["a", "b", "c"][cluster.owner("key").await];
@@ -76,7 +76,7 @@ async fn owner_and_status_show_the_cluster() {
     assert_eq!(status.status.code(), Some(0));
     let rows: Vec<Vec<&str>> = stdout.lines().map(|line| line.split_whitespace().collect()).collect();
     for (name, node) in ["a", "b", "c"].iter().zip(&cluster.nodes) {
-        let address = node.clients.to_string();
+        let address = node.client_address.to_string();
         assert!(rows.iter().any(|row| row.starts_with(&[name, "serving", &address])), "{stdout}");
     }
     // One get, asked of this node.
@@ -85,9 +85,9 @@ async fn owner_and_status_show_the_cluster() {
 
 /// The list of members doesn't tell who is there.
 #[tokio::test]
-async fn a_listed_node_that_was_killed_is_shown_as_not_reached_until_it_is_back() {
-    let mut cluster = Cluster::start(Over::Grpc, 3, "").await;
-    let comes_to = async |node: &Daemon, reached: u64| {
+async fn killed_static_member_is_shown_as_unreachable_until_it_restarts() {
+    let mut cluster = Cluster::start(TransportKind::Grpc, 3, "").await;
+    let wait_for_reached = async |node: &Daemon, reached: u64| {
         within(DEADLINE, "a node notices", async {
             while node.metric(r#"larder_member_reached{member="c"}"#).await != reached {
                 sleep(Duration::from_millis(10)).await;
@@ -95,23 +95,24 @@ async fn a_listed_node_that_was_killed_is_shown_as_not_reached_until_it_is_back(
         })
         .await;
     };
-    comes_to(&cluster[0], 1).await;
+    wait_for_reached(&cluster[0], 1).await;
     cluster[2].kill();
-    comes_to(&cluster[0], 0).await;
+    wait_for_reached(&cluster[0], 0).await;
     let status = String::from_utf8(run(&cluster[0], &["status"]).await.stdout).unwrap();
     let not_reached: Vec<&str> = status.lines().filter(|line| line.contains("serving, not reached for ")).collect();
     assert!(matches!(&not_reached[..], [line] if line.trim_start().starts_with('c')), "{status}");
     assert!(cluster[0].stderr().contains("a member can't be reached"), "{}", cluster[0].stderr());
     cluster.restart(2).await;
-    comes_to(&cluster[0], 1).await;
+    wait_for_reached(&cluster[0], 1).await;
 }
 
 #[tokio::test]
-async fn every_commands_error_begins_with_the_fact_and_advises_in_its_own_terms() {
+async fn command_errors_state_the_failure_and_give_cli_specific_advice() {
     let origin = Origin::start().await;
     let cluster =
-        Cluster::start(Over::Grpc, 1, &format!("{}\n[groups.small]\nmax_value = '1KiB'", origin.group(""))).await;
-    let (clients, admin) = (cluster[0].clients, cluster[0].admin);
+        Cluster::start(TransportKind::Grpc, 1, &format!("{}\n[groups.small]\nmax_value = '1KiB'", origin.group("")))
+            .await;
+    let (clients, admin) = (cluster[0].client_address, cluster[0].admin_address);
     // So long that the node may close the connection while the value is being sent.
     let long = cluster[0].file("long");
     std::fs::File::create(&long).unwrap().set_len(32 << 20).unwrap();
@@ -137,8 +138,8 @@ async fn every_commands_error_begins_with_the_fact_and_advises_in_its_own_terms(
         command.args(line.split(' ')).stdin(std::fs::File::open(&long).unwrap());
         command.env("LARDER_NODE", address.to_string()).env("LARDER_ADMIN", address.to_string());
         let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
-        assert_ends(&output, code, "");
-        let told = String::from_utf8(output.stderr).unwrap();
-        assert!(told.starts_with(&format!("larder: {fact}: ")) && told.contains(advice), "{line}: {told}");
+        assert_exits_with(&output, code, "");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(stderr.starts_with(&format!("larder: {fact}: ")) && stderr.contains(advice), "{line}: {stderr}");
     }
 }

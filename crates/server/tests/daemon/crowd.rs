@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use crate::{
-    client::{Answer, Broken, Connection, GROUP, get, get_key},
+    client::{Connection, GROUP, HttpResponse, RequestError, get, get_key},
     cluster::Cluster,
 };
 
@@ -20,62 +20,62 @@ const CONNECTING_MAX: usize = 128;
 const FILES_MAX: u64 = 8192;
 
 /// What became of one caller.
-pub(crate) struct Called {
+pub(crate) struct CallerResult {
     pub(crate) key: String,
-    pub(crate) result: Result<Answer, Broken>,
+    pub(crate) result: Result<HttpResponse, RequestError>,
 }
 
 /// Callers that have asked and now wait.
-pub(crate) struct Crowd(JoinSet<Called>);
+pub(crate) struct ConcurrentGets(JoinSet<CallerResult>);
 
-impl Crowd {
+impl ConcurrentGets {
     /// Has a caller ask each node in `nodes`, in turn, for each key of `keys`; all at once, over connections that are
     /// open.
-    pub(crate) async fn ask(cluster: &Cluster, nodes: &[usize], keys: impl IntoIterator<Item = String>) -> Self {
+    pub(crate) async fn start(cluster: &Cluster, nodes: &[usize], keys: impl IntoIterator<Item = String>) -> Self {
         let keys: Vec<String> = keys.into_iter().collect();
         let connecting = Arc::new(Semaphore::new(CONNECTING_MAX));
         let start = Arc::new(Barrier::new(keys.len() + 1));
-        let mut crowd = JoinSet::new();
+        let mut tasks = JoinSet::new();
         for (caller, key) in keys.into_iter().enumerate() {
-            let address = cluster[nodes[caller % nodes.len()]].clients;
+            let address = cluster[nodes[caller % nodes.len()]].client_address;
             let (connecting, start) = (connecting.clone(), start.clone());
-            crowd.spawn(async move {
+            tasks.spawn(async move {
                 let permit = connecting.acquire().await;
                 let mut connection = Connection::open(address).await.unwrap();
-                connection.ask(get("/v1/cluster")).await.unwrap();
+                connection.send(get("/v1/cluster")).await.unwrap();
                 drop(permit);
                 start.wait().await;
-                let result = connection.ask(get_key(&key)).await;
-                Called { key, result }
+                let result = connection.send(get_key(&key)).await;
+                CallerResult { key, result }
             });
         }
         start.wait().await;
         for &node in nodes {
-            has_read(cluster, node).await;
+            wait_for_earlier_requests(cluster, node).await;
         }
-        Self(crowd)
+        Self(tasks)
     }
 
     /// What became of each.
-    pub(crate) async fn results(self) -> Vec<Called> {
+    pub(crate) async fn results(self) -> Vec<CallerResult> {
         self.0.join_all().await
     }
 
     /// Each one's answer.
-    pub(crate) async fn answers(self) -> Vec<(String, Answer)> {
-        self.results().await.into_iter().map(|called| (called.key, called.result.unwrap())).collect()
+    pub(crate) async fn responses(self) -> Vec<(String, HttpResponse)> {
+        self.results().await.into_iter().map(|caller| (caller.key, caller.result.unwrap())).collect()
     }
 }
 
 /// A node that answers a request has most likely read those that were sent before it.
-pub(crate) async fn has_read(cluster: &Cluster, node: usize) {
+pub(crate) async fn wait_for_earlier_requests(cluster: &Cluster, node: usize) {
     for _ in 0..3 {
-        cluster[node].ask(get(&format!("/v1/cluster/owner/{GROUP}/x"))).await;
+        cluster[node].send(get(&format!("/v1/cluster/owner/{GROUP}/x"))).await;
     }
 }
 
 /// Allows this process, and those that it starts, the files that a crowd needs.
-pub(crate) fn allow_many_files() {
+pub(crate) fn raise_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.map_or(FILES_MAX, |maximum| maximum.min(FILES_MAX));
     if current.is_some_and(|current| current < wanted) {

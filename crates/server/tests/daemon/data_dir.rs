@@ -9,13 +9,13 @@ use larder::{
         storage::DiskStorage,
     },
 };
-use larder_core::{Clock, version::Reading};
+use larder_core::{Clock, version::HybridTime};
 
 use crate::{
     client::put_key,
-    cluster::{Cluster, Over},
-    lifecycle::refused,
-    locks::{PATIENCE, granted, is_up, take},
+    cluster::{Cluster, TransportKind},
+    lifecycle::run_failing_serve,
+    locks::{LOCK_TIMEOUT, acquire_request, parse_grant, wait_until_granting},
     process::Daemon,
 };
 
@@ -23,11 +23,11 @@ use crate::{
 const LOCKS_LEN: usize = 12;
 
 /// From when on the milliseconds of fences count: the start of 2025.
-const FENCES_BEGIN_MS: u64 = 1_735_689_600_000;
+const FENCE_EPOCH_MS: u64 = 1_735_689_600_000;
 
 /// A node that writes through to `folder/origin` and keeps what must survive in `folder/data`.
-pub(crate) fn config(folder: &Path) -> String {
-    let (data_dir, origin) = (folder.join("data"), folder.join("origin"));
+pub(crate) fn config(dir: &Path) -> String {
+    let (data_dir, origin) = (dir.join("data"), dir.join("origin"));
     fs::create_dir_all(&origin).unwrap();
     format!(
         "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {data_dir:?}\n\
@@ -36,24 +36,24 @@ pub(crate) fn config(folder: &Path) -> String {
 }
 
 async fn put(daemon: &Daemon, value: &str) -> Version {
-    let answer = daemon.ask(put_key("k", value.to_owned())).await;
-    assert_eq!(answer.status, 204, "{answer:?}");
-    answer.header("etag").trim_matches('"').parse().unwrap()
+    let response = daemon.send(put_key("k", value.to_owned())).await;
+    assert_eq!(response.status, 204, "{response:?}");
+    response.header("etag").trim_matches('"').parse().unwrap()
 }
 
-pub(crate) async fn journal(folder: &Path) -> Journal {
-    journal_in(&folder.join("data")).await
+pub(crate) async fn open_journal(dir: &Path) -> Journal {
+    open_journal_in(&dir.join("data")).await
 }
 
 /// The journal in a data folder.
-async fn journal_in(data_dir: &Path) -> Journal {
+async fn open_journal_in(data_dir: &Path) -> Journal {
     let storage = DiskStorage::new(path_in(data_dir));
     Journal::open(storage, JournalConfig::default(), SystemClock).await.unwrap()
 }
 
 /// Up to where the clock of a node that is gone is reserved.
-async fn floor(folder: &Path) -> Reading {
-    let journal = journal(folder).await;
+async fn read_clock_floor(dir: &Path) -> HybridTime {
+    let journal = open_journal(dir).await;
     let floor = journal.clock_floor();
     // Else the file may be open for a moment longer.
     journal.close().await;
@@ -62,21 +62,21 @@ async fn floor(folder: &Path) -> Reading {
 
 /// Rule V2: as if the wall clock had been turned back while the node was down, by less than other nodes bear.
 #[tokio::test]
-async fn a_node_whose_wall_clock_was_turned_back_goes_on_above_what_it_gave() {
-    let folder = tempfile::tempdir().unwrap();
+async fn versions_keep_increasing_after_the_wall_clock_is_set_back() {
+    let dir = tempfile::tempdir().unwrap();
     let ahead_ms = SystemClock.wall_ms() + 40_000;
-    let earlier = Reading::from_bits(ahead_ms << 16 | 7);
-    let before = journal(folder.path()).await;
+    let earlier = HybridTime::from_bits(ahead_ms << 16 | 7);
+    let before = open_journal(dir.path()).await;
     before.reserve_clock(earlier).await.unwrap();
     before.close().await;
     let mut last = Version::new(earlier, u32::MAX);
     for value in ["one", "two", "three", "four"] {
-        let mut daemon = Daemon::start(&config(folder.path())).await;
+        let mut daemon = Daemon::start(&config(dir.path())).await;
         let version = put(&daemon, value).await;
         assert!(version > last, "{version} after {last}");
         last = version;
         daemon.kill();
-        let floor = floor(folder.path()).await;
+        let floor = read_clock_floor(dir.path()).await;
         assert!(floor >= version.reading(), "{version} went out and only {floor:?} is reserved");
     }
     let drift_ms = last.reading().wall_ms() - ahead_ms;
@@ -84,70 +84,71 @@ async fn a_node_whose_wall_clock_was_turned_back_goes_on_above_what_it_gave() {
 }
 
 #[tokio::test]
-async fn a_node_that_ends_well_lets_go_of_its_folder() {
-    let folder = tempfile::tempdir().unwrap();
+async fn clean_shutdown_releases_the_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
     let mut last = Version::ZERO;
     for _ in 0..2 {
-        let daemon = Daemon::start(&config(folder.path())).await;
+        let daemon = Daemon::start(&config(dir.path())).await;
         let version = put(&daemon, "value").await;
         assert!(version > last);
         last = version;
         assert_eq!(daemon.post_admin("/v1/drain").await.status, 202);
         assert_eq!(daemon.exit_code().await, Some(0), "{}", daemon.stderr());
     }
-    assert!(floor(folder.path()).await >= last.reading());
+    assert!(read_clock_floor(dir.path()).await >= last.reading());
 }
 
 /// The one sentence that a node ends with that can't start.
-async fn sentence(config: String) -> String {
-    let output = tokio::task::spawn_blocking(move || refused(&config)).await.unwrap();
+async fn startup_error(config: String) -> String {
+    let output = tokio::task::spawn_blocking(move || run_failing_serve(&config)).await.unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!((output.status.code(), stderr.lines().count()), (Some(1), 1), "{stderr}");
     stderr
 }
 
 #[tokio::test]
-async fn a_folder_that_cannot_be_used_is_told_at_the_start() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = config(folder.path());
+async fn unusable_data_directory_is_reported_at_startup() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
     let daemon = Daemon::start(&config).await;
-    let told = sentence(config.clone()).await;
-    assert!(told.contains("node.data_dir") && told.contains("is open in another process"), "{told}");
+    let message = startup_error(config.clone()).await;
+    assert!(message.contains("node.data_dir") && message.contains("is open in another process"), "{message}");
     assert!(put(&daemon, "value").await > Version::ZERO, "the first goes on");
     drop(daemon);
 
-    fs::write(path_in(folder.path().join("data")), "something else").unwrap();
-    let told = sentence(config.clone()).await;
+    fs::write(path_in(dir.path().join("data")), "something else").unwrap();
+    let message = startup_error(config.clone()).await;
     assert!(
-        told.contains("node.data_dir") && told.contains("is damaged") && told.contains("larder journal check"),
-        "{told}"
+        message.contains("node.data_dir") && message.contains("is damaged") && message.contains("larder journal check"),
+        "{message}"
     );
 
-    fs::remove_dir_all(folder.path().join("data")).unwrap();
-    fs::write(folder.path().join("data"), "a file").unwrap();
-    let told = sentence(config).await;
-    assert!(told.contains("node.data_dir") && told.contains("can't be opened"), "{told}");
+    fs::remove_dir_all(dir.path().join("data")).unwrap();
+    fs::write(dir.path().join("data"), "a file").unwrap();
+    let message = startup_error(config).await;
+    assert!(message.contains("node.data_dir") && message.contains("can't be opened"), "{message}");
 }
 
 /// The same of locks: the fences of what was granted before are smaller, whoever owns the lock by now.
 #[tokio::test]
-async fn nodes_whose_wall_clocks_were_turned_back_go_on_above_the_fences_that_they_gave() {
-    let folder = tempfile::tempdir().unwrap();
+async fn fences_keep_increasing_after_the_wall_clock_is_set_back() {
+    let dir = tempfile::tempdir().unwrap();
     let ahead_ms = SystemClock.wall_ms() + 40_000;
     for name in ["a", "b"] {
-        let before = journal_in(&folder.path().join(name)).await;
-        before.reserve_clock(Reading::from_bits(ahead_ms << 16 | 7)).await.unwrap();
+        let before = open_journal_in(&dir.path().join(name)).await;
+        before.reserve_clock(HybridTime::from_bits(ahead_ms << 16 | 7)).await.unwrap();
         before.close().await;
     }
     // The greatest that an earlier run can have given.
-    let mut fences = [(ahead_ms - FENCES_BEGIN_MS) * 4_096 - 1; LOCKS_LEN];
+    let mut fences = [(ahead_ms - FENCE_EPOCH_MS) * 4_096 - 1; LOCKS_LEN];
     for _ in 0..3 {
         // Nobody has to wait for what may be held from before: it is said to be long ago.
-        let cluster = Cluster::with_data_flagged(Over::Grpc, 2, "", folder.path(), &["--first-start"]).await;
-        is_up(&cluster[0]).await;
+        let cluster = Cluster::with_data_and_flags(TransportKind::Grpc, 2, "", dir.path(), &["--first-start"]).await;
+        wait_until_granting(&cluster[0]).await;
         for (number, last) in fences.iter_mut().enumerate() {
-            let taken = cluster[number % 2].ask(take(&format!("lock/{number}"), PATIENCE, PATIENCE)).await;
-            let (_, fence) = granted(&taken);
+            let response =
+                cluster[number % 2].send(acquire_request(&format!("lock/{number}"), LOCK_TIMEOUT, LOCK_TIMEOUT)).await;
+            let (_, fence) = parse_grant(&response);
             assert!(fence > *last, "{fence} after {last}");
             *last = fence;
         }
@@ -156,10 +157,10 @@ async fn nodes_whose_wall_clocks_were_turned_back_go_on_above_the_fences_that_th
 
 /// Nobody needs a disk who is not told of one and only reads.
 #[tokio::test]
-async fn a_node_that_writes_to_no_origin_makes_no_folder() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = config(folder.path()).replace("'through'", "'none'").replace("data_dir", "# data_dir");
+async fn read_only_node_creates_no_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path()).replace("'through'", "'none'").replace("data_dir", "# data_dir");
     let daemon = Daemon::start(&config).await;
-    assert_eq!(daemon.ready().await, 200);
-    assert!(!folder.path().join("data").exists());
+    assert_eq!(daemon.readiness_status().await, 200);
+    assert!(!dir.path().join("data").exists());
 }

@@ -5,23 +5,23 @@ use std::{fs, path::Path, process::Output};
 use http::Method;
 use larder::{
     Change, Key, Version,
-    core::version::Reading,
-    origin::journal::{Mark, Place, Record},
+    core::version::HybridTime,
+    origin::journal::{Mark, Record, RecordKey},
 };
 use serde_json::json;
 
 use crate::{
-    client::{Answer, ask, get_key, request},
-    data_dir::{config, journal},
+    client::{HttpResponse, get_key, request, send_request},
+    data_dir::{config, open_journal},
     process::{Daemon, larder},
 };
 
 /// A journal with four dead letters, the last of whose key was written since; and the version of the first.
-async fn with_dead_letters(folder: &Path) -> Version {
-    let journal = journal(folder).await;
-    let version = |number: u64| Version::new(Reading::from_bits((1_750_000_000_000 + number) << 16), 7);
+async fn create_dead_letters(dir: &Path) -> Version {
+    let journal = open_journal(dir).await;
+    let version = |number: u64| Version::new(HybridTime::from_bits((1_750_000_000_000 + number) << 16), 7);
     let record = |key: &[u8], number, change| {
-        let id = Place::new("g", Key::copy_from(key).unwrap()).at(version(number));
+        let id = RecordKey::new("g", Key::copy_from(key).unwrap()).at(version(number));
         Record { written_ms: 1_750_000_000_000, ..Record::new(id, change) }
     };
     let letters = [
@@ -38,31 +38,31 @@ async fn with_dead_letters(folder: &Path) -> Version {
     version(1)
 }
 
-async fn command(daemon: &Daemon, args: &[&str]) -> Output {
+async fn run_dead_letters_command(daemon: &Daemon, args: &[&str]) -> Output {
     let mut command = larder();
-    command.arg("dead-letters").args(args).args(["--admin", &daemon.admin.to_string()]);
+    command.arg("dead-letters").args(args).args(["--admin", &daemon.admin_address.to_string()]);
     tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
 }
 
-async fn admin(daemon: &Daemon, method: Method, path: &str) -> Answer {
-    ask(daemon.admin, request(method, path, &[], "")).await.unwrap()
+async fn send_admin_request(daemon: &Daemon, method: Method, path: &str) -> HttpResponse {
+    send_request(daemon.admin_address, request(method, path, &[], "")).await.unwrap()
 }
 
-fn ids(answer: &Answer) -> Vec<u64> {
-    let letters = answer.json()["dead_letters"].as_array().unwrap().clone();
+fn ids(response: &HttpResponse) -> Vec<u64> {
+    let letters = response.json()["dead_letters"].as_array().unwrap().clone();
     letters.iter().map(|letter| letter["id"].as_u64().unwrap()).collect()
 }
 
 #[tokio::test]
 async fn dead_letters_are_listed_shown_retried_and_dropped() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = config(folder.path());
-    let version = with_dead_letters(folder.path()).await;
-    let origin = |name: &str| folder.path().join("origin").join(name);
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    let version = create_dead_letters(dir.path()).await;
+    let origin = |name: &str| dir.path().join("origin").join(name);
     fs::write(origin("gone"), "still here").unwrap();
     let daemon = Daemon::start(&config).await;
 
-    let all = daemon.ask_admin("/v1/dead-letters").await;
+    let all = daemon.get_admin("/v1/dead-letters").await;
     assert_eq!(ids(&all), [1, 2, 3, 4]);
     let (first, third) = (all.json()["dead_letters"][0].clone(), all.json()["dead_letters"][2].clone());
     let expected = json!({
@@ -76,55 +76,56 @@ async fn dead_letters_are_listed_shown_retried_and_dropped() {
     for (query, expected, next) in
         [("n=3", &[1, 2, 3][..], json!(3)), ("n=3&after=3", &[4], json!(4)), ("after=4", &[], json!(null))]
     {
-        let page = daemon.ask_admin(&format!("/v1/dead-letters?{query}")).await;
+        let page = daemon.get_admin(&format!("/v1/dead-letters?{query}")).await;
         assert_eq!((&*ids(&page), &page.json()["next"]), (expected, &next), "{query}");
     }
-    let shown = daemon.ask_admin("/v1/dead-letters/1").await.json();
+    let shown = daemon.get_admin("/v1/dead-letters/1").await.json();
     assert_eq!((&shown["value"], &shown["key"]), (&json!("WmFwaG9k"), &json!("put")));
-    assert_eq!(daemon.ask_admin("/v1/dead-letters/2").await.json()["value"], json!(null));
+    assert_eq!(daemon.get_admin("/v1/dead-letters/2").await.json()["value"], json!(null));
 
     // Retried, it is a write like any other.
-    let retried = admin(&daemon, Method::POST, "/v1/dead-letters/1/retry").await;
+    let retried = send_admin_request(&daemon, Method::POST, "/v1/dead-letters/1/retry").await;
     assert_eq!((retried.status, fs::read_to_string(origin("put")).unwrap()), (204, "Zaphod".to_owned()));
     assert!(retried.header("etag").trim_matches('"').parse::<Version>().unwrap() > version);
-    assert_eq!(daemon.ask(get_key("put")).await.header("etag"), retried.header("etag"));
-    assert_eq!(admin(&daemon, Method::POST, "/v1/dead-letters/2/retry").await.status, 204);
+    assert_eq!(daemon.send(get_key("put")).await.header("etag"), retried.header("etag"));
+    assert_eq!(send_admin_request(&daemon, Method::POST, "/v1/dead-letters/2/retry").await.status, 204);
     assert!(!origin("gone").exists());
     // One that is refused again stays, and so does one that a later write has overtaken.
-    let refused = admin(&daemon, Method::POST, "/v1/dead-letters/3/retry").await;
+    let refused = send_admin_request(&daemon, Method::POST, "/v1/dead-letters/3/retry").await;
     assert_eq!(refused.problem(), (502, "origin-failed".to_owned()));
-    let overtaken = admin(&daemon, Method::POST, "/v1/dead-letters/4/retry").await;
+    let overtaken = send_admin_request(&daemon, Method::POST, "/v1/dead-letters/4/retry").await;
     assert_eq!(overtaken.problem(), (409, "overtaken".to_owned()));
-    assert_eq!(ids(&daemon.ask_admin("/v1/dead-letters").await), [3, 4]);
+    assert_eq!(ids(&daemon.get_admin("/v1/dead-letters").await), [3, 4]);
 
-    assert_eq!(admin(&daemon, Method::DELETE, "/v1/dead-letters/4").await.status, 204);
+    assert_eq!(send_admin_request(&daemon, Method::DELETE, "/v1/dead-letters/4").await.status, 204);
     let unknown = (404, "unknown-dead-letter".to_owned());
     for (method, path) in [
         (Method::DELETE, "/v1/dead-letters/4"),
         (Method::GET, "/v1/dead-letters/1"),
         (Method::POST, "/v1/dead-letters/2/retry"),
     ] {
-        assert_eq!(admin(&daemon, method, path).await.problem(), unknown, "{path}");
+        assert_eq!(send_admin_request(&daemon, method, path).await.problem(), unknown, "{path}");
     }
-    assert_eq!(daemon.ask_admin("/v1/dead-letters/first").await.status, 400);
+    assert_eq!(daemon.get_admin("/v1/dead-letters/first").await.status, 400);
 }
 
 #[tokio::test]
-async fn the_commands_do_the_same() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = config(folder.path());
-    let version = with_dead_letters(folder.path()).await;
+async fn cli_lists_shows_retries_and_drops_dead_letters() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    let version = create_dead_letters(dir.path()).await;
     let daemon = Daemon::start(&config).await;
-    let listed = command(&daemon, &["list"]).await;
+    let listed = run_dead_letters_command(&daemon, &["list"]).await;
     let listed = String::from_utf8(listed.stdout).unwrap();
     let line = format!("1  g/put  version {version}  put of 6 bytes  written 2025-06-15T15:06:40.000Z  given up ");
     assert!(listed.starts_with(&line) && listed.contains(": no such table\n2  g/gone  "), "{listed}");
     assert_eq!(listed.lines().count(), 4);
-    let objects = command(&daemon, &["list", "--json"]).await.stdout;
+    let objects = run_dead_letters_command(&daemon, &["list", "--json"]).await.stdout;
     let objects = String::from_utf8(objects).unwrap();
     let objects: Vec<serde_json::Value> = objects.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(objects.len(), 4);
-    let shown: serde_json::Value = serde_json::from_slice(&command(&daemon, &["show", "1"]).await.stdout).unwrap();
+    let shown: serde_json::Value =
+        serde_json::from_slice(&run_dead_letters_command(&daemon, &["show", "1"]).await.stdout).unwrap();
     assert_eq!(shown["value"], "WmFwaG9k");
     for (args, code) in [
         (["retry", "1"], 0),
@@ -134,15 +135,18 @@ async fn the_commands_do_the_same() {
         (["drop", "4"], 3),
         (["show", "x"], 2),
     ] {
-        let output = command(&daemon, &args).await;
+        let output = run_dead_letters_command(&daemon, &args).await;
         assert_eq!(output.status.code(), Some(code), "{args:?}: {output:?}");
     }
-    assert_eq!(String::from_utf8(command(&daemon, &["list"]).await.stdout).unwrap().lines().count(), 2);
+    assert_eq!(
+        String::from_utf8(run_dead_letters_command(&daemon, &["list"]).await.stdout).unwrap().lines().count(),
+        2
+    );
 }
 
 #[tokio::test]
 async fn a_node_without_a_journal_has_no_dead_letters() {
-    let daemon = Daemon::plain().await;
-    assert_eq!(daemon.ask_admin("/v1/dead-letters").await.json(), json!({ "dead_letters": [], "next": null }));
-    assert_eq!(daemon.ask_admin("/v1/dead-letters/1").await.problem().0, 404);
+    let daemon = Daemon::start_default().await;
+    assert_eq!(daemon.get_admin("/v1/dead-letters").await.json(), json!({ "dead_letters": [], "next": null }));
+    assert_eq!(daemon.get_admin("/v1/dead-letters/1").await.problem().0, 404);
 }

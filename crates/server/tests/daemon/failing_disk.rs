@@ -13,10 +13,10 @@ use crate::{
 };
 
 /// Names the file.
-const FAILS: &str = "LARDER_TEST_SYNCS_FAIL";
+const FLAG_FILE_ENV: &str = "LARDER_TEST_SYNCS_FAIL";
 
 /// The kernel is asked itself, as no library that comes after this one need be looked for then.
-const LIBRARY: &str = r#"
+const PRELOAD_SOURCE: &str = r#"
 #include <errno.h>
 #include <stdlib.h>
 #include <sys/syscall.h>
@@ -34,45 +34,45 @@ int fdatasync(int fd) { return fails() ? -1 : (int)syscall(SYS_fdatasync, fd); }
 "#;
 
 /// Makes the library. The C compiler is there, as dependencies are built by it.
-fn library(folder: &Path) -> String {
-    let (source, library) = (folder.join("syncs.c"), folder.join("syncs.so"));
-    fs::write(&source, LIBRARY).unwrap();
-    let made = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status().unwrap();
-    assert!(made.success());
+fn build_preload_library(dir: &Path) -> String {
+    let (source, library) = (dir.join("syncs.c"), dir.join("syncs.so"));
+    fs::write(&source, PRELOAD_SOURCE).unwrap();
+    let status = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status().unwrap();
+    assert!(status.success());
     library.to_str().unwrap().to_owned()
 }
 
 #[tokio::test]
-async fn a_node_whose_disk_fails_takes_no_more_writes_and_says_so_until_it_is_started_again() {
-    let (folder, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
-    let (data_dir, flag) = (folder.path().join("data"), folder.path().join("fails"));
+async fn node_rejects_writes_after_a_disk_failure_until_restarted() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    let (data_dir, flag) = (dir.path().join("data"), dir.path().join("fails"));
     let group = sink.group("write_delay = '1h'");
     let config = format!(
         "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {data_dir:?}\n{group}"
     );
-    let library = library(folder.path());
-    let envs = [("LD_PRELOAD", library.as_str()), (FAILS, flag.to_str().unwrap())];
+    let library = build_preload_library(dir.path());
+    let envs = [("LD_PRELOAD", library.as_str()), (FLAG_FILE_ENV, flag.to_str().unwrap())];
     let mut daemon = Daemon::start_with_env(&config, &envs).await;
-    assert_eq!(daemon.ask(put_key("k", "kept")).await.status, 204);
+    assert_eq!(daemon.send(put_key("k", "kept")).await.status, 204);
     assert_eq!(daemon.metric("larder_write_behind_failed").await, 0);
 
     fs::write(&flag, "").unwrap();
     // Whether it is kept nobody knows.
-    assert_eq!(daemon.ask(put_key("doubt", "v")).await.problem(), (504, "indeterminate".to_owned()));
+    assert_eq!(daemon.send(put_key("doubt", "v")).await.problem(), (504, "indeterminate".to_owned()));
     // A disk that works again makes no difference: what was not synced may be gone for good.
     fs::remove_file(&flag).unwrap();
-    let refused = daemon.ask(put_key("more", "v")).await;
+    let refused = daemon.send(put_key("more", "v")).await;
     assert_eq!(refused.problem(), (503, "overloaded".to_owned()));
     assert!(refused.text().contains("until its disk is seen to and it is started again"), "{}", refused.text());
-    assert_eq!(daemon.ready().await, 503);
+    assert_eq!(daemon.readiness_status().await, 503);
     assert_eq!(daemon.metric("larder_write_behind_failed").await, 1);
     let status = String::from_utf8(run(&daemon, &["status"]).await.stdout).unwrap();
     assert!(status.contains("takes no writes until its disk is seen to"), "{status}");
     assert!(daemon.stderr().contains("the journal failed"), "{}", daemon.stderr());
-    assert_eq!(daemon.ask(get_key("k")).await.text(), "kept");
+    assert_eq!(daemon.send(get_key("k")).await.text(), "kept");
 
     daemon.kill();
     let daemon = Daemon::start(&config).await;
-    assert_eq!(daemon.ask(get_key("k")).await.text(), "kept");
-    assert_eq!(daemon.ask(put_key("more", "v")).await.status, 204);
+    assert_eq!(daemon.send(get_key("k")).await.text(), "kept");
+    assert_eq!(daemon.send(put_key("more", "v")).await.status, 204);
 }

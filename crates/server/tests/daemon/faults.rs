@@ -7,9 +7,9 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 
 use crate::{
-    client::{get_key, value_of, within},
-    cluster::{Cluster, Over, over_each_transport},
-    crowd::{Crowd, has_read},
+    client::{get_key, origin_value, within},
+    cluster::{Cluster, TransportKind, over_each_transport},
+    crowd::{ConcurrentGets, wait_for_earlier_requests},
     origin::Origin,
     process::POLL_INTERVAL,
 };
@@ -18,33 +18,33 @@ use crate::{
 const DEADLINE: Duration = Duration::from_secs(12);
 
 /// How soon a hung owner must have been given up.
-const GIVEN_UP: Duration = Duration::from_secs(3);
+const FAILOVER_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Less than any wait for a sign of life, and more than a busy machine takes for answers that need none.
-const NOBODY_WAITED: Duration = Duration::from_millis(900);
+const FAST_GET_TIME_MAX: Duration = Duration::from_millis(900);
 
 /// The longest back-off, and the time for a probe.
-const BACK_AGAIN: Duration = Duration::from_secs(20);
+const RECONNECT_TIME_MAX: Duration = Duration::from_secs(20);
 
 async fn get_all(cluster: &Cluster, node: usize, keys: &[String]) -> Duration {
     let start = Instant::now();
-    let answers = join_all(keys.iter().map(|key| cluster[node].ask(get_key(key)))).await;
-    for (key, answer) in keys.iter().zip(answers) {
-        assert_eq!((answer.status, answer.text()), (200, value_of(key).as_str()));
+    let responses = join_all(keys.iter().map(|key| cluster[node].send(get_key(key)))).await;
+    for (key, response) in keys.iter().zip(responses) {
+        assert_eq!((response.status, response.text()), (200, origin_value(key).as_str()));
     }
     start.elapsed()
 }
 
-/// Asks node `asked` for ever new keys of `owner` until that one loads them itself.
-async fn is_asked_again(cluster: &Cluster, asked: usize, owner: usize) {
+/// Asks node `requester` for ever new keys of `owner` until that one loads them itself.
+async fn wait_until_owner_is_used(cluster: &Cluster, requester: usize, owner: usize) {
     let before = cluster[owner].metric("larder_origin_requests_total").await;
-    within(BACK_AGAIN, "to be asked again", async {
+    within(RECONNECT_TIME_MAX, "to be asked again", async {
         for number in 0.. {
             let key = format!("again{number}");
             if cluster.owner(&key).await != owner {
                 continue;
             }
-            assert_eq!(cluster[asked].ask(get_key(&key)).await.text(), value_of(&key));
+            assert_eq!(cluster[requester].send(get_key(&key)).await.text(), origin_value(&key));
             if cluster[owner].metric("larder_origin_requests_total").await > before {
                 break;
             }
@@ -55,35 +55,35 @@ async fn is_asked_again(cluster: &Cluster, asked: usize, owner: usize) {
 }
 
 over_each_transport!(
-    an_owner_killed_mid_load_leaves_nobody_without_an_answer,
-    a_hung_owner_is_given_up_and_asked_again_when_it_goes_on,
-    an_owner_that_hangs_mid_load_is_given_up_too,
-    an_owner_that_waits_long_for_its_origin_is_waited_for,
-    a_deadline_is_kept_while_the_origin_is_silent,
-    the_last_node_serves_what_all_owned,
+    all_waiters_get_the_value_if_the_owner_is_killed_mid_load,
+    hung_owner_is_bypassed_until_it_resumes,
+    owner_that_hangs_mid_load_is_bypassed,
+    slow_origin_does_not_trigger_failover,
+    get_times_out_on_schedule_while_the_origin_hangs,
+    last_surviving_node_serves_all_keys,
 );
 
-async fn an_owner_killed_mid_load_leaves_nobody_without_an_answer(over: Over) {
+async fn all_waiters_get_the_value_if_the_owner_is_killed_mid_load(transport: TransportKind) {
     let origin = Origin::start().await;
-    let mut cluster = Cluster::start(over, 3, &origin.group("")).await;
-    let key = cluster.key_of(2, "key").await;
-    let later = cluster.keys_of(2, "after", 30).await;
+    let mut cluster = Cluster::start(transport, 3, &origin.group("")).await;
+    let key = cluster.key_owned_by(2, "key").await;
+    let later = cluster.keys_owned_by(2, "after", 30).await;
     origin.hold();
-    let crowd = Crowd::ask(&cluster, &[0, 1], vec![key.clone(); 60]).await;
-    origin.is_asked(1).await;
-    has_read(&cluster, 2).await;
+    let gets = ConcurrentGets::start(&cluster, &[0, 1], vec![key.clone(); 60]).await;
+    origin.wait_for_requests(1).await;
+    wait_for_earlier_requests(&cluster, 2).await;
     cluster[2].kill();
-    origin.is_asked(2).await;
+    origin.wait_for_requests(2).await;
     origin.release();
-    for (_, answer) in within(DEADLINE, "the crowd", crowd.answers()).await {
-        assert_eq!((answer.status, answer.text()), (200, value_of(&key).as_str()));
+    for (_, response) in within(DEADLINE, "the crowd", gets.responses()).await {
+        assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
     }
     assert_eq!(origin.loads(&key), 2, "the owner's load and the stand-in's");
 
     // A dead owner costs one fast failure, and then nothing.
     for node in [0, 1] {
-        let took = get_all(&cluster, node, &later).await;
-        assert!(took < Duration::from_secs(1), "{took:?}");
+        let elapsed = get_all(&cluster, node, &later).await;
+        assert!(elapsed < Duration::from_secs(1), "{elapsed:?}");
     }
     for key in &later {
         // A stand-in keeps what it loads for `hot_lease`; one that is slow may load twice.
@@ -91,23 +91,23 @@ async fn an_owner_killed_mid_load_leaves_nobody_without_an_answer(over: Over) {
     }
 
     cluster.restart(2).await;
-    is_asked_again(&cluster, 0, 2).await;
-    is_asked_again(&cluster, 1, 2).await;
+    wait_until_owner_is_used(&cluster, 0, 2).await;
+    wait_until_owner_is_used(&cluster, 1, 2).await;
 }
 
-async fn a_hung_owner_is_given_up_and_asked_again_when_it_goes_on(over: Over) {
+async fn hung_owner_is_bypassed_until_it_resumes(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 3, &origin.group("")).await;
-    let keys = cluster.keys_of(2, "key", 12).await;
-    let later = cluster.keys_of(2, "after", 12).await;
+    let cluster = Cluster::start(transport, 3, &origin.group("")).await;
+    let keys = cluster.keys_owned_by(2, "key", 12).await;
+    let later = cluster.keys_owned_by(2, "after", 12).await;
     // Connections are open, as they are in a cluster that works.
-    let warm = cluster.keys_of(2, "warm", 4).await;
+    let warm = cluster.keys_owned_by(2, "warm", 4).await;
     get_all(&cluster, 0, &warm).await;
     get_all(&cluster, 1, &warm).await;
 
     cluster[2].signal(Signal::STOP);
     let (one, other) = tokio::join!(get_all(&cluster, 0, &keys), get_all(&cluster, 1, &keys));
-    assert!(one.max(other) < GIVEN_UP, "{one:?} {other:?}");
+    assert!(one.max(other) < FAILOVER_TIME_MAX, "{one:?} {other:?}");
     for key in &keys {
         assert!(origin.loads(key) <= 2, "{key}: {}", origin.loads(key));
     }
@@ -116,78 +116,78 @@ async fn a_hung_owner_is_given_up_and_asked_again_when_it_goes_on(over: Over) {
         let mut times = join_all(times).await;
         times.sort();
         // This node and the one that stands in may each have one caller find out whether the owner is back.
-        assert!(times[later.len() - 3] < NOBODY_WAITED, "{times:?}");
-        assert!(times[later.len() - 1] < GIVEN_UP, "{times:?}");
+        assert!(times[later.len() - 3] < FAST_GET_TIME_MAX, "{times:?}");
+        assert!(times[later.len() - 1] < FAILOVER_TIME_MAX, "{times:?}");
     }
 
     cluster[2].signal(Signal::CONT);
-    is_asked_again(&cluster, 0, 2).await;
-    is_asked_again(&cluster, 1, 2).await;
+    wait_until_owner_is_used(&cluster, 0, 2).await;
+    wait_until_owner_is_used(&cluster, 1, 2).await;
 }
 
-async fn an_owner_that_hangs_mid_load_is_given_up_too(over: Over) {
+async fn owner_that_hangs_mid_load_is_bypassed(transport: TransportKind) {
     let origin = Origin::start().await;
     // For so long the stand-in keeps what it loads: the nodes need not find out at the same time.
-    let cluster = Cluster::start(over, 3, &origin.group("hot_lease = '10s'")).await;
-    let key = cluster.key_of(2, "key").await;
+    let cluster = Cluster::start(transport, 3, &origin.group("hot_lease = '10s'")).await;
+    let key = cluster.key_owned_by(2, "key").await;
     origin.hold();
-    let crowd = Crowd::ask(&cluster, &[0, 1], vec![key.clone(); 40]).await;
-    origin.is_asked(1).await;
-    has_read(&cluster, 2).await;
+    let gets = ConcurrentGets::start(&cluster, &[0, 1], vec![key.clone(); 40]).await;
+    origin.wait_for_requests(1).await;
+    wait_for_earlier_requests(&cluster, 2).await;
     let start = Instant::now();
     cluster[2].signal(Signal::STOP);
-    origin.is_asked(2).await;
+    origin.wait_for_requests(2).await;
     origin.release();
-    for (_, answer) in within(DEADLINE, "the crowd", crowd.answers()).await {
-        assert_eq!((answer.status, answer.text()), (200, value_of(&key).as_str()));
+    for (_, response) in within(DEADLINE, "the crowd", gets.responses()).await {
+        assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
     }
-    assert!(start.elapsed() < GIVEN_UP, "{:?}", start.elapsed());
+    assert!(start.elapsed() < FAILOVER_TIME_MAX, "{:?}", start.elapsed());
     assert_eq!(origin.loads(&key), 2, "the owner's load and the stand-in's");
 }
 
 /// The origin is slow, not the owner: that is no reason to load elsewhere.
-async fn an_owner_that_waits_long_for_its_origin_is_waited_for(over: Over) {
+async fn slow_origin_does_not_trigger_failover(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 3, &origin.group("")).await;
-    let key = cluster.key_of(2, "late").await;
+    let cluster = Cluster::start(transport, 3, &origin.group("")).await;
+    let key = cluster.key_owned_by(2, "late").await;
     origin.hold();
-    let crowd = Crowd::ask(&cluster, &[0, 1], vec![key.clone(); 20]).await;
-    origin.is_asked(1).await;
+    let gets = ConcurrentGets::start(&cluster, &[0, 1], vec![key.clone(); 20]).await;
+    origin.wait_for_requests(1).await;
     // Long enough for every probe that there is.
     tokio::time::sleep(Duration::from_secs(2)).await;
     origin.release();
-    for (_, answer) in within(DEADLINE, "the crowd", crowd.answers()).await {
-        assert_eq!(answer.text(), value_of(&key));
+    for (_, response) in within(DEADLINE, "the crowd", gets.responses()).await {
+        assert_eq!(response.text(), origin_value(&key));
     }
     assert_eq!(origin.loads(&key), 1);
 }
 
-async fn a_deadline_is_kept_while_the_origin_is_silent(over: Over) {
+async fn get_times_out_on_schedule_while_the_origin_hangs(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 2, &origin.group("")).await;
+    let cluster = Cluster::start(transport, 2, &origin.group("")).await;
     origin.hold();
     for (node, owner) in [(0, 0), (0, 1)] {
-        let key = cluster.key_of(owner, "key").await;
+        let key = cluster.key_owned_by(owner, "key").await;
         let mut request = get_key(&key);
         request.headers_mut().insert("larder-timeout-ms", 300.into());
         let start = Instant::now();
-        assert_eq!(cluster[node].ask(request).await.problem(), (504, "timed-out".to_owned()));
-        let took = start.elapsed();
-        assert!(took > Duration::from_millis(290) && took < Duration::from_millis(900), "{took:?}");
+        assert_eq!(cluster[node].send(request).await.problem(), (504, "timed-out".to_owned()));
+        let elapsed = start.elapsed();
+        assert!(elapsed > Duration::from_millis(290) && elapsed < Duration::from_millis(900), "{elapsed:?}");
     }
 }
 
-async fn the_last_node_serves_what_all_owned(over: Over) {
+async fn last_surviving_node_serves_all_keys(transport: TransportKind) {
     let origin = Origin::start().await;
-    let mut cluster = Cluster::start(over, 3, &origin.group("")).await;
+    let mut cluster = Cluster::start(transport, 3, &origin.group("")).await;
     let mut keys = Vec::new();
     for owner in 0..3 {
-        keys.extend(cluster.keys_of(owner, "key", 10).await);
+        keys.extend(cluster.keys_owned_by(owner, "key", 10).await);
     }
     cluster[1].kill();
     cluster[2].kill();
-    let took = get_all(&cluster, 0, &keys).await;
-    assert!(took < GIVEN_UP, "{took:?}");
+    let elapsed = get_all(&cluster, 0, &keys).await;
+    assert!(elapsed < FAILOVER_TIME_MAX, "{elapsed:?}");
     for key in &keys {
         assert_eq!(origin.loads(key), 1);
     }

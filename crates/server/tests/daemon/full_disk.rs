@@ -14,9 +14,9 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 use tempfile::TempDir;
 
 use crate::{
-    client::{Answer, get_key, put_key, within},
+    client::{HttpResponse, get_key, put_key, within},
     process::{Daemon, POLL_INTERVAL},
-    sink::{Mood, Sink, metric_comes_to},
+    sink::{Sink, SinkMode, wait_for_metric},
 };
 
 /// Little, but enough for a journal with some writes.
@@ -28,22 +28,22 @@ const BALLAST_LEN: usize = 3 << 20;
 const VALUE_LEN: usize = 64 << 10;
 
 /// Longer than it takes a node to look for room again, by far.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A small disk in memory.
-struct Disk {
-    folder: TempDir,
+struct Tmpfs {
+    dir: TempDir,
 }
 
-impl Disk {
+impl Tmpfs {
     fn mount(len: &CStr) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        mount("larder", folder.path(), "tmpfs", MountFlags::empty(), Some(len)).unwrap();
-        Self { folder }
+        let dir = tempfile::tempdir().unwrap();
+        mount("larder", dir.path(), "tmpfs", MountFlags::empty(), Some(len)).unwrap();
+        Self { dir }
     }
 
     fn path(&self) -> &Path {
-        self.folder.path()
+        self.dir.path()
     }
 
     fn ballast(&self) -> PathBuf {
@@ -51,7 +51,7 @@ impl Disk {
     }
 }
 
-impl Drop for Disk {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
         // Whoever still has something open there keeps it until then.
         let _unmounted = unmount(self.path(), UnmountFlags::DETACH);
@@ -70,96 +70,98 @@ fn value(key: &str) -> String {
 }
 
 /// Puts keys until the node does not take one; gives those that it took, and what it said then.
-async fn fill(daemon: &Daemon, prefix: &str) -> (Vec<String>, Answer) {
-    let mut taken = Vec::new();
+async fn fill(daemon: &Daemon, prefix: &str) -> (Vec<String>, HttpResponse) {
+    let mut acknowledged = Vec::new();
     for number in 0..1000 {
         let key = format!("{prefix}{number}");
-        let answer = daemon.ask(put_key(&key, value(&key))).await;
-        if answer.status != 204 {
-            return (taken, answer);
+        let response = daemon.send(put_key(&key, value(&key))).await;
+        if response.status != 204 {
+            return (acknowledged, response);
         }
-        taken.push(key);
+        acknowledged.push(key);
     }
     panic!("the disk has room for everything");
 }
 
 #[tokio::test]
-async fn on_a_full_disk_writers_are_told_nothing_is_lost_and_with_room_it_goes_on() {
+async fn full_disk_rejects_writes_loses_nothing_and_recovers_with_space() {
     if !needs("mount") {
         return;
     }
-    let (disk, sink) = (Disk::mount(DISK_LEN), Sink::start().await);
+    let (disk, sink) = (Tmpfs::mount(DISK_LEN), Sink::start().await);
     fs::write(disk.ballast(), vec![0; BALLAST_LEN]).unwrap();
-    sink.be(Mood::Failing);
+    sink.set_mode(SinkMode::Failing);
     let mut daemon = Daemon::start(&config(disk.path(), &sink)).await;
 
-    let (mut taken, told) = fill(&daemon, "first").await;
-    assert_eq!(told.problem(), (503, "overloaded".to_owned()));
-    let detail = told.json()["detail"].as_str().unwrap().to_owned();
-    assert!(detail.contains("is full: make room") && !told.header("retry-after").is_empty(), "{told:?}");
-    assert!(taken.len() > 4, "{taken:?}");
+    let (mut acknowledged, response) = fill(&daemon, "first").await;
+    assert_eq!(response.problem(), (503, "overloaded".to_owned()));
+    let detail = response.json()["detail"].as_str().unwrap().to_owned();
+    assert!(detail.contains("is full: make room") && !response.header("retry-after").is_empty(), "{response:?}");
+    assert!(acknowledged.len() > 4, "{acknowledged:?}");
     // Reads go on.
-    assert_eq!(daemon.ask(get_key(&taken[0])).await.text(), value(&taken[0]));
+    assert_eq!(daemon.send(get_key(&acknowledged[0])).await.text(), value(&acknowledged[0]));
 
     fs::remove_file(disk.ballast()).unwrap();
-    within(PATIENCE, "a write with room for it", async {
-        while daemon.ask(put_key("again", value("again"))).await.status != 204 {
+    within(RECOVERY_TIMEOUT, "a write with room for it", async {
+        while daemon.send(put_key("again", value("again"))).await.status != 204 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     })
     .await;
-    let (more, told) = fill(&daemon, "second").await;
-    assert_eq!(told.problem(), (503, "overloaded".to_owned()));
-    taken.extend(more);
-    taken.push("again".to_owned());
+    let (more, response) = fill(&daemon, "second").await;
+    assert_eq!(response.problem(), (503, "overloaded".to_owned()));
+    acknowledged.extend(more);
+    acknowledged.push("again".to_owned());
 
     // Killed on a full disk, and started there.
     daemon.kill();
     let daemon = Daemon::start(&config(disk.path(), &sink)).await;
-    sink.be(Mood::Well);
-    let expected: HashMap<String, String> = taken.iter().map(|key| (key.clone(), value(key))).collect();
-    sink.comes_to("all that was acknowledged", |rows| expected.iter().all(|(key, value)| rows.get(key) == Some(value)))
-        .await;
+    sink.set_mode(SinkMode::Healthy);
+    let expected: HashMap<String, String> = acknowledged.iter().map(|key| (key.clone(), value(key))).collect();
+    sink.wait_for_rows("all that was acknowledged", |rows| {
+        expected.iter().all(|(key, value)| rows.get(key) == Some(value))
+    })
+    .await;
     // What is flushed makes room by itself.
-    metric_comes_to(&daemon, "larder_write_behind_pending", 0).await;
-    assert_eq!(daemon.ask(put_key("last", value("last"))).await.status, 204);
+    wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
+    assert_eq!(daemon.send(put_key("last", value("last"))).await.status, 204);
 }
 
 /// A file system that believes to be larger than what is under it, so that what it took can't be brought to the disk.
-struct Thin {
-    under: Disk,
-    folder: TempDir,
+struct ThinFileSystem {
+    backing: Tmpfs,
+    dir: TempDir,
 }
 
 /// As much as the file system takes for itself, and a journal with some writes.
-const UNDER_LEN: &CStr = c"size=4m";
-const UNDER_LEN_LATER: &CStr = c"size=64m";
+const BACKING_SIZE: &CStr = c"size=4m";
+const GROWN_BACKING_SIZE: &CStr = c"size=64m";
 
-impl Thin {
+impl ThinFileSystem {
     fn mount() -> Self {
-        let (under, folder) = (Disk::mount(UNDER_LEN), tempfile::tempdir().unwrap());
-        let image = under.path().join("image");
+        let (backing, dir) = (Tmpfs::mount(BACKING_SIZE), tempfile::tempdir().unwrap());
+        let image = backing.path().join("image");
         fs::File::create(&image).unwrap().set_len(64 << 20).unwrap();
         run(Command::new("mkfs.ext4").args(["-q", "-O", "^has_journal", "-E", "nodiscard"]).arg(&image));
-        let thin = Self { under, folder };
-        thin.mount_again();
+        let thin = Self { backing, dir };
+        thin.mount_image();
         thin
     }
 
-    fn mount_again(&self) {
-        let image = self.under.path().join("image");
-        run(Command::new("mount").args(["-o", "loop,errors=continue"]).arg(image).arg(self.folder.path()));
+    fn mount_image(&self) {
+        let image = self.backing.path().join("image");
+        run(Command::new("mount").args(["-o", "loop,errors=continue"]).arg(image).arg(self.dir.path()));
     }
 
     /// What is under it has room from now on.
     fn make_room(&self) {
-        mount_remount(self.under.path(), MountFlags::empty(), UNDER_LEN_LATER).unwrap();
+        mount_remount(self.backing.path(), MountFlags::empty(), GROWN_BACKING_SIZE).unwrap();
     }
 }
 
-impl Drop for Thin {
+impl Drop for ThinFileSystem {
     fn drop(&mut self) {
-        let _unmounted = unmount(self.folder.path(), UnmountFlags::DETACH);
+        let _unmounted = unmount(self.dir.path(), UnmountFlags::DETACH);
     }
 }
 
@@ -169,38 +171,41 @@ fn run(command: &mut Command) {
 }
 
 #[tokio::test]
-async fn after_a_sync_that_failed_nothing_is_taken_until_the_node_is_started_again_and_nothing_is_lost() {
+async fn failed_sync_blocks_writes_until_restart_and_loses_nothing() {
     if !needs("loop") {
         return;
     }
-    let (disk, sink) = (Thin::mount(), Sink::start().await);
-    sink.be(Mood::Failing);
-    let config = config(disk.folder.path(), &sink);
+    let (disk, sink) = (ThinFileSystem::mount(), Sink::start().await);
+    sink.set_mode(SinkMode::Failing);
+    let config = config(disk.dir.path(), &sink);
     let mut daemon = Daemon::start(&config).await;
-    let (taken, told) = fill(&daemon, "k").await;
+    let (acknowledged, response) = fill(&daemon, "k").await;
     // It may be on the disk or not.
-    assert_eq!(told.problem(), (504, "indeterminate".to_owned()));
-    assert!(taken.len() > 4, "{taken:?}");
+    assert_eq!(response.problem(), (504, "indeterminate".to_owned()));
+    assert!(acknowledged.len() > 4, "{acknowledged:?}");
 
     disk.make_room();
     for number in 0..3 {
-        let told = daemon.ask(put_key(format!("after{number}"), value("after"))).await;
-        assert_eq!(told.problem(), (503, "overloaded".to_owned()));
-        let detail = told.json()["detail"].as_str().unwrap().to_owned();
+        let response = daemon.send(put_key(format!("after{number}"), value("after"))).await;
+        assert_eq!(response.problem(), (503, "overloaded".to_owned()));
+        let detail = response.json()["detail"].as_str().unwrap().to_owned();
         assert!(detail.contains("takes no writes until its disk is seen to"), "{detail}");
     }
     assert!(daemon.stderr().contains("takes no writes until its disk is seen to"), "{}", daemon.stderr());
-    assert_eq!(daemon.ask(get_key(&taken[0])).await.text(), value(&taken[0]), "reads go on");
+    assert_eq!(daemon.send(get_key(&acknowledged[0])).await.text(), value(&acknowledged[0]), "reads go on");
 
     // What the system holds in memory of the disk is forgotten too.
     daemon.kill();
-    unmount(disk.folder.path(), UnmountFlags::empty()).unwrap();
-    disk.mount_again();
-    sink.be(Mood::Well);
+    unmount(disk.dir.path(), UnmountFlags::empty()).unwrap();
+    disk.mount_image();
+    sink.set_mode(SinkMode::Healthy);
     let daemon = Daemon::start(&config).await;
-    let is_there = |rows: &HashMap<String, String>| taken.iter().all(|key| rows.get(key) == Some(&value(key)));
-    sink.comes_to("all that was acknowledged", is_there).await;
-    assert!(sink.made().iter().all(|made| !made.key.starts_with("after")), "what was refused was not written");
-    assert_eq!(daemon.ask(put_key("last", value("last"))).await.status, 204);
+    let has_all = |rows: &HashMap<String, String>| acknowledged.iter().all(|key| rows.get(key) == Some(&value(key)));
+    sink.wait_for_rows("all that was acknowledged", has_all).await;
+    assert!(
+        sink.applied_writes().iter().all(|write| !write.key.starts_with("after")),
+        "what was refused was not written"
+    );
+    assert_eq!(daemon.send(put_key("last", value("last"))).await.status, 204);
     drop(daemon);
 }

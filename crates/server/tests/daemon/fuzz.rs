@@ -14,8 +14,8 @@ use tokio::{
 };
 
 use crate::{
-    answer::Answer,
-    broken::{Script, script},
+    answer::RawResponse,
+    broken::{Script, generate_script},
     client::get,
     process::Daemon,
 };
@@ -23,7 +23,7 @@ use crate::{
 const ROUNDS: u64 = 600;
 
 /// How many connections are open at once.
-const AT_ONCE: usize = 64;
+const CONCURRENT_CONNECTIONS: usize = 64;
 
 /// In how many pieces a script is sent.
 const PIECES_MAX: usize = 20;
@@ -37,7 +37,7 @@ const SMUGGLED_PATH: &str = "/v1/groups/default/keys/smuggled";
 const SMUGGLED: &str = "PUT /v1/groups/default/keys/smuggled HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n";
 
 /// Well-formed requests of clients: writes, and gets whose answers name them.
-fn to_clients(rng: &mut Rng, id: usize, body: &str) -> String {
+fn valid_client_request(rng: &mut Rng, id: usize, body: &str) -> String {
     if rng.bool() {
         return format!("\r\nGET {} HTTP/1.1\r\nX: {}\r\nhost:h\r\n\r\n", target(id), "y".repeat(rng.usize(..300)));
     }
@@ -46,7 +46,7 @@ fn to_clients(rng: &mut Rng, id: usize, body: &str) -> String {
 }
 
 /// Well-formed requests of operators. They have no bodies: one that is not read ends its connection.
-fn to_admin(rng: &mut Rng, _: usize, _: &str) -> String {
+fn valid_admin_request(rng: &mut Rng, _: usize, _: &str) -> String {
     let path = rng.choice(["/healthz", "/readyz", "/metrics"]).expect("some");
     format!("GET {path} HTTP/1.1\r\nHost: h\r\n\r\n")
 }
@@ -82,70 +82,71 @@ async fn play(rng: &mut Rng, script: &Script, address: SocketAddr) -> Option<Vec
     Some(bytes)
 }
 
-fn judge(seed: u64, script: &Script, mut bytes: Vec<u8>, is_right: fn(usize, &Answer) -> bool) {
+fn check_responses(seed: u64, script: &Script, mut bytes: Vec<u8>, is_expected: fn(usize, &RawResponse) -> bool) {
     let sent = script.bytes.escape_ascii();
-    let go_on = b"HTTP/1.1 100 Continue\r\n\r\n";
-    let mut answers: Vec<Answer> = Vec::new();
+    let interim_response = b"HTTP/1.1 100 Continue\r\n\r\n";
+    let mut responses: Vec<RawResponse> = Vec::new();
     while !bytes.is_empty() {
-        if bytes.starts_with(go_on) {
-            bytes.drain(..go_on.len());
+        if bytes.starts_with(interim_response) {
+            bytes.drain(..interim_response.len());
             continue;
         }
-        let after_last = answers.last().is_some_and(Answer::is_last);
+        let after_last = responses.last().is_some_and(RawResponse::closes_connection);
         assert!(!after_last, "seed {seed}: something follows the last answer; sent {sent}");
-        let answer = Answer::parse(&mut bytes).unwrap_or_else(|| panic!("seed {seed}: half an answer; sent {sent}"));
-        assert!(answer.status < 500, "seed {seed}: {answer:?}; sent {sent}");
-        answers.push(answer);
+        let response =
+            RawResponse::parse(&mut bytes).unwrap_or_else(|| panic!("seed {seed}: half an answer; sent {sent}"));
+        assert!(response.status < 500, "seed {seed}: {response:?}; sent {sent}");
+        responses.push(response);
     }
-    assert!(answers.len() <= script.len, "seed {seed}: {} answers; sent {sent}", answers.len());
-    assert!(answers.len() >= script.good, "seed {seed}: only {} answers; sent {sent}", answers.len());
-    for (id, answer) in answers.iter().take(script.good).enumerate() {
-        assert!(is_right(id, answer), "seed {seed}, request {id}: {answer:?}; sent {sent}");
+    assert!(responses.len() <= script.len, "seed {seed}: {} answers; sent {sent}", responses.len());
+    assert!(responses.len() >= script.valid_count, "seed {seed}: only {} answers; sent {sent}", responses.len());
+    for (id, response) in responses.iter().take(script.valid_count).enumerate() {
+        assert!(is_expected(id, response), "seed {seed}, request {id}: {response:?}; sent {sent}");
     }
 }
 
 async fn fuzz(
     daemon: &Daemon,
     address: SocketAddr,
-    good: fn(&mut Rng, usize, &str) -> String,
-    is_right: fn(usize, &Answer) -> bool,
+    valid_request: fn(&mut Rng, usize, &str) -> String,
+    is_expected: fn(usize, &RawResponse) -> bool,
 ) {
     let rounds = std::env::var("LARDER_FUZZ_ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().expect("a number"));
     let mut running = JoinSet::new();
     for seed in 0..rounds {
-        if running.len() == AT_ONCE {
+        if running.len() == CONCURRENT_CONNECTIONS {
             running.join_next().await.expect("some").expect("a good round");
         }
         running.spawn(async move {
             let mut rng = Rng::with_seed(seed);
-            let script = script(&mut rng, SMUGGLED, target, good);
+            let script = generate_script(&mut rng, SMUGGLED, target, valid_request);
             let played = timeout(ROUND_TIME_MAX, play(&mut rng, &script, address)).await;
             if let Some(bytes) = played.unwrap_or_else(|_| panic!("seed {seed} hangs")) {
-                judge(seed, &script, bytes, is_right);
+                check_responses(seed, &script, bytes, is_expected);
             }
         });
     }
-    while let Some(ended) = running.join_next().await {
-        ended.expect("a good round");
+    while let Some(result) = running.join_next().await {
+        result.expect("a good round");
     }
-    assert_eq!(daemon.ask(get(SMUGGLED_PATH)).await.status, 404, "a body was taken for a request");
-    assert_eq!(daemon.ready().await, 200);
+    assert_eq!(daemon.send(get(SMUGGLED_PATH)).await.status, 404, "a body was taken for a request");
+    assert_eq!(daemon.readiness_status().await, 200);
     assert!(!daemon.stderr().contains("panicked"), "{}", daemon.stderr());
 }
 
 #[tokio::test]
-async fn broken_requests_of_clients_harm_nobody() {
-    let daemon = Daemon::plain().await;
-    fuzz(&daemon, daemon.clients, to_clients, |id, answer| match answer.status {
+async fn client_listener_survives_malformed_requests() {
+    let daemon = Daemon::start_default().await;
+    fuzz(&daemon, daemon.client_address, valid_client_request, |id, response| match response.status {
         204 => true,
-        404 => answer.text().contains(&format!("n{id}")),
+        404 => response.text().contains(&format!("n{id}")),
         _ => false,
     })
     .await;
 }
 
 #[tokio::test]
-async fn broken_requests_of_operators_harm_nobody() {
-    let daemon = Daemon::plain().await;
-    fuzz(&daemon, daemon.admin, to_admin, |_, answer| answer.status == 200).await;
+async fn admin_listener_survives_malformed_requests() {
+    let daemon = Daemon::start_default().await;
+    fuzz(&daemon, daemon.admin_address, valid_admin_request, |_, response| response.status == 200).await;
 }

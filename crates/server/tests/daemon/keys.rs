@@ -1,13 +1,13 @@
 //! Keys of odd bytes, from a client's path over another node to the origin and back.
 
 use crate::{
-    client::{GROUP, get, get_key, put_key, value_of},
-    cluster::{Cluster, Over, over_each_transport},
+    client::{GROUP, get, get_key, origin_value, put_key},
+    cluster::{Cluster, TransportKind, over_each_transport},
     origin::Origin,
 };
 
 /// How a path may spell a key, each spelling the same key at every node.
-const SPELLINGS: &[(&[u8], &[&str])] = &[
+const KEY_ENCODINGS: &[(&[u8], &[&str])] = &[
     (b"a b", &["a%20b"]),
     (b"a+b", &["a+b", "a%2Bb", "a%2bb"]),
     (b"%2F", &["%252F"]),
@@ -38,69 +38,73 @@ const SPELLINGS: &[(&[u8], &[&str])] = &[
     (b"{tag}x", &["%7Btag%7Dx"]),
 ];
 
-fn path(spelling: &str) -> String {
-    format!("/v1/groups/{GROUP}/keys/{spelling}")
+fn path(encoding: &str) -> String {
+    format!("/v1/groups/{GROUP}/keys/{encoding}")
 }
 
 over_each_transport!(
-    a_key_is_one_and_the_same_from_every_node_to_the_origin,
-    a_key_is_one_and_the_same_in_writes,
+    key_reaches_the_origin_unchanged_from_every_node,
+    written_key_is_readable_under_every_encoding,
     a_key_has_1_to_1024_bytes,
-    what_is_no_key_is_refused_and_nobody_is_sent_elsewhere,
+    invalid_key_paths_are_rejected_without_redirects,
 );
 
-async fn a_key_is_one_and_the_same_from_every_node_to_the_origin(over: Over) {
+async fn key_reaches_the_origin_unchanged_from_every_node(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 3, &origin.group("")).await;
+    let cluster = Cluster::start(transport, 3, &origin.group("")).await;
     let mut owners = [0; 3];
-    for (key, spellings) in SPELLINGS {
-        let shown = key.escape_ascii();
-        for spelling in *spellings {
+    for (key, encodings) in KEY_ENCODINGS {
+        let escaped = key.escape_ascii();
+        for encoding in *encodings {
             for node in &cluster.nodes {
-                let answer = node.ask(get(&path(spelling))).await;
-                assert_eq!((answer.status, answer.text()), (200, value_of(key).as_str()), "{shown} as {spelling}");
+                let response = node.send(get(&path(encoding))).await;
+                assert_eq!(
+                    (response.status, response.text()),
+                    (200, origin_value(key).as_str()),
+                    "{escaped} as {encoding}"
+                );
             }
         }
-        assert_eq!(origin.loads(key), 1, "{shown}: {:?}", origin.targets());
-        owners[cluster.owner(spellings[0]).await] += 1;
+        assert_eq!(origin.loads(key), 1, "{escaped}: {:?}", origin.request_paths());
+        owners[cluster.owner(encodings[0]).await] += 1;
     }
-    assert_eq!(origin.targets().len(), SPELLINGS.len());
+    assert_eq!(origin.request_paths().len(), KEY_ENCODINGS.len());
     assert!(owners.iter().all(|&keys| keys > 0), "each node owns some: {owners:?}");
 }
 
-async fn a_key_is_one_and_the_same_in_writes(over: Over) {
-    let cluster = Cluster::start(over, 3, "[groups.g]").await;
-    for (turn, (key, spellings)) in SPELLINGS.iter().enumerate() {
-        let put = cluster[turn % 3].ask(put_key(key, value_of(key))).await;
+async fn written_key_is_readable_under_every_encoding(transport: TransportKind) {
+    let cluster = Cluster::start(transport, 3, "[groups.g]").await;
+    for (index, (key, encodings)) in KEY_ENCODINGS.iter().enumerate() {
+        let put = cluster[index % 3].send(put_key(key, origin_value(key))).await;
         assert_eq!(put.status, 204, "{}", key.escape_ascii());
-        for spelling in *spellings {
+        for encoding in *encodings {
             for node in &cluster.nodes {
-                let answer = node.ask(get(&path(spelling))).await;
-                assert_eq!((answer.status, answer.text()), (200, value_of(key).as_str()), "{spelling}");
+                let response = node.send(get(&path(encoding))).await;
+                assert_eq!((response.status, response.text()), (200, origin_value(key).as_str()), "{encoding}");
             }
         }
     }
-    assert_eq!(cluster.metric("larder_cache_items").await, SPELLINGS.len() as u64);
+    assert_eq!(cluster.metric("larder_cache_items").await, KEY_ENCODINGS.len() as u64);
 }
 
-async fn a_key_has_1_to_1024_bytes(over: Over) {
+async fn a_key_has_1_to_1024_bytes(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 3, &origin.group("")).await;
+    let cluster = Cluster::start(transport, 3, &origin.group("")).await;
     // Bytes that take three characters each in a path.
     let longest = vec![0xfe_u8; 1024];
     let too_long = vec![0xfe_u8; 1025];
     for node in &cluster.nodes {
-        let answer = node.ask(get_key(&longest)).await;
-        assert_eq!((answer.status, answer.text()), (200, value_of(&longest).as_str()));
-        assert_eq!(node.ask(get_key(&too_long)).await.problem(), (413, "too-large".to_owned()));
-        assert_eq!(node.ask(get_key("")).await.problem(), (400, "bad-request".to_owned()));
+        let response = node.send(get_key(&longest)).await;
+        assert_eq!((response.status, response.text()), (200, origin_value(&longest).as_str()));
+        assert_eq!(node.send(get_key(&too_long)).await.problem(), (413, "too-large".to_owned()));
+        assert_eq!(node.send(get_key("")).await.problem(), (400, "bad-request".to_owned()));
     }
-    assert_eq!((origin.loads(&longest), origin.targets().len()), (1, 1));
+    assert_eq!((origin.loads(&longest), origin.request_paths().len()), (1, 1));
 }
 
-async fn what_is_no_key_is_refused_and_nobody_is_sent_elsewhere(over: Over) {
+async fn invalid_key_paths_are_rejected_without_redirects(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 2, &origin.group("")).await;
+    let cluster = Cluster::start(transport, 2, &origin.group("")).await;
     for (path, problem) in [
         (path("a%2"), (400, "bad-request")),
         (path("%zz"), (400, "bad-request")),
@@ -111,9 +115,9 @@ async fn what_is_no_key_is_refused_and_nobody_is_sent_elsewhere(over: Over) {
         (format!("//v1/groups/{GROUP}/keys/a"), (404, "unknown-path")),
     ] {
         for node in &cluster.nodes {
-            let (status, slug) = node.ask(get(&path)).await.problem();
+            let (status, slug) = node.send(get(&path)).await.problem();
             assert_eq!((status, slug.as_str()), problem, "{path}");
         }
     }
-    assert!(origin.targets().is_empty());
+    assert!(origin.request_paths().is_empty());
 }

@@ -9,23 +9,23 @@ use tokio::{
 };
 
 use crate::{
-    client::{Connection, get_key, value_of},
+    client::{Connection, get_key, origin_value},
     process::Daemon,
 };
 
 /// How long it rests between two keys: it is small enough that a busy machine keeps up, and large enough that whatever
 /// takes a tenth of a second meets some of it.
-const PAUSE: Duration = Duration::from_millis(10);
+const GET_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A client that asks some nodes for a key that each of them knows, and for one that nobody has asked for, again and again.
-pub(crate) struct Load {
+pub(crate) struct BackgroundGets {
     stop: oneshot::Sender<()>,
-    asked: JoinHandle<Asked>,
+    task: JoinHandle<GetReport>,
 }
 
 /// What the client saw.
 #[derive(Debug, Default)]
-pub(crate) struct Asked {
+pub(crate) struct GetReport {
     /// Keys that were asked for, the known ones too, each at every node.
     pub(crate) keys: Vec<String>,
     /// What else came than the key's value.
@@ -34,24 +34,24 @@ pub(crate) struct Asked {
     pub(crate) slowest: Duration,
 }
 
-impl Load {
+impl BackgroundGets {
     /// At these nodes; `known` are keys that they have been asked for.
     pub(crate) fn start(nodes: &[&Daemon], known: impl IntoIterator<Item = String>) -> Self {
-        let nodes: Vec<SocketAddr> = nodes.iter().map(|node| node.clients).collect();
+        let nodes: Vec<SocketAddr> = nodes.iter().map(|node| node.client_address).collect();
         let known: Vec<String> = known.into_iter().collect();
         let (stop, stopped) = oneshot::channel();
-        Self { stop, asked: tokio::spawn(ask(nodes, known, stopped)) }
+        Self { stop, task: tokio::spawn(run_gets(nodes, known, stopped)) }
     }
 
     /// Ends it.
-    pub(crate) async fn end(self) -> Asked {
+    pub(crate) async fn finish(self) -> GetReport {
         self.stop.send(()).unwrap();
-        self.asked.await.unwrap()
+        self.task.await.unwrap()
     }
 }
 
-async fn ask(nodes: Vec<SocketAddr>, known: Vec<String>, mut stopped: oneshot::Receiver<()>) -> Asked {
-    let mut asked = Asked { keys: known.clone(), ..Asked::default() };
+async fn run_gets(nodes: Vec<SocketAddr>, known: Vec<String>, mut stopped: oneshot::Receiver<()>) -> GetReport {
+    let mut report = GetReport { keys: known.clone(), ..GetReport::default() };
     let mut connections = Vec::new();
     for node in nodes {
         connections.push(Connection::open(node).await.unwrap());
@@ -64,15 +64,15 @@ async fn ask(nodes: Vec<SocketAddr>, known: Vec<String>, mut stopped: oneshot::R
         for (node, connection) in connections.iter_mut().enumerate() {
             for key in [known, &new] {
                 let start = Instant::now();
-                let answer = connection.ask(get_key(key)).await.unwrap();
-                asked.slowest = asked.slowest.max(start.elapsed());
-                if (answer.status, answer.text()) != (200, &value_of(key)) {
-                    asked.failed.push(format!("{key} at {node}: {} {}", answer.status, answer.text()));
+                let response = connection.send(get_key(key)).await.unwrap();
+                report.slowest = report.slowest.max(start.elapsed());
+                if (response.status, response.text()) != (200, &origin_value(key)) {
+                    report.failed.push(format!("{key} at {node}: {} {}", response.status, response.text()));
                 }
             }
         }
-        asked.keys.push(new);
-        sleep(PAUSE).await;
+        report.keys.push(new);
+        sleep(GET_INTERVAL).await;
     }
-    asked
+    report
 }

@@ -3,83 +3,88 @@
 use larder::cluster::testing::{ConsulServer, EtcdServer, RedisServer};
 
 use crate::{
-    client::{get_key, value_of, within},
-    cluster::{Cluster, Over},
-    crowd::Crowd,
-    locks::{Keeper, PATIENCE, by_each_keeper, is_up},
+    client::{get_key, origin_value, within},
+    cluster::{Cluster, TransportKind},
+    crowd::ConcurrentGets,
+    locks::{LOCK_TIMEOUT, LockServer, by_each_keeper, wait_until_granting},
     origin::Origin,
     process::{Daemon, POLL_INTERVAL},
 };
 
 by_each_keeper!(
-    two_hundred_callers_of_nodes_that_disagree_cost_one_load,
-    without_the_service_a_node_loads_once_all_the_same_and_says_so,
+    load_lock_gives_one_load_when_views_differ,
+    load_lock_is_bypassed_and_counted_when_the_service_is_down,
     strict_loads_nothing_without_a_lock,
 );
 
 /// Two nodes of which each knows no other, so that each owns all keys.
-async fn two(keeper: &impl Keeper, origin: &Origin, load_lock: &str) -> Cluster {
+async fn start_isolated_pair(backend: &impl LockServer, origin: &Origin, load_lock: &str) -> Cluster {
     let group = origin.group(&format!("load_lock = \"{load_lock}\""));
     // The groups stand behind the keys of `[cluster]`.
-    let cluster = Cluster::with_lists(Over::Grpc, &["a", "b"], &format!("{}\n{group}", keeper.keys())).await;
-    is_up(&cluster[0]).await;
+    let cluster = Cluster::with_member_lists(
+        TransportKind::Grpc,
+        &["a", "b"],
+        &format!("{}\n{group}", backend.cluster_settings()),
+    )
+    .await;
+    wait_until_granting(&cluster[0]).await;
     cluster
 }
 
 /// How many loads of a node that were to be made under a lock ended so.
-async fn counted(node: &Daemon, result: &str) -> u64 {
-    let metrics = node.ask_admin("/metrics").await;
-    let of_result = format!("larder_load_locks_total{{group=\"g\",result=\"{result}\"}} ");
-    metrics.text().lines().find_map(|line| line.strip_prefix(&*of_result)).unwrap().parse().unwrap()
+async fn load_lock_count(node: &Daemon, result: &str) -> u64 {
+    let metrics = node.get_admin("/metrics").await;
+    let prefix = format!("larder_load_locks_total{{group=\"g\",result=\"{result}\"}} ");
+    metrics.text().lines().find_map(|line| line.strip_prefix(&*prefix)).unwrap().parse().unwrap()
 }
 
-async fn two_hundred_callers_of_nodes_that_disagree_cost_one_load(keeper: impl Keeper) {
+async fn load_lock_gives_one_load_when_views_differ(backend: impl LockServer) {
     let origin = Origin::start().await;
-    let cluster = two(&keeper, &origin, "on").await;
+    let cluster = start_isolated_pair(&backend, &origin, "on").await;
     origin.hold();
-    let crowd = Crowd::ask(&cluster, &[0, 1], vec!["cold".to_owned(); 200]).await;
-    origin.is_asked(1).await;
+    let gets = ConcurrentGets::start(&cluster, &[0, 1], vec!["cold".to_owned(); 200]).await;
+    origin.wait_for_requests(1).await;
     origin.release();
-    for (key, answer) in within(PATIENCE, "the crowd", crowd.answers()).await {
-        assert_eq!((answer.status, answer.text()), (200, value_of(&key).as_str()));
+    for (key, response) in within(LOCK_TIMEOUT, "the crowd", gets.responses()).await {
+        assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
     }
-    assert_eq!(origin.targets(), ["/cold"]);
+    assert_eq!(origin.request_paths(), ["/cold"]);
     // Of the two nodes one found what the other had loaded.
-    assert_eq!(counted(&cluster[0], "found").await + counted(&cluster[1], "found").await, 1);
+    assert_eq!(load_lock_count(&cluster[0], "found").await + load_lock_count(&cluster[1], "found").await, 1);
 }
 
-async fn without_the_service_a_node_loads_once_all_the_same_and_says_so(mut keeper: impl Keeper) {
+async fn load_lock_is_bypassed_and_counted_when_the_service_is_down(mut backend: impl LockServer) {
     let origin = Origin::start().await;
-    let cluster = two(&keeper, &origin, "on").await;
-    keeper.kill();
+    let cluster = start_isolated_pair(&backend, &origin, "on").await;
+    backend.kill();
     origin.hold();
-    let crowd = Crowd::ask(&cluster, &[0, 1], vec!["cold".to_owned(); 200]).await;
-    origin.is_asked(1).await;
+    let gets = ConcurrentGets::start(&cluster, &[0, 1], vec!["cold".to_owned(); 200]).await;
+    origin.wait_for_requests(1).await;
     origin.release();
-    for (key, answer) in within(PATIENCE, "the crowd", crowd.answers()).await {
-        assert_eq!((answer.status, answer.text()), (200, value_of(&key).as_str()));
+    for (key, response) in within(LOCK_TIMEOUT, "the crowd", gets.responses()).await {
+        assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
     }
-    assert!(origin.loads("cold") <= 2, "{:?}", origin.targets());
+    assert!(origin.loads("cold") <= 2, "{:?}", origin.request_paths());
     for node in &cluster.nodes {
-        assert_eq!((counted(node, "bypassed").await, counted(node, "taken").await), (1, 0));
+        assert_eq!((load_lock_count(node, "bypassed").await, load_lock_count(node, "taken").await), (1, 0));
     }
 }
 
-async fn strict_loads_nothing_without_a_lock(mut keeper: impl Keeper) {
+async fn strict_loads_nothing_without_a_lock(mut backend: impl LockServer) {
     let origin = Origin::start().await;
-    let cluster = two(&keeper, &origin, "strict").await;
-    assert_eq!(cluster[0].ask(get_key("warm")).await.status, 200);
-    keeper.kill();
+    let cluster = start_isolated_pair(&backend, &origin, "strict").await;
+    assert_eq!(cluster[0].send(get_key("warm")).await.status, 200);
+    backend.kill();
     for node in &cluster.nodes {
-        let refused = within(PATIENCE, "a refusal", node.ask(get_key("cold"))).await;
+        let refused = within(LOCK_TIMEOUT, "a refusal", node.send(get_key("cold"))).await;
         assert_eq!(refused.problem(), (503, "no-authority".to_owned()));
         assert!(!refused.header("retry-after").is_empty());
-        assert_eq!((counted(node, "refused").await, counted(node, "bypassed").await), (1, 0));
+        assert_eq!((load_lock_count(node, "refused").await, load_lock_count(node, "bypassed").await), (1, 0));
     }
-    assert_eq!((origin.loads("cold"), cluster[0].ask(get_key("warm")).await.status), (0, 200));
-    keeper.restart();
-    within(PATIENCE, "the service", async {
-        while cluster[1].ask(get_key("cold")).await.status != 200 {
+    assert_eq!((origin.loads("cold"), cluster[0].send(get_key("warm")).await.status), (0, 200));
+    backend.restart();
+    within(LOCK_TIMEOUT, "the service", async {
+        while cluster[1].send(get_key("cold")).await.status != 200 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     })

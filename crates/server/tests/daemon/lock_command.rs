@@ -22,20 +22,20 @@ use tokio::{
 
 use crate::{
     client::within,
-    cluster::Port,
-    locks::{Keeper, PATIENCE, by_each_keeper, free, granted, nodes, take},
+    cluster::ReservedPort,
+    locks::{LOCK_TIMEOUT, LockServer, acquire_request, by_each_keeper, parse_grant, release_request, start_nodes},
     process::{Daemon, POLL_INTERVAL, larder},
 };
 
 /// A `larder lock` that runs. It is killed when this is dropped; what it runs ends by itself, as every script here does.
-struct Locker {
+struct LockProcess {
     child: Child,
     lines: Lines<BufReader<Receiver>>,
 }
 
-impl Locker {
+impl LockProcess {
     fn start(node: &Daemon, flags: &[&str], script: &str) -> Self {
-        let node = format!("http://{}", node.clients);
+        let node = format!("http://{}", node.client_address);
         let mut command = larder();
         command.args(["lock", "job", "--node", &node]).args(flags).args(["--", "sh", "-c", script]);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -44,8 +44,8 @@ impl Locker {
     }
 
     /// The next line that the command writes.
-    async fn line(&mut self) -> String {
-        within(PATIENCE, "a line", self.lines.next_line()).await.unwrap().expect("it has ended")
+    async fn read_line(&mut self) -> String {
+        within(LOCK_TIMEOUT, "a line", self.lines.next_line()).await.unwrap().expect("it has ended")
     }
 
     fn signal(&self, signal: Signal) {
@@ -53,8 +53,8 @@ impl Locker {
     }
 
     /// Its exit code, and what it said on stderr. Shells have their say there too, of what was ended.
-    async fn ended(self) -> (Option<i32>, String) {
-        let (sender, ended) = tokio::sync::oneshot::channel();
+    async fn wait(self) -> (Option<i32>, String) {
+        let (sender, exited) = tokio::sync::oneshot::channel();
         spawn_blocking(move || {
             use std::io::Read;
 
@@ -62,14 +62,14 @@ impl Locker {
             let read = locker.child.stderr.take().unwrap().read_to_string(&mut stderr);
             let status = locker.child.wait().unwrap();
             read.unwrap();
-            let said: String = stderr.split_inclusive('\n').filter(|line| line.starts_with("larder: ")).collect();
-            drop(sender.send((status.code(), said)));
+            let message: String = stderr.split_inclusive('\n').filter(|line| line.starts_with("larder: ")).collect();
+            drop(sender.send((status.code(), message)));
         });
-        within(PATIENCE, "its end", ended).await.unwrap()
+        within(LOCK_TIMEOUT, "its end", exited).await.unwrap()
     }
 }
 
-impl Drop for Locker {
+impl Drop for LockProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -84,39 +84,39 @@ async fn with_redis() -> Option<(RedisServer, Daemon)> {
     if !needs("redis") {
         return None;
     }
-    let redis = <RedisServer as Keeper>::start();
-    let [node] = nodes(&redis).await;
+    let redis = <RedisServer as LockServer>::start();
+    let [node] = start_nodes(&redis).await;
     Some((redis, node))
 }
 
-async fn is_free(node: &Daemon) {
-    let (token, _) = granted(&node.ask(take("job", Duration::from_secs(10), Duration::ZERO)).await);
-    assert_eq!(node.ask(free("job", &token)).await.status, 204);
+async fn assert_lock_is_free(node: &Daemon) {
+    let (token, _) = parse_grant(&node.send(acquire_request("job", Duration::from_secs(10), Duration::ZERO)).await);
+    assert_eq!(node.send(release_request("job", &token)).await.status, 204);
 }
 
 #[tokio::test]
-async fn a_command_runs_with_the_fence_and_its_code_is_the_commands() {
+async fn command_receives_the_fence_and_its_exit_code_is_propagated() {
     let Some((_redis, node)) = with_redis().await else { return };
     let mut last = 0;
     for (script, code) in
         [("true", 0), ("exit 7", 7), ("exit 255", 255), ("kill -KILL $$", 137), ("kill -TERM $$", 143)]
     {
-        let mut locker = Locker::start(&node, &[], &format!("echo $LARDER_FENCE; {script}"));
-        let fence: u64 = locker.line().await.parse().unwrap();
+        let mut locker = LockProcess::start(&node, &[], &format!("echo $LARDER_FENCE; {script}"));
+        let fence: u64 = locker.read_line().await.parse().unwrap();
         assert!(fence > last && fence < 1 << 53, "{fence} after {last}");
         last = fence;
-        assert_eq!(locker.ended().await, (Some(code), String::new()), "{script}");
-        is_free(&node).await;
+        assert_eq!(locker.wait().await, (Some(code), String::new()), "{script}");
+        assert_lock_is_free(&node).await;
     }
-    let missing = Locker::start(&node, &[], "exec /no/such/program").ended().await;
+    let missing = LockProcess::start(&node, &[], "exec /no/such/program").wait().await;
     assert_eq!(missing.0, Some(127), "sh says so");
-    is_free(&node).await;
+    assert_lock_is_free(&node).await;
 }
 
 #[tokio::test]
-async fn arguments_go_on_as_they_are_and_stdin_too() {
+async fn arguments_and_stdin_are_passed_through_unchanged() {
     let Some((_redis, node)) = with_redis().await else { return };
-    let url = format!("http://{}", node.clients);
+    let url = format!("http://{}", node.client_address);
     let output = spawn_blocking(move || {
         let mut command = larder();
         command
@@ -125,7 +125,7 @@ async fn arguments_go_on_as_they_are_and_stdin_too() {
             .unwrap()
     });
     assert_eq!(output.await.unwrap().stdout, b"a b,$HOME,--wait,");
-    let url = format!("http://{}", node.clients);
+    let url = format!("http://{}", node.client_address);
     let output = spawn_blocking(move || {
         use std::io::Write;
 
@@ -139,111 +139,112 @@ async fn arguments_go_on_as_they_are_and_stdin_too() {
 }
 
 #[tokio::test]
-async fn who_does_not_get_the_lock_says_why_and_has_a_code_of_its_own() {
+async fn failed_acquisition_prints_the_reason_and_has_a_distinct_exit_code() {
     let Some((mut redis, node)) = with_redis().await else { return };
-    let mut holder = Locker::start(&node, &[], &format!("echo ready; {LOOP}"));
-    assert_eq!(holder.line().await, "ready");
+    let mut holder = LockProcess::start(&node, &[], &format!("echo ready; {LOOP}"));
+    assert_eq!(holder.read_line().await, "ready");
     let never = "echo ran";
-    let (code, said) = Locker::start(&node, &["--wait", "0s"], never).ended().await;
-    assert_eq!((code, said.lines().count()), (Some(5), 1), "{said}");
+    let (code, message) = LockProcess::start(&node, &["--wait", "0s"], never).wait().await;
+    assert_eq!((code, message.lines().count()), (Some(5), 1), "{message}");
     for flags in [["--ttl", "0s"], ["--ttl", "61s"], ["--wait", "1h"], ["--ttl", "soon"]] {
-        assert_eq!(Locker::start(&node, &flags, never).ended().await.0, Some(2), "{flags:?}");
+        assert_eq!(LockProcess::start(&node, &flags, never).wait().await.0, Some(2), "{flags:?}");
     }
     for args in [&["lock", "job"][..], &["lock", "", "--", "true"], &["lock", "job", "true"]] {
         let mut command = larder();
         command.args(args);
         assert_eq!(spawn_blocking(move || command.output().unwrap()).await.unwrap().status.code(), Some(2), "{args:?}");
     }
-    let nobody = Port::take();
-    let url = nobody.address().to_string();
+    let closed_port = ReservedPort::reserve();
+    let url = closed_port.address().to_string();
     let mut command = larder();
     command.args(["lock", "job", "--node", &url, "--", "true"]);
     let output = spawn_blocking(move || command.output().unwrap()).await.unwrap();
     assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr).lines().count()), (Some(4), 1));
-    let waiting = Locker::start(&node, &["--wait", "60s"], never);
+    let waiting = LockProcess::start(&node, &["--wait", "60s"], never);
     holder.signal(Signal::TERM);
-    assert_eq!(holder.ended().await.0, Some(143));
-    assert_eq!(waiting.ended().await, (Some(0), String::new()));
+    assert_eq!(holder.wait().await.0, Some(143));
+    assert_eq!(waiting.wait().await, (Some(0), String::new()));
     redis.kill();
-    let (code, said) = Locker::start(&node, &["--wait", "300ms"], never).ended().await;
-    assert_eq!((code, said.lines().count()), (Some(5), 1), "{said}");
+    let (code, message) = LockProcess::start(&node, &["--wait", "300ms"], never).wait().await;
+    assert_eq!((code, message.lines().count()), (Some(5), 1), "{message}");
 }
 
 #[tokio::test]
-async fn signals_reach_the_command_and_what_it_has_started() {
+async fn signals_are_forwarded_to_the_command_and_its_children() {
     let Some((_redis, node)) = with_redis().await else { return };
     for (signal, name) in [(Signal::HUP, "HUP"), (Signal::INT, "INT"), (Signal::TERM, "TERM"), (Signal::USR1, "USR1")] {
         let trap = format!("trap 'echo {name}; exit 9' {name}; echo ready; {LOOP}");
-        let mut locker = Locker::start(&node, &[], &trap);
-        assert_eq!(locker.line().await, "ready");
+        let mut locker = LockProcess::start(&node, &[], &trap);
+        assert_eq!(locker.read_line().await, "ready");
         locker.signal(signal);
-        assert_eq!(locker.line().await, name);
-        assert_eq!(locker.ended().await, (Some(9), String::new()));
+        assert_eq!(locker.read_line().await, name);
+        assert_eq!(locker.wait().await, (Some(9), String::new()));
     }
     // The shell waits for what it started, and hears of nothing before that has ended.
-    let mut locker = Locker::start(&node, &[], "trap 'exit 8' TERM; sh -c 'echo ready; exec sleep 90'; exit 1");
-    assert_eq!(locker.line().await, "ready");
+    let mut locker = LockProcess::start(&node, &[], "trap 'exit 8' TERM; sh -c 'echo ready; exec sleep 90'; exit 1");
+    assert_eq!(locker.read_line().await, "ready");
     locker.signal(Signal::TERM);
-    assert_eq!(locker.ended().await.0, Some(8));
-    is_free(&node).await;
+    assert_eq!(locker.wait().await.0, Some(8));
+    assert_lock_is_free(&node).await;
 }
 
 #[tokio::test]
-async fn who_is_told_to_stop_while_it_waits_holds_nothing() {
+async fn interrupted_waiter_does_not_hold_the_lock() {
     let Some((_redis, node)) = with_redis().await else { return };
-    let (token, _) = granted(&node.ask(take("job", Duration::from_secs(60), Duration::ZERO)).await);
-    let waiting = Locker::start(&node, &["--wait", "60s"], "echo ran");
+    let (token, _) = parse_grant(&node.send(acquire_request("job", Duration::from_secs(60), Duration::ZERO)).await);
+    let waiting = LockProcess::start(&node, &["--wait", "60s"], "echo ran");
     // Whoever comes after it waits behind it.
-    let behind = node.ask(take("job", Duration::from_secs(10), Duration::from_millis(500))).await;
-    assert_eq!(behind.status, 409);
+    let later_waiter = node.send(acquire_request("job", Duration::from_secs(10), Duration::from_millis(500))).await;
+    assert_eq!(later_waiter.status, 409);
     waiting.signal(Signal::INT);
-    assert_eq!(waiting.ended().await, (Some(130), String::new()));
-    assert_eq!(node.ask(free("job", &token)).await.status, 204);
-    is_free_soon(&node).await;
+    assert_eq!(waiting.wait().await, (Some(130), String::new()));
+    assert_eq!(node.send(release_request("job", &token)).await.status, 204);
+    wait_until_lock_is_free(&node).await;
 }
 
-async fn is_free_soon(node: &Daemon) {
-    let (token, _) = granted(&node.ask(take("job", Duration::from_secs(10), Duration::from_secs(20))).await);
-    assert_eq!(node.ask(free("job", &token)).await.status, 204);
+async fn wait_until_lock_is_free(node: &Daemon) {
+    let (token, _) =
+        parse_grant(&node.send(acquire_request("job", Duration::from_secs(10), Duration::from_secs(20))).await);
+    assert_eq!(node.send(release_request("job", &token)).await.status, 204);
 }
 
 #[tokio::test]
-async fn a_lock_that_was_taken_away_ends_the_command() {
+async fn losing_the_lock_terminates_the_command() {
     let Some((redis, node)) = with_redis().await else { return };
     let flags = ["--ttl", "1s"];
-    let lost = |said: &str| said.lines().count() == 1 && said.contains("the lock \"job\" is lost");
-    let mut locker = Locker::start(&node, &flags, &format!("trap 'echo TERM; exit 0' TERM; echo ready; {LOOP}"));
-    assert_eq!(locker.line().await, "ready");
+    let lost = |message: &str| message.lines().count() == 1 && message.contains("the lock \"job\" is lost");
+    let mut locker = LockProcess::start(&node, &flags, &format!("trap 'echo TERM; exit 0' TERM; echo ready; {LOOP}"));
+    assert_eq!(locker.read_line().await, "ready");
     assert_eq!(redis.cli(&["DEL", "larder:lock:job"]).trim(), "1");
-    assert_eq!(locker.line().await, "TERM");
-    let (code, said) = locker.ended().await;
-    assert!(code == Some(1) && lost(&said), "it did not end well: {code:?} {said}");
+    assert_eq!(locker.read_line().await, "TERM");
+    let (code, message) = locker.wait().await;
+    assert!(code == Some(1) && lost(&message), "it did not end well: {code:?} {message}");
 
     // Who won't go is made to, and what it started.
-    let mut locker = Locker::start(&node, &flags, &format!("trap '' TERM; echo ready; ({LOOP}) & wait"));
-    assert_eq!(locker.line().await, "ready");
+    let mut locker = LockProcess::start(&node, &flags, &format!("trap '' TERM; echo ready; ({LOOP}) & wait"));
+    assert_eq!(locker.read_line().await, "ready");
     assert_eq!(redis.cli(&["DEL", "larder:lock:job"]).trim(), "1");
-    let (code, said) = locker.ended().await;
-    assert!(code == Some(137) && lost(&said), "{code:?} {said}");
+    let (code, message) = locker.wait().await;
+    assert!(code == Some(137) && lost(&message), "{code:?} {message}");
 }
 
 by_each_keeper!(
-    what_a_holder_runs_that_stood_still_is_refused_and_ended,
-    what_can_not_be_renewed_is_gone_before_the_next_begins
+    paused_holders_command_is_fenced_off_and_killed,
+    command_is_killed_before_the_next_holder_starts_if_renewal_fails
 );
 
 /// What has a script not mind being told to stop.
-const STUBBORN: &str = "trap '' TERM";
+const IGNORE_SIGTERM: &str = "trap '' TERM";
 
 /// Writes its fence again and again.
-fn writes(path: &Path) -> String {
+fn fence_writer_script(path: &Path) -> String {
     let path = path.display();
     format!("for i in $(seq 3000); do echo $LARDER_FENCE >> {path}; sleep 0.02; done")
 }
 
 /// Waits until somebody has written who wrote not before, and gives all that was written.
-async fn wrote(path: &Path, fences_len: usize) -> Vec<u64> {
-    within(PATIENCE, "a write", async {
+async fn wait_for_fences(path: &Path, fences_len: usize) -> Vec<u64> {
+    within(LOCK_TIMEOUT, "a write", async {
         loop {
             let text = fs::read_to_string(path).unwrap_or_default();
             // The last line may be half written.
@@ -261,44 +262,45 @@ async fn wrote(path: &Path, fences_len: usize) -> Vec<u64> {
     .await
 }
 
-async fn what_a_holder_runs_that_stood_still_is_refused_and_ended(keeper: impl Keeper) {
-    let [a, b] = nodes(&keeper).await;
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("resource");
+async fn paused_holders_command_is_fenced_off_and_killed(backend: impl LockServer) {
+    let [a, b] = start_nodes(&backend).await;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("resource");
     let flags = ["--ttl", "2s", "--wait", "60s"];
-    let mut first = Locker::start(&a, &flags, &format!("{STUBBORN}; echo $$; {}", writes(&path)));
-    let group = Pid::from_raw(first.line().await.parse().unwrap()).unwrap();
-    wrote(&path, 1).await;
+    let mut first =
+        LockProcess::start(&a, &flags, &format!("{IGNORE_SIGTERM}; echo $$; {}", fence_writer_script(&path)));
+    let group = Pid::from_raw(first.read_line().await.parse().unwrap()).unwrap();
+    wait_for_fences(&path, 1).await;
     first.signal(Signal::STOP);
     kill_process_group(group, Signal::STOP).unwrap();
-    let second = Locker::start(&b, &flags, &writes(&path));
-    wrote(&path, 2).await;
+    let second = LockProcess::start(&b, &flags, &fence_writer_script(&path));
+    wait_for_fences(&path, 2).await;
     first.signal(Signal::CONT);
     kill_process_group(group, Signal::CONT).unwrap();
-    let (code, said) = first.ended().await;
-    assert!(code == Some(137) && said.contains("is lost"), "{code:?} {said}");
-    let written = wrote(&path, 2).await;
+    let (code, message) = first.wait().await;
+    assert!(code == Some(137) && message.contains("is lost"), "{code:?} {message}");
+    let written = wait_for_fences(&path, 2).await;
     // What comes late bears a smaller number, by which what is written to refuses it.
     let (old, new) = (written[0], *written.iter().max().unwrap());
     assert!(old < new && written.iter().all(|fence| [old, new].contains(fence)), "{written:?}");
     second.signal(Signal::TERM);
-    assert_eq!(second.ended().await.0, Some(143));
+    assert_eq!(second.wait().await.0, Some(143));
 }
 
-async fn what_can_not_be_renewed_is_gone_before_the_next_begins(keeper: impl Keeper) {
-    let [a, b] = nodes(&keeper).await;
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("resource");
+async fn command_is_killed_before_the_next_holder_starts_if_renewal_fails(backend: impl LockServer) {
+    let [a, b] = start_nodes(&backend).await;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("resource");
     let flags = ["--ttl", "5s", "--wait", "60s"];
-    let first = Locker::start(&a, &flags, &format!("{STUBBORN}; {}", writes(&path)));
-    wrote(&path, 1).await;
-    let second = Locker::start(&b, &flags, &writes(&path));
+    let first = LockProcess::start(&a, &flags, &format!("{IGNORE_SIGTERM}; {}", fence_writer_script(&path)));
+    wait_for_fences(&path, 1).await;
+    let second = LockProcess::start(&b, &flags, &fence_writer_script(&path));
     a.signal(Signal::STOP);
-    let (code, said) = first.ended().await;
-    assert!(code == Some(137) && said.contains("can't be renewed"), "{code:?} {said}");
-    let written = wrote(&path, 2).await;
+    let (code, message) = first.wait().await;
+    assert!(code == Some(137) && message.contains("can't be renewed"), "{code:?} {message}");
+    let written = wait_for_fences(&path, 2).await;
     assert!(written.is_sorted(), "the first wrote after the second had begun: {written:?}");
     a.signal(Signal::CONT);
     second.signal(Signal::TERM);
-    assert_eq!(second.ended().await.0, Some(143));
+    assert_eq!(second.wait().await.0, Some(143));
 }

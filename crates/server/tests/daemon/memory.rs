@@ -39,17 +39,17 @@ fn config(groups: &str) -> String {
 /// Puts `total` bytes of values and gets some of them; gives the most memory that was seen.
 async fn fill(daemon: &Daemon, seed: u64, total: usize) -> usize {
     let mut random = fastrand::Rng::with_seed(seed);
-    let mut connection = Connection::open(daemon.clients).await.unwrap();
+    let mut connection = Connection::open(daemon.client_address).await.unwrap();
     let source = Bytes::from(vec![b'x'; MIB]);
     let (mut put, mut peak) = (0, 0);
     for number in 0_usize.. {
         let len = value_len(&mut random);
-        let answer = connection.ask(put_key(format!("{seed}/{number}"), source.slice(..len))).await.unwrap();
-        assert_eq!(answer.status, 204);
+        let response = connection.send(put_key(format!("{seed}/{number}"), source.slice(..len))).await.unwrap();
+        assert_eq!(response.status, 204);
         put += len;
         if number.is_multiple_of(8) {
             let recent = number - random.usize(..=number.min(500));
-            connection.ask(get_key(format!("{seed}/{recent}"))).await.unwrap();
+            connection.send(get_key(format!("{seed}/{recent}"))).await.unwrap();
         }
         if number.is_multiple_of(64) {
             peak = peak.max(daemon.resident_bytes());
@@ -62,7 +62,7 @@ async fn fill(daemon: &Daemon, seed: u64, total: usize) -> usize {
 }
 
 #[tokio::test]
-async fn a_gibibyte_through_a_group_of_64_mib_leaves_the_process_small() {
+async fn memory_stays_bounded_when_1_gib_is_written_to_a_64_mib_group() {
     let daemon = Daemon::start(&config("[groups.g]\ncapacity = '64MiB'\nmax_value = '1MiB'")).await;
     let start = Instant::now();
     let share = TOTAL / CLIENTS;
@@ -70,8 +70,8 @@ async fn a_gibibyte_through_a_group_of_64_mib_leaves_the_process_small() {
     let peak = peaks.into_iter().max().unwrap();
     println!("at most {} MiB resident, {} MiB allowed, in {:?}", peak / MIB, RESIDENT_MAX / MIB, start.elapsed());
     assert!(peak < RESIDENT_MAX, "{} MiB are more than {} MiB", peak / MIB, RESIDENT_MAX / MIB);
-    let held = daemon.metric("larder_cache_bytes").await as usize;
-    assert!(held <= CAPACITY && held > CAPACITY / 2, "{held} bytes are counted");
+    let cached_bytes = daemon.metric("larder_cache_bytes").await as usize;
+    assert!(cached_bytes <= CAPACITY && cached_bytes > CAPACITY / 2, "{cached_bytes} bytes are counted");
 }
 
 #[tokio::test]
@@ -86,22 +86,22 @@ async fn a_value_that_is_too_large_evicts_nothing() {
         request
     };
     for number in 0..50 {
-        daemon.ask(get_key(format!("key{number}"))).await;
-        assert_eq!(daemon.ask(plain(&format!("key{number}"), "v".into())).await.status, 204);
+        daemon.send(get_key(format!("key{number}"))).await;
+        assert_eq!(daemon.send(plain(&format!("key{number}"), "v".into())).await.status, 204);
     }
     let items = daemon.metric("larder_cache_items").await;
     assert_eq!(items, 100);
     for _ in 0..20 {
-        let origins = daemon.ask(get_key(format!("sized/{}/", 2 * MIB))).await;
+        let origins = daemon.send(get_key(format!("sized/{}/", 2 * MIB))).await;
         assert_eq!(origins.problem().0, 413);
         // Over `max_value`, and within it but over what the group could ever hold.
         for len in [17 * MIB, 12 * MIB] {
-            assert_eq!(daemon.ask(plain("large", vec![0; len].into())).await.problem().0, 413);
+            assert_eq!(daemon.send(plain("large", vec![0; len].into())).await.problem().0, 413);
         }
     }
     assert_eq!(daemon.metric("larder_cache_items").await, items);
     assert_eq!(daemon.metric("larder_evictions_total").await, 0);
     for number in 0..50 {
-        assert_eq!(daemon.ask(get_key(format!("key{number}"))).await.header("cache-status"), "larder; hit");
+        assert_eq!(daemon.send(get_key(format!("key{number}"))).await.header("cache-status"), "larder; hit");
     }
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::{
-    client::{Connection, get_key, value_of, within},
-    cluster::{Cluster, Over, over_each_transport},
-    crowd::{Crowd, allow_many_files, has_read},
+    client::{Connection, get_key, origin_value, within},
+    cluster::{Cluster, TransportKind, over_each_transport},
+    crowd::{ConcurrentGets, raise_file_limit, wait_for_earlier_requests},
     origin::Origin,
 };
 
@@ -13,29 +13,29 @@ use crate::{
 const TIME_MAX: Duration = Duration::from_secs(9);
 
 over_each_transport!(
-    three_hundred_callers_on_three_nodes_cost_the_origin_one_request,
-    a_hundred_callers_for_each_of_thirty_two_keys_cost_thirty_two,
-    a_client_that_leaves_takes_nobody_along,
-    a_load_that_all_have_left_is_taken_up_by_the_next,
-    a_missing_key_is_not_found_everywhere_and_asked_for_once,
-    an_origins_failure_is_the_answer_and_costs_one_request_a_flight,
-    a_value_over_the_limit_is_refused_on_every_node_and_not_read,
+    concurrent_gets_on_three_nodes_cause_one_origin_request,
+    concurrent_gets_of_many_keys_cause_one_load_per_key,
+    client_disconnect_does_not_affect_other_waiters,
+    next_caller_succeeds_after_all_waiters_abandon_a_load,
+    missing_key_is_loaded_once_and_not_found_on_every_node,
+    origin_error_reaches_all_waiters_with_one_request_per_flight,
+    oversized_origin_value_is_rejected_without_being_read,
 );
 
-async fn three_hundred_callers_on_three_nodes_cost_the_origin_one_request(over: Over) {
+async fn concurrent_gets_on_three_nodes_cause_one_origin_request(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 3, &origin.group("")).await;
+    let cluster = Cluster::start(transport, 3, &origin.group("")).await;
     origin.hold();
-    let crowd = Crowd::ask(&cluster, &[0, 1, 2], vec!["cold".to_owned(); 300]).await;
-    origin.is_asked(1).await;
+    let gets = ConcurrentGets::start(&cluster, &[0, 1, 2], vec!["cold".to_owned(); 300]).await;
+    origin.wait_for_requests(1).await;
     origin.release();
-    let answers = within(TIME_MAX, "the crowd", crowd.answers()).await;
+    let responses = within(TIME_MAX, "the crowd", gets.responses()).await;
     let mut waited = 0;
-    for (key, answer) in &answers {
-        assert_eq!((answer.status, answer.text()), (200, value_of(key).as_str()));
-        waited += u64::from(answer.header("cache-status").contains("collapsed"));
+    for (key, response) in &responses {
+        assert_eq!((response.status, response.text()), (200, origin_value(key).as_str()));
+        waited += u64::from(response.header("cache-status").contains("collapsed"));
     }
-    assert_eq!(origin.targets(), ["/cold"]);
+    assert_eq!(origin.request_paths(), ["/cold"]);
     assert!(waited > 200, "only {waited} callers were there before the answer");
     // What the nodes count agrees with what the origin saw and the callers were told. Nodes that waited count, too.
     assert_eq!(cluster.metric("larder_origin_requests_total").await, 1);
@@ -43,119 +43,119 @@ async fn three_hundred_callers_on_three_nodes_cost_the_origin_one_request(over: 
     assert!(cluster.metric("larder_loads_deduped_total").await >= waited);
 }
 
-async fn a_hundred_callers_for_each_of_thirty_two_keys_cost_thirty_two(over: Over) {
-    allow_many_files();
+async fn concurrent_gets_of_many_keys_cause_one_load_per_key(transport: TransportKind) {
+    raise_file_limit();
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 3, &origin.group("")).await;
+    let cluster = Cluster::start(transport, 3, &origin.group("")).await;
     origin.hold();
     // 100 is no multiple of three, so that each node is asked for each key.
     let keys = (0..3_200).map(|caller| format!("key{}", caller % 32));
-    let crowd = Crowd::ask(&cluster, &[0, 1, 2], keys).await;
-    origin.is_asked(32).await;
+    let gets = ConcurrentGets::start(&cluster, &[0, 1, 2], keys).await;
+    origin.wait_for_requests(32).await;
     origin.release();
-    for (key, answer) in within(TIME_MAX, "the crowd", crowd.answers()).await {
-        assert_eq!((answer.status, answer.text()), (200, value_of(&key).as_str()));
+    for (key, response) in within(TIME_MAX, "the crowd", gets.responses()).await {
+        assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
     }
-    assert_eq!(origin.targets().len(), 32);
+    assert_eq!(origin.request_paths().len(), 32);
     assert_eq!(cluster.metric("larder_origin_requests_total").await, 32);
 }
 
-async fn a_client_that_leaves_takes_nobody_along(over: Over) {
+async fn client_disconnect_does_not_affect_other_waiters(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 3, &origin.group("")).await;
+    let cluster = Cluster::start(transport, 3, &origin.group("")).await;
     origin.hold();
-    let key = cluster.key_of(0, "key").await;
-    for (asked, leaves_from) in [(&key, 0), (&cluster.key_of(0, "other").await, 1)] {
-        let before = origin.targets().len();
-        let mut first = Connection::open(cluster[leaves_from].clients).await.unwrap();
+    let key = cluster.key_owned_by(0, "key").await;
+    for (requested, leaves_from) in [(&key, 0), (&cluster.key_owned_by(0, "other").await, 1)] {
+        let before = origin.request_paths().len();
+        let mut first = Connection::open(cluster[leaves_from].client_address).await.unwrap();
         let leaving = tokio::spawn({
-            let key = asked.clone();
-            async move { first.ask(get_key(key)).await.map(drop) }
+            let key = requested.clone();
+            async move { first.send(get_key(key)).await.map(drop) }
         });
-        origin.is_asked(before + 1).await;
-        let crowd = Crowd::ask(&cluster, &[0, 1, 2], vec![asked.clone(); 30]).await;
+        origin.wait_for_requests(before + 1).await;
+        let gets = ConcurrentGets::start(&cluster, &[0, 1, 2], vec![requested.clone(); 30]).await;
         leaving.abort();
         assert!(leaving.await.is_err(), "it has not been answered");
-        has_read(&cluster, leaves_from).await;
+        wait_for_earlier_requests(&cluster, leaves_from).await;
         origin.release();
-        for (key, answer) in within(TIME_MAX, "the crowd", crowd.answers()).await {
-            assert_eq!((answer.status, answer.text()), (200, value_of(&key).as_str()));
+        for (key, response) in within(TIME_MAX, "the crowd", gets.responses()).await {
+            assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
         }
-        assert_eq!(origin.loads(asked), 1);
+        assert_eq!(origin.loads(requested), 1);
         origin.hold();
     }
     origin.release();
-    let again = cluster[2].ask(get_key(&key)).await;
-    assert_eq!((again.text(), origin.loads(&key)), (value_of(&key).as_str(), 1));
+    let again = cluster[2].send(get_key(&key)).await;
+    assert_eq!((again.text(), origin.loads(&key)), (origin_value(&key).as_str(), 1));
 }
 
-async fn a_load_that_all_have_left_is_taken_up_by_the_next(over: Over) {
+async fn next_caller_succeeds_after_all_waiters_abandon_a_load(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 3, &origin.group("")).await;
+    let cluster = Cluster::start(transport, 3, &origin.group("")).await;
     origin.hold();
-    let crowd = Crowd::ask(&cluster, &[0, 1, 2], vec!["key".to_owned(); 30]).await;
-    origin.is_asked(1).await;
-    drop(crowd);
-    has_read(&cluster, 0).await;
+    let gets = ConcurrentGets::start(&cluster, &[0, 1, 2], vec!["key".to_owned(); 30]).await;
+    origin.wait_for_requests(1).await;
+    drop(gets);
+    wait_for_earlier_requests(&cluster, 0).await;
     origin.release();
     for node in &cluster.nodes {
-        let answer = within(TIME_MAX, "the next caller", node.ask(get_key("key"))).await;
-        assert_eq!((answer.status, answer.text()), (200, value_of("key").as_str()));
+        let response = within(TIME_MAX, "the next caller", node.send(get_key("key"))).await;
+        assert_eq!((response.status, response.text()), (200, origin_value("key").as_str()));
     }
-    assert!(origin.loads("key") <= 2, "{:?}", origin.targets());
+    assert!(origin.loads("key") <= 2, "{:?}", origin.request_paths());
 }
 
-async fn a_missing_key_is_not_found_everywhere_and_asked_for_once(over: Over) {
+async fn missing_key_is_loaded_once_and_not_found_on_every_node(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 3, &origin.group("negative_ttl = '1m'")).await;
+    let cluster = Cluster::start(transport, 3, &origin.group("negative_ttl = '1m'")).await;
     for round in 0..2 {
         for node in &cluster.nodes {
-            let answer = node.ask(get_key("missing")).await;
-            assert_eq!(answer.problem(), (404, "not-found".to_owned()), "round {round}");
+            let response = node.send(get_key("missing")).await;
+            assert_eq!(response.problem(), (404, "not-found".to_owned()), "round {round}");
         }
     }
     assert_eq!(origin.loads("missing"), 1);
     let owner = cluster.owner("missing").await;
-    let answer = cluster[owner].ask(get_key("missing")).await;
-    assert_eq!(answer.header("cache-status"), "larder; hit; detail=negative");
+    let response = cluster[owner].send(get_key("missing")).await;
+    assert_eq!(response.header("cache-status"), "larder; hit; detail=negative");
 }
 
-async fn an_origins_failure_is_the_answer_and_costs_one_request_a_flight(over: Over) {
+async fn origin_error_reaches_all_waiters_with_one_request_per_flight(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 3, &origin.group("")).await;
+    let cluster = Cluster::start(transport, 3, &origin.group("")).await;
     let owner = cluster.owner("broken").await;
     let others = [(owner + 1) % 3, (owner + 2) % 3];
     for flight in 1..=2 {
-        let asked = cluster[owner].metric("larder_server_requests_total").await;
+        let requested = cluster[owner].metric("larder_server_requests_total").await;
         origin.hold();
-        let own = Crowd::ask(&cluster, &[owner], vec!["broken".to_owned(); 20]).await;
-        origin.is_asked(flight).await;
-        let others = Crowd::ask(&cluster, &others, vec!["broken".to_owned(); 2]).await;
+        let own = ConcurrentGets::start(&cluster, &[owner], vec!["broken".to_owned(); 20]).await;
+        origin.wait_for_requests(flight).await;
+        let others = ConcurrentGets::start(&cluster, &others, vec!["broken".to_owned(); 2]).await;
         // One failure is not remembered: who comes after it is a flight of his own.
         within(TIME_MAX, "both questions", async {
-            while cluster[owner].metric("larder_server_requests_total").await < asked + 2 {
+            while cluster[owner].metric("larder_server_requests_total").await < requested + 2 {
                 tokio::task::yield_now().await;
             }
         })
         .await;
         origin.release();
-        for crowd in [own, others] {
-            for (_, answer) in within(TIME_MAX, "the crowd", crowd.answers()).await {
-                assert_eq!(answer.problem(), (502, "origin-failed".to_owned()));
+        for gets in [own, others] {
+            for (_, response) in within(TIME_MAX, "the crowd", gets.responses()).await {
+                assert_eq!(response.problem(), (502, "origin-failed".to_owned()));
             }
         }
         assert_eq!(origin.loads("broken"), flight);
     }
 }
 
-async fn a_value_over_the_limit_is_refused_on_every_node_and_not_read(over: Over) {
+async fn oversized_origin_value_is_rejected_without_being_read(transport: TransportKind) {
     let origin = Origin::start().await;
-    let cluster = Cluster::start(over, 2, &origin.group("max_value = '64KiB'")).await;
+    let cluster = Cluster::start(transport, 2, &origin.group("max_value = '64KiB'")).await;
     let fits = format!("sized/{}/", 64 << 10);
     for key in [format!("sized/{}/", (64 << 10) + 1), format!("sized/{}/", 64 << 20)] {
         for node in &cluster.nodes {
-            assert_eq!(node.ask(get_key(&key)).await.problem(), (413, "too-large".to_owned()));
-            assert_eq!(node.ask(get_key(&fits)).await.body.len(), 64 << 10);
+            assert_eq!(node.send(get_key(&key)).await.problem(), (413, "too-large".to_owned()));
+            assert_eq!(node.send(get_key(&fits)).await.body.len(), 64 << 10);
         }
         assert_eq!(origin.loads(&fits), 1);
     }

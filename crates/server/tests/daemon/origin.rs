@@ -10,22 +10,22 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
 use tokio::{net::TcpListener, sync::watch};
 
-use crate::client::{GROUP, value_of, within};
+use crate::client::{GROUP, origin_value, within};
 
 /// How long a key that begins with `late` takes.
-pub(crate) const LATE: Duration = Duration::from_millis(1_200);
+pub(crate) const LATE_KEY_DELAY: Duration = Duration::from_millis(1_200);
 
 /// How long an expected request may take to come.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REQUEST_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An HTTP origin. A key's value is [`value_of`] it, but `missing…` is 404, `broken…` 500, `late…` takes [`LATE`], and
+/// An HTTP origin. A key's value is [`origin_value`] it, but `missing…` is 404, `broken…` 500, `late…` takes [`LATE_KEY_DELAY`], and
 /// `sized/N/…` has N bytes, and `says/X/…` comes with `Cache-Control: X`.
 pub(crate) struct Origin {
     address: SocketAddr,
-    state: Arc<State>,
+    state: Arc<OriginState>,
 }
 
-struct State {
+struct OriginState {
     /// The path of each request, as it came.
     targets: watch::Sender<Vec<String>>,
     open: watch::Sender<bool>,
@@ -35,7 +35,7 @@ impl Origin {
     pub(crate) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let state = Arc::new(State { targets: watch::Sender::default(), open: watch::Sender::new(true) });
+        let state = Arc::new(OriginState { targets: watch::Sender::default(), open: watch::Sender::new(true) });
         tokio::spawn(serve(listener, state.clone()));
         Self { address, state }
     }
@@ -61,19 +61,19 @@ impl Origin {
     }
 
     /// Waits until it has been asked so often.
-    pub(crate) async fn is_asked(&self, times: usize) {
+    pub(crate) async fn wait_for_requests(&self, times: usize) {
         let mut targets = self.state.targets.subscribe();
-        let asked = targets.wait_for(|targets| targets.len() >= times);
-        within(PATIENCE, "a request to the origin", asked).await.unwrap();
+        let received = targets.wait_for(|targets| targets.len() >= times);
+        within(REQUEST_WAIT_TIMEOUT, "a request to the origin", received).await.unwrap();
     }
 
     /// The path of each request, as it came.
-    pub(crate) fn targets(&self) -> Vec<String> {
+    pub(crate) fn request_paths(&self) -> Vec<String> {
         self.state.targets.borrow().clone()
     }
 
     /// How often it was asked.
-    pub(crate) fn asked_len(&self) -> usize {
+    pub(crate) fn request_count(&self) -> usize {
         self.state.targets.borrow().len()
     }
 
@@ -81,51 +81,51 @@ impl Origin {
     pub(crate) fn loads_by_key(&self) -> HashMap<String, usize> {
         let mut loads = HashMap::new();
         for target in &*self.state.targets.borrow() {
-            *loads.entry(String::from_utf8_lossy(&key_in(target)).into_owned()).or_default() += 1;
+            *loads.entry(String::from_utf8_lossy(&parse_key(target)).into_owned()).or_default() += 1;
         }
         loads
     }
 
     /// How often a key was asked for.
     pub(crate) fn loads(&self, key: impl AsRef<[u8]>) -> usize {
-        self.targets().iter().filter(|target| key_in(target) == key.as_ref()).count()
+        self.request_paths().iter().filter(|target| parse_key(target) == key.as_ref()).count()
     }
 }
 
-fn key_in(target: &str) -> Vec<u8> {
+fn parse_key(target: &str) -> Vec<u8> {
     percent_decode_str(target.strip_prefix('/').unwrap()).collect()
 }
 
-async fn serve(listener: TcpListener, state: Arc<State>) {
+async fn serve(listener: TcpListener, state: Arc<OriginState>) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         let state = state.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             let state = state.clone();
-            async move { Ok::<_, Infallible>(answer(request.uri().to_string(), &state).await) }
+            async move { Ok::<_, Infallible>(respond(request.uri().to_string(), &state).await) }
         });
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }
 
-async fn answer(target: String, state: &State) -> Response<Full<Bytes>> {
-    let key = key_in(&target);
+async fn respond(target: String, state: &OriginState) -> Response<Full<Bytes>> {
+    let key = parse_key(&target);
     state.targets.send_modify(|targets| targets.push(target));
     // The sender lives as long as the test.
     let _ = state.open.subscribe().wait_for(|open| *open).await;
-    let mut response = Response::new(Full::from(value_of(&key)));
+    let mut response = Response::new(Full::from(origin_value(&key)));
     if key.starts_with(b"missing") {
         *response.status_mut() = StatusCode::NOT_FOUND;
     } else if key.starts_with(b"broken") {
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
     } else if key.starts_with(b"late") {
-        tokio::time::sleep(LATE).await;
+        tokio::time::sleep(LATE_KEY_DELAY).await;
     } else if let Some(rest) = key.strip_prefix(b"sized/") {
         let len = str::from_utf8(rest).unwrap().split('/').next().unwrap().parse().unwrap();
         *response.body_mut() = Full::from(vec![b'x'; len]);
     } else if let Some(rest) = key.strip_prefix(b"says/") {
-        let said = str::from_utf8(rest).unwrap().split('/').next().unwrap();
-        response.headers_mut().insert("cache-control", said.parse().unwrap());
+        let directive = str::from_utf8(rest).unwrap().split('/').next().unwrap();
+        response.headers_mut().insert("cache-control", directive.parse().unwrap());
     }
     response
 }

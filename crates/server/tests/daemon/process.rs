@@ -18,7 +18,7 @@ use tokio::{
     net::unix::pipe::Receiver,
 };
 
-use crate::client::{Answer, Broken, ask, get, request, within};
+use crate::client::{HttpResponse, RequestError, get, request, send_request, within};
 
 /// How long a daemon may take to serve: far longer than it does, for machines that do much else.
 const START_TIME_MAX: Duration = Duration::from_secs(30);
@@ -27,7 +27,7 @@ const START_TIME_MAX: Duration = Duration::from_secs(30);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What its configuration is called.
-const CONFIG: &str = "larder.toml";
+const CONFIG_FILE_NAME: &str = "larder.toml";
 
 /// The program.
 pub(crate) fn larder() -> Command {
@@ -38,121 +38,128 @@ pub(crate) fn larder() -> Command {
 
 /// A running daemon. It is killed when this is dropped; if a test fails then, what it said on stderr is shown.
 pub(crate) struct Daemon {
-    pub(crate) clients: SocketAddr,
-    pub(crate) admin: SocketAddr,
+    pub(crate) client_address: SocketAddr,
+    pub(crate) admin_address: SocketAddr,
     /// Where it speaks gRPC, if it does.
-    pub(crate) peers: Option<SocketAddr>,
+    pub(crate) peer_address: Option<SocketAddr>,
     /// Where it gossips, if it does.
-    pub(crate) gossip: Option<SocketAddr>,
+    pub(crate) gossip_address: Option<SocketAddr>,
     child: Child,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Daemon {
     /// A daemon with this configuration, once it is ready.
     pub(crate) async fn start(config: &str) -> Self {
-        Self::start_flagged(config, &[]).await
+        Self::start_with_flags(config, &[]).await
     }
 
     /// A daemon with this configuration and these flags, once it is ready.
-    pub(crate) async fn start_flagged(config: &str, flags: &[&str]) -> Self {
-        let daemon = Self::start_flagged_unready(config, flags).await;
-        daemon.comes_ready().await;
+    pub(crate) async fn start_with_flags(config: &str, flags: &[&str]) -> Self {
+        let daemon = Self::start_unready_with_flags(config, flags).await;
+        daemon.wait_until_ready().await;
         daemon
     }
 
     /// A daemon with this configuration, once it serves.
     pub(crate) async fn start_unready(config: &str) -> Self {
-        Self::start_flagged_unready(config, &[]).await
+        Self::start_unready_with_flags(config, &[]).await
     }
 
     /// A daemon with this configuration and these variables in its environment, once it is ready.
     pub(crate) async fn start_with_env(config: &str, envs: &[(&str, &str)]) -> Self {
-        let (folder, path) = folder_of(config);
+        let (dir, path) = write_config(config);
         let daemon =
-            Self::start_as(folder, larder().args(["serve", "--config", &path]).envs(envs.iter().copied())).await;
-        daemon.comes_ready().await;
+            Self::start_command(dir, larder().args(["serve", "--config", &path]).envs(envs.iter().copied())).await;
+        daemon.wait_until_ready().await;
         daemon
     }
 
-    async fn start_flagged_unready(config: &str, flags: &[&str]) -> Self {
-        let (folder, path) = folder_of(config);
-        Self::start_in(folder, &[&["--config", &path], flags].concat()).await
+    async fn start_unready_with_flags(config: &str, flags: &[&str]) -> Self {
+        let (dir, path) = write_config(config);
+        Self::start_in(dir, &[&["--config", &path], flags].concat()).await
     }
 
     /// The same daemon, killed and started again in its folder with this configuration.
-    pub(crate) async fn killed_and_started(mut self, config: &str) -> Self {
+    pub(crate) async fn kill_and_restart(mut self, config: &str) -> Self {
         self.kill();
-        self.rewrite(config);
-        let folder = std::mem::replace(&mut self.folder, tempfile::tempdir().unwrap());
-        let path = folder.path().join(CONFIG).to_str().unwrap().to_owned();
-        Self::start_in(folder, &["--config", &path]).await
+        self.rewrite_config(config);
+        let dir = std::mem::replace(&mut self.dir, tempfile::tempdir().unwrap());
+        let path = dir.path().join(CONFIG_FILE_NAME).to_str().unwrap().to_owned();
+        Self::start_in(dir, &["--config", &path]).await
     }
 
     /// A file in its folder, which is where it runs.
     pub(crate) fn file(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// A daemon with these flags, once it is ready.
-    pub(crate) async fn start_with(args: &[&str]) -> Self {
+    pub(crate) async fn start_with_args(args: &[&str]) -> Self {
         let daemon = Self::start_in(tempfile::tempdir().unwrap(), args).await;
-        daemon.comes_ready().await;
+        daemon.wait_until_ready().await;
         daemon
     }
 
     /// A daemon without a configuration: a plain cache.
-    pub(crate) async fn plain() -> Self {
-        Self::start_with(&["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--peer", "127.0.0.1:0"]).await
+    pub(crate) async fn start_default() -> Self {
+        Self::start_with_args(&["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--peer", "127.0.0.1:0"]).await
     }
 
-    async fn start_in(folder: TempDir, args: &[&str]) -> Self {
-        Self::start_as(folder, larder().arg("serve").args(args)).await
+    async fn start_in(dir: TempDir, args: &[&str]) -> Self {
+        Self::start_command(dir, larder().arg("serve").args(args)).await
     }
 
     /// A daemon whose log goes to `stderr`, once it is ready.
     pub(crate) async fn start_logging_to(stderr: impl Into<Stdio>, config: &str) -> Self {
-        let (folder, path) = folder_of(config);
+        let (dir, path) = write_config(config);
         // Should the test fail, there is nothing to show.
-        fs::write(stderr_in(&folder), "").unwrap();
-        let mut daemon = Self::spawn(folder, larder().args(["serve", "--config", &path]).stderr(stderr));
-        daemon.is_announced().await;
-        daemon.comes_ready().await;
+        fs::write(stderr_path(&dir), "").unwrap();
+        let mut daemon = Self::spawn(dir, larder().args(["serve", "--config", &path]).stderr(stderr));
+        daemon.wait_for_addresses().await;
+        daemon.wait_until_ready().await;
         daemon
     }
 
     /// A daemon that may never serve.
-    pub(crate) fn begin(config: &str) -> Self {
-        let (folder, path) = folder_of(config);
-        let stderr = fs::File::create(stderr_in(&folder)).unwrap();
-        Self::spawn(folder, larder().args(["serve", "--config", &path]).stderr(stderr))
+    pub(crate) fn start_without_waiting(config: &str) -> Self {
+        let (dir, path) = write_config(config);
+        let stderr = fs::File::create(stderr_path(&dir)).unwrap();
+        Self::spawn(dir, larder().args(["serve", "--config", &path]).stderr(stderr))
     }
 
-    async fn start_as(folder: TempDir, command: &mut Command) -> Self {
-        let stderr = fs::File::create(stderr_in(&folder)).unwrap();
-        let mut daemon = Self::spawn(folder, command.stderr(stderr));
-        daemon.is_announced().await;
+    async fn start_command(dir: TempDir, command: &mut Command) -> Self {
+        let stderr = fs::File::create(stderr_path(&dir)).unwrap();
+        let mut daemon = Self::spawn(dir, command.stderr(stderr));
+        daemon.wait_for_addresses().await;
         daemon
     }
 
     /// From here on whatever fails ends the process.
-    fn spawn(folder: TempDir, command: &mut Command) -> Self {
-        let child = command.current_dir(folder.path()).stdout(Stdio::piped()).spawn().unwrap();
-        let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-        Self { clients: nowhere, admin: nowhere, peers: None, gossip: None, child, folder }
+    fn spawn(dir: TempDir, command: &mut Command) -> Self {
+        let child = command.current_dir(dir.path()).stdout(Stdio::piped()).spawn().unwrap();
+        let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
+        Self {
+            client_address: unspecified,
+            admin_address: unspecified,
+            peer_address: None,
+            gossip_address: None,
+            child,
+            dir,
+        }
     }
 
     /// Waits until it says where it serves.
-    async fn is_announced(&mut self) {
+    async fn wait_for_addresses(&mut self) {
         let stdout = self.child.stdout.take().unwrap();
-        (self.clients, self.peers, self.gossip, self.admin) =
-            within(START_TIME_MAX, "its start", announced(stdout)).await;
+        (self.client_address, self.peer_address, self.gossip_address, self.admin_address) =
+            within(START_TIME_MAX, "its start", read_addresses(stdout)).await;
     }
 
     /// Waits until it is ready.
-    pub(crate) async fn comes_ready(&self) {
+    pub(crate) async fn wait_until_ready(&self) {
         within(START_TIME_MAX, "its start", async {
-            while self.ready().await != 200 {
+            while self.readiness_status().await != 200 {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         })
@@ -160,40 +167,40 @@ impl Daemon {
     }
 
     /// What `/readyz` answers.
-    pub(crate) async fn ready(&self) -> u16 {
-        self.ask_admin("/readyz").await.status
+    pub(crate) async fn readiness_status(&self) -> u16 {
+        self.get_admin("/readyz").await.status
     }
 
     /// What the admin listener has at a path.
-    pub(crate) async fn ask_admin(&self, path: &str) -> Answer {
-        ask(self.admin, get(path)).await.unwrap()
+    pub(crate) async fn get_admin(&self, path: &str) -> HttpResponse {
+        send_request(self.admin_address, get(path)).await.unwrap()
     }
 
     /// What an operator's order is answered.
-    pub(crate) async fn post_admin(&self, path: &str) -> Answer {
-        ask(self.admin, request(Method::POST, path, &[], "")).await.unwrap()
+    pub(crate) async fn post_admin(&self, path: &str) -> HttpResponse {
+        send_request(self.admin_address, request(Method::POST, path, &[], "")).await.unwrap()
     }
 
     /// Puts this into its configuration's place, which it reads when it is told to.
-    pub(crate) fn rewrite(&self, config: &str) {
-        fs::write(self.folder.path().join(CONFIG), config).unwrap();
+    pub(crate) fn rewrite_config(&self, config: &str) {
+        fs::write(self.dir.path().join(CONFIG_FILE_NAME), config).unwrap();
     }
 
     /// The answer to a client.
-    pub(crate) async fn ask(&self, request: Request<Full<bytes::Bytes>>) -> Answer {
-        self.try_ask(request).await.unwrap()
+    pub(crate) async fn send(&self, request: Request<Full<bytes::Bytes>>) -> HttpResponse {
+        self.try_send(request).await.unwrap()
     }
 
     /// The answer to a client, if the daemon lives long enough to give it.
-    pub(crate) async fn try_ask(&self, request: Request<Full<bytes::Bytes>>) -> Result<Answer, Broken> {
-        ask(self.clients, request).await
+    pub(crate) async fn try_send(&self, request: Request<Full<bytes::Bytes>>) -> Result<HttpResponse, RequestError> {
+        send_request(self.client_address, request).await
     }
 
     /// The sum of a metric over all its labels.
     pub(crate) async fn metric(&self, name: &str) -> u64 {
-        let metrics = self.ask_admin("/metrics").await;
-        let of_name = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
-        let values = metrics.text().lines().filter(of_name).map(|line| line.rsplit(' ').next().unwrap());
+        let metrics = self.get_admin("/metrics").await;
+        let matches_name = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
+        let values = metrics.text().lines().filter(matches_name).map(|line| line.rsplit(' ').next().unwrap());
         values.map(|value| value.parse::<f64>().unwrap() as u64).sum()
     }
 
@@ -219,13 +226,13 @@ impl Daemon {
         let pid = self.pid();
         // It stays a zombie until this is dropped, so that its number can't be another process's before that.
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        let ended = tokio::task::spawn_blocking(move || waitid(WaitId::Pid(pid), options)).await.unwrap();
-        ended.unwrap().unwrap().exit_status()
+        let status = tokio::task::spawn_blocking(move || waitid(WaitId::Pid(pid), options)).await.unwrap();
+        status.unwrap().unwrap().exit_status()
     }
 
     /// What it has said on stderr.
     pub(crate) fn stderr(&self) -> String {
-        fs::read_to_string(stderr_in(&self.folder)).unwrap()
+        fs::read_to_string(stderr_path(&self.dir)).unwrap()
     }
 
     fn pid(&self) -> Pid {
@@ -239,26 +246,26 @@ impl Drop for Daemon {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("── the daemon at {} said ──\n{}", self.clients, self.stderr());
+            eprintln!("── the daemon at {} said ──\n{}", self.client_address, self.stderr());
         }
     }
 }
 
 /// A folder with this configuration in it, and where that is.
-fn folder_of(config: &str) -> (TempDir, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join(CONFIG);
+fn write_config(config: &str) -> (TempDir, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(CONFIG_FILE_NAME);
     fs::write(&path, config).unwrap();
     let path = path.to_str().unwrap().to_owned();
-    (folder, path)
+    (dir, path)
 }
 
-fn stderr_in(folder: &TempDir) -> impl AsRef<Path> + use<> {
-    folder.path().join("stderr")
+fn stderr_path(dir: &TempDir) -> impl AsRef<Path> + use<> {
+    dir.path().join("stderr")
 }
 
 /// The addresses that a daemon prints when it serves: those for clients, for other nodes, for gossip, and for administration.
-async fn announced(stdout: ChildStdout) -> (SocketAddr, Option<SocketAddr>, Option<SocketAddr>, SocketAddr) {
+async fn read_addresses(stdout: ChildStdout) -> (SocketAddr, Option<SocketAddr>, Option<SocketAddr>, SocketAddr) {
     let mut lines = BufReader::new(Receiver::from_owned_fd(OwnedFd::from(stdout)).unwrap()).lines();
     let (mut clients, mut peers, mut gossip) = (None, None, None);
     loop {

@@ -11,12 +11,12 @@ use tokio::time::sleep;
 
 use crate::{
     client::{get_key, put_key, request, within},
-    cluster::{Cluster, Over},
+    cluster::{Cluster, TransportKind},
     process::Daemon,
 };
 
 /// Far below the group's ttl, and enough for a busy machine.
-const SOON: Duration = Duration::from_secs(60);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The group `g`, with these further settings, which listens to `server`.
 pub(crate) fn listening_group(server: &RedisServer, settings: &str) -> String {
@@ -25,8 +25,8 @@ pub(crate) fn listening_group(server: &RedisServer, settings: &str) -> String {
 }
 
 /// Waits until a node listens.
-pub(crate) async fn tracked(server: &RedisServer) {
-    within(SOON, "a node listens", async {
+pub(crate) async fn wait_for_tracking(server: &RedisServer) {
+    within(PROPAGATION_TIMEOUT, "a node listens", async {
         while server.cli(&["INFO", "clients"]).contains("tracking_clients:0") {
             sleep(Duration::from_millis(10)).await;
         }
@@ -35,12 +35,12 @@ pub(crate) async fn tracked(server: &RedisServer) {
 }
 
 /// Waits until every node answers the key `k` with this value, or with 404.
-async fn all_answer(cluster: &Cluster, value: Option<&str>) {
-    within(SOON, "the change shows", async {
+async fn wait_for_value(cluster: &Cluster, value: Option<&str>) {
+    within(PROPAGATION_TIMEOUT, "the change shows", async {
         for node in &cluster.nodes {
             loop {
-                let answer = node.ask(get_key("k")).await;
-                if value.map_or(answer.status == 404, |value| answer.text() == value) {
+                let response = node.send(get_key("k")).await;
+                if value.map_or(response.status == 404, |value| response.text() == value) {
                     break;
                 }
                 sleep(Duration::from_millis(10)).await;
@@ -51,35 +51,35 @@ async fn all_answer(cluster: &Cluster, value: Option<&str>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missed_changes_and_flushes_show_on_every_node_and_cost_no_pending_write() {
+async fn missed_changes_and_flushall_invalidate_but_keep_pending_writes() {
     if !needs("redis") {
         return;
     }
     let (server, data) = (RedisServer::start(), tempfile::tempdir().unwrap());
-    let run = |words: &[&str]| assert_eq!(server.cli(words).trim(), "OK");
+    let run = |args: &[&str]| assert_eq!(server.cli(args).trim(), "OK");
     run(&["SET", "p:k", "first"]);
     let group = listening_group(&server, "write = 'behind'\nwrite_delay = '1m'");
-    let cluster = Cluster::with_data(Over::Grpc, 2, &group, data.path()).await;
-    tracked(&server).await;
-    assert_eq!(cluster[0].ask(put_key("pending", "ours")).await.status, 204);
-    all_answer(&cluster, Some("first")).await;
+    let cluster = Cluster::with_data(TransportKind::Grpc, 2, &group, data.path()).await;
+    wait_for_tracking(&server).await;
+    assert_eq!(cluster[0].send(put_key("pending", "ours")).await.status, 204);
+    wait_for_value(&cluster, Some("first")).await;
 
     run(&["ACL", "SETUSER", "default", "-client|tracking"]);
     assert_ne!(server.cli(&["CLIENT", "KILL", "TYPE", "normal"]).trim(), "0");
     run(&["SET", "p:k", "missed"]);
-    within(SOON, "the missing right is logged", async {
+    within(PROPAGATION_TIMEOUT, "the missing right is logged", async {
         while !cluster.nodes.iter().any(|node| node.stderr().contains("+client|tracking")) {
             sleep(Duration::from_millis(10)).await;
         }
     })
     .await;
     run(&["ACL", "SETUSER", "default", "+@all"]);
-    all_answer(&cluster, Some("missed")).await;
+    wait_for_value(&cluster, Some("missed")).await;
 
     run(&["SET", "p:pending", "theirs"]);
     run(&["FLUSHALL"]);
-    all_answer(&cluster, None).await;
-    assert_eq!(cluster[1].ask(get_key("pending")).await.text(), "ours");
+    wait_for_value(&cluster, None).await;
+    assert_eq!(cluster[1].send(get_key("pending")).await.text(), "ours");
 }
 
 #[tokio::test]
@@ -87,11 +87,11 @@ async fn locks_use_the_configured_certificates() {
     if !needs("redis") {
         return;
     }
-    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let (server, dir) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let [[server_cert, server_key], [cert, key]] = ["server", "client"].map(|name| {
-        let made = rcgen::generate_simple_self_signed([server.address().ip().to_string()]).unwrap();
-        [("cert", made.cert.pem()), ("key", made.signing_key.serialize_pem())].map(|(part, pem)| {
-            let path = folder.path().join(format!("{name}-{part}.pem"));
+        let generated = rcgen::generate_simple_self_signed([server.address().ip().to_string()]).unwrap();
+        [("cert", generated.cert.pem()), ("key", generated.signing_key.serialize_pem())].map(|(part, pem)| {
+            let path = dir.path().join(format!("{name}-{part}.pem"));
             fs::write(&path, pem).unwrap();
             path
         })
@@ -103,7 +103,7 @@ async fn locks_use_the_configured_certificates() {
          [cluster]\nlocks = 'redis'\nredis = '{url}'\nredis_ca = '{ca}'\nredis_cert = '{cert}'\nredis_key = '{key}'"
     ))
     .await;
-    let granted = node.ask(request(Method::POST, "/v1/locks/job", &[], "{}")).await;
+    let granted = node.send(request(Method::POST, "/v1/locks/job", &[], "{}")).await;
     assert_eq!(granted.status, 200, "{}", granted.text());
     assert_eq!(granted.json()["token"], server.cli(&["GET", "larder:lock:job"]).trim());
 }

@@ -19,8 +19,8 @@ use tokio::time::sleep;
 
 use crate::{
     client::{GROUP, get, get_key, put_key, within},
-    gossip::{PATIENCE, agree, agree_within, all_are_found, keys},
-    load::{Asked, Load},
+    gossip::{CONVERGENCE_TIMEOUT, get_all_keys, keys, wait_for_members, wait_for_members_within},
+    load::{BackgroundGets, GetReport},
     origin::Origin,
     process::Daemon,
 };
@@ -39,16 +39,16 @@ const CRASH_TIME_MAX: Duration = Duration::from_secs(LEASE_TTL.as_secs() + 1 + 1
 const OUTAGE: Duration = Duration::from_secs(6);
 
 /// How soon a write is tried again that was refused for want of a proof.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// How long a registry that was away may take to tell of what is registered. An agent of Consul that failed to tell its servers, as
 /// when they have no leader yet, tells them again after 15 s and up to 15 s of chance.
-const RETOLD_TIME_MAX: Duration = Duration::from_secs(45);
+const RESYNC_TIME_MAX: Duration = Duration::from_secs(45);
 
 /// How long stand-ins keep what they load: for as long as most outages take here.
-const STAND_INS_KEEP: Duration = Duration::from_secs(60);
+const STAND_IN_TTL: Duration = Duration::from_secs(60);
 
-pub(crate) fn outage() -> Duration {
+pub(crate) fn outage_duration() -> Duration {
     let seconds = std::env::var("LARDER_OUTAGE_SECONDS");
     seconds.map_or(OUTAGE, |seconds| Duration::from_secs(seconds.parse().expect("a number")))
 }
@@ -61,12 +61,12 @@ pub(crate) trait Registry: Server + Sized {
     fn start() -> Self;
 
     /// The keys of the configuration that name it.
-    fn cluster(&self) -> String {
-        Self::cluster_at(&self.url())
+    fn discovery_settings(&self) -> String {
+        Self::discovery_settings_at(&self.url())
     }
 
     /// The same, where it is reached at this URL.
-    fn cluster_at(url: &str) -> String;
+    fn discovery_settings_at(url: &str) -> String;
 
     /// Follows it, without an entry.
     fn observe(&self) -> Box<dyn Membership>;
@@ -79,8 +79,8 @@ impl Registry for EtcdServer {
         Self::start()
     }
 
-    fn cluster_at(url: &str) -> String {
-        by_etcd(&[url.to_owned()])
+    fn discovery_settings_at(url: &str) -> String {
+        etcd_settings(&[url.to_owned()])
     }
 
     fn observe(&self) -> Box<dyn Membership> {
@@ -95,7 +95,7 @@ impl Registry for ConsulServer {
         Self::start()
     }
 
-    fn cluster_at(url: &str) -> String {
+    fn discovery_settings_at(url: &str) -> String {
         format!("discovery = \"consul\"\nconsul = \"{url}\"")
     }
 
@@ -104,26 +104,26 @@ impl Registry for ConsulServer {
     }
 }
 
-fn by_etcd(urls: &[String]) -> String {
+fn etcd_settings(urls: &[String]) -> String {
     format!("discovery = \"etcd\"\netcd = {urls:?}")
 }
 
 /// A node in the cluster that these keys of the configuration describe, with these groups.
 pub(crate) async fn start(name: &str, cluster: &str, groups: &str) -> Daemon {
-    start_leased(name, LEASE_TTL, cluster, groups).await
+    start_with_lease_ttl(name, LEASE_TTL, cluster, groups).await
 }
 
-async fn start_leased(name: &str, lease_ttl: Duration, cluster: &str, groups: &str) -> Daemon {
+async fn start_with_lease_ttl(name: &str, lease_ttl: Duration, cluster: &str, groups: &str) -> Daemon {
     start_at("listen = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"", name, lease_ttl, cluster, groups).await
 }
 
 /// The same, with these lines about where the node listens.
 pub(crate) async fn start_at(listeners: &str, name: &str, lease_ttl: Duration, cluster: &str, groups: &str) -> Daemon {
-    start_flagged_at(listeners, name, lease_ttl, cluster, groups, &[]).await
+    start_at_with_flags(listeners, name, lease_ttl, cluster, groups, &[]).await
 }
 
 /// The same, with these flags.
-pub(crate) async fn start_flagged_at(
+pub(crate) async fn start_at_with_flags(
     listeners: &str,
     name: &str,
     lease_ttl: Duration,
@@ -136,7 +136,7 @@ pub(crate) async fn start_flagged_at(
          [cluster]\nlease_ttl = \"{}s\"\n{cluster}\n{groups}",
         lease_ttl.as_secs(),
     );
-    Daemon::start_flagged(&config, flags).await
+    Daemon::start_with_flags(&config, flags).await
 }
 
 async fn join(name: &str, cluster: &str, origin: &Origin) -> Daemon {
@@ -144,30 +144,30 @@ async fn join(name: &str, cluster: &str, origin: &Origin) -> Daemon {
 }
 
 fn group(origin: &Origin) -> String {
-    origin.group(&format!("hot_lease = \"{}s\"", STAND_INS_KEEP.as_secs()))
+    origin.group(&format!("hot_lease = \"{}s\"", STAND_IN_TTL.as_secs()))
 }
 
 /// Three nodes that have all keys between them.
-async fn three(cluster: &str, origin: &Origin) -> [Daemon; 3] {
+async fn start_three_nodes(cluster: &str, origin: &Origin) -> [Daemon; 3] {
     let nodes = [join("a", cluster, origin).await, join("b", cluster, origin).await, join("c", cluster, origin).await];
     let all = nodes.each_ref();
-    agree(&all, &["a", "b", "c"]).await;
-    assert_eq!(all_are_found(&all).await, 0);
+    wait_for_members(&all, &["a", "b", "c"]).await;
+    assert_eq!(get_all_keys(&all).await, 0);
     nodes
 }
 
 /// Waits until whoever asks the registry now is told of these nodes.
-async fn is_told_of(registry: &impl Registry, names: &str) {
+async fn wait_until_listed(registry: &impl Registry, names: &str) {
     let observer = registry.observe();
     let mut list = observer.members();
     let listed = list.wait_for(|list| list.iter().flat_map(|it| it.name.chars()).eq(names.chars()));
-    within(RETOLD_TIME_MAX, "the entries", listed).await.unwrap();
+    within(RESYNC_TIME_MAX, "the entries", listed).await.unwrap();
 }
 
 /// How often each key was loaded that was not loaded once.
-fn loaded_otherwise(origin: &Origin, asked: &Asked) -> HashMap<String, usize> {
-    let mut loads: HashMap<String, usize> = asked.keys.iter().map(|key| (key.clone(), 0)).collect();
-    for target in origin.targets() {
+fn unexpected_load_counts(origin: &Origin, report: &GetReport) -> HashMap<String, usize> {
+    let mut loads: HashMap<String, usize> = report.keys.iter().map(|key| (key.clone(), 0)).collect();
+    for target in origin.request_paths() {
         *loads.entry(target.trim_start_matches('/').to_owned()).or_default() += 1;
     }
     loads.retain(|_, loads| *loads != 1);
@@ -175,8 +175,8 @@ fn loaded_otherwise(origin: &Origin, asked: &Asked) -> HashMap<String, usize> {
 }
 
 async fn owner(node: &Daemon, key: &str) -> String {
-    let place = node.ask(get(&format!("/v1/cluster/owner/{GROUP}/{key}"))).await.json();
-    place["owner"].as_str().unwrap().to_owned()
+    let placement = node.send(get(&format!("/v1/cluster/owner/{GROUP}/{key}"))).await.json();
+    placement["owner"].as_str().unwrap().to_owned()
 }
 
 async fn view_changes(nodes: &[&Daemon; 3]) -> [u64; 3] {
@@ -185,12 +185,12 @@ async fn view_changes(nodes: &[&Daemon; 3]) -> [u64; 3] {
 }
 
 /// What befell the registry cost nothing: since there were so many changes of each node's view.
-async fn cost_nothing(nodes: &[&Daemon; 3], changes: [u64; 3], origin: &Origin, asked: &Asked) {
-    assert!(asked.failed.is_empty(), "{:?}", asked.failed);
-    assert!(asked.keys.len() > 100, "{} keys are no load", asked.keys.len());
-    assert!(asked.slowest < Duration::from_secs(2), "a get took {:?}", asked.slowest);
-    let otherwise = loaded_otherwise(origin, asked);
-    assert!(otherwise.is_empty(), "{otherwise:?}");
+async fn assert_unaffected(nodes: &[&Daemon; 3], changes: [u64; 3], origin: &Origin, report: &GetReport) {
+    assert!(report.failed.is_empty(), "{:?}", report.failed);
+    assert!(report.keys.len() > 100, "{} keys are no load", report.keys.len());
+    assert!(report.slowest < Duration::from_secs(2), "a get took {:?}", report.slowest);
+    let unexpected = unexpected_load_counts(origin, report);
+    assert!(unexpected.is_empty(), "{unexpected:?}");
     assert_eq!(view_changes(nodes).await, changes, "no view changed");
 }
 
@@ -220,116 +220,116 @@ macro_rules! by_each_registry {
 pub(crate) use by_each_registry;
 
 by_each_registry!(
-    who_crashes_is_out_in_time,
-    who_leaves_is_out_before_its_lease_ends,
-    while_it_is_away_or_stands_still_gets_go_on,
-    who_crashes_while_it_is_away_is_answered_for_and_out_when_it_is_back,
-    a_strong_group_is_answered_with_proof_alone,
+    crashed_node_is_removed_when_its_lease_expires,
+    departing_node_is_removed_before_its_lease_expires,
+    gets_continue_while_the_registry_is_down_or_paused,
+    node_that_crashes_during_an_outage_is_covered_then_removed,
+    strong_group_is_served_only_with_a_proof_of_authority,
 );
 
 /// Three nodes whose group is strong and written through to a folder.
-async fn a_strong_group_is_answered_with_proof_alone(mut registry: impl Registry) {
-    let folder = tempfile::tempdir().unwrap();
+async fn strong_group_is_served_only_with_a_proof_of_authority(mut registry: impl Registry) {
+    let dir = tempfile::tempdir().unwrap();
     let group = format!(
         "[groups.{GROUP}]\nconsistency = \"strong\"\nwrite = \"through\"\n[groups.{GROUP}.origin]\nkind = \"directory\"\npath = {:?}",
-        folder.path()
+        dir.path()
     );
-    let start = async |name| start(name, &registry.cluster(), &group).await;
+    let start = async |name| start(name, &registry.discovery_settings(), &group).await;
     let nodes = [start("a").await, start("b").await, start("c").await];
     let all = nodes.each_ref();
-    agree(&all, &["a", "b", "c"]).await;
+    wait_for_members(&all, &["a", "b", "c"]).await;
     let keys: Vec<String> = (0..12).map(|number| format!("key{number}")).collect();
     // Nobody says no for good: proofs have to come, and leases that others might have to run out.
     let put_all = async |value: &'static str| {
         for (key, node) in keys.iter().zip(nodes.iter().cycle()) {
-            within(PATIENCE, "a put", async {
-                while node.ask(put_key(key, value)).await.status != 204 {
-                    sleep(PAUSE).await;
+            within(CONVERGENCE_TIMEOUT, "a put", async {
+                while node.send(put_key(key, value)).await.status != 204 {
+                    sleep(RETRY_BACKOFF).await;
                 }
             })
             .await;
         }
     };
-    let all_have = async |value: &str| {
+    let assert_all_have = async |value: &str| {
         for (node, key) in nodes.iter().flat_map(|node| keys.iter().map(move |key| (node, key))) {
-            let got = node.ask(get_key(key)).await;
-            assert_eq!((got.status, got.text()), (200, value), "{key}");
-            assert_eq!(std::fs::read_to_string(folder.path().join(key)).unwrap(), value);
+            let response = node.send(get_key(key)).await;
+            assert_eq!((response.status, response.text()), (200, value), "{key}");
+            assert_eq!(std::fs::read_to_string(dir.path().join(key)).unwrap(), value);
         }
     };
     put_all("one").await;
-    all_have("one").await;
+    assert_all_have("one").await;
     registry.kill();
     // A proof counts for less than a lease.
     sleep(LEASE_TTL).await;
     let pairs = nodes.iter().flat_map(|node| keys.iter().map(move |key| (node, key)));
     // At once, as each waits for a proof for a while.
     join_all(pairs.map(async |(node, key)| {
-        assert_eq!(node.ask(get_key(key)).await.problem(), (503, "no-authority".to_owned()), "{key}");
-        assert_eq!(node.ask(put_key(key, "lost")).await.problem(), (503, "no-authority".to_owned()), "{key}");
+        assert_eq!(node.send(get_key(key)).await.problem(), (503, "no-authority".to_owned()), "{key}");
+        assert_eq!(node.send(put_key(key, "lost")).await.problem(), (503, "no-authority".to_owned()), "{key}");
     }))
     .await;
     registry.restart();
     put_all("two").await;
-    all_have("two").await;
+    assert_all_have("two").await;
 }
 
-async fn who_crashes_is_out_in_time(registry: impl Registry) {
+async fn crashed_node_is_removed_when_its_lease_expires(registry: impl Registry) {
     let origin = Origin::start().await;
-    let [a, b, mut c] = three(&registry.cluster(), &origin).await;
-    let load = Load::start(&[&a, &b], keys());
+    let [a, b, mut c] = start_three_nodes(&registry.discovery_settings(), &origin).await;
+    let load = BackgroundGets::start(&[&a, &b], keys());
     c.kill();
-    let gone = agree(&[&a, &b], &["a", "b"]).await;
-    assert!(gone <= CRASH_TIME_MAX, "it took {gone:?}");
-    let asked = load.end().await;
-    assert!(asked.failed.is_empty(), "{:?}", asked.failed);
+    let removal_time = wait_for_members(&[&a, &b], &["a", "b"]).await;
+    assert!(removal_time <= CRASH_TIME_MAX, "it took {removal_time:?}");
+    let report = load.finish().await;
+    assert!(report.failed.is_empty(), "{:?}", report.failed);
 }
 
-async fn who_leaves_is_out_before_its_lease_ends(registry: impl Registry) {
-    let (origin, cluster) = (Origin::start().await, registry.cluster());
-    let start = async |name| start_leased(name, LONG_LEASE_TTL, &cluster, &group(&origin)).await;
+async fn departing_node_is_removed_before_its_lease_expires(registry: impl Registry) {
+    let (origin, cluster) = (Origin::start().await, registry.discovery_settings());
+    let start = async |name| start_with_lease_ttl(name, LONG_LEASE_TTL, &cluster, &group(&origin)).await;
     let (a, b) = (start("a").await, start("b").await);
-    agree(&[&a, &b], &["a", "b"]).await;
-    assert_eq!(all_are_found(&[&a, &b]).await, 0);
+    wait_for_members(&[&a, &b], &["a", "b"]).await;
+    assert_eq!(get_all_keys(&[&a, &b]).await, 0);
     b.signal(Signal::TERM);
-    let gone = agree(&[&a], &["a"]).await;
-    assert!(gone < LONG_LEASE_TTL, "nobody had to wait for a lease: {gone:?}");
+    let removal_time = wait_for_members(&[&a], &["a"]).await;
+    assert!(removal_time < LONG_LEASE_TTL, "nobody had to wait for a lease: {removal_time:?}");
     assert_eq!(b.exit_code().await, Some(0));
-    assert_eq!(all_are_found(&[&a]).await, 0);
+    assert_eq!(get_all_keys(&[&a]).await, 0);
 }
 
-async fn while_it_is_away_or_stands_still_gets_go_on(mut registry: impl Registry) {
+async fn gets_continue_while_the_registry_is_down_or_paused(mut registry: impl Registry) {
     let origin = Origin::start().await;
-    let cluster = registry.cluster();
-    let nodes = three(&cluster, &origin).await;
+    let cluster = registry.discovery_settings();
+    let nodes = start_three_nodes(&cluster, &origin).await;
     let nodes = nodes.each_ref();
     let changes = view_changes(&nodes).await;
-    let load = Load::start(&nodes, keys());
+    let load = BackgroundGets::start(&nodes, keys());
     registry.stop();
-    sleep(outage()).await;
+    sleep(outage_duration()).await;
     registry.restart();
-    is_told_of(&registry, "abc").await;
+    wait_until_listed(&registry, "abc").await;
     registry.pause();
-    sleep(outage()).await;
+    sleep(outage_duration()).await;
     registry.resume();
-    is_told_of(&registry, "abc").await;
-    cost_nothing(&nodes, changes, &origin, &load.end().await).await;
+    wait_until_listed(&registry, "abc").await;
+    assert_unaffected(&nodes, changes, &origin, &load.finish().await).await;
     let d = join("d", &cluster, &origin).await;
     // The agent may have noticed once more that the others' entries ran out while it stood still.
-    agree_within(RETOLD_TIME_MAX, &[nodes[0], nodes[1], nodes[2], &d], &["a", "b", "c", "d"]).await;
+    wait_for_members_within(RESYNC_TIME_MAX, &[nodes[0], nodes[1], nodes[2], &d], &["a", "b", "c", "d"]).await;
 }
 
-async fn who_crashes_while_it_is_away_is_answered_for_and_out_when_it_is_back(mut registry: impl Registry) {
+async fn node_that_crashes_during_an_outage_is_covered_then_removed(mut registry: impl Registry) {
     let origin = Origin::start().await;
-    let [a, b, mut c] = three(&registry.cluster(), &origin).await;
+    let [a, b, mut c] = start_three_nodes(&registry.discovery_settings(), &origin).await;
     registry.kill();
-    let load = Load::start(&[&a, &b], keys());
+    let load = BackgroundGets::start(&[&a, &b], keys());
     c.kill();
-    sleep(outage()).await;
+    sleep(outage_duration()).await;
     let mut dead = HashSet::new();
     for key in keys() {
         if owner(&a, &key).await == "c" {
-            let expired = outage().as_secs() / STAND_INS_KEEP.as_secs();
+            let expired = outage_duration().as_secs() / STAND_IN_TTL.as_secs();
             let loads = origin.loads(&key) as u64;
             assert!((2..=2 + expired).contains(&loads), "{key}: its stand-in loaded it {} times", loads - 1);
             dead.insert(key);
@@ -338,39 +338,39 @@ async fn who_crashes_while_it_is_away_is_answered_for_and_out_when_it_is_back(mu
     assert!(!dead.is_empty());
     registry.restart();
     // Nor is anybody thrown out before the registry has told of all.
-    agree_within(RETOLD_TIME_MAX, &[&a, &b], &["a", "b"]).await;
-    let asked = load.end().await;
-    assert!(asked.failed.is_empty(), "{:?}", asked.failed);
-    for (key, loads) in loaded_otherwise(&origin, &asked) {
+    wait_for_members_within(RESYNC_TIME_MAX, &[&a, &b], &["a", "b"]).await;
+    let report = load.finish().await;
+    assert!(report.failed.is_empty(), "{:?}", report.failed);
+    for (key, loads) in unexpected_load_counts(&origin, &report) {
         // Once more at the new owner, and at each node that came to know of it before that did.
         let is_new = key.starts_with("new");
         assert!(if is_new { loads <= 2 } else { dead.contains(&key) && loads <= 4 }, "{key} was loaded {loads} times");
     }
-    let d = join("d", &registry.cluster(), &origin).await;
-    agree(&[&a, &b, &d], &["a", "b", "d"]).await;
+    let d = join("d", &registry.discovery_settings(), &origin).await;
+    wait_for_members(&[&a, &b, &d], &["a", "b", "d"]).await;
 }
 
 #[tokio::test]
-async fn by_etcd_a_killed_leader_and_a_compacted_history_cost_nothing() {
+async fn etcd_leader_loss_and_compaction_do_not_affect_the_cluster() {
     if !needs("etcd") {
         return;
     }
     let mut servers = EtcdServer::start_cluster::<3>();
-    let cluster = by_etcd(&servers.each_ref().map(Server::url));
+    let cluster = etcd_settings(&servers.each_ref().map(Server::url));
     let origin = Origin::start().await;
-    let nodes = three(&cluster, &origin).await;
+    let nodes = start_three_nodes(&cluster, &origin).await;
     let nodes = nodes.each_ref();
     let changes = view_changes(&nodes).await;
-    let load = Load::start(&nodes, keys());
+    let load = BackgroundGets::start(&nodes, keys());
     let leader = servers.iter().position(EtcdServer::is_leader).unwrap();
     servers[leader].kill();
-    sleep(outage()).await;
+    sleep(outage_duration()).await;
     let other = &servers[(leader + 1) % servers.len()];
     let put = other.ctl(&["put", "elsewhere", "1", "-w", "json"]);
     let revision = serde_json::from_str::<serde_json::Value>(&put).unwrap()["header"]["revision"].to_string();
     let _compacted = other.ctl(&["compaction", &revision]);
-    is_told_of(other, "abc").await;
-    cost_nothing(&nodes, changes, &origin, &load.end().await).await;
+    wait_until_listed(other, "abc").await;
+    assert_unaffected(&nodes, changes, &origin, &load.finish().await).await;
     let d = join("d", &cluster, &origin).await;
-    agree(&[nodes[0], nodes[1], nodes[2], &d], &["a", "b", "c", "d"]).await;
+    wait_for_members(&[nodes[0], nodes[1], nodes[2], &d], &["a", "b", "c", "d"]).await;
 }

@@ -31,17 +31,17 @@ use crate::{
 };
 
 /// How long a change may take to come that has to: a flush that failed is tried again after 30 s at most.
-const PATIENCE: Duration = Duration::from_secs(60);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a request that hung may take from when it does not have to any more, in milliseconds.
-const UNHANG_MS_MAX: u64 = 300;
+const RESUME_DELAY_MS_MAX: u64 = 300;
 
 /// What becomes of requests.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
-pub(crate) enum Mood {
+pub(crate) enum SinkMode {
     /// They are answered.
     #[default]
-    Well,
+    Healthy,
     /// They are answered after so long.
     Slow(Duration),
     /// They are answered 503, and nothing is done.
@@ -52,7 +52,7 @@ pub(crate) enum Mood {
 
 /// A change as it came.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Made {
+pub(crate) struct AppliedWrite {
     pub(crate) key: String,
     /// As `Larder-Version` had it.
     pub(crate) version: String,
@@ -62,34 +62,34 @@ pub(crate) struct Made {
 
 /// What has been asked of it.
 #[derive(Default)]
-struct Traffic {
+struct RequestCounters {
     /// Changes that were asked for, made or not.
     writes: AtomicUsize,
-    under_way: AtomicUsize,
-    under_way_max: AtomicUsize,
+    in_flight: AtomicUsize,
+    in_flight_max: AtomicUsize,
 }
 
 /// A request that is under way.
-struct UnderWay<'sink>(&'sink Traffic);
+struct InFlightGuard<'sink>(&'sink RequestCounters);
 
-impl Traffic {
-    fn begin(&self) -> UnderWay<'_> {
-        let under_way = self.under_way.fetch_add(1, Relaxed) + 1;
-        self.under_way_max.fetch_max(under_way, Relaxed);
-        UnderWay(self)
+impl RequestCounters {
+    fn begin(&self) -> InFlightGuard<'_> {
+        let in_flight = self.in_flight.fetch_add(1, Relaxed) + 1;
+        self.in_flight_max.fetch_max(in_flight, Relaxed);
+        InFlightGuard(self)
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        self.0.under_way.fetch_sub(1, Relaxed);
+        self.0.in_flight.fetch_sub(1, Relaxed);
     }
 }
 
 /// Waits until a metric is this.
-pub(crate) async fn metric_comes_to(daemon: &Daemon, name: &str, wanted: u64) {
-    within(PATIENCE, name, async {
-        while daemon.metric(name).await != wanted {
+pub(crate) async fn wait_for_metric(daemon: &Daemon, name: &str, expected: u64) {
+    within(FLUSH_TIMEOUT, name, async {
+        while daemon.metric(name).await != expected {
             sleep(POLL_INTERVAL).await;
         }
     })
@@ -99,35 +99,35 @@ pub(crate) async fn metric_comes_to(daemon: &Daemon, name: &str, wanted: u64) {
 /// An HTTP origin. A key that begins with `poison` takes no value.
 pub(crate) struct Sink {
     address: SocketAddr,
-    made: watch::Sender<Vec<Made>>,
-    mood: watch::Sender<Mood>,
+    applied: watch::Sender<Vec<AppliedWrite>>,
+    mode: watch::Sender<SinkMode>,
     rows: watch::Sender<HashMap<String, String>>,
-    traffic: Traffic,
+    counters: RequestCounters,
     /// How many connections there are.
-    open: watch::Sender<usize>,
+    open_connections: watch::Sender<usize>,
     /// The newest version of each key, where nothing older is taken.
     newest: Option<Mutex<HashMap<String, String>>>,
-    turned_down: AtomicUsize,
-    chance: Mutex<fastrand::Rng>,
+    fenced_writes: AtomicUsize,
+    rng: Mutex<fastrand::Rng>,
     /// What the next change has to wait for.
-    turnstile: Mutex<Option<(oneshot::Sender<()>, oneshot::Receiver<()>)>>,
+    next_write_gate: Mutex<Option<(oneshot::Sender<()>, oneshot::Receiver<()>)>>,
 }
 
 /// A change that has come, or will, and is not made yet.
-pub(crate) struct Parked {
-    comes: oneshot::Receiver<()>,
-    goes_on: oneshot::Sender<()>,
+pub(crate) struct ParkedWrite {
+    arrived: oneshot::Receiver<()>,
+    resume: oneshot::Sender<()>,
 }
 
-impl Parked {
+impl ParkedWrite {
     /// Waits until it has come.
-    pub(crate) async fn comes(&mut self) {
-        within(PATIENCE, "a change", &mut self.comes).await.unwrap();
+    pub(crate) async fn wait_for_arrival(&mut self) {
+        within(FLUSH_TIMEOUT, "a change", &mut self.arrived).await.unwrap();
     }
 
     /// Has it made, or judged.
-    pub(crate) fn goes_on(self) {
-        self.goes_on.send(()).unwrap();
+    pub(crate) fn resume(self) {
+        self.resume.send(()).unwrap();
     }
 }
 
@@ -138,16 +138,27 @@ impl Sink {
     }
 
     /// One that turns changes down with 412 that are older than what it has.
-    pub(crate) async fn fencing() -> Arc<Self> {
+    pub(crate) async fn start_with_fencing() -> Arc<Self> {
         Self::serve(Some(Mutex::default())).await
     }
 
     async fn serve(newest: Option<Mutex<HashMap<String, String>>>) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (made, rows, traffic, open, turned_down, turnstile) = Default::default();
-        let (mood, chance) = (watch::Sender::new(Mood::default()), Mutex::new(fastrand::Rng::with_seed(1)));
-        let sink = Arc::new(Self { address, made, mood, rows, traffic, open, newest, turned_down, chance, turnstile });
+        let (applied, rows, counters, open, fenced_writes, next_write_gate) = Default::default();
+        let (mode, rng) = (watch::Sender::new(SinkMode::default()), Mutex::new(fastrand::Rng::with_seed(1)));
+        let sink = Arc::new(Self {
+            address,
+            applied,
+            mode,
+            rows,
+            counters,
+            open_connections: open,
+            newest,
+            fenced_writes,
+            rng,
+            next_write_gate,
+        });
         let serving = sink.clone();
         tokio::spawn(async move {
             loop {
@@ -155,14 +166,14 @@ impl Sink {
                 let sink = serving.clone();
                 let service = service_fn(move |request| {
                     let sink = sink.clone();
-                    async move { Ok::<_, Infallible>(sink.answer(request).await) }
+                    async move { Ok::<_, Infallible>(sink.respond(request).await) }
                 });
-                serving.open.send_modify(|open| *open += 1);
+                serving.open_connections.send_modify(|open| *open += 1);
                 let (connection, open) =
                     (http1::Builder::new().serve_connection(TokioIo::new(stream), service), serving.clone());
                 tokio::spawn(async move {
                     drop(connection.await);
-                    open.open.send_modify(|open| *open -= 1);
+                    open.open_connections.send_modify(|open| *open -= 1);
                 });
             }
         });
@@ -177,41 +188,41 @@ impl Sink {
         )
     }
 
-    pub(crate) fn be(&self, mood: Mood) {
-        self.mood.send_replace(mood);
+    pub(crate) fn set_mode(&self, mode: SinkMode) {
+        self.mode.send_replace(mode);
     }
 
     /// Waits until it has answered all that those have asked who were killed, and nobody else is there.
-    pub(crate) async fn is_left(&self) {
-        let mut open = self.open.subscribe();
-        within(PATIENCE, "an end of all connections", open.wait_for(|open| *open == 0)).await.unwrap();
+    pub(crate) async fn wait_until_disconnected(&self) {
+        let mut open = self.open_connections.subscribe();
+        within(FLUSH_TIMEOUT, "an end of all connections", open.wait_for(|open| *open == 0)).await.unwrap();
     }
 
     /// Has the next change wait that comes.
-    pub(crate) fn park(&self) -> Parked {
-        let ((come, comes), (goes_on, wait)) = (oneshot::channel(), oneshot::channel());
-        *self.turnstile.lock() = Some((come, wait));
-        Parked { comes, goes_on }
+    pub(crate) fn park_next_write(&self) -> ParkedWrite {
+        let ((arrived_tx, arrived), (resume, wait)) = (oneshot::channel(), oneshot::channel());
+        *self.next_write_gate.lock() = Some((arrived_tx, wait));
+        ParkedWrite { arrived, resume }
     }
 
     /// How many changes were older than what it had.
-    pub(crate) fn turned_down(&self) -> usize {
-        self.turned_down.load(Relaxed)
+    pub(crate) fn fenced_writes(&self) -> usize {
+        self.fenced_writes.load(Relaxed)
     }
 
     /// Every change that was made, in order.
-    pub(crate) fn made(&self) -> Vec<Made> {
-        self.made.borrow().clone()
+    pub(crate) fn applied_writes(&self) -> Vec<AppliedWrite> {
+        self.applied.borrow().clone()
     }
 
     /// How many changes it was asked for, whether or not it made them.
     pub(crate) fn writes(&self) -> usize {
-        self.traffic.writes.load(Relaxed)
+        self.counters.writes.load(Relaxed)
     }
 
     /// How many requests were under way at once at most.
-    pub(crate) fn under_way_max(&self) -> usize {
-        self.traffic.under_way_max.load(Relaxed)
+    pub(crate) fn in_flight_max(&self) -> usize {
+        self.counters.in_flight_max.load(Relaxed)
     }
 
     /// What it has under a key.
@@ -225,46 +236,46 @@ impl Sink {
     }
 
     /// Waits until what it has is like this.
-    pub(crate) async fn comes_to(&self, what: &str, is_so: impl Fn(&HashMap<String, String>) -> bool) {
+    pub(crate) async fn wait_for_rows(&self, what: &str, predicate: impl Fn(&HashMap<String, String>) -> bool) {
         let mut rows = self.rows.subscribe();
-        drop(within(PATIENCE, what, rows.wait_for(|rows| is_so(rows))).await.unwrap());
+        drop(within(FLUSH_TIMEOUT, what, rows.wait_for(|rows| predicate(rows))).await.unwrap());
     }
 
     /// Fails if a key's changes were not made in the order of their versions.
     #[track_caller]
     pub(crate) fn assert_in_order(&self) {
         let mut last: HashMap<String, String> = HashMap::new();
-        for Made { key, version, .. } in self.made() {
+        for AppliedWrite { key, version, .. } in self.applied_writes() {
             let before = last.insert(key.clone(), version.clone()).unwrap_or_default();
             // The same one may come again, if nobody heard that it was made.
             assert!(version >= before, "{key}: {version} was made after {before}");
         }
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
-        let _under_way = self.traffic.begin();
+    async fn respond(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
+        let _in_flight = self.counters.begin();
         if request.method() != Method::GET {
-            self.traffic.writes.fetch_add(1, Relaxed);
+            self.counters.writes.fetch_add(1, Relaxed);
         }
         let (head, body) = request.into_parts();
         let key = percent_decode_str(head.uri.path().strip_prefix('/').unwrap()).decode_utf8().unwrap().into_owned();
         let Ok(body) = body.collect().await else { return status(StatusCode::BAD_REQUEST) };
-        let mut mood = self.mood.subscribe();
+        let mut mode = self.mode.subscribe();
         loop {
-            let now = *mood.borrow_and_update();
+            let now = *mode.borrow_and_update();
             match now {
-                Mood::Well => break,
-                Mood::Slow(time) => {
+                SinkMode::Healthy => break,
+                SinkMode::Slow(time) => {
                     sleep(time).await;
                     break;
                 }
-                Mood::Failing => return status(StatusCode::SERVICE_UNAVAILABLE),
-                Mood::Hanging => {
+                SinkMode::Failing => return status(StatusCode::SERVICE_UNAVAILABLE),
+                SinkMode::Hanging => {
                     // The sender lives as long as the test.
-                    mood.changed().await.unwrap();
+                    mode.changed().await.unwrap();
                     // Those that hung come in any order.
-                    let pause = self.chance.lock().u64(..UNHANG_MS_MAX);
-                    sleep(Duration::from_millis(pause)).await;
+                    let delay_ms = self.rng.lock().u64(..RESUME_DELAY_MS_MAX);
+                    sleep(Duration::from_millis(delay_ms)).await;
                 }
             }
         }
@@ -278,10 +289,10 @@ impl Sink {
             Method::PUT => Some(String::from_utf8(body.to_bytes().to_vec()).unwrap()),
             _ => None,
         };
-        let turnstile = self.turnstile.lock().take();
-        if let Some((come, wait)) = turnstile {
+        let next_write_gate = self.next_write_gate.lock().take();
+        if let Some((arrived_tx, wait)) = next_write_gate {
             // Who let neither go on is not there any more.
-            let _told = come.send(());
+            let _sent = arrived_tx.send(());
             let _done = wait.await;
         }
         let version = head.headers["larder-version"].to_str().unwrap().to_owned();
@@ -289,12 +300,13 @@ impl Sink {
         if let Some(newest) = &mut newest {
             let newest = newest.entry(key.clone()).or_default();
             if version < *newest {
-                self.turned_down.fetch_add(1, Relaxed);
+                self.fenced_writes.fetch_add(1, Relaxed);
                 return status(StatusCode::PRECONDITION_FAILED);
             }
             newest.clone_from(&version);
         }
-        self.made.send_modify(|made| made.push(Made { key: key.clone(), version, value: value.clone() }));
+        self.applied
+            .send_modify(|applied| applied.push(AppliedWrite { key: key.clone(), version, value: value.clone() }));
         self.rows.send_modify(|rows| match value {
             Some(value) => drop(rows.insert(key, value)),
             None => drop(rows.remove(&key)),

@@ -17,8 +17,8 @@ use larder_server::{
 use tokio::sync::watch;
 
 use crate::{
-    api::Daemon,
-    client::{Answer, Server},
+    api::TestNode,
+    client::{RawResponse, Server},
 };
 
 /// What operators can have done at a node that runs by an empty configuration.
@@ -27,16 +27,17 @@ fn operations(api: &Api, draining: &watch::Sender<bool>) -> Operations {
     Operations { draining: draining.clone(), reload: Reload::new(config, None, api.clone()), journal: None }
 }
 
-async fn post(admin: &Server, path: &str) -> Answer {
+async fn post(admin: &Server, path: &str) -> RawResponse {
     let mut client = admin.connect();
     client.send(format!("POST {path} HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n")).await;
-    client.answer().await.expect("an answer")
+    client.read_response().await.expect("an answer")
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_serving_member_is_healthy_and_ready_until_it_drains() {
-    let daemon = Daemon::start().await;
-    let admin = Server::with(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let daemon = TestNode::start().await;
+    let admin =
+        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
     for path in ["/healthz", "/readyz"] {
         assert_eq!(admin.get(path).await.status, 200, "{path}");
     }
@@ -49,7 +50,7 @@ async fn a_serving_member_is_healthy_and_ready_until_it_drains() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_the_members_do_not_name_is_not_ready() {
+async fn node_missing_from_the_member_list_is_not_ready() {
     let others = Static::new([Member::new("b", "127.0.0.1:1")]).unwrap();
     let node = Node::builder().name("a").membership(others).start().await.unwrap();
     let (draining, watched) = watch::channel(false);
@@ -59,21 +60,21 @@ async fn a_node_that_the_members_do_not_name_is_not_ready() {
         max_ages: Default::default(),
         draining: watched,
     });
-    let admin = Server::with(api.admin(operations(&api, &draining)), HttpLimits::default());
+    let admin = Server::with_handler(api.admin(operations(&api, &draining)), HttpLimits::default());
     assert_eq!(admin.get("/healthz").await.status, 200);
     assert_eq!(admin.get("/readyz").await.status, 503);
 }
 
 #[tokio::test]
-async fn what_was_read_anew_is_told_key_by_key_and_mistakes_change_nothing() {
-    let daemon = Daemon::start().await;
+async fn reload_reports_each_changed_key_and_rejects_invalid_files() {
+    let daemon = TestNode::start().await;
     let Operations { draining, reload, journal } = operations(&daemon.api, &daemon.draining);
     let texts = Mutex::new(vec!["node.zone = 'b'\ngroups.default.ttl = '5m'", "[groups.x]", "node.zone = 1"]);
     let reload = reload.reading(move || {
         let text = texts.lock().unwrap().remove(0);
-        Config::parse(text, &[]).map_err(|mistakes| Failure::mistaken(None, &mistakes))
+        Config::parse(text, &[]).map_err(|errors| Failure::invalid_config(None, &errors))
     });
-    let admin = Server::with(daemon.api.admin(Operations { draining, reload, journal }), HttpLimits::default());
+    let admin = Server::with_handler(daemon.api.admin(Operations { draining, reload, journal }), HttpLimits::default());
     let first = post(&admin, "/v1/reload").await;
     assert_eq!((first.status, first.header("content-type")), (200, "application/json"));
     assert_eq!(first.text(), r#"{"changed":["groups.default.ttl"],"needs_restart":["node.zone"]}"#);
@@ -92,21 +93,22 @@ fn samples(text: &str) -> Vec<(&str, f64)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn metrics_tell_what_was_done() {
-    let daemon = Daemon::start().await;
+async fn metrics_reflect_the_requests_served() {
+    let daemon = TestNode::start().await;
     for path in ["/v1/groups/users/keys/1", "/v1/groups/users/keys/1", "/v1/groups/users/keys/broken"] {
         daemon.get(path).await;
     }
-    daemon.ask("PUT", "/v1/groups/plain/keys/k", "", "x").await;
-    daemon.ask("DELETE", "/v1/groups/plain/keys/k", "", "").await;
-    let admin = Server::with(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
-    let answer = admin.get("/metrics").await;
-    assert!(answer.header("content-type").starts_with("application/openmetrics-text; version=1.0.0"));
-    assert!(answer.text().ends_with("# EOF\n"));
-    let samples = samples(answer.text());
+    daemon.request("PUT", "/v1/groups/plain/keys/k", "", "x").await;
+    daemon.request("DELETE", "/v1/groups/plain/keys/k", "", "").await;
+    let admin =
+        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let response = admin.get("/metrics").await;
+    assert!(response.header("content-type").starts_with("application/openmetrics-text; version=1.0.0"));
+    assert!(response.text().ends_with("# EOF\n"));
+    let samples = samples(response.text());
     let sample = |name: &str| {
         let found: Vec<_> = samples.iter().filter(|sample| sample.0 == name).collect();
-        assert_eq!(found.len(), 1, "{name} stands {} times in {}", found.len(), answer.text());
+        assert_eq!(found.len(), 1, "{name} stands {} times in {}", found.len(), response.text());
         found[0].1
     };
     for (name, expected) in [
@@ -135,36 +137,37 @@ async fn metrics_tell_what_was_done() {
         assert_eq!(sample(name), expected, "{name}");
     }
     assert!(sample(r#"larder_cache_bytes{group="users",tier="main"}"#) > 0.0);
-    assert!(answer.text().contains(concat!("larder_build_info{version=\"", env!("CARGO_PKG_VERSION"), "\",commit=")));
+    assert!(response.text().contains(concat!("larder_build_info{version=\"", env!("CARGO_PKG_VERSION"), "\",commit=")));
 }
 
 /// `/metrics` for a client that sends this `Accept`.
-async fn metrics(admin: &Server, accept: &str) -> Answer {
+async fn metrics(admin: &Server, accept: &str) -> RawResponse {
     let mut client = admin.connect();
     client.send(format!("GET /metrics HTTP/1.1\r\nHost: h\r\nAccept: {accept}\r\n\r\n")).await;
-    client.answer().await.expect("an answer")
+    client.read_response().await.expect("an answer")
 }
 
 #[tokio::test(start_paused = true)]
-async fn metrics_come_in_the_format_that_is_asked_for() {
-    let daemon = Daemon::start().await;
+async fn metrics_format_follows_the_accept_header() {
+    let daemon = TestNode::start().await;
     daemon.get("/v1/groups/users/keys/1").await;
-    let admin = Server::with(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let admin =
+        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
     for accept in ["*/*", "text/html,*/*;q=0.8", PROMETHEUS_ACCEPTS] {
-        let answer = metrics(&admin, accept).await;
-        assert!(answer.header("content-type").starts_with("application/openmetrics-text; version=1.0.0"), "{accept}");
+        let response = metrics(&admin, accept).await;
+        assert!(response.header("content-type").starts_with("application/openmetrics-text; version=1.0.0"), "{accept}");
     }
     for accept in
         ["text/plain", "text/plain;version=0.0.4;q=0.5,*/*;q=0.1", "application/openmetrics-text;q=0.1, text/*"]
     {
-        let answer = metrics(&admin, accept).await;
-        assert_eq!(answer.header("content-type"), "text/plain; version=0.0.4; charset=utf-8", "{accept}");
-        assert_eq!(answer.header("vary"), "accept");
+        let response = metrics(&admin, accept).await;
+        assert_eq!(response.header("content-type"), "text/plain; version=0.0.4; charset=utf-8", "{accept}");
+        assert_eq!(response.header("vary"), "accept");
         // There, the name of a counter has its ending everywhere.
-        assert!(answer.text().contains("# TYPE larder_gets_total counter\nlarder_gets_total{group=\"plain\"} 0\n"));
-        assert!(answer.text().contains("\n# TYPE larder_get_duration_seconds histogram\n"));
-        assert!(!answer.text().contains("# EOF"));
-        assert!(samples(answer.text()).contains(&(r#"larder_gets_total{group="users"}"#, 1.0)));
+        assert!(response.text().contains("# TYPE larder_gets_total counter\nlarder_gets_total{group=\"plain\"} 0\n"));
+        assert!(response.text().contains("\n# TYPE larder_get_duration_seconds histogram\n"));
+        assert!(!response.text().contains("# EOF"));
+        assert!(samples(response.text()).contains(&(r#"larder_gets_total{group="users"}"#, 1.0)));
     }
 }
 
@@ -177,9 +180,10 @@ async fn promtool_finds_nothing_wrong_with_the_metrics() {
     if std::env::var("LARDER_WITHOUT").is_ok_and(|names| names.split(',').any(|name| name == "promtool")) {
         return;
     }
-    let daemon = Daemon::start().await;
+    let daemon = TestNode::start().await;
     daemon.get("/v1/groups/users/keys/1").await;
-    let admin = Server::with(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let admin =
+        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
     let text = metrics(&admin, "text/plain").await;
     let mut promtool = Command::new("promtool")
         .args(["check", "metrics"])
@@ -189,18 +193,19 @@ async fn promtool_finds_nothing_wrong_with_the_metrics() {
         .spawn()
         .expect("install Debian's prometheus, or set LARDER_WITHOUT=promtool");
     promtool.stdin.take().unwrap().write_all(&text.body).unwrap();
-    let judged = promtool.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&judged.stderr).into_owned() + &String::from_utf8_lossy(&judged.stdout);
-    assert!(judged.status.success(), "{}: {said}", judged.status);
+    let output = promtool.wait_with_output().unwrap();
+    let messages = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{}: {messages}", output.status);
 }
 
 /// Named as Prometheus' client libraries name them, so that dashboards for any program show this one.
 #[tokio::test(start_paused = true)]
-async fn metrics_tell_of_the_process() {
-    let daemon = Daemon::start().await;
-    let admin = Server::with(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
-    let answer = metrics(&admin, "text/plain").await;
-    let samples = samples(answer.text());
+async fn process_metrics_are_exported() {
+    let daemon = TestNode::start().await;
+    let admin =
+        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let response = metrics(&admin, "text/plain").await;
+    let samples = samples(response.text());
     let sample = |name: &str| samples.iter().find(|sample| sample.0 == name).unwrap_or_else(|| panic!("no {name}")).1;
     assert!(sample("process_cpu_seconds_total") > 0.0);
     let (open, max) = (sample("process_open_fds"), sample("process_max_fds"));
@@ -215,11 +220,12 @@ async fn metrics_tell_of_the_process() {
 
 /// Ready means that every group is answered.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_can_not_prove_yet_that_it_has_its_keys_is_not_ready() {
-    let daemon = Daemon::start().await;
+async fn node_with_a_strong_group_is_not_ready_without_a_proof() {
+    let daemon = TestNode::start().await;
     let config = GroupConfig { consistency: Consistency::Strong, ..GroupConfig::default() };
     daemon.node.core().open_group("strong", config, None).unwrap();
-    let admin = Server::with(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
+    let admin =
+        Server::with_handler(daemon.api.admin(operations(&daemon.api, &daemon.draining)), HttpLimits::default());
     let ready = admin.get("/readyz").await;
     assert_eq!((ready.status, &*ready.problem()), (503, "no-authority"));
 }

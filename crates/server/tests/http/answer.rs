@@ -1,14 +1,14 @@
-//! [`Answer`]: what comes back for a request, taken off a connection's bytes.
+//! [`RawResponse`]: what comes back for a request, taken off a connection's bytes.
 
 /// What came back for one request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct RawResponse {
     pub(crate) status: u16,
     pub(crate) head: String,
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
+impl RawResponse {
     pub(crate) fn text(&self) -> &str {
         std::str::from_utf8(&self.body).expect("text")
     }
@@ -36,16 +36,16 @@ impl Answer {
     }
 
     /// Whether it says that the connection ends with it.
-    pub(crate) fn is_last(&self) -> bool {
+    pub(crate) fn closes_connection(&self) -> bool {
         self.head.to_ascii_lowercase().contains("connection: close")
     }
 
     /// Takes an answer off the front of `bytes`; `None` if it isn't all there.
     pub(crate) fn parse(bytes: &mut Vec<u8>) -> Option<Self> {
-        Self::parse_to("GET", bytes)
+        Self::parse_for_method("GET", bytes)
     }
 
-    pub(crate) fn length_of(method: &str, head: &[u8]) -> usize {
+    pub(crate) fn body_length(method: &str, head: &[u8]) -> usize {
         let head = String::from_utf8_lossy(head).to_ascii_lowercase();
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
         // An answer to HEAD that would have no body has no length.
@@ -54,11 +54,11 @@ impl Answer {
     }
 
     /// The same for the answer to a request of this method.
-    pub(crate) fn parse_to(method: &str, bytes: &mut Vec<u8>) -> Option<Self> {
+    pub(crate) fn parse_for_method(method: &str, bytes: &mut Vec<u8>) -> Option<Self> {
         let end = bytes.windows(4).position(|window| window == b"\r\n\r\n")? + 4;
         let head = String::from_utf8(bytes[..end].to_vec()).expect("the head is text");
         let status = head.strip_prefix("HTTP/1.").expect("an answer begins so")[2..5].parse().expect("a status");
-        let length = Self::length_of(method, head.as_bytes());
+        let length = Self::body_length(method, head.as_bytes());
         let body = bytes.get(end..end + length)?.to_vec();
         bytes.drain(..end + length);
         Some(Self { status, head, body })

@@ -27,18 +27,18 @@ pub(crate) struct Script {
     /// How many requests it holds at most.
     pub(crate) len: usize,
     /// So many at its beginning are well-formed and have to be answered.
-    pub(crate) good: usize,
+    pub(crate) valid_count: usize,
 }
 
-/// A few requests in a row. `good` makes the well-formed ones from a number and a body, `target` the path of the others;
+/// A few requests in a row. `valid_count` makes the well-formed ones from a number and a body, `target` the path of the others;
 /// `smuggled` is a request that stands only where no program that reads the bytes rightly takes it for one.
-pub(crate) fn script(
+pub(crate) fn generate_script(
     rng: &mut Rng,
     smuggled: &str,
     target: impl Fn(usize) -> String,
     good: impl Fn(&mut Rng, usize, &str) -> String,
 ) -> Script {
-    let mut script = Script { bytes: Vec::new(), len: rng.usize(1..5), good: 0 };
+    let mut script = Script { bytes: Vec::new(), len: rng.usize(1..5), valid_count: 0 };
     let mut intact = true;
     for id in 0..script.len {
         // Behind a broken request anything may be read as anything.
@@ -46,7 +46,7 @@ pub(crate) fn script(
         match rng.u8(..10) {
             0..5 => {
                 script.bytes.extend(good(rng, id, body).bytes());
-                script.good += usize::from(intact);
+                script.valid_count += usize::from(intact);
             }
             5..7 => {
                 let headers = *rng.choice(HOSTILE_HEADERS).expect("some");

@@ -15,7 +15,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-pub(crate) use crate::answer::Answer;
+pub(crate) use crate::answer::RawResponse;
 
 /// How many bytes the pipe between client and server holds, as a kernel's socket buffers would.
 pub(crate) const PIPE_LEN: usize = 64 * 1024;
@@ -25,26 +25,26 @@ pub(crate) const BIG_LEN: usize = 4 * 1024 * 1024;
 
 /// What the handler saw, and the gate at which `/gate` waits.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub(crate) struct HandlerState {
     pub(crate) paths: Mutex<Vec<String>>,
     pub(crate) gate: Notify,
     pub(crate) dropped: Notify,
 }
 
-impl Seen {
+impl HandlerState {
     pub(crate) fn paths(&self) -> Vec<String> {
         self.paths.lock().unwrap().clone()
     }
 }
 
 /// Answers with the path; but waits, panics, reads the body or says much where the path asks for it.
-pub(crate) async fn answer(request: Request, seen: Arc<Seen>) -> Response {
+pub(crate) async fn handle(request: Request, handler_state: Arc<HandlerState>) -> Response {
     let path = request.uri().path().to_owned();
-    seen.paths.lock().unwrap().push(path.clone());
+    handler_state.paths.lock().unwrap().push(path.clone());
     let body = match path.as_str() {
         "/gate" => {
-            let cancelled = NotifyOnDrop(&seen.dropped);
-            seen.gate.notified().await;
+            let cancelled = NotifyOnDrop(&handler_state.dropped);
+            handler_state.gate.notified().await;
             std::mem::forget(cancelled);
             Bytes::from("open")
         }
@@ -72,9 +72,9 @@ impl Drop for NotifyOnDrop<'_> {
 }
 
 /// A listener whose connections, and failures, a test sends in.
-pub(crate) struct Pipes(mpsc::UnboundedReceiver<io::Result<DuplexStream>>);
+pub(crate) struct PipeListener(mpsc::UnboundedReceiver<io::Result<DuplexStream>>);
 
-impl Accept for Pipes {
+impl Accept for PipeListener {
     type Io = DuplexStream;
 
     async fn accept(&mut self) -> io::Result<DuplexStream> {
@@ -87,31 +87,31 @@ impl Accept for Pipes {
 
 /// A server under test.
 pub(crate) struct Server {
-    /// What its handler saw, if that is [`answer`].
-    pub(crate) seen: Arc<Seen>,
+    /// What its handler saw, if that is [`handle`].
+    pub(crate) handler_state: Arc<HandlerState>,
     pub(crate) connect: mpsc::UnboundedSender<io::Result<DuplexStream>>,
     pub(crate) stop: Option<oneshot::Sender<()>>,
-    pub(crate) ended: JoinHandle<usize>,
+    pub(crate) task: JoinHandle<usize>,
 }
 
 impl Server {
     pub(crate) fn start(limits: HttpLimits) -> Self {
-        let seen = Arc::<Seen>::default();
+        let handler_state = Arc::<HandlerState>::default();
         let handler = {
-            let seen = seen.clone();
-            move |request| answer(request, seen.clone())
+            let handler_state = handler_state.clone();
+            move |request| handle(request, handler_state.clone())
         };
-        Self { seen, ..Self::with(handler, limits) }
+        Self { handler_state, ..Self::with_handler(handler, limits) }
     }
 
-    pub(crate) fn with(handler: impl Handler, limits: HttpLimits) -> Self {
+    pub(crate) fn with_handler(handler: impl Handler, limits: HttpLimits) -> Self {
         let (connect, accepted) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
         let shutdown = async {
             let _ = stopped.await;
         };
-        let ended = tokio::spawn(serve(Pipes(accepted), handler, limits, shutdown));
-        Self { seen: Arc::default(), connect, stop: Some(stop), ended }
+        let task = tokio::spawn(serve(PipeListener(accepted), handler, limits, shutdown));
+        Self { handler_state: Arc::default(), connect, stop: Some(stop), task }
     }
 
     pub(crate) fn connect(&self) -> Client {
@@ -121,17 +121,17 @@ impl Server {
     }
 
     /// One request on a connection of its own.
-    pub(crate) async fn get(&self, path: &str) -> Answer {
+    pub(crate) async fn get(&self, path: &str) -> RawResponse {
         let mut client = self.connect();
         client.send(&get(path)).await;
-        client.answer().await.expect("an answer")
+        client.read_response().await.expect("an answer")
     }
 
     /// Sends `bytes` and reads to the end.
-    pub(crate) async fn exchange(&self, bytes: impl AsRef<[u8]>) -> Vec<Answer> {
+    pub(crate) async fn exchange(&self, bytes: impl AsRef<[u8]>) -> Vec<RawResponse> {
         let mut client = self.connect();
         client.send(bytes).await;
-        client.answers().await
+        client.read_all_responses().await
     }
 
     pub(crate) fn stop(&mut self) {
@@ -153,12 +153,12 @@ impl Client {
     }
 
     /// The next answer; `None` once the connection is closed.
-    pub(crate) async fn answer(&mut self) -> Option<Answer> {
-        self.answer_to("GET").await
+    pub(crate) async fn read_response(&mut self) -> Option<RawResponse> {
+        self.read_response_to("GET").await
     }
 
     /// The same after a request of this method.
-    pub(crate) async fn answer_to(&mut self, method: &str) -> Option<Answer> {
+    pub(crate) async fn read_response_to(&mut self, method: &str) -> Option<RawResponse> {
         // The head one byte at a time, so that nothing of the next answer is taken.
         let mut bytes = Vec::new();
         while !bytes.ends_with(b"\r\n\r\n") {
@@ -171,27 +171,27 @@ impl Client {
             }
         }
         let head_len = bytes.len();
-        bytes.resize(head_len + Answer::length_of(method, &bytes), 0);
+        bytes.resize(head_len + RawResponse::body_length(method, &bytes), 0);
         self.0.read_exact(&mut bytes[head_len..]).await.expect("all of the body");
-        Answer::parse_to(method, &mut bytes)
+        RawResponse::parse_for_method(method, &mut bytes)
     }
 
     /// The next answer; `None` if the connection is closed or the server is still waiting a minute later.
-    pub(crate) async fn answer_or_stall(&mut self) -> Option<Answer> {
-        tokio::time::timeout(Duration::from_secs(60), self.answer()).await.ok().flatten()
+    pub(crate) async fn read_response_or_timeout(&mut self) -> Option<RawResponse> {
+        tokio::time::timeout(Duration::from_secs(60), self.read_response()).await.ok().flatten()
     }
 
     /// All answers until the connection is closed.
-    pub(crate) async fn answers(&mut self) -> Vec<Answer> {
+    pub(crate) async fn read_all_responses(&mut self) -> Vec<RawResponse> {
         let mut bytes = Vec::new();
         let _ = self.0.read_to_end(&mut bytes).await;
-        let answers = std::iter::from_fn(|| Answer::parse(&mut bytes)).collect();
+        let responses = std::iter::from_fn(|| RawResponse::parse(&mut bytes)).collect();
         assert!(bytes.is_empty(), "{} bytes are no answer", bytes.len());
-        answers
+        responses
     }
 
     /// Waits for the end of the connection and says how long that took; nothing else may come.
-    pub(crate) async fn closed_after(&mut self) -> Duration {
+    pub(crate) async fn wait_for_close(&mut self) -> Duration {
         let start = tokio::time::Instant::now();
         assert_eq!(self.0.read(&mut [0]).await.unwrap_or(0), 0, "something came instead of the end");
         start.elapsed()

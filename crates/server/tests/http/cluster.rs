@@ -12,15 +12,15 @@ use tokio::{
     task::JoinHandle,
 };
 
-use crate::client::Answer;
+use crate::client::RawResponse;
 
-struct Two {
+struct NodePair {
     nodes: Vec<Node>,
     addresses: Vec<SocketAddr>,
     _servers: Vec<JoinHandle<usize>>,
 }
 
-impl Two {
+impl NodePair {
     async fn start() -> Self {
         let mut listeners = Vec::new();
         for _ in 0..2 {
@@ -57,81 +57,81 @@ impl Two {
     }
 
     /// A key of `group` that this node owns.
-    fn key_of(&self, node: usize, group: &str) -> String {
+    fn key_owned_by(&self, node: usize, group: &str) -> String {
         let name = self.nodes[node].core().name();
         let owned = |key: &String| self.nodes[0].core().place(group, key.as_bytes()).owner.as_ref() == Some(name);
         (0..).map(|number| format!("key-{number}")).find(owned).unwrap()
     }
 
-    async fn ask(&self, node: usize, request: &str) -> Answer {
+    async fn send(&self, node: usize, request: &str) -> RawResponse {
         let mut stream = TcpStream::connect(self.addresses[node]).await.unwrap();
         let request = request.replacen(" HTTP/1.1\r\n", " HTTP/1.1\r\nHost: h\r\nConnection: close\r\n", 1);
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut bytes = Vec::new();
         stream.read_to_end(&mut bytes).await.unwrap();
-        Answer::parse(&mut bytes).expect("an answer")
+        RawResponse::parse(&mut bytes).expect("an answer")
     }
 }
 
 #[tokio::test]
-async fn a_write_is_passed_on_to_its_owner_once() {
-    let two = Arc::new(Two::start().await);
-    let key = two.key_of(1, "plain");
+async fn write_is_forwarded_to_its_owner_at_most_once() {
+    let pair = Arc::new(NodePair::start().await);
+    let key = pair.key_owned_by(1, "plain");
     let path = format!("/v1/groups/plain/keys/{key}");
     let headers = "Content-Type: text/x\r\nCache-Control: max-age=60\r\nContent-Length: 2\r\n";
-    let put = two.ask(0, &format!("PUT {path} HTTP/1.1\r\n{headers}\r\nhi")).await;
+    let put = pair.send(0, &format!("PUT {path} HTTP/1.1\r\n{headers}\r\nhi")).await;
     assert_eq!((put.status, put.header("etag").len()), (204, 26), "{}", put.head);
     for node in [0, 1] {
-        let got = two.ask(node, &format!("GET {path} HTTP/1.1\r\n\r\n")).await;
-        assert_eq!((got.status, got.text(), got.header("content-type")), (200, "hi", "text/x"));
-        assert_eq!(got.header("etag"), put.header("etag"));
-        assert!((1..=60_000).contains(&got.header("larder-ttl-ms").parse::<u64>().unwrap()));
-        let owner = two.ask(node, &format!("GET /v1/cluster/owner/plain/{key} HTTP/1.1\r\n\r\n")).await.json();
+        let response = pair.send(node, &format!("GET {path} HTTP/1.1\r\n\r\n")).await;
+        assert_eq!((response.status, response.text(), response.header("content-type")), (200, "hi", "text/x"));
+        assert_eq!(response.header("etag"), put.header("etag"));
+        assert!((1..=60_000).contains(&response.header("larder-ttl-ms").parse::<u64>().unwrap()));
+        let owner = pair.send(node, &format!("GET /v1/cluster/owner/plain/{key} HTTP/1.1\r\n\r\n")).await.json();
         assert_eq!((&owner["owner"], &owner["stand_in"]), (&"b".into(), &"a".into()));
     }
-    let astray = format!("PUT {path} HTTP/1.1\r\nLarder-Passed-On: 1\r\nContent-Length: 2\r\n\r\nno");
-    let refused = two.ask(0, &astray).await;
+    let misrouted = format!("PUT {path} HTTP/1.1\r\nLarder-Passed-On: 1\r\nContent-Length: 2\r\n\r\nno");
+    let refused = pair.send(0, &misrouted).await;
     assert_eq!((refused.status, &*refused.problem()), (503, "owner-unreachable"));
 
     let stale = format!("DELETE {path} HTTP/1.1\r\nIf-Match: \"000000000000000000000000\"\r\n\r\n");
-    assert_eq!(two.ask(0, &stale).await.problem(), "version-mismatch");
-    assert_eq!(two.ask(0, &format!("DELETE {path} HTTP/1.1\r\n\r\n")).await.status, 204);
-    assert_eq!(two.ask(1, &format!("GET {path} HTTP/1.1\r\n\r\n")).await.status, 404);
+    assert_eq!(pair.send(0, &stale).await.problem(), "version-mismatch");
+    assert_eq!(pair.send(0, &format!("DELETE {path} HTTP/1.1\r\n\r\n")).await.status, 204);
+    assert_eq!(pair.send(1, &format!("GET {path} HTTP/1.1\r\n\r\n")).await.status, 404);
 }
 
 #[tokio::test]
-async fn other_nodes_are_answered_on_the_same_listener() {
-    let two = Two::start().await;
-    let key = two.key_of(1, "users");
-    let from_other = two.ask(0, &format!("GET /v1/groups/users/keys/{key} HTTP/1.1\r\n\r\n")).await;
+async fn peer_requests_are_served_on_the_client_listener() {
+    let pair = NodePair::start().await;
+    let key = pair.key_owned_by(1, "users");
+    let from_other = pair.send(0, &format!("GET /v1/groups/users/keys/{key} HTTP/1.1\r\n\r\n")).await;
     assert_eq!(from_other.text(), key);
     assert_eq!(from_other.header("cache-status"), "larder; fwd=uri-miss");
-    let stats = two.nodes[1].core().group("users").unwrap();
+    let stats = pair.nodes[1].core().group("users").unwrap();
     assert_eq!(stats.stats().server_requests.of(larder_core::stats::Protocol::Http).sum(), 1);
 
-    let as_go = two.ask(1, &format!("GET /_groupcache/users/{key} HTTP/1.1\r\n\r\n")).await;
+    let as_go = pair.send(1, &format!("GET /_groupcache/users/{key} HTTP/1.1\r\n\r\n")).await;
     assert_eq!((as_go.status, as_go.header("content-type")), (200, "application/x-protobuf"));
     assert!(as_go.body.ends_with(key.as_bytes()));
-    let unknown = two.ask(1, "GET /_groupcache/nobody/k HTTP/1.1\r\n\r\n").await;
+    let unknown = pair.send(1, "GET /_groupcache/nobody/k HTTP/1.1\r\n\r\n").await;
     assert_eq!((unknown.status, unknown.header("content-type")), (404, "text/plain; charset=utf-8"));
 }
 
 #[tokio::test]
-async fn a_stale_value_is_told_and_counted_as_one_where_it_came_through_another_node() {
-    let two = Two::start().await;
-    let key = two.key_of(1, "brief");
-    let group = two.nodes[0].core().group("brief").unwrap();
+async fn stale_value_from_a_peer_is_reported_and_counted_as_stale() {
+    let pair = NodePair::start().await;
+    let key = pair.key_owned_by(1, "brief");
+    let group = pair.nodes[0].core().group("brief").unwrap();
     let request = format!("GET /v1/groups/brief/keys/{key} HTTP/1.1\r\n\r\n");
     // Each stale answer has its owner load the value behind it, which is fresh for a moment then.
     let mut stale = None;
     for _ in 0..100 {
-        let answer = two.ask(0, &request).await;
-        assert_eq!(answer.text(), "old");
-        if answer.header("cache-status").ends_with("detail=stale") {
-            stale = Some(answer);
+        let response = pair.send(0, &request).await;
+        assert_eq!(response.text(), "old");
+        if response.header("cache-status").ends_with("detail=stale") {
+            stale = Some(response);
             break;
         }
-        assert_eq!(group.stats().stale_hits.sum(), 0, "{}", answer.head);
+        assert_eq!(group.stats().stale_hits.sum(), 0, "{}", response.head);
     }
     let stale = stale.expect("the value is stale after a millisecond");
     assert_eq!(stale.header("cache-status"), "larder; hit; detail=stale");
@@ -141,12 +141,12 @@ async fn a_stale_value_is_told_and_counted_as_one_where_it_came_through_another_
 }
 
 #[tokio::test]
-async fn an_origins_failure_is_no_failure_of_the_node_that_tells_it() {
-    let two = Two::start().await;
-    let key = two.key_of(1, "broken");
-    let failed = two.ask(0, &format!("GET /v1/groups/broken/keys/{key} HTTP/1.1\r\n\r\n")).await;
+async fn origin_error_is_not_counted_as_a_peer_failure() {
+    let pair = NodePair::start().await;
+    let key = pair.key_owned_by(1, "broken");
+    let failed = pair.send(0, &format!("GET /v1/groups/broken/keys/{key} HTTP/1.1\r\n\r\n")).await;
     assert_eq!(failed.problem(), "origin-failed");
-    let view = two.nodes[0].core().view();
+    let view = pair.nodes[0].core().view();
     let results = &view.peers().next().unwrap().stats().results;
     assert_eq!((results.of(RequestResult::Ok).sum(), results.of(RequestResult::Error).sum()), (1, 0));
 }

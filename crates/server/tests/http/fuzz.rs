@@ -21,14 +21,14 @@ use tokio::{
 };
 
 use crate::{
-    broken::{Script, script},
-    client::{Answer, get},
+    broken::{Script, generate_script},
+    client::{RawResponse, get},
 };
 
 const ROUNDS: u64 = 2_000;
 
 /// How many connections are open at once.
-const AT_ONCE: usize = 128;
+const CONCURRENT_CONNECTIONS: usize = 128;
 
 /// How long the handler waits for a body: to bound that is its own affair.
 const BODY_TIME_MAX: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ const ROUND_TIME_MAX: Duration = Duration::from_secs(30);
 /// Stands only where no program that reads the bytes rightly takes it for a request.
 const SMUGGLED: &str = "GET /smuggled HTTP/1.1\r\nHost: h\r\n\r\n";
 
-fn good(rng: &mut Rng, id: usize, body: &str) -> String {
+fn valid_request(rng: &mut Rng, id: usize, body: &str) -> String {
     match rng.u8(..3) {
         0 => get(&format!("/{id}")),
         1 => format!("PUT /{id} HTTP/1.1\r\nHost: h\r\nContent-Length: {}\r\n\r\n{body}", body.len()),
@@ -51,16 +51,16 @@ fn good(rng: &mut Rng, id: usize, body: &str) -> String {
 }
 
 /// Plays one script and judges what came back.
-async fn round(seed: u64, address: std::net::SocketAddr) {
+async fn run_round(seed: u64, address: std::net::SocketAddr) {
     let mut rng = Rng::with_seed(seed);
-    let script = script(&mut rng, SMUGGLED, |id| format!("/{id}"), good);
+    let script = generate_script(&mut rng, SMUGGLED, |id| format!("/{id}"), valid_request);
     let mut stream = TcpStream::connect(address).await.expect("the server is there");
     stream.set_nodelay(true).unwrap();
     let (mut read, mut write) = stream.split();
     let pieces = if rng.bool() { 1 } else { rng.usize(2..PIECES_MAX) };
     let piece = script.bytes.len().div_ceil(pieces);
-    let leaves = rng.u8(..20) == 0;
-    let waits = rng.u8(..80) == 0;
+    let disconnects_early = rng.u8(..20) == 0;
+    let keeps_open = rng.u8(..80) == 0;
     let writing = async {
         for piece in script.bytes.chunks(piece) {
             // An error says that the server has closed; what it answered is read below.
@@ -69,43 +69,44 @@ async fn round(seed: u64, address: std::net::SocketAddr) {
             }
             tokio::task::yield_now().await;
         }
-        if !waits {
+        if !keeps_open {
             let _ = write.shutdown().await;
         }
     };
-    if leaves {
+    if disconnects_early {
         writing.await;
         return;
     }
     let mut bytes = Vec::new();
     let _ = tokio::join!(writing, read.read_to_end(&mut bytes));
-    judge(seed, &script, bytes);
+    check_responses(seed, &script, bytes);
 }
 
-fn judge(seed: u64, script: &Script, mut bytes: Vec<u8>) {
+fn check_responses(seed: u64, script: &Script, mut bytes: Vec<u8>) {
     let sent = script.bytes.escape_ascii();
-    let go_on = b"HTTP/1.1 100 Continue\r\n\r\n";
+    let interim_response = b"HTTP/1.1 100 Continue\r\n\r\n";
     let mut answered = Vec::new();
     let mut refused = None;
     while !bytes.is_empty() {
         assert!(refused.is_none(), "seed {seed}: something follows a refusal; sent {sent}");
-        if bytes.starts_with(go_on) {
-            bytes.drain(..go_on.len());
+        if bytes.starts_with(interim_response) {
+            bytes.drain(..interim_response.len());
             continue;
         }
-        let answer = Answer::parse(&mut bytes).unwrap_or_else(|| panic!("seed {seed}: half an answer; sent {sent}"));
-        match answer.status {
-            200 => answered.push(answer.id()),
+        let response =
+            RawResponse::parse(&mut bytes).unwrap_or_else(|| panic!("seed {seed}: half an answer; sent {sent}"));
+        match response.status {
+            200 => answered.push(response.id()),
             status @ (400 | 431) => refused = Some(status),
             status => panic!("seed {seed}: status {status}; sent {sent}"),
         }
     }
     assert!(answered.len() <= script.len, "seed {seed}: {} answers; sent {sent}", answered.len());
-    let expected: Vec<_> = (0..script.good).map(|id| id.to_string()).collect();
+    let expected: Vec<_> = (0..script.valid_count).map(|id| id.to_string()).collect();
     assert!(answered.starts_with(&expected), "seed {seed}: {answered:?} instead of {expected:?}; sent {sent}");
 }
 
-impl Answer {
+impl RawResponse {
     /// The request's number, which the handler sends back in a header, so that HEAD has it too.
     fn id(&self) -> String {
         let id = self.head.lines().find_map(|line| line.strip_prefix("id: "));
@@ -114,7 +115,7 @@ impl Answer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_of_broken_connections_harm_nobody() {
+async fn listener_survives_thousands_of_malformed_connections() {
     let rounds = std::env::var("LARDER_FUZZ_ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().expect("a number"));
     let seen = Arc::<Mutex<BTreeSet<String>>>::default();
     let handler = {
@@ -153,15 +154,15 @@ async fn thousands_of_broken_connections_harm_nobody() {
 
     let mut running = JoinSet::new();
     for seed in 0..rounds {
-        if running.len() == AT_ONCE {
+        if running.len() == CONCURRENT_CONNECTIONS {
             running.join_next().await.expect("some").expect("a good round");
         }
         running.spawn(async move {
-            timeout(ROUND_TIME_MAX, round(seed, address)).await.unwrap_or_else(|_| panic!("seed {seed} hangs"));
+            timeout(ROUND_TIME_MAX, run_round(seed, address)).await.unwrap_or_else(|_| panic!("seed {seed} hangs"));
         });
     }
-    while let Some(ended) = running.join_next().await {
-        ended.expect("a good round");
+    while let Some(result) = running.join_next().await {
+        result.expect("a good round");
     }
     assert!(!seen.lock().unwrap().contains("/smuggled"));
     round_trip(address).await;
@@ -174,5 +175,5 @@ async fn round_trip(address: std::net::SocketAddr) {
     stream.write_all(get("/7").as_bytes()).await.unwrap();
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).await.unwrap();
-    assert_eq!(Answer::parse(&mut bytes).expect("an answer").id(), "7");
+    assert_eq!(RawResponse::parse(&mut bytes).expect("an answer").id(), "7");
 }

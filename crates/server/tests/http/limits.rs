@@ -18,13 +18,13 @@ fn assert_about(elapsed: Duration, expected: Duration) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_says_nothing_is_closed_after_ten_seconds() {
+async fn silent_connection_is_closed_after_ten_seconds() {
     let server = Server::start(HttpLimits::default());
-    assert_about(server.connect().closed_after().await, 10 * SECOND);
+    assert_about(server.connect().wait_for_close().await, 10 * SECOND);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_head_that_dribbles_in_is_cut_after_ten_seconds() {
+async fn slow_headers_time_out_after_ten_seconds() {
     let server = Server::start(HttpLimits::default());
     let mut client = server.connect();
     let start = Instant::now();
@@ -36,53 +36,53 @@ async fn a_head_that_dribbles_in_is_cut_after_ten_seconds() {
         }
     }
     assert_about(start.elapsed(), 10 * SECOND + SECOND / 2);
-    assert!(server.seen.paths().is_empty());
+    assert!(server.handler_state.paths().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn between_requests_there_is_a_minute() {
+async fn idle_connection_is_closed_after_a_minute() {
     let server = Server::start(HttpLimits::default());
     let mut client = server.connect();
     for _ in 0..3 {
         client.send(get("/again")).await;
-        assert_eq!(client.answer().await.unwrap().text(), "/again");
+        assert_eq!(client.read_response().await.unwrap().text(), "/again");
         sleep(59 * SECOND).await;
     }
-    assert_about(client.closed_after().await, SECOND);
+    assert_about(client.wait_for_close().await, SECOND);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_later_head_has_ten_seconds_from_its_first_byte() {
+async fn header_timeout_of_a_later_request_starts_at_its_first_byte() {
     let server = Server::start(HttpLimits::default());
     let mut client = server.connect();
     client.send(get("/first")).await;
-    client.answer().await.unwrap();
+    client.read_response().await.unwrap();
     sleep(40 * SECOND).await;
     client.send("GET /half").await;
     sleep(9 * SECOND).await;
     client.send(" HTTP/1.1\r\n").await;
-    assert_about(client.closed_after().await, SECOND);
-    assert_eq!(server.seen.paths(), ["/first"]);
+    assert_about(client.wait_for_close().await, SECOND);
+    assert_eq!(server.handler_state.paths(), ["/first"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_is_worked_on_is_not_cut() {
+async fn connection_stays_open_while_the_handler_runs() {
     let server = Server::start(HttpLimits::default());
     let mut client = server.connect();
     client.send(get("/five-minutes") + "GET /next HTT").await;
-    assert_eq!(client.answer().await.unwrap().text(), "done");
+    assert_eq!(client.read_response().await.unwrap().text(), "done");
     sleep(9 * SECOND).await;
     client.send("P/1.1\r\nHost: h\r\n\r\n").await;
-    assert_eq!(client.answer().await.unwrap().text(), "/next");
-    assert_about(client.closed_after().await, 60 * SECOND);
+    assert_eq!(client.read_response().await.unwrap().text(), "/next");
+    assert_about(client.wait_for_close().await, 60 * SECOND);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_does_not_read_is_cut_after_a_minute() {
-    for behind in ["", "GET /next HTTP/1.1\r\nHost: h\r\n\r\n"] {
+async fn client_that_does_not_read_is_disconnected_after_a_minute() {
+    for pipelined in ["", "GET /next HTTP/1.1\r\nHost: h\r\n\r\n"] {
         let server = Server::start(HttpLimits::default());
         let mut client = server.connect();
-        client.send(get("/big") + behind).await;
+        client.send(get("/big") + pipelined).await;
         sleep(61 * SECOND).await;
         let mut bytes = Vec::new();
         client.0.read_to_end(&mut bytes).await.unwrap();
@@ -91,7 +91,7 @@ async fn a_client_that_does_not_read_is_cut_after_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_reads_slowly_gets_all() {
+async fn slow_reader_receives_the_whole_response() {
     let server = Server::start(HttpLimits::default());
     let mut client = server.connect();
     client.send(get("/big")).await;
@@ -103,62 +103,64 @@ async fn a_client_that_reads_slowly_gets_all() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_head_over_the_limit_is_answered_431() {
+async fn oversized_headers_return_431() {
     let server = Server::start(HttpLimits { head_len_max: 8 * 1024, ..HttpLimits::default() });
     let long = "x".repeat(9 * 1024);
     let many = "X: y\r\n".repeat(101);
     for headers in [format!("X: {long}\r\n"), format!("{long}: x\r\n"), many] {
-        let answers = server.exchange(format!("GET /k HTTP/1.1\r\nHost: h\r\n{headers}\r\n")).await;
-        assert_eq!(answers.iter().map(|answer| answer.status).collect::<Vec<_>>(), [431], "{}", headers.len());
+        let responses = server.exchange(format!("GET /k HTTP/1.1\r\nHost: h\r\n{headers}\r\n")).await;
+        assert_eq!(responses.iter().map(|response| response.status).collect::<Vec<_>>(), [431], "{}", headers.len());
     }
     // One that never ends.
-    let answers = server.exchange(format!("GET /{long}")).await;
-    assert_eq!(answers[0].status, 431);
-    assert!(server.seen.paths().is_empty());
+    let responses = server.exchange(format!("GET /{long}")).await;
+    assert_eq!(responses[0].status, 431);
+    assert!(server.handler_state.paths().is_empty());
     let fits = server.get(&format!("/{}", "k".repeat(8 * 1024 - 40))).await;
     assert_eq!(fits.status, 200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn connections_over_the_limit_are_told_so_and_closed() {
+async fn connections_over_the_limit_get_503_and_are_closed() {
     let server = Server::start(HttpLimits { connections_max: 2, ..HttpLimits::default() });
     let mut first = server.connect();
     let mut second = server.connect();
     for client in [&mut first, &mut second] {
         client.send(get("/in")).await;
-        assert_eq!(client.answer().await.unwrap().status, 200);
+        assert_eq!(client.read_response().await.unwrap().status, 200);
     }
     let mut third = server.connect();
     third.send(get("/out")).await;
-    let refused = third.answer().await.unwrap();
+    let refused = third.read_response().await.unwrap();
     assert_eq!(refused.status, 503);
-    assert!(refused.problem() == "overloaded" && refused.head.contains("retry-after: 1") && refused.is_last());
-    assert!(third.answer().await.is_none());
-    assert_eq!(server.seen.paths(), ["/in", "/in"]);
+    assert!(
+        refused.problem() == "overloaded" && refused.head.contains("retry-after: 1") && refused.closes_connection()
+    );
+    assert!(third.read_response().await.is_none());
+    assert_eq!(server.handler_state.paths(), ["/in", "/in"]);
 
     drop(first);
     tokio::task::yield_now().await;
     let mut fourth = server.connect();
     fourth.send(get("/in-again")).await;
-    assert_eq!(fourth.answer().await.unwrap().status, 200);
+    assert_eq!(fourth.read_response().await.unwrap().status, 200);
     second.send(get("/still-in")).await;
-    assert_eq!(second.answer().await.unwrap().status, 200);
+    assert_eq!(second.read_response().await.unwrap().status, 200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn connections_far_over_the_limit_wait_to_be_taken() {
+async fn connections_far_over_the_limit_wait_to_be_accepted() {
     let server = Server::start(HttpLimits { connections_max: 1, ..HttpLimits::default() });
     let mut silent: Vec<Client> = (0..65).map(|_| server.connect()).collect();
     let mut late = server.connect();
     late.send(get("/late")).await;
     let start = Instant::now();
-    assert_eq!(late.answer().await.unwrap().status, 200, "taken once the silent ones are gone");
+    assert_eq!(late.read_response().await.unwrap().status, 200, "taken once the silent ones are gone");
     assert_about(start.elapsed(), 10 * SECOND);
-    assert_about(silent[0].closed_after().await, Duration::ZERO);
+    assert_about(silent[0].wait_for_close().await, Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failing_accept_is_tried_again_after_a_while() {
+async fn failed_accept_is_retried_with_backoff() {
     let server = Server::start(HttpLimits::default());
     let start = Instant::now();
     for _ in 0..4 {
@@ -169,7 +171,7 @@ async fn a_failing_accept_is_tried_again_after_a_while() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_fails_while_it_is_accepted_delays_nobody() {
+async fn connection_aborted_during_accept_causes_no_backoff() {
     let server = Server::start(HttpLimits::default());
     let start = Instant::now();
     for _ in 0..100 {

@@ -10,7 +10,7 @@ use larder_server::{
 use tokio::{sync::oneshot, task::JoinHandle};
 
 #[tokio::test]
-async fn daemons_answer_each_other_over_grpc_and_stop() {
+async fn assembled_daemons_serve_each_other_over_grpc_and_stop() {
     let text = "[node]\ntransport = 'grpc'\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n[groups.plain]";
     let mut config = Config::parse(text, &[]).unwrap();
     let (mut listeners, mut members) = (Vec::new(), Vec::new());
@@ -42,8 +42,8 @@ async fn daemons_answer_each_other_over_grpc_and_stop() {
             assert_eq!(group.get(&key, timeout).await.unwrap().value, Some(value.clone()));
         }
     }
-    let asked = |index: usize| groups[index].stats().server_requests.of(Protocol::Grpc).sum();
-    assert!(asked(0) > 0 && asked(1) > 0, "each owns some of them");
+    let peer_requests = |index: usize| groups[index].stats().server_requests.of(Protocol::Grpc).sum();
+    assert!(peer_requests(0) > 0 && peer_requests(1) > 0, "each owns some of them");
     for (stop, daemon) in running {
         stop.send(()).unwrap();
         assert_eq!(daemon.await.unwrap(), 0);

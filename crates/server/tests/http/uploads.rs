@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::{api::Daemon, client::Client};
+use crate::{api::TestNode, client::Client};
 
 /// The longest value that groups take unless told otherwise.
 const VALUE_LEN_MAX: usize = 8 << 20;
@@ -16,7 +16,7 @@ const UPLOADS_MAX: usize = 32;
 const SHORT_LEN_MAX: usize = 8 << 10;
 
 /// As many uploads as there is room for, none of which ends.
-async fn unfinished_uploads(daemon: &Daemon) -> Vec<Client> {
+async fn unfinished_uploads(daemon: &TestNode) -> Vec<Client> {
     let mut uploads = Vec::new();
     for number in 0..UPLOADS_MAX {
         let mut client = daemon.connect();
@@ -30,13 +30,13 @@ async fn unfinished_uploads(daemon: &Daemon) -> Vec<Client> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn short_bodies_do_not_wait_behind_uploads_that_do_not_end() {
-    let daemon = Daemon::start().await;
-    let taken = daemon.ask("POST", "/v1/locks/job", "", "{}").await;
-    let token = taken.json()["token"].as_str().unwrap().to_owned();
+async fn small_bodies_are_not_blocked_by_stalled_uploads() {
+    let daemon = TestNode::start().await;
+    let acquired = daemon.request("POST", "/v1/locks/job", "", "{}").await;
+    let token = acquired.json()["token"].as_str().unwrap().to_owned();
     let _uploads = unfinished_uploads(&daemon).await;
 
-    let begun = Instant::now();
+    let start = Instant::now();
     let longest = "x".repeat(SHORT_LEN_MAX);
     for (method, path, body) in [
         ("PUT", "/v1/groups/plain/keys/short", "value"),
@@ -45,33 +45,33 @@ async fn short_bodies_do_not_wait_behind_uploads_that_do_not_end() {
         ("POST", "/v1/groups/plain/invalidate", r#"{"keys":["short"]}"#),
         ("PUT", "/v1/locks/job", &*format!("{{\"token\":{token:?}}}")),
     ] {
-        let answer = daemon.ask(method, path, "Larder-Timeout-Ms: 1000\r\n", body).await;
-        assert!(matches!(answer.status, 200 | 204), "{method} {path}: {answer:?}");
+        let response = daemon.request(method, path, "Larder-Timeout-Ms: 1000\r\n", body).await;
+        assert!(matches!(response.status, 200 | 204), "{method} {path}: {response:?}");
     }
     let mut chunked = daemon.connect();
     let head = "PUT /v1/groups/plain/keys/chunked HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n";
     chunked.send(format!("{head}2000\r\n{longest}\r\n0\r\n\r\n")).await;
-    assert_eq!(chunked.answer().await.unwrap().status, 204);
+    assert_eq!(chunked.read_response().await.unwrap().status, 204);
     assert_eq!(daemon.get("/v1/groups/plain/keys/chunked").await.text(), longest);
-    assert!(begun.elapsed() < Duration::from_millis(5), "they waited {:?}", begun.elapsed());
+    assert!(start.elapsed() < Duration::from_millis(5), "they waited {:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn longer_bodies_that_find_no_room_wait_and_are_turned_away() {
-    let daemon = Daemon::start().await;
+async fn large_bodies_wait_for_upload_capacity_then_get_503() {
+    let daemon = TestNode::start().await;
     let mut uploads = unfinished_uploads(&daemon).await;
     let long = "x".repeat(SHORT_LEN_MAX + 1);
     let head = "PUT /v1/groups/plain/keys/long HTTP/1.1\r\nHost: h\r\n";
-    let told = format!("Content-Length: {}\r\n\r\n{long}", long.len());
-    let untold = format!("Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{long}\r\n0\r\n\r\n", long.len());
-    for body in [&told, &untold] {
+    let with_length = format!("Content-Length: {}\r\n\r\n{long}", long.len());
+    let chunked = format!("Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{long}\r\n0\r\n\r\n", long.len());
+    for body in [&with_length, &chunked] {
         let mut client = daemon.connect();
         client.send(format!("{head}Larder-Timeout-Ms: 1000\r\n{body}")).await;
-        let refused = client.answer().await.unwrap();
+        let refused = client.read_response().await.unwrap();
         assert_eq!((refused.status, &*refused.problem(), refused.header("retry-after")), (503, "overloaded", "1"));
     }
     let mut waiting = daemon.connect();
-    waiting.send(format!("{head}{told}")).await;
+    waiting.send(format!("{head}{with_length}")).await;
     drop(uploads.pop());
-    assert_eq!(waiting.answer().await.unwrap().status, 204);
+    assert_eq!(waiting.read_response().await.unwrap().status, 204);
 }

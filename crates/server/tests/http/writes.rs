@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use crate::{api::Daemon, client::Answer};
+use crate::{api::TestNode, client::RawResponse};
 
 const KEY: &str = "/v1/groups/plain/keys/k";
 
-async fn put(daemon: &Daemon, headers: &str, body: &str) -> Answer {
-    daemon.ask("PUT", KEY, headers, body).await
+async fn put(daemon: &TestNode, headers: &str, body: &str) -> RawResponse {
+    daemon.request("PUT", KEY, headers, body).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_part_of_a_value_is_no_value() {
-    let daemon = Daemon::start().await;
+async fn put_with_content_range_is_rejected() {
+    let daemon = TestNode::start().await;
     put(&daemon, "", "the whole value").await;
     // As `curl -C 4 -T file` sends the rest of a file.
     let refused = put(&daemon, "Content-Range: bytes 4-14/15\r\n", "whole value").await;
@@ -21,8 +21,8 @@ async fn a_part_of_a_value_is_no_value() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_value_in_a_content_coding_is_refused_with_what_to_do() {
-    let daemon = Daemon::start().await;
+async fn content_encoding_is_rejected_with_advice() {
+    let daemon = TestNode::start().await;
     for coding in ["gzip", "br, identity", "GZIP"] {
         let refused = put(&daemon, &format!("Content-Encoding: {coding}\r\nContent-Type: text/plain\r\n"), "x").await;
         assert_eq!((refused.status, &*refused.problem()), (415, "content-encoding"), "{coding}");
@@ -33,32 +33,32 @@ async fn a_value_in_a_content_coding_is_refused_with_what_to_do() {
     for (path, body) in
         [("/v1/groups/plain/get-many", "{}"), ("/v1/groups/plain/invalidate", "{}"), ("/v1/locks/l", "{}")]
     {
-        assert_eq!(daemon.ask("POST", path, "Content-Encoding: gzip\r\n", body).await.status, 415, "{path}");
+        assert_eq!(daemon.request("POST", path, "Content-Encoding: gzip\r\n", body).await.status, 415, "{path}");
     }
     assert_eq!(put(&daemon, "Content-Encoding: identity\r\n", "x").await.status, 204);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idempotency_key_stands_for_one_write() {
-    let daemon = Daemon::start().await;
+async fn idempotency_key_cannot_be_reused_for_a_different_write() {
+    let daemon = TestNode::start().await;
     let key = "Idempotency-Key: 1\r\n";
     let first = put(&daemon, key, "one").await;
     for (method, body) in [("PUT", "two"), ("PUT", ""), ("DELETE", "")] {
-        let refused = daemon.ask(method, KEY, key, body).await;
+        let refused = daemon.request(method, KEY, key, body).await;
         assert_eq!((refused.status, &*refused.problem()), (422, "idempotency-key-reused"), "{method} {body}");
     }
     let again = put(&daemon, &format!("{key}Larder-Timeout-Ms: 500\r\n"), "one").await;
     assert_eq!((again.status, again.header("etag")), (204, first.header("etag")));
     assert_eq!(daemon.get(KEY).await.text(), "one");
-    let gone = daemon.ask("DELETE", KEY, "Idempotency-Key: 2\r\n", "").await;
-    assert_eq!((gone.status, daemon.get(KEY).await.status), (204, 404));
-    assert_eq!(daemon.ask("DELETE", KEY, "Idempotency-Key: 2\r\n", "").await.status, 204);
+    let deleted = daemon.request("DELETE", KEY, "Idempotency-Key: 2\r\n", "").await;
+    assert_eq!((deleted.status, daemon.get(KEY).await.status), (204, 404));
+    assert_eq!(daemon.request("DELETE", KEY, "Idempotency-Key: 2\r\n", "").await.status, 204);
     assert_eq!(put(&daemon, "Idempotency-Key: 2\r\n", "").await.status, 422, "an empty value is no delete");
 }
 
 #[tokio::test(start_paused = true)]
-async fn if_match_takes_any_value_and_lists() {
-    let daemon = Daemon::start().await;
+async fn if_match_accepts_wildcard_and_lists() {
+    let daemon = TestNode::start().await;
     let any = "If-Match: *\r\n";
     assert_eq!(put(&daemon, any, "0").await.problem(), "version-mismatch", "there is none");
     let one = put(&daemon, "", "1").await.header("etag").to_owned();
@@ -72,13 +72,13 @@ async fn if_match_takes_any_value_and_lists() {
     ] {
         assert_eq!(put(&daemon, &list, "3").await.status, status, "{list}");
     }
-    assert_eq!(daemon.ask("DELETE", KEY, any, "").await.status, 204);
-    assert_eq!(daemon.ask("DELETE", KEY, any, "").await.status, 412);
+    assert_eq!(daemon.request("DELETE", KEY, any, "").await.status, 204);
+    assert_eq!(daemon.request("DELETE", KEY, any, "").await.status, 412);
 }
 
 #[tokio::test(start_paused = true)]
-async fn if_none_match_on_a_write_takes_lists() {
-    let daemon = Daemon::start().await;
+async fn if_none_match_on_a_write_accepts_lists() {
+    let daemon = TestNode::start().await;
     let one = put(&daemon, "If-None-Match: \"a\"\r\n", "1").await;
     assert_eq!(one.status, 204, "there is none, so that none matches");
     let one = one.header("etag");
@@ -100,8 +100,8 @@ async fn if_none_match_on_a_write_takes_lists() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeated_write_on_a_list_of_versions_is_answered_as_the_first_was() {
-    let daemon = Daemon::start().await;
+async fn idempotent_retry_with_a_version_list_gets_the_original_response() {
+    let daemon = TestNode::start().await;
     let one = put(&daemon, "", "1").await.header("etag").to_owned();
     let headers = format!("Idempotency-Key: 1\r\nIf-Match: {one}, \"a\"\r\n");
     let first = put(&daemon, &headers, "2").await;
@@ -112,49 +112,49 @@ async fn a_repeated_write_on_a_list_of_versions_is_answered_as_the_first_was() {
 
 /// What a problem's `help` leads to must not depend on the path that was asked for.
 #[tokio::test(start_paused = true)]
-async fn a_problem_is_explained_the_same_from_every_path() {
-    let daemon = Daemon::start().await;
+async fn problem_help_link_is_the_same_from_every_path() {
+    let daemon = TestNode::start().await;
     let mut helps = Vec::new();
     for path in ["/v1/groups/nobody/keys/k", "/v1/groups/nobody/keys/a/b/c", "/v1/cluster/owner/nobody/k"] {
         helps.push(daemon.get(path).await.json()["help"].as_str().unwrap().to_owned());
     }
     assert_eq!(helps, ["/problems/unknown-group"; 3]);
-    let about = daemon.get(&helps[0]).await;
-    assert_eq!((about.status, about.header("content-type")), (200, "text/plain; charset=utf-8"));
-    assert!(about.text().contains("There is no such group."), "{}", about.text());
+    let page = daemon.get(&helps[0]).await;
+    assert_eq!((page.status, page.header("content-type")), (200, "text/plain; charset=utf-8"));
+    assert!(page.text().contains("There is no such group."), "{}", page.text());
     assert_eq!(daemon.get("/problems/none-such").await.problem(), "unknown-path");
 }
 
 /// Clients of forms and of nothing in particular say so of whatever they send: curl, wget and Python's urllib among them.
 #[tokio::test(start_paused = true)]
-async fn the_type_that_clients_add_on_their_own_is_not_the_values() {
-    let daemon = Daemon::start().await;
-    for (sent, kept) in [
+async fn default_form_content_type_is_not_stored() {
+    let daemon = TestNode::start().await;
+    for (sent, stored) in [
         ("application/x-www-form-urlencoded", "application/octet-stream"),
         ("Application/X-WWW-Form-Urlencoded ", "application/octet-stream"),
         ("application/x-www-form-urlencoded; charset=utf-8", "application/x-www-form-urlencoded; charset=utf-8"),
         ("text/plain", "text/plain"),
     ] {
         put(&daemon, &format!("Content-Type: {sent}\r\n"), "x").await;
-        assert_eq!(daemon.get(KEY).await.header("content-type"), kept, "{sent}");
+        assert_eq!(daemon.get(KEY).await.header("content-type"), stored, "{sent}");
     }
 }
 
 /// As Windows' programs write it.
 #[tokio::test(start_paused = true)]
-async fn a_byte_order_mark_before_json_is_passed_over() {
-    let daemon = Daemon::start().await;
+async fn byte_order_mark_before_json_is_ignored() {
+    let daemon = TestNode::start().await;
     put(&daemon, "", "x").await;
-    let many = daemon.ask("POST", "/v1/groups/plain/get-many", "", "\u{feff}{\"keys\":[\"k\"]}").await;
+    let many = daemon.request("POST", "/v1/groups/plain/get-many", "", "\u{feff}{\"keys\":[\"k\"]}").await;
     assert_eq!(many.json()["values"]["k"], "eA==");
-    let gone = daemon.ask("POST", "/v1/groups/plain/invalidate", "", "\u{feff} {\"keys\":[\"k\"]}").await;
-    assert_eq!((gone.status, daemon.get(KEY).await.status), (204, 404));
-    assert_eq!(daemon.ask("POST", "/v1/locks/l", "", "\u{feff}{}").await.status, 200);
+    let deleted = daemon.request("POST", "/v1/groups/plain/invalidate", "", "\u{feff} {\"keys\":[\"k\"]}").await;
+    assert_eq!((deleted.status, daemon.get(KEY).await.status), (204, 404));
+    assert_eq!(daemon.request("POST", "/v1/locks/l", "", "\u{feff}{}").await.status, 200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_ttl_of_nothing_is_refused_and_the_old_value_stays() {
-    let daemon = Daemon::start().await;
+async fn zero_ttl_is_rejected_and_the_old_value_remains() {
+    let daemon = TestNode::start().await;
     put(&daemon, "", "old").await;
     for zero in ["Larder-Ttl-Ms: 0\r\n", "Cache-Control: max-age=0\r\n", "Origin: http://h\r\nLarder-Ttl-Ms: 0\r\n"] {
         let refused = put(&daemon, zero, "new").await;
@@ -167,8 +167,8 @@ async fn a_ttl_of_nothing_is_refused_and_the_old_value_stays() {
 /// With `cache: "no-cache"`, `fetch` adds `Cache-Control: max-age=0` to any request (Fetch, "HTTP-network-or-cache fetch"); and browsers add
 /// `Origin` to all that are neither GET nor HEAD.
 #[tokio::test(start_paused = true)]
-async fn a_browsers_own_max_age_of_nothing_sets_no_ttl() {
-    let daemon = Daemon::start().await;
+async fn max_age_zero_added_by_a_browser_is_ignored() {
+    let daemon = TestNode::start().await;
     let browsers = [
         "Origin: http://127.0.0.1:8080\r\nCache-Control: max-age=0\r\n",
         "Origin: null\r\ncache-control: max-age=0\r\n",
@@ -177,18 +177,18 @@ async fn a_browsers_own_max_age_of_nothing_sets_no_ttl() {
     for headers in browsers {
         assert_eq!(put(&daemon, headers, "new").await.status, 204, "{headers}");
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let got = daemon.get(KEY).await;
-        assert_eq!((got.text(), got.header("larder-ttl-ms")), ("new", ""), "as the group has it");
+        let response = daemon.get(KEY).await;
+        assert_eq!((response.text(), response.header("larder-ttl-ms")), ("new", ""), "as the group has it");
     }
-    let meant = put(&daemon, "Origin: http://h\r\nCache-Control: max-age=5\r\n", "x").await;
-    assert_eq!(meant.status, 204);
+    let explicit = put(&daemon, "Origin: http://h\r\nCache-Control: max-age=5\r\n", "x").await;
+    assert_eq!(explicit.status, 204);
     assert!(!daemon.get(KEY).await.header("larder-ttl-ms").is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn if_match_on_a_read_gives_only_the_named_version() {
-    let daemon = Daemon::start().await;
-    assert_eq!(daemon.ask("GET", KEY, "If-Match: *\r\n", "").await.status, 404);
+    let daemon = TestNode::start().await;
+    assert_eq!(daemon.request("GET", KEY, "If-Match: *\r\n", "").await.status, 404);
     let old = put(&daemon, "", "1").await.header("etag").to_owned();
     let new = put(&daemon, "", "2").await.header("etag").to_owned();
     for (tags, status) in [
@@ -201,23 +201,23 @@ async fn if_match_on_a_read_gives_only_the_named_version() {
         ("unquoted".to_owned(), 400),
     ] {
         for method in ["GET", "HEAD"] {
-            let answer = daemon.ask(method, KEY, &format!("If-Match: {tags}\r\n"), "").await;
-            assert_eq!(answer.status, status, "{method} {tags}");
+            let response = daemon.request(method, KEY, &format!("If-Match: {tags}\r\n"), "").await;
+            assert_eq!(response.status, status, "{method} {tags}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn json_is_read_however_it_was_saved_or_refused_with_cause_and_cure() {
-    let daemon = Daemon::start().await;
-    let ask = async |body: &[u8]| daemon.ask("POST", "/v1/groups/plain/get-many", "", body).await;
+async fn utf16_json_is_accepted_and_invalid_json_gets_advice() {
+    let daemon = TestNode::start().await;
+    let get_many = async |body: &[u8]| daemon.request("POST", "/v1/groups/plain/get-many", "", body).await;
     for text in ["{\"keys\":[\"süd “🦀”\"]}", "\u{feff}{\"keys\":[\"süd “🦀”\"]}\r\n"] {
         for order in [u16::to_le_bytes, u16::to_be_bytes] {
             let body: Vec<u8> = text.encode_utf16().flat_map(order).collect();
-            assert_eq!(ask(&body).await.json()["missing"][0], "süd “🦀”");
+            assert_eq!(get_many(&body).await.json()["missing"][0], "süd “🦀”");
         }
     }
-    for (body, told) in [
+    for (body, expected) in [
         (&b"{\"keys\":[\"s\xfcd\"]}"[..], "found the byte 0xFC: save the file as UTF-8"),
         (b"\xff\xfe{\0\"", "UTF-16 that is cut off"),
         ("{“keys”:[]}".as_bytes(), "typographic quotation mark: write"),
@@ -229,7 +229,7 @@ async fn json_is_read_however_it_was_saved_or_refused_with_cause_and_cure() {
         (b"{\"keys\":[],}", "trailing comma"),
         (b"", "it is empty"),
     ] {
-        let refused = ask(body).await;
-        assert!(refused.status == 400 && refused.text().contains(told), "{}", refused.text());
+        let refused = get_many(body).await;
+        assert!(refused.status == 400 && refused.text().contains(expected), "{}", refused.text());
     }
 }

@@ -17,11 +17,11 @@ use tokio::{
 
 use self::cluster::Cluster;
 use crate::{
-    moves::{Excess, moved},
+    moves::{ExtraLoads, moved},
     needs,
     origin::Origin,
     picture::{self, Line, Panel},
-    process::Outcome,
+    process::BenchResult,
     traffic::{Plan, Report, Traffic, Window},
 };
 
@@ -44,7 +44,7 @@ const CALLERS: usize = 32;
 const DIP: f64 = 0.95;
 
 #[derive(clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct ChurnOptions {
     /// How many nodes there are at first.
     #[arg(long, value_delimiter = ',', default_values_t = Scaled::new(&[3, 5, 9][..], &[2]).get().to_vec())]
     nodes: Vec<usize>,
@@ -85,7 +85,7 @@ impl fmt::Display for Event {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum ClusterKind {
     Larder {
         /// Whether who gains slots gets what was in them.
         warms: bool,
@@ -93,16 +93,16 @@ enum Kind {
     Groupcache,
 }
 
-const SYSTEMS: [(&str, Kind); 3] = [
-    ("larder", Kind::Larder { warms: true }),
-    ("larder without warming", Kind::Larder { warms: false }),
-    ("golang/groupcache", Kind::Groupcache),
+const SYSTEMS: [(&str, ClusterKind); 3] = [
+    ("larder", ClusterKind::Larder { warms: true }),
+    ("larder without warming", ClusterKind::Larder { warms: false }),
+    ("golang/groupcache", ClusterKind::Groupcache),
 ];
 
 pub(crate) const NAMES: [&str; SYSTEMS.len()] = [SYSTEMS[0].0, SYSTEMS[1].0, SYSTEMS[2].0];
 
 #[derive(Serialize)]
-pub(crate) struct Row {
+pub(crate) struct ChurnRow {
     system: &'static str,
     event: Event,
     nodes: usize,
@@ -128,12 +128,12 @@ pub(crate) struct Row {
 }
 
 /// Measures every case, and tells each on stderr as it is done: a run takes minutes.
-pub(crate) fn run(options: &Options, names: &[&'static str]) -> Result<Vec<Row>, Box<dyn Error>> {
+pub(crate) fn run(options: &ChurnOptions, names: &[&'static str]) -> Result<Vec<ChurnRow>, Box<dyn Error>> {
     let mut rows = Vec::new();
     for &nodes in &options.nodes {
         for &event in &options.events {
             for (system, kind) in SYSTEMS.into_iter().filter(|(name, _)| names.contains(name)) {
-                if kind == Kind::Groupcache && !needs::is_there("go") {
+                if kind == ClusterKind::Groupcache && !needs::is_available("go") {
                     continue;
                 }
                 let row = measure(options, system, kind, event, nodes)?;
@@ -146,7 +146,13 @@ pub(crate) fn run(options: &Options, names: &[&'static str]) -> Result<Vec<Row>,
     Ok(rows)
 }
 
-fn measure(options: &Options, system: &'static str, kind: Kind, event: Event, nodes: usize) -> Outcome<Row> {
+fn measure(
+    options: &ChurnOptions,
+    system: &'static str,
+    kind: ClusterKind,
+    event: Event,
+    nodes: usize,
+) -> BenchResult<ChurnRow> {
     // The nodes are seen to on this thread, and asked on another.
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let _entered = runtime.enter();
@@ -155,7 +161,7 @@ fn measure(options: &Options, system: &'static str, kind: Kind, event: Event, no
     let keys: Vec<String> = (0..options.keys).map(|number| format!("key{number}")).collect();
     let start = |pause: Duration| {
         let plan = Plan { keys: keys.clone(), callers: CALLERS, pause, path: cluster.path(), window: WINDOW };
-        Traffic::start(plan, cluster.doors(), &origin)
+        Traffic::start(plan, cluster.client_addresses(), &origin)
     };
     load_all(&runtime, start(Duration::from_millis(1)))?;
     let traffic = start(Duration::from_secs_f64(CALLERS as f64 / options.per_second));
@@ -165,7 +171,7 @@ fn measure(options: &Options, system: &'static str, kind: Kind, event: Event, no
         Event::Join => cluster.join(&traffic),
         Event::Drain => cluster.drain(&traffic),
         Event::Crash => cluster.crash(&traffic),
-        Event::Rolling => cluster.roll(&traffic),
+        Event::Rolling => cluster.rolling_restart(&traffic),
     }?;
     let moved = match event {
         Event::Rolling => keys.iter().cloned().collect(),
@@ -183,7 +189,7 @@ fn measure(options: &Options, system: &'static str, kind: Kind, event: Event, no
 }
 
 /// Lets the clients ask for each key, until each has been loaded.
-fn load_all(runtime: &Runtime, traffic: Traffic) -> Outcome<()> {
+fn load_all(runtime: &Runtime, traffic: Traffic) -> BenchResult<()> {
     let Report { refused, failed, .. } = runtime.block_on(async {
         traffic.pass().await;
         traffic.stop().await
@@ -202,10 +208,10 @@ fn row(
     moved: &HashSet<String>,
     keys: usize,
     report: &Report,
-) -> Row {
-    let excess = Excess::of(origin, moved);
+) -> ChurnRow {
+    let excess = ExtraLoads::of(origin, moved);
     let seconds: Vec<f64> = report.windows.chunks_exact(WINDOWS_PER_SECOND).map(hit_ratio).collect();
-    Row {
+    ChurnRow {
         system,
         event,
         nodes,
@@ -226,25 +232,25 @@ fn row(
 
 /// Over several windows.
 fn hit_ratio(windows: &[Window]) -> f64 {
-    let sum = |of: fn(&Window) -> usize| windows.iter().map(of).sum();
+    let sum = |field: fn(&Window) -> usize| windows.iter().map(field).sum();
     Window { gets: sum(|it| it.gets), loads: sum(|it| it.loads) }.hit_ratio()
 }
 
-impl Row {
+impl ChurnRow {
     fn excess(&self) -> usize {
         self.excess_moved + self.excess_stayed
     }
 }
 
 /// A panel for each case, a line for each system: the hit ratio in percent over seconds.
-fn panels(rows: &[Row]) -> Vec<Panel> {
+fn panels(rows: &[ChurnRow]) -> Vec<Panel> {
     let cases = rows.chunk_by(|one, other| (one.nodes, one.event) == (other.nodes, other.event));
     cases
         .map(|case| {
-            let Row { nodes, event, .. } = case[0];
+            let ChurnRow { nodes, event, .. } = case[0];
             let seconds = |at: usize| at as f64 * WINDOW.as_secs_f64() - BEFORE.get().as_secs_f64();
             let points =
-                |row: &Row| (0..).zip(&row.hit_ratios).map(|(at, ratio)| (seconds(at), ratio * 100.0)).collect();
+                |row: &ChurnRow| (0..).zip(&row.hit_ratios).map(|(at, ratio)| (seconds(at), ratio * 100.0)).collect();
             let lines = case.iter().map(|row| Line { name: row.system, points: points(row) }).collect();
             let windows_len = case.iter().map(|row| row.hit_ratios.len()).max().unwrap_or_default();
             let ticks = [0.0, seconds(windows_len) / 2.0, seconds(windows_len)].map(|at| (at, format!("{at:.0} s")));
@@ -254,11 +260,11 @@ fn panels(rows: &[Row]) -> Vec<Panel> {
 }
 
 /// The rows as people read them, as Markdown.
-pub(crate) struct Table<'a>(pub(crate) &'a [Row]);
+pub(crate) struct ChurnTable<'a>(pub(crate) &'a [ChurnRow]);
 
-impl fmt::Display for Table<'_> {
+impl fmt::Display for ChurnTable<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let heads = [
+        let headings = [
             "nodes",
             "event",
             "system",
@@ -271,9 +277,9 @@ impl fmt::Display for Table<'_> {
             "gets failed",
             "slowest get",
         ];
-        writeln!(f, "| {} |\n{}|", heads.join(" | "), "|---".repeat(heads.len()))?;
+        writeln!(f, "| {} |\n{}|", headings.join(" | "), "|---".repeat(headings.len()))?;
         for row in self.0 {
-            let Row { system, event, nodes, moved, excess_moved, excess_stayed, .. } = row;
+            let ChurnRow { system, event, nodes, moved, excess_moved, excess_stayed, .. } = row;
             let part = row.excess() as f64 * 100.0 / (*moved).max(1) as f64;
             writeln!(
                 f,

@@ -4,14 +4,14 @@ use std::process::Command;
 
 use larder_bench::Distribution;
 
-use super::keys::Stock;
+use super::keys::Dataset;
 use crate::{
     go,
-    process::{Outcome, Process},
+    process::{BenchResult, Process},
 };
 
-pub(crate) fn start(ask: &[&str], distribution: Distribution, stock: Stock) -> Outcome<Process> {
-    let (keys, value_len) = (stock.keys.to_string(), stock.value_len.to_string());
+pub(crate) fn start(client_args: &[&str], distribution: Distribution, dataset: Dataset) -> BenchResult<Process> {
+    let (keys, value_len) = (dataset.keys.to_string(), dataset.value_len.to_string());
     let exponent = match distribution {
         Distribution::Uniform => 0.0,
         Distribution::Zipf { exponent } => exponent,
@@ -21,7 +21,7 @@ pub(crate) fn start(ask: &[&str], distribution: Distribution, stock: Stock) -> O
     Process::start(
         command
             .args(["--keys", &keys, "--value-len", &value_len, "--exponent", &exponent])
-            .args(ask)
+            .args(client_args)
             .env("GOMAXPROCS", "1"),
     )
 }

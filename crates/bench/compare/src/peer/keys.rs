@@ -3,7 +3,7 @@
 
 /// What a serving side holds.
 #[derive(Clone, Copy, clap::Args)]
-pub(crate) struct Stock {
+pub(crate) struct Dataset {
     /// How many keys there are.
     #[arg(long)]
     pub(crate) keys: u64,
@@ -16,7 +16,7 @@ pub(crate) const KEY_LEN: usize = 16;
 
 /// One in so many answers is compared whole. Of the others the length and the beginning are: to look at each byte of
 /// 4 KiB would be a cost of its own.
-const COMPARED_PART: u64 = 64;
+const FULL_CHECK_ONE_IN: u64 = 64;
 
 /// `key:` and twelve digits, which is what redis-benchmark asks for too.
 pub(crate) fn key(index: u64) -> [u8; KEY_LEN] {
@@ -48,9 +48,10 @@ pub(crate) fn value(index: u64, len: usize) -> Vec<u8> {
 }
 
 /// Whether an answer is the value of this key.
-pub(crate) fn is_right(index: u64, len: usize, answer: &[u8]) -> bool {
-    let begins_right = answer.len() == len && answer.iter().zip(key(index)).all(|(is, should)| *is == should);
-    begins_right && (!index.is_multiple_of(COMPARED_PART) || answer == value(index, len))
+pub(crate) fn is_expected_value(index: u64, len: usize, response: &[u8]) -> bool {
+    let prefix_matches =
+        response.len() == len && response.iter().zip(key(index)).all(|(actual, expected)| *actual == expected);
+    prefix_matches && (!index.is_multiple_of(FULL_CHECK_ONE_IN) || response == value(index, len))
 }
 
 #[cfg(test)]
@@ -58,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_tells_its_index() {
+    fn index_round_trips_through_key() {
         for number in [0, 7, 42, 99_999] {
             assert_eq!(index(&key(number)), Some(number));
         }
@@ -66,12 +67,12 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_another_key_or_length_is_wrong() {
-        assert!(is_right(64, 100, &value(64, 100)));
-        assert!(!is_right(64, 100, &value(65, 100)));
-        assert!(!is_right(64, 100, &value(64, 99)));
-        let mut spoilt = value(64, 100);
-        spoilt[99] ^= 1;
-        assert!(!is_right(64, 100, &spoilt));
+    fn value_with_wrong_key_length_or_content_is_detected() {
+        assert!(is_expected_value(64, 100, &value(64, 100)));
+        assert!(!is_expected_value(64, 100, &value(65, 100)));
+        assert!(!is_expected_value(64, 100, &value(64, 99)));
+        let mut corrupted = value(64, 100);
+        corrupted[99] ^= 1;
+        assert!(!is_expected_value(64, 100, &corrupted));
     }
 }

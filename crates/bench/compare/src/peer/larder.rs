@@ -20,9 +20,9 @@ use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
 use super::{
-    keys::{self, Stock},
-    sides::{Ended, Target, serving},
-    turn::Unsent,
+    keys::{self, Dataset},
+    sides::{ExitResult, Target, run_server_control},
+    turn::LocalGets,
 };
 
 const GROUP: &str = "things";
@@ -31,42 +31,42 @@ const GROUP: &str = "things";
 const CAPACITY: ByteSize = ByteSize::gib(2);
 
 /// Draws the keys that a caller asks for beside the one that the load tells it.
-const SEED_OF_OTHERS: u64 = 1;
+const BATCH_SEED: u64 = 1;
 
 /// Where the asking node would be reached. It owns nothing, so that nobody tries.
-const NOBODY_ASKS: &str = "127.0.0.1:9";
+const UNUSED_ADDRESS: &str = "127.0.0.1:9";
 
 /// For how long the serving node lends copies of hot keys.
 pub(crate) fn default_lease() -> Duration {
     GroupConfig::default().hot_lease
 }
 
-pub(crate) async fn serve(protocol: Protocol, hot_lease: Duration, stock: Stock) -> Ended {
+pub(crate) async fn serve(protocol: Protocol, hot_lease: Duration, dataset: Dataset) -> ExitResult {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
     let node = start("serving", &address, protocol).await?;
     let loader = loader_fn(move |key: Key| async move {
-        Ok::<_, Infallible>(keys::index(key.as_bytes()).map(|index| keys::value(index, stock.value_len)))
+        Ok::<_, Infallible>(keys::index(key.as_bytes()).map(|index| keys::value(index, dataset.value_len)))
     });
     let config = GroupConfig { capacity_bytes: CAPACITY.as_u64(), hot_lease, ..GroupConfig::default() };
     let group = node.group(GROUP, loader).config(config).open()?;
-    for index in 0..stock.keys {
+    for index in 0..dataset.keys {
         group.get(keys::key(index)).await?;
     }
     let core = node.core().clone();
     tokio::spawn(async move {
         match protocol {
             Protocol::Grpc => {
-                grpc::serve(listener, core.service(protocol), core.standing().clone(), pending()).await;
+                grpc::serve(listener, core.service(protocol), core.identity().clone(), pending()).await;
             }
             Protocol::Http => serve_http(listener, core).await,
         }
     });
-    serving(address, || group.core().stats().server_requests.of(protocol).sum()).await
+    run_server_control(address, || group.core().stats().server_requests.of(protocol).sum()).await
 }
 
 /// The asking node, and its group.
-async fn asker(protocol: Protocol, address: &str) -> Result<(Node, Group), Error> {
+async fn start_client(protocol: Protocol, address: &str) -> Result<(Node, Group), Error> {
     let node = start("asking", address, protocol).await?;
     let no_loads = loader_fn(|_: Key| async { Err::<Option<Vec<u8>>, _>("the asking node is to load nothing") });
     let group = node.group(GROUP, no_loads).open()?;
@@ -74,45 +74,47 @@ async fn asker(protocol: Protocol, address: &str) -> Result<(Node, Group), Error
 }
 
 /// What the asking node has answered without a question to the other.
-fn unsent(group: &Group) -> Unsent {
+fn local_gets(group: &Group) -> LocalGets {
     let stats = group.core().stats();
-    Unsent { copied: stats.hits_hot.sum(), shared: stats.loads_deduped.sum() }
+    LocalGets { copied: stats.hits_hot.sum(), shared: stats.loads_deduped.sum() }
 }
 
 /// Each caller asks for so many keys at once.
-pub(crate) async fn ask_many(keys_len: usize, target: &Target) -> Ended {
-    let (_node, group) = asker(Protocol::Grpc, &target.address).await?;
-    let (asked, value_len) = (group.clone(), target.stock.value_len);
-    let others = Arc::new(Mutex::new(Keys::new(target.distribution, target.stock.keys, SEED_OF_OTHERS)));
+pub(crate) async fn run_batch_client(keys_len: usize, target: &Target) -> ExitResult {
+    let (_node, group) = start_client(Protocol::Grpc, &target.address).await?;
+    let (shared_group, value_len) = (group.clone(), target.dataset.value_len);
+    let others = Arc::new(Mutex::new(Keys::new(target.distribution, target.dataset.keys, BATCH_SEED)));
     let get = move |index| {
-        let (group, others) = (asked.clone(), others.clone());
+        let (group, others) = (shared_group.clone(), others.clone());
         async move {
             let mut indices = vec![index];
             indices.extend(others.lock().by_ref().take(keys_len - 1));
-            let Ok(answers) = group.get_many(indices.iter().map(|index| keys::key(*index))).await else { return false };
-            let mut answers = indices.into_iter().zip(answers);
-            answers.all(|(index, answer)| matches!(answer, Ok(Some(value)) if keys::is_right(index, value_len, &value)))
+            let Ok(responses) = group.get_many(indices.iter().map(|index| keys::key(*index))).await else {
+                return false;
+            };
+            let mut responses = indices.into_iter().zip(responses);
+            responses.all(|(index, response)| matches!(response, Ok(Some(value)) if keys::is_expected_value(index, value_len, &value)))
         }
     };
-    target.ask_in_batches(keys_len as u64, || unsent(&group), get).await
+    target.run_batched_trials(keys_len as u64, || local_gets(&group), get).await
 }
 
-pub(crate) async fn ask(protocol: Protocol, target: &Target) -> Ended {
-    let (_node, group) = asker(protocol, &target.address).await?;
-    let (asked, value_len) = (group.clone(), target.stock.value_len);
+pub(crate) async fn run_client(protocol: Protocol, target: &Target) -> ExitResult {
+    let (_node, group) = start_client(protocol, &target.address).await?;
+    let (shared_group, value_len) = (group.clone(), target.dataset.value_len);
     let get = move |index| {
-        let group = asked.clone();
+        let group = shared_group.clone();
         async move {
-            let answer = group.get(keys::key(index)).await;
-            matches!(answer, Ok(Some(value)) if keys::is_right(index, value_len, &value))
+            let response = group.get(keys::key(index)).await;
+            matches!(response, Ok(Some(value)) if keys::is_expected_value(index, value_len, &value))
         }
     };
-    target.ask(|| unsent(&group), get).await
+    target.run_trials(|| local_gets(&group), get).await
 }
 
 async fn start(name: &str, serving: &str, protocol: Protocol) -> Result<Node, Error> {
-    let asker = Member { weight: 0, ..Member::new("asking", NOBODY_ASKS) };
-    let node = Node::builder().name(name).membership(Static::new([Member::new("serving", serving), asker])?);
+    let client = Member { weight: 0, ..Member::new("asking", UNUSED_ADDRESS) };
+    let node = Node::builder().name(name).membership(Static::new([Member::new("serving", serving), client])?);
     match protocol {
         Protocol::Grpc => node.transport(GrpcTransport::new()),
         Protocol::Http => node.transport(HttpTransport::new()),
@@ -128,13 +130,13 @@ async fn serve_http(listener: TcpListener, node: larder::core::Node) {
             continue;
         }
         let peers = peers.clone();
-        let answer = service_fn(move |request: Request<Incoming>| {
+        let response = service_fn(move |request: Request<Incoming>| {
             let peers = peers.clone();
             async move {
-                let answer = groupcache::serve(&*peers, &SystemClock, request.uri().path(), request.headers());
-                Ok::<_, Infallible>(answer.await)
+                let response = groupcache::serve(&*peers, &SystemClock, request.uri().path(), request.headers());
+                Ok::<_, Infallible>(response.await)
             }
         });
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), answer));
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), response));
     }
 }

@@ -19,13 +19,13 @@ use larder_bench::{Distribution, Scaled};
 use serde::Serialize;
 
 use crate::speed::median;
-use keys::Stock;
-use system::{Cost, System};
-pub(crate) use system::{NAMES, Side, side};
-use turn::Turn;
+use keys::Dataset;
+pub(crate) use system::{NAMES, SideArgs, run_side};
+use system::{RunningSystem, TrialResult};
+use turn::Trial;
 
 /// What a turn costs on either side is told in hundredths of a second: shorter turns would round it too much.
-const TURN_DEFAULT: Scaled<f64> = Scaled::new(1.0, 0.05);
+const DEFAULT_TRIAL_SECS: Scaled<f64> = Scaled::new(1.0, 0.05);
 
 /// Before the first round of a case, to open connections and fill what fills.
 const WARM_UP: Scaled<Duration> = Scaled::new(Duration::from_millis(300), Duration::from_millis(50));
@@ -34,7 +34,7 @@ const UNIFORM: Distribution = Distribution::Uniform;
 const ZIPF: Distribution = Distribution::Zipf { exponent: 0.99 };
 
 #[derive(clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct PeerOptions {
     /// Bytes of a value.
     #[arg(long = "value-size", value_delimiter = ',', default_values_t = Scaled::new(&[100, 4096][..], &[100]).get().to_vec())]
     value_len: Vec<usize>,
@@ -50,56 +50,61 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = Scaled::new(5, 1).get())]
     rounds: usize,
     /// How long a system's turn is.
-    #[arg(long, default_value_t = TURN_DEFAULT.get())]
+    #[arg(long, default_value_t = DEFAULT_TRIAL_SECS.get())]
     seconds: f64,
 }
 
 #[derive(Serialize)]
-pub(crate) struct Row {
+pub(crate) struct PeerRow {
     pub(crate) system: &'static str,
     pub(crate) case: String,
     pub(crate) metric: &'static str,
     pub(crate) value: f64,
 }
 
-type Metric = (&'static str, fn(&Cost) -> f64);
+type Metric = (&'static str, fn(&TrialResult) -> f64);
 
 /// What a turn comes to, of which a case's rows have the medians.
 const METRICS: [Metric; 7] = [
-    ("gets_per_second", Cost::gets_per_second),
+    ("gets_per_second", TrialResult::gets_per_second),
     ("copied_percent", |it| it.measured.unsent.copied as f64 * 100.0 / it.measured.gets as f64),
     ("p50_us", |it| it.measured.p50_us),
     ("p99_us", |it| it.measured.p99_us),
     ("p999_us", |it| it.measured.p999_us),
-    ("asking_cpu_seconds_per_million", |it| it.asking_cpu_seconds * 1e6 / it.measured.gets as f64),
-    ("serving_cpu_seconds_per_million", |it| it.serving_cpu_seconds * 1e6 / it.measured.gets as f64),
+    ("asking_cpu_seconds_per_million", |it| it.client_cpu_seconds * 1e6 / it.measured.gets as f64),
+    ("serving_cpu_seconds_per_million", |it| it.server_cpu_seconds * 1e6 / it.measured.gets as f64),
 ];
 
 /// Whose rate is told as a multiple of the others'.
-const OURS: &str = "larder grpc";
+const REFERENCE_SYSTEM: &str = "larder grpc";
 
 /// The median of the rounds' ratios of our rate to this one: what else the machine does falls on both.
 const RATIO: &str = "larder_grpc_rate_ratio";
 
 /// Measures every case, and tells each on stderr as it is done: a run takes minutes.
-pub(crate) fn run(options: &Options, names: &[&'static str]) -> Result<Vec<Row>, Box<dyn Error>> {
+pub(crate) fn run(options: &PeerOptions, names: &[&'static str]) -> Result<Vec<PeerRow>, Box<dyn Error>> {
     let mut rows = Vec::new();
     let cases = options.value_len.iter().flat_map(|value_len| options.dist.iter().map(move |dist| (*value_len, *dist)));
     for (value_len, distribution) in cases {
-        let stock = Stock { keys: options.keys, value_len };
-        let systems = names.iter().filter_map(|name| System::start(name, distribution, stock).transpose());
+        let dataset = Dataset { keys: options.keys, value_len };
+        let systems = names.iter().filter_map(|name| RunningSystem::start(name, distribution, dataset).transpose());
         let mut systems = systems.collect::<Result<Vec<_>, _>>()?;
         for &callers in &options.callers {
-            let costs = take_turns(&mut systems, callers, options)?;
-            let case = case(value_len, distribution, callers);
+            let costs = run_rounds(&mut systems, callers, options)?;
+            let case = case_label(value_len, distribution, callers);
             eprintln!("{case}: measured");
-            let ours = systems.iter().position(|it| it.name() == OURS).map(|at| &costs[at]);
+            let ours = systems.iter().position(|it| it.name() == REFERENCE_SYSTEM).map(|at| &costs[at]);
             for (system, costs) in systems.iter().zip(&costs) {
-                let row =
-                    |metric, values| Row { system: system.name(), case: case.clone(), metric, value: median(values) };
-                rows.extend(METRICS.map(|(metric, of)| row(metric, costs.iter().map(of).collect())));
+                let row = |metric, values| PeerRow {
+                    system: system.name(),
+                    case: case.clone(),
+                    metric,
+                    value: median(values),
+                };
+                rows.extend(METRICS.map(|(metric, extract)| row(metric, costs.iter().map(extract).collect())));
                 rows.extend(ours.map(|ours| {
-                    let ratio = |(ours, cost): (&Cost, &Cost)| ours.gets_per_second() / cost.gets_per_second();
+                    let ratio =
+                        |(ours, cost): (&TrialResult, &TrialResult)| ours.gets_per_second() / cost.gets_per_second();
                     row(RATIO, ours.iter().zip(costs).map(ratio).collect())
                 }));
             }
@@ -108,35 +113,39 @@ pub(crate) fn run(options: &Options, names: &[&'static str]) -> Result<Vec<Row>,
     Ok(rows)
 }
 
-fn case(value_len: usize, distribution: Distribution, callers: usize) -> String {
+fn case_label(value_len: usize, distribution: Distribution, callers: usize) -> String {
     let value_len =
         if value_len.is_multiple_of(1024) { format!("{} KiB", value_len / 1024) } else { format!("{value_len} B") };
     format!("{value_len}, {distribution}, {callers} caller{}", if callers == 1 { "" } else { "s" })
 }
 
 /// What each system's turns came to, round by round.
-fn take_turns(systems: &mut [System], callers: usize, options: &Options) -> Result<Vec<Vec<Cost>>, Box<dyn Error>> {
+fn run_rounds(
+    systems: &mut [RunningSystem],
+    callers: usize,
+    options: &PeerOptions,
+) -> Result<Vec<Vec<TrialResult>>, Box<dyn Error>> {
     for system in &mut *systems {
-        system.turn(Turn { callers, duration: WARM_UP.get(), seed: 0 })?;
+        system.run_trial(Trial { callers, duration: WARM_UP.get(), seed: 0 })?;
     }
     let duration = Duration::from_secs_f64(options.seconds);
-    let mut costs: Vec<Vec<Cost>> = systems.iter().map(|_| Vec::new()).collect();
+    let mut costs: Vec<Vec<TrialResult>> = systems.iter().map(|_| Vec::new()).collect();
     for round in 1..=options.rounds {
         for (system, costs) in systems.iter_mut().zip(&mut costs) {
-            costs.push(system.turn(Turn { callers, duration, seed: round as u64 * callers as u64 })?);
+            costs.push(system.run_trial(Trial { callers, duration, seed: round as u64 * callers as u64 })?);
         }
     }
     Ok(costs)
 }
 
 /// The rows as people read them, as Markdown: a table a case, a line a system.
-pub(crate) struct Tables<'a>(pub(crate) &'a [Row]);
+pub(crate) struct Tables<'a>(pub(crate) &'a [PeerRow]);
 
 impl fmt::Display for Tables<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for rows in self.0.chunk_by(|one, other| one.case == other.case) {
             writeln!(f, "\n{}\n", rows[0].case)?;
-            let heads = [
+            let headings = [
                 "gets/s",
                 "from copies",
                 "p50 µs",
@@ -146,10 +155,10 @@ impl fmt::Display for Tables<'_> {
                 "serving",
                 "larder grpc's rate",
             ];
-            writeln!(f, "| {:24} | {} |\n|---{}|", "", heads.join(" | "), "|---".repeat(heads.len()))?;
+            writeln!(f, "| {:24} | {} |\n|---{}|", "", headings.join(" | "), "|---".repeat(headings.len()))?;
             for rows in rows.chunk_by(|one, other| one.system == other.system) {
                 write!(f, "| {:24}", rows[0].system)?;
-                for Row { metric, value, .. } in rows {
+                for PeerRow { metric, value, .. } in rows {
                     match *metric {
                         "gets_per_second" => write!(f, " | {value:>7.0}")?,
                         "copied_percent" => write!(f, " | {value:>5.1}%")?,

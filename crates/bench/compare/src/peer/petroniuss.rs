@@ -19,26 +19,26 @@ use tokio::task::JoinSet;
 use tonic::service::interceptor::InterceptedService;
 
 use super::{
-    keys::{self, Stock},
-    sides::{Ended, Target, serving},
-    turn::Unsent,
+    keys::{self, Dataset},
+    sides::{ExitResult, Target, run_server_control},
+    turn::LocalGets,
     unary,
 };
 
 /// Where the asker would be reached.
-const NOBODY_ASKS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9);
+const UNUSED_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9);
 
 /// Keys whose owner is looked for together, to be done sooner.
-const ASKED_AT_ONCE: usize = 100;
+const PROBE_CONCURRENCY: usize = 100;
 
 type LoadError = Box<dyn Error + Send + Sync>;
 
-struct Values {
+struct GeneratingLoader {
     value_len: usize,
 }
 
 #[tonic::async_trait]
-impl ValueLoader for Values {
+impl ValueLoader for GeneratingLoader {
     type Value = Bytes;
 
     async fn load(&self, key: &str) -> Result<Bytes, LoadError> {
@@ -48,10 +48,10 @@ impl ValueLoader for Values {
 }
 
 /// What an asker loads from: asked for its own keys, it fails.
-struct Nothing;
+struct FailingLoader;
 
 #[tonic::async_trait]
-impl ValueLoader for Nothing {
+impl ValueLoader for FailingLoader {
     type Value = Bytes;
 
     async fn load(&self, _: &str) -> Result<Bytes, LoadError> {
@@ -59,36 +59,36 @@ impl ValueLoader for Nothing {
     }
 }
 
-pub(crate) async fn serve(Stock { value_len, .. }: Stock) -> Ended {
+pub(crate) async fn serve(Dataset { value_len, .. }: Dataset) -> ExitResult {
     // It owns every key it is asked for, wherever it is: its ring has no other peer.
-    let peer = Groupcache::builder(GroupcachePeer::from_socket(NOBODY_ASKS), Values { value_len }).build();
-    let answered = Arc::new(AtomicU64::new(0));
-    let counted = answered.clone();
+    let peer = Groupcache::builder(GroupcachePeer::from_socket(UNUSED_ADDRESS), GeneratingLoader { value_len }).build();
+    let served = Arc::new(AtomicU64::new(0));
+    let counted = served.clone();
     let service = InterceptedService::new(peer.grpc_service(), move |request| {
         counted.fetch_add(1, Ordering::Relaxed);
         Ok(request)
     });
     let (address, server) = unary::listen(|mut it| it.add_service(service)).await?;
     tokio::spawn(server);
-    serving(address, || answered.load(Ordering::Relaxed)).await
+    run_server_control(address, || served.load(Ordering::Relaxed)).await
 }
 
 /// What the crate counts at the asker: it tells its counters to whatever the program has for metrics, and to nobody else.
 #[derive(Clone, Default)]
-struct Counts {
+struct CounterRecorder {
     gets: Arc<AtomicU64>,
     requests: Arc<AtomicU64>,
 }
 
-impl Counts {
+impl CounterRecorder {
     /// Nothing is kept, so that a get without a request of its own has shared another's.
-    fn unsent(&self) -> Unsent {
+    fn local_gets(&self) -> LocalGets {
         let shared = self.gets.load(Ordering::Relaxed) - self.requests.load(Ordering::Relaxed);
-        Unsent { copied: 0, shared }
+        LocalGets { copied: 0, shared }
     }
 }
 
-impl Recorder for Counts {
+impl Recorder for CounterRecorder {
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
@@ -112,29 +112,31 @@ impl Recorder for Counts {
     }
 }
 
-pub(crate) async fn ask(target: &Target) -> Ended {
-    let counts = Counts::default();
+pub(crate) async fn run_client(target: &Target) -> ExitResult {
+    let counts = CounterRecorder::default();
     metrics::set_global_recorder(counts.clone())?;
     let hot_cache = Cache::builder().max_capacity(0).build();
-    let peer = Groupcache::builder(GroupcachePeer::from_socket(NOBODY_ASKS), Nothing).hot_cache(hot_cache).build();
+    let peer =
+        Groupcache::builder(GroupcachePeer::from_socket(UNUSED_ADDRESS), FailingLoader).hot_cache(hot_cache).build();
     peer.add_peer(GroupcachePeer::from_socket(target.address.parse()?)).await?;
-    let (indices, value_len) = (Arc::new(remote(&peer, target.stock.keys).await?), target.stock.value_len);
+    let (indices, value_len) =
+        (Arc::new(find_remote_keys(&peer, target.dataset.keys).await?), target.dataset.value_len);
     let get = move |number| {
         let (peer, index) = (peer.clone(), indices[number as usize]);
         async move {
-            let answer = peer.get(keys::text(&keys::key(index))).await;
-            answer.is_ok_and(|value| keys::is_right(index, value_len, &value))
+            let response = peer.get(keys::text(&keys::key(index))).await;
+            response.is_ok_and(|value| keys::is_expected_value(index, value_len, &value))
         }
     };
-    target.ask(|| counts.unsent(), get).await
+    target.run_trials(|| counts.local_gets(), get).await
 }
 
 /// As many keys as there are, all owned by the other peer. Asks for each, so that the other has them loaded.
-async fn remote(peer: &Groupcache<Bytes>, keys: u64) -> Result<Vec<u64>, Box<dyn Error>> {
+async fn find_remote_keys(peer: &Groupcache<Bytes>, keys: u64) -> Result<Vec<u64>, Box<dyn Error>> {
     let mut indices = Vec::with_capacity(keys as usize);
     // The ring gives each of two peers half, give or take.
-    for first in (0..keys * 10).step_by(ASKED_AT_ONCE) {
-        let gets = (first..first + ASKED_AT_ONCE as u64).map(|index| {
+    for first in (0..keys * 10).step_by(PROBE_CONCURRENCY) {
+        let gets = (first..first + PROBE_CONCURRENCY as u64).map(|index| {
             let peer = peer.clone();
             async move { peer.get(keys::text(&keys::key(index))).await.is_ok().then_some(index) }
         });

@@ -7,36 +7,36 @@ use larder_bench::{Distribution, Load, Outcome, Pace, Plan, Report};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 
 use super::{
-    keys::Stock,
-    turn::{Measured, READY, Turn, Unsent},
+    keys::Dataset,
+    turn::{ClientStats, LocalGets, READY, Trial},
 };
 
-pub(crate) type Ended = Result<(), Box<dyn Error>>;
+pub(crate) type ExitResult = Result<(), Box<dyn Error>>;
 
 /// Runs one side on the calling thread.
-pub(crate) fn on_one_thread(side: impl Future<Output = Ended>) -> Ended {
+pub(crate) fn on_one_thread(side: impl Future<Output = ExitResult>) -> ExitResult {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(side)
 }
 
 /// Says where this server is, and on demand how many gets it has answered.
-pub(crate) async fn serving(address: impl Display, answered: impl Fn() -> u64) -> Ended {
+pub(crate) async fn run_server_control(address: impl Display, served: impl Fn() -> u64) -> ExitResult {
     println!("{address} {}", process::id());
     let mut lines = BufReader::new(stdin()).lines();
     while lines.next_line().await?.is_some() {
-        println!("{}", answered());
+        println!("{}", served());
     }
     Ok(())
 }
 
 /// The same for a server that is a process of its own and can't speak for itself.
-pub(crate) fn serving_beside<A>(server: u32, address: &str, mut answered: A) -> Ended
+pub(crate) fn run_external_server_control<A>(server: u32, address: &str, mut served: A) -> ExitResult
 where
     A: FnMut() -> Result<u64, Box<dyn Error>>,
 {
     println!("{address} {server}");
     for line in io::stdin().lines() {
         line?;
-        println!("{}", answered()?);
+        println!("{}", served()?);
     }
     Ok(())
 }
@@ -45,24 +45,29 @@ where
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) address: Arc<str>,
-    pub(crate) stock: Stock,
+    pub(crate) dataset: Dataset,
     pub(crate) distribution: Distribution,
 }
 
 impl Target {
     /// Takes turns at asking. `get` is called with the index of a key, and says whether the right value came; `unsent` tells of
     /// all gets so far.
-    pub(crate) async fn ask<G, F>(&self, unsent: impl Fn() -> Unsent, get: G) -> Ended
+    pub(crate) async fn run_trials<G, F>(&self, unsent: impl Fn() -> LocalGets, get: G) -> ExitResult
     where
         G: Fn(u64) -> F + Send + Sync + 'static,
         F: Future<Output = bool> + Send,
     {
-        self.ask_in_batches(1, unsent, get).await
+        self.run_batched_trials(1, unsent, get).await
     }
 
     /// Takes turns at asking for so many keys at once, of which `get` is told one. What a batch takes counts as the latency
     /// of each of its gets.
-    pub(crate) async fn ask_in_batches<G, F>(&self, batch_len: u64, unsent: impl Fn() -> Unsent, get: G) -> Ended
+    pub(crate) async fn run_batched_trials<G, F>(
+        &self,
+        batch_len: u64,
+        unsent: impl Fn() -> LocalGets,
+        get: G,
+    ) -> ExitResult
     where
         G: Fn(u64) -> F + Send + Sync + 'static,
         F: Future<Output = bool> + Send,
@@ -71,13 +76,13 @@ impl Target {
         println!("{READY}");
         let mut lines = BufReader::new(stdin()).lines();
         while let Some(line) = lines.next_line().await? {
-            let turn: Turn = line.parse()?;
+            let trial: Trial = line.parse()?;
             let plan = Plan {
                 distribution: self.distribution,
-                keys: self.stock.keys,
-                pace: Pace::Closed { callers: turn.callers },
-                duration: turn.duration,
-                seed: turn.seed,
+                keys: self.dataset.keys,
+                pace: Pace::Closed { callers: trial.callers },
+                duration: trial.duration,
+                seed: trial.seed,
             };
             let (get, before) = (get.clone(), unsent());
             let load = Load::start(&plan, move |index| {
@@ -88,7 +93,7 @@ impl Target {
                 }
             });
             let Report { gets, found, seconds, latency, .. } = load.finish().await;
-            let measured = Measured {
+            let measured = ClientStats {
                 gets: gets * batch_len,
                 unsent: unsent().since(before),
                 wrong: (gets - found) * batch_len,

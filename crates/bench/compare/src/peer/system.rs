@@ -7,12 +7,12 @@ use larder_core::stats::Protocol;
 
 use super::{
     go,
-    keys::Stock,
+    keys::Dataset,
     larder, petroniuss,
-    sides::{Ended, Target, on_one_thread},
-    turn::{Measured, READY, Turn, Unsent},
+    sides::{ExitResult, Target, on_one_thread},
+    turn::{ClientStats, LocalGets, READY, Trial},
     unary,
-    wire::{self, Wire},
+    wire::{self, WireProtocol},
 };
 use crate::{
     needs,
@@ -23,7 +23,7 @@ use crate::{
 const PIPELINES_MAX: usize = 64;
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum SystemKind {
     /// With default settings.
     Larder(Protocol),
     /// Over gRPC, without copies of hot keys.
@@ -34,21 +34,21 @@ enum Kind {
     /// golang/groupcache.
     Go,
     Petroniuss,
-    Wire(Wire, usize),
+    Wire(WireProtocol, usize),
 }
 
-const SYSTEMS: [(&str, Kind); 11] = [
-    ("larder grpc", Kind::Larder(Protocol::Grpc)),
-    ("larder grpc hot_lease 0s", Kind::LarderWithoutCopies),
-    ("larder grpc get_many 64", Kind::LarderMany(64)),
-    ("larder http", Kind::Larder(Protocol::Http)),
-    ("unary grpc", Kind::Unary),
-    ("golang/groupcache", Kind::Go),
-    ("groupcache (Petroniuss)", Kind::Petroniuss),
-    ("redis pipeline 1", Kind::Wire(Wire::Redis, 1)),
-    ("redis pipeline 16", Kind::Wire(Wire::Redis, 16)),
-    ("redis pipeline 64", Kind::Wire(Wire::Redis, 64)),
-    ("memcached", Kind::Wire(Wire::Memcached, 1)),
+const SYSTEMS: [(&str, SystemKind); 11] = [
+    ("larder grpc", SystemKind::Larder(Protocol::Grpc)),
+    ("larder grpc hot_lease 0s", SystemKind::LarderWithoutCopies),
+    ("larder grpc get_many 64", SystemKind::LarderMany(64)),
+    ("larder http", SystemKind::Larder(Protocol::Http)),
+    ("unary grpc", SystemKind::Unary),
+    ("golang/groupcache", SystemKind::Go),
+    ("groupcache (Petroniuss)", SystemKind::Petroniuss),
+    ("redis pipeline 1", SystemKind::Wire(WireProtocol::Redis, 1)),
+    ("redis pipeline 16", SystemKind::Wire(WireProtocol::Redis, 16)),
+    ("redis pipeline 64", SystemKind::Wire(WireProtocol::Redis, 64)),
+    ("memcached", SystemKind::Wire(WireProtocol::Memcached, 1)),
 ];
 
 pub(crate) const NAMES: [&str; SYSTEMS.len()] = {
@@ -61,24 +61,24 @@ pub(crate) const NAMES: [&str; SYSTEMS.len()] = {
     names
 };
 
-impl Kind {
-    fn named(name: &str) -> Result<Self, Box<dyn Error>> {
-        let found = SYSTEMS.into_iter().find(|(its, _)| *its == name);
+impl SystemKind {
+    fn from_name(name: &str) -> Result<Self, Box<dyn Error>> {
+        let found = SYSTEMS.into_iter().find(|(candidate, _)| *candidate == name);
         found.map(|(_, kind)| kind).ok_or_else(|| format!("there is no system {name}").into())
     }
 
     /// What has to be installed for it, as [`needs`] calls it.
-    fn need(self) -> Option<&'static str> {
+    fn required_program(self) -> Option<&'static str> {
         match self {
             Self::Larder(_) | Self::LarderWithoutCopies | Self::LarderMany(_) | Self::Unary | Self::Petroniuss => None,
             Self::Go => Some("go"),
-            Self::Wire(Wire::Redis, _) => Some("redis"),
-            Self::Wire(Wire::Memcached, _) => Some("memcached"),
+            Self::Wire(WireProtocol::Redis, _) => Some("redis"),
+            Self::Wire(WireProtocol::Memcached, _) => Some("memcached"),
         }
     }
 
-    fn is_there(self) -> bool {
-        self.need().is_none_or(needs::is_there)
+    fn is_available(self) -> bool {
+        self.required_program().is_none_or(needs::is_available)
     }
 }
 
@@ -86,96 +86,96 @@ const NOT_IN_RUST: &str = "golang/groupcache is a program of its own";
 
 /// One side of a system, which this program starts itself as.
 #[derive(clap::Args)]
-pub(crate) struct Side {
+pub(crate) struct SideArgs {
     system: String,
     /// Serves unless it is told whom to ask.
     #[arg(long)]
     ask: Option<String>,
     #[command(flatten)]
-    stock: Stock,
+    stock: Dataset,
     #[arg(long)]
     dist: Distribution,
 }
 
 /// The process of one side.
-pub(crate) fn side(options: &Side) -> Ended {
-    let &Side { stock, dist: distribution, .. } = options;
-    let kind = Kind::named(&options.system)?;
+pub(crate) fn run_side(options: &SideArgs) -> ExitResult {
+    let &SideArgs { stock, dist: distribution, .. } = options;
+    let kind = SystemKind::from_name(&options.system)?;
     let Some(address) = &options.ask else { return serve(kind, stock) };
-    let target = Target { address: address.as_str().into(), stock, distribution };
+    let target = Target { address: address.as_str().into(), dataset: stock, distribution };
     match kind {
-        Kind::Larder(protocol) => on_one_thread(larder::ask(protocol, &target)),
-        Kind::LarderWithoutCopies => on_one_thread(larder::ask(Protocol::Grpc, &target)),
-        Kind::LarderMany(keys_len) => on_one_thread(larder::ask_many(keys_len, &target)),
-        Kind::Unary => on_one_thread(unary::ask(&target)),
-        Kind::Petroniuss => on_one_thread(petroniuss::ask(&target)),
-        Kind::Wire(wire, pipeline) => on_one_thread(wire::ask(wire, pipeline, &target)),
-        Kind::Go => Err(NOT_IN_RUST.into()),
+        SystemKind::Larder(protocol) => on_one_thread(larder::run_client(protocol, &target)),
+        SystemKind::LarderWithoutCopies => on_one_thread(larder::run_client(Protocol::Grpc, &target)),
+        SystemKind::LarderMany(keys_len) => on_one_thread(larder::run_batch_client(keys_len, &target)),
+        SystemKind::Unary => on_one_thread(unary::run_client(&target)),
+        SystemKind::Petroniuss => on_one_thread(petroniuss::run_client(&target)),
+        SystemKind::Wire(wire, pipeline) => on_one_thread(wire::run_client(wire, pipeline, &target)),
+        SystemKind::Go => Err(NOT_IN_RUST.into()),
     }
 }
 
-fn serve(kind: Kind, stock: Stock) -> Ended {
+fn serve(kind: SystemKind, stock: Dataset) -> ExitResult {
     let lease = larder::default_lease();
     match kind {
-        Kind::Larder(protocol) => on_one_thread(larder::serve(protocol, lease, stock)),
-        Kind::LarderWithoutCopies => on_one_thread(larder::serve(Protocol::Grpc, Duration::ZERO, stock)),
-        Kind::LarderMany(_) => on_one_thread(larder::serve(Protocol::Grpc, lease, stock)),
-        Kind::Unary => on_one_thread(unary::serve(stock)),
-        Kind::Petroniuss => on_one_thread(petroniuss::serve(stock)),
-        Kind::Wire(wire, _) => wire::serve(wire, stock),
-        Kind::Go => Err(NOT_IN_RUST.into()),
+        SystemKind::Larder(protocol) => on_one_thread(larder::serve(protocol, lease, stock)),
+        SystemKind::LarderWithoutCopies => on_one_thread(larder::serve(Protocol::Grpc, Duration::ZERO, stock)),
+        SystemKind::LarderMany(_) => on_one_thread(larder::serve(Protocol::Grpc, lease, stock)),
+        SystemKind::Unary => on_one_thread(unary::serve(stock)),
+        SystemKind::Petroniuss => on_one_thread(petroniuss::serve(stock)),
+        SystemKind::Wire(wire, _) => wire::serve(wire, stock),
+        SystemKind::Go => Err(NOT_IN_RUST.into()),
     }
 }
 
 /// A system at work: two processes, and what they are up to.
-pub(crate) struct System {
+pub(crate) struct RunningSystem {
     name: &'static str,
-    kind: Kind,
+    kind: SystemKind,
     // Ends before the one that it asks.
-    asker: Process,
+    client: Process,
     server: Process,
     /// The process that serves, which `server` may only speak for.
-    serving: u32,
+    server_pid: u32,
 }
 
 /// What a turn came to.
-pub(crate) struct Cost {
-    pub(crate) measured: Measured,
-    pub(crate) asking_cpu_seconds: f64,
-    pub(crate) serving_cpu_seconds: f64,
+pub(crate) struct TrialResult {
+    pub(crate) measured: ClientStats,
+    pub(crate) client_cpu_seconds: f64,
+    pub(crate) server_cpu_seconds: f64,
 }
 
-impl Cost {
+impl TrialResult {
     pub(crate) fn gets_per_second(&self) -> f64 {
         self.measured.gets as f64 / self.measured.seconds
     }
 }
 
-impl System {
+impl RunningSystem {
     /// `None` if there is to do without.
     pub(crate) fn start(
         name: &'static str,
         distribution: Distribution,
-        stock: Stock,
+        stock: Dataset,
     ) -> Result<Option<Self>, Box<dyn Error>> {
-        let kind = Kind::named(name)?;
-        if !kind.is_there() {
+        let kind = SystemKind::from_name(name)?;
+        if !kind.is_available() {
             return Ok(None);
         }
         let (keys, value_len, dist) = (stock.keys.to_string(), stock.value_len.to_string(), distribution.to_string());
         let side = ["peer-side", name, "--keys", &keys, "--value-len", &value_len, "--dist", &dist];
         let start = |ask: &[&str]| match kind {
-            Kind::Go => go::start(ask, distribution, stock),
+            SystemKind::Go => go::start(ask, distribution, stock),
             _ => Process::start_self(&[&side, ask].concat()),
         };
         let mut server = start(&[])?;
-        let line = server.line()?;
-        let (address, serving) = line.split_once(' ').ok_or("a server tells its address and its process")?;
-        let mut asker = start(&["--ask", address])?;
-        if asker.line()? != READY {
+        let line = server.read_line()?;
+        let (address, server_pid) = line.split_once(' ').ok_or("a server tells its address and its process")?;
+        let mut client = start(&["--ask", address])?;
+        if client.read_line()? != READY {
             return Err(format!("{name}: an asker does not say that it is ready").into());
         }
-        Ok(Some(Self { name, kind, asker, server, serving: serving.parse()? }))
+        Ok(Some(Self { name, kind, client, server, server_pid: server_pid.parse()? }))
     }
 
     pub(crate) fn name(&self) -> &'static str {
@@ -184,19 +184,19 @@ impl System {
 
     /// Has the asker ask for a while, and sees to it that every get brought the right value, and that the server's count of requests
     /// and the asker's of gets without one account for all of them.
-    pub(crate) fn turn(&mut self, mut turn: Turn) -> Result<Cost, Box<dyn Error>> {
-        if let Kind::Wire(_, 2..) | Kind::LarderMany(_) = self.kind {
-            turn.callers = turn.callers.min(PIPELINES_MAX);
+    pub(crate) fn run_trial(&mut self, mut trial: Trial) -> Result<TrialResult, Box<dyn Error>> {
+        if let SystemKind::Wire(_, 2..) | SystemKind::LarderMany(_) = self.kind {
+            trial.callers = trial.callers.min(PIPELINES_MAX);
         }
-        let answered: u64 = self.server.say("")?.parse()?;
-        let (asking, serving) = (self.asker.id(), self.serving);
-        let cpu_seconds = || Ok::<_, Box<dyn Error>>((cpu_seconds(asking)?, cpu_seconds(serving)?));
+        let answered: u64 = self.server.request("")?.parse()?;
+        let (client_pid, server_pid) = (self.client.id(), self.server_pid);
+        let cpu_seconds = || Ok::<_, Box<dyn Error>>((cpu_seconds(client_pid)?, cpu_seconds(server_pid)?));
         let before = cpu_seconds()?;
-        let measured = self.asker.say(turn)?;
+        let measured = self.client.request(trial)?;
         let after = cpu_seconds()?;
-        let measured: Measured = serde_json::from_str(&measured)?;
-        let Measured { gets, wrong, unsent: Unsent { copied, shared }, .. } = measured;
-        let answered = self.server.say("")?.parse::<u64>()? - answered;
+        let measured: ClientStats = serde_json::from_str(&measured)?;
+        let ClientStats { gets, wrong, unsent: LocalGets { copied, shared }, .. } = measured;
+        let answered = self.server.request("")?.parse::<u64>()? - answered;
         if gets == 0 || wrong > 0 {
             return Err(format!("{}: of {gets} gets {wrong} did not bring the right value", self.name).into());
         }
@@ -205,6 +205,6 @@ impl System {
                 format!("the server answered {answered}, copies at the asker {copied}, and {shared} shared an answer");
             return Err(format!("{}: the counts of {gets} gets don't agree: {parts}", self.name).into());
         }
-        Ok(Cost { measured, asking_cpu_seconds: after.0 - before.0, serving_cpu_seconds: after.1 - before.1 })
+        Ok(TrialResult { measured, client_cpu_seconds: after.0 - before.0, server_cpu_seconds: after.1 - before.1 })
     }
 }

@@ -2,34 +2,34 @@
 //!
 //! A *server* prints its address and the id of the process that serves there, once it holds every key; then it answers
 //! each line with the number of gets it has answered so far. An *asker* prints [`READY`] once it has made the gets that it needs
-//! to begin; then it answers each line, a [`Turn`], with a line that is a [`Measured`]. Both end when their input does.
+//! to begin; then it answers each line, a [`Trial`], with a line that is a [`ClientStats`]. Both end when their input does.
 
 use std::{fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::process::Outcome;
+use crate::process::BenchResult;
 
 pub(crate) const READY: &str = "ready";
 
 /// What an asker is to do: `CALLERS MILLISECONDS SEED`.
 #[derive(Clone, Copy)]
-pub(crate) struct Turn {
+pub(crate) struct Trial {
     pub(crate) callers: usize,
     pub(crate) duration: Duration,
     pub(crate) seed: u64,
 }
 
-impl fmt::Display for Turn {
+impl fmt::Display for Trial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {}", self.callers, self.duration.as_millis(), self.seed)
     }
 }
 
-impl FromStr for Turn {
+impl FromStr for Trial {
     type Err = Box<dyn std::error::Error>;
 
-    fn from_str(line: &str) -> Outcome<Self> {
+    fn from_str(line: &str) -> BenchResult<Self> {
         let numbers = line.split_whitespace().map(str::parse).collect::<Result<Vec<u64>, _>>()?;
         let &[callers, millis, seed] = &numbers[..] else { return Err("a turn is three numbers".into()) };
         Ok(Self { callers: usize::try_from(callers)?, duration: Duration::from_millis(millis), seed })
@@ -38,14 +38,14 @@ impl FromStr for Turn {
 
 /// Gets that an asker answers without sending a request of their own.
 #[derive(Clone, Copy, Default, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct Unsent {
+pub(crate) struct LocalGets {
     /// Answered from a copy that the asker keeps.
     pub(crate) copied: u64,
     /// Answered by the response to another caller's request for the same key.
     pub(crate) shared: u64,
 }
 
-impl Unsent {
+impl LocalGets {
     pub(crate) fn since(self, before: Self) -> Self {
         Self { copied: self.copied - before.copied, shared: self.shared - before.shared }
     }
@@ -53,10 +53,10 @@ impl Unsent {
 
 /// What an asker saw in its turn.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Measured {
+pub(crate) struct ClientStats {
     pub(crate) gets: u64,
     #[serde(flatten)]
-    pub(crate) unsent: Unsent,
+    pub(crate) unsent: LocalGets,
     /// Of these, the ones that did not bring the right value.
     pub(crate) wrong: u64,
     pub(crate) seconds: f64,

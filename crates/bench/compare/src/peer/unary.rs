@@ -20,9 +20,9 @@ use tonic::{
 };
 
 use super::{
-    keys::{self, Stock},
-    sides::{Ended, Target, serving},
-    turn::Unsent,
+    keys::{self, Dataset},
+    sides::{ExitResult, Target, run_server_control},
+    turn::LocalGets,
 };
 use proto::{
     GetRequest, GetResponse,
@@ -38,15 +38,15 @@ mod proto {
 /// Calls under way at once on a connection: more than any case has callers. hyper's own limit of 200 would make them wait.
 const STREAMS_MAX: u32 = 1_024;
 
-pub(crate) async fn serve(stock: Stock) -> Ended {
+pub(crate) async fn serve(dataset: Dataset) -> ExitResult {
     let values =
-        (0..stock.keys).map(|index| (keys::key(index).to_vec().into(), keys::value(index, stock.value_len).into()));
-    let table = Table { values: values.collect(), answered: AtomicU64::new(0) };
+        (0..dataset.keys).map(|index| (keys::key(index).to_vec().into(), keys::value(index, dataset.value_len).into()));
+    let table = ValueTable { values: values.collect(), served: AtomicU64::new(0) };
     let table = Arc::new(table);
     let service = ValuesServer::from_arc(table.clone());
     let (address, server) = listen(|mut it| it.add_service(service)).await?;
     tokio::spawn(server);
-    serving(address, || table.answered.load(Ordering::Relaxed)).await
+    run_server_control(address, || table.served.load(Ordering::Relaxed)).await
 }
 
 /// A tonic server on a port of its own.
@@ -60,29 +60,29 @@ pub(super) async fn listen(
     Ok((address, services(server).serve_with_incoming(incoming)))
 }
 
-pub(crate) async fn ask(target: &Target) -> Ended {
+pub(crate) async fn run_client(target: &Target) -> ExitResult {
     let client = ValuesClient::connect(format!("http://{}", target.address)).await?;
-    let value_len = target.stock.value_len;
+    let value_len = target.dataset.value_len;
     target
-        .ask(Unsent::default, move |index| {
+        .run_trials(LocalGets::default, move |index| {
             let mut client = client.clone();
             async move {
-                let answer = client.get(GetRequest { key: Bytes::copy_from_slice(&keys::key(index)) }).await;
-                answer.is_ok_and(|answer| keys::is_right(index, value_len, &answer.into_inner().value))
+                let response = client.get(GetRequest { key: Bytes::copy_from_slice(&keys::key(index)) }).await;
+                response.is_ok_and(|response| keys::is_expected_value(index, value_len, &response.into_inner().value))
             }
         })
         .await
 }
 
-struct Table {
+struct ValueTable {
     values: HashMap<Bytes, Bytes>,
-    answered: AtomicU64,
+    served: AtomicU64,
 }
 
 #[tonic::async_trait]
-impl Values for Table {
+impl Values for ValueTable {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        self.answered.fetch_add(1, Ordering::Relaxed);
+        self.served.fetch_add(1, Ordering::Relaxed);
         let value = self.values.get(&request.into_inner().key).cloned();
         value.map(|value| Response::new(GetResponse { value })).ok_or_else(|| Status::not_found("no such key"))
     }

@@ -14,13 +14,13 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{
-    keys::{self, Stock},
-    sides::{self, Ended, Target},
-    turn::Unsent,
+    keys::{self, Dataset},
+    sides::{self, ExitResult, Target},
+    turn::LocalGets,
 };
 use crate::clock::Stopwatch;
 
-type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+type WireResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 /// A server that isn't there by then won't be.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,12 +31,12 @@ const START_RETRY_AFTER: Duration = Duration::from_millis(10);
 const LOAD_BATCH: u64 = 100;
 
 #[derive(Clone, Copy)]
-pub(crate) enum Wire {
+pub(crate) enum WireProtocol {
     Redis,
     Memcached,
 }
 
-impl Wire {
+impl WireProtocol {
     /// The server, with nothing written to disk and one thread that serves.
     fn command(self, port: u16) -> Command {
         let port = port.to_string();
@@ -90,7 +90,7 @@ impl Wire {
         out.extend_from_slice(b"\r\n");
     }
 
-    fn stored(self) -> &'static [u8] {
+    fn stored_reply(self) -> &'static [u8] {
         match self {
             Self::Redis => b"+OK\r\n",
             Self::Memcached => b"STORED\r\n",
@@ -107,32 +107,36 @@ impl Wire {
 }
 
 /// What stands before and behind each value in an answer.
-struct Frame {
-    wire: Wire,
+struct ResponseFormat {
+    wire: WireProtocol,
     value_len: usize,
     /// Of a memcached answer, without the key.
     head: Vec<u8>,
     len: usize,
 }
 
-impl Frame {
-    fn new(wire: Wire, value_len: usize) -> Self {
+impl ResponseFormat {
+    fn new(wire: WireProtocol, value_len: usize) -> Self {
         let (head, key_len, tail_len) = match wire {
-            Wire::Redis => (format!("${value_len}\r\n"), 0, 2),
-            Wire::Memcached => (format!(" 0 {value_len}\r\n"), b"VALUE ".len() + keys::KEY_LEN, b"\r\nEND\r\n".len()),
+            WireProtocol::Redis => (format!("${value_len}\r\n"), 0, 2),
+            WireProtocol::Memcached => {
+                (format!(" 0 {value_len}\r\n"), b"VALUE ".len() + keys::KEY_LEN, b"\r\nEND\r\n".len())
+            }
         };
         let len = key_len + head.len() + value_len + tail_len;
         Self { wire, value_len, head: head.into_bytes(), len }
     }
 
-    /// Whether `answer`, of the right length, is the one to the get of this key.
-    fn is_right(&self, index: u64, answer: &[u8]) -> bool {
+    /// Whether `response`, of the right length, is the one to the get of this key.
+    fn is_expected_response(&self, index: u64, response: &[u8]) -> bool {
         let rest = match self.wire {
-            Wire::Redis => Some(answer),
-            Wire::Memcached => answer.strip_prefix(b"VALUE ").and_then(|rest| rest.strip_prefix(&keys::key(index))),
+            WireProtocol::Redis => Some(response),
+            WireProtocol::Memcached => {
+                response.strip_prefix(b"VALUE ").and_then(|rest| rest.strip_prefix(&keys::key(index)))
+            }
         };
         let value = rest.and_then(|rest| rest.strip_prefix(&self.head[..]));
-        value.is_some_and(|value| keys::is_right(index, self.value_len, &value[..self.value_len]))
+        value.is_some_and(|value| keys::is_expected_value(index, self.value_len, &value[..self.value_len]))
     }
 }
 
@@ -141,24 +145,24 @@ struct Server(Child);
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _gone = self.0.kill();
-        let _gone = self.0.wait();
+        let _result = self.0.kill();
+        let _result = self.0.wait();
     }
 }
 
-pub(crate) fn serve(wire: Wire, stock: Stock) -> Ended {
+pub(crate) fn serve(wire: WireProtocol, dataset: Dataset) -> ExitResult {
     let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
     let mut command = wire.command(port);
     let program = command.get_program().to_string_lossy().into_owned();
     let server = Server(command.spawn().map_err(|error| format!("{program} could not be started: {error}"))?);
     let address = format!("127.0.0.1:{port}");
     let mut connection = connect(&address)?;
-    load(wire, &mut connection, stock)?;
-    sides::serving_beside(server.0.id(), &address, || answered(wire, &mut connection))
+    load(wire, &mut connection, dataset)?;
+    sides::run_external_server_control(server.0.id(), &address, || read_hit_count(wire, &mut connection))
 }
 
 #[expect(clippy::disallowed_methods, reason = "this process has nothing else to do, and the server says nothing")]
-fn connect(address: &str) -> Outcome<TcpStream> {
+fn connect(address: &str) -> WireResult<TcpStream> {
     let watch = Stopwatch::start();
     loop {
         match TcpStream::connect(address) {
@@ -169,51 +173,51 @@ fn connect(address: &str) -> Outcome<TcpStream> {
     }
 }
 
-fn load(wire: Wire, connection: &mut TcpStream, stock: Stock) -> Outcome<()> {
+fn load(wire: WireProtocol, connection: &mut TcpStream, dataset: Dataset) -> WireResult<()> {
     let mut out = Vec::new();
-    for first in (0..stock.keys).step_by(LOAD_BATCH as usize) {
-        let batch = first..stock.keys.min(first + LOAD_BATCH);
-        let mut answers = vec![0; wire.stored().len() * batch.clone().count()];
+    for first in (0..dataset.keys).step_by(LOAD_BATCH as usize) {
+        let batch = first..dataset.keys.min(first + LOAD_BATCH);
+        let mut responses = vec![0; wire.stored_reply().len() * batch.clone().count()];
         out.clear();
-        batch.for_each(|index| wire.write_set(&mut out, index, stock.value_len));
+        batch.for_each(|index| wire.write_set(&mut out, index, dataset.value_len));
         connection.write_all(&out)?;
-        connection.read_exact(&mut answers)?;
-        if answers.chunks(wire.stored().len()).any(|answer| answer != wire.stored()) {
+        connection.read_exact(&mut responses)?;
+        if responses.chunks(wire.stored_reply().len()).any(|response| response != wire.stored_reply()) {
             return Err("a server did not take its keys".into());
         }
     }
     Ok(())
 }
 
-fn answered(wire: Wire, connection: &mut TcpStream) -> Outcome<u64> {
-    let (question, name, end) = wire.statistics();
-    connection.write_all(question)?;
-    let mut answer = Vec::new();
+fn read_hit_count(wire: WireProtocol, connection: &mut TcpStream) -> WireResult<u64> {
+    let (request, name, end) = wire.statistics();
+    connection.write_all(request)?;
+    let mut response = Vec::new();
     let mut part = [0; 4096];
-    while !answer.ends_with(end) {
+    while !response.ends_with(end) {
         match connection.read(&mut part)? {
             0 => return Err("a server ended early".into()),
-            len => answer.extend_from_slice(&part[..len]),
+            len => response.extend_from_slice(&part[..len]),
         }
     }
-    let answer = String::from_utf8(answer)?;
-    let count = answer.lines().find_map(|line| line.strip_prefix(name)).ok_or("a server does not count its gets")?;
+    let response = String::from_utf8(response)?;
+    let count = response.lines().find_map(|line| line.strip_prefix(name)).ok_or("a server does not count its gets")?;
     Ok(count.trim().parse()?)
 }
 
 /// Asks over a connection for each caller, which sends so many gets at once and reads all their answers before it
 /// sends more.
-pub(crate) async fn ask(wire: Wire, pipeline: usize, target: &Target) -> Ended {
-    let idle: Arc<Mutex<Vec<Connection>>> = Arc::default();
-    let whom = target.clone();
+pub(crate) async fn run_client(wire: WireProtocol, pipeline: usize, target: &Target) -> ExitResult {
+    let idle: Arc<Mutex<Vec<PipelinedConnection>>> = Arc::default();
+    let server = target.clone();
     target
-        .ask_in_batches(pipeline as u64, Unsent::default, move |index| {
-            let (idle, whom) = (idle.clone(), whom.clone());
+        .run_batched_trials(pipeline as u64, LocalGets::default, move |index| {
+            let (idle, server) = (idle.clone(), server.clone());
             async move {
                 let connection = idle.lock().pop();
                 let mut connection = match connection {
                     Some(connection) => connection,
-                    None => match Connection::open(wire, pipeline, &whom).await {
+                    None => match PipelinedConnection::open(wire, pipeline, &server).await {
                         Ok(connection) => connection,
                         Err(_) => return false,
                     },
@@ -228,42 +232,43 @@ pub(crate) async fn ask(wire: Wire, pipeline: usize, target: &Target) -> Ended {
         .await
 }
 
-struct Connection {
+struct PipelinedConnection {
     stream: tokio::net::TcpStream,
-    frame: Frame,
+    frame: ResponseFormat,
     pipeline: usize,
     keys: Keys,
-    asked: Vec<u64>,
+    requested: Vec<u64>,
     out: Vec<u8>,
-    answers: Vec<u8>,
+    responses: Vec<u8>,
 }
 
-impl Connection {
-    async fn open(wire: Wire, pipeline: usize, target: &Target) -> std::io::Result<Self> {
+impl PipelinedConnection {
+    async fn open(wire: WireProtocol, pipeline: usize, target: &Target) -> std::io::Result<Self> {
         let stream = tokio::net::TcpStream::connect(&*target.address).await?;
         stream.set_nodelay(true)?;
-        let keys = Keys::new(target.distribution, target.stock.keys, u64::from(stream.local_addr()?.port()));
-        let frame = Frame::new(wire, target.stock.value_len);
-        Ok(Self { stream, frame, pipeline, keys, asked: Vec::new(), out: Vec::new(), answers: Vec::new() })
+        let keys = Keys::new(target.distribution, target.dataset.keys, u64::from(stream.local_addr()?.port()));
+        let frame = ResponseFormat::new(wire, target.dataset.value_len);
+        Ok(Self { stream, frame, pipeline, keys, requested: Vec::new(), out: Vec::new(), responses: Vec::new() })
     }
 
     /// Whether the values of this key, and of as many others as go with it, came.
     async fn get(&mut self, index: u64) -> std::io::Result<bool> {
-        self.asked.clear();
-        self.asked.push(index);
-        self.asked.extend(self.keys.by_ref().take(self.pipeline - 1));
+        self.requested.clear();
+        self.requested.push(index);
+        self.requested.extend(self.keys.by_ref().take(self.pipeline - 1));
         self.out.clear();
-        self.asked.iter().for_each(|index| self.frame.wire.write_get(&mut self.out, *index));
+        self.requested.iter().for_each(|index| self.frame.wire.write_get(&mut self.out, *index));
         self.stream.write_all(&self.out).await?;
         let len = self.frame.len * self.pipeline;
-        self.answers.clear();
-        self.answers.reserve(len);
-        while self.answers.len() < len {
-            if self.stream.read_buf(&mut self.answers).await? == 0 {
+        self.responses.clear();
+        self.responses.reserve(len);
+        while self.responses.len() < len {
+            if self.stream.read_buf(&mut self.responses).await? == 0 {
                 return Ok(false);
             }
         }
-        let mut answers = self.asked.iter().zip(self.answers.chunks(self.frame.len));
-        Ok(self.answers.len() == len && answers.all(|(index, answer)| self.frame.is_right(*index, answer)))
+        let mut responses = self.requested.iter().zip(self.responses.chunks(self.frame.len));
+        Ok(self.responses.len() == len
+            && responses.all(|(index, response)| self.frame.is_expected_response(*index, response)))
     }
 }

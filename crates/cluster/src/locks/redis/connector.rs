@@ -1,4 +1,4 @@
-//! [`Connector`]: the address and the certificates for each new connection to Redis.
+//! [`RedisConnector`]: the address and the certificates for each new connection to Redis.
 
 use std::{fs, path::Path};
 
@@ -6,31 +6,31 @@ use larder_core::Error;
 use parking_lot::Mutex;
 use redis::{Client, ClientTlsConfig, ConnectionAddr, TlsCertificates};
 
-use crate::tls::{TlsFiles, certified_key, invalid, roots};
+use crate::tls::{TlsFiles, invalid, load_certified_key, load_roots};
 
-pub(super) struct Connector {
+pub(super) struct RedisConnector {
     files: TlsFiles,
     /// Has the certificates that were read last. They are used while the files are unusable, as when only one is replaced yet.
     last: Mutex<Client>,
 }
 
-impl Connector {
+impl RedisConnector {
     pub(super) fn new(client: Client, files: TlsFiles) -> Result<Self, Error> {
-        Ok(Self { last: Mutex::new(secured(client, &files)?), files })
+        Ok(Self { last: Mutex::new(with_tls(client, &files)?), files })
     }
 
     /// Reads the files again, because certificates are replaced while programs run.
     pub(super) fn client(&self) -> Client {
         let mut last = self.last.lock();
-        match secured(last.clone(), &self.files) {
-            Ok(present) => *last = present,
+        match with_tls(last.clone(), &self.files) {
+            Ok(reloaded) => *last = reloaded,
             Err(error) => tracing::warn!("the certificates that were read last are used again: {}", error.message()),
         }
         last.clone()
     }
 }
 
-fn secured(client: Client, files: &TlsFiles) -> Result<Client, Error> {
+fn with_tls(client: Client, files: &TlsFiles) -> Result<Client, Error> {
     if *files == TlsFiles::default() {
         return Ok(client);
     }
@@ -41,10 +41,10 @@ fn secured(client: Client, files: &TlsFiles) -> Result<Client, Error> {
         ));
     }
     // The files are checked here: the client would take an empty file or another certificate's key, and fail at each connection.
-    let root_cert = files.ca.as_deref().map(|ca| roots(ca).and_then(|_| read(ca))).transpose()?;
+    let root_cert = files.ca.as_deref().map(|ca| load_roots(ca).and_then(|_| read(ca))).transpose()?;
     let client_tls = match files.identity()? {
         Some((cert, key)) => {
-            certified_key(cert, key, &rustls::crypto::ring::default_provider())?;
+            load_certified_key(cert, key, &rustls::crypto::ring::default_provider())?;
             Some(ClientTlsConfig { client_cert: read(cert)?, client_key: read(key)? })
         }
         None => None,

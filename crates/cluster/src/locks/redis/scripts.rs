@@ -4,7 +4,7 @@
 /// `ARGV`: what the token begins with, the ttl, how long a place lasts (0: none is wanted), the note and how long it is kept, all times in
 /// milliseconds. It answers 1, the fence and the note of the holder before, or 0 and how long nothing changes if nobody does anything. It may
 /// be asked again after an answer that was lost; the note is lost with it.
-pub(super) const TAKE: &str = "\
+pub(super) const ACQUIRE: &str = "\
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local token = redis.call('GET', KEYS[1])
@@ -56,7 +56,7 @@ end
 return 0";
 
 /// Frees a lock and tells the clients that wait, if the user has the right to: Redis 7 gives none for any channel unasked. `KEYS`: the lock; `ARGV`: the token, the channel, the lock's name.
-pub(super) const FREE: &str = "\
+pub(super) const RELEASE: &str = "\
 if redis.call('GET', KEYS[1]) == ARGV[1] then
   redis.call('DEL', KEYS[1])
   redis.pcall('PUBLISH', ARGV[2], ARGV[3])
@@ -66,7 +66,7 @@ return 0";
 
 /// Gives up a place, and the lock if a request without an answer has taken it. `KEYS`: the lock, the queue, its places; `ARGV`: what
 /// the token begins with, the channel, the lock's name.
-pub(super) const GIVE_UP: &str = "\
+pub(super) const CANCEL: &str = "\
 redis.call('ZREM', KEYS[2], ARGV[1])
 redis.call('ZREM', KEYS[3], ARGV[1])
 local token = redis.call('GET', KEYS[1])

@@ -3,15 +3,15 @@ use super::*;
 const TTL: Duration = Duration::from_secs(10);
 const START_MS: u64 = 1_750_000_000_000;
 
-fn tick(secs: u64) -> Tick {
-    Tick { now: at(secs), clock_ms: START_MS + secs * 1_000 }
+fn time_at(secs: u64) -> LockTime {
+    LockTime { now: at(secs), clock_ms: START_MS + secs * 1_000 }
 }
 
 fn at(secs: u64) -> Moment {
     Moment::default() + Duration::from_secs(3_600 + secs)
 }
 
-fn named(name: &str) -> LockName {
+fn lock_name(name: &str) -> LockName {
     LockName::new(name.to_owned()).unwrap()
 }
 
@@ -24,248 +24,273 @@ fn slot() -> Slot {
 }
 
 /// Wants lock `a` until a second of the clock.
-fn want(by: &str, until_secs: u64) -> Want {
-    Want { name: named("a"), slot: slot(), token: token(by), ttl: TTL, deadline: at(until_secs), from: "n0".into() }
+fn request_by(client: &str, until_secs: u64) -> AcquireRequest {
+    AcquireRequest {
+        name: lock_name("a"),
+        slot: slot(),
+        token: token(client),
+        ttl: TTL,
+        deadline: at(until_secs),
+        from: "n0".into(),
+    }
 }
 
 /// A table, and what it told.
 #[derive(Default)]
-struct Bench {
+struct LockTableFixture {
     table: LockTable,
-    told: Vec<Told>,
+    events: Vec<LockWaiterEvent>,
 }
 
-impl Bench {
-    fn acquire(&mut self, want: Want, secs: u64) -> Took {
-        self.table.acquire(want, Gate::Open, tick(secs), &mut self.told)
+impl LockTableFixture {
+    fn acquire(&mut self, request: AcquireRequest, secs: u64) -> AcquireOutcome {
+        self.table.acquire(request, GrantGate::Open, time_at(secs), &mut self.events)
     }
 
-    fn release(&mut self, by: &str, secs: u64) -> Holds {
-        self.table.release(&named("a"), &token(by), Gate::Open, tick(secs), &mut self.told)
+    fn release(&mut self, client: &str, secs: u64) -> TokenStatus {
+        self.table.release(&lock_name("a"), &token(client), GrantGate::Open, time_at(secs), &mut self.events)
     }
 
-    fn step(&mut self, secs: u64) {
-        self.table.step(&named("a"), Gate::Open, tick(secs), &mut self.told);
+    fn grant_next(&mut self, secs: u64) {
+        self.table.grant_next(&lock_name("a"), GrantGate::Open, time_at(secs), &mut self.events);
     }
 
-    fn renew(&mut self, by: &str, secs: u64) -> Holds {
-        self.table.renew(&named("a"), &token(by), Gate::Open, at(secs)).0
+    fn renew(&mut self, client: &str, secs: u64) -> TokenStatus {
+        self.table.renew(&lock_name("a"), &token(client), GrantGate::Open, at(secs)).0
     }
 
     /// Who was granted it, since this was last asked.
-    fn granted(&mut self) -> Vec<Ticket> {
-        let granted = |told: Told| if let Told::Granted { ticket, .. } = told { Some(ticket) } else { None };
-        std::mem::take(&mut self.told).into_iter().filter_map(granted).collect()
+    fn take_granted(&mut self) -> Vec<LockTicket> {
+        let granted = |event: LockWaiterEvent| {
+            if let LockWaiterEvent::Granted { ticket, .. } = event { Some(ticket) } else { None }
+        };
+        std::mem::take(&mut self.events).into_iter().filter_map(granted).collect()
     }
 }
 
-fn ticket(took: Took) -> Ticket {
-    let Took::Waits(ticket) = took else { panic!("{took:?}") };
+fn ticket(outcome: AcquireOutcome) -> LockTicket {
+    let AcquireOutcome::Queued(ticket) = outcome else { panic!("{outcome:?}") };
     ticket
 }
 
-fn fence(took: Took) -> u64 {
-    let Took::Granted { fence, .. } = took else { panic!("{took:?}") };
+fn fence(outcome: AcquireOutcome) -> u64 {
+    let AcquireOutcome::Granted { fence, .. } = outcome else { panic!("{outcome:?}") };
     fence
 }
 
 #[test]
 fn waiters_are_granted_in_order_of_arrival_with_growing_fences() {
-    let mut bench = Bench::default();
-    let first = fence(bench.acquire(want("x", 0), 0));
-    assert_eq!(bench.acquire(want("nobody", 0), 0), Took::Held);
-    let tickets: Vec<Ticket> = ["y", "z"].map(|by| ticket(bench.acquire(want(by, 60), 1))).into();
-    assert_eq!(bench.release("x", 2), Holds::Yes);
-    let Some(Told::Granted { ticket, fence: second, ttl: TTL }) = bench.told.iter().copied().find(is_grant) else {
-        panic!("{:?}", bench.told)
+    let mut fixture = LockTableFixture::default();
+    let first = fence(fixture.acquire(request_by("x", 0), 0));
+    assert_eq!(fixture.acquire(request_by("nobody", 0), 0), AcquireOutcome::Held);
+    let tickets: Vec<LockTicket> = ["y", "z"].map(|client| ticket(fixture.acquire(request_by(client, 60), 1))).into();
+    assert_eq!(fixture.release("x", 2), TokenStatus::Held);
+    let Some(LockWaiterEvent::Granted { ticket, fence: second, ttl: TTL }) =
+        fixture.events.iter().copied().find(is_grant)
+    else {
+        panic!("{:?}", fixture.events)
     };
     assert!(ticket == tickets[0] && second > first);
-    assert_eq!(bench.granted(), [tickets[0]]);
-    assert_eq!(bench.acquire(want("w", 2), 2), Took::Held, "it is handed over without being free");
-    bench.release("y", 3);
-    assert_eq!(bench.granted(), [tickets[1]]);
-    bench.release("z", 4);
-    assert!(bench.table.locks.is_empty() && bench.table.waiters_len == 0);
+    assert_eq!(fixture.take_granted(), [tickets[0]]);
+    assert_eq!(fixture.acquire(request_by("w", 2), 2), AcquireOutcome::Held, "it is handed over without being free");
+    fixture.release("y", 3);
+    assert_eq!(fixture.take_granted(), [tickets[1]]);
+    fixture.release("z", 4);
+    assert!(fixture.table.locks.is_empty() && fixture.table.waiter_count == 0);
 }
 
-fn is_grant(told: &Told) -> bool {
-    matches!(told, Told::Granted { .. })
-}
-
-#[test]
-fn a_lock_is_held_for_its_ttl_from_the_last_renewal_and_no_longer() {
-    let mut bench = Bench::default();
-    bench.acquire(want("x", 0), 0);
-    assert_eq!(bench.renew("x", 5), Holds::Yes);
-    let waits = ticket(bench.acquire(want("y", 60), 6));
-    assert_eq!(bench.table.looks_at(&named("a"), waits, Gate::Open), Some(at(15)));
-    bench.step(14);
-    assert_eq!(bench.granted(), []);
-    bench.step(15);
-    assert_eq!(bench.granted(), [waits]);
-    assert_eq!((bench.renew("x", 15), bench.release("x", 15)), (Holds::No, Holds::No));
-    assert_eq!(bench.renew("y", 16), Holds::Yes);
-    assert_eq!(bench.renew("y", 26), Holds::No, "it ran out though nobody else wants it");
+fn is_grant(event: &LockWaiterEvent) -> bool {
+    matches!(event, LockWaiterEvent::Granted { .. })
 }
 
 #[test]
-fn who_asks_again_with_its_token_has_what_it_has() {
-    let mut bench = Bench::default();
-    let first = fence(bench.acquire(want("x", 0), 0));
-    assert_eq!(fence(bench.acquire(want("x", 0), 5)), first);
-    let [y, z] = ["y", "z"].map(|by| ticket(bench.acquire(want(by, 60), 1)));
-    let again = ticket(bench.acquire(want("y", 60), 2));
-    assert_eq!(std::mem::take(&mut bench.told), [Told::Away(y)]);
-    bench.release("x", 3);
-    assert_eq!(bench.granted(), [again], "it kept its place before {z}");
+fn lock_expires_one_ttl_after_its_last_renewal() {
+    let mut fixture = LockTableFixture::default();
+    fixture.acquire(request_by("x", 0), 0);
+    assert_eq!(fixture.renew("x", 5), TokenStatus::Held);
+    let waiter = ticket(fixture.acquire(request_by("y", 60), 6));
+    assert_eq!(fixture.table.next_check_at(&lock_name("a"), waiter, GrantGate::Open), Some(at(15)));
+    fixture.grant_next(14);
+    assert_eq!(fixture.take_granted(), []);
+    fixture.grant_next(15);
+    assert_eq!(fixture.take_granted(), [waiter]);
+    assert_eq!((fixture.renew("x", 15), fixture.release("x", 15)), (TokenStatus::NotHeld, TokenStatus::NotHeld));
+    assert_eq!(fixture.renew("y", 16), TokenStatus::Held);
+    assert_eq!(fixture.renew("y", 26), TokenStatus::NotHeld, "it ran out though nobody else wants it");
+}
+
+#[test]
+fn retry_with_the_same_token_keeps_its_grant_or_queue_position() {
+    let mut fixture = LockTableFixture::default();
+    let first = fence(fixture.acquire(request_by("x", 0), 0));
+    assert_eq!(fence(fixture.acquire(request_by("x", 0), 5)), first);
+    let [y, z] = ["y", "z"].map(|client| ticket(fixture.acquire(request_by(client, 60), 1)));
+    let again = ticket(fixture.acquire(request_by("y", 60), 2));
+    assert_eq!(std::mem::take(&mut fixture.events), [LockWaiterEvent::Removed(y)]);
+    fixture.release("x", 3);
+    assert_eq!(fixture.take_granted(), [again], "it kept its place before {z}");
     // The first call is dropped only now, and takes nothing back from who asked again and heard.
-    bench.acquire(want("y", 60), 4);
-    bench.table.take_back(&named("a"), again, Gate::Open, tick(4), &mut bench.told);
-    assert_eq!(bench.renew("y", 4), Holds::Yes);
+    fixture.acquire(request_by("y", 60), 4);
+    fixture.table.revoke_grant(&lock_name("a"), again, GrantGate::Open, time_at(4), &mut fixture.events);
+    assert_eq!(fixture.renew("y", 4), TokenStatus::Held);
 }
 
 #[test]
-fn who_goes_away_is_passed_over_and_takes_nothing_along() {
-    let mut bench = Bench::default();
-    bench.acquire(want("x", 0), 0);
-    let [y, z] = ["y", "z"].map(|by| ticket(bench.acquire(want(by, 60), 1)));
-    assert!(bench.table.leave(&named("a"), y, at(1), &mut bench.told) && bench.told == [Told::First(z)]);
-    assert!(!bench.table.leave(&named("a"), y, at(1), &mut bench.told));
-    bench.release("x", 2);
-    assert_eq!(bench.granted(), [z]);
+fn cancelled_waiter_is_skipped() {
+    let mut fixture = LockTableFixture::default();
+    fixture.acquire(request_by("x", 0), 0);
+    let [y, z] = ["y", "z"].map(|client| ticket(fixture.acquire(request_by(client, 60), 1)));
+    assert!(
+        fixture.table.remove_waiter(&lock_name("a"), y, at(1), &mut fixture.events)
+            && fixture.events == [LockWaiterEvent::AtFront(z)]
+    );
+    assert!(!fixture.table.remove_waiter(&lock_name("a"), y, at(1), &mut fixture.events));
+    fixture.release("x", 2);
+    assert_eq!(fixture.take_granted(), [z]);
     // It went away before it heard.
-    let w = ticket(bench.acquire(want("w", 60), 3));
-    bench.table.take_back(&named("a"), z, Gate::Open, tick(3), &mut bench.told);
-    assert_eq!(bench.granted(), [w]);
+    let w = ticket(fixture.acquire(request_by("w", 60), 3));
+    fixture.table.revoke_grant(&lock_name("a"), z, GrantGate::Open, time_at(3), &mut fixture.events);
+    assert_eq!(fixture.take_granted(), [w]);
 }
 
 #[test]
-fn what_was_given_up_before_it_came_is_not_granted() {
-    let mut bench = Bench::default();
-    assert_eq!(bench.release("x", 0), Holds::No);
-    assert_eq!(bench.acquire(want("x", 60), 1), Took::GivenUp);
-    assert!(matches!(bench.acquire(want("y", 60), 1), Took::Granted { .. }));
+fn acquire_arriving_after_its_release_is_rejected() {
+    let mut fixture = LockTableFixture::default();
+    assert_eq!(fixture.release("x", 0), TokenStatus::NotHeld);
+    assert_eq!(fixture.acquire(request_by("x", 60), 1), AcquireOutcome::Cancelled);
+    assert!(matches!(fixture.acquire(request_by("y", 60), 1), AcquireOutcome::Granted { .. }));
     // A wait that is given up is no token to be refused.
-    bench.acquire(want("z", 60), 2);
-    bench.release("z", 2);
-    assert!(matches!(bench.acquire(want("z", 60), 2), Took::Waits(_)));
+    fixture.acquire(request_by("z", 60), 2);
+    fixture.release("z", 2);
+    assert!(matches!(fixture.acquire(request_by("z", 60), 2), AcquireOutcome::Queued(_)));
 }
 
 #[test]
-fn who_has_waited_long_enough_is_not_granted_any_more() {
-    let mut bench = Bench::default();
-    bench.acquire(want("x", 0), 0);
-    let [y, z] = [("y", 3), ("z", 60)].map(|(by, until)| ticket(bench.acquire(want(by, until), 1)));
-    assert_eq!(bench.table.looks_at(&named("a"), y, Gate::Open), Some(at(3)));
-    bench.release("x", 3);
-    assert_eq!(bench.granted(), [z]);
+fn waiter_past_its_deadline_is_skipped() {
+    let mut fixture = LockTableFixture::default();
+    fixture.acquire(request_by("x", 0), 0);
+    let [y, z] = [("y", 3), ("z", 60)].map(|(client, until)| ticket(fixture.acquire(request_by(client, until), 1)));
+    assert_eq!(fixture.table.next_check_at(&lock_name("a"), y, GrantGate::Open), Some(at(3)));
+    fixture.release("x", 3);
+    assert_eq!(fixture.take_granted(), [z]);
 }
 
 #[test]
-fn nothing_is_granted_while_it_is_not_known_who_holds_what() {
-    let mut bench = Bench::default();
-    let quiet = Gate::Quiet(at(60));
-    let acquire = |bench: &mut Bench, want, secs| bench.table.acquire(want, quiet, tick(secs), &mut bench.told);
-    assert_eq!(acquire(&mut bench, want("x", 0), 0), Took::Quiet(at(60)));
-    assert_eq!(acquire(&mut bench, want("x", 59), 0), Took::Quiet(at(60)), "it can't be had in that time");
-    let waits = ticket(acquire(&mut bench, want("x", 61), 1));
-    assert_eq!(bench.table.looks_at(&named("a"), waits, quiet), Some(at(60)));
-    bench.table.step(&named("a"), quiet, tick(59), &mut bench.told);
-    assert_eq!(bench.granted(), []);
+fn no_locks_are_granted_during_the_quiet_period() {
+    let mut fixture = LockTableFixture::default();
+    let quiet = GrantGate::Quiet(at(60));
+    let acquire = |fixture: &mut LockTableFixture, request, secs| {
+        fixture.table.acquire(request, quiet, time_at(secs), &mut fixture.events)
+    };
+    assert_eq!(acquire(&mut fixture, request_by("x", 0), 0), AcquireOutcome::Quiet(at(60)));
+    assert_eq!(
+        acquire(&mut fixture, request_by("x", 59), 0),
+        AcquireOutcome::Quiet(at(60)),
+        "it can't be had in that time"
+    );
+    let waiter = ticket(acquire(&mut fixture, request_by("x", 61), 1));
+    assert_eq!(fixture.table.next_check_at(&lock_name("a"), waiter, quiet), Some(at(60)));
+    fixture.table.grant_next(&lock_name("a"), quiet, time_at(59), &mut fixture.events);
+    assert_eq!(fixture.take_granted(), []);
     // A token that is not known may hold a lock that is not known.
-    assert_eq!(bench.table.renew(&named("b"), &token("b"), quiet, at(2)), (Holds::Unknown, None));
-    assert_eq!(bench.table.release(&named("b"), &token("b"), quiet, tick(2), &mut bench.told), Holds::Unknown);
-    bench.step(60);
-    assert_eq!(bench.granted(), [waits]);
+    assert_eq!(fixture.table.renew(&lock_name("b"), &token("b"), quiet, at(2)), (TokenStatus::Unknown, None));
+    assert_eq!(
+        fixture.table.release(&lock_name("b"), &token("b"), quiet, time_at(2), &mut fixture.events),
+        TokenStatus::Unknown
+    );
+    fixture.grant_next(60);
+    assert_eq!(fixture.take_granted(), [waiter]);
 }
 
 #[test]
-fn what_goes_along_goes_on_with_holder_fence_and_end() {
-    let (mut bench, mut next) = (Bench::default(), Bench::default());
-    let first = fence(bench.acquire(want("x", 0), 0));
-    bench.acquire(Want { name: named("b"), ..want("gone", 0) }, 0);
-    bench.release("x", 0);
-    let second = fence(bench.acquire(want("y", 0), 5));
+fn handoff_preserves_holder_fence_and_expiry() {
+    let (mut fixture, mut next) = (LockTableFixture::default(), LockTableFixture::default());
+    let first = fence(fixture.acquire(request_by("x", 0), 0));
+    fixture.acquire(AcquireRequest { name: lock_name("b"), ..request_by("gone", 0) }, 0);
+    fixture.release("x", 0);
+    let second = fence(fixture.acquire(request_by("y", 0), 5));
     let slots: SlotSet = [slot()].into_iter().collect();
-    let (carried, left_out, _) = bench.table.carry(&slots, at(12), 10, &mut 1_000);
-    assert!(left_out.is_empty() && carried.len() == 1, "{carried:?}");
-    next.table.take(slot(), &carried[0], at(12));
-    assert_eq!(next.acquire(want("z", 12), 12), Took::Held);
-    assert_eq!(next.renew("y", 12), Holds::Yes);
-    let waits = ticket(next.acquire(want("z", 60), 13));
-    assert_eq!(next.table.looks_at(&named("a"), waits, Gate::Open), Some(at(22)));
-    next.step(22);
-    let third =
-        next.told.iter().find_map(|told| if let Told::Granted { fence, .. } = told { Some(*fence) } else { None });
+    let (carried, omitted, _) = fixture.table.export(&slots, at(12), 10, &mut 1_000);
+    assert!(omitted.is_empty() && carried.len() == 1, "{carried:?}");
+    next.table.import(slot(), &carried[0], at(12));
+    assert_eq!(next.acquire(request_by("z", 12), 12), AcquireOutcome::Held);
+    assert_eq!(next.renew("y", 12), TokenStatus::Held);
+    let waiter = ticket(next.acquire(request_by("z", 60), 13));
+    assert_eq!(next.table.next_check_at(&lock_name("a"), waiter, GrantGate::Open), Some(at(22)));
+    next.grant_next(22);
+    let third = next
+        .events
+        .iter()
+        .find_map(|event| if let LockWaiterEvent::Granted { fence, .. } = event { Some(*fence) } else { None });
     assert!(first < second && second < third.unwrap());
 }
 
 #[test]
-fn what_there_is_no_room_for_is_told() {
-    let mut bench = Bench::default();
+fn export_reports_the_slots_of_omitted_locks() {
+    let mut fixture = LockTableFixture::default();
     for name in ["a", "b", "c"] {
-        bench.acquire(Want { name: named(name), ..want(name, 0) }, 0);
+        fixture.acquire(AcquireRequest { name: lock_name(name), ..request_by(name, 0) }, 0);
     }
     let slots: SlotSet = [slot()].into_iter().collect();
-    for (len_max, mut room) in [(2, 1_000), (3, 9)] {
-        let (carried, left_out, until) = bench.table.carry(&slots, at(1), len_max, &mut room);
-        assert!(carried.len() == 2 && left_out == slots && until == at(10), "{carried:?}");
+    for (len_max, mut bytes_left) in [(2, 1_000), (3, 9)] {
+        let (carried, omitted, until) = fixture.table.export(&slots, at(1), len_max, &mut bytes_left);
+        assert!(carried.len() == 2 && omitted == slots && until == at(10), "{carried:?}");
     }
-    let none = bench.table.carry(&SlotSet::default(), at(1), 3, &mut 1_000);
+    let none = fixture.table.export(&SlotSet::default(), at(1), 3, &mut 1_000);
     assert!(none.0.is_empty() && none.1.is_empty());
 }
 
 #[test]
-fn of_two_grants_the_later_counts_and_nobody_else_has_it_before_the_others_end() {
-    let (mut one, mut other) = (Bench::default(), Bench::default());
-    let earlier = fence(one.acquire(want("x", 0), 0));
+fn later_of_two_grants_wins_and_the_earlier_is_waited_out() {
+    let (mut one, mut other) = (LockTableFixture::default(), LockTableFixture::default());
+    let earlier = fence(one.acquire(request_by("x", 0), 0));
     other.table.fences().observe(earlier);
-    let later = fence(other.acquire(want("y", 0), 4));
+    let later = fence(other.acquire(request_by("y", 0), 4));
     let slots: SlotSet = [slot()].into_iter().collect();
-    let (of_other, ..) = other.table.carry(&slots, at(5), 10, &mut 1_000);
-    one.table.take(slot(), &of_other[0], at(5));
-    assert_eq!((one.renew("x", 5), one.renew("y", 5)), (Holds::No, Holds::Yes));
+    let (exported, ..) = other.table.export(&slots, at(5), 10, &mut 1_000);
+    one.table.import(slot(), &exported[0], at(5));
+    assert_eq!((one.renew("x", 5), one.renew("y", 5)), (TokenStatus::NotHeld, TokenStatus::Held));
     assert_eq!(one.table.held(at(5))[0].fence, later);
     one.release("y", 6);
-    assert_eq!(one.acquire(want("z", 6), 6), Took::Held);
-    let (held, quiet, until) = one.table.carry(&slots, at(6), 10, &mut 1_000);
+    assert_eq!(one.acquire(request_by("z", 6), 6), AcquireOutcome::Held);
+    let (held, quiet, until) = one.table.export(&slots, at(6), 10, &mut 1_000);
     assert!(held.is_empty() && quiet == slots && until == at(10));
-    let waits = ticket(one.acquire(want("z", 60), 6));
-    assert_eq!(one.table.looks_at(&named("a"), waits, Gate::Open), Some(at(10)));
-    one.granted();
-    one.step(10);
-    assert_eq!(one.granted(), [waits]);
+    let waiter = ticket(one.acquire(request_by("z", 60), 6));
+    assert_eq!(one.table.next_check_at(&lock_name("a"), waiter, GrantGate::Open), Some(at(10)));
+    one.take_granted();
+    one.grant_next(10);
+    assert_eq!(one.take_granted(), [waiter]);
 }
 
 #[test]
-fn who_waits_for_locks_that_go_elsewhere_is_told() {
-    let mut bench = Bench::default();
-    bench.acquire(want("x", 0), 0);
-    let waits = ticket(bench.acquire(want("y", 60), 1));
-    bench.table.send_away(|_| false, &mut bench.told);
-    assert_eq!(bench.told, []);
-    bench.table.send_away(|of| of == slot(), &mut bench.told);
-    assert_eq!(bench.told, [Told::Away(waits)]);
-    assert_eq!(bench.renew("x", 1), Holds::Yes, "it is kept for who claims it");
-    bench.table.forget(|of| of == slot(), &mut bench.told);
-    assert!(bench.table.locks.is_empty() && bench.table.waiters_len == 0);
+fn waiters_are_notified_when_their_lock_moves() {
+    let mut fixture = LockTableFixture::default();
+    fixture.acquire(request_by("x", 0), 0);
+    let waiter = ticket(fixture.acquire(request_by("y", 60), 1));
+    fixture.table.redirect_waiters(|_| false, &mut fixture.events);
+    assert_eq!(fixture.events, []);
+    fixture.table.redirect_waiters(|candidate| candidate == slot(), &mut fixture.events);
+    assert_eq!(fixture.events, [LockWaiterEvent::Removed(waiter)]);
+    assert_eq!(fixture.renew("x", 1), TokenStatus::Held, "it is kept for who claims it");
+    fixture.table.forget(|candidate| candidate == slot(), &mut fixture.events);
+    assert!(fixture.table.locks.is_empty() && fixture.table.waiter_count == 0);
 }
 
 #[test]
-fn a_table_is_full_at_its_limits_and_what_ran_out_makes_room() {
-    let mut bench = Bench::default();
-    bench.acquire(want("x", 0), 0);
-    for number in 0..WAITERS_OF_A_LOCK_MAX {
-        ticket(bench.acquire(want(&format!("w{number}"), 60), 0));
+fn full_table_rejects_requests_until_locks_expire() {
+    let mut fixture = LockTableFixture::default();
+    fixture.acquire(request_by("x", 0), 0);
+    for number in 0..WAITERS_PER_LOCK_MAX {
+        ticket(fixture.acquire(request_by(&format!("w{number}"), 60), 0));
     }
-    assert_eq!(bench.acquire(want("y", 60), 0), Took::Full);
-    for number in bench.table.locks.len()..LOCKS_MAX {
-        let name = named(&format!("n{number}"));
-        let want = Want { name, ..want(&format!("t{number}"), 0) };
-        assert!(matches!(bench.acquire(want, 1), Took::Granted { .. }));
+    assert_eq!(fixture.acquire(request_by("y", 60), 0), AcquireOutcome::Full);
+    for number in fixture.table.locks.len()..LOCKS_MAX {
+        let name = lock_name(&format!("n{number}"));
+        let request = AcquireRequest { name, ..request_by(&format!("t{number}"), 0) };
+        assert!(matches!(fixture.acquire(request, 1), AcquireOutcome::Granted { .. }));
     }
-    let another = || Want { name: named("another"), ..want("z", 60) };
-    assert_eq!(bench.acquire(another(), 1), Took::Full);
-    assert!(matches!(bench.acquire(another(), 11), Took::Granted { .. }));
-    assert!(bench.table.locks.len() < 10, "{}", bench.table.locks.len());
+    let another = || AcquireRequest { name: lock_name("another"), ..request_by("z", 60) };
+    assert_eq!(fixture.acquire(another(), 1), AcquireOutcome::Full);
+    assert!(matches!(fixture.acquire(another(), 11), AcquireOutcome::Granted { .. }));
+    assert!(fixture.table.locks.len() < 10, "{}", fixture.table.locks.len());
 }

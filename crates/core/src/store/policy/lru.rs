@@ -2,60 +2,60 @@
 //!
 //! A used entry leaves its place in the one queue for the newest, so that reads need the shard's exclusive lock.
 
-use super::Policy;
+use super::EvictionPolicy;
 use crate::store::{
-    entry::{Entry, HEAT_MAX, Held},
+    entry::{Entry, EntryRef, HEAT_MAX},
     hash::Locator,
-    index::Seen,
-    queue::{Chunks, Place, Queue},
+    index::PinnedIndex,
+    queue::{ChunkPool, EvictionQueue, QueuePosition},
 };
 
 pub(in crate::store) struct Lru {
-    chunks: Chunks,
-    queue: Queue,
+    chunks: ChunkPool,
+    queue: EvictionQueue,
 }
 
 impl Lru {
     pub(super) fn new() -> Self {
-        Self { chunks: Chunks::default(), queue: Queue::EMPTY }
+        Self { chunks: ChunkPool::default(), queue: EvictionQueue::EMPTY }
     }
 }
 
-impl Policy for Lru {
-    fn admit(&mut self, locator: Locator, entry: &Entry, _: Seen<'_>, _: u64, _: bool) {
+impl EvictionPolicy for Lru {
+    fn admit(&mut self, locator: Locator, entry: &Entry, _: PinnedIndex<'_>, _: u64, _: bool) {
         self.chunks.push(&mut self.queue, locator, entry);
     }
 
-    fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, seen: Seen<'_>) -> usize {
-        let told = self.forget(old, seen);
+    fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>) -> usize {
+        let moved = self.forget(old, index);
         self.chunks.push(&mut self.queue, locator, new);
-        told
+        moved
     }
 
-    fn used(&mut self, locator: Locator, entry: &Entry, seen: Seen<'_>) -> usize {
-        if self.chunks.is_newest(&self.queue, Place::of(entry)) {
+    fn record_access(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>) -> usize {
+        if self.chunks.is_newest(&self.queue, QueuePosition::from_entry(entry)) {
             return 0;
         }
-        let told = self.chunks.leave(&mut self.queue, entry, seen);
+        let moved = self.chunks.remove(&mut self.queue, entry, index);
         self.chunks.push(&mut self.queue, locator, entry);
-        told
+        moved
     }
 
-    fn forget(&mut self, entry: &Entry, seen: Seen<'_>) -> usize {
-        self.chunks.leave(&mut self.queue, entry, seen)
+    fn forget(&mut self, entry: &Entry, index: PinnedIndex<'_>) -> usize {
+        self.chunks.remove(&mut self.queue, entry, index)
     }
 
-    fn evict<'a>(&mut self, seen: Seen<'a>, _: u64, touched: &mut usize) -> Option<(Locator, Held<'a>)> {
-        let (locator, place) = self.chunks.oldest(&self.queue)?;
-        let entry = seen.find_by(locator, |entry| Place::of(entry) == place)?;
-        *touched += 1 + self.forget(&entry, seen);
+    fn evict<'a>(&mut self, index: PinnedIndex<'a>, _: u64, touched: &mut usize) -> Option<(Locator, EntryRef<'a>)> {
+        let (locator, position) = self.chunks.oldest(&self.queue)?;
+        let entry = index.find_by(locator, |entry| QueuePosition::from_entry(entry) == position)?;
+        *touched += 1 + self.forget(&entry, index);
         Some((locator, entry))
     }
 
     fn heat(&self, entry: &Entry) -> u32 {
         // By when it was used last, in quarters of what the queue holds; used entries leave holes, so that a queue's
         // chunks are more than its entries need.
-        let (age, of) = self.chunks.age(entry);
-        HEAT_MAX.saturating_sub((age * 4 / of.max(1)) as u32)
+        let (age, chunk_count) = self.chunks.age(entry);
+        HEAT_MAX.saturating_sub((age * 4 / chunk_count.max(1)) as u32)
     }
 }

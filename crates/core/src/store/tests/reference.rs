@@ -13,7 +13,7 @@ const CASES: u32 = if cfg!(miri) { 2 } else { 256 };
 const CAPACITY_MIN: u64 = 1 << 18;
 
 #[derive(Clone, Debug)]
-enum Op {
+enum StoreOp {
     Get(u64),
     GetWhen(u64),
     Peek(u64),
@@ -27,7 +27,7 @@ enum Op {
     RemoveUpTo(u64, Version),
     DropSlot(Slot),
     Hottest(Slot),
-    RaiseMark(Mark, Reading),
+    RaiseMark(Mark, HybridTime),
     SetCapacity(u64),
     SweepSome(usize),
     Sweep,
@@ -36,7 +36,7 @@ enum Op {
 }
 
 fn metas() -> impl Strategy<Value = Meta> {
-    let reading = || prop_oneof![(0..40u64).prop_map(|ms| ms << 16), any::<u64>()].prop_map(Reading::from_bits);
+    let reading = || prop_oneof![(0..40u64).prop_map(|ms| ms << 16), any::<u64>()].prop_map(HybridTime::from_bits);
     let until = || prop_oneof![1..60u64, Just(u64::MAX), any::<u64>()];
     (0..4u16, any::<bool>(), reading(), 0..3u32, reading(), until(), prop_oneof![Just(0), any::<u64>()]).prop_map(
         |(number, hot, version, incarnation, load_start, fresh, stale)| Meta {
@@ -58,159 +58,163 @@ fn marks() -> impl Strategy<Value = Mark> {
     prop_oneof![Just(Mark::All), (0..6u16).prop_map(|tag| Mark::Tag(Tag::new(tag).unwrap()))]
 }
 
-fn ops() -> impl Strategy<Value = Op> {
+fn ops() -> impl Strategy<Value = StoreOp> {
     let key = || 0..12u64;
     prop_oneof![
-        6 => key().prop_map(Op::Get),
-        2 => key().prop_map(Op::GetWhen),
-        2 => key().prop_map(Op::Peek),
-        6 => (key(), proptest::option::weighted(0.8, 0..300usize), metas()).prop_map(|(k, v, m)| Op::Insert(k, v, m)),
-        3 => (key(), 0..300usize, metas()).prop_map(|(k, v, m)| Op::InsertNewer(k, v, m)),
-        2 => (key(), 0..300usize, metas(), any::<bool>()).prop_map(|(k, v, m, agree)| Op::InsertIf(k, v, m, agree)),
-        3 => (key(), 0..300usize, metas(), tags()).prop_map(|(k, v, m, t)| Op::InsertTagged(k, v, m, t)),
-        2 => proptest::collection::vec(key(), 0..40).prop_map(Op::GetMany),
-        2 => key().prop_map(Op::Remove),
-        1 => (key(), any::<bool>()).prop_map(|(k, agree)| Op::RemoveIf(k, agree)),
-        2 => (key(), metas()).prop_map(|(k, m)| Op::RemoveUpTo(k, m.version)),
-        1 => (0..4u16).prop_map(|number| Op::DropSlot(slot(number))),
-        1 => (0..4u16).prop_map(|number| Op::Hottest(slot(number))),
-        1 => (marks(), (0..40u64).prop_map(|ms| Reading::from_bits(ms << 16))).prop_map(|(m, to)| Op::RaiseMark(m, to)),
-        1 => (CAPACITY_MIN..4 * CAPACITY_MIN).prop_map(Op::SetCapacity),
-        1 => (1..20usize).prop_map(Op::SweepSome),
-        1 => Just(Op::Sweep),
-        1 => Just(Op::Clear),
-        3 => (0..20u64).prop_map(Op::Wait),
+        6 => key().prop_map(StoreOp::Get),
+        2 => key().prop_map(StoreOp::GetWhen),
+        2 => key().prop_map(StoreOp::Peek),
+        6 => (key(), proptest::option::weighted(0.8, 0..300usize), metas()).prop_map(|(k, v, m)| StoreOp::Insert(k, v, m)),
+        3 => (key(), 0..300usize, metas()).prop_map(|(k, v, m)| StoreOp::InsertNewer(k, v, m)),
+        2 => (key(), 0..300usize, metas(), any::<bool>()).prop_map(|(k, v, m, accept)| StoreOp::InsertIf(k, v, m, accept)),
+        3 => (key(), 0..300usize, metas(), tags()).prop_map(|(k, v, m, t)| StoreOp::InsertTagged(k, v, m, t)),
+        2 => proptest::collection::vec(key(), 0..40).prop_map(StoreOp::GetMany),
+        2 => key().prop_map(StoreOp::Remove),
+        1 => (key(), any::<bool>()).prop_map(|(k, accept)| StoreOp::RemoveIf(k, accept)),
+        2 => (key(), metas()).prop_map(|(k, m)| StoreOp::RemoveUpTo(k, m.version)),
+        1 => (0..4u16).prop_map(|number| StoreOp::DropSlot(slot(number))),
+        1 => (0..4u16).prop_map(|number| StoreOp::Hottest(slot(number))),
+        1 => (marks(), (0..40u64).prop_map(|ms| HybridTime::from_bits(ms << 16))).prop_map(|(m, to)| StoreOp::RaiseMark(m, to)),
+        1 => (CAPACITY_MIN..4 * CAPACITY_MIN).prop_map(StoreOp::SetCapacity),
+        1 => (1..20usize).prop_map(StoreOp::SweepSome),
+        1 => Just(StoreOp::Sweep),
+        1 => Just(StoreOp::Clear),
+        3 => (0..20u64).prop_map(StoreOp::Wait),
     ]
 }
 
 /// What the store has to agree with while nothing needs to be evicted.
 #[derive(Default)]
-struct Reference {
-    entries: HashMap<u64, (Found, Tags)>,
-    marks: HashMap<Mark, Reading>,
+struct ReferenceStore {
+    entries: HashMap<u64, (HitContents, Tags)>,
+    marks: HashMap<Mark, HybridTime>,
     now: u64,
 }
 
-impl Reference {
-    fn is_kept(&self, hit: &Found, tags: &Tags) -> bool {
-        let void = |mark| self.marks.get(&mark).is_some_and(|&reading| hit.meta.load_start <= reading);
-        hit.meta.keep_until > at(self.now) && !void(Mark::All) && !tags.iter().any(|tag| void(Mark::Tag(tag)))
+impl ReferenceStore {
+    fn is_live(&self, hit: &HitContents, tags: &Tags) -> bool {
+        let is_invalidated = |mark| self.marks.get(&mark).is_some_and(|&reading| hit.meta.load_start <= reading);
+        hit.meta.keep_until > at(self.now)
+            && !is_invalidated(Mark::All)
+            && !tags.iter().any(|tag| is_invalidated(Mark::Tag(tag)))
     }
 
-    fn kept(&self, key: u64) -> Option<Found> {
-        self.entries.get(&key).filter(|(hit, tags)| self.is_kept(hit, tags)).map(|(hit, _)| hit.clone())
+    fn live_entry(&self, key: u64) -> Option<HitContents> {
+        self.entries.get(&key).filter(|(hit, tags)| self.is_live(hit, tags)).map(|(hit, _)| hit.clone())
     }
 
     fn insert(&mut self, key: u64, value: Option<Value>, meta: Meta, tags: Tags) {
-        self.entries.insert(key, (Found { value, meta }, tags));
+        self.entries.insert(key, (HitContents { value, meta }, tags));
     }
 
     /// Removes all but what is kept.
     fn sweep(&mut self) {
-        let kept: Vec<u64> = self.entries.keys().copied().filter(|&key| self.kept(key).is_some()).collect();
-        self.entries.retain(|key, _| kept.contains(key));
+        let live: Vec<u64> = self.entries.keys().copied().filter(|&key| self.live_entry(key).is_some()).collect();
+        self.entries.retain(|key, _| live.contains(key));
     }
 }
 
-fn agree_on(op: &Op, store: &Store, reference: &mut Reference) {
+fn apply_and_compare(op: &StoreOp, store: &MemoryStore, reference: &mut ReferenceStore) {
     let now = at(reference.now);
     match *op {
-        Op::Get(number) => assert_eq!(found(store.get(&key(number), now)), reference.kept(number)),
-        Op::GetWhen(number) => assert_eq!(found(store.get_when(&key(number), || now)), reference.kept(number)),
-        Op::Peek(number) => assert_eq!(found(store.peek(&key(number), now)), reference.kept(number)),
-        Op::GetMany(ref numbers) => {
+        StoreOp::Get(number) => assert_eq!(contents(store.get(&key(number), now)), reference.live_entry(number)),
+        StoreOp::GetWhen(number) => {
+            assert_eq!(contents(store.get_when(&key(number), || now)), reference.live_entry(number))
+        }
+        StoreOp::Peek(number) => assert_eq!(contents(store.peek(&key(number), now)), reference.live_entry(number)),
+        StoreOp::GetMany(ref numbers) => {
             let keys: Vec<_> = numbers.iter().map(|&number| key(number)).collect();
             let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-            let mut turn = 0;
+            let mut next_index = 0;
             store.get_many(&keys, now, |index, hit| {
-                assert_eq!((index, found(hit)), (turn, reference.kept(numbers[turn])));
-                turn += 1;
+                assert_eq!((index, contents(hit)), (next_index, reference.live_entry(numbers[next_index])));
+                next_index += 1;
             });
-            assert_eq!(turn, numbers.len());
+            assert_eq!(next_index, numbers.len());
         }
-        Op::Insert(number, len, meta) => {
+        StoreOp::Insert(number, len, meta) => {
             let value = len.and_then(value);
             assert_eq!(store.insert(&key(number), value.clone(), meta), Inserted::Stored);
             reference.insert(number, value, meta, Tags::NONE);
         }
-        Op::InsertNewer(number, len, meta) => {
-            let present = reference.kept(number);
-            let judged = store.insert_newer(&key(number), value(len), meta, now);
+        StoreOp::InsertNewer(number, len, meta) => {
+            let present = reference.live_entry(number);
+            let outcome = store.insert_newer(&key(number), value(len), meta, now);
             if present.as_ref().is_none_or(|hit| hit.meta.version < meta.version) {
-                assert_eq!(judged, Judged::Stored);
+                assert_eq!(outcome, ConditionalInsert::Stored);
                 reference.insert(number, value(len), meta, Tags::NONE);
             } else {
-                let Judged::Refused(held) = judged else { panic!("{judged:?} instead of {present:?}") };
-                assert_eq!(found(held), present);
+                let ConditionalInsert::Refused(held) = outcome else { panic!("{outcome:?} instead of {present:?}") };
+                assert_eq!(contents(held), present);
             }
         }
-        Op::InsertIf(number, len, meta, agree) => {
-            let present = reference.kept(number);
-            let judged = store.insert_if(&key(number), value(len), meta, now, |shown| {
-                assert_eq!(found(shown.cloned()), present);
-                agree
+        StoreOp::InsertIf(number, len, meta, accept) => {
+            let present = reference.live_entry(number);
+            let outcome = store.insert_if(&key(number), value(len), meta, now, |visited| {
+                assert_eq!(contents(visited.cloned()), present);
+                accept
             });
-            if agree {
-                assert_eq!(judged, Judged::Stored);
+            if accept {
+                assert_eq!(outcome, ConditionalInsert::Stored);
                 reference.insert(number, value(len), meta, Tags::NONE);
             } else {
-                let Judged::Refused(held) = judged else { panic!("{judged:?} although refused") };
-                assert_eq!(found(held), present);
+                let ConditionalInsert::Refused(held) = outcome else { panic!("{outcome:?} although refused") };
+                assert_eq!(contents(held), present);
             }
         }
-        Op::InsertTagged(number, len, meta, tags) => {
+        StoreOp::InsertTagged(number, len, meta, tags) => {
             let tagged = value(len).map(|value| value.with_tags(tags));
             let inserted = store.insert(&key(number), tagged.clone(), meta);
             assert_eq!(inserted, Inserted::Stored);
             let tags = if tagged.is_some() { tags } else { Tags::NONE };
             reference.insert(number, tagged, meta, tags);
         }
-        Op::Remove(number) => {
-            let kept = reference.kept(number).is_some();
-            let removed = found(store.remove(&key(number)));
+        StoreOp::Remove(number) => {
+            let live = reference.live_entry(number).is_some();
+            let removed = contents(store.remove(&key(number)));
             let expected = reference.entries.remove(&number).map(|(hit, _)| hit);
             // What is no longer kept may have been reclaimed already.
-            if kept || removed.is_some() {
+            if live || removed.is_some() {
                 assert_eq!(removed, expected);
             }
         }
-        Op::RemoveIf(number, agree) => {
-            let kept = reference.kept(number);
+        StoreOp::RemoveIf(number, accept) => {
+            let live = reference.live_entry(number);
             let removed = store.remove_if(&key(number), |hit| {
-                assert!(kept.is_none() || found(Some(hit.clone())) == kept);
-                agree
+                assert!(live.is_none() || contents(Some(hit.clone())) == live);
+                accept
             });
-            assert!(removed == agree || kept.is_none());
-            if agree {
+            assert!(removed == accept || live.is_none());
+            if accept {
                 reference.entries.remove(&number);
             }
         }
-        Op::RemoveUpTo(number, version) => {
-            let kept = reference.kept(number).is_some();
+        StoreOp::RemoveUpTo(number, version) => {
+            let live = reference.live_entry(number).is_some();
             let removed = store.remove_up_to(&key(number), version);
             let up_to = reference.entries.get(&number).is_some_and(|(hit, _)| hit.meta.version <= version);
-            assert!(removed == up_to || !kept);
+            assert!(removed == up_to || !live);
             if up_to {
                 reference.entries.remove(&number);
             }
         }
-        Op::DropSlot(slot) => {
+        StoreOp::DropSlot(slot) => {
             store.drop_slots(|other| other == slot);
             reference.entries.retain(|_, (hit, _)| hit.meta.slot != slot);
         }
-        Op::Hottest(slot) => {
-            let mut shown = HashMap::new();
+        StoreOp::Hottest(slot) => {
+            let mut visited = HashMap::new();
             let mut from = Hottest::start();
-            let mut show = |key: &[u8], hit: Hit| {
+            let mut visit = |key: &[u8], hit: Hit| {
                 let number = u64::from_be_bytes(key.try_into().unwrap());
-                assert!(shown.insert(number, found(Some(hit))).is_none(), "{number} twice");
+                assert!(visited.insert(number, contents(Some(hit))).is_none(), "{number} twice");
             };
-            while store.hottest(&mut from, 5, now, |other| other == slot, &mut show) {}
-            let of_slot = |number: &u64| reference.kept(*number).filter(|hit| hit.meta.slot == slot);
-            let kept = reference.entries.keys().filter_map(|number| Some((*number, Some(of_slot(number)?))));
-            assert_eq!(shown, kept.collect());
+            while store.hottest(&mut from, 5, now, |other| other == slot, &mut visit) {}
+            let of_slot = |number: &u64| reference.live_entry(*number).filter(|hit| hit.meta.slot == slot);
+            let live = reference.entries.keys().filter_map(|number| Some((*number, Some(of_slot(number)?))));
+            assert_eq!(visited, live.collect());
         }
-        Op::RaiseMark(mark, to) => {
+        StoreOp::RaiseMark(mark, to) => {
             let before = reference.marks.get(&mark).copied().unwrap_or_default();
             assert_eq!(store.mark(mark), before);
             if to > before {
@@ -220,26 +224,26 @@ fn agree_on(op: &Op, store: &Store, reference: &mut Reference) {
                 assert_eq!(store.raise_mark(mark, to), Err(before));
             }
         }
-        Op::SetCapacity(bytes) => {
+        StoreOp::SetCapacity(bytes) => {
             store.set_capacity(bytes);
             assert_eq!(store.stats().capacity_bytes, bytes);
         }
-        Op::SweepSome(items) => {
+        StoreOp::SweepSome(items) => {
             let before = store.stats().items();
             let removed = store.sweep(now, items) as u64;
             assert_eq!(store.stats().items(), before - removed);
         }
-        Op::Sweep => {
+        StoreOp::Sweep => {
             store.sweep(now, usize::MAX);
             reference.sweep();
             assert_eq!(store.stats().items(), reference.entries.len() as u64);
         }
-        Op::Clear => {
+        StoreOp::Clear => {
             store.clear();
             reference.entries.clear();
             assert_eq!(store.stats().bytes(), 0);
         }
-        Op::Wait(nanos) => reference.now += nanos,
+        StoreOp::Wait(nanos) => reference.now += nanos,
     }
 }
 
@@ -254,10 +258,10 @@ proptest! {
     ) {
         let policy = if lru { Policy::Lru } else { Policy::S3Fifo };
         let config = StoreConfig { capacity_bytes: CAPACITY_MIN, policy, shards: Some(shards), hash_seed: 9 };
-        let store = Store::new(config);
-        let mut reference = Reference::default();
+        let store = MemoryStore::new(config);
+        let mut reference = ReferenceStore::default();
         for op in ops {
-            agree_on(&op, &store, &mut reference);
+            apply_and_compare(&op, &store, &mut reference);
         }
         store.sweep(at(reference.now), usize::MAX);
         reference.sweep();

@@ -9,14 +9,14 @@ use redis::{
 };
 use tokio::time::timeout;
 
-use super::tracker::{ANSWER_TIME_MAX, Tracker, connect, failed};
-use crate::{ConfigError, RedisConfig, redis::servers::Servers};
+use super::tracker::{KeyTracker, RESPONSE_TIMEOUT, command_error, connect};
+use crate::{ConfigError, RedisConfig, redis::servers::RedisServers};
 
 /// Servers by their addresses.
 pub(super) type Primaries = BTreeMap<String, ConnectionInfo>;
 
 pub(super) enum Discovery {
-    One(Box<ConnectionInfo>),
+    Standalone(Box<ConnectionInfo>),
     Sentinels(tokio::sync::Mutex<Box<SentinelClient>>),
     Cluster {
         /// The nodes that the URL names.
@@ -27,28 +27,28 @@ pub(super) enum Discovery {
 }
 
 impl Discovery {
-    pub(super) fn of(config: &RedisConfig) -> Result<Self, ConfigError> {
-        Ok(match Servers::of(config)? {
-            Servers::One(client) => Self::One(Box::new(client.get_connection_info().clone())),
-            Servers::Sentinels(client) => Self::Sentinels(client.into()),
-            Servers::Cluster { seeds, .. } => Self::Cluster { seeds, last: Mutex::default() },
+    pub(super) fn from_config(config: &RedisConfig) -> Result<Self, ConfigError> {
+        Ok(match RedisServers::from_config(config)? {
+            RedisServers::Standalone(client) => Self::Standalone(Box::new(client.get_connection_info().clone())),
+            RedisServers::Sentinels(client) => Self::Sentinels(client.into()),
+            RedisServers::Cluster { seeds, .. } => Self::Cluster { seeds, last: Mutex::default() },
         })
     }
 
     /// Finds the primaries, at least one.
     pub(super) async fn find(&self) -> Result<Primaries, String> {
         match self {
-            Self::One(server) => Ok([by_address((**server).clone())].into()),
+            Self::Standalone(server) => Ok([by_address((**server).clone())].into()),
             Self::Sentinels(sentinels) => {
-                let found = timeout(ANSWER_TIME_MAX, async { sentinels.lock().await.async_get_client().await }).await;
+                let found = timeout(RESPONSE_TIMEOUT, async { sentinels.lock().await.async_get_client().await }).await;
                 let found = found.map_err(|_| "the Redis origin's Sentinels don't answer: see that they run")?;
-                let primary = found.map_err(|error| failed("role", &error))?;
+                let primary = found.map_err(|error| command_error("role", &error))?;
                 Ok([by_address(primary.get_connection_info().clone())].into())
             }
             Self::Cluster { seeds, last } => {
                 let others: Vec<_> = last.lock().values().cloned().collect();
-                let found = match ask_any(seeds).await {
-                    Err(_) if !others.is_empty() => ask_any(&others).await,
+                let found = match query_any_node(seeds).await {
+                    Err(_) if !others.is_empty() => query_any_node(&others).await,
                     found => found,
                 };
                 found.inspect(|found| last.lock().clone_from(found))
@@ -56,14 +56,14 @@ impl Discovery {
         }
     }
 
-    /// Finds them again, in a cluster over the connection of `asked`. `None`: there is no news.
-    pub(super) async fn refresh(&self, asked: &Tracker) -> Result<Option<Primaries>, String> {
+    /// Finds them again, in a cluster over the connection of `node`. `None`: there is no news.
+    pub(super) async fn refresh(&self, node: &KeyTracker) -> Result<Option<Primaries>, String> {
         match self {
-            Self::One(_) => Ok(None),
+            Self::Standalone(_) => Ok(None),
             // While the Sentinels are away, loads stay with the primary too, and its tracker notices if it fails.
             Self::Sentinels(_) => Ok(self.find().await.ok()),
             Self::Cluster { last, .. } => {
-                let found = slot_owners(&asked.server, asked.connection.clone()).await?;
+                let found = slot_owners(&node.server, node.connection.clone()).await?;
                 last.lock().clone_from(&found);
                 Ok(Some(found))
             }
@@ -76,11 +76,11 @@ fn by_address(server: ConnectionInfo) -> (String, ConnectionInfo) {
 }
 
 /// Asks these nodes of a cluster at once, and takes the first answer. The error has each distinct reason.
-async fn ask_any(nodes: &[ConnectionInfo]) -> Result<Primaries, String> {
-    let mut answers: FuturesUnordered<_> = nodes.iter().map(ask).collect();
+async fn query_any_node(nodes: &[ConnectionInfo]) -> Result<Primaries, String> {
+    let mut responses: FuturesUnordered<_> = nodes.iter().map(query_node).collect();
     let mut reasons = Vec::new();
-    while let Some(answer) = answers.next().await {
-        match answer {
+    while let Some(response) = responses.next().await {
+        match response {
             Ok(found) => return Ok(found),
             Err(reason) if reasons.contains(&reason) => {}
             Err(reason) => reasons.push(reason),
@@ -89,26 +89,26 @@ async fn ask_any(nodes: &[ConnectionInfo]) -> Result<Primaries, String> {
     Err(reasons.join("; "))
 }
 
-async fn ask(node: &ConnectionInfo) -> Result<Primaries, String> {
+async fn query_node(node: &ConnectionInfo) -> Result<Primaries, String> {
     slot_owners(node, connect(node, AsyncConnectionConfig::new()).await?).await
 }
 
-/// The primaries that own slots, in the view of the node `asked`.
-async fn slot_owners(asked: &ConnectionInfo, mut connection: MultiplexedConnection) -> Result<Primaries, String> {
+/// The primaries that own slots, in the view of the node `node`.
+async fn slot_owners(node: &ConnectionInfo, mut connection: MultiplexedConnection) -> Result<Primaries, String> {
     let ranges = redis::cmd("CLUSTER").arg("SLOTS").query_async::<Vec<Value>>(&mut connection).await;
     let ranges = ranges.map_err(|error| match error.code() {
         Some("ERR") => "the Redis origin rejected CLUSTER SLOTS: set cluster only for a Redis Cluster".to_owned(),
-        _ => failed("cluster|slots", &error),
+        _ => command_error("cluster|slots", &error),
     })?;
-    let owners: Option<Primaries> = ranges.iter().map(|range| owner(asked, range).map(by_address)).collect();
+    let owners: Option<Primaries> = ranges.iter().map(|range| parse_slot_owner(node, range).map(by_address)).collect();
     let unusable = "the Redis origin names no address for its slots: see that the cluster is set up";
     owners.filter(|owners| !owners.is_empty()).ok_or_else(|| unusable.to_owned())
 }
 
-/// Reads `[first slot, last slot, [host, port, …], replicas…]`. The owner gets the credentials and certificates of `asked`.
-fn owner(asked: &ConnectionInfo, range: &Value) -> Option<ConnectionInfo> {
+/// Reads `[first slot, last slot, [host, port, …], replicas…]`. The owner gets the credentials and certificates of `node`.
+fn parse_slot_owner(node: &ConnectionInfo, range: &Value) -> Option<ConnectionInfo> {
     let [name, Value::Int(number), ..] = range.as_sequence()?.get(2)?.as_sequence()? else { return None };
-    let mut address = asked.addr().clone();
+    let mut address = node.addr().clone();
     let (ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. }) = &mut address else {
         return None;
     };
@@ -120,5 +120,5 @@ fn owner(asked: &ConnectionInfo, range: &Value) -> Option<ConnectionInfo> {
         // No name stands for the host that was asked.
         _ => {}
     }
-    Some(asked.clone().set_addr(address))
+    Some(node.clone().set_addr(address))
 }

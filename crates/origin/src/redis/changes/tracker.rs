@@ -1,4 +1,4 @@
-//! [`Tracker`]: a connection over which one server reports changed keys.
+//! [`KeyTracker`]: a connection over which one server reports changed keys.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -14,29 +14,29 @@ use tokio::{task::JoinSet, time::sleep};
 
 use super::inbox::Inbox;
 use crate::{
-    cause,
-    redis::{is_answer, unreached},
+    redis::{connect_error_message, is_server_reply},
+    root_cause,
 };
 
 /// How often the server is pinged: a dead connection looks like keys that never change. It is below the shortest idle `timeout`, 1 s.
-const PING_EVERY: Duration = Duration::from_millis(800);
+const PING_INTERVAL: Duration = Duration::from_millis(800);
 
 /// How long a server may take to accept a connection, and to answer. As long as is allowed, since giving up invalidates the whole group.
-pub(super) const ANSWER_TIME_MAX: Duration = Duration::from_secs(4);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
-const _: () = assert!(PING_EVERY.as_millis() + ANSWER_TIME_MAX.as_millis() <= SILENCE_MAX.as_millis());
+const _: () = assert!(PING_INTERVAL.as_millis() + RESPONSE_TIMEOUT.as_millis() <= SILENCE_MAX.as_millis());
 
 /// The advice for old servers and for proxies.
 const UNSUPPORTED: &str = "listen needs Redis 6 or later with client tracking, and no proxy before it";
 
 /// Dropping it closes the connection.
-pub(super) struct Tracker {
+pub(super) struct KeyTracker {
     pub(super) server: ConnectionInfo,
     pub(super) connection: MultiplexedConnection,
     _pings: JoinSet<()>,
 }
 
-impl Tracker {
+impl KeyTracker {
     /// Once this has returned, `inbox` gets every change of a key with `prefix` at the server, or fails.
     pub(super) async fn start(
         server: &ConnectionInfo,
@@ -57,7 +57,7 @@ impl Tracker {
         command.arg(&["TRACKING", "ON", "BCAST", "PREFIX", prefix]);
         command.exec_async(&mut connection).await.map_err(|error| match error.code() {
             Some("ERR") => format!("the Redis origin rejected CLIENT TRACKING: {UNSUPPORTED}"),
-            _ => failed("client|tracking", &error),
+            _ => command_error("client|tracking", &error),
         })?;
         let mut pings = JoinSet::new();
         pings.spawn(ping(connection.clone(), server.addr().to_string(), inbox.clone()));
@@ -71,22 +71,23 @@ pub(super) async fn connect(
     config: AsyncConnectionConfig,
 ) -> Result<MultiplexedConnection, String> {
     let settings = server.redis_settings().clone().set_protocol(ProtocolVersion::RESP3);
-    let client = Client::open(server.clone().set_redis_settings(settings)).map_err(|error| unreached(&error))?;
-    let config = config.set_connection_timeout(Some(ANSWER_TIME_MAX)).set_response_timeout(Some(ANSWER_TIME_MAX));
+    let client =
+        Client::open(server.clone().set_redis_settings(settings)).map_err(|error| connect_error_message(&error))?;
+    let config = config.set_connection_timeout(Some(RESPONSE_TIMEOUT)).set_response_timeout(Some(RESPONSE_TIMEOUT));
     client.get_multiplexed_async_connection_with_config(&config).await.map_err(|error| {
         // The server's own words are left out: for an unknown HELLO they repeat the password.
         if error.kind() == ErrorKind::RESP3NotSupported || matches!(error.code(), Some("ERR" | "NOPROTO")) {
             return format!("the Redis origin rejected HELLO 3: it may have too many clients, and {UNSUPPORTED}");
         }
-        unreached(&error)
+        connect_error_message(&error)
     })
 }
 
 /// The message for a failed command, which is named as ACL rules name it.
-pub(super) fn failed(command: &str, error: &RedisError) -> String {
+pub(super) fn command_error(command: &str, error: &RedisError) -> String {
     match error.code() {
         Some("NOPERM") => format!("the Redis origin's user lacks a right that listen needs: grant it +{command}"),
-        _ => unreached(error),
+        _ => connect_error_message(error),
     }
 }
 
@@ -105,11 +106,11 @@ fn deliver(report: &[Value], prefix: &str, inbox: &Inbox) {
 /// Fails the inbox when the server stops answering. An error such as `BUSY` is an answer.
 async fn ping(mut connection: MultiplexedConnection, address: String, inbox: Arc<Inbox>) {
     loop {
-        sleep(PING_EVERY).await;
+        sleep(PING_INTERVAL).await;
         if let Err(error) = redis::cmd("PING").exec_async(&mut connection).await
-            && !is_answer(&error)
+            && !is_server_reply(&error)
         {
-            return inbox.fail(format!("the Redis origin {address} does not answer any more ({})", cause(&error)));
+            return inbox.fail(format!("the Redis origin {address} does not answer any more ({})", root_cause(&error)));
         }
     }
 }

@@ -4,20 +4,20 @@
 //! `proto/larder/peer/v1/peer.proto`; whatever else a frame carries, and whatever is wrong with one, is left to prost, so
 //! that both read and write the same (the tests hold them to it).
 
-mod answers;
+mod responses;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
-pub(super) use self::answers::Answers;
+pub(super) use self::responses::ResponseFrame;
 use super::{
     limits::FIELDS_MAX,
     proto::{Answer, Chunk, Found, Frame, Get, Request, Reuse, Version, answer::Outcome, request::Op},
 };
 
 /// A field's number and how it is encoded: the key before it.
-const fn key(number: u64, encoding: u64) -> u64 {
-    number << 3 | encoding
+const fn key(number: u64, wire_type: u64) -> u64 {
+    number << 3 | wire_type
 }
 
 const VARINT: u64 = 0;
@@ -77,14 +77,14 @@ mod version {
 
 /// Reads a message field by field.
 #[derive(Clone, Copy)]
-struct Reader<'a> {
+struct FieldReader<'a> {
     /// The frame, whose memory values share.
     frame: &'a Bytes,
     /// What is left of the message.
     rest: &'a [u8],
 }
 
-impl<'a> Reader<'a> {
+impl<'a> FieldReader<'a> {
     fn new(frame: &'a Bytes) -> Self {
         Self { frame, rest: frame }
     }
@@ -122,7 +122,7 @@ impl<'a> Reader<'a> {
 
     /// The bytes whose length stands before them.
     #[inline]
-    fn part(&mut self) -> Option<&'a [u8]> {
+    fn length_delimited(&mut self) -> Option<&'a [u8]> {
         let len = usize::try_from(self.varint()?).ok()?;
         let (part, rest) = self.rest.split_at_checked(len)?;
         self.rest = rest;
@@ -132,16 +132,16 @@ impl<'a> Reader<'a> {
     /// What follows has the length before it.
     #[inline]
     fn nested(&mut self) -> Option<Self> {
-        Some(Self { rest: self.part()?, ..*self })
+        Some(Self { rest: self.length_delimited()?, ..*self })
     }
 
     fn bytes(&mut self) -> Option<Bytes> {
-        self.part().map(|part| self.frame.slice_ref(part))
+        self.length_delimited().map(|part| self.frame.slice_ref(part))
     }
 
     /// Gives each field of the message a turn of `field`. `None`: there is something that it does not read.
     #[inline]
-    fn fields(mut self, mut field: impl FnMut(u64, &mut Self) -> Option<()>) -> Option<()> {
+    fn for_each_field(mut self, mut field: impl FnMut(u64, &mut Self) -> Option<()>) -> Option<()> {
         while !self.rest.is_empty() {
             let key = self.varint()?;
             field(key, &mut self)?;
@@ -150,7 +150,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Adds an element to a list of at most `count`, read this way or as prost does.
-    fn element<T: Message + Default>(
+    fn push_element<T: Message + Default>(
         &mut self,
         list: &mut Vec<T>,
         count: usize,
@@ -171,15 +171,15 @@ impl<'a> Reader<'a> {
 }
 
 /// Reads a frame of at most so many fields. `None`: prost must.
-pub(super) fn read(message: &Bytes, fields: usize) -> Option<Frame> {
+pub(super) fn read_frame(message: &Bytes, fields: usize) -> Option<Frame> {
     let mut frame = Frame::default();
-    Reader::new(message).fields(|key, reader| {
+    FieldReader::new(message).for_each_field(|key, reader| {
         match key {
             frame::CLOCK => frame.clock = reader.fixed64()?,
             frame::VIEW => frame.view = reader.fixed64()?,
-            frame::GROUPS => frame.groups.push(str::from_utf8(reader.part()?).ok()?.to_owned()),
-            frame::REQUESTS => reader.element(&mut frame.requests, fields, read_request)?,
-            frame::ANSWERS => reader.element(&mut frame.answers, fields, read_answer)?,
+            frame::GROUPS => frame.groups.push(str::from_utf8(reader.length_delimited()?).ok()?.to_owned()),
+            frame::REQUESTS => reader.push_element(&mut frame.requests, fields, read_request)?,
+            frame::ANSWERS => reader.push_element(&mut frame.answers, fields, read_response)?,
             _ => return None,
         }
         Some(())
@@ -188,7 +188,7 @@ pub(super) fn read(message: &Bytes, fields: usize) -> Option<Frame> {
 }
 
 /// A frame that carries nothing but plain questions, which most do.
-pub(super) struct Questions<'a> {
+pub(super) struct GetFrame<'a> {
     message: &'a Bytes,
     pub(super) clock: u64,
     pub(super) view: u64,
@@ -197,7 +197,7 @@ pub(super) struct Questions<'a> {
 }
 
 /// A plain question.
-pub(super) struct Question<'a> {
+pub(super) struct GetRef<'a> {
     pub(super) id: u64,
     pub(super) group: u32,
     pub(super) key: &'a [u8],
@@ -205,61 +205,61 @@ pub(super) struct Question<'a> {
     pub(super) get: Get,
 }
 
-impl<'a> Questions<'a> {
+impl<'a> GetFrame<'a> {
     /// `None`: the frame carries something else, or something is wrong with it.
-    pub(super) fn of(message: &'a Bytes) -> Option<Self> {
-        let mut questions = Self { message, clock: 0, view: 0, groups: Vec::new(), count: 0 };
-        Reader::new(message).fields(|key, reader| {
+    pub(super) fn parse(message: &'a Bytes) -> Option<Self> {
+        let mut get_frame = Self { message, clock: 0, view: 0, groups: Vec::new(), count: 0 };
+        FieldReader::new(message).for_each_field(|key, reader| {
             match key {
                 frame::REQUESTS => {
-                    reader.part()?;
-                    questions.count += 1;
+                    reader.length_delimited()?;
+                    get_frame.count += 1;
                 }
-                frame::CLOCK => questions.clock = reader.fixed64()?,
-                frame::VIEW => questions.view = reader.fixed64()?,
-                frame::GROUPS if questions.groups.len() < FIELDS_MAX => {
-                    questions.groups.push(str::from_utf8(reader.part()?).ok()?);
+                frame::CLOCK => get_frame.clock = reader.fixed64()?,
+                frame::VIEW => get_frame.view = reader.fixed64()?,
+                frame::GROUPS if get_frame.groups.len() < FIELDS_MAX => {
+                    get_frame.groups.push(str::from_utf8(reader.length_delimited()?).ok()?);
                 }
                 _ => return None,
             }
             Some(())
         })?;
-        (questions.count + questions.groups.len() <= FIELDS_MAX).then_some(questions)
+        (get_frame.count + get_frame.groups.len() <= FIELDS_MAX).then_some(get_frame)
     }
 
-    /// Hands out each question. `None`: not all of them are plain, or `take` does not want one.
-    pub(super) fn each(&self, mut take: impl FnMut(Question<'a>) -> Option<()>) -> Option<()> {
-        Reader::new(self.message).fields(|key, reader| match key {
-            frame::REQUESTS => take(read_question(reader.nested()?)?),
+    /// Hands out each question. `None`: not all of them are plain, or `visit` does not want one.
+    pub(super) fn try_for_each(&self, mut visit: impl FnMut(GetRef<'a>) -> Option<()>) -> Option<()> {
+        FieldReader::new(self.message).for_each_field(|key, reader| match key {
+            frame::REQUESTS => visit(read_get_ref(reader.nested()?)?),
             frame::CLOCK | frame::VIEW => reader.fixed64().map(|_| ()),
-            _ => reader.part().map(|_| ()),
+            _ => reader.length_delimited().map(|_| ()),
         })
     }
 }
 
-fn read_question(reader: Reader<'_>) -> Option<Question<'_>> {
-    let mut question = Question { id: 0, group: 0, key: &[], left_ms: 0, get: Get::default() };
+fn read_get_ref(reader: FieldReader<'_>) -> Option<GetRef<'_>> {
+    let mut get_ref = GetRef { id: 0, group: 0, key: &[], left_ms: 0, get: Get::default() };
     let mut has_get = false;
-    reader.fields(|key, reader| {
+    reader.for_each_field(|key, reader| {
         match key {
-            request::ID => question.id = reader.fixed64()?,
+            request::ID => get_ref.id = reader.fixed64()?,
             // As prost does: what is too long is cut.
-            request::GROUP => question.group = reader.varint()? as u32,
-            request::KEY => question.key = reader.part()?,
-            request::LEFT_MS => question.left_ms = reader.varint()?,
+            request::GROUP => get_ref.group = reader.varint()? as u32,
+            request::KEY => get_ref.key = reader.length_delimited()?,
+            request::LEFT_MS => get_ref.left_ms = reader.varint()?,
             request::GET if !has_get => {
-                read_get(reader.nested()?, &mut question.get)?;
+                read_get(reader.nested()?, &mut get_ref.get)?;
                 has_get = true;
             }
             _ => return None,
         }
         Some(())
     })?;
-    has_get.then_some(question)
+    has_get.then_some(get_ref)
 }
 
-fn read_request(reader: Reader<'_>, request: &mut Request) -> Option<()> {
-    reader.fields(|key, reader| {
+fn read_request(reader: FieldReader<'_>, request: &mut Request) -> Option<()> {
+    reader.for_each_field(|key, reader| {
         match key {
             request::ID => request.id = reader.fixed64()?,
             // As prost does: what is too long is cut.
@@ -277,8 +277,8 @@ fn read_request(reader: Reader<'_>, request: &mut Request) -> Option<()> {
     })
 }
 
-fn read_get(reader: Reader<'_>, get: &mut Get) -> Option<()> {
-    reader.fields(|key, reader| {
+fn read_get(reader: FieldReader<'_>, get: &mut Get) -> Option<()> {
+    reader.for_each_field(|key, reader| {
         match key {
             get::ASKED_AS => get.asked_as = reader.varint()? as i32,
             get::VALUE_LEN_MAX => get.value_len_max = reader.varint()?,
@@ -288,8 +288,8 @@ fn read_get(reader: Reader<'_>, get: &mut Get) -> Option<()> {
     })
 }
 
-fn read_answer(reader: Reader<'_>, answer: &mut Answer) -> Option<()> {
-    reader.fields(|key, reader| {
+fn read_response(reader: FieldReader<'_>, answer: &mut Answer) -> Option<()> {
+    reader.for_each_field(|key, reader| {
         match key {
             answer::ID => answer.id = reader.fixed64()?,
             answer::FOUND if answer.outcome.is_none() => {
@@ -303,8 +303,8 @@ fn read_answer(reader: Reader<'_>, answer: &mut Answer) -> Option<()> {
     })
 }
 
-fn read_found(reader: Reader<'_>, found: &mut Found) -> Option<()> {
-    reader.fields(|key, reader| {
+fn read_found(reader: FieldReader<'_>, found: &mut Found) -> Option<()> {
+    reader.for_each_field(|key, reader| {
         match key {
             found::VALUE => found.value = Some(reader.bytes()?),
             found::VERSION if found.version.is_none() => found.version = Some(read_version(reader.nested()?)?),
@@ -312,17 +312,19 @@ fn read_found(reader: Reader<'_>, found: &mut Found) -> Option<()> {
             found::AGE_MS => found.age_ms = reader.varint()?,
             found::TTL_LEFT_MS => found.ttl_left_ms = Some(reader.varint()?),
             found::LEASE_MS => found.lease_ms = Some(reader.varint()?),
-            found::CONTENT_TYPE => found.content_type = str::from_utf8(reader.part()?).ok()?.to_owned(),
-            found::REUSE if found.reuse.is_none() => found.reuse = Some(Reuse::decode(reader.part()?).ok()?),
+            found::CONTENT_TYPE => found.content_type = str::from_utf8(reader.length_delimited()?).ok()?.to_owned(),
+            found::REUSE if found.reuse.is_none() => {
+                found.reuse = Some(Reuse::decode(reader.length_delimited()?).ok()?)
+            }
             _ => return None,
         }
         Some(())
     })
 }
 
-fn read_version(reader: Reader<'_>) -> Option<Version> {
+fn read_version(reader: FieldReader<'_>) -> Option<Version> {
     let mut version = Version::default();
-    reader.fields(|key, reader| {
+    reader.for_each_field(|key, reader| {
         match key {
             version::READING => version.reading = reader.fixed64()?,
             version::INCARNATION => version.incarnation = reader.fixed().map(u32::from_le_bytes)?,
@@ -334,34 +336,41 @@ fn read_version(reader: Reader<'_>) -> Option<Version> {
 }
 
 /// Writes a question as an element of a frame's requests. One with a term is left to prost: few have one.
-pub(super) fn write_get(out: &mut BytesMut, id: u64, group: u32, asked: &[u8], left_ms: u64, get: Get) {
+pub(super) fn write_get(out: &mut BytesMut, id: u64, group: u32, key_bytes: &[u8], left_ms: u64, get: Get) {
     let Get { asked_as, value_len_max, term } = get;
     if term.is_some() {
-        let key = Bytes::copy_from_slice(asked);
+        let key = Bytes::copy_from_slice(key_bytes);
         return write_request(out, &Request { id, group, key, left_ms, op: Some(Op::Get(get)), ..Request::default() });
     }
     let asked_as = u64::try_from(asked_as).unwrap_or_default();
-    let get_len = number_len(asked_as) + number_len(value_len_max);
-    let (group, key_len) = (u64::from(group), asked.len() as u64);
-    let len = 9 + number_len(group) + 1 + varint_len(key_len) + asked.len() + number_len(left_ms) + 2 + get_len;
+    let get_len = varint_field_len(asked_as) + varint_field_len(value_len_max);
+    let (group, key_len) = (u64::from(group), key_bytes.len() as u64);
+    let len = 9
+        + varint_field_len(group)
+        + 1
+        + varint_len(key_len)
+        + key_bytes.len()
+        + varint_field_len(left_ms)
+        + 2
+        + get_len;
     out.reserve(len + 4);
-    let mut short = Short::default();
-    short.varint(frame::REQUESTS);
-    short.varint(len as u64);
-    short.varint(request::ID);
-    short.fixed(id.to_le_bytes());
-    short.number(request::GROUP, group);
-    short.varint(request::KEY);
-    short.varint(key_len);
-    out.put_slice(short.bytes());
-    out.put_slice(asked);
-    let mut short = Short::default();
-    short.number(request::LEFT_MS, left_ms);
-    short.varint(request::GET);
-    short.varint(get_len as u64);
-    short.number(get::ASKED_AS, asked_as);
-    short.number(get::VALUE_LEN_MAX, value_len_max);
-    out.put_slice(short.bytes());
+    let mut buffer = FieldBuffer::default();
+    buffer.varint(frame::REQUESTS);
+    buffer.varint(len as u64);
+    buffer.varint(request::ID);
+    buffer.fixed(id.to_le_bytes());
+    buffer.varint_field(request::GROUP, group);
+    buffer.varint(request::KEY);
+    buffer.varint(key_len);
+    out.put_slice(buffer.bytes());
+    out.put_slice(key_bytes);
+    let mut buffer = FieldBuffer::default();
+    buffer.varint_field(request::LEFT_MS, left_ms);
+    buffer.varint(request::GET);
+    buffer.varint(get_len as u64);
+    buffer.varint_field(get::ASKED_AS, asked_as);
+    buffer.varint_field(get::VALUE_LEN_MAX, value_len_max);
+    out.put_slice(buffer.bytes());
 }
 
 /// Writes anything that is asked as an element of a frame's requests.
@@ -391,7 +400,7 @@ pub(super) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
     let FoundRef { value, chunked_len, content_type, version, age_ms, ttl_left_ms, lease_ms, tags, reuse, load_start } =
         *found;
     // What stands behind the value comes first: its length is to be known.
-    let mut tail = Short::default();
+    let mut tail = FieldBuffer::default();
     if let Some(Version { reading, incarnation }) = version {
         tail.varint(found::VERSION);
         tail.varint(9 * u64::from(reading != 0) + 5 * u64::from(incarnation != 0));
@@ -404,7 +413,7 @@ pub(super) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
             tail.fixed(incarnation.to_le_bytes());
         }
     }
-    tail.number(found::AGE_MS, age_ms);
+    tail.varint_field(found::AGE_MS, age_ms);
     for (key, number) in [(found::TTL_LEFT_MS, ttl_left_ms), (found::LEASE_MS, lease_ms)] {
         if let Some(number) = number {
             tail.varint(key);
@@ -415,7 +424,7 @@ pub(super) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
     let list_len = |len: usize| if len == 0 { 0 } else { bytes_len(len) };
     let tags_len = tags.iter().map(|tag| varint_len(u64::from(*tag))).sum();
     let found_len = value.map_or(0, |value| bytes_len(value.len()))
-        + number_len(chunked_len)
+        + varint_field_len(chunked_len)
         + list_len(content_type.len())
         + tail.len
         + list_len(tags_len)
@@ -423,7 +432,7 @@ pub(super) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
         + 9 * usize::from(load_start != 0);
     let len = 9 * usize::from(id != 0) + bytes_len(found_len);
     out.reserve(bytes_len(len));
-    let mut head = Short::default();
+    let mut head = FieldBuffer::default();
     head.varint(frame::ANSWERS);
     head.varint(len as u64);
     if id != 0 {
@@ -466,14 +475,14 @@ pub(super) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
 }
 
 /// Writes any answer as an element of a frame's answers.
-pub(super) fn write_answer(out: &mut BytesMut, answer: &Answer) {
+pub(super) fn write_response(out: &mut BytesMut, answer: &Answer) {
     put_varint(out, frame::ANSWERS);
     // There is always room in such a buffer.
     let _infallible = answer.encode_length_delimited(out);
 }
 
 /// Writes a chunk as an element of a frame's chunks, but for its data, which is to follow.
-pub(super) fn write_chunk_head(out: &mut BytesMut, Chunk { id, data }: &Chunk) {
+pub(super) fn write_chunk_header(out: &mut BytesMut, Chunk { id, data }: &Chunk) {
     let data_len = data.len() as u64;
     put_varint(out, frame::CHUNKS);
     put_varint(out, 9 + 1 + varint_len(data_len) as u64 + data_len);
@@ -485,20 +494,20 @@ pub(super) fn write_chunk_head(out: &mut BytesMut, Chunk { id, data }: &Chunk) {
 
 /// How much room a frame has at its beginning for what is known when it leaves, in bytes: gRPC's flag and length, the clock
 /// and the view.
-pub(super) const HEAD_LEN: usize = 5 + 9 + 9;
+pub(super) const HEADER_LEN: usize = 5 + 9 + 9;
 
-/// Writes that into a frame, behind which `follow_len` bytes are to follow. Nothing is compressed.
-pub(super) fn write_head(message: &mut [u8], follow_len: usize, clock: u64, view: u64) {
+/// Writes that into a frame, behind which `tail_len` bytes are to follow. Nothing is compressed.
+pub(super) fn write_header(message: &mut [u8], tail_len: usize, clock: u64, view: u64) {
     // No frame is nearly as long as the type can tell.
-    let len = u32::try_from(message.len() - 5 + follow_len).unwrap_or(u32::MAX);
-    let mut short = Short::default();
-    short.varint(0);
-    short.fixed(len.to_be_bytes());
-    short.varint(frame::CLOCK);
-    short.fixed(clock.to_le_bytes());
-    short.varint(frame::VIEW);
-    short.fixed(view.to_le_bytes());
-    message[..HEAD_LEN].copy_from_slice(short.bytes());
+    let len = u32::try_from(message.len() - 5 + tail_len).unwrap_or(u32::MAX);
+    let mut buffer = FieldBuffer::default();
+    buffer.varint(0);
+    buffer.fixed(len.to_be_bytes());
+    buffer.varint(frame::CLOCK);
+    buffer.fixed(clock.to_le_bytes());
+    buffer.varint(frame::VIEW);
+    buffer.fixed(view.to_le_bytes());
+    message[..HEADER_LEN].copy_from_slice(buffer.bytes());
 }
 
 /// A whole frame, as gRPC sends it.
@@ -512,18 +521,18 @@ pub(super) fn write_frame(frame: &Frame) -> Bytes {
 }
 
 /// Some short fields, which are put together before they are added to a message: that has to look for room each time.
-struct Short {
+struct FieldBuffer {
     bytes: [u8; Self::LEN_MAX],
     len: usize,
 }
 
-impl Default for Short {
+impl Default for FieldBuffer {
     fn default() -> Self {
         Self { bytes: [0; Self::LEN_MAX], len: 0 }
     }
 }
 
-impl Short {
+impl FieldBuffer {
     /// The most that is written at a go is what stands behind the value of an answer: three numbers of eleven bytes, and a version
     /// of sixteen.
     const LEN_MAX: usize = 64;
@@ -550,7 +559,7 @@ impl Short {
 
     /// A field that is left out where it is zero.
     #[inline(always)]
-    fn number(&mut self, key: u64, number: u64) {
+    fn varint_field(&mut self, key: u64, number: u64) {
         if number != 0 {
             self.varint(key);
             self.varint(number);
@@ -559,7 +568,7 @@ impl Short {
 }
 
 /// The length of a field that is left out where it is zero, with its key, which is a short one.
-fn number_len(number: u64) -> usize {
+fn varint_field_len(number: u64) -> usize {
     if number == 0 { 0 } else { 1 + varint_len(number) }
 }
 
@@ -683,22 +692,22 @@ mod tests {
     }
 
     /// The requests of a frame of plain questions.
-    fn read_questions(message: &Bytes) -> Option<Frame> {
-        let questions = Questions::of(message)?;
-        let groups = questions.groups.iter().map(|name| (*name).to_owned()).collect();
-        let mut frame = Frame { clock: questions.clock, view: questions.view, groups, ..Frame::default() };
-        questions.each(|Question { id, group, key, left_ms, get }| {
+    fn read_get_frame(message: &Bytes) -> Option<Frame> {
+        let get_frame = GetFrame::parse(message)?;
+        let groups = get_frame.groups.iter().map(|name| (*name).to_owned()).collect();
+        let mut frame = Frame { clock: get_frame.clock, view: get_frame.view, groups, ..Frame::default() };
+        get_frame.try_for_each(|GetRef { id, group, key, left_ms, get }| {
             let (key, op) = (Bytes::copy_from_slice(key), Some(Op::Get(get)));
             frame.requests.push(Request { id, group, key, left_ms, op, ..Request::default() });
             Some(())
         })?;
-        assert_eq!(questions.count, frame.requests.len());
+        assert_eq!(get_frame.count, frame.requests.len());
         Some(frame)
     }
 
     /// The answers of a frame that has nothing else, read two at a time.
-    fn read_answers(message: &Bytes) -> Option<Frame> {
-        let (mut answers, mut next) = (Answers::of(message)?, Vec::new());
+    fn read_response_frame(message: &Bytes) -> Option<Frame> {
+        let (mut answers, mut next) = (ResponseFrame::parse(message)?, Vec::new());
         let mut frame = Frame { clock: answers.clock, view: answers.view, ..Frame::default() };
         while answers.unread > 0 {
             answers.read(&mut next, answers.unread.min(2))?;
@@ -707,12 +716,12 @@ mod tests {
         Some(frame)
     }
 
-    fn read_as_prost_does(bytes: Vec<u8>) -> Result<(), TestCaseError> {
+    fn check_matches_prost(bytes: Vec<u8>) -> Result<(), TestCaseError> {
         let message = Bytes::from(bytes);
-        if let Some(frame) = read_questions(&message) {
+        if let Some(frame) = read_get_frame(&message) {
             prop_assert_eq!(Ok(frame), Frame::decode(message.clone()));
         }
-        if let Some(frame) = read(&message, count_fields(&message)) {
+        if let Some(frame) = read_frame(&message, count_fields(&message)) {
             prop_assert_eq!(Ok(frame), Frame::decode(message));
         }
         Ok(())
@@ -720,27 +729,27 @@ mod tests {
 
     proptest! {
         #[test]
-        fn answers_read_a_few_at_a_time_are_what_prost_reads(frame in any_frame(), at: prop::sample::Index, byte: u8) {
+        fn incremental_response_decoding_matches_prost(frame in any_frame(), at: prop::sample::Index, byte: u8) {
             let frame = Frame { clock: frame.clock | 1, view: frame.view, answers: frame.answers, ..Frame::default() };
             let mut bytes = frame.encode_to_vec();
-            prop_assert_eq!(read_answers(&bytes.clone().into()), Some(frame));
+            prop_assert_eq!(read_response_frame(&bytes.clone().into()), Some(frame));
             *at.get_mut(&mut bytes) = byte;
             let damaged = Bytes::from(bytes);
-            if let Some(frame) = read_answers(&damaged) {
+            if let Some(frame) = read_response_frame(&damaged) {
                 prop_assert_eq!(Ok(frame), Frame::decode(damaged));
             }
         }
 
         #[test]
-        fn what_is_read_is_what_prost_reads(frame in any_frame()) {
+        fn frame_decoding_matches_prost(frame in any_frame()) {
             let message = Bytes::from(frame.encode_to_vec());
-            let read = read(&message, count_fields(&message));
+            let read = read_frame(&message, count_fields(&message));
             prop_assert_eq!(read.is_some(), frame.chunks.is_empty(), "only a rare frame is left to prost");
-            read_as_prost_does(message.into())?;
+            check_matches_prost(message.into())?;
         }
 
         #[test]
-        fn a_frame_of_plain_questions_is_read_in_one_pass(
+        fn frame_of_gets_uses_the_fast_path(
             frame in any_frame(),
             gets in vec((any::<u64>(), any_get()), 0..5),
         ) {
@@ -751,11 +760,11 @@ mod tests {
             });
             let (answers, chunks) = (Vec::new(), Vec::new());
             let frame = Frame { requests: plain.collect(), answers, chunks, ..frame };
-            prop_assert_eq!(read_questions(&frame.encode_to_vec().into()), Some(frame));
+            prop_assert_eq!(read_get_frame(&frame.encode_to_vec().into()), Some(frame));
         }
 
         #[test]
-        fn what_was_found_is_written_as_prost_does(
+        fn found_encoding_matches_prost(
             id in prop_oneof![Just(0), any::<u64>()],
             found in any_found(),
             version in option::of((prop_oneof![Just(0), any::<u64>()], prop_oneof![Just(0), any::<u32>()])),
@@ -774,25 +783,25 @@ mod tests {
         }
 
         #[test]
-        fn any_answer_is_written_as_prost_does(answer in any_answer()) {
+        fn response_encoding_matches_prost(answer in any_answer()) {
             let mut written = BytesMut::new();
-            write_answer(&mut written, &answer);
+            write_response(&mut written, &answer);
             prop_assert_eq!(written.to_vec(), Frame { answers: vec![answer], ..Frame::default() }.encode_to_vec());
         }
 
         #[test]
-        fn bad_bytes_are_read_as_prost_does(frame in any_frame(), at: prop::sample::Index, byte: u8, cut: bool) {
+        fn decoding_of_corrupt_frames_matches_prost(frame in any_frame(), at: prop::sample::Index, byte: u8, cut: bool) {
             let mut bytes = frame.encode_to_vec();
             if !bytes.is_empty() {
                 let at = at.index(bytes.len());
                 bytes[at] = byte;
                 bytes.truncate(if cut { at + 1 } else { bytes.len() });
             }
-            read_as_prost_does(bytes)?;
+            check_matches_prost(bytes)?;
         }
 
         #[test]
-        fn fields_that_come_twice_are_read_as_prost_does(one in any_answer(), other in any_answer(), request in any_request()) {
+        fn decoding_of_duplicate_fields_matches_prost(one in any_answer(), other in any_answer(), request in any_request()) {
             let answer = [one.encode_to_vec(), other.encode_to_vec()].concat();
             let request = [request.encode_to_vec(), request.encode_to_vec()].concat();
             let mut bytes = BytesMut::new();
@@ -801,11 +810,11 @@ mod tests {
                 put_varint(&mut bytes, element.len() as u64);
                 bytes.put_slice(&element);
             }
-            read_as_prost_does(bytes.to_vec())?;
+            check_matches_prost(bytes.to_vec())?;
         }
 
         #[test]
-        fn what_is_written_is_what_prost_reads(request in any_request(), other in any_request()) {
+        fn encoded_requests_round_trip_through_prost(request in any_request(), other in any_request()) {
             let mut bytes = BytesMut::new();
             for Request { id, group, key, left_ms, op, .. } in [request.clone(), other.clone()] {
                 match op {

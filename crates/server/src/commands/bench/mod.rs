@@ -1,10 +1,10 @@
 //! `larder bench`: how many gets a node answers, and how long they take.
 //!
-//! [`larder_bench`] decides who asks for which key when, and measures; here is what is asked (`ByHttp` as a client does,
-//! `ByPeer` as another node does) and what people are shown of it.
+//! [`larder_bench`] decides who asks for which key when, and measures; here is what is asked (`HttpTarget` as a client does,
+//! `PeerTarget` as another node does) and what people are shown of it.
 
-mod by_http;
-mod by_peer;
+mod http_target;
+mod peer_target;
 mod screen;
 
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
@@ -15,12 +15,12 @@ use larder_bench::{Load, Outcome, Pace, Plan, Report};
 use larder_core::{ErrorKind, Key};
 use tokio::time::{Instant, interval};
 
-use self::{by_http::ByHttp, by_peer::ByPeer, screen::Bar};
-use super::{Failure, print, run_on_threads};
+use self::{http_target::HttpTarget, peer_target::PeerTarget, screen::BenchProgress};
+use super::{Failure, print, run_multi_threaded};
 use crate::cli::BenchArgs;
 
 /// How often the progress is shown anew.
-const DRAW_EVERY: Duration = Duration::from_millis(250);
+const DRAW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What is asked for keys.
 trait Target: Send + Sync + 'static {
@@ -48,12 +48,12 @@ trait Target: Send + Sync + 'static {
 ///
 /// If there is no such node or group, or the keys can't be written, or gets failed.
 pub fn run(args: &BenchArgs) -> Result<(), Failure> {
-    run_on_threads(async {
+    run_multi_threaded(async {
         match &args.peer {
-            Some(address) => bench(ByPeer::new(address, &args.group)?, args).await,
+            Some(address) => bench(PeerTarget::new(address, &args.group)?, args).await,
             None => {
                 let node = args.node().map_err(|error| Failure::usage(format!("LARDER_NODE: {error}")))?;
-                bench(ByHttp::new(node, &args.group), args).await
+                bench(HttpTarget::new(node, &args.group), args).await
             }
         }
     })
@@ -75,20 +75,20 @@ async fn bench<T: Target>(target: T, args: &BenchArgs) -> Result<(), Failure> {
         key(&args.prefix, args.keys - 1).map_err(|error| Failure::usage(format!("--prefix: {error}")))?;
         let first = key(&args.prefix, 0).map_err(|error| Failure::usage(format!("--prefix: {error}")))?;
         target.check(first).await?;
-        write(&target, args).await
+        populate(&target, args).await
     };
     tokio::select! {
         prepared = prepared => prepared?,
         _ = &mut interrupt => return Err(Failure::failed("stopped before anything was measured")),
     }
     let name = target.name();
-    let (report, interrupted) = load(target, args, interrupt).await;
-    let told = if args.json {
+    let (report, interrupted) = run_load(target, args, interrupt).await;
+    let output = if args.json {
         screen::json(args, &name, &report, interrupted)
     } else {
         screen::summary(args, &name, &report, interrupted)
     };
-    print(told.as_bytes())?;
+    print(output.as_bytes())?;
     if report.failed > 0 {
         let Report { gets, failed, .. } = report;
         return Err(Failure::failed(format!("{failed} of {gets} gets failed: {}", screen::reasons(&report))));
@@ -97,17 +97,17 @@ async fn bench<T: Target>(target: T, args: &BenchArgs) -> Result<(), Failure> {
 }
 
 /// Gives each key its value, if keys are to be written.
-async fn write<T: Target>(target: &T, args: &BenchArgs) -> Result<(), Failure> {
+async fn populate<T: Target>(target: &T, args: &BenchArgs) -> Result<(), Failure> {
     let Some(len) = args.value_size else { return Ok(()) };
     let value = Bytes::from(vec![b'x'; len]);
-    let bar = Bar::of_keys(args.keys);
+    let bar = BenchProgress::for_keys(args.keys);
     let bar = &bar;
     let written = stream::iter(0..args.keys).map(Ok).try_for_each_concurrent(args.concurrency, |index| {
         let value = value.clone();
         async move {
             let key = key(&args.prefix, index).map_err(|error| Failure::usage(error.to_string()))?;
             target.put(key, value).await?;
-            bar.another_key();
+            bar.increment();
             Ok(())
         }
     });
@@ -118,7 +118,7 @@ async fn write<T: Target>(target: &T, args: &BenchArgs) -> Result<(), Failure> {
 }
 
 /// Runs the load to its end, or to an interrupt: then with what was measured until then, and true.
-async fn load<T: Target>(target: T, args: &BenchArgs, interrupt: impl Future + Unpin) -> (Report, bool) {
+async fn run_load<T: Target>(target: T, args: &BenchArgs, interrupt: impl Future + Unpin) -> (Report, bool) {
     let callers = args.concurrency;
     let pace = match args.rate {
         Some(per_second) => Pace::Open { callers, per_second },
@@ -135,9 +135,9 @@ async fn load<T: Target>(target: T, args: &BenchArgs, interrupt: impl Future + U
             }
         }
     });
-    let bar = Bar::of_time(args.duration);
+    let bar = BenchProgress::for_duration(args.duration);
     let start = Instant::now();
-    let mut ticks = interval(DRAW_EVERY);
+    let mut ticks = interval(DRAW_INTERVAL);
     let mut interrupt = interrupt;
     loop {
         tokio::select! {

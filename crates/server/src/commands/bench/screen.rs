@@ -12,16 +12,16 @@ use crate::cli::BenchArgs;
 const OVERTIME_MAX: Duration = Duration::from_secs(1);
 
 /// How far a benchmark is, on stderr where that is a terminal. Dropped, it leaves nothing behind.
-pub(super) struct Bar(ProgressBar);
+pub(super) struct BenchProgress(ProgressBar);
 
-impl Bar {
+impl BenchProgress {
     /// Of so many keys to write.
-    pub(super) fn of_keys(keys: u64) -> Self {
+    pub(super) fn for_keys(keys: u64) -> Self {
         Self::new(keys, "{bar:20} {pos} of {len} keys written")
     }
 
     /// Of a load that takes so long.
-    pub(super) fn of_time(duration: Duration) -> Self {
+    pub(super) fn for_duration(duration: Duration) -> Self {
         Self::new(millis(duration), "{bar:20} {msg}")
     }
 
@@ -30,13 +30,13 @@ impl Bar {
         Self(ProgressBar::with_draw_target(Some(len), ProgressDrawTarget::stderr()).with_style(style))
     }
 
-    pub(super) fn another_key(&self) {
+    pub(super) fn increment(&self) {
         self.0.inc(1);
     }
 
     pub(super) fn show(&self, elapsed: Duration, report: &Report) {
         let Report { gets_per_second, latency, failed, .. } = report;
-        let (p50, p99) = (time(latency.p50_us), time(latency.p99_us));
+        let (p50, p99) = (format_micros(latency.p50_us), format_micros(latency.p99_us));
         self.0.set_position(millis(elapsed));
         self.0.set_message(format!(
             "{:.0} s  {gets_per_second:.0} gets/s  p50 {p50}  p99 {p99}  {failed} failed",
@@ -45,7 +45,7 @@ impl Bar {
     }
 }
 
-impl Drop for Bar {
+impl Drop for BenchProgress {
     fn drop(&mut self) {
         self.0.finish_and_clear();
     }
@@ -57,20 +57,20 @@ pub(super) fn summary(args: &BenchArgs, target: &str, report: &Report, interrupt
     let Report { gets, found, not_found, failed, seconds, gets_per_second, latency, .. } = report;
     let Latency { p50_us, p90_us, p99_us, p999_us, max_us } = *latency;
     let mut text = String::new();
-    let mut line = |name: &str, told: &str| {
+    let mut line = |name: &str, output: &str| {
         // Writing to a String does not fail.
-        let _ = writeln!(text, "{name:<10} {told}");
+        let _ = writeln!(text, "{name:<10} {output}");
     };
     line("asked", &format!("{target}, group {group}, keys {prefix}0 to {prefix}{}, {dist}", keys - 1));
     if let Some(len) = args.value_size {
         line("written", &format!("{keys} keys of {len} bytes each, before"));
     }
-    let ended = if interrupted { ", stopped early" } else { "" };
+    let suffix = if interrupted { ", stopped early" } else { "" };
     line(
         "load",
         &match args.rate {
-            Some(rate) => format!("{rate} gets/s, {concurrency} at once at most, for {seconds:.1} s{ended}"),
-            None => format!("{concurrency} callers, for {seconds:.1} s{ended}"),
+            Some(rate) => format!("{rate} gets/s, {concurrency} at once at most, for {seconds:.1} s{suffix}"),
+            None => format!("{concurrency} callers, for {seconds:.1} s{suffix}"),
         },
     );
     line("gets", &format!("{gets}, {gets_per_second:.0}/s"));
@@ -78,7 +78,7 @@ pub(super) fn summary(args: &BenchArgs, target: &str, report: &Report, interrupt
     line("not found", &not_found.to_string());
     let reasons = if *failed > 0 { format!(" ({})", reasons(report)) } else { String::new() };
     line("failed", &format!("{failed}{reasons}"));
-    let [p50, p90, p99, p999, max] = [p50_us, p90_us, p99_us, p999_us, max_us].map(time);
+    let [p50, p90, p99, p999, max] = [p50_us, p90_us, p99_us, p999_us, max_us].map(format_micros);
     line("latency", &format!("p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p999}  max {max}"));
     if args.rate.is_some() && *seconds > (args.duration + OVERTIME_MAX).as_secs_f64() {
         line("note", "the rate was not kept: too much for the node, for this machine, or for so many at once");
@@ -93,7 +93,7 @@ pub(super) fn reasons(report: &Report) -> String {
 }
 
 #[derive(Serialize)]
-struct Told<'a> {
+struct JsonReport<'a> {
     target: &'a str,
     protocol: &'static str,
     group: &'a str,
@@ -111,7 +111,7 @@ struct Told<'a> {
 
 /// The figures as one line of JSON.
 pub(super) fn json(args: &BenchArgs, target: &str, report: &Report, interrupted: bool) -> String {
-    let told = Told {
+    let output = JsonReport {
         target,
         protocol: if args.peer.is_some() { "grpc" } else { "http" },
         group: &args.group,
@@ -126,7 +126,7 @@ pub(super) fn json(args: &BenchArgs, target: &str, report: &Report, interrupted:
         report,
     };
     // Names, numbers and strings: there is nothing in it that could fail to be written as JSON.
-    let json = serde_json::to_string(&told).unwrap_or_default();
+    let json = serde_json::to_string(&output).unwrap_or_default();
     format!("{json}\n")
 }
 
@@ -135,7 +135,7 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// A time as people read it.
-fn time(us: f64) -> String {
+fn format_micros(us: f64) -> String {
     if us < 1e3 {
         format!("{us:.0} µs")
     } else if us < 1e6 {
@@ -150,9 +150,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_told_in_the_unit_that_fits() {
+    fn latency_is_formatted_in_a_suitable_unit() {
         assert_eq!(
-            [0.4, 524.2, 1_234.0, 999_900.0, 15_000_000.0].map(time),
+            [0.4, 524.2, 1_234.0, 999_900.0, 15_000_000.0].map(format_micros),
             ["0 µs", "524 µs", "1.23 ms", "999.90 ms", "15.00 s"]
         );
     }

@@ -40,26 +40,26 @@ pub(super) fn key(index: u64) -> String {
 }
 
 /// Daemons, and what they ask.
-pub(super) struct Cluster {
+pub(super) struct DemoCluster {
     groups: Vec<core::Group>,
     addresses: Vec<String>,
-    turn: AtomicUsize,
+    next_node: AtomicUsize,
     origin_requests: Arc<AtomicU64>,
     _daemons: JoinSet<usize>,
     /// Deleted at the end.
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
-impl Cluster {
+impl DemoCluster {
     /// Makes the origin and starts the nodes on free ports.
     pub(super) async fn start(nodes: u16, rows: u32) -> Result<Self, Failure> {
-        let failed = |what: &str, error: &dyn std::fmt::Display| Failure::failed(format!("{what}: {error}"));
-        let folder = tempfile::tempdir().map_err(|error| failed("no temporary folder", &error))?;
-        let file = folder.path().join("users.db");
-        fill(&file, rows).map_err(|error| failed("the origin can't be made", &error))?;
+        let failed = |context: &str, error: &dyn std::fmt::Display| Failure::failed(format!("{context}: {error}"));
+        let dir = tempfile::tempdir().map_err(|error| failed("no temporary folder", &error))?;
+        let file = dir.path().join("users.db");
+        create_database(&file, rows).map_err(|error| failed("the origin can't be made", &error))?;
 
         let mut config = Config::parse(&configuration(&file), &[])
-            .map_err(|mistakes| failed("the demonstration's own configuration", &mistakes))?;
+            .map_err(|errors| failed("the demonstration's own configuration", &errors))?;
         // Every socket is bound before the first node starts, because the list of members names their ports.
         let mut listeners = Vec::new();
         let (mut addresses, mut members) = (Vec::new(), Vec::new());
@@ -75,16 +75,17 @@ impl Cluster {
         config.cluster.members = members;
 
         let origin_requests = Arc::new(AtomicU64::new(0));
-        let slowly = |origin| -> Arc<dyn Loader> { Arc::new(SlowOrigin { origin, requests: origin_requests.clone() }) };
+        let add_latency =
+            |origin| -> Arc<dyn Loader> { Arc::new(SlowOrigin { origin, requests: origin_requests.clone() }) };
         let mut groups = Vec::new();
         let mut daemons = JoinSet::new();
         for (index, listeners) in listeners.into_iter().enumerate() {
             config.node.name = Some(name(index));
-            let daemon = assemble_around(&config, listeners, true, slowly).await?;
+            let daemon = assemble_around(&config, listeners, true, add_latency).await?;
             groups.push(daemon.node().core().group(GROUP).map_err(|error| failed("the group", &error))?);
             daemons.spawn(daemon.run(pending()));
         }
-        Ok(Self { groups, addresses, turn: AtomicUsize::new(0), origin_requests, _daemons: daemons, _folder: folder })
+        Ok(Self { groups, addresses, next_node: AtomicUsize::new(0), origin_requests, _daemons: daemons, _dir: dir })
     }
 
     /// Where clients reach the nodes.
@@ -94,8 +95,8 @@ impl Cluster {
 
     /// The group at the next node in turn, as behind a load balancer.
     pub(super) fn next_group(&self) -> core::Group {
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        self.groups[turn % self.groups.len()].clone()
+        let index = self.next_node.fetch_add(1, Ordering::Relaxed);
+        self.groups[index % self.groups.len()].clone()
     }
 
     /// How many requests the origin has seen.
@@ -104,9 +105,10 @@ impl Cluster {
     }
 
     /// What the nodes have counted until now.
-    pub(super) fn counts(&self) -> Counts {
-        let nodes = self.groups.iter().enumerate().map(|(index, group)| NodeCounts::of(name(index), group)).collect();
-        Counts { nodes, origin_requests: self.origin_requests() }
+    pub(super) fn counts(&self) -> ClusterCounts {
+        let nodes =
+            self.groups.iter().enumerate().map(|(index, group)| NodeCounts::from_group(name(index), group)).collect();
+        ClusterCounts { nodes, origin_requests: self.origin_requests() }
     }
 }
 
@@ -137,7 +139,7 @@ pub(super) struct NodeCounts {
 }
 
 impl NodeCounts {
-    fn of(name: String, group: &core::Group) -> Self {
+    fn from_group(name: String, group: &core::Group) -> Self {
         let stats = group.stats();
         Self {
             name,
@@ -154,15 +156,15 @@ impl NodeCounts {
 
 /// What all nodes count.
 #[derive(Clone, Debug)]
-pub(super) struct Counts {
+pub(super) struct ClusterCounts {
     pub(super) nodes: Vec<NodeCounts>,
     pub(super) origin_requests: u64,
 }
 
-impl Counts {
+impl ClusterCounts {
     /// How many of 100 gets were answered from the store of the node that was asked.
     pub(super) fn hit_percent(&self) -> f64 {
-        let sum = |of: fn(&NodeCounts) -> u64| self.nodes.iter().map(of).sum::<u64>() as f64;
+        let sum = |counter: fn(&NodeCounts) -> u64| self.nodes.iter().map(counter).sum::<u64>() as f64;
         100.0 * sum(|node| node.hits_main + node.hits_hot) / sum(|node| node.gets).max(1.0)
     }
 }
@@ -177,7 +179,7 @@ fn configuration(database: &Path) -> String {
 }
 
 /// A database with made-up users.
-fn fill(file: &Path, rows: u32) -> rusqlite::Result<()> {
+fn create_database(file: &Path, rows: u32) -> rusqlite::Result<()> {
     let mut database = Connection::open(file)?;
     database.execute("CREATE TABLE users (id TEXT PRIMARY KEY, body TEXT) WITHOUT ROWID", [])?;
     let insertion = database.transaction()?;
@@ -222,9 +224,9 @@ mod tests {
 
     #[test]
     fn the_origin_has_a_row_for_every_key_and_a_cold_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("users.db");
-        fill(&file, 100).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("users.db");
+        create_database(&file, 100).unwrap();
         let database = Connection::open(file).unwrap();
         let count: u32 = database.query_one("SELECT count(*) FROM users", [], |row| row.get(0)).unwrap();
         assert_eq!(count, 101);

@@ -13,10 +13,10 @@ use larder_bench::{Distribution, Load, Outcome, Pace, Plan, Report};
 use tokio::{task::JoinSet, time::Instant};
 
 use self::{
-    cluster::{Cluster, Counts, ORIGIN_DELAY},
+    cluster::{ClusterCounts, DemoCluster, ORIGIN_DELAY},
     screen::Screen,
 };
-use super::{Failure, run_on_threads};
+use super::{Failure, run_multi_threaded};
 use crate::{cli::DemoArgs, logging};
 
 /// Callers of each node: enough that their gets overlap, few enough that latencies are the cluster's and not the machine's.
@@ -26,8 +26,8 @@ const CALLERS_PER_NODE: usize = 16;
 const STAMPEDE_CALLERS: usize = 300;
 
 /// How often the table is drawn; without a terminal, a line is printed as often.
-const DRAW_EVERY: Duration = Duration::from_millis(250);
-const PRINT_EVERY: Duration = Duration::from_secs(1);
+const DRAW_INTERVAL: Duration = Duration::from_millis(250);
+const PRINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the demonstration.
 ///
@@ -36,13 +36,13 @@ const PRINT_EVERY: Duration = Duration::from_secs(1);
 /// If the cluster can't start.
 pub fn run(args: &DemoArgs) -> Result<(), Failure> {
     logging::start(&args.log.level, args.log.format)?;
-    run_on_threads(demo(args))
+    run_multi_threaded(demo(args))
 }
 
 async fn demo(args: &DemoArgs) -> Result<(), Failure> {
-    let cluster = Arc::new(Cluster::start(args.nodes, args.keys).await?);
+    let cluster = Arc::new(DemoCluster::start(args.nodes, args.keys).await?);
     let mut screen = Screen::new();
-    screen.say(&format!(
+    screen.print_paragraph(&format!(
         "{} nodes in this process, gRPC between them; clients over HTTP on {}\n\
          origin: SQLite, {} rows, each request made {} ms slower (artificial, as if it were across a network)\n\
          load: Zipf 0.99 over {} keys, {} callers a node, for {}\n\
@@ -56,15 +56,19 @@ async fn demo(args: &DemoArgs) -> Result<(), Failure> {
         humantime::format_duration(args.duration),
         cluster.addresses()[0],
     ));
-    let (report, counts) = load(args, &cluster, &mut screen).await?;
+    let (report, counts) = run_load(args, &cluster, &mut screen).await?;
     screen.finish();
     let stampede = stampede(&cluster).await?;
-    sum_up(&report, &counts, &stampede);
+    print_summary(&report, &counts, &stampede);
     Ok(())
 }
 
 /// Runs the load and shows how it goes.
-async fn load(args: &DemoArgs, cluster: &Arc<Cluster>, screen: &mut Screen) -> Result<(Report, Counts), Failure> {
+async fn run_load(
+    args: &DemoArgs,
+    cluster: &Arc<DemoCluster>,
+    screen: &mut Screen,
+) -> Result<(Report, ClusterCounts), Failure> {
     let plan = Plan {
         distribution: Distribution::Zipf { exponent: 0.99 },
         keys: args.keys.into(),
@@ -84,7 +88,7 @@ async fn load(args: &DemoArgs, cluster: &Arc<Cluster>, screen: &mut Screen) -> R
         }
     });
     let start = Instant::now();
-    let mut ticks = tokio::time::interval(if screen.is_live() { DRAW_EVERY } else { PRINT_EVERY });
+    let mut ticks = tokio::time::interval(if screen.is_live() { DRAW_INTERVAL } else { PRINT_INTERVAL });
     // The first tick is at once, when there is nothing to show yet.
     ticks.tick().await;
     let mut last = (Instant::now(), cluster.counts());
@@ -107,12 +111,12 @@ async fn load(args: &DemoArgs, cluster: &Arc<Cluster>, screen: &mut Screen) -> R
 }
 
 /// What became of many callers on one cold key.
-struct Stampede {
+struct StampedeResult {
     origin_loads: u64,
     slowest: Duration,
 }
 
-async fn stampede(cluster: &Arc<Cluster>) -> Result<Stampede, Failure> {
+async fn stampede(cluster: &Arc<DemoCluster>) -> Result<StampedeResult, Failure> {
     let before = cluster.origin_requests();
     let start = Instant::now();
     let mut callers = JoinSet::new();
@@ -123,11 +127,11 @@ async fn stampede(cluster: &Arc<Cluster>) -> Result<Stampede, Failure> {
     for answer in callers.join_all().await {
         answer.map_err(|error| Failure::failed(format!("the cold key: {error}")))?;
     }
-    Ok(Stampede { origin_loads: cluster.origin_requests() - before, slowest: start.elapsed() })
+    Ok(StampedeResult { origin_loads: cluster.origin_requests() - before, slowest: start.elapsed() })
 }
 
 #[expect(clippy::print_stdout, reason = "the summary is what the command is for")]
-fn sum_up(report: &Report, counts: &Counts, stampede: &Stampede) {
+fn print_summary(report: &Report, counts: &ClusterCounts, stampede: &StampedeResult) {
     let per_thousand = counts.origin_requests as f64 * 1_000.0 / report.gets.max(1) as f64;
     println!();
     println!(

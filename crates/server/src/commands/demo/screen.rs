@@ -13,14 +13,14 @@ use ratatui::{
     widgets::{Gauge, Row, Table},
 };
 
-use super::cluster::{Counts, NodeCounts};
+use super::cluster::{ClusterCounts, NodeCounts};
 use crate::commands::Failure;
 
 /// Nodes beyond this many are left out of the table, to leave room for the rest.
 const ROWS_MAX: usize = 16;
 
 /// Lines around the nodes' rows: headings, sums, a gap, the bar.
-const LINES_AROUND: u16 = 5;
+const EXTRA_LINES: u16 = 5;
 
 /// Where the demonstration is shown.
 pub(super) struct Screen {
@@ -38,27 +38,27 @@ impl Screen {
     }
 
     #[expect(clippy::print_stdout, reason = "what is shown is what the command is for")]
-    pub(super) fn say(&self, text: &str) {
+    pub(super) fn print_paragraph(&self, text: &str) {
         println!("{text}\n");
     }
 
     /// Shows how things stand. Rates are over `since_last`, latencies since the start.
     pub(super) fn show(
         &mut self,
-        counts: &Counts,
-        last: &Counts,
+        counts: &ClusterCounts,
+        last: &ClusterCounts,
         since_last: Duration,
         report: &Report,
         elapsed: Duration,
         duration: Duration,
     ) -> Result<(), Failure> {
-        let moment = Moment { counts, last, since_last, report, elapsed, duration };
+        let snapshot = ScreenSnapshot { counts, last, since_last, report, elapsed, duration };
         if self.live {
             return self
-                .draw(&moment)
+                .draw(&snapshot)
                 .map_err(|error| Failure::failed(format!("the terminal can't be drawn on: {error}")));
         }
-        self.print(&moment);
+        self.print(&snapshot);
         Ok(())
     }
 
@@ -69,27 +69,27 @@ impl Screen {
         }
     }
 
-    fn draw(&mut self, moment: &Moment<'_>) -> io::Result<()> {
+    fn draw(&mut self, snapshot: &ScreenSnapshot<'_>) -> io::Result<()> {
         let terminal = match &mut self.terminal {
             Some(terminal) => terminal,
             none => {
-                let rows = u16::try_from(moment.counts.nodes.len().min(ROWS_MAX)).unwrap_or(u16::MAX);
-                let viewport = Viewport::Inline(rows + LINES_AROUND);
+                let rows = u16::try_from(snapshot.counts.nodes.len().min(ROWS_MAX)).unwrap_or(u16::MAX);
+                let viewport = Viewport::Inline(rows + EXTRA_LINES);
                 none.insert(ratatui::try_init_with_options(TerminalOptions { viewport })?)
             }
         };
-        terminal.draw(|frame| moment.render(frame)).map(drop)
+        terminal.draw(|frame| snapshot.render(frame)).map(drop)
     }
 
     #[expect(clippy::print_stdout, reason = "what is shown is what the command is for")]
-    fn print(&self, moment: &Moment<'_>) {
-        let Moment { counts, report, elapsed, .. } = moment;
+    fn print(&self, snapshot: &ScreenSnapshot<'_>) {
+        let ScreenSnapshot { counts, report, elapsed, .. } = snapshot;
         let latency = &report.latency;
-        let sum = |of: fn(&NodeCounts) -> u64| counts.nodes.iter().map(of).sum::<u64>();
+        let sum = |counter: fn(&NodeCounts) -> u64| counts.nodes.iter().map(counter).sum::<u64>();
         println!(
             "{:>4.0} s  {:>8.0} gets/s  hits {:>5.1}%  origin loads {:>6}  deduplicated {:>6}  p50 {:>6.0} µs  p99 {:>7.0} µs",
             elapsed.as_secs_f64(),
-            moment.rate(|node| node.gets),
+            snapshot.rate(|node| node.gets),
             counts.hit_percent(),
             counts.origin_requests,
             sum(|node| node.deduped),
@@ -106,19 +106,19 @@ impl Drop for Screen {
 }
 
 /// How things stand.
-struct Moment<'a> {
-    counts: &'a Counts,
-    last: &'a Counts,
+struct ScreenSnapshot<'a> {
+    counts: &'a ClusterCounts,
+    last: &'a ClusterCounts,
     since_last: Duration,
     report: &'a Report,
     elapsed: Duration,
     duration: Duration,
 }
 
-impl Moment<'_> {
+impl ScreenSnapshot<'_> {
     /// How fast a number of all nodes grows, a second.
-    fn rate(&self, of: fn(&NodeCounts) -> u64) -> f64 {
-        let sum = |counts: &Counts| counts.nodes.iter().map(of).sum::<u64>();
+    fn rate(&self, counter: fn(&NodeCounts) -> u64) -> f64 {
+        let sum = |counts: &ClusterCounts| counts.nodes.iter().map(counter).sum::<u64>();
         (sum(self.counts) - sum(self.last)) as f64 / self.since_last.as_secs_f64().max(1e-3)
     }
 

@@ -17,16 +17,16 @@ use tokio::{
     time::sleep,
 };
 
-use super::LOOK_EVERY;
+use super::POLL_INTERVAL;
 
 /// What a shell adds to the number of a signal that ended a command.
-pub(super) const BY_SIGNAL: u8 = 128;
+pub(super) const SIGNAL_EXIT_BASE: u8 = 128;
 
 /// A command that runs.
 pub(super) struct Child {
     process: process::Child,
     pid: Pid,
-    has_ended: bool,
+    has_exited: bool,
     in_foreground: bool,
 }
 
@@ -43,21 +43,21 @@ impl Child {
         let process = command.spawn()?;
         // It has a number for as long as nobody has waited for it.
         let pid = process.id().and_then(|id| Pid::from_raw(id.cast_signed())).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Self { process, pid, has_ended: false, in_foreground })
+        Ok(Self { process, pid, has_exited: false, in_foreground })
     }
 
     /// Waits for its end and gives its exit code, as a shell would. It may be dropped and called again.
-    pub(super) async fn ended(&mut self) -> io::Result<u8> {
+    pub(super) async fn wait(&mut self) -> io::Result<u8> {
         let status = self.process.wait().await?;
-        self.has_ended = true;
-        Ok(code(status))
+        self.has_exited = true;
+        Ok(exit_code(status))
     }
 
     /// Waits until it has ended and what it started in its group.
-    pub(super) async fn all_ended(&mut self) -> io::Result<u8> {
-        let code = self.ended().await?;
+    pub(super) async fn wait_for_group(&mut self) -> io::Result<u8> {
+        let code = self.wait().await?;
         while !self.in_foreground && test_kill_process_group(self.pid).is_ok() {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(code)
     }
@@ -73,18 +73,18 @@ impl Child {
     /// Sends it a signal, and what it has started unless that is the shell's too.
     pub(super) fn signal(&self, signal: Signal) {
         // This fails only where there is nothing left to signal.
-        let _gone = match self.in_foreground {
+        let _ignored = match self.in_foreground {
             false => kill_process_group(self.pid, signal),
             // Its number may be another's by now.
-            true if self.has_ended => Ok(()),
+            true if self.has_exited => Ok(()),
             true => kill_process(self.pid, signal),
         };
     }
 }
 
-fn code(status: ExitStatus) -> u8 {
+fn exit_code(status: ExitStatus) -> u8 {
     // The system keeps eight bits of a code, and signals have small numbers.
-    let code = status.code().or_else(|| Some(i32::from(BY_SIGNAL) + status.signal()?));
+    let code = status.code().or_else(|| Some(i32::from(SIGNAL_EXIT_BASE) + status.signal()?));
     code.and_then(|code| u8::try_from(code & 0xff).ok()).unwrap_or(1)
 }
 

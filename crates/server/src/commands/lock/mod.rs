@@ -1,10 +1,10 @@
 //! `larder lock`: runs a command while a lock is held.
 //!
-//! The lock is held as programs hold theirs, by a guard; what keeps it is a node, over HTTP (`by_http.rs`). Who loses it has little
+//! The lock is held as programs hold theirs, by a guard; what keeps it is a node, over HTTP (`http_locks.rs`). Who loses it has little
 //! time: the command has to have ended before another can have the lock. So it is given up a while before the ttl can have run out.
 
-mod by_http;
 mod child;
+mod http_locks;
 
 use std::{
     io::{self, Write},
@@ -22,10 +22,10 @@ use tokio::{
 };
 
 use self::{
-    by_http::ByHttp,
-    child::{BY_SIGNAL, Child},
+    child::{Child, SIGNAL_EXIT_BASE},
+    http_locks::HttpLocks,
 };
-use super::{Exit, Failure, wait_for};
+use super::{Exit, Failure, run_single_threaded};
 use crate::cli::LockArgs;
 
 /// How long a command may take to end once its lock was lost, at most: as long as it takes to put a few things away. Where the ttl runs
@@ -36,7 +36,7 @@ const GRACE_MAX: Duration = Duration::from_secs(2);
 const GRACE_MIN: Duration = Duration::from_millis(500);
 
 /// How often the clock is looked at meanwhile, for timers stand still while the machine sleeps, and whether all that was started has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How a shell ends a command that isn't there, and one that can't be run.
 const NOT_FOUND: u8 = 127;
@@ -61,93 +61,99 @@ const SIGNALS_MAX: usize = 16;
 ///
 /// If the lock was not to be had.
 pub fn run(args: &LockArgs) -> Result<u8, Failure> {
-    wait_for(hold(args))
+    run_single_threaded(run_with_lock(args))
 }
 
-async fn hold(args: &LockArgs) -> Result<u8, Failure> {
-    let mut signals = Signals::listen().map_err(|error| Failure::failed(format!("signals can't be heard: {error}")))?;
-    let node = Arc::new(ByHttp::new(args.node.url.clone(), args.ttl));
+async fn run_with_lock(args: &LockArgs) -> Result<u8, Failure> {
+    let mut signals =
+        SignalQueue::listen().map_err(|error| Failure::failed(format!("signals can't be heard: {error}")))?;
+    let node = Arc::new(HttpLocks::new(args.node.url.clone(), args.ttl));
     let locks = Locks::new(node.clone(), SystemClock);
     let lock = locks.lock(args.name.as_bytes().to_vec()).ttl(args.ttl).wait(args.wait);
-    let taken = tokio::select! {
-        taken = lock.try_acquire() => taken,
+    let acquired = tokio::select! {
+        acquired = lock.try_acquire() => acquired,
         // Dropped, the request is taken back.
-        signal = signals.next() => return Ok(by(signal)),
+        signal = signals.next() => return Ok(signal_exit_code(signal)),
     };
     let name = &args.name;
-    let Some(guard) = taken.map_err(|error| failure(args, &error))? else {
+    let Some(guard) = acquired.map_err(|error| failure(args, &error))? else {
         let message = format!("another holds the lock {name:?}: wait longer with --wait, or try again later");
         return Err(Failure::new(Exit::NotAcquired, message));
     };
-    let ended = match Child::start(&args.command, guard.fence()) {
-        Ok(child) => under(&guard, &node, child, signals).await,
+    let outcome = match Child::start(&args.command, guard.fence()) {
+        Ok(child) => supervise(&guard, &node, child, signals).await,
         Err(error) => {
-            tell(&format!("{:?} can't be run: {error}", args.command[0]));
+            print_error(&format!("{:?} can't be run: {error}", args.command[0]));
             let code = if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_RUNNABLE };
-            Ok(Ended { code, was_lost: false })
+            Ok(CommandOutcome { code, was_lost: false })
         }
     };
     // Where this fails, the ttl frees it.
     let released = guard.release().await;
-    let Ended { code, was_lost } =
-        ended.map_err(|error| Failure::failed(format!("the command can't be waited for: {error}")))?;
+    let CommandOutcome { code, was_lost } =
+        outcome.map_err(|error| Failure::failed(format!("the command can't be waited for: {error}")))?;
     if matches!(released, Ok(false)) && !was_lost {
-        tell(&format!("the lock {name:?} was lost by the time the command ended: check what it did"));
+        print_error(&format!("the lock {name:?} was lost by the time the command ended: check what it did"));
     }
     Ok(code)
 }
 
 /// How a command ended.
-struct Ended {
+struct CommandOutcome {
     code: u8,
     was_lost: bool,
 }
 
 /// Waits for the command's end, and sees to that if the lock is lost.
-async fn under(guard: &LockGuard, node: &ByHttp, mut child: Child, mut signals: Signals) -> io::Result<Ended> {
+async fn supervise(
+    guard: &LockGuard,
+    node: &HttpLocks,
+    mut child: Child,
+    mut signals: SignalQueue,
+) -> io::Result<CommandOutcome> {
     loop {
         tokio::select! {
             // In this order: a command that has ended has not lost its lock.
             biased;
-            code = child.ended() => return Ok(Ended { code: code?, was_lost: false }),
+            code = child.wait() => return Ok(CommandOutcome { code: code?, was_lost: false }),
             signal = signals.next() => child.forward(signal),
             () = guard.lost() => break,
         }
     }
-    tell(&format!("the lock {:?} is lost, or can't be renewed: the command is ended", guard.name()));
+    print_error(&format!("the lock {:?} is lost, or can't be renewed: the command is ended", guard.name()));
     child.signal(Signal::TERM);
     let now = SystemClock.now();
-    let kill_at = node.sure_until().max(now + GRACE_MIN).min(now + GRACE_MAX);
+    let kill_at = node.held_until().max(now + GRACE_MIN).min(now + GRACE_MAX);
     let code = tokio::select! {
-        code = child.all_ended() => Some(code?),
-        () = reached(kill_at) => None,
+        code = child.wait_for_group() => Some(code?),
+        () = wait_until(kill_at) => None,
     };
     let code = match code {
         Some(code) => code,
         None => {
             child.signal(Signal::KILL);
-            child.ended().await?
+            child.wait().await?
         }
     };
     // Nobody may take this for a command that did its work under the lock.
-    Ok(Ended { code: code.max(1), was_lost: true })
+    Ok(CommandOutcome { code: code.max(1), was_lost: true })
 }
 
 /// Waits until the clock has come to this moment.
-async fn reached(moment: Moment) {
+async fn wait_until(moment: Moment) {
     loop {
-        let left = moment.since(SystemClock.now());
-        if left.is_zero() {
+        let remaining = moment.since(SystemClock.now());
+        if remaining.is_zero() {
             return;
         }
-        sleep(left.min(LOOK_EVERY)).await;
+        sleep(remaining.min(POLL_INTERVAL)).await;
     }
 }
 
 /// The signals that this process is sent.
-struct Signals(mpsc::Receiver<Signal>);
+struct SignalQueue(mpsc::Receiver<Signal>);
 
-impl Signals {
+impl SignalQueue {
     fn listen() -> io::Result<Self> {
         let (sender, receiver) = mpsc::channel(SIGNALS_MAX);
         for (number, kind) in FORWARDED {
@@ -169,8 +175,8 @@ async fn listen(number: Signal, mut signals: unix::Signal, sender: mpsc::Sender<
 }
 
 /// The exit code of who ends by this signal.
-fn by(signal: Signal) -> u8 {
-    u8::try_from(signal.as_raw()).map_or(1, |number| BY_SIGNAL | number)
+fn signal_exit_code(signal: Signal) -> u8 {
+    u8::try_from(signal.as_raw()).map_or(1, |number| SIGNAL_EXIT_BASE | number)
 }
 
 fn failure(args: &LockArgs, error: &larder_core::Error) -> Failure {
@@ -184,7 +190,7 @@ fn failure(args: &LockArgs, error: &larder_core::Error) -> Failure {
 }
 
 /// Says a sentence on stderr, where whoever runs the command looks for what it says.
-fn tell(sentence: &str) {
+fn print_error(message: &str) {
     // If stderr is closed, the exit code still tells.
-    let _ = writeln!(io::stderr(), "larder: {sentence}");
+    let _ = writeln!(io::stderr(), "larder: {message}");
 }

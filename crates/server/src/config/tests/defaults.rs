@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_defaults_are_those_of_the_core() {
+fn group_defaults_match_the_core() {
     let mut settings = Config::parse("", &[]).unwrap().groups["default"].settings();
     let core = larder_core::GroupConfig::default();
     // The core's default is the name of the policy to come, which is the same for now.
@@ -12,7 +12,7 @@ fn the_defaults_are_those_of_the_core() {
 }
 
 #[test]
-fn a_default_is_what_the_reference_says() {
+fn defaults_match_the_reference() {
     let mut text = String::new();
     for (path, key, default) in reference::defaults() {
         text += &format!("{}.{key} = {default}\n", path.replace("NAME", "default"));
@@ -22,7 +22,7 @@ fn a_default_is_what_the_reference_says() {
 }
 
 #[test]
-fn the_reference_holds_every_key_and_its_examples_are_right() {
+fn reference_lists_every_key_and_has_valid_examples() {
     let text = reference();
     for key in
         ["listen", "data_dir", "members", "insecure", "ttl_jitter", "consistency", "select_many", "path", "headers"]
@@ -39,7 +39,7 @@ fn the_reference_holds_every_key_and_its_examples_are_right() {
 
 /// `UPDATE_DOCS=1 cargo test -p larder-server --lib` writes the file anew.
 #[test]
-fn the_committed_docs_are_those_of_the_keys() {
+fn committed_docs_match_the_key_definitions() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, reference()).unwrap();

@@ -5,8 +5,12 @@ use super::*;
 #[test]
 fn a_flag_overrides_the_file() {
     let text = "[node]\nworkers = 1\n[groups.users]\nttl = '1h'\n";
-    let flags =
-        set(&["node.workers=2", "groups.users.ttl=5m", "groups.users.ttl_jitter=0", "groups.new.capacity=\"1MiB\""]);
+    let flags = overrides(&[
+        "node.workers=2",
+        "groups.users.ttl=5m",
+        "groups.users.ttl_jitter=0",
+        "groups.new.capacity=\"1MiB\"",
+    ]);
     let config = Config::parse(text, &flags).unwrap();
     assert_eq!(config.node.workers, 2);
     assert_eq!(config.groups["users"].ttl, Some(Duration::from_secs(300)));
@@ -15,14 +19,14 @@ fn a_flag_overrides_the_file() {
 }
 
 #[test]
-fn the_last_of_two_flags_counts_and_text_may_look_like_a_number() {
-    let config = Config::parse("", &set(&["node.name=a", "node.name=7", "node.zone=true"])).unwrap();
+fn last_flag_wins_and_strings_may_look_like_numbers() {
+    let config = Config::parse("", &overrides(&["node.name=a", "node.name=7", "node.zone=true"])).unwrap();
     assert_eq!((config.node.name.as_deref(), config.node.zone.as_str()), (Some("7"), "true"));
 }
 
 #[test]
-fn a_flag_takes_arrays_and_tables() {
-    let flags = set(&[
+fn flag_accepts_arrays_and_tables() {
+    let flags = overrides(&[
         "node.name=a",
         "cluster.discovery=static",
         "cluster.members=['a=x:1', 'b=x:2']",
@@ -34,7 +38,7 @@ fn a_flag_takes_arrays_and_tables() {
 }
 
 #[test]
-fn a_mistake_of_a_flag_names_the_flag() {
+fn error_in_a_flag_names_the_flag() {
     let cases = [
         ("node.worker=2", "--set: node.worker: there is no such key; did you mean node.workers?"),
         ("node.workers=many", "--set: node.workers: expected a whole number from 0 to 1024, but found \"many\""),
@@ -54,9 +58,9 @@ fn a_mistake_of_a_flag_names_the_flag() {
         ),
     ];
     for (flag, expected) in cases {
-        let found = Config::parse("", &set(&[flag])).unwrap_err();
-        assert_eq!(found.to_string(), expected, "{flag}");
-        assert!(found.are_all_in_flags());
+        let errors = Config::parse("", &overrides(&[flag])).unwrap_err();
+        assert_eq!(errors.to_string(), expected, "{flag}");
+        assert!(errors.are_all_in_flags());
     }
     assert!("=1".parse::<Override>().is_err());
     assert!("node.name".parse::<Override>().is_err());

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_file_holds_a_value_and_the_line_break_at_its_end_is_not_part_of_it() {
+fn file_reference_is_read_without_trailing_newline() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), "7\r\n").unwrap();
     let path = file.path().display();
@@ -20,13 +20,13 @@ fn a_file_holds_a_value_and_the_line_break_at_its_end_is_not_part_of_it() {
 
     fs::write(file.path(), "7".repeat(70_000)).unwrap();
     let expected = format!("line 1: node.zone: the file {path:?} is too long: 65536 bytes is the most");
-    assert_eq!(mistakes(&format!("node.zone = 'file:{path}'")), expected);
+    assert_eq!(error_text(&format!("node.zone = 'file:{path}'")), expected);
 }
 
 #[test]
-fn a_uri_of_sqlite_is_none_of_those_values() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name).display().to_string();
+fn sqlite_uri_is_not_treated_as_a_file_reference() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
     let url = |url: &str| {
         let text = format!("[groups.a.origin]\nkind = 'sqlite'\nselect = 'SELECT $1'\nurl = '{url}'");
         let OriginConfig::Sqlite(origin) = Config::parse(&text, &[]).unwrap().groups["a"].origin.clone() else {
@@ -45,34 +45,34 @@ fn a_uri_of_sqlite_is_none_of_those_values() {
 }
 
 #[test]
-fn what_is_not_there_to_be_read_is_a_mistake_with_its_line() {
+fn unresolvable_reference_is_reported_with_its_line() {
     let text = "[node]\nname = 'env:LARDER_TEST_NOT_SET'\nzone = 'file:/does/not/exist'\nworkers = 'env:'";
     let expected = "line 2: node.name: the environment variable LARDER_TEST_NOT_SET is not set: set it
 line 3: node.zone: the file \"/does/not/exist\" can't be read: No such file or directory (os error 2)
 line 4: node.workers: expected the name of an environment variable after \"env:\", but found \"\"";
-    assert_eq!(mistakes(text), expected);
+    assert_eq!(error_text(text), expected);
 }
 
 #[test]
-fn what_a_file_held_is_never_repeated() {
+fn errors_never_quote_a_referenced_file() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), "hunter2\u{7}").unwrap();
     let path = file.path().display();
     for key in ["node.workers", "node.zone", "node.listen", "cluster.ring", "cluster.members"] {
         let text = format!("{key} = 'file:{path}'");
-        let found = mistakes(&text);
-        assert!(!found.contains("hunter2") && found.contains("but found something else in file:"), "{found}");
+        let message = error_text(&text);
+        assert!(!message.contains("hunter2") && message.contains("but found something else in file:"), "{message}");
     }
     let config = format!("[groups.a.origin]\nkind='http'\nurl='http://x/{{key}}'\nheaders.a = 'file:{path}'");
-    assert!(!mistakes(&config).contains("hunter2"));
+    assert!(!error_text(&config).contains("hunter2"));
 
     fs::write(file.path(), "['hunter2', 'a=x:1']").unwrap();
     let expected = format!(
         "line 3: cluster.members[0]: expected NAME=ADDRESS such as \"a=10.0.0.1:5274\", but found something else in file:{path}"
     );
-    assert_eq!(mistakes(&format!("\n\ncluster.members = 'file:{path}'")), expected);
+    assert_eq!(error_text(&format!("\n\ncluster.members = 'file:{path}'")), expected);
     fs::write(file.path(), "slotz").unwrap();
-    assert!(!mistakes(&format!("cluster.ring = 'file:{path}'")).contains("slotz"));
+    assert!(!error_text(&format!("cluster.ring = 'file:{path}'")).contains("slotz"));
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn the_password_of_an_origin_is_not_shown() {
         |url: &str| format!("[groups.a.origin]\nkind = 'http'\nurl = '{url}'\nheaders = {{ token = 'hunter2' }}");
     let config = Config::parse(&origin("http://me:hunter2@x/{key}"), &[]).unwrap();
     assert!(!format!("{config:?}").contains("hunter2"));
-    assert!(!mistakes(&origin("http://me:hunter2@x/")).contains("hunter2"));
+    assert!(!error_text(&origin("http://me:hunter2@x/")).contains("hunter2"));
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn the_password_of_a_database_is_not_shown() {
         };
         let config = Config::parse(&origin(url), &[]).unwrap();
         assert!(!format!("{config:?}").contains("hunter2"));
-        assert!(!mistakes(&origin("ftp://hunter2")).contains("hunter2"));
+        assert!(!error_text(&origin("ftp://hunter2")).contains("hunter2"));
         assert!(!Override::origin("ftp://me:hunter2@x").unwrap_err().contains("hunter2"));
     }
 }

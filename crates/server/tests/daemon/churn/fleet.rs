@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::{
-    gossip::{agree, join_with, settle},
+    gossip::{join_with, wait_for_members, wait_until_settled},
     process::Daemon,
     registries,
 };
@@ -19,21 +19,21 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Nodes of these names, which agree on each other and have their slots.
     pub(crate) async fn start(names: &[&str], groups: &str) -> Self {
-        Self::start_in(None, names, groups).await
+        Self::start_nodes(None, names, groups).await
     }
 
     /// The same, where these keys of the configuration name a registry.
-    pub(crate) async fn registered(registry: String, names: &[&str], groups: &str) -> Self {
-        Self::start_in(Some(registry), names, groups).await
+    pub(crate) async fn start_with_registry(registry: String, names: &[&str], groups: &str) -> Self {
+        Self::start_nodes(Some(registry), names, groups).await
     }
 
-    async fn start_in(registry: Option<String>, names: &[&str], groups: &str) -> Self {
+    async fn start_nodes(registry: Option<String>, names: &[&str], groups: &str) -> Self {
         let mut fleet = Self { registry, groups: groups.to_owned(), nodes: Vec::new() };
         for name in names {
             fleet.nodes.push((name.to_string(), fleet.join(name).await));
         }
-        fleet.agree().await;
-        settle(&fleet.iter().collect::<Vec<_>>()).await;
+        fleet.wait_for_view().await;
+        wait_until_settled(&fleet.iter().collect::<Vec<_>>()).await;
         fleet
     }
 
@@ -48,31 +48,31 @@ impl Fleet {
     /// Starts a node more, until it is ready and all agree on it.
     pub(crate) async fn add(&mut self, name: &str) -> &Daemon {
         let node = self.join(name).await;
-        self.take_back(name, node);
-        self.agree().await;
+        self.insert(name, node);
+        self.wait_for_view().await;
         self.get(name)
     }
 
     /// Takes a node in that runs, or will.
-    pub(crate) fn take_back(&mut self, name: &str, node: Daemon) {
+    pub(crate) fn insert(&mut self, name: &str, node: Daemon) {
         self.nodes.push((name.to_owned(), node));
         self.nodes.sort_by(|one, other| one.0.cmp(&other.0));
     }
 
     /// Takes a node out of the fleet, whatever becomes of it.
     pub(crate) fn remove(&mut self, name: &str) -> Daemon {
-        let at = self.nodes.iter().position(|(its, _)| its == name).unwrap();
-        self.nodes.remove(at).1
+        let index = self.nodes.iter().position(|(node_name, _)| node_name == name).unwrap();
+        self.nodes.remove(index).1
     }
 
     pub(crate) fn get(&self, name: &str) -> &Daemon {
-        let (_, node) = self.nodes.iter().find(|(its, _)| its == name).unwrap();
+        let (_, node) = self.nodes.iter().find(|(node_name, _)| node_name == name).unwrap();
         node
     }
 
     /// Where clients find each of them.
-    pub(crate) fn doors(&self) -> Vec<(String, SocketAddr)> {
-        self.nodes.iter().map(|(name, node)| (name.clone(), node.clients)).collect()
+    pub(crate) fn addresses(&self) -> Vec<(String, SocketAddr)> {
+        self.nodes.iter().map(|(name, node)| (name.clone(), node.client_address)).collect()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Daemon> + Clone {
@@ -80,9 +80,9 @@ impl Fleet {
     }
 
     /// Waits until each node sees all of them, and nobody else.
-    pub(crate) async fn agree(&self) {
+    pub(crate) async fn wait_for_view(&self) {
         let nodes: Vec<&Daemon> = self.iter().collect();
         let names: Vec<&str> = self.nodes.iter().map(|(name, _)| name.as_str()).collect();
-        agree(&nodes, &names).await;
+        wait_for_members(&nodes, &names).await;
     }
 }

@@ -1,7 +1,7 @@
 //! Nodes that come and go under load, and what that costs the origin and those who ask.
 
 pub(crate) mod fleet;
-mod overtaken;
+mod view_change_races;
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,22 +11,22 @@ use rustix::process::Signal;
 
 use self::fleet::Fleet;
 use crate::{
-    client::{GROUP, ask, key_path, request, within},
-    moves::{Excess, moved, owners},
+    client::{GROUP, key_path, request, send_request, within},
+    moves::{ExtraLoads, moved_keys, owners},
     origin::Origin,
     process::Daemon,
-    traffic::{Plan, Report, Traffic},
+    traffic::{Traffic, TrafficPlan, TrafficReport},
 };
 
 /// As many as there are in the promise.
 const KEYS_LEN: usize = 20_000;
 
 /// So few that a restarted node's share of them is asked for within seconds.
-const ROLLED_KEYS_LEN: usize = 2_000;
+const ROLLING_RESTART_KEYS: usize = 2_000;
 
 /// How many keys are asked for at once where all have to be asked for soon, and in how many requests.
-const SWEPT_KEYS_LEN: usize = 100;
-const SWEEPERS: usize = 2;
+const SWEEP_BATCH_LEN: usize = 100;
+const SWEEP_CONCURRENCY: usize = 2;
 
 /// How long a node may take to leave: its `drain_timeout`, and some time for a busy machine.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(15);
@@ -35,7 +35,7 @@ const LEAVE_TIME_MAX: Duration = Duration::from_secs(15);
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// Of what it was, the hit ratio of no second may be less.
-const HIT_RATIO_KEPT: f64 = 0.95;
+const HIT_RATIO_MIN: f64 = 0.95;
 
 fn keys(len: usize) -> Vec<String> {
     (0..len).map(|number| format!("key{number}")).collect()
@@ -43,32 +43,38 @@ fn keys(len: usize) -> Vec<String> {
 
 /// Asks for each key once, through all nodes by turns, and sees to it that all are found.
 async fn sweep(fleet: &Fleet, keys: &[String]) {
-    let doors = fleet.iter().map(|node| node.clients).cycle();
-    let ask_many = async |(door, keys): (_, &[String])| {
+    let addresses = fleet.iter().map(|node| node.client_address).cycle();
+    let get_many = async |(address, keys): (_, &[String])| {
         let body = serde_json::json!({ "keys": keys }).to_string();
-        let answer =
-            ask(door, request(Method::POST, &format!("/v1/groups/{GROUP}/get-many"), &[], body)).await.unwrap();
-        let answer = answer.json();
-        assert_eq!(answer["values"].as_object().map_or(0, |values| values.len()), keys.len(), "{}", answer["errors"]);
+        let response = send_request(address, request(Method::POST, &format!("/v1/groups/{GROUP}/get-many"), &[], body))
+            .await
+            .unwrap();
+        let response = response.json();
+        assert_eq!(
+            response["values"].as_object().map_or(0, |values| values.len()),
+            keys.len(),
+            "{}",
+            response["errors"]
+        );
     };
-    stream::iter(doors.zip(keys.chunks(SWEPT_KEYS_LEN))).for_each_concurrent(SWEEPERS, ask_many).await;
+    stream::iter(addresses.zip(keys.chunks(SWEEP_BATCH_LEN))).for_each_concurrent(SWEEP_CONCURRENCY, get_many).await;
 }
 
 /// Clients of all nodes.
-fn traffic(fleet: &Fleet, origin: &Arc<Origin>, keys: &[String]) -> Traffic {
-    let plan = Plan {
+fn start_traffic(fleet: &Fleet, origin: &Arc<Origin>, keys: &[String]) -> Traffic {
+    let plan = TrafficPlan {
         keys: keys.to_vec(),
         callers: 8,
         pause: Duration::from_millis(25),
         path: |key| key_path(key),
         window: Duration::from_secs(1),
     };
-    Traffic::start(plan, fleet.iter().map(|node| node.clients), origin)
+    Traffic::start(plan, fleet.iter().map(|node| node.client_address), origin)
 }
 
 /// Every node answered, and with the value.
-fn assert_undisturbed(report: &Report) {
-    let Report { unreached, refused, .. } = report;
+fn assert_undisturbed(report: &TrafficReport) {
+    let TrafficReport { unreached, refused, .. } = report;
     assert!(*unreached == 0 && refused.is_empty(), "{unreached} unreached; {refused:?}");
 }
 
@@ -78,85 +84,85 @@ async fn stop(node: &Daemon) {
 }
 
 /// Three nodes that have loaded every key.
-async fn three(origin: &Origin, keys: &[String]) -> Fleet {
+async fn start_three_nodes(origin: &Origin, keys: &[String]) -> Fleet {
     let fleet = Fleet::start(&["a", "b", "c"], &origin.group("")).await;
     sweep(&fleet, keys).await;
-    assert_eq!(origin.asked_len(), keys.len(), "each key is loaded once");
+    assert_eq!(origin.request_count(), keys.len(), "each key is loaded once");
     fleet
 }
 
 #[tokio::test]
-async fn a_node_that_joins_takes_its_keys_over_from_the_others_and_not_from_the_origin() {
+async fn joining_node_gets_its_keys_by_handoff_not_from_the_origin() {
     let (origin, keys) = (Arc::new(Origin::start().await), keys(KEYS_LEN));
-    let mut fleet = three(&origin, &keys).await;
-    let traffic = traffic(&fleet, &origin, &keys);
-    let joined = fleet.add("d").await.clients;
-    traffic.open(joined);
+    let mut fleet = start_three_nodes(&origin, &keys).await;
+    let traffic = start_traffic(&fleet, &origin, &keys);
+    let joined = fleet.add("d").await.client_address;
+    traffic.add_node(joined);
     sweep(&fleet, &keys).await;
     assert_undisturbed(&traffic.stop().await);
-    let moved = moved(&keys, &owners(&keys, &["a", "b", "c"]), &owners(&keys, &["a", "b", "c", "d"]));
-    let excess = Excess::of(&origin, &moved);
+    let moved = moved_keys(&keys, &owners(&keys, &["a", "b", "c"]), &owners(&keys, &["a", "b", "c", "d"]));
+    let excess = ExtraLoads::count(&origin, &moved);
     assert!(excess.total() * 100 <= moved.len(), "{excess:?} of {} keys that moved", moved.len());
 }
 
 #[tokio::test]
-async fn a_node_that_drains_hands_its_keys_over_and_not_to_the_origin() {
+async fn draining_node_hands_off_its_keys_without_origin_loads() {
     let (origin, keys) = (Arc::new(Origin::start().await), keys(KEYS_LEN));
-    let mut fleet = three(&origin, &keys).await;
-    let traffic = traffic(&fleet, &origin, &keys);
+    let mut fleet = start_three_nodes(&origin, &keys).await;
+    let traffic = start_traffic(&fleet, &origin, &keys);
     let leaving = fleet.remove("c");
     stop(&leaving).await;
-    traffic.close(leaving.clients);
-    fleet.agree().await;
+    traffic.remove_node(leaving.client_address);
+    fleet.wait_for_view().await;
     sweep(&fleet, &keys).await;
-    let Report { refused, failed, .. } = traffic.stop().await;
+    let TrafficReport { refused, failed, .. } = traffic.stop().await;
     assert!(refused.is_empty() && failed.is_empty(), "{refused:?}");
-    let moved = moved(&keys, &owners(&keys, &["a", "b", "c"]), &owners(&keys, &["a", "b"]));
-    let excess = Excess::of(&origin, &moved);
+    let moved = moved_keys(&keys, &owners(&keys, &["a", "b", "c"]), &owners(&keys, &["a", "b"]));
+    let excess = ExtraLoads::count(&origin, &moved);
     assert!(excess.total() * 100 <= moved.len(), "{excess:?} of {} keys that moved", moved.len());
 }
 
 #[tokio::test]
-async fn the_keys_of_a_node_that_dies_are_loaded_once_more_and_no_get_fails() {
+async fn crashed_nodes_keys_are_reloaded_once_and_no_get_fails() {
     let (origin, keys) = (Arc::new(Origin::start().await), keys(KEYS_LEN));
-    let mut fleet = three(&origin, &keys).await;
-    let traffic = traffic(&fleet, &origin, &keys);
+    let mut fleet = start_three_nodes(&origin, &keys).await;
+    let traffic = start_traffic(&fleet, &origin, &keys);
     let mut dead = fleet.remove("c");
     dead.kill();
-    traffic.close(dead.clients);
-    fleet.agree().await;
-    traffic.settle().await;
+    traffic.remove_node(dead.client_address);
+    fleet.wait_for_view().await;
+    traffic.wait_for_in_flight().await;
     let by_stand_ins = origin.loads_by_key();
     sweep(&fleet, &keys).await;
-    let Report { failed, slowest, .. } = traffic.stop().await;
+    let TrafficReport { failed, slowest, .. } = traffic.stop().await;
     assert!(failed.is_empty(), "{failed:?}");
     assert!(slowest < DEADLINE, "a get took {slowest:?}");
-    let moved = moved(&keys, &owners(&keys, &["a", "b", "c"]), &owners(&keys, &["a", "b"]));
-    let excess = Excess::of(&origin, &moved);
+    let moved = moved_keys(&keys, &owners(&keys, &["a", "b", "c"]), &owners(&keys, &["a", "b"]));
+    let excess = ExtraLoads::count(&origin, &moved);
     assert!(excess.total() * 10 <= moved.len() * 11, "{excess:?} of {} keys that moved", moved.len());
-    let again = origin.loads_by_key().into_iter().filter(|(key, loads)| loads - by_stand_ins[key] > 1);
-    let again: Vec<_> = again.collect();
-    assert!(again.is_empty(), "an owner loads each key once: {again:?}");
+    let reloaded = origin.loads_by_key().into_iter().filter(|(key, loads)| loads - by_stand_ins[key] > 1);
+    let reloaded: Vec<_> = reloaded.collect();
+    assert!(reloaded.is_empty(), "an owner loads each key once: {reloaded:?}");
 }
 
 #[tokio::test]
 async fn a_rolling_restart_keeps_the_hit_ratio() {
-    let (origin, keys) = (Arc::new(Origin::start().await), keys(ROLLED_KEYS_LEN));
+    let (origin, keys) = (Arc::new(Origin::start().await), keys(ROLLING_RESTART_KEYS));
     let names = ["a", "b", "c", "d", "e"];
     let mut fleet = Fleet::start(&names, &origin.group("")).await;
     sweep(&fleet, &keys).await;
-    let traffic = traffic(&fleet, &origin, &keys);
+    let traffic = start_traffic(&fleet, &origin, &keys);
     for name in names {
         let leaving = fleet.remove(name);
         stop(&leaving).await;
-        traffic.close(leaving.clients);
-        let back = fleet.add(name).await.clients;
-        traffic.open(back);
+        traffic.remove_node(leaving.client_address);
+        let restarted = fleet.add(name).await.client_address;
+        traffic.add_node(restarted);
     }
-    traffic.pass().await;
-    let Report { refused, failed, windows, .. } = traffic.stop().await;
+    traffic.wait_for_full_pass().await;
+    let TrafficReport { refused, failed, windows, .. } = traffic.stop().await;
     assert!(refused.is_empty() && failed.is_empty(), "{refused:?}");
     let ratios: Vec<f64> = windows.iter().map(|window| window.hit_ratio()).collect();
     // Each key was loaded before, so that without a restart every get is a hit.
-    assert!(ratios.iter().all(|ratio| *ratio >= HIT_RATIO_KEPT), "{ratios:.3?}");
+    assert!(ratios.iter().all(|ratio| *ratio >= HIT_RATIO_MIN), "{ratios:.3?}");
 }

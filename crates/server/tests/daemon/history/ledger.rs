@@ -20,19 +20,19 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, time::sleep};
 
-use super::record::{Id, Version};
+use super::record::{Version, WriteId};
 
 /// How long it takes at most from where it looks a key up to where it answers: changes come in between.
-const LATE_MAX: Duration = Duration::from_millis(20);
+const DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// What bodies have before the padding: an id.
-const ID_END: char = ' ';
+const ID_SEPARATOR: char = ' ';
 
 /// What is known of a key.
 #[derive(Clone, Copy, Default)]
-struct Entry {
+struct LedgerEntry {
     /// What it has, if it is there.
-    id: Option<Id>,
+    id: Option<WriteId>,
     /// Of the last write that came through Larder.
     version: Version,
 }
@@ -40,21 +40,21 @@ struct Entry {
 /// An HTTP origin of what was written into it.
 pub(crate) struct Ledger {
     address: SocketAddr,
-    state: Arc<State>,
+    state: Arc<LedgerState>,
 }
 
-struct State {
-    entries: Mutex<HashMap<String, Entry>>,
-    last: AtomicU64,
-    chance: Mutex<Rng>,
+struct LedgerState {
+    entries: Mutex<HashMap<String, LedgerEntry>>,
+    last_id: AtomicU64,
+    rng: Mutex<Rng>,
 }
 
 impl Ledger {
     pub(crate) async fn start(seed: u64) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let chance = Mutex::new(Rng::with_seed(seed));
-        let state = Arc::new(State { entries: Mutex::default(), last: AtomicU64::new(0), chance });
+        let rng = Mutex::new(Rng::with_seed(seed));
+        let state = Arc::new(LedgerState { entries: Mutex::default(), last_id: AtomicU64::new(0), rng });
         tokio::spawn(serve(listener, state.clone()));
         Self { address, state }
     }
@@ -65,55 +65,55 @@ impl Ledger {
     }
 
     /// Gives a key a new value, which is greater than all before.
-    pub(crate) fn change(&self, key: &str) -> Id {
+    pub(crate) fn change(&self, key: &str) -> WriteId {
         let mut entries = self.state.entries.lock();
-        let id = self.state.last.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = self.state.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         entries.entry(key.to_owned()).or_default().id = Some(id);
         id
     }
 }
 
-async fn serve(listener: TcpListener, state: Arc<State>) {
+async fn serve(listener: TcpListener, state: Arc<LedgerState>) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         let state = state.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             let state = state.clone();
-            async move { Ok::<_, Infallible>(answer(request, &state).await) }
+            async move { Ok::<_, Infallible>(respond(request, &state).await) }
         });
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }
 
 /// Does what is asked at once, or just before the answer, by chance.
-async fn answer(request: Request<Incoming>, state: &State) -> Response<Full<Bytes>> {
+async fn respond(request: Request<Incoming>, state: &LedgerState) -> Response<Full<Bytes>> {
     let key = request.uri().path().trim_start_matches('/').to_owned();
     let (method, version) = (request.method().clone(), request.headers().get("larder-version").cloned());
     // Of one that broke off nothing is done.
     let Ok(body) = request.into_body().collect().await else { return status(StatusCode::BAD_REQUEST) };
-    let (late, is_done_late) = {
-        let mut chance = state.chance.lock();
-        (LATE_MAX.mul_f64(chance.f64()), chance.bool())
+    let (delay, delay_first) = {
+        let mut rng = state.rng.lock();
+        (DELAY_MAX.mul_f64(rng.f64()), rng.bool())
     };
-    if is_done_late {
-        sleep(late).await;
+    if delay_first {
+        sleep(delay).await;
     }
-    let answer = match version {
+    let response = match version {
         None => state.get(&key),
         Some(version) => {
             let version = Version::from_str_radix(version.to_str().unwrap(), 16).unwrap();
             let body = String::from_utf8(body.to_bytes().to_vec()).unwrap();
-            let id = (method == Method::PUT).then(|| body.split(ID_END).next().unwrap().parse().unwrap());
+            let id = (method == Method::PUT).then(|| body.split(ID_SEPARATOR).next().unwrap().parse().unwrap());
             state.write(&key, id, version)
         }
     };
-    if !is_done_late {
-        sleep(late).await;
+    if !delay_first {
+        sleep(delay).await;
     }
-    answer
+    response
 }
 
-impl State {
+impl LedgerState {
     fn get(&self, key: &str) -> Response<Full<Bytes>> {
         match self.entries.lock().get(key).and_then(|entry| entry.id) {
             Some(id) => Response::new(Full::from(id.to_string())),
@@ -122,13 +122,13 @@ impl State {
     }
 
     /// Takes nothing that is older than what it has.
-    fn write(&self, key: &str, id: Option<Id>, version: Version) -> Response<Full<Bytes>> {
+    fn write(&self, key: &str, id: Option<WriteId>, version: Version) -> Response<Full<Bytes>> {
         let mut entries = self.entries.lock();
         let entry = entries.entry(key.to_owned()).or_default();
         if version <= entry.version {
             return status(StatusCode::CONFLICT);
         }
-        *entry = Entry { id, version };
+        *entry = LedgerEntry { id, version };
         status(StatusCode::NO_CONTENT)
     }
 }

@@ -6,24 +6,24 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// What is written: each write of a run has its own.
-pub(crate) type Id = u64;
+pub(crate) type WriteId = u64;
 
 /// A version as its `ETag` shows it; later ones are greater.
 pub(crate) type Version = u128;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Op {
+pub(crate) enum OpKind {
     Get,
-    Put(Id),
+    Put(WriteId),
     /// Only while the key has this version.
-    PutIf(Version, Id),
-    PutIfAbsent(Id),
+    PutIf(Version, WriteId),
+    PutIfAbsent(WriteId),
     Delete,
 }
 
-impl Op {
+impl OpKind {
     /// What it writes, if it does; `None` in it: nothing is there afterwards.
-    pub(crate) fn writes(self) -> Option<Option<Id>> {
+    pub(crate) fn written_value(self) -> Option<Option<WriteId>> {
         match self {
             Self::Get => None,
             Self::Put(id) | Self::PutIf(_, id) | Self::PutIfAbsent(id) => Some(Some(id)),
@@ -35,15 +35,15 @@ impl Op {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
     /// A get's value.
-    Found(Id, Version),
+    Found(WriteId, Version),
     /// A get found nothing.
-    Nothing,
+    NotFound,
     /// A write was done; its version, where it is told.
-    Done(Option<Version>),
+    Acknowledged(Option<Version>),
     /// A write's condition was not met.
-    Refused,
+    ConditionFailed,
     /// The answer says that nothing was done, or a get got none.
-    NotDone,
+    Failed,
     /// Nobody knows: a write may have been done, or may be yet.
     Unknown,
 }
@@ -55,48 +55,48 @@ pub(crate) struct Operation {
     /// Which node was asked.
     pub(crate) node: String,
     pub(crate) key: Arc<str>,
-    pub(crate) op: Op,
+    pub(crate) op: OpKind,
     /// When it was about to be sent, since the history began.
     pub(crate) began: Duration,
     /// When its answer was there.
     pub(crate) ended: Duration,
     pub(crate) outcome: Outcome,
     /// How the node put it: status, kind of problem, where the value came from.
-    pub(crate) said: String,
+    pub(crate) summary: String,
 }
 
 impl Operation {
     /// A write that was acknowledged.
-    pub(crate) fn is_done(&self) -> bool {
-        matches!(self.outcome, Outcome::Done(_))
+    pub(crate) fn is_acknowledged(&self) -> bool {
+        matches!(self.outcome, Outcome::Acknowledged(_))
     }
 
     /// From when on it can't take effect any more. One of unknown outcome may do so at any time.
-    pub(crate) fn over(&self) -> Duration {
+    pub(crate) fn latest_effect_time(&self) -> Duration {
         if self.outcome == Outcome::Unknown { Duration::MAX } else { self.ended }
     }
 
     /// Whether it may have taken effect.
-    pub(crate) fn may_be_done(&self) -> bool {
-        self.is_done() || self.outcome == Outcome::Unknown
+    pub(crate) fn may_have_applied(&self) -> bool {
+        self.is_acknowledged() || self.outcome == Outcome::Unknown
     }
 }
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { client, node, key, op, began, ended, outcome, said } = self;
+        let Self { client, node, key, op, began, ended, outcome, summary } = self;
         let ms = |time: &Duration| time.as_secs_f64() * 1e3;
         write!(f, "{:10.3} … {:10.3} ms  client {client:2} at {node}  {key}: ", ms(began), ms(ended))?;
         match op {
-            Op::PutIf(version, id) => write!(f, "PutIf({version:024x}, {id})")?,
+            OpKind::PutIf(version, id) => write!(f, "PutIf({version:024x}, {id})")?,
             op => write!(f, "{op:?}")?,
         }
         match outcome {
             Outcome::Found(id, version) => write!(f, " → {id} of version {version:024x}")?,
-            Outcome::Done(Some(version)) => write!(f, " → done, version {version:024x}")?,
+            Outcome::Acknowledged(Some(version)) => write!(f, " → done, version {version:024x}")?,
             outcome => write!(f, " → {outcome:?}")?,
         }
-        write!(f, "  ({said})")
+        write!(f, "  ({summary})")
     }
 }
 
@@ -107,7 +107,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    pub(crate) fn begin() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self { start: Instant::now(), operations: Mutex::default() })
     }
 
@@ -137,28 +137,28 @@ impl History {
 
 /// Histories that are written down by hand.
 #[cfg(test)]
-pub(crate) mod by_hand {
+pub(crate) mod fixtures {
     use super::*;
 
     /// An operation of client 0 from one millisecond to another.
-    pub(crate) fn op(began: u64, ended: u64, op: Op, outcome: Outcome) -> Operation {
+    pub(crate) fn op(began: u64, ended: u64, op: OpKind, outcome: Outcome) -> Operation {
         let (began, ended) = (Duration::from_millis(began), Duration::from_millis(ended));
-        Operation { client: 0, node: "a".into(), key: "k".into(), op, began, ended, outcome, said: String::new() }
+        Operation { client: 0, node: "a".into(), key: "k".into(), op, began, ended, outcome, summary: String::new() }
     }
 
-    pub(crate) fn put(began: u64, ended: u64, id: Id) -> Operation {
-        op(began, ended, Op::Put(id), Outcome::Done(Some(id.into())))
+    pub(crate) fn put(began: u64, ended: u64, id: WriteId) -> Operation {
+        op(began, ended, OpKind::Put(id), Outcome::Acknowledged(Some(id.into())))
     }
 
-    pub(crate) fn got(began: u64, ended: u64, id: Id) -> Operation {
-        op(began, ended, Op::Get, Outcome::Found(id, id.into()))
+    pub(crate) fn get_found(began: u64, ended: u64, id: WriteId) -> Operation {
+        op(began, ended, OpKind::Get, Outcome::Found(id, id.into()))
     }
 
-    pub(crate) fn got_nothing(began: u64, ended: u64) -> Operation {
-        op(began, ended, Op::Get, Outcome::Nothing)
+    pub(crate) fn get_not_found(began: u64, ended: u64) -> Operation {
+        op(began, ended, OpKind::Get, Outcome::NotFound)
     }
 
     pub(crate) fn deleted(began: u64, ended: u64) -> Operation {
-        op(began, ended, Op::Delete, Outcome::Done(None))
+        op(began, ended, OpKind::Delete, Outcome::Acknowledged(None))
     }
 }

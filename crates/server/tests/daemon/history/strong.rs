@@ -14,32 +14,32 @@ use tokio::{
 };
 
 use super::{
-    clients::{Clients, Crowd, Does},
+    clients::{ClientAction, ClientPool, ClientSpec},
     ledger::Ledger,
-    linear,
-    record::{History, Op, Operation, Outcome},
-    torture::{LEAVE_TIME_MAX, REQUESTS_BETWEEN, end, keys, seed},
+    linearizability,
+    record::{History, OpKind, Operation, Outcome},
+    torture::{LEAVE_TIME_MAX, REQUESTS_BETWEEN_FAULTS, keys, seed, test_deadline},
 };
 use crate::{
     churn::fleet::Fleet,
     client::within,
-    gossip::agree,
+    gossip::wait_for_members,
+    gossip_relays::GossipRelays,
     process::Daemon,
     proxy::{Mode, Proxy},
     registries::{LEASE_TTL, Registry, by_each_registry, start_at},
-    ways::Ways,
 };
 
 /// How many keys there are. Each is asked for often enough that answers out of order would be seen.
 const KEYS_LEN: usize = 12;
 
 /// Of how many events in a row one is a fault of each kind: of a node and of the registry.
-const KINDS: usize = 5;
+const FAULT_KINDS: usize = 5;
 
 /// Writes that have to be done at least in a test.
 const WRITES_MIN: usize = 100;
 
-by_each_registry!(what_clients_see_is_linearizable, who_is_cut_off_answers_with_nothing_old);
+by_each_registry!(history_is_linearizable_under_node_and_registry_faults, partitioned_node_serves_no_stale_values);
 
 fn groups(ledger: &Ledger) -> String {
     format!(
@@ -49,123 +49,125 @@ fn groups(ledger: &Ledger) -> String {
     )
 }
 
-async fn what_clients_see_is_linearizable(mut registry: impl Registry) {
+async fn history_is_linearizable_under_node_and_registry_faults(mut registry: impl Registry) {
     let ledger = Ledger::start(seed()).await;
-    let mut fleet = Fleet::registered(registry.cluster(), &["a", "b", "c"], &groups(&ledger)).await;
-    let (clients, end, mut chance) = (begin(fleet.doors()), end(), Rng::with_seed(seed()));
-    clients.go_on_for(REQUESTS_BETWEEN).await;
-    let mut kinds: Vec<usize> = (0..KINDS).collect();
-    chance.shuffle(&mut kinds);
+    let mut fleet = Fleet::start_with_registry(registry.discovery_settings(), &["a", "b", "c"], &groups(&ledger)).await;
+    let (clients, deadline, mut rng) = (start_clients(fleet.addresses()), test_deadline(), Rng::with_seed(seed()));
+    clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
+    let mut kinds: Vec<usize> = (0..FAULT_KINDS).collect();
+    rng.shuffle(&mut kinds);
     for kind in kinds.into_iter().cycle() {
-        let name = *chance.choice(&["a", "b", "c"]).unwrap();
+        let name = *rng.choice(&["a", "b", "c"]).unwrap();
         match kind {
             0 => {
                 fleet.get(name).signal(Signal::STOP);
                 // The pause itself: after half a lease others have not noticed, after four they have its keys.
-                sleep(LEASE_TTL.mul_f64(0.5 + 3.5 * chance.f64())).await;
+                sleep(LEASE_TTL.mul_f64(0.5 + 3.5 * rng.f64())).await;
                 fleet.get(name).signal(Signal::CONT);
             }
             1 => {
                 fleet.remove(name).kill();
-                clients.tell_of(fleet.doors());
-                fleet.agree().await;
+                clients.set_nodes(fleet.addresses());
+                fleet.wait_for_view().await;
                 fleet.add(name).await;
             }
             2 => {
                 fleet.add("d").await;
-                clients.tell_of(fleet.doors());
-                clients.go_on_for(REQUESTS_BETWEEN).await;
+                clients.set_nodes(fleet.addresses());
+                clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
                 let drained = fleet.remove("d");
-                clients.tell_of(fleet.doors());
+                clients.set_nodes(fleet.addresses());
                 drained.signal(Signal::TERM);
                 assert_eq!(within(LEAVE_TIME_MAX, "to leave", drained.exit_code()).await, Some(0));
             }
             3 => {
                 registry.pause();
                 // For longer than a proof counts.
-                sleep(LEASE_TTL.mul_f64(1.0 + chance.f64())).await;
+                sleep(LEASE_TTL.mul_f64(1.0 + rng.f64())).await;
                 registry.resume();
             }
             _ => {
                 registry.kill();
-                sleep(LEASE_TTL.mul_f64(chance.f64())).await;
+                sleep(LEASE_TTL.mul_f64(rng.f64())).await;
                 registry.restart();
             }
         }
-        fleet.agree().await;
-        clients.tell_of(fleet.doors());
-        clients.go_on_for(REQUESTS_BETWEEN).await;
-        if Instant::now() > end {
+        fleet.wait_for_view().await;
+        clients.set_nodes(fleet.addresses());
+        clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
+        if Instant::now() > deadline {
             break;
         }
     }
-    judge(&*clients.end().await);
+    assert_linearizable(&*clients.finish().await);
 }
 
 /// Clients reach a node that neither the others nor the registry reach.
-async fn who_is_cut_off_answers_with_nothing_old<R: Registry>(registry: R) {
+async fn partitioned_node_serves_no_stale_values<R: Registry>(registry: R) {
     let ledger = Ledger::start(seed()).await;
-    let hosts = Ways::between(3).await;
-    let (mut nodes, mut ways) = (Vec::new(), Vec::new());
-    for (place, name) in ["a", "b", "c"].into_iter().enumerate() {
-        let (known, real) = (hosts.advertised(place).ip(), hosts.to(place).ip());
-        let listener = TcpListener::bind((known, 0)).await.unwrap();
+    let hosts = GossipRelays::start(3).await;
+    let (mut nodes, mut proxies) = (Vec::new(), Vec::new());
+    for (index, name) in ["a", "b", "c"].into_iter().enumerate() {
+        let (advertised, real) = (hosts.advertised(index).ip(), hosts.bind_address(index).ip());
+        let listener = TcpListener::bind((advertised, 0)).await.unwrap();
         let peer = SocketAddr::new(real, listener.local_addr().unwrap().port());
-        let listeners = format!("advertise = \"{known}\"\nlisten = \"{real}:0\"\npeer = \"{peer}\"");
+        let listeners = format!("advertise = \"{advertised}\"\nlisten = \"{real}:0\"\npeer = \"{peer}\"");
         let to_registry = Proxy::before(registry.address()).await;
-        let cluster = R::cluster_at(&format!("http://{}", to_registry.address));
-        ways.push([Proxy::at(listener, peer), to_registry]);
+        let cluster = R::discovery_settings_at(&format!("http://{}", to_registry.address));
+        proxies.push([Proxy::at(listener, peer), to_registry]);
         nodes.push(start_at(&listeners, name, LEASE_TTL, &cluster, &groups(&ledger)).await);
     }
     let all: Vec<&Daemon> = nodes.iter().collect();
-    agree(&all, &["a", "b", "c"]).await;
-    let doors = ["a", "b", "c"].iter().zip(&nodes).map(|(name, node)| ((*name).to_owned(), node.clients));
-    let (clients, end, mut chance) = (begin(doors.collect()), end(), Rng::with_seed(seed()));
-    clients.go_on_for(REQUESTS_BETWEEN).await;
+    wait_for_members(&all, &["a", "b", "c"]).await;
+    let addresses = ["a", "b", "c"].iter().zip(&nodes).map(|(name, node)| ((*name).to_owned(), node.client_address));
+    let (clients, deadline, mut rng) = (start_clients(addresses.collect()), test_deadline(), Rng::with_seed(seed()));
+    clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     loop {
-        let cut_off = chance.choice(&ways).unwrap();
-        cut_off.iter().for_each(|way| way.set(Mode::Stall));
+        let partitioned = rng.choice(&proxies).unwrap();
+        partitioned.iter().for_each(|proxy| proxy.set(Mode::Stall));
         // Until the others have its keys, and write them.
         sleep(4 * LEASE_TTL).await;
-        clients.go_on_for(REQUESTS_BETWEEN).await;
-        cut_off.iter().for_each(|way| way.set(Mode::Pass));
-        agree(&all, &["a", "b", "c"]).await;
-        clients.go_on_for(REQUESTS_BETWEEN).await;
-        if Instant::now() > end {
+        clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
+        partitioned.iter().for_each(|proxy| proxy.set(Mode::Pass));
+        wait_for_members(&all, &["a", "b", "c"]).await;
+        clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
+        if Instant::now() > deadline {
             break;
         }
     }
-    judge(&*clients.end().await);
+    assert_linearizable(&*clients.finish().await);
 }
 
 /// Readers, writers, and some that write what they have read.
-fn begin(doors: Vec<(String, SocketAddr)>) -> Clients {
-    let mut clients = Clients::new(doors, seed());
-    for (does, per_node, pause_ms) in [(Does::Get, 2, 20), (Does::Write, 1, 60), (Does::Count, 1, 60)] {
+fn start_clients(addresses: Vec<(String, SocketAddr)>) -> ClientPool {
+    let mut clients = ClientPool::new(addresses, seed());
+    for (action, per_node, pause_ms) in
+        [(ClientAction::Get, 2, 20), (ClientAction::Write, 1, 60), (ClientAction::CompareAndSet, 1, 60)]
+    {
         let (keys, pause) = (keys("strong", KEYS_LEN), Duration::from_millis(pause_ms));
-        clients.begin(&Crowd { group: "strong", keys, per_node, does, pause, padding: 0 });
+        clients.spawn(&ClientSpec { group: "strong", keys, per_node, action, pause, padding: 0 });
     }
     clients
 }
 
 #[track_caller]
-fn judge(history: &History) {
+fn assert_linearizable(history: &History) {
     let mut writes = 0;
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for mut operations in history.by_key().into_values() {
-        writes += operations.iter().filter(|operation| operation.is_done()).count();
-        operations.iter_mut().for_each(forgive);
-        wrong.extend(linear::check(&operations).err());
+        writes += operations.iter().filter(|operation| operation.is_acknowledged()).count();
+        operations.iter_mut().for_each(ignore_failed_cas);
+        violations.extend(linearizability::check(&operations).err());
     }
-    eprintln!("{} requests; {writes} writes done; {} keys wrong", history.len(), wrong.len());
-    assert!(wrong.is_empty(), "seed {}:\n{}", seed(), wrong.join("\n"));
+    eprintln!("{} requests; {writes} writes done; {} keys wrong", history.len(), violations.len());
+    assert!(violations.is_empty(), "seed {}:\n{}", seed(), violations.join("\n"));
     assert!(writes > WRITES_MIN, "{writes} writes");
 }
 
 /// A value that is loaded anew has another version, so that a compare-and-set may fail without need (rule V3): one that failed says
 /// nothing.
-fn forgive(operation: &mut Operation) {
-    if matches!((operation.op, operation.outcome), (Op::PutIf(..), Outcome::Refused)) {
-        operation.outcome = Outcome::NotDone;
+fn ignore_failed_cas(operation: &mut Operation) {
+    if matches!((operation.op, operation.outcome), (OpKind::PutIf(..), Outcome::ConditionFailed)) {
+        operation.outcome = Outcome::Failed;
     }
 }

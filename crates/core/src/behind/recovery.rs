@@ -1,0 +1,572 @@
+//! Gathering: a node that comes to act for slots gets the records of them from all members that may have any (rules B4 and B6).
+//!
+//! Each record is on two disks. So all of them are here once every member but one has told what it has; one that does not answer is done
+//! without. After a start that is not so: what this node had may have been taken over and flushed by others meanwhile, and everybody has
+//! to be heard. Where the list of members is fixed and the journal knows it, those who can't be reached are done without: they can have taken over
+//! only while this node was off the list, and the members that did are on it now. A group that is opened later has a start of its own.
+//!
+//! A gathered record may be too old to be flushed: `horizon.rs` decides that when all members have answered (rule B5).
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    fmt,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    Holder, Record, RecordId, RecordKey, ReplicaTracker,
+    horizon::{AgeCheck, OwnRecords, Witness},
+    message::{FetchCursor, RECORDS_LEN, RecordsOp, RecordsReply, SentRecord},
+    pieces::with_value,
+    replica_tracker::{FinishedRecovery, SlotsByTerm},
+};
+use crate::{
+    Error, ErrorKind, Group, Node, Version, View,
+    peer::PeerError,
+    placement::{Slot, SlotSet},
+    rules::{Rule, is_enabled},
+};
+
+/// How long a member may take to answer beyond the time that a flush may take, which it has to let end.
+const FETCH_GRACE: Duration = Duration::from_secs(3);
+
+/// The pause before a member is asked again; it doubles.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+
+/// The longest such pause.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// The pause after the journal could not be written.
+const JOURNAL_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Why a record that came back is a dead letter.
+const TOO_OLD: &str = "it came back late, and may have been at the origin before newer writes: see what the origin has, then retry or drop it";
+
+/// Slots whose records are being gathered.
+pub(super) struct Recovery {
+    id: u64,
+    /// Those of these groups, by their names: a node does not hold its groups.
+    groups: Arc<[Arc<str>]>,
+    slots: SlotsByTerm,
+    /// Who is to be asked and was not yet.
+    to_query: BTreeSet<Arc<str>>,
+    /// Who has not told all.
+    pending: BTreeSet<Arc<str>>,
+    /// Those of them that can't be reached.
+    unreachable: BTreeSet<Arc<str>>,
+    responded: BTreeSet<Arc<str>>,
+    /// The members that handed the slots over. They have the records, or say which members do.
+    releasers: BTreeSet<Arc<str>>,
+    /// Departed members that are asked only while a releaser can't be reached.
+    departed: BTreeSet<Arc<str>>,
+    /// How many may be done without.
+    missing_max: usize,
+    is_forced: bool,
+    age_check: AgeCheck,
+    /// Slots that went on to other nodes, which have all their records by now, by group.
+    recovered_elsewhere: HashMap<Arc<str>, SlotSet>,
+}
+
+/// What a node gives up to go on without members that don't answer.
+///
+/// ```
+/// use larder_core::behind::Takeover;
+///
+/// let takeover = Takeover { slots: 5_461, without: vec!["c".into()] };
+/// assert!(takeover.to_string().contains("what only c has"));
+/// ```
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Takeover {
+    /// How many slots waited.
+    pub slots: usize,
+    /// For whom.
+    pub without: Vec<Arc<str>>,
+}
+
+impl fmt::Display for Takeover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.slots == 0 {
+            return f.write_str("no slots wait for writes that other members may have: nothing is given up");
+        }
+        let without = self.without.join(", ");
+        let Self { slots, .. } = self;
+        write!(
+            f,
+            "{slots} slots are answered for from now on: acknowledged writes of theirs are given up, what only {without} has"
+        )
+    }
+}
+
+impl Recovery {
+    /// The members that are to be asked now.
+    fn take_members_to_query(&mut self) -> BTreeSet<Arc<str>> {
+        if self.releasers.is_subset(&self.responded) {
+            self.pending.retain(|name| !self.departed.contains(name));
+        } else if self.releasers.iter().any(|name| self.unreachable.contains(name) && self.pending.contains(name)) {
+            for name in self.departed.difference(&self.responded) {
+                if self.pending.insert(name.clone()) {
+                    self.to_query.insert(name.clone());
+                }
+            }
+        }
+        std::mem::take(&mut self.to_query)
+    }
+
+    /// Whether all is here, or as much as can be.
+    fn is_complete(&self) -> bool {
+        let can_miss = self.pending.len() <= self.missing_max && self.pending.is_subset(&self.unreachable);
+        self.is_forced || can_miss
+    }
+
+    /// Whether all its slots were gathered by later owners, or belong to a later gathering.
+    fn is_obsolete(&self) -> bool {
+        let slots = self.slots.all();
+        let is_passed_on =
+            |group| self.recovered_elsewhere.get(group).is_some_and(|passed| slots.difference(passed).is_empty());
+        slots.is_empty() || self.groups.iter().all(is_passed_on)
+    }
+
+    /// Whether it is about records of this group.
+    fn has_group(&self, group: &str) -> bool {
+        self.groups.iter().any(|found| **found == *group)
+    }
+}
+
+impl ReplicaTracker {
+    /// Members that have not told this node what a group has of some of these slots.
+    pub(super) fn missing_members_for(&self, group: &str, slots: &SlotSet) -> Vec<Arc<str>> {
+        let recoveries = self.recoveries.lock();
+        let overlaps = |it: &&Recovery| it.has_group(group) && !it.slots.all().is_disjoint(slots);
+        let matching = recoveries.iter().filter(overlaps);
+        let missing: BTreeSet<_> = matching.flat_map(|recovery| recovery.pending.iter().cloned()).collect();
+        missing.into_iter().collect()
+    }
+
+    /// Members that have not told what they may have of any slots.
+    pub(super) fn missing_members(&self) -> BTreeSet<Arc<str>> {
+        self.recoveries.lock().iter().flat_map(|recovery| recovery.pending.iter().cloned()).collect()
+    }
+
+    /// Another node has all records of these slots, so the members that this node did not hear about them are not missing any more.
+    pub(super) fn mark_recovered_elsewhere(&self, group: &Arc<str>, slots: &SlotSet) {
+        let mut recoveries = self.recoveries.lock();
+        for recovery in recoveries.iter_mut().filter(|recovery| recovery.has_group(group)) {
+            let passed = recovery.recovered_elsewhere.entry(group.clone()).or_default();
+            *passed = passed.union(slots);
+        }
+        let before = recoveries.len();
+        recoveries.retain(|recovery| !recovery.is_obsolete());
+        if recoveries.len() < before {
+            self.work.notify_one();
+        }
+    }
+
+    /// Whether the journal holds this record as its owner.
+    async fn owns(&self, id: &RecordId) -> Result<bool, Error> {
+        Ok(self.records.record(id.clone()).await?.is_some_and(|record| record.holder == Holder::Owner))
+    }
+
+    fn with_recovery<T>(&self, id: u64, update: impl FnOnce(&mut Recovery) -> T) -> Option<T> {
+        self.recoveries.lock().iter_mut().find(|recovery| recovery.id == id).map(update)
+    }
+
+    /// A member has told all that it has, and whom it has not heard itself.
+    fn mark_responded(&self, id: u64, me: &Arc<str>, name: &Arc<str>, missing: Vec<Arc<str>>) {
+        self.with_recovery(id, |recovery| {
+            recovery.pending.remove(name);
+            recovery.responded.insert(name.clone());
+            for other in missing {
+                recovery.departed.remove(&other);
+                if other != *me && !recovery.responded.contains(&other) && recovery.pending.insert(other.clone()) {
+                    recovery.to_query.insert(other);
+                }
+            }
+        });
+    }
+
+    fn set_unreachable(&self, id: u64, name: &Arc<str>, is_unreachable: bool) {
+        self.with_recovery(id, |recovery| {
+            if is_unreachable { recovery.unreachable.insert(name.clone()) } else { recovery.unreachable.remove(name) }
+        });
+        self.changed.send_replace(());
+    }
+}
+
+impl Node {
+    /// Begins to gather records of slots that this node has come to act for. Gives back what is to be polled for that.
+    pub(super) fn start_recoveries(
+        &self,
+        tracker: &ReplicaTracker,
+        view: &View,
+    ) -> Vec<impl Future<Output = ()> + Send + use<>> {
+        let (held, groups) = (SlotsByTerm::from_pairs(self.ownership().unrecovered()), self.write_behind_groups());
+        // What is asked before there is a group is asked of none (rule B6).
+        if held.is_empty() || groups.is_empty() {
+            return Vec::new();
+        }
+        let mut recoveries = tracker.recoveries.lock();
+        // Groups that lack the same, and are as far, are gathered together.
+        let mut batches: Vec<(bool, SlotsByTerm, Vec<Arc<str>>)> = Vec::new();
+        for group in &*groups {
+            let (is_past_startup, mut unrecovered) = tracker.unrecovered(group.name(), &held);
+            for recovery in recoveries.iter().filter(|recovery| recovery.has_group(group.name())) {
+                unrecovered = unrecovered.difference(&recovery.slots);
+            }
+            match batches.iter_mut().find(|(started, slots, _)| *started == is_past_startup && *slots == unrecovered) {
+                Some((_, _, groups)) => groups.push(group.name().clone()),
+                None => batches.push((is_past_startup, unrecovered, vec![group.name().clone()])),
+            }
+        }
+        self.publish_recovered(tracker, held.clone());
+        batches.retain(|(_, slots, _)| !slots.is_empty());
+        let (before, remembered) = (&tracker.previous_members, tracker.records.members());
+        let present: BTreeSet<Arc<str>> = view.members().iter().map(|member| member.name.clone()).collect();
+        // A journal that knows of none has just been made, perhaps in the place of one that was lost.
+        let has_same_members = before.as_ref().is_some_and(|names| names.iter().cloned().eq(present.iter().cloned()));
+        let trusts_journal = (tracker.is_static && has_same_members) || !is_enabled(Rule::B6);
+        let mut started = Vec::with_capacity(batches.len());
+        for (is_past_startup, slots, groups) in batches {
+            let mut missing: BTreeSet<Arc<str>> = BTreeSet::new();
+            missing.extend(present.iter().cloned());
+            missing.extend(remembered.iter().flatten().cloned());
+            let mut departed = tracker.departed.lock().clone();
+            let releasers = self.ownership().releasers(&slots.all());
+            if releasers.is_none() {
+                missing.append(&mut departed);
+            }
+            if !(is_past_startup || trusts_journal) {
+                missing.extend(tracker.unseen_members());
+            }
+            // What an earlier gathering of the slots has not got is still to be had.
+            let is_earlier = |recovery: &&Recovery| {
+                let shares_group = groups.iter().any(|group| recovery.has_group(group));
+                shares_group && !recovery.slots.all().is_disjoint(&slots.all())
+            };
+            for recovery in recoveries.iter().filter(is_earlier) {
+                missing.extend(recovery.pending.iter().cloned());
+            }
+            missing.remove(self.name());
+            let missing_max = match (is_past_startup, before) {
+                _ if !is_enabled(Rule::B4) => usize::MAX,
+                (false, _) if trusts_journal => usize::MAX,
+                (false, Some(_)) => 0,
+                _ => 1,
+            };
+            departed.retain(|name| !missing.contains(name));
+            let to_query = missing.clone();
+            let unreachable = if is_enabled(Rule::B4) { BTreeSet::new() } else { missing.clone() };
+            let is_only_owner = missing.is_empty() || (trusts_journal && !is_past_startup);
+            let own = if is_only_owner { OwnRecords::PendingAt(tracker.startup_floor) } else { OwnRecords::InDoubt };
+            started.push(Recovery {
+                id: tracker.next_recovery_id.fetch_add(1, Ordering::Relaxed),
+                groups: groups.into(),
+                slots,
+                to_query,
+                pending: missing,
+                unreachable,
+                responded: BTreeSet::new(),
+                releasers: releasers.unwrap_or_default(),
+                departed,
+                missing_max,
+                is_forced: false,
+                age_check: AgeCheck::new(own),
+                recovered_elsewhere: HashMap::new(),
+            });
+        }
+        // Of these slots this node has let go since.
+        let restarted =
+            started.iter().fold(SlotSet::default(), |restarted, recovery| restarted.union(&recovery.slots.all()));
+        for recovery in recoveries.iter_mut() {
+            let superseded = recovery.slots.difference(&held).intersection(&restarted);
+            recovery.slots = recovery.slots.difference(&superseded);
+        }
+        recoveries.retain(|recovery| !recovery.is_obsolete());
+        let mut tasks = Vec::with_capacity(started.len());
+        for recovery in started {
+            tasks.push(self.clone().run_recovery(recovery.id));
+            recoveries.push(recovery);
+        }
+        tasks
+    }
+
+    /// Of those of these slots of which no group lacks anything all records are here.
+    fn publish_recovered(&self, tracker: &ReplicaTracker, slots: SlotsByTerm) {
+        let (groups_opened, groups) = (tracker.groups_opened(), self.write_behind_groups());
+        let without =
+            |slots: SlotsByTerm, group: &Group| slots.difference(&tracker.unrecovered(group.name(), &slots).1);
+        self.ownership().mark_recovered(&groups.iter().fold(slots, without).pairs());
+        if tracker.groups_opened() != groups_opened {
+            // One that has opened meanwhile may lack some.
+            self.ownership().reset_recovered();
+            tracker.work.notify_one();
+        }
+    }
+
+    /// Gathers until all is here, then takes it over.
+    async fn run_recovery(self, id: u64) {
+        let Some(tracker) = self.replica_tracker() else { return };
+        let mut fetches = FuturesUnordered::new();
+        loop {
+            let (mut changed, mut claims) = (tracker.changed.subscribe(), self.ownership().changes());
+            let Some((to_query, is_complete)) =
+                tracker.with_recovery(id, |recovery| (recovery.take_members_to_query(), recovery.is_complete()))
+            else {
+                return;
+            };
+            if is_complete {
+                break;
+            }
+            if self.recovering_slots(tracker, id).is_empty() {
+                // What is missing stays known, for who claims the slots now.
+                return;
+            }
+            for name in to_query {
+                let node = self.clone();
+                fetches.push(async move { (name.clone(), node.fetch_records(id, &name).await) });
+            }
+            tokio::select! {
+                Some((name, missing)) = fetches.next() => tracker.mark_responded(id, self.name(), &name, missing),
+                // The senders live as long as the node.
+                _ = changed.changed() => {}
+                _ = claims.changed() => {}
+            }
+        }
+        drop(fetches);
+        let age_check =
+            tracker.with_recovery(id, |recovery| std::mem::take(&mut recovery.age_check)).unwrap_or_default();
+        while let Err(error) = self.finish_recovery(tracker, id, &age_check).await {
+            tracing::warn!(%error, "records of writes can't be taken over: trying again");
+            sleep(JOURNAL_RETRY_DELAY).await;
+        }
+        tracker.work.notify_one();
+    }
+
+    /// The slots of a gathering that this node still acts for.
+    fn recovering_slots(&self, tracker: &ReplicaTracker, id: u64) -> SlotSet {
+        tracker.with_recovery(id, |recovery| self.ownership().still_held(&recovery.slots.pairs())).unwrap_or_default()
+    }
+
+    /// The slots of a gathering that this member acted for until it let go of them for this node.
+    fn slots_released_by(&self, tracker: &ReplicaTracker, id: u64, from: &str) -> SlotSet {
+        let (slots, now) =
+            (tracker.with_recovery(id, |recovery| recovery.slots.pairs()).unwrap_or_default(), self.clock().now());
+        let was_released = |(slot, term): &(Slot, Version)| self.ownership().accepts_handoff(*slot, from, *term, now);
+        slots.iter().filter(|pair| was_released(pair)).map(|(slot, _)| *slot).collect()
+    }
+
+    /// Has a member tell all that it has of slots, as often as it takes. Gives back whom that one has not heard.
+    async fn fetch_records(&self, id: u64, from: &Arc<str>) -> Vec<Arc<str>> {
+        let Some(tracker) = self.replica_tracker() else { return Vec::new() };
+        let (mut backoff, mut released, mut has_marks) = (BACKOFF_MIN, SlotSet::default(), false);
+        loop {
+            // Some may have gone on to others meanwhile, who act for them.
+            let slots = self.recovering_slots(tracker, id);
+            if slots.is_empty() {
+                // The member stays unheard. `run_recovery` sees the same change of the claims, and drops this future.
+                return std::future::pending().await;
+            }
+            // That is known for a while only.
+            released = released.union(&self.slots_released_by(tracker, id, from));
+            match self.try_fetch_records(tracker, id, from, &slots, &released, &mut has_marks).await {
+                Ok(missing) => return missing,
+                // It has no journal, and so nothing to tell.
+                Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return Vec::new(),
+                Err(error) => {
+                    tracing::debug!(%from, %error, "a member does not tell what records of writes it has");
+                    tracker.set_unreachable(id, from, !matches!(error, PeerError::Remote(_)));
+                }
+            }
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    async fn try_fetch_records(
+        &self,
+        tracker: &ReplicaTracker,
+        id: u64,
+        from: &Arc<str>,
+        slots: &SlotSet,
+        released: &SlotSet,
+        has_marks: &mut bool,
+    ) -> Result<Vec<Arc<str>>, PeerError> {
+        // Why records could not be kept, if some could not.
+        let (mut all_missing, mut append_error) = (Vec::new(), None);
+        let names = tracker.with_recovery(id, |recovery| recovery.groups.clone()).unwrap_or_default();
+        let prefers_own = tracker.with_recovery(id, |recovery| recovery.age_check.prefers_own()).unwrap_or_default();
+        for group in &self.groups_named(&names) {
+            let (name, wait) = (group.name(), group.config().hard_timeout + FETCH_GRACE);
+            let mut after = FetchCursor::Start;
+            loop {
+                let request = RecordsOp::Fetch { slots: slots.clone(), after: after.clone() };
+                let RecordsReply::Page { records, marks, missing, horizon } =
+                    self.send_records_op(from, name, request, Instant::now() + wait).await?
+                else {
+                    return Err(PeerError::interrupted("it answered something else than it was asked"));
+                };
+                // Who had not heard everybody either can't say what still waits.
+                let had_recovered = !missing.contains(from);
+                let is_pending = |key: &RecordKey| {
+                    let has_released = had_recovered && released.contains(key.slot);
+                    Witness { has_released, is_split: self.ownership().is_split(key.slot) }.confirms_pending()
+                };
+                let keys = records.iter().map(|sent| &sent.record.id.place);
+                let pending: Vec<RecordKey> = keys.filter(|key| is_pending(key)).cloned().collect();
+                tracker.with_recovery(id, |recovery| {
+                    recovery.age_check.add_pending(pending);
+                    recovery.age_check.add_horizon(name, horizon);
+                });
+                all_missing.extend(missing);
+                if horizon > tracker.records.horizon(name) {
+                    tracker.records.raise_horizon(name.clone(), horizon).await.map_err(PeerError::Remote)?;
+                }
+                after = match (marks.last(), records.last()) {
+                    (Some(mark), _) => FetchCursor::Mark(mark.place.clone()),
+                    (None, Some(sent)) => FetchCursor::Record(sent.record.id.clone()),
+                    (None, None) => break,
+                };
+                let mut fetched = Vec::with_capacity(records.len());
+                let is_wanted = |sent: &SentRecord| append_error.is_none() && slots.contains(sent.record.id.place.slot);
+                for sent in records.into_iter().filter(is_wanted) {
+                    if prefers_own && tracker.owns(&sent.record.id).await.map_err(PeerError::Remote)? {
+                        continue;
+                    }
+                    // Of what is no more than a copy it is not known yet whether it is to be flushed.
+                    let holder =
+                        if is_pending(&sent.record.id.place) { Holder::Owner } else { Holder::CopyFor(from.clone()) };
+                    fetched.push(self.fetch_value(from, name, sent).await?.held_as(holder));
+                }
+                let stored = async {
+                    // In this order: what is settled need not be taken down.
+                    if !marks.is_empty() {
+                        tracker.records.settle(marks).await?;
+                    }
+                    // How old they may be is known when all have told.
+                    if !fetched.is_empty() {
+                        tracker.records.append_of_any_age(fetched).await?;
+                    }
+                    Ok::<(), Error>(())
+                };
+                match stored.await {
+                    // A journal may be full of writes that others have flushed since. The marks, which come last, make room for another try.
+                    Err(error) if error.kind() == ErrorKind::Overloaded && !*has_marks => append_error = Some(error),
+                    stored => stored.map_err(PeerError::Remote)?,
+                }
+            }
+        }
+        *has_marks = true;
+        // What can't be kept here has not been told.
+        append_error.map_or(Ok(all_missing), |error| Err(PeerError::Remote(error)))
+    }
+
+    /// A record with its value, if that has to be asked for.
+    async fn fetch_value(&self, from: &str, group: &Arc<str>, sent: SentRecord) -> Result<Record, PeerError> {
+        let SentRecord { record, large_value_len } = sent;
+        if large_value_len == 0 {
+            return Ok(record);
+        }
+        let mut value = bytes::BytesMut::new();
+        while (value.len() as u64) < large_value_len {
+            let request = RecordsOp::FetchPiece { id: record.id.clone(), offset: value.len() as u64 };
+            match self.send_records_op(from, group, request, Instant::now() + FETCH_GRACE).await? {
+                RecordsReply::Piece(piece) if !piece.is_empty() => value.extend_from_slice(&piece),
+                _ => return Err(PeerError::interrupted("a value ended before its length")),
+            }
+        }
+        with_value(record, value.freeze(), large_value_len).map_err(PeerError::Remote)
+    }
+
+    /// All that there is of the slots is here: it is this node's from now on.
+    async fn finish_recovery(&self, tracker: &ReplicaTracker, id: u64, age_check: &AgeCheck) -> Result<(), Error> {
+        let found = tracker.with_recovery(id, |it| (it.groups.clone(), it.slots.clone(), it.responded.clone()));
+        let Some((names, slots, responded)) = found else { return Ok(()) };
+        let groups = self.groups_named(&names);
+        let terms = slots.pairs();
+        // Who is not waited for any more may have told something that is on its way to the disk, where things are done in order.
+        tracker.records.discard(Vec::new()).await?;
+        for group in &groups {
+            self.adopt_group_records(tracker, group, &terms, age_check).await?;
+        }
+        let held = Arc::new(self.ownership().still_held(&terms));
+        tracker.mark_unreplicated(&held);
+        // A stop that was decided before these slots came ends first. Later ones leave them alone.
+        drop(tracker.flush_order.lock());
+        for group in &groups {
+            tracker.records.take_up_in(group.name(), held.clone()).await?;
+        }
+        // A claim may have stopped the flushers just before they took the slots up.
+        self.stop_flushing_inactive(&held);
+        tracker.recoveries.lock().retain(|recovery| recovery.id != id);
+        let slots = slots.intersection(&held);
+        tracker.mark_recovered(&groups, &slots);
+        self.publish_recovered(tracker, slots.clone());
+        tracker.pending_cleanup.lock().push(FinishedRecovery { sources: responded, groups: names, slots });
+        Ok(())
+    }
+
+    async fn adopt_group_records(
+        &self,
+        tracker: &ReplicaTracker,
+        group: &Group,
+        terms: &[(Slot, Version)],
+        age_check: &AgeCheck,
+    ) -> Result<(), Error> {
+        let records = &tracker.records;
+        let (held, horizon) = (Arc::new(self.ownership().still_held(terms)), records.horizon(group.name()));
+        let is_too_old = |Record { id, holder, .. }: &Record| {
+            age_check.is_too_old(id, holder, records.newest_version(&id.place).unwrap_or_default(), horizon)
+        };
+        let mut after: Option<RecordId> = None;
+        loop {
+            let mut page = records.records(group.name().clone(), held.clone(), after, RECORDS_LEN).await?;
+            let Some(last) = page.last() else { return Ok(()) };
+            after = Some(last.id.clone());
+            // A slot may have moved on while the disk was busy. Its records here are the next owner's second copies then.
+            let still_held = self.ownership().still_held(terms);
+            page.retain(|record| still_held.contains(record.id.place.slot));
+            let (old, page): (Vec<Record>, Vec<Record>) = page.into_iter().partition(is_too_old);
+            if !old.is_empty() {
+                // Those before the newest of a key go with it.
+                let newest = old.chunk_by(|one, next| one.id.place == next.id.place).filter_map(<[Record]>::last);
+                records.bury(newest.map(|record| (record.id.clone(), TOO_OLD.into())).collect()).await?;
+                let count = old.len();
+                group.stats().dead_letters.add(count as u64);
+                tracing::warn!(group = %group.name(), count, "writes that came back late are dead letters: {TOO_OLD}");
+            }
+            for record in &page {
+                group.adopt_record(record);
+            }
+            let replicas = page.into_iter().filter(|record| record.holder != Holder::Owner);
+            let replicas: Vec<RecordId> = replicas.map(|record| record.id).collect();
+            if !replicas.is_empty() {
+                records.hold(replicas, Holder::Owner).await?;
+            }
+        }
+    }
+
+    /// Goes on without the members that don't answer for the records of writes that they may have, and says what that gives up
+    /// (rules B4 and B6). To be done if they don't come back.
+    pub fn take_over_records(&self) -> Takeover {
+        let Some(tracker) = self.replica_tracker() else { return Takeover::default() };
+        let mut recoveries = tracker.recoveries.lock();
+        let (mut slots, mut without) = (SlotSet::default(), BTreeSet::new());
+        for recovery in recoveries.iter_mut() {
+            // Of what went to others meanwhile those are told whom nobody has heard.
+            let held = self.ownership().still_held(&recovery.slots.pairs());
+            if !held.is_empty() {
+                recovery.is_forced = true;
+                slots = slots.union(&held);
+                without.extend(recovery.pending.iter().cloned());
+            }
+        }
+        drop(recoveries);
+        tracker.changed.send_replace(());
+        let takeover = Takeover { slots: slots.len(), without: without.into_iter().collect() };
+        tracing::warn!("{takeover}");
+        takeover
+    }
+}

@@ -1,0 +1,229 @@
+//! [`InvalidationQueue`]: changes that were heard and are still to be invalidated on every node.
+//!
+//! A key that changes again and again waits once. What fails is told again until it has been, and holds up nothing else: the owner of one key may be
+//! away, or, for tags and whole groups, any listed member.
+
+use std::{
+    collections::{HashSet, VecDeque},
+    convert::Infallible,
+    hash::Hash,
+    mem,
+    time::Duration,
+};
+
+use futures_util::{StreamExt, future::pending, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep_until},
+};
+
+use super::Changed;
+use crate::{
+    Error, Group, Key,
+    group::{MARKS_AT_ONCE_MAX, MarkQuorum, marks_for_tags},
+    store::Mark,
+};
+
+/// The most keys and tags that wait. With more, the whole group is invalidated: somebody has rewritten a table.
+const QUEUED_MAX: usize = 65_536;
+
+/// How many invalidations are under way at once.
+const IN_FLIGHT_MAX: usize = 256;
+
+/// How many of them are retries: the keys of a dead owner must not hold up the others.
+const RETRIES_IN_FLIGHT_MAX: usize = IN_FLIGHT_MAX / 4;
+
+/// How often the log says that invalidations fail.
+const WARN_EVERY: Duration = Duration::from_secs(60);
+
+/// How long one may take. A member that has just died is waited for no longer than it takes to find that out.
+const INVALIDATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The pause before what failed is told again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct InvalidationQueue {
+    queued: Mutex<QueuedChanges>,
+    added: Notify,
+}
+
+#[derive(Default)]
+struct QueuedChanges {
+    keys: DedupQueue<Key>,
+    tags: DedupQueue<Box<[u8]>>,
+    everything: bool,
+    /// Keys and tags were too many, and `everything` has taken their place.
+    has_overflowed: bool,
+}
+
+/// What waits once, in the order in which it came.
+struct DedupQueue<T> {
+    order: VecDeque<T>,
+    present: HashSet<T>,
+}
+
+/// What is told with one request.
+#[derive(Clone)]
+enum InvalidationBatch {
+    Key(Key),
+    Tags(Vec<Box<[u8]>>),
+    Everything,
+}
+
+impl InvalidationQueue {
+    pub(super) fn add(&self, changed: Changed) {
+        self.queued.lock().add(changed);
+        self.added.notify_one();
+    }
+
+    /// Invalidates what comes, for ever.
+    pub(super) async fn run(&self, group: &Group) -> Infallible {
+        let (mut batches, mut retry_at, mut warned) = (FuturesUnordered::new(), None, None::<Instant>);
+        let (mut failed, mut retries, mut retried) = (Vec::new(), QueuedChanges::default(), 0);
+        loop {
+            while batches.len() < IN_FLIGHT_MAX {
+                let retry = if retried < RETRIES_IN_FLIGHT_MAX { retries.take() } else { None };
+                let quorum = if retry.is_some() { MarkQuorum::All } else { MarkQuorum::Any };
+                let Some(batch) = retry.or_else(|| self.queued.lock().take()) else { break };
+                retried += usize::from(quorum == MarkQuorum::All);
+                batches.push(async move { (batch.send(group, quorum).await, batch, quorum) });
+            }
+            tokio::select! {
+                Some((result, batch, quorum)) = batches.next() => {
+                    retried -= usize::from(quorum == MarkQuorum::All);
+                    let Err(error) = result else { continue };
+                    if error.is_invalid() {
+                        tracing::error!(group = %group.name(), %error, "what changed at the origin can't be invalidated");
+                        continue;
+                    }
+                    if warned.is_none_or(|at| at.elapsed() > WARN_EVERY) {
+                        tracing::warn!(group = %group.name(), %error, "what changed at the origin can't be invalidated yet");
+                        warned = Some(Instant::now());
+                    }
+                    failed.push(batch);
+                    retry_at.get_or_insert_with(|| Instant::now() + RETRY_DELAY);
+                }
+                () = self.added.notified() => {}
+                () = sleep_until_some(retry_at) => {
+                    retry_at = None;
+                    failed.drain(..).for_each(|batch| retries.requeue(batch));
+                    if mem::take(&mut retries.has_overflowed) {
+                        // No member has had this invalidation yet.
+                        self.add(Changed::Everything);
+                    }
+                }
+            }
+        }
+    }
+}
+
+async fn sleep_until_some(at: Option<Instant>) {
+    match at {
+        Some(at) => sleep_until(at).await,
+        None => pending().await,
+    }
+}
+
+impl QueuedChanges {
+    fn add(&mut self, changed: Changed) {
+        match changed {
+            Changed::Key(key) => self.keys.push(key),
+            Changed::Tag(tag) => self.tags.push(tag),
+            Changed::Everything => self.everything = true,
+        }
+        if self.keys.order.len() + self.tags.order.len() > QUEUED_MAX {
+            *self = Self { everything: true, has_overflowed: true, ..Self::default() };
+        }
+    }
+
+    fn requeue(&mut self, batch: InvalidationBatch) {
+        match batch {
+            InvalidationBatch::Key(key) => self.add(Changed::Key(key)),
+            InvalidationBatch::Tags(tags) => tags.into_iter().for_each(|tag| self.add(Changed::Tag(tag))),
+            InvalidationBatch::Everything => self.everything = true,
+        }
+    }
+
+    fn take(&mut self) -> Option<InvalidationBatch> {
+        if mem::take(&mut self.everything) {
+            return Some(InvalidationBatch::Everything);
+        }
+        if let Some(tag) = self.tags.pop() {
+            let others = std::iter::from_fn(|| self.tags.pop()).take(MARKS_AT_ONCE_MAX - 1);
+            return Some(InvalidationBatch::Tags([tag].into_iter().chain(others).collect()));
+        }
+        self.keys.pop().map(InvalidationBatch::Key)
+    }
+}
+
+impl<T: Clone + Eq + Hash> DedupQueue<T> {
+    fn push(&mut self, item: T) {
+        if self.present.insert(item.clone()) {
+            self.order.push_back(item);
+        }
+    }
+
+    fn pop(&mut self) -> Option<T> {
+        let item = self.order.pop_front()?;
+        self.present.remove(&item);
+        Some(item)
+    }
+}
+
+impl<T> Default for DedupQueue<T> {
+    fn default() -> Self {
+        Self { order: VecDeque::new(), present: HashSet::new() }
+    }
+}
+
+impl InvalidationBatch {
+    async fn send(&self, group: &Group, quorum: MarkQuorum) -> Result<(), Error> {
+        let deadline = Instant::now() + INVALIDATE_TIMEOUT;
+        match self {
+            Self::Key(key) => group.invalidate(key.as_bytes(), INVALIDATE_TIMEOUT).await,
+            Self::Tags(tags) => group.try_invalidate_marks(quorum, &marks_for_tags(tags), deadline).await,
+            Self::Everything => group.try_invalidate_marks(quorum, &[Mark::All], deadline).await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(text: &str) -> Changed {
+        Changed::Key(Key::copy_from(text.as_bytes()).unwrap())
+    }
+
+    fn name(batch: Option<InvalidationBatch>) -> String {
+        match batch {
+            None => "nothing".to_owned(),
+            Some(InvalidationBatch::Key(key)) => String::from_utf8_lossy(key.as_bytes()).into_owned(),
+            Some(InvalidationBatch::Tags(tags)) => format!("{} tags", tags.len()),
+            Some(InvalidationBatch::Everything) => "everything".to_owned(),
+        }
+    }
+
+    #[test]
+    fn repeated_changes_are_queued_once_in_arrival_order() {
+        let mut queued = QueuedChanges::default();
+        for number in [2, 1, 3, 1, 2] {
+            queued.add(key(&format!("{number}")));
+            queued.add(Changed::Tag(vec![number].into()));
+        }
+        queued.add(Changed::Everything);
+        let batches: Vec<String> = (0..6).map(|_| name(queued.take())).collect();
+        assert_eq!(batches, ["everything", "3 tags", "2", "1", "3", "nothing"]);
+    }
+
+    #[test]
+    fn overflow_invalidates_everything() {
+        let mut queued = QueuedChanges::default();
+        (0..=QUEUED_MAX).for_each(|number| queued.add(key(&format!("{number}"))));
+        queued.add(key("later"));
+        let batches: Vec<String> = (0..3).map(|_| name(queued.take())).collect();
+        assert_eq!(batches, ["everything", "later", "nothing"]);
+    }
+}

@@ -1,0 +1,57 @@
+//! The search for a slot's holder (rule W5), under the lock of the claims.
+
+use std::{sync::Arc, time::Duration};
+
+use super::SlotOwnership;
+use crate::{
+    Moment, Version,
+    placement::{Slot, SlotSet},
+};
+
+impl SlotOwnership {
+    pub(crate) fn held_and_in_transit(&self, now: Moment) -> (SlotSet, SlotSet) {
+        self.claims.lock().held_and_in_transit(now)
+    }
+
+    /// The term under which this node got a slot last, since it started.
+    pub(crate) fn acquired_term(&self, slot: Slot) -> Version {
+        self.claims.lock().slots.get(slot).acquired_term()
+    }
+
+    pub(crate) fn distrust(&self, slots: &SlotSet) {
+        self.claims.lock().distrust(slots);
+    }
+
+    /// Gains slots and distrusts their holders in one step, before a claim can be answered.
+    pub(crate) fn gain_distrusted(
+        &self,
+        slots: &SlotSet,
+        holder: impl Fn(Slot) -> Option<Arc<str>>,
+        term: Version,
+        now: Moment,
+    ) {
+        let mut claims = self.claims.lock();
+        claims.gain(slots, holder, term, now, false);
+        claims.distrust(slots);
+        self.publish_locked(&mut claims, slots);
+    }
+
+    pub(crate) fn redirect(&self, slots: &SlotSet, holder: &Arc<str>, now: Moment) -> SlotSet {
+        self.claims.lock().redirect(slots, holder, now)
+    }
+
+    pub(crate) fn follow_trail(&self, slots: &SlotSet, releaser: &Arc<str>) -> SlotSet {
+        self.claims.lock().follow_trail(slots, releaser)
+    }
+
+    pub(crate) fn overdue(&self, wait: impl Fn(&str) -> Option<Duration>, lease: Duration, now: Moment) -> SlotSet {
+        self.claims.lock().overdue(wait, lease, now)
+    }
+
+    /// Acts for these claimed slots without an answer.
+    pub(crate) fn activate_unanswered(&self, slots: &SlotSet) {
+        let mut claims = self.claims.lock();
+        let activated = claims.give_up(slots);
+        self.publish_locked(&mut claims, &activated);
+    }
+}

@@ -1,0 +1,61 @@
+//! What a slot's former owner still hands over, as all that the node serves asks it. See [`ClaimTable`](super::ClaimTable).
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use super::SlotOwnership;
+use crate::{
+    Moment, Version,
+    claim::RelayRoute,
+    placement::{Slot, SlotSet},
+};
+
+impl SlotOwnership {
+    pub(crate) fn handoff_source(&self, slot: Slot, now: Moment) -> Option<(Arc<str>, Version)> {
+        if self.is_warming(slot) { self.claims.lock().handoff_source(slot, now) } else { None }
+    }
+
+    pub(crate) fn releasers(&self, slots: &SlotSet) -> Option<BTreeSet<Arc<str>>> {
+        self.claims.lock().releasers(slots)
+    }
+
+    pub(crate) fn open_terms(&self) -> BTreeSet<Version> {
+        self.claims.lock().open_terms()
+    }
+
+    pub(crate) fn open_term(&self, slot: Slot, now: Moment) -> Option<Version> {
+        if self.is_warming(slot) { self.claims.lock().open_term(slot, now) } else { None }
+    }
+
+    pub(crate) fn relay_route(&self, slot: Slot, now: Moment) -> Option<RelayRoute> {
+        if self.is_warming(slot) { self.claims.lock().relay_route(slot, now) } else { None }
+    }
+
+    pub(crate) fn was_released_under(&self, slot: Slot, term: Version) -> bool {
+        self.claims.lock().was_released_under(slot, term)
+    }
+
+    pub(crate) fn accepts_handoff(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
+        self.claims.lock().accepts_handoff(slot, from, term, now)
+    }
+
+    pub(crate) fn pin(&self, slots: &SlotSet, term: Version, until: Moment) {
+        self.claims.lock().pin(slots, term, until);
+    }
+
+    pub(crate) fn end_push(&self, slots: &SlotSet, term: Version) {
+        self.claims.lock().end_push(slots, term);
+    }
+
+    pub(crate) fn expect_back(&self, gained: &SlotSet, is_member: impl Fn(&str) -> bool, now: Moment) -> SlotSet {
+        let mut claims = self.claims.lock();
+        let expected = claims.expect_back(gained, is_member, now);
+        self.publish_locked(&mut claims, &expected);
+        expected
+    }
+
+    pub(crate) fn close_window(&self, slot: Slot) {
+        let mut claims = self.claims.lock();
+        claims.close_window(slot);
+        self.publish_locked(&mut claims, &[slot].into_iter().collect());
+    }
+}

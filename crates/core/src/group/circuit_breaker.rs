@@ -1,0 +1,528 @@
+//! [`CircuitBreaker`]: what failed loads tell of a key and of its origin, so that an origin that fails is asked less than one that works.
+//!
+//! - A key whose load fails again is left alone for a moment, and longer each time.
+//! - Once nothing but failures came for [`OUTAGE_AFTER`], of several keys, the origin itself is taken to be away: a load goes there now and
+//!   then, as a probe, until one is answered. Then everything is loaded again.
+//! - An origin that [says](Error::retry_after) when to try again is left alone until then.
+//!
+//! What concerns a single key is an answer of the origin, such as "not found" or a value that is too long.
+//!
+//! It is like a peer's [health](crate::health), but for two things. An origin may fail for some keys and work for others, so that failures in a
+//! row say little. And a probe may hang as long as a load may take, so that the next one does not wait for its end.
+
+use std::{
+    hash::BuildHasher,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    time::Duration,
+};
+
+use foldhash::quality::RandomState;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{Error, ErrorKind, Key};
+
+/// Failures of a key within this time of the first are one: callers that ask together, or once more at once, are not to suffer from an
+/// error that does not come back.
+const FAILURE_MERGE_WINDOW: Duration = Duration::from_millis(10);
+
+/// How long a key is left alone after its second failure in a row. It doubles with each.
+const KEY_BACKOFF_MIN: Duration = Duration::from_millis(100);
+
+/// The longest that a key is left alone, and how late it may be noticed that it can be loaded again.
+const KEY_BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// How many keys are remembered. A key takes the place of another one now and then, which is asked for too early then.
+const KEYS_MAX: usize = 1_024;
+
+/// For how long there must have been nothing but failures until the origin is taken to be away: one that restarts may be back earlier.
+const OUTAGE_AFTER: Duration = Duration::from_secs(1);
+
+/// Of how many keys they must be: fewer may have something wrong that others have not, and cost little by themselves.
+const OUTAGE_KEYS_MIN: usize = 3;
+
+/// The longest pause between two probes: it costs the origin two requests a second at most, and it is noticed in that time that it is back.
+const PROBE_BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// If nobody asked for so long after a probe was due, nothing is known of the origin any more.
+const OUTAGE_EXPIRY: Duration = Duration::from_secs(5);
+
+/// The longest that an origin is left alone because it says so. Some name an hour for a restart that takes a minute, and nothing can be loaded
+/// meanwhile.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+
+pub(super) struct CircuitBreaker {
+    /// Whether nothing has failed lately. Most loads need to know no more.
+    is_healthy: AtomicBool,
+    /// How many requests the origin has answered.
+    response_count: AtomicU64,
+    hasher: RandomState,
+    state: Mutex<BreakerState>,
+}
+
+/// What a load may do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum LoadAdmission {
+    /// Ask the origin, unless that is found to be away before its turn.
+    Load,
+    /// Ask it in any case, to see whether it is back.
+    Probe,
+}
+
+struct BreakerState {
+    /// By their hashes.
+    keys: Vec<Option<FailedKey>>,
+    /// Since when there are nothing but failures, and of which keys the first were.
+    streak: Option<(Instant, Vec<u64>)>,
+    outage: Option<OriginOutage>,
+    /// Until when the origin wants to be left alone, and the error that says so.
+    cooldown: Option<(Instant, Error)>,
+    /// When there is nothing left to remember, if nothing else fails.
+    healthy_at: Instant,
+    random: fastrand::Rng,
+}
+
+struct FailedKey {
+    hash: u64,
+    since: Instant,
+    /// How often it failed after the first time.
+    repeats: u32,
+    until: Instant,
+    error: Error,
+}
+
+struct OriginOutage {
+    /// Of keys that have not failed lately. The others may have something wrong that these have not.
+    fresh_keys: ProbeSchedule,
+    /// Of keys that have.
+    failed_keys: ProbeSchedule,
+    error: Error,
+}
+
+/// One after the other, with longer and longer pauses.
+struct ProbeSchedule {
+    count: u32,
+    next: Instant,
+}
+
+impl CircuitBreaker {
+    /// `seed` decides the jitter of its pauses.
+    pub(super) fn new(seed: u64) -> Self {
+        let random = fastrand::Rng::with_seed(seed);
+        let (keys, healthy_at) = (Vec::new(), Instant::now());
+        let state = BreakerState { keys, streak: None, outage: None, cooldown: None, healthy_at, random };
+        Self {
+            is_healthy: AtomicBool::new(true),
+            response_count: AtomicU64::new(0),
+            hasher: RandomState::default(),
+            state: Mutex::new(state),
+        }
+    }
+
+    /// How many requests the origin has answered: to be told when one that begins now [fails](Self::failed_keys).
+    pub(super) fn response_count(&self) -> u64 {
+        self.response_count.load(Ordering::Relaxed)
+    }
+
+    /// Whether a key may be loaded.
+    ///
+    /// # Errors
+    ///
+    /// The last failure, and when it is tried again.
+    pub(super) fn admit(&self, key: &Key) -> Result<LoadAdmission, Error> {
+        if self.is_healthy.load(Ordering::Acquire) {
+            return Ok(LoadAdmission::Load);
+        }
+        let (now, hash) = (Instant::now(), self.hash(key));
+        let mut state = self.state.lock();
+        if let Some(error) = state.cooldown_error(now) {
+            return Err(error);
+        }
+        if state.outage.is_some() {
+            return state.try_probe(hash, now);
+        }
+        if let Some(failed) = state.entry_for(hash)
+            && failed.hash == hash
+            && now < failed.until
+        {
+            return Err(backoff_error("the key could not be loaded", &failed.error, failed.until - now));
+        }
+        if state.healthy_at <= now {
+            state.reset();
+            self.is_healthy.store(true, Ordering::Release);
+        }
+        Ok(LoadAdmission::Load)
+    }
+
+    /// Whether a load of a key would not be [admitted](Self::admit) now.
+    pub(super) fn would_reject(&self, key: &Key) -> bool {
+        if self.is_healthy.load(Ordering::Acquire) {
+            return false;
+        }
+        let (now, hash, mut state) = (Instant::now(), self.hash(key), self.state.lock());
+        if state.cooldown_error(now).is_some() {
+            return true;
+        }
+        let failed = state.entry_for(hash).filter(|failed| failed.hash == hash).map(|failed| failed.until);
+        match &mut state.outage {
+            Some(outage) => now < outage.probes(failed.is_some()).next,
+            None => failed.is_some_and(|until| now < until),
+        }
+    }
+
+    /// Whether the origin is taken to be away, or wants to be left alone; the error says so.
+    pub(super) fn outage_error(&self) -> Option<Error> {
+        if self.is_healthy.load(Ordering::Acquire) {
+            return None;
+        }
+        let (now, state) = (Instant::now(), self.state.lock());
+        state.cooldown_error(now).or_else(|| Some(state.outage.as_ref()?.to_error(true, now)))
+    }
+
+    /// The origin has answered for a key.
+    pub(super) fn record_success(&self, key: &Key) {
+        self.response_count.fetch_add(1, Ordering::Relaxed);
+        if self.is_healthy.load(Ordering::Acquire) {
+            return;
+        }
+        let hash = self.hash(key);
+        let mut state = self.state.lock();
+        state.end_outage();
+        if let Some(cell) =
+            state.keys.get_mut(table_index(hash)).filter(|entry| entry.as_ref().is_some_and(|entry| entry.hash == hash))
+        {
+            *cell = None;
+        }
+    }
+
+    /// The load of a key failed that began at `since`, when there were so many `response_count`.
+    pub(super) fn record_failure(&self, key: &Key, error: &Error, since: Instant, response_count: u64) {
+        self.record_batch_failure(&[key], error, since, response_count);
+    }
+
+    /// The same of several keys in one request: it says no more of the origin than one key does.
+    pub(super) fn record_batch_failure(&self, keys: &[&Key], error: &Error, since: Instant, response_count: u64) {
+        let Some(first) = keys.first() else { return };
+        let (now, hash) = (Instant::now(), self.hash(first));
+        let mut state = self.state.lock();
+        let had_failed = state.has_failed(hash);
+        keys.iter().for_each(|key| state.record_key_failure(self.hash(key), error, now));
+        if error.is_about_one_key() {
+            self.response_count.fetch_add(1, Ordering::Relaxed);
+            state.end_outage();
+        } else {
+            // If nothing was answered while it was tried, it says as much of all that time.
+            let began = if response_count == self.response_count() { since } else { now };
+            state.record_origin_failure(hash, had_failed, error, began, now);
+            state.start_cooldown(error, now);
+        }
+        self.is_healthy.store(false, Ordering::Release);
+    }
+
+    fn hash(&self, key: &Key) -> u64 {
+        self.hasher.hash_one(key.as_bytes())
+    }
+}
+
+/// Where a key is remembered.
+fn table_index(hash: u64) -> usize {
+    (hash % KEYS_MAX as u64) as usize
+}
+
+impl BreakerState {
+    fn has_failed(&self, hash: u64) -> bool {
+        self.entry_for(hash).is_some_and(|failed| failed.hash == hash)
+    }
+
+    fn entry_for(&self, hash: u64) -> Option<&FailedKey> {
+        self.keys.get(table_index(hash))?.as_ref()
+    }
+
+    /// A load may go to an origin that is away, if it is time.
+    fn try_probe(&mut self, hash: u64, now: Instant) -> Result<LoadAdmission, Error> {
+        let has_failed = self.has_failed(hash);
+        let Some(outage) = &mut self.outage else { return Ok(LoadAdmission::Load) };
+        if now >= outage.fresh_keys.next.max(outage.failed_keys.next) + OUTAGE_EXPIRY {
+            (self.outage, self.streak) = (None, None);
+            return Ok(LoadAdmission::Load);
+        }
+        let probes = outage.probes(has_failed);
+        if now < probes.next {
+            return Err(outage.to_error(has_failed, now));
+        }
+        // As long as only keys have failed that always do, the others are loaded.
+        if has_failed || probes.count > 0 {
+            probes.next = now + backoff(probes.count, PROBE_BACKOFF_MAX, &mut self.random);
+            probes.count += 1;
+        }
+        Ok(LoadAdmission::Probe)
+    }
+
+    fn record_key_failure(&mut self, hash: u64, error: &Error, now: Instant) {
+        if self.keys.is_empty() {
+            self.keys.resize_with(KEYS_MAX, || None);
+        }
+        let entry = &mut self.keys[table_index(hash)];
+        // One that was left in peace for so long is judged anew.
+        let previous = entry.take().filter(|failed| failed.hash == hash && now < failed.until + KEY_BACKOFF_MAX);
+        let (since, repeats, until) = match previous {
+            Some(FailedKey { since, repeats: 0, until, .. }) if now < since + FAILURE_MERGE_WINDOW => (since, 0, until),
+            Some(FailedKey { since, repeats, .. }) => {
+                (since, repeats.saturating_add(1), now + backoff(repeats, KEY_BACKOFF_MAX, &mut self.random))
+            }
+            None => (now, 0, now),
+        };
+        *entry = Some(FailedKey { hash, since, repeats, until, error: error.clone() });
+        self.healthy_at = self.healthy_at.max(until + KEY_BACKOFF_MAX);
+    }
+
+    fn record_origin_failure(&mut self, hash: u64, had_failed: bool, error: &Error, began: Instant, now: Instant) {
+        if let Some(outage) = &mut self.outage {
+            outage.error = error.clone();
+            if !had_failed && outage.fresh_keys.count == 0 {
+                outage.fresh_keys =
+                    ProbeSchedule { count: 1, next: now + backoff(0, PROBE_BACKOFF_MAX, &mut self.random) };
+            }
+            return;
+        }
+        let (since, keys) = self.streak.get_or_insert_with(|| (began, Vec::new()));
+        if keys.len() < OUTAGE_KEYS_MIN && !keys.contains(&hash) {
+            keys.push(hash);
+        }
+        if keys.len() == OUTAGE_KEYS_MIN && now - *since >= OUTAGE_AFTER {
+            let next = now + backoff(0, PROBE_BACKOFF_MAX, &mut self.random);
+            tracing::warn!(%error, "the origin is away: it is asked now and then until it answers");
+            let (unfailed, failed) = (ProbeSchedule { count: 0, next: now }, ProbeSchedule { count: 1, next });
+            self.outage = Some(OriginOutage { fresh_keys: unfailed, failed_keys: failed, error: error.clone() });
+        }
+    }
+
+    /// Leaves the origin alone for as long as its error says.
+    fn start_cooldown(&mut self, error: &Error, now: Instant) {
+        let Some(after) = error.origin_backoff() else { return };
+        let until = now + after.min(RETRY_AFTER_MAX);
+        if self.cooldown.as_ref().is_none_or(|(previous, _)| *previous < until) {
+            self.cooldown = Some((until, error.clone()));
+            self.healthy_at = self.healthy_at.max(until);
+        }
+    }
+
+    /// Why nothing is loaded now, if the origin wants to be left alone.
+    fn cooldown_error(&self, now: Instant) -> Option<Error> {
+        let (until, error) = self.cooldown.as_ref().filter(|(until, _)| now < *until)?;
+        Some(backoff_error("the origin wants to be left alone", error, *until - now))
+    }
+
+    /// The origin answers.
+    fn end_outage(&mut self) {
+        self.streak = None;
+        if self.outage.take().is_some() {
+            tracing::info!("the origin is back");
+            // They failed as it was away.
+            self.keys.clear();
+        }
+    }
+
+    fn reset(&mut self) {
+        self.keys.clear();
+        (self.streak, self.cooldown) = (None, None);
+    }
+}
+
+impl OriginOutage {
+    fn probes(&mut self, has_failed: bool) -> &mut ProbeSchedule {
+        if has_failed { &mut self.failed_keys } else { &mut self.fresh_keys }
+    }
+
+    fn to_error(&self, has_failed: bool, now: Instant) -> Error {
+        let next = if has_failed { self.failed_keys.next } else { self.fresh_keys.next };
+        backoff_error("the origin is away", &self.error, next.saturating_duration_since(now))
+    }
+}
+
+/// A pause that doubles each time. Between half and the whole of it, so that what failed together is not tried together again.
+fn backoff(previous: u32, max: Duration, random: &mut fastrand::Rng) -> Duration {
+    let doubled = KEY_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(previous));
+    doubled.min(max).mul_f64(0.5 + 0.5 * random.f64())
+}
+
+fn backoff_error(what: &str, last: &Error, after: Duration) -> Error {
+    let message = format!("{what}, and is asked for again in {} ms: {}", after.as_millis().max(1), last.message());
+    // That its own deadline passed is not true of this request.
+    let kind = if last.is_timeout() { ErrorKind::Origin } else { last.kind() };
+    Error::new(kind, message).with_retry_after(after)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn key(name: usize) -> Key {
+        Key::new(name.to_string()).unwrap()
+    }
+
+    fn fail(breaker: &CircuitBreaker, name: usize) {
+        breaker.record_failure(&key(name), &Error::origin("it is on fire"), Instant::now(), breaker.response_count());
+    }
+
+    /// Has several keys fail until the origin is taken to be away.
+    async fn tripped_breaker() -> CircuitBreaker {
+        let breaker = CircuitBreaker::new(1);
+        for name in 0..OUTAGE_KEYS_MIN {
+            fail(&breaker, name);
+        }
+        assert!(breaker.outage_error().is_none(), "it may be back in a moment");
+        advance(OUTAGE_AFTER).await;
+        fail(&breaker, 0);
+        assert!(breaker.outage_error().is_some());
+        breaker
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_failures_of_a_key_back_off_exponentially() {
+        let breaker = CircuitBreaker::new(1);
+        fail(&breaker, 1);
+        fail(&breaker, 1);
+        assert!(breaker.admit(&key(1)).is_ok(), "a failure that does not come back costs nothing");
+        advance(FAILURE_MERGE_WINDOW).await;
+        let mut backoffs = Vec::new();
+        for _ in 0..8 {
+            fail(&breaker, 1);
+            let error = breaker.admit(&key(1)).unwrap_err();
+            assert!(error.message().contains("it is on fire") && error.is_origin(), "{error}");
+            assert!(breaker.admit(&key(2)).is_ok(), "others are loaded");
+            backoffs.push(error.retry_after().unwrap());
+            advance(error.retry_after().unwrap()).await;
+            assert!(breaker.admit(&key(1)).is_ok());
+        }
+        for (previous, delay) in backoffs.iter().enumerate() {
+            let whole = (KEY_BACKOFF_MIN * 2_u32.pow(previous as u32)).min(KEY_BACKOFF_MAX);
+            assert!((whole / 2..=whole).contains(delay), "number {previous}: {delay:?}");
+        }
+        fail(&breaker, 1);
+        breaker.record_success(&key(1));
+        assert!(breaker.admit(&key(1)).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retry_hint_suspends_loads_for_at_most_a_minute() {
+        let breaker = CircuitBreaker::new(1);
+        let fail = |after| {
+            let error = Error::origin("it restarts").leave_origin_alone(Duration::from_secs(after));
+            breaker.record_failure(&key(1), &error, Instant::now(), breaker.response_count());
+        };
+        for (after, cooldown) in [(20, 20), (3_600, 60)] {
+            fail(after);
+            fail(1);
+            breaker.record_success(&key(3));
+            let error = breaker.admit(&key(2)).unwrap_err();
+            assert!(error.message().contains("it restarts") && error.is_origin(), "{error}");
+            assert_eq!(error.retry_after(), Some(Duration::from_secs(cooldown)), "another answer is no invitation");
+            advance(Duration::from_secs(cooldown) - MS).await;
+            assert!(breaker.would_reject(&key(2)) && breaker.outage_error().is_some(), "nor does it wait for its turn");
+            advance(MS).await;
+            assert_eq!(breaker.admit(&key(2)).unwrap(), LoadAdmission::Load);
+            assert!(!breaker.would_reject(&key(2)) && breaker.outage_error().is_none());
+        }
+        let key_error = Error::origin("403").leave_origin_alone(Duration::from_secs(9)).about_one_key();
+        breaker.record_failure(&key(1), &key_error, Instant::now(), breaker.response_count());
+        assert!(breaker.admit(&key(2)).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outage_limits_probes_and_ends_on_first_success() {
+        let breaker = tripped_breaker().await;
+        advance(Duration::from_secs(5)).await;
+        let mut probes = 0;
+        for _ in 0..10_000 {
+            if let Ok(admitted) = breaker.admit(&key(7)) {
+                assert_eq!(admitted, LoadAdmission::Probe);
+                fail(&breaker, 7);
+                probes += 1;
+            }
+            advance(MS).await;
+        }
+        assert!((6..=20).contains(&probes), "{probes} in ten seconds");
+        breaker.record_success(&key(7));
+        for name in 0..10 {
+            assert_eq!(breaker.admit(&key(name)).ok(), Some(LoadAdmission::Load));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn key_specific_errors_do_not_cause_an_outage() {
+        let breaker = CircuitBreaker::new(1);
+        for turn in 0..20 {
+            for name in 0..10 {
+                let refused = Error::origin("not this one").about_one_key();
+                breaker.record_failure(&key(name), &refused, Instant::now(), breaker.response_count());
+            }
+            assert!(breaker.outage_error().is_none(), "turn {turn}");
+            advance(OUTAGE_AFTER).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn success_between_failures_prevents_an_outage() {
+        let breaker = CircuitBreaker::new(1);
+        for _ in 0..20 {
+            (0..10).for_each(|name| fail(&breaker, name));
+            breaker.record_success(&key(99));
+            advance(OUTAGE_AFTER).await;
+        }
+        assert!(breaker.outage_error().is_none());
+    }
+
+    /// Requests that hang take as long as they may: none of the next ones has to do so too.
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_timeouts_start_an_outage() {
+        let (breaker, since) = (CircuitBreaker::new(1), Instant::now());
+        let response_count = breaker.response_count();
+        advance(Duration::from_secs(10)).await;
+        for name in 0..OUTAGE_KEYS_MIN {
+            breaker.record_failure(&key(name), &Error::timed_out("the origin was asked"), since, response_count);
+        }
+        assert_eq!(breaker.outage_error().unwrap().kind(), ErrorKind::Origin);
+    }
+
+    /// Some keys that always fail are asked for again and again, and others hardly ever.
+    #[tokio::test(start_paused = true)]
+    async fn failing_keys_do_not_block_other_keys() {
+        let breaker = tripped_breaker().await;
+        assert!(breaker.admit(&key(0)).is_err() && breaker.would_reject(&key(0)));
+        assert!(!breaker.would_reject(&key(99)), "a look is no probe");
+        assert!((90..100).all(|name| breaker.admit(&key(name)).ok() == Some(LoadAdmission::Probe)));
+        fail(&breaker, 99);
+        assert!(breaker.would_reject(&key(98)), "it is not only those");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outage_is_forgotten_after_an_idle_period() {
+        let breaker = tripped_breaker().await;
+        advance(Duration::from_secs(60)).await;
+        assert!((0..100).all(|name| breaker.admit(&key(name)).ok() == Some(LoadAdmission::Load)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_batch_counts_as_one_failure() {
+        let breaker = CircuitBreaker::new(1);
+        let (keys, since): (Vec<Key>, _) = ((0..100).map(key).collect(), Instant::now());
+        advance(Duration::from_secs(10)).await;
+        let error = Error::timed_out("the origin was asked");
+        breaker.record_batch_failure(&keys.iter().collect::<Vec<_>>(), &error, since, breaker.response_count());
+        assert!(breaker.outage_error().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn state_is_cleared_after_a_period_without_failures() {
+        let breaker = CircuitBreaker::new(1);
+        fail(&breaker, 1);
+        advance(KEY_BACKOFF_MAX).await;
+        assert!(breaker.admit(&key(2)).is_ok() && breaker.is_healthy.load(Ordering::Relaxed));
+        assert!(breaker.state.lock().keys.is_empty());
+    }
+}

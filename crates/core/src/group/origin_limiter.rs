@@ -1,0 +1,183 @@
+//! [`OriginLimiter`]: how many requests to the origin may be under way at once, and which of the others wait. It may be changed while they are.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::{
+    sync::oneshot::{self, Receiver, Sender},
+    time::{Instant, timeout_at},
+};
+
+use super::origin_queue::{OriginQueue, PermitDecisions, PermitKind};
+use crate::{Error, ErrorKind};
+
+/// When a refused caller should try again: by then an overload that ends is over for many.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+pub(super) struct OriginLimiter(Arc<Mutex<OriginQueue<PermitWaiter>>>);
+
+/// A request that waits for a place, and what it is.
+type PermitWaiter = (Sender<OriginPermit>, PermitKind);
+
+/// The right to one request. It ends when this is dropped, which is not to happen before the origin has answered or had its time: an origin
+/// goes on with a request that nobody waits for any more.
+pub(super) struct OriginPermit {
+    limiter: OriginLimiter,
+    kind: PermitKind,
+    acquired_at: Instant,
+    /// How long it is held tells how long a load takes.
+    is_load: bool,
+}
+
+/// A request that waits for its turn.
+struct PendingPermit<'limit> {
+    limiter: &'limit OriginLimiter,
+    id: u64,
+    permit_rx: Receiver<OriginPermit>,
+}
+
+impl OriginLimiter {
+    pub(super) fn new(size: usize) -> Self {
+        Self(Arc::new(Mutex::new(OriginQueue::new(size))))
+    }
+
+    pub(super) fn resize(&self, to: usize) {
+        let now = Instant::now();
+        let decisions = self.0.lock().resize(to, now);
+        self.notify(decisions, now);
+    }
+
+    pub(super) fn in_flight(&self) -> usize {
+        self.0.lock().in_use()
+    }
+
+    /// Waits for its turn.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Overloaded`] if it does not come in time; as a rule that is known at once.
+    pub(super) async fn acquire(&self, kind: PermitKind) -> Result<OriginPermit, Error> {
+        let now = Instant::now();
+        let mut waiting = {
+            let mut queue = self.0.lock();
+            if queue.try_acquire(kind) {
+                return Ok(self.permit(kind, now));
+            }
+            let (permit_tx, grant) = oneshot::channel();
+            let (id, decisions) = queue.enqueue(kind, now, (permit_tx, kind));
+            drop(queue);
+            self.notify(decisions, now);
+            PendingPermit { limiter: self, id: id.ok_or_else(origin_busy_error)?, permit_rx: grant }
+        };
+        let grant = match kind {
+            PermitKind::Load(deadline) | PermitKind::Write(Some(deadline)) => {
+                timeout_at(deadline, &mut waiting.permit_rx).await
+            }
+            PermitKind::Write(None) => Ok((&mut waiting.permit_rx).await),
+        };
+        grant.map_or_else(|_| Err(origin_busy_error()), |grant| grant.map_err(|_| origin_busy_error()))
+    }
+
+    fn permit(&self, kind: PermitKind, acquired_at: Instant) -> OriginPermit {
+        OriginPermit { limiter: self.clone(), kind, acquired_at, is_load: false }
+    }
+
+    fn notify(&self, decisions: PermitDecisions<PermitWaiter>, now: Instant) {
+        for (permit_tx, kind) in decisions.granted {
+            // One that has just gone away gives its place back by that.
+            drop(permit_tx.send(self.permit(kind, now)));
+        }
+        // The refused requests hear it by this.
+        drop(decisions.refused);
+    }
+}
+
+impl OriginPermit {
+    /// A load is about to be made with it.
+    pub(super) fn for_load(self) -> Self {
+        let mut permit = self;
+        permit.is_load = true;
+        permit
+    }
+
+    /// Since when the request may be made.
+    pub(super) fn acquired_at(&self) -> Instant {
+        self.acquired_at
+    }
+}
+
+impl Drop for OriginPermit {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        let latency = self.is_load.then(|| now - self.acquired_at);
+        let decisions = self.limiter.0.lock().release(self.kind, latency, now);
+        self.limiter.notify(decisions, now);
+    }
+}
+
+impl Drop for PendingPermit<'_> {
+    fn drop(&mut self) {
+        self.limiter.0.lock().cancel(self.id);
+    }
+}
+
+fn origin_busy_error() -> Error {
+    let message = "the origin is busy with other keys: raise origin_concurrency or ask for less at once";
+    Error::new(ErrorKind::Overloaded, message).with_retry_after(RETRY_AFTER)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// A load with time enough.
+    async fn acquire(limiter: &OriginLimiter) -> OriginPermit {
+        limiter.acquire(PermitKind::Load(Instant::now() + Duration::from_secs(10))).await.unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shrinking_takes_effect_as_permits_are_released() {
+        let limiter = OriginLimiter::new(3);
+        let (a, b) = (acquire(&limiter).await, acquire(&limiter).await);
+        limiter.resize(1);
+        assert_eq!(limiter.in_flight(), 2);
+        drop(a);
+        assert!(acquire(&limiter).now_or_never().is_none());
+        drop(b);
+        assert_eq!(limiter.in_flight(), 0);
+        drop(acquire(&limiter).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn growing_admits_queued_requests() {
+        let limiter = OriginLimiter::new(1);
+        let held = acquire(&limiter).await;
+        let mut waiting = Box::pin(acquire(&limiter));
+        assert!((&mut waiting).now_or_never().is_none());
+        limiter.resize(2);
+        let both = (held, waiting.await);
+        assert_eq!(limiter.in_flight(), 2);
+        drop(both);
+        assert_eq!(limiter.in_flight(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cancelled_request_passes_its_permit_to_the_next() {
+        let limiter = OriginLimiter::new(1);
+        let held = acquire(&limiter).await;
+        let (mut first, mut second, mut third) =
+            (Box::pin(acquire(&limiter)), Box::pin(acquire(&limiter)), Box::pin(acquire(&limiter)));
+        for waiting in [&mut first, &mut second, &mut third] {
+            assert!(waiting.now_or_never().is_none());
+        }
+        drop(first);
+        drop(held);
+        // The second one has its place by now, and has not heard of it.
+        drop(second);
+        drop(third.await);
+        assert_eq!(limiter.in_flight(), 0);
+    }
+}

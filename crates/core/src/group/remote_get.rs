@@ -1,0 +1,356 @@
+//! Asks: what a flight to another node does.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{
+    FetchedValue, FlightResult, Group, JoinedFlight, ROUTE_TRIES_MAX, load::LoadRole, owner_unstable_error, split_join,
+    unreachable_error, wait_error,
+};
+use crate::{
+    Error, Key, Moment, Reuse, Value,
+    clock::Now,
+    flight::{Leader, Sealed},
+    link::Peer,
+    peer::{PeerError, PeerGet, PeerMeta, PeerResponse, ReceiverRole, Requester, SendDecision, oneshot_requester},
+    placement::Slot,
+    rules::{Rule, is_enabled},
+    stats::Source,
+    store::{Inserted, Meta, Tier},
+    version::HybridTime,
+    view::KeyRoute,
+};
+
+/// How often an owner is looked for when those who are asked say that they aren't it, where a stand-in is to answer then.
+const OWNER_TRIES_MAX: u32 = 4;
+
+/// The pause before the second of those tries; it doubles, and half of it is chance. Views that differ agree within
+/// milliseconds of the slower node's hearing of the change.
+const REROUTE_BACKOFF: Duration = Duration::from_millis(5);
+
+/// How much the age of a copy may lose as wall clocks are read in whole milliseconds, at its owner and here.
+const CLOCK_ROUNDING: Duration = Duration::from_millis(2);
+
+impl Group {
+    /// Joins the question for a key that has not left yet, or asks it.
+    #[inline]
+    pub(super) fn join_remote_get(&self, key: &Key, slot: Slot, deadline: Instant) -> Result<JoinedFlight, Error> {
+        let (leader, joined) = split_join(self.0.remote_gets.join(key, deadline))?;
+        if let Some(leader) = leader {
+            self.lead_remote_get(leader, slot, deadline);
+        }
+        Ok(joined)
+    }
+
+    /// Asks the owner. It takes a task only where one question is not enough.
+    fn lead_remote_get(&self, leader: Leader<FlightResult>, slot: Slot, deadline: Instant) {
+        // After the boarding, so that a change of owner either shows here or finds this flight in the table.
+        match self.locate_owner(slot, leader.key().as_bytes()) {
+            KeyRoute::Remote(owner) if leader.is_cleared() => {
+                let request = self.peer_request(leader.key(), ReceiverRole::Owner, deadline);
+                let (group, sent, marks) = (self.clone(), Moment::default(), self.mark_epoch());
+                owner.send_get(FirstRequest {
+                    request,
+                    group,
+                    slot,
+                    sent_at: sent,
+                    mark_epoch: marks,
+                    leader: Some(leader),
+                });
+            }
+            _ => self.spawn_remote_get(leader, slot, None),
+        }
+    }
+
+    /// Does the flight's work in a task, after the answer to the `first` question, if that was asked.
+    #[cold]
+    fn spawn_remote_get(&self, leader: Leader<FlightResult>, slot: Slot, first: Option<PeerGetResult>) {
+        let group = self.clone();
+        tokio::spawn(async move {
+            if let Some(flight_result) = leader.unless_abandoned(group.get_from_owner(&leader, slot, first)).await {
+                leader.deliver(flight_result);
+            }
+        });
+    }
+
+    /// Asks the owner; while that can't be reached, the stand-in.
+    async fn get_from_owner(
+        &self,
+        leader: &Leader<FlightResult>,
+        slot: Slot,
+        mut first: Option<PeerGetResult>,
+    ) -> FlightResult {
+        let (node, key) = (&self.0.node, leader.key());
+        let mut reported = None;
+        let tries_max = if self.can_rely_on_stand_in() { OWNER_TRIES_MAX } else { ROUTE_TRIES_MAX };
+        for attempt in 0..tries_max {
+            let result = match first.take().filter(|result| !timed_out_early(result, leader)) {
+                Some(result) => result,
+                None => match reported.take().map_or_else(|| self.locate_owner(slot, key.as_bytes()), KeyRoute::Remote)
+                {
+                    KeyRoute::Remote(owner) => self.get_from_peer(leader, &owner, ReceiverRole::Owner).await,
+                    KeyRoute::Local | KeyRoute::NoOwner => return FlightResult::Reroute,
+                },
+            };
+            match result {
+                Ok(PeerResponse::Found { value, meta, lease: _ }) => {
+                    return FlightResult::Fetched(self.accept_peer_value(value, meta, self.read_clocks()));
+                }
+                Ok(PeerResponse::NotOwner { to, .. }) => {
+                    // Whom it tells of is asked at once. After that, views that differ get time to agree.
+                    reported = to.and_then(|to| node.view().peer(&to).cloned());
+                    if reported.is_none() || attempt > 0 {
+                        self.back_off(attempt).await;
+                    }
+                }
+                Ok(PeerResponse::NotHeld) => self.back_off(attempt).await,
+                Err(PeerError::Remote(error)) => return FlightResult::Failed(error),
+                Err(PeerError::Unexplained(error)) => return self.load_after_peer_error(leader, slot, error).await,
+                Err(PeerError::TimedOut) => return self.fail_flight(Error::timed_out("the owner was asked")),
+                Err(PeerError::Unreachable { .. }) => return self.get_from_stand_in(leader, slot).await,
+            }
+        }
+        // The lists of the members differ, and nobody answers for the key as its owner. A stand-in may.
+        self.get_from_stand_in(leader, slot).await
+    }
+
+    /// Whether another mostly can answer in the place of an owner. One that may be without what was written can't.
+    fn can_rely_on_stand_in(&self) -> bool {
+        self.has_origin() && !self.is_strong() && !self.writes_behind()
+    }
+
+    /// The owner failed to answer this very request (rule S1).
+    async fn get_from_stand_in(&self, leader: &Leader<FlightResult>, slot: Slot) -> FlightResult {
+        if self.is_strong() {
+            return self
+                .fail_flight(unreachable_error("the owner of the key can't be reached, and nobody may answer for it"));
+        }
+        if !self.has_origin() {
+            return self.fail_flight(unreachable_error(
+                "the owner of the key can't be reached, and this group has no origin to load it from",
+            ));
+        }
+        let key = leader.key();
+        let place = self.0.node.view().route_to_stand_in(slot, key).await;
+        if let KeyRoute::Remote(stand_in) = place {
+            match self
+                .get_from_peer(leader, &stand_in, ReceiverRole::StandIn)
+                .await
+                .map(|response| self.value_from_response(response))
+            {
+                Ok(Some(fetched)) => return FlightResult::Fetched(FetchedValue { source: Source::StandIn, ..fetched }),
+                Err(PeerError::Remote(error)) => return FlightResult::Failed(error),
+                Err(PeerError::TimedOut) => return self.fail_flight(Error::timed_out("the stand-in was asked")),
+                Ok(None) | Err(PeerError::Unreachable { .. } | PeerError::Unexplained(_)) => {}
+            }
+        }
+        // This node is the stand-in; or owner and stand-in are both away, and each node that is asked stands in for them. The question may
+        // never have left, and who comes now finds the load, or that it has gone on for too long.
+        leader.seal();
+        self.load_as_stand_in(key, slot, latest_deadline(leader)).await
+    }
+
+    /// Loads a key that its owner, a node of golang/groupcache, has failed to load, or that does not exist.
+    async fn load_after_peer_error(&self, leader: &Leader<FlightResult>, slot: Slot, error: Error) -> FlightResult {
+        if !self.has_origin() {
+            return FlightResult::Failed(error);
+        }
+        // Who comes now finds the load.
+        leader.seal();
+        self.load_as_stand_in(leader.key(), slot, latest_deadline(leader)).await
+    }
+
+    /// Loads a key in the place of its owner.
+    pub(super) async fn load_as_stand_in(&self, key: &Key, slot: Slot, deadline: Instant) -> FlightResult {
+        match self.join_load(key, slot, LoadRole::StandIn, deadline) {
+            Err(error) => FlightResult::Failed(error),
+            Ok(JoinedFlight { waiter, .. }) => match waiter.wait().await {
+                Ok(flight_result) => flight_result,
+                Err(error) => FlightResult::Failed(wait_error(error)),
+            },
+        }
+    }
+
+    /// One question to one node.
+    async fn get_from_peer(
+        &self,
+        leader: &Leader<FlightResult>,
+        peer: &Arc<Peer>,
+        asked_as: ReceiverRole,
+    ) -> PeerGetResult {
+        loop {
+            let sealer = leader.sealer();
+            let request = self.peer_request(leader.key(), asked_as, latest_deadline(leader));
+            let (requester, response) = oneshot_requester(request, move || send_decision(sealer.seal()));
+            peer.clone().send_get(requester);
+            let result = response.await;
+            if !timed_out_early(&result, leader) {
+                return result;
+            }
+        }
+    }
+
+    pub(super) fn peer_request(&self, key: &Key, asked_as: ReceiverRole, deadline: Instant) -> PeerGet {
+        let value_len_max = self.0.settings.value_len_max();
+        PeerGet { group: self.name().clone(), key: key.clone(), role: asked_as, value_len_max, deadline }
+    }
+
+    /// What a node's answer says. `None`: that it isn't the owner.
+    fn value_from_response(&self, response: PeerResponse) -> Option<FetchedValue> {
+        match response {
+            PeerResponse::Found { value, meta, lease: _ } => {
+                Some(self.accept_peer_value(value, meta, self.read_clocks()))
+            }
+            PeerResponse::NotOwner { .. } | PeerResponse::NotHeld => None,
+        }
+    }
+
+    fn read_clocks(&self) -> Now {
+        Now::read(self.0.node.clock())
+    }
+
+    /// What another node's answer brings that came `now`.
+    #[inline]
+    fn accept_peer_value(&self, value: Option<Value>, meta: Option<PeerMeta>, now: Now) -> FetchedValue {
+        self.0.stats.loads.of(Source::Peer).add(1);
+        let fresh_until = match meta.and_then(|meta| meta.ttl_left) {
+            Some(left) if left.is_zero() => FetchedValue::STALE,
+            Some(left) => now.moment + left,
+            None => Moment::NEVER,
+        };
+        let load_start = HybridTime::before(now.wall_ms, meta.map_or(Duration::ZERO, |meta| meta.age));
+        let version = meta.map(|meta| meta.version);
+        FetchedValue { value, version, load_start, fresh_until, source: Source::Peer, stored: false }
+    }
+
+    /// Keeps a copy until its lease or its ttl ends. Only what was asked for and nothing has overtaken since is kept (rule G6): whoever
+    /// calls is about to land the question's flight, and nobody can have [revoked](Self::handle_revoke) the lease in between.
+    fn store_hot_copy(
+        &self,
+        key: &Key,
+        slot: Slot,
+        (sent, now): (Moment, Now),
+        lease_expiry: Moment,
+        reported: Option<PeerMeta>,
+        fetched: FetchedValue,
+    ) -> FetchedValue {
+        let (Some(reported), FetchedValue { value, load_start, fresh_until, .. }) = (reported, &fetched) else {
+            return fetched;
+        };
+        let value = value.clone().map(|value| with_client_ttl(value, *load_start, *fresh_until, now));
+        let round_trip = now.moment.since(sent);
+        let fresh_until = lease_expiry.min(*fresh_until);
+        // The owner told its age at some moment while the question `took` its time. Were it any less than it is, a mark could miss it.
+        let load_start =
+            reported.load_start_bound(HybridTime::before(load_start.wall_ms(), round_trip + CLOCK_ROUNDING));
+        let keep_until = fresh_until;
+        let meta = Meta { slot, tier: Tier::Hot, version: reported.version, load_start, fresh_until, keep_until };
+        let stored = matches!(self.0.store.insert(key.as_bytes(), value, meta), Inserted::Stored);
+        FetchedValue { stored, ..fetched }
+    }
+
+    pub(super) fn fail_flight(&self, error: Error) -> FlightResult {
+        self.count_failure(&error);
+        FlightResult::Failed(error.without_origin_backoff())
+    }
+
+    /// The key went elsewhere before anything was asked. The first time that is looked after at once.
+    pub(super) async fn back_off_before_reroute(&self, attempt: u32, deadline: Instant) -> Result<(), Error> {
+        let Some(retry) = attempt.checked_sub(1) else { return Ok(()) };
+        timeout_at(deadline, self.back_off(retry)).await.map_err(|_| owner_unstable_error())
+    }
+
+    async fn back_off(&self, attempt: u32) {
+        let jitter = self.0.node.with_rng(|rng| 0.5 + rng.f64() / 2.0);
+        sleep(REROUTE_BACKOFF.mul_f64(jitter) * 2_u32.pow(attempt)).await;
+    }
+}
+
+/// A copy's value, with its ttl as what clients may keep it for: the copy itself ends with its lease, long before.
+fn with_client_ttl(value: Value, load_start: HybridTime, fresh_until: Moment, now: Now) -> Value {
+    if fresh_until == Moment::NEVER {
+        return value;
+    }
+    let age = Duration::from_millis(now.wall_ms.saturating_sub(load_start.wall_ms()));
+    let (ttl, reuse) = (age + fresh_until.since(now.moment), value.reuse());
+    let clients_keep = Some(reuse.clients_keep.map_or(ttl, |keep| keep.min(ttl)));
+    value.with_reuse(Reuse { clients_keep, ..reuse })
+}
+
+/// What a question came to.
+type PeerGetResult = Result<PeerResponse, PeerError>;
+
+/// Whether the question timed out while somebody with more time had joined before it left.
+fn timed_out_early(result: &PeerGetResult, leader: &Leader<FlightResult>) -> bool {
+    matches!(result, Err(PeerError::TimedOut)) && leader.deadline().is_some_and(|latest| Instant::now() < latest)
+}
+
+/// Until when the flight is waited for.
+fn latest_deadline(leader: &Leader<FlightResult>) -> Instant {
+    leader.deadline().unwrap_or_else(Instant::now)
+}
+
+fn send_decision(sealed: Sealed) -> SendDecision {
+    match sealed {
+        Sealed::Until(deadline) => SendDecision::Send(deadline),
+        Sealed::Abandoned => SendDecision::Cancel,
+    }
+}
+
+/// Who asks a flight's first question, which is the only one mostly.
+struct FirstRequest {
+    request: PeerGet,
+    group: Group,
+    slot: Slot,
+    /// When it left: a lease counts from then.
+    sent_at: Moment,
+    /// How often [marks were raised](Group::mark_epoch) before.
+    mark_epoch: u64,
+    /// `None` once it has landed.
+    leader: Option<Leader<FlightResult>>,
+}
+
+impl Requester for FirstRequest {
+    fn request(&self) -> &PeerGet {
+        &self.request
+    }
+
+    fn before_send(&mut self) -> SendDecision {
+        self.before_send_at(self.group.read_clocks())
+    }
+
+    fn before_send_at(&mut self, now: Now) -> SendDecision {
+        self.sent_at = now.moment;
+        self.leader.as_ref().map_or(SendDecision::Cancel, |leader| send_decision(leader.seal()))
+    }
+
+    fn on_response(&mut self, response: PeerGetResult) {
+        self.on_response_at(response, self.group.read_clocks());
+    }
+
+    #[inline]
+    fn on_response_at(&mut self, response: PeerGetResult, now: Now) {
+        let Self { group, slot, sent_at: sent, mark_epoch: marks, leader, request } = self;
+        let Some(leader) = leader.take() else { return };
+        // Rule L1.
+        let lease_start = if is_enabled(Rule::L1) { *sent } else { now.moment };
+        let result = match response {
+            Ok(PeerResponse::Found { value, meta, lease }) => {
+                let fetched = group.accept_peer_value(value, meta, now);
+                let Some(lease) = lease else { return leader.deliver(FlightResult::Fetched(fetched)) };
+                return leader.complete(|attached| {
+                    let receives_revocations = || !group.0.node.peek_view().has_duplicate_name();
+                    FlightResult::Fetched(if attached && *marks == group.mark_epoch() && receives_revocations() {
+                        group.store_hot_copy(&request.key, *slot, (*sent, now), lease_start + lease, meta, fetched)
+                    } else {
+                        fetched
+                    })
+                });
+            }
+            Err(PeerError::Remote(error)) => return leader.deliver(FlightResult::Failed(error)),
+            other => other,
+        };
+        group.spawn_remote_get(leader, *slot, Some(result));
+    }
+}

@@ -1,0 +1,119 @@
+//! [`NodePeerService`]: a node as the server side of a transport sees it.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+use crate::{
+    Error, Moment, Node, PeerService, Version,
+    claim::{SlotCall, SlotReply, SlotRequest},
+    peer::{PeerResponse, PeerWrite, ReceivedGet, ServeResult},
+    stats::Protocol,
+};
+
+/// A node as the server side of a transport sees it.
+pub(crate) struct NodePeerService {
+    pub(crate) node: Node,
+    pub(crate) protocol: Protocol,
+}
+
+impl NodePeerService {
+    /// Answers questions of one group.
+    fn serve_group_batch(&self, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
+        let Some(first) = requests.first() else { return Vec::new() };
+        match self.node.group(&first.group) {
+            Ok(group) => group.serve_all(requests, self.protocol),
+            Err(error) => requests.iter().map(|_| ServeResult::Ready(Err(error.clone()))).collect(),
+        }
+    }
+}
+
+impl PeerService for NodePeerService {
+    fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        Box::pin(async move { self.node.group(&request.group)?.serve(request, self.protocol).await })
+    }
+
+    fn serve_batch(self: Arc<Self>, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
+        let run_len = |requests: &[ReceivedGet]| {
+            let Some(first) = requests.first() else { return 0 };
+            requests.iter().take_while(|request| request.group == first.group).count()
+        };
+        // Most frames ask of one group. Of others, the questions of one that come in a row are answered together.
+        if run_len(&requests) == requests.len() {
+            return self.serve_group_batch(requests);
+        }
+        let mut replies = Vec::with_capacity(requests.len());
+        let mut requests = requests.into_iter();
+        while !requests.as_slice().is_empty() {
+            let len = run_len(requests.as_slice());
+            let run = requests.by_ref().take(len).collect();
+            replies.append(&mut self.serve_group_batch(run));
+        }
+        replies
+    }
+
+    fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+        Box::pin(async move {
+            let group = self.node.group(&request.group)?;
+            group.serve_write(request, self.protocol).await.map(Some)
+        })
+    }
+
+    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+        Box::pin(async move {
+            let (node, SlotRequest { from, incarnation, call }) = (&self.node, request);
+            if let Some(rejection) = node.reject_wrong_incarnation(&from, incarnation, &call) {
+                return rejection;
+            }
+            Ok(match call {
+                SlotCall::Claim(claim) => {
+                    let (responses, carried) = node.handle_claim(&from, &claim);
+                    SlotReply::Claimed(responses, carried)
+                }
+                SlotCall::Confirm { term, slots } => {
+                    // A late confirmation says nothing of slots that have been here again since.
+                    let slots = node.ownership().handle_confirm(&from, term, &slots);
+                    node.forget_locks(|slot| slots.contains(slot) && !node.ownership().holds(slot));
+                    SlotReply::Confirmed
+                }
+                SlotCall::Reconcile { served_your_slots: has_yours, is_starting } => {
+                    node.handle_reconcile_request(&from, incarnation, has_yours, is_starting)
+                }
+                SlotCall::GiveBack { address, last_active_term: acted, slots } => {
+                    node.handle_give_back(&from, &address, acted, slots).await?;
+                    SlotReply::Confirmed
+                }
+                SlotCall::Held => {
+                    let (slots, in_transit) = node.ownership().held_and_in_transit(node.clock().now());
+                    SlotReply::Held { slots, in_transit }
+                }
+                SlotCall::HandedOver { term, slots } => {
+                    node.ownership().pin(&slots, term, Moment::default());
+                    SlotReply::Confirmed
+                }
+                SlotCall::Push { term, group, entries } => {
+                    SlotReply::Pushed { wants_more: node.group(&group)?.handle_push(&from, term, entries).await }
+                }
+                SlotCall::Revoke { group, key } => {
+                    node.group(&group)?.handle_revoke(&key);
+                    SlotReply::Revoked
+                }
+                SlotCall::Lock(call) => SlotReply::Lock(node.handle_lock_call(from, call).await?),
+                // A new one: copies are dated by this node's wall clock, which may be ahead of all that it gave or heard of.
+                SlotCall::Clock => SlotReply::Clock { reading: node.next_version().reading() },
+                SlotCall::Raise { group, marks, to } => {
+                    SlotReply::Raised { known: node.group(&group)?.handle_raise(&marks, to)? }
+                }
+                SlotCall::Marks { group, marks } => {
+                    // In this order: what is raised from here on waits for the taker.
+                    node.note_marks_fetched_by(&from);
+                    SlotReply::Marks { marks: node.group(&group)?.exchange_marks(marks)? }
+                }
+                SlotCall::Copies { view, dropped } => {
+                    SlotReply::Copies { slots: node.handle_coverage_poll(&from, view, &dropped) }
+                }
+                SlotCall::Records(call) => SlotReply::Records(node.handle_records_call(&from, call).await?),
+            })
+        })
+    }
+}

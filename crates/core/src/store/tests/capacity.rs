@@ -1,0 +1,121 @@
+//! How values of all sizes share the capacity.
+
+use super::*;
+
+const CAPACITY: u64 = (16 << 20) / SCALE;
+const SHARDS: usize = 32;
+
+fn sharded(policy: Policy, shards: usize) -> MemoryStore {
+    MemoryStore::new(StoreConfig { capacity_bytes: CAPACITY, policy, shards: Some(shards), hash_seed: 1 })
+}
+
+/// How long values are.
+#[derive(Clone, Copy, Debug)]
+enum SizeDistribution {
+    /// Any length is as likely as any other.
+    Uniform(u64, u64),
+    /// As many of each order of magnitude: most are small, and most bytes are in large ones.
+    LogUniform(u64, u64),
+}
+
+impl SizeDistribution {
+    fn sample(self, random: &mut fastrand::Rng) -> usize {
+        match self {
+            Self::Uniform(min, max) => random.u64(min..max) as usize,
+            Self::LogUniform(min, max) => {
+                let (min, max) = ((min as f64).ln(), (max as f64).ln());
+                (min + random.f64() * (max - min)).exp() as usize
+            }
+        }
+    }
+}
+
+/// Stores values until they come to so many times the capacity; says how full the store was after each, once they had filled it.
+fn put_many(store: &MemoryStore, sizes: SizeDistribution, times: u64, random: &mut fastrand::Rng) -> Vec<f64> {
+    let mut put = 0;
+    let mut utilization = Vec::new();
+    while put < times * CAPACITY {
+        let len = sizes.sample(random);
+        // Some take the place of others.
+        assert_eq!(store.insert(&key(random.u64(0..1 << 14)), value(len), meta()), Inserted::Stored, "{len} bytes");
+        put += len as u64;
+        if put > 2 * CAPACITY {
+            utilization.push(store.stats().bytes() as f64 / CAPACITY as f64);
+        }
+    }
+    utilization
+}
+
+fn mean(utilization: &[f64]) -> f64 {
+    utilization.iter().sum::<f64>() / utilization.len() as f64
+}
+
+/// Whole values leave, so that the store is less full by one of the largest at times, until others have come.
+#[test]
+fn store_stays_full_and_accepts_values_of_any_size() {
+    // An entry costs more than its value, up to the next size of memory.
+    let quarter = CAPACITY / 4 - CAPACITY / 64;
+    for (sizes, minimum) in [
+        (SizeDistribution::LogUniform(100, quarter), 0.7),
+        (SizeDistribution::Uniform(100, quarter), 0.7),
+        (SizeDistribution::LogUniform(100, CAPACITY / 16), 0.85),
+        (SizeDistribution::Uniform(CAPACITY / 64, CAPACITY / 16), 0.85),
+        (SizeDistribution::Uniform(5_000, CAPACITY / 64), 0.85),
+    ] {
+        for (policy, shards) in [Policy::Lru, Policy::S3Fifo].into_iter().flat_map(|p| [1, 8, SHARDS].map(|s| (p, s))) {
+            let utilization = put_many(&sharded(policy, shards), sizes, 8, &mut fastrand::Rng::with_seed(5));
+            let low = utilization.iter().copied().fold(1.0, f64::min);
+            assert!(
+                mean(&utilization) > 0.85 && low > minimum,
+                "{sizes:?}, {policy:?}, {shards} shards: {}, {low}",
+                mean(&utilization)
+            );
+        }
+    }
+}
+
+#[test]
+fn concurrent_large_inserts_fill_but_never_exceed_the_capacity() {
+    const THREADS: u64 = 8;
+    let store = sharded(Policy::S3Fifo, SHARDS);
+    let sizes = SizeDistribution::LogUniform(100, CAPACITY / 4 - CAPACITY / 64);
+    let utilization = std::thread::scope(|scope| {
+        let put = |thread| put_many(&store, sizes, 4, &mut fastrand::Rng::with_seed(thread));
+        let threads: Vec<_> = (0..THREADS).map(|thread| scope.spawn(move || put(thread))).collect();
+        while !threads.iter().all(|thread| thread.is_finished()) {
+            for number in 0..SHARDS {
+                let shard = store.lock(number);
+                assert!(shard.stats().bytes() <= shard.limit());
+            }
+            std::thread::yield_now();
+        }
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect::<Vec<f64>>()
+    });
+    assert_eq!(accounted_capacity(&store), CAPACITY);
+    assert!(mean(&utilization) > 0.85, "{}", mean(&utilization));
+}
+
+#[test]
+fn rejected_insert_evicts_nothing() {
+    for policy in [Policy::Lru, Policy::S3Fifo] {
+        let store = sharded(policy, SHARDS);
+        put_many(&store, SizeDistribution::Uniform(100, 3_000), 3, &mut fastrand::Rng::with_seed(1));
+        let large = CAPACITY as usize / 16;
+        assert_eq!(store.insert(b"k", value(large), meta()), Inserted::Stored);
+        let before = store.stats();
+        let hot = Meta { tier: Tier::Hot, ..meta() };
+        for len in [large, CAPACITY as usize / SHARDS / 7] {
+            assert_eq!(store.insert(b"copy", value(len), hot), Inserted::TooLarge, "more than copies may take");
+        }
+        assert_eq!(
+            store.insert_if(b"k", value(2 * CAPACITY as usize), meta(), at(0), |_| true),
+            ConditionalInsert::TooLarge
+        );
+        assert!(matches!(store.insert_newer(b"k", value(large), meta(), at(0)), ConditionalInsert::Refused(Some(_))));
+        assert_eq!(store.stats(), before);
+        assert_eq!(store.peek(b"k", at(0)).unwrap().bytes().map(<[u8]>::len), Some(large));
+        // What takes the place of as much needs no room.
+        assert_eq!(store.insert(b"k", value(large), meta()), Inserted::Stored);
+        assert_eq!(store.stats().main, before.main);
+    }
+}

@@ -1,0 +1,166 @@
+//! What every [`Membership`] whose list somebody writes must do, as one suite.
+//!
+//! [`membership_contract!`](crate::membership_contract) turns each behaviour below into a test of its own. The suite steers
+//! a cluster through its [`MemberListFixture`] and looks at it through its [`Membership`]; how the one gets to the other, and how long
+//! that takes, it doesn't ask.
+
+use std::future::Future;
+
+use tokio::{sync::watch, time::timeout};
+
+use super::{PROPAGATION_TIMEOUT, sorted, wait_for_members};
+use crate::{Member, MemberState, Members, Membership};
+
+/// Changes made without waiting for any of them to arrive.
+const CHANGE_COUNT: usize = 50;
+
+/// How the suite arranges who is in a cluster, from outside of the [`Membership`].
+pub trait MemberListFixture {
+    /// The membership under test, as the node `self` has it.
+    fn membership(&self) -> &dyn Membership;
+
+    /// Makes the cluster consist of just these members. One of them is always `self`, and always the same.
+    fn set_members(&self, members: Vec<Member>) -> impl Future<Output = ()>;
+}
+
+fn local_member() -> Member {
+    Member::new("self", "10.0.0.1:5274")
+}
+
+fn peer(number: usize) -> Member {
+    Member::new(format!("other-{number}"), format!("10.0.1.{number}:5274"))
+}
+
+fn list(others: impl IntoIterator<Item = Member>) -> Vec<Member> {
+    std::iter::once(local_member()).chain(others).collect()
+}
+
+/// Waits until the receiver is woken by this list, which must not be the one that it knows.
+async fn wait_for_change(receiver: &mut watch::Receiver<Members>, expected: &[Member]) {
+    let expected = sorted(expected);
+    let woken = timeout(PROPAGATION_TIMEOUT, async {
+        while {
+            receiver.changed().await.expect("the membership has not ended");
+            *receiver.borrow_and_update() != expected
+        } {}
+    });
+    assert!(woken.await.is_ok(), "{expected:?} wakes nobody, and {:?} is there", *receiver.borrow());
+}
+
+/// A receiver that was taken earlier and one that is taken later have the same list.
+pub async fn all_receivers_see_the_same_list(cluster: &impl MemberListFixture) {
+    let mut early = cluster.membership().members();
+    let members = list([peer(1), peer(2)]);
+    cluster.set_members(members.clone()).await;
+    wait_for_members(&mut early, &members).await;
+    let late = cluster.membership().members();
+    assert_eq!(*late.borrow(), *early.borrow());
+}
+
+/// Nothing of what a member says about itself is lost.
+pub async fn all_member_fields_are_preserved(cluster: &impl MemberListFixture) {
+    let member = Member {
+        incarnation: 42,
+        http: "10.0.1.1:5273".into(),
+        weight: 7,
+        zone: "eu west/1".into(),
+        state: MemberState::Draining,
+        ..peer(1)
+    };
+    let joining = Member { weight: 0, state: MemberState::Joining, ..peer(2) };
+    let members = list([member, joining]);
+    cluster.set_members(members.clone()).await;
+    wait_for_members(&mut cluster.membership().members(), &members).await;
+}
+
+/// Whoever waits is woken when a member joins, leaves or changes.
+pub async fn changes_notify_all_receivers(cluster: &impl MemberListFixture) {
+    let mut receivers = [cluster.membership().members(), cluster.membership().members()];
+    cluster.set_members(list([])).await;
+    for receiver in &mut receivers {
+        wait_for_members(receiver, &list([])).await;
+    }
+    let draining = Member { state: MemberState::Draining, ..peer(2) };
+    let moved = Member::new("other-1", "10.0.2.1:5274");
+    for members in [
+        list([peer(1)]),
+        list([peer(1), peer(2)]),
+        list([peer(1), draining]),
+        list([moved.clone()]),
+        list([moved, peer(3)]),
+        list([]),
+    ] {
+        cluster.set_members(members.clone()).await;
+        for receiver in &mut receivers {
+            wait_for_change(receiver, &members).await;
+        }
+    }
+}
+
+/// However fast lists follow one another, the last is the one that stays.
+pub async fn last_of_many_changes_wins(cluster: &impl MemberListFixture) {
+    let mut receiver = cluster.membership().members();
+    for number in 0..CHANGE_COUNT {
+        cluster.set_members(list([peer(number)])).await;
+    }
+    let last = list([peer(CHANGE_COUNT)]);
+    cluster.set_members(last.clone()).await;
+    wait_for_members(&mut receiver, &last).await;
+    tokio::task::yield_now().await;
+    assert_eq!(*receiver.borrow(), sorted(&last));
+}
+
+/// The same members in another order are no change: each change costs every node a new view.
+pub async fn unchanged_list_sends_no_notification(cluster: &impl MemberListFixture) {
+    let mut receiver = cluster.membership().members();
+    let mut members = list([peer(1), peer(2), peer(3)]);
+    cluster.set_members(members.clone()).await;
+    wait_for_members(&mut receiver, &members).await;
+    receiver.mark_unchanged();
+    members.reverse();
+    cluster.set_members(members.clone()).await;
+    cluster.set_members(members).await;
+    tokio::task::yield_now().await;
+    assert!(!receiver.has_changed().expect("the membership has not ended"));
+}
+
+/// Lists go on arriving whoever has stopped to look.
+pub async fn dropping_a_receiver_does_not_stop_updates(cluster: &impl MemberListFixture) {
+    let mut receiver = cluster.membership().members();
+    drop(cluster.membership().members());
+    let members = list([peer(1)]);
+    cluster.set_members(members.clone()).await;
+    wait_for_members(&mut receiver, &members).await;
+    drop(receiver);
+    let members = list([peer(2)]);
+    cluster.set_members(members.clone()).await;
+    wait_for_members(&mut cluster.membership().members(), &members).await;
+}
+
+/// Makes a module of tests, one for each behaviour of [`testing::membership`](crate::testing::membership::written); `$arrange` makes
+/// the [`MemberListFixture`](crate::testing::membership::written::MemberListFixture) of one test. It needs `tokio` with `macros` and `rt`.
+#[macro_export]
+macro_rules! membership_contract {
+    ($name:ident, $arrange:expr) => {
+        $crate::membership_contract!(
+            @tests $name, $arrange,
+            all_receivers_see_the_same_list
+            all_member_fields_are_preserved
+            changes_notify_all_receivers
+            last_of_many_changes_wins
+            unchanged_list_sends_no_notification
+            dropping_a_receiver_does_not_stop_updates
+        );
+    };
+    (@tests $name:ident, $arrange:expr, $($behaviour:ident)*) => {
+        mod $name {
+            use super::*;
+            $(
+                #[tokio::test]
+                async fn $behaviour() {
+                    $crate::testing::membership::configured::$behaviour(&$arrange).await;
+                }
+            )*
+        }
+    };
+}

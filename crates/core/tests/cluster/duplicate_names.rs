@@ -1,0 +1,293 @@
+//! Two live nodes with one name: the first stood still or was cut off, another took its name, and the first comes back.
+
+use larder_core::{
+    Value,
+    claim::{ClaimResponse, PUSH_VALUE_LEN_MAX, SlotCall, SlotReply, SlotRequest, SlotsClaim},
+    peer::Condition,
+    placement::SlotSet,
+};
+use tokio::time::sleep;
+
+use super::{
+    handoff::{cluster_with_joiner, start_with_joiner, wait_until_settled},
+    leases::make_hot,
+    *,
+};
+
+/// The incarnation of the node that takes the name of the first.
+const SECOND_INCARNATION: u32 = 9;
+
+/// Until the others act in the place of who is gone, and until who came acts.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+
+/// More questions than make a key hot.
+const HOT_KEY_GETS: usize = 40;
+
+/// All members, the first of them as this run of it.
+fn member_list(first: u32) -> Members {
+    let address = if first == SECOND_INCARNATION { "elsewhere" } else { "n0" };
+    let others = [("n1", 2), ("n2", 3)].map(|(name, incarnation)| Member { incarnation, ..Member::new(name, name) });
+    let first = Member { incarnation: first, ..Member::new("n0", address) };
+    Members::new(others.into_iter().chain([first])).unwrap()
+}
+
+fn without_first() -> Members {
+    Members::new(member_list(1).iter().filter(|member| &*member.name != "n0").cloned()).unwrap()
+}
+
+/// Three nodes, and a key of the first.
+async fn three_nodes(config: &GroupConfig) -> (Cluster, String) {
+    prepare_cluster(cluster_with_joiner(3, false, config).await).await
+}
+
+async fn prepare_cluster(cluster: Cluster) -> (Cluster, String) {
+    change_views(&cluster, &[0, 1, 2], &member_list(1));
+    wait_until_settled(&cluster).await;
+    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 0).unwrap();
+    (cluster, key)
+}
+
+fn change_views(cluster: &Cluster, indexes: &[usize], members: &Members) {
+    for index in indexes {
+        cluster.nodes[*index].change_view(members.clone()).unwrap();
+    }
+}
+
+async fn put(cluster: &Cluster, index: usize, key: &str, value: &str) {
+    let value = Value::from(value.to_owned());
+    cluster.groups[index].put(key, value, None, Condition::Always, TIMEOUT).await.unwrap();
+}
+
+/// The first stands still until it is out.
+async fn pause_first(cluster: &Cluster) {
+    cluster.network.hold("n0");
+    cluster.claim_tasks[0].abort();
+    change_views(cluster, &[1, 2], &without_first());
+    sleep(SETTLE_TIME).await;
+}
+
+/// The first goes on.
+fn resume_first(cluster: &mut Cluster) {
+    cluster.network.release("n0");
+    cluster.claim_tasks[0] = tokio::spawn(cluster.nodes[0].clone().claim_slots()).abort_handle();
+}
+
+/// A node of the first one's name that begins with this list.
+fn start_second(cluster: &Cluster, first_view: Members, config: &GroupConfig) -> (Node, Group) {
+    start_second_with(cluster, first_view, |node| node.open_group("g", config.clone(), None))
+}
+
+fn start_second_with(
+    cluster: &Cluster,
+    first_view: Members,
+    open: impl FnOnce(&Node) -> Result<Group, Error>,
+) -> (Node, Group) {
+    let node_config = NodeConfig {
+        name: "n0".into(),
+        http: "".into(),
+        ring: Ring::Slots,
+        incarnation: SECOND_INCARNATION,
+        seed: 77,
+        clock: Arc::new(TokioClock::new()),
+        transport: Arc::new(cluster.network.for_new_node()),
+    };
+    let node = Node::new(node_config, first_view).unwrap();
+    cluster.network.add("elsewhere", node.service(Protocol::Grpc));
+    let group = open(&node).unwrap();
+    tokio::spawn(node.clone().claim_slots());
+    (node, group)
+}
+
+/// The first is out, and the second has its name and keys.
+async fn replace_first(cluster: &Cluster, config: &GroupConfig) -> Group {
+    pause_first(cluster).await;
+    let (_, group) = start_second(cluster, member_list(SECOND_INCARNATION), config);
+    change_views(cluster, &[1, 2], &member_list(SECOND_INCARNATION));
+    sleep(SETTLE_TIME).await;
+    group
+}
+
+/// The first goes on and has its name again. `saw_replacement`: it has heard that the second had it.
+async fn restore_first(cluster: &mut Cluster, second: &Node, saw_replacement: bool) {
+    resume_first(cluster);
+    if saw_replacement {
+        change_views(cluster, &[0], &member_list(SECOND_INCARNATION));
+        run_ready_tasks().await;
+    }
+    change_views(cluster, &[0, 1, 2], &member_list(1));
+    second.change_view(member_list(1)).unwrap();
+    sleep(SETTLE_TIME).await;
+}
+
+async fn assert_all_nodes_read(cluster: &Cluster, second: &Group, key: &str, value: &str) {
+    for index in 0..3 {
+        assert_eq!(text(&cluster.get(index, key).await.unwrap()), value, "at {index}");
+    }
+    assert_eq!(text(&second.get(key, TIMEOUT).await.unwrap()), value, "at the second");
+}
+
+#[tokio::test(start_paused = true)]
+async fn returning_node_whose_name_was_taken_is_not_a_member() {
+    let config = GroupConfig::default();
+    let (mut cluster, key) = three_nodes(&config).await;
+    put(&cluster, 1, &key, "old").await;
+    let second = replace_first(&cluster, &config).await;
+    put(&cluster, 1, &key, "new").await;
+    resume_first(&mut cluster);
+    change_views(&cluster, &[0], &member_list(SECOND_INCARNATION));
+    let view = cluster.nodes[0].view();
+    assert_eq!((view.is_serving(), view.owned_slot_count(), view.peers().count()), (false, 0, 3));
+    assert_all_nodes_read(&cluster, &second, &key, "new").await;
+    put(&cluster, 0, &key, "newer").await;
+    assert_all_nodes_read(&cluster, &second, &key, "newer").await;
+}
+
+/// Its own list is the last to change.
+#[tokio::test(start_paused = true)]
+async fn replaced_node_serves_nothing_until_it_receives_the_new_view() {
+    let config = GroupConfig::default();
+    let (mut cluster, key) = three_nodes(&config).await;
+    put(&cluster, 1, &key, "old").await;
+    let second = replace_first(&cluster, &config).await;
+    put(&cluster, 1, &key, "new").await;
+    resume_first(&mut cluster);
+    let early = cluster.spawn_get(0, &key);
+    let (group, changed) = (cluster.groups[0].clone(), key.clone());
+    let write = tokio::spawn(async move {
+        let value = Value::from("newer".to_owned());
+        group.put(changed, value, None, Condition::Always, TIMEOUT).await
+    });
+    sleep(Duration::from_secs(1)).await;
+    assert!(!early.is_finished() && !write.is_finished());
+    change_views(&cluster, &[0], &member_list(SECOND_INCARNATION));
+    assert_ne!(text(&early.await.unwrap().unwrap()), "old");
+    write.await.unwrap().unwrap();
+    assert_all_nodes_read(&cluster, &second, &key, "newer").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_incarnation_is_not_mistaken_for_its_successor() {
+    let config = GroupConfig::default();
+    let (cluster, _) = three_nodes(&config).await;
+    let _second = replace_first(&cluster, &config).await;
+    let other = cluster.nodes[1].service(Protocol::Grpc);
+    let slots: SlotSet = Slot::all().filter(|slot| cluster.nodes[1].view().is_mine(*slot, &[])).collect();
+    let is_claim_granted = async |incarnation: u32| {
+        let (term, acted) = (cluster.nodes[0].identity().next_version(), larder_core::Version::ZERO);
+        let claim =
+            SlotsClaim { term, last_active_term: acted, redirected_by: None, is_polite: false, slots: slots.clone() };
+        let request = SlotRequest { from: "n0".into(), incarnation, call: SlotCall::Claim(claim) };
+        let Ok(SlotReply::Claimed(answers, _)) = other.slots(request).await else { panic!("a claim is answered") };
+        answers.into_iter().all(|(_, answer)| matches!(answer, ClaimResponse::Released { .. }))
+    };
+    assert!(!is_claim_granted(1).await, "the first is none of the members");
+    assert!(is_claim_granted(SECOND_INCARNATION).await);
+    let member_for = async |incarnation: u32| {
+        let call = SlotCall::Reconcile { served_your_slots: false, is_starting: false };
+        match other.slots(SlotRequest { from: "n0".into(), incarnation, call }).await {
+            Ok(SlotReply::Reconciled { member_for, .. }) => member_for,
+            _ => panic!("it says since when the other is a member"),
+        }
+    };
+    assert_eq!((member_for(1).await, member_for(SECOND_INCARNATION).await.is_some()), (None, true));
+}
+
+/// The ends of leases, and marks that are raised, are told to who has the name.
+#[tokio::test(start_paused = true)]
+async fn replaced_node_caches_no_hot_copies() {
+    let config = GroupConfig::default();
+    let (mut cluster, _) = three_nodes(&config).await;
+    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 1).unwrap();
+    // What was lent before they started has run out by then.
+    sleep(config.hot_lease).await;
+    put(&cluster, 1, &key, "old").await;
+    make_hot(&cluster, &key, &[0]).await;
+    cluster.claim_tasks[0].abort();
+    let (_node, second) = start_second(&cluster, member_list(SECOND_INCARNATION), &config);
+    change_views(&cluster, &[1, 2, 0], &member_list(SECOND_INCARNATION));
+    resume_first(&mut cluster);
+    assert_eq!(cluster.groups[0].store_stats().hot.items, 0);
+    for value in ["new", "newer"] {
+        put(&cluster, 1, &key, value).await;
+        for _ in 0..HOT_KEY_GETS {
+            assert_eq!(text(&cluster.get(0, &key).await.unwrap()), value);
+        }
+    }
+    assert_all_nodes_read(&cluster, &second, &key, "newer").await;
+}
+
+/// The list that a node begins with may still have its former run.
+#[tokio::test(start_paused = true)]
+async fn new_incarnation_receives_writes_made_while_the_old_one_was_down() {
+    let config = GroupConfig::default();
+    let (cluster, key) = three_nodes(&config).await;
+    pause_first(&cluster).await;
+    put(&cluster, 1, &key, "new").await;
+    let (node, group) = start_second(&cluster, member_list(1), &config);
+    assert_eq!(node.view().owned_slot_count(), 0);
+    node.change_view(member_list(SECOND_INCARNATION)).unwrap();
+    change_views(&cluster, &[1, 2], &member_list(SECOND_INCARNATION));
+    assert_eq!(text(&group.get(&*key, TIMEOUT).await.unwrap()), "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_regains_its_name_sees_writes_of_the_other_incarnation() {
+    for saw_replacement in [false, true] {
+        let config = GroupConfig::default();
+        let (mut cluster, key) = three_nodes(&config).await;
+        let mut others = (0..).map(|number| format!("other{number}")).filter(|key| cluster.owner(key) == 0);
+        let (deleted, long) = (others.next().unwrap(), others.next().unwrap());
+        put(&cluster, 1, &key, "old").await;
+        put(&cluster, 1, &deleted, "old").await;
+        pause_first(&cluster).await;
+        let (node, second) = start_second(&cluster, member_list(SECOND_INCARNATION), &config);
+        change_views(&cluster, &[1, 2], &member_list(SECOND_INCARNATION));
+        sleep(SETTLE_TIME).await;
+        // One that is too long to be pushed is asked for.
+        let long_value = "x".repeat(PUSH_VALUE_LEN_MAX + 1);
+        put(&cluster, 1, &key, "new").await;
+        put(&cluster, 1, &long, &long_value).await;
+        cluster.groups[1].delete(&*deleted, Condition::Always, TIMEOUT).await.unwrap();
+        restore_first(&mut cluster, &node, saw_replacement).await;
+        assert_all_nodes_read(&cluster, &second, &key, "new").await;
+        assert_all_nodes_read(&cluster, &second, &long, &long_value).await;
+        assert_eq!(cluster.get(0, &deleted).await.unwrap().value, None);
+        put(&cluster, 2, &key, "newer").await;
+        assert_all_nodes_read(&cluster, &second, &key, "newer").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_regains_its_name_drops_values_that_changed_at_the_origin() {
+    for saw_replacement in [false, true] {
+        let (config, table) = (GroupConfig::default(), FakeTable::new());
+        let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 4, &config, &table);
+        let (mut cluster, key) = prepare_cluster(start_with_joiner(cluster).await).await;
+        put(&cluster, 1, &key, "old").await;
+        pause_first(&cluster).await;
+        let (node, second) = start_second_with(&cluster, member_list(SECOND_INCARNATION), |node| {
+            let table = Arc::new(table.clone());
+            node.open_group_through("g", config.clone(), table.clone(), table)
+        });
+        change_views(&cluster, &[1, 2], &member_list(SECOND_INCARNATION));
+        sleep(SETTLE_TIME).await;
+        put(&cluster, 1, &key, "new").await;
+        restore_first(&mut cluster, &node, saw_replacement).await;
+        assert_all_nodes_read(&cluster, &second, &key, "new").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_regains_its_name_does_not_wait_for_a_dead_incarnation() {
+    let config = GroupConfig::default();
+    let (mut cluster, key) = three_nodes(&config).await;
+    pause_first(&cluster).await;
+    let (node, _) = start_second(&cluster, member_list(SECOND_INCARNATION), &config);
+    change_views(&cluster, &[1, 2], &member_list(SECOND_INCARNATION));
+    sleep(SETTLE_TIME).await;
+    cluster.network.remove("elsewhere");
+    restore_first(&mut cluster, &node, true).await;
+    assert!(cluster.nodes[0].is_settled());
+    put(&cluster, 1, &key, "new").await;
+    assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "new");
+}

@@ -1,0 +1,78 @@
+//! [`MessageFilter`]: a node at which some messages do not arrive.
+
+use std::{
+    future::pending,
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+};
+
+use futures_util::future::BoxFuture;
+use larder_core::{
+    PeerService, Version,
+    claim::{SlotCall, SlotReply, SlotRequest},
+    peer::{PeerResponse, PeerWrite, ReceivedGet},
+};
+use parking_lot::Mutex;
+
+use super::*;
+
+/// Stands before a node, and withholds gets and the chosen calls from it. Their senders get no answer.
+pub(crate) struct MessageFilter {
+    service: Arc<dyn PeerService>,
+    should_withhold: fn(&SlotCall) -> bool,
+    is_disabled: AtomicBool,
+    call_count: AtomicUsize,
+    withheld: Mutex<Vec<SlotRequest>>,
+}
+
+impl MessageFilter {
+    pub(crate) fn install(cluster: &Cluster, index: usize, should_withhold: fn(&SlotCall) -> bool) -> Arc<Self> {
+        let service = cluster.nodes[index].service(Protocol::Grpc);
+        let this = Arc::new(Self {
+            service,
+            should_withhold,
+            is_disabled: AtomicBool::new(false),
+            call_count: AtomicUsize::new(0),
+            withheld: Mutex::default(),
+        });
+        cluster.network.add(cluster.nodes[index].name().clone(), this.clone());
+        this
+    }
+
+    /// From now on everything arrives.
+    pub(crate) fn disable(&self) {
+        self.is_disabled.store(true, Ordering::Relaxed);
+    }
+
+    /// How many calls were sent to the node, withheld or not.
+    pub(crate) fn call_count(&self) -> usize {
+        self.call_count.load(Ordering::Relaxed)
+    }
+
+    /// The calls that were withheld arrive after all.
+    pub(crate) async fn deliver(&self) {
+        let withheld = std::mem::take(&mut *self.withheld.lock());
+        assert!(!withheld.is_empty());
+        for request in withheld {
+            self.service.slots(request).await.unwrap();
+        }
+    }
+}
+
+impl PeerService for MessageFilter {
+    fn serve_get(&self, question: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        if self.is_disabled.load(Ordering::Relaxed) { self.service.serve_get(question) } else { Box::pin(pending()) }
+    }
+
+    fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+        self.service.write(request)
+    }
+
+    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+        self.call_count.fetch_add(1, Ordering::Relaxed);
+        if self.is_disabled.load(Ordering::Relaxed) || !(self.should_withhold)(&request.call) {
+            return self.service.slots(request);
+        }
+        self.withheld.lock().push(request);
+        Box::pin(pending())
+    }
+}

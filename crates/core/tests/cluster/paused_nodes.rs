@@ -1,0 +1,251 @@
+//! Nodes that stand still while others act in their place (rules A1 and W5).
+
+use larder_core::{MemberState, Value, peer::Condition};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+
+use super::{
+    handoff::{cluster_with_joiner, members_with_states, start_with_joiner, wait_until_settled},
+    *,
+};
+
+/// Who stands still.
+const PAUSED_NODE: usize = 0;
+
+/// How long, for others to take its place.
+const PAUSE: Duration = Duration::from_secs(3);
+
+/// More turns than a node takes to find out that it was sent away, and what of its own is elsewhere.
+const RESUME_STEPS_MAX: usize = 6;
+
+/// A cluster of three whose groups write through, and a key of the one that is to stand still.
+async fn write_through_cluster(table: &FakeTable) -> (Cluster, String) {
+    let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 4, &GroupConfig::default(), table);
+    let cluster = start_with_joiner(cluster).await;
+    let key = key_of_paused_node(&cluster);
+    (cluster, key)
+}
+
+fn key_of_paused_node(cluster: &Cluster) -> String {
+    (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == PAUSED_NODE).unwrap()
+}
+
+/// Has the node stand still, and the others act in its place.
+async fn pause_node(cluster: &Cluster) {
+    let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
+    cluster.network.hold(&names[PAUSED_NODE]);
+    cluster.claim_tasks[PAUSED_NODE].abort();
+    for index in [1, 2] {
+        cluster.nodes[index].change_view(members(&names[1..3])).unwrap();
+    }
+    sleep(PAUSE).await;
+}
+
+/// The others take it in again, and it goes on.
+fn resume_node(cluster: &mut Cluster) {
+    for index in [1, 2] {
+        cluster.nodes[index].change_view(members_with_states(cluster, &[(3, MemberState::Joining)])).unwrap();
+    }
+    cluster.network.release(cluster.nodes[PAUSED_NODE].name());
+    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+}
+
+async fn put(cluster: &Cluster, index: usize, key: &str, value: &str) {
+    spawn_put(cluster, index, key, value).await.unwrap();
+}
+
+fn spawn_put(cluster: &Cluster, index: usize, key: &str, value: &str) -> JoinHandle<()> {
+    let (group, key, value) = (cluster.groups[index].clone(), key.to_owned(), Value::from(value.to_owned()));
+    tokio::spawn(async move {
+        group.put(key, value, None, Condition::Always, TIMEOUT).await.unwrap();
+    })
+}
+
+async fn assert_all_nodes_read(cluster: &Cluster, key: &str, value: &str) {
+    for index in 0..3 {
+        assert_eq!(text(&cluster.get(index, key).await.unwrap()), value, "at {index}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn resumed_node_returns_writes_made_during_its_pause() {
+    let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    let key = key_of_paused_node(&cluster);
+    put(&cluster, 1, &key, "old").await;
+    pause_node(&cluster).await;
+    put(&cluster, 1, &key, "new").await;
+    resume_node(&mut cluster);
+    assert_all_nodes_read(&cluster, &key, "new").await;
+}
+
+/// Its own list goes on naming it, as where somebody writes the lists.
+#[tokio::test(start_paused = true)]
+async fn resumed_node_that_was_removed_forwards_requests_to_the_members() {
+    let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    let key = key_of_paused_node(&cluster);
+    put(&cluster, 1, &key, "old").await;
+    // It would still take the sleeper for a member.
+    cluster.kill(3);
+    pause_node(&cluster).await;
+    put(&cluster, 1, &key, "new").await;
+    cluster.network.release(cluster.nodes[PAUSED_NODE].name());
+    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+    for _ in 0..3 {
+        let result = timeout(2 * PAUSE, cluster.get(PAUSED_NODE, &key)).await.expect("it does not wait for ever");
+        assert_eq!(text(&result.unwrap()), "new");
+        sleep(PAUSE).await;
+    }
+}
+
+/// When the node asks what the others did, it has not heard yet that the member is gone.
+#[tokio::test(start_paused = true)]
+async fn resumed_node_sees_writes_to_the_slots_of_a_departed_member() {
+    let mut cluster = cluster_with_joiner(4, false, &GroupConfig::default()).await;
+    let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
+    let departed = cluster.nodes[3].clone();
+    let keys: Vec<String> = (0..400).map(|number| format!("k{number}")).filter(|key| cluster.owner(key) == 3).collect();
+    cluster.network.hold(&names[PAUSED_NODE]);
+    cluster.claim_tasks[PAUSED_NODE].abort();
+    for view in [members(&names[1..]), members(&names[1..3])] {
+        cluster.nodes[1..].iter().for_each(|node| node.change_view(view.clone()).unwrap());
+        sleep(PAUSE).await;
+    }
+    departed.handed_over().await;
+    cluster.kill(3);
+    for key in &keys {
+        put(&cluster, 1, key, "v").await;
+    }
+    let remaining = members(&names[..3]);
+    cluster.nodes[1..3].iter().for_each(|node| node.change_view(remaining.clone()).unwrap());
+    cluster.network.release(&names[PAUSED_NODE]);
+    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+    sleep(PAUSE).await;
+    cluster.nodes[PAUSED_NODE].change_view(remaining).unwrap();
+    assert!(keys.iter().any(|key| cluster.owner(key) == PAUSED_NODE), "some are its own now");
+    for key in &keys {
+        assert_all_nodes_read(&cluster, key, "v").await;
+    }
+}
+
+/// The slowest answer must not take longer than the others count.
+#[tokio::test(start_paused = true)]
+async fn resumed_node_serves_even_if_one_peer_does_not_reply() {
+    let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    let key = key_of_paused_node(&cluster);
+    put(&cluster, 1, &key, "v").await;
+    cluster.claim_tasks[PAUSED_NODE].abort();
+    sleep(PAUSE).await;
+    cluster.network.hold(cluster.nodes[2].name());
+    cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+    assert_eq!(text(&cluster.get(PAUSED_NODE, &key).await.unwrap()), "v");
+}
+
+/// Whoever is the first to ask may go away again at any step of what a node does that was sent away.
+#[tokio::test(start_paused = true)]
+async fn resumed_node_reclaims_its_slots_even_if_the_first_get_is_cancelled() {
+    let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    let key = key_of_paused_node(&cluster);
+    for steps in 0..RESUME_STEPS_MAX {
+        pause_node(&cluster).await;
+        let value = steps.to_string();
+        put(&cluster, 1, &key, &value).await;
+        resume_node(&mut cluster);
+        cluster.claim_tasks[PAUSED_NODE].abort();
+        let first = cluster.spawn_get(PAUSED_NODE, &key);
+        for _ in 0..steps {
+            tokio::task::yield_now().await;
+        }
+        first.abort();
+        run_ready_tasks().await;
+        cluster.claim_tasks[PAUSED_NODE] =
+            tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
+        assert_all_nodes_read(&cluster, &key, &value).await;
+    }
+}
+
+/// What it has written is done, and what the others had before is older.
+#[tokio::test(start_paused = true)]
+async fn write_spanning_a_pause_is_not_hidden_by_values_cached_meanwhile() {
+    let table = FakeTable::new();
+    let (mut cluster, key) = write_through_cluster(&table).await;
+    table.set(&key, "old");
+    table.pause_writes();
+    let write = spawn_put(&cluster, PAUSED_NODE, &key, "new");
+    table.wait_for_writes(1).await;
+    pause_node(&cluster).await;
+    for index in [1, 2] {
+        assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "old", "at {index}");
+    }
+    resume_node(&mut cluster);
+    table.allow_writes(1);
+    write.await.unwrap();
+    assert_all_nodes_read(&cluster, &key, "new").await;
+}
+
+/// Others may have written the key since: the condition is judged by what they wrote.
+#[tokio::test(start_paused = true)]
+async fn write_condition_is_re_evaluated_after_a_pause() {
+    let table = FakeTable::new();
+    let (mut cluster, key) = write_through_cluster(&table).await;
+    let put_if_absent = |index: usize, value: &'static str| {
+        let (group, key) = (cluster.groups[index].clone(), key.clone());
+        tokio::spawn(async move { group.put(key, value.into(), None, Condition::IfAbsent, 4 * TIMEOUT).await })
+    };
+    table.pause_loads();
+    let early = put_if_absent(PAUSED_NODE, "early");
+    table.wait_for_loads(1).await;
+    pause_node(&cluster).await;
+    put(&cluster, 1, &key, "late").await;
+    // All that it waited for comes at once.
+    table.allow_loads(1_000);
+    resume_node(&mut cluster);
+    assert_eq!(early.await.unwrap().unwrap_err().kind(), larder_core::ErrorKind::VersionMismatch);
+    assert_all_nodes_read(&cluster, &key, "late").await;
+}
+
+/// Who comes before the node has found out must not be told what was so before it slept.
+#[tokio::test(start_paused = true)]
+async fn get_joining_a_load_that_spans_a_pause_sees_newer_writes() {
+    let table = FakeTable::new();
+    let (mut cluster, key) = write_through_cluster(&table).await;
+    table.set(&key, "old");
+    table.pause_loads();
+    let early = cluster.spawn_get(PAUSED_NODE, &key);
+    table.wait_for_loads(1).await;
+    pause_node(&cluster).await;
+    put(&cluster, 1, &key, "new").await;
+    for index in [1, 2] {
+        cluster.nodes[index].change_view(members_with_states(&cluster, &[(3, MemberState::Joining)])).unwrap();
+    }
+    let late = cluster.spawn_get(PAUSED_NODE, &key);
+    run_ready_tasks().await;
+    resume_node(&mut cluster);
+    // Who joined may have to begin anew.
+    table.allow_loads(9);
+    assert_eq!(text(&late.await.unwrap().unwrap()), "new");
+    timeout(TIMEOUT, early).await.unwrap().unwrap().unwrap();
+    assert_all_nodes_read(&cluster, &key, "new").await;
+}
+
+/// One whose view was the same all the time does not know that it should ask.
+#[tokio::test(start_paused = true)]
+async fn node_that_took_over_slots_notifies_the_unaware_owner() {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
+    let partitioned = &cluster.nodes[2];
+    cluster.network.hold(&names[0]);
+    partitioned.change_view(members(&names[1..3])).unwrap();
+    sleep(PAUSE).await;
+    let is_taken_over =
+        |key: &String| partitioned.place("g", key.as_bytes()).owner.as_ref() == Some(partitioned.name());
+    let mut keys = (0..).map(|number| format!("k{number}"));
+    let key = keys.find(|key| cluster.owner(key) == 0 && is_taken_over(key)).unwrap();
+    put(&cluster, 2, &key, "new").await;
+    partitioned.change_view(members_with_states(&cluster, &[(3, MemberState::Joining)])).unwrap();
+    cluster.network.release(&names[0]);
+    sleep(Duration::from_millis(200)).await;
+    wait_until_settled(&cluster).await;
+    assert_all_nodes_read(&cluster, &key, "new").await;
+}

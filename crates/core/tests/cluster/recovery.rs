@@ -1,0 +1,258 @@
+//! Write-behind records while slots move on, members leave and owners stand still in the middle of a step (rules B4 and B5).
+
+use larder_core::{
+    ErrorKind, MemberState,
+    behind::{Holder, Records},
+    claim::SlotCall,
+    testing::fake_records::FakeRecords,
+};
+use tokio::time::sleep;
+
+use super::{
+    behind::{WriteBehindCluster, some},
+    handoff::{members_with_states, wait_until_settled},
+    message_filter::MessageFilter,
+    replicated::{start_nodes, start_static_nodes, three_nodes},
+    *,
+};
+
+/// Paused time in which nodes that reach each other pass slots and records on.
+const HANDOFF_WAIT: Duration = Duration::from_millis(300);
+
+/// Paused time in which nodes replace a member that does not answer.
+const FAILOVER_WAIT: Duration = Duration::from_secs(10);
+
+/// Three nodes with the pending write `k = old`, and the key's owner, stand-in and third node.
+async fn with_pending_write() -> (WriteBehindCluster, [usize; 3]) {
+    let fixture = three_nodes().await;
+    let roles = [fixture.cluster.owner("k"), fixture.cluster.stand_in("k"), fixture.cluster.third_node("k")];
+    fixture.put(roles[0], "k", "old").await.unwrap();
+    sleep(HANDOFF_WAIT).await;
+    (fixture, roles)
+}
+
+/// Gives all nodes a view of all, in which one drains or none.
+async fn drain(fixture: &WriteBehindCluster, index: Option<usize>) {
+    let draining = index.map(|index| (index, MemberState::Draining));
+    for node in &fixture.cluster.nodes {
+        node.change_view(members_with_states(&fixture.cluster, draining.as_slice())).unwrap();
+    }
+    wait_until_settled(&fixture.cluster).await;
+    sleep(HANDOFF_WAIT).await;
+}
+
+fn disk_full_error() -> Error {
+    Error::new(ErrorKind::Overloaded, "the disk is full")
+}
+
+fn reconnect(fixture: &WriteBehindCluster, index: usize) {
+    let node = &fixture.cluster.nodes[index];
+    fixture.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
+}
+
+fn resume(fixture: &mut WriteBehindCluster, index: usize) {
+    reconnect(fixture, index);
+    fixture.cluster.claim_tasks[index] =
+        tokio::spawn(fixture.cluster.nodes[index].clone().claim_slots()).abort_handle();
+}
+
+/// The owner stands still with `k = old`; the others replace it and flush `k = new`.
+async fn with_replaced_owner() -> (WriteBehindCluster, [usize; 3]) {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    fixture.kill(owner);
+    fixture.shrink_view_to(&[stand_in, third]);
+    sleep(FAILOVER_WAIT).await;
+    fixture.put(stand_in, "k", "new").await.unwrap();
+    fixture.flush_all(&[stand_in]).await;
+    (fixture, [owner, stand_in, third])
+}
+
+#[tokio::test(start_paused = true)]
+async fn slot_that_moves_during_takeover_is_flushed_by_only_one_node() {
+    let (fixture, [owner, stand_in, _]) = with_pending_write().await;
+    let takeover = fixture.disks[stand_in].hold_next_discard();
+    drain(&fixture, Some(owner)).await;
+    drain(&fixture, None).await;
+    drop(takeover);
+    sleep(HANDOFF_WAIT).await;
+    assert_eq!(fixture.records(stand_in, "k")[0].holder, fixture.replica_for(owner));
+    assert_eq!(fixture.disks[stand_in].flush().await.unwrap(), 0);
+    assert_eq!(fixture.disks[owner].flush().await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retried_takeover_does_not_complete_a_later_recovery() {
+    let (fixture, [owner, stand_in, _]) = with_pending_write().await;
+    let takeover = fixture.disks[stand_in].hold_next_discard();
+    drain(&fixture, Some(owner)).await;
+    drain(&fixture, None).await;
+    fixture.disks[stand_in].reject_appends(Some(disk_full_error()));
+    fixture.put(owner, "k", "new").await.unwrap();
+    drain(&fixture, Some(owner)).await;
+    takeover.send(disk_full_error()).unwrap();
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.disks[stand_in].flush().await.unwrap(), 0, "it lacks the newest record");
+    fixture.disks[stand_in].reject_appends(None);
+    sleep(FAILOVER_WAIT).await;
+    fixture.flush_all(&[stand_in]).await;
+    assert_eq!(fixture.table.row("k"), some("new"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_stops_dropping_records_when_their_slots_come_back() {
+    let fixture = three_nodes().await;
+    let is_on_first_node = |key: &String| fixture.cluster.owner(key) == 0;
+    let keys: Vec<String> = (0..).map(|number| format!("k{number}")).filter(is_on_first_node).take(30).collect();
+    for key in &keys {
+        fixture.put(0, key, "x").await.unwrap();
+    }
+    let first_page = fixture.disks[0].hold_next_discard();
+    drain(&fixture, Some(0)).await;
+    drain(&fixture, None).await;
+    drop(first_page);
+    sleep(HANDOFF_WAIT).await;
+    assert_eq!(fixture.disks[0].flush().await.unwrap(), keys.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_departed_member_counts_until_all_members_have_replaced_their_copies() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    fixture.disks[third].reject_appends(Some(disk_full_error()));
+    fixture.kill(stand_in);
+    fixture.shrink_view_to(&[owner, third]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.disks[owner].members().unwrap().len(), 3);
+    assert_eq!(fixture.disks[third].members().unwrap().len(), 2, "a restart would not wait for the departed member");
+    fixture.kill(owner);
+    fixture.shrink_view_to(&[third]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.cluster.get(third, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+    assert_eq!(fixture.cluster.nodes[third].take_over_records().without.len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn departed_member_still_counts_if_the_owner_dies_before_sending_records() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    fixture.disks[third].reject_appends(Some(disk_full_error()));
+    fixture.kill(stand_in);
+    fixture.shrink_view_to(&[owner, third]);
+    sleep(FAILOVER_WAIT).await;
+    fixture.cluster.nodes[owner].limit_handoffs(0);
+    MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Records(_)));
+    fixture.shrink_view_to(&[third]);
+    sleep(HANDOFF_WAIT).await;
+    fixture.kill(owner);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.cluster.get(third, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_recovery_does_not_retain_departed_members() {
+    let (fixture, [owner, stand_in, third]) = with_pending_write().await;
+    fixture.disks[stand_in].reject_appends(Some(disk_full_error()));
+    drain(&fixture, Some(owner)).await;
+    drain(&fixture, None).await;
+    fixture.disks[stand_in].reject_appends(None);
+    fixture.kill(third);
+    fixture.shrink_view_to(&[owner, stand_in]);
+    fixture.wait_until_recovered(&[owner.min(stand_in), owner.max(stand_in)]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_owner_does_not_flush_over_its_successors_writes() {
+    for saw_removal in [false, true] {
+        let (fixture, [owner, stand_in, third]) = with_replaced_owner().await;
+        if saw_removal {
+            let others = [stand_in, third].map(|index| fixture.cluster.nodes[index].name().to_string());
+            fixture.cluster.nodes[owner].change_view(members(&others)).unwrap();
+        }
+        // The flusher's timer is the first to fire.
+        drop(fixture.cluster.groups[owner].origin_turn().await);
+        fixture.flush_all(&[owner]).await;
+        assert_eq!(fixture.table.row("k"), some("new"), "it knows that it is out: {saw_removal}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_owner_does_not_confirm_its_old_records_as_pending() {
+    let (mut fixture, [owner, stand_in, third]) = with_replaced_owner().await;
+    fixture.disks.iter().for_each(FakeRecords::forget_marks);
+    resume(&mut fixture, owner);
+    drain(&fixture, Some(owner)).await;
+    sleep(FAILOVER_WAIT).await;
+    fixture.flush_all(&[stand_in, third]).await;
+    assert_eq!((fixture.table.row("k"), fixture.dead_letters()), (some("new"), vec![(stand_in, "k".to_owned())]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn previous_owner_dead_letters_records_older_than_its_own_horizon() {
+    let (fixture, [owner, stand_in, third]) = with_replaced_owner().await;
+    fixture.disks[stand_in].forget_marks();
+    // The successor has passed its horizon on to the former owner, and the two others are gone for good.
+    fixture.disks[owner].raise_horizon("g".into(), fixture.disks[stand_in].horizon("g")).await.unwrap();
+    [stand_in, third].into_iter().for_each(|index| fixture.kill(index));
+    let restarted = start_nodes(fixture.disks.iter().map(FakeRecords::restarted).collect(), &fixture.table, 0).await;
+    drop(tokio::spawn(restarted.cluster.nodes[owner].clone().claim_slots()));
+    restarted.shrink_view_to(&[owner]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(restarted.cluster.nodes[owner].take_over_records().without.len(), 2);
+    sleep(HANDOFF_WAIT).await;
+    restarted.flush_all(&[owner]).await;
+    assert_eq!((restarted.table.row("k"), restarted.dead_letters()), (some("new"), vec![(owner, "k".to_owned())]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn static_cluster_restart_keeps_pending_writes_older_than_the_horizon() {
+    let (fixture, [owner, ..]) = with_pending_write().await;
+    fixture.disks[owner].clear_flush_queue();
+    fixture.advance_horizon(&[0, 1, 2]).await;
+    // In the place of the clock reading that a node reserves in its journal.
+    let is_on_owner = |key: &String| fixture.cluster.owner(key) == owner;
+    let last = (0..).map(|number| format!("last{number}")).find(is_on_owner).unwrap();
+    fixture.put(owner, &last, "x").await.unwrap();
+    let restarted =
+        start_static_nodes(fixture.disks.iter().map(FakeRecords::restarted).collect(), &fixture.table).await;
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(restarted.dead_letters(), []);
+    assert_eq!(restarted.records(owner, "k")[0].holder, Holder::Owner);
+    restarted.flush_all(&[owner]).await;
+    assert_eq!(restarted.table.row("k"), some("old"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stand_in_does_not_serve_a_replica_whose_flush_mark_it_missed() {
+    let (fixture, [owner, stand_in, _]) = with_pending_write().await;
+    fixture.cluster.kill(stand_in);
+    fixture.put(owner, "k", "new").await.unwrap();
+    fixture.flush_all(&[owner]).await;
+    fixture.disks.iter().for_each(FakeRecords::forget_marks);
+    reconnect(&fixture, stand_in);
+    sleep(FAILOVER_WAIT).await;
+    fixture.kill(owner);
+    assert_eq!(fixture.cluster.get(stand_in, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_owner_recovers_writes_acknowledged_by_its_dead_successor() {
+    let (mut fixture, [owner, stand_in, third]) = with_pending_write().await;
+    fixture.kill(owner);
+    fixture.shrink_view_to(&[stand_in, third]);
+    sleep(FAILOVER_WAIT).await;
+    fixture.put(stand_in, "k", "new").await.unwrap();
+    fixture.kill(stand_in);
+    resume(&mut fixture, owner);
+    fixture.shrink_view_to(&[owner, third]);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(text(&fixture.cluster.get(owner, "k").await.unwrap()), "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_owner_does_not_flush_over_its_dead_successors_writes() {
+    let (fixture, [owner, stand_in, third]) = with_replaced_owner().await;
+    fixture.kill(stand_in);
+    // The mark of the newer write is late.
+    MessageFilter::install(&fixture.cluster, third, |call| matches!(call, SlotCall::Records(_)));
+    drop(fixture.cluster.groups[owner].origin_turn().await);
+    fixture.flush_all(&[owner]).await;
+    assert_eq!(fixture.table.row("k"), some("new"));
+}

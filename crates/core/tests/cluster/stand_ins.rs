@@ -1,0 +1,311 @@
+//! Stand-ins of groups that write behind: what they answer while an owner has just died, and when they don't (rule S1).
+
+use larder_core::{
+    ErrorKind, MemberState, PeerService,
+    behind::{RecordsCall, RecordsOp},
+    claim::{SlotCall, SlotRequest},
+    testing::fake_records::FakeRecords,
+};
+use tokio::time::{Instant, advance, sleep, sleep_until};
+
+use super::{
+    behind::{WriteBehindCluster, some},
+    replicated::{disks, start_nodes, three_nodes},
+    *,
+};
+
+/// As it comes.
+const HOT_LEASE: Duration = Duration::from_secs(1);
+
+/// Longer than it takes until stand-ins have all copies and know it.
+const SYNC_WAIT: Duration = Duration::from_secs(3);
+
+/// Longer than between two questions of a stand-in.
+const POLL_WAIT: Duration = Duration::from_millis(300);
+
+/// Of a key.
+struct KeyRoles {
+    owner: usize,
+    stand_in: usize,
+    third: usize,
+}
+
+impl WriteBehindCluster {
+    fn roles(&self, key: &str) -> KeyRoles {
+        let cluster = &self.cluster;
+        KeyRoles { owner: cluster.owner(key), stand_in: cluster.stand_in(key), third: cluster.third_node(key) }
+    }
+
+    fn service(&self, index: usize) -> Arc<dyn PeerService> {
+        self.cluster.nodes[index].service(Protocol::Grpc)
+    }
+
+    fn revive(&self, index: usize) {
+        self.cluster.network.add(self.cluster.nodes[index].name().clone(), self.service(index));
+    }
+
+    /// A node took the owner's slots, while it could not reach that, and does not need what another has of a key's slot.
+    async fn drop_replicas(&self, index: usize, sender: usize, key: &str) {
+        let about = RecordsOp::Forget { slots: std::iter::once(slot(key)).collect() };
+        let call = SlotCall::Records(RecordsCall { group: "g".into(), op: about });
+        let from = self.cluster.nodes[sender].name().clone();
+        self.service(index).slots(SlotRequest { from, incarnation: 1, call }).await.unwrap();
+    }
+
+    /// Who stands in does not know whether it has all that was written.
+    async fn assert_unavailable(&self, index: usize, key: &str) {
+        let error = self.cluster.get(index, key).await.unwrap_err();
+        assert_eq!((error.kind(), error.retry_after().is_some()), (ErrorKind::OwnerUnreachable, true));
+    }
+}
+
+/// Three nodes that had the time to ask each other, and an origin that has an old value of the key.
+async fn synced_cluster() -> (WriteBehindCluster, KeyRoles) {
+    let behind = three_nodes().await;
+    behind.table.set("k", "old");
+    let roles = behind.roles("k");
+    sleep(SYNC_WAIT).await;
+    (behind, roles)
+}
+
+#[tokio::test(start_paused = true)]
+async fn stand_in_serves_an_unflushed_write_from_its_replica() {
+    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    let version = behind.put(owner, "k", "new").await.unwrap();
+    sleep(POLL_WAIT).await;
+    behind.kill(owner);
+    for index in [third, stand_in, third] {
+        let answer = behind.cluster.get(index, "k").await.unwrap();
+        assert_eq!((text(&answer), answer.version), ("new", Some(version)));
+    }
+    assert_eq!(behind.table.loads(), 0);
+    assert_eq!(behind.put(third, "k", "newer").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_key_stays_deleted_when_the_owner_dies() {
+    let (behind, KeyRoles { owner, third, .. }) = synced_cluster().await;
+    behind.delete(owner, "k").await.unwrap();
+    sleep(POLL_WAIT).await;
+    behind.kill(owner);
+    assert_eq!(behind.get(third, "k").await, None);
+    assert_eq!(behind.table.loads(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stand_in_loads_a_flushed_key_once() {
+    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    behind.put(owner, "k", "new").await.unwrap();
+    behind.flush_all(&[owner]).await;
+    sleep(POLL_WAIT).await;
+    behind.kill(owner);
+    for index in [third, stand_in] {
+        assert_eq!(behind.get(index, "k").await, some("new"));
+    }
+    assert_eq!(behind.table.loads(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stand_in_stops_serving_one_lease_after_the_last_owner_reply() {
+    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    behind.put(owner, "k", "new").await.unwrap();
+    behind.get(third, "flushed").await;
+    behind.kill(owner);
+    assert_eq!(behind.get(third, "k").await, some("new"));
+    advance(HOT_LEASE).await;
+    for index in [stand_in, third] {
+        behind.assert_unavailable(index, "k").await;
+    }
+}
+
+/// A write that is acknowledged meanwhile may have a copy elsewhere.
+#[tokio::test(start_paused = true)]
+async fn stand_in_serves_neither_cached_nor_loaded_values_after_the_lease() {
+    let (behind, KeyRoles { owner, third, .. }) = synced_cluster().await;
+    behind.kill(owner);
+    assert_eq!(behind.get(third, "k").await, some("old"));
+    advance(HOT_LEASE).await;
+    behind.assert_unavailable(third, "k").await;
+
+    let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
+    behind.kill(owner);
+    behind.table.pause_loads();
+    let slow = behind.cluster.spawn_get(stand_in, "k");
+    behind.table.wait_for_loads(1).await;
+    advance(HOT_LEASE).await;
+    behind.table.allow_loads(1);
+    assert_eq!(slow.await.unwrap().unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+/// As who is lent a copy counts (rule L1).
+#[tokio::test(start_paused = true)]
+async fn slow_reply_does_not_extend_the_stand_in_lease() {
+    let start = Instant::now();
+    let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
+    let (early, late) = (Duration::from_millis(10), Duration::from_millis(200));
+    // All have asked from the start on, each time after a quarter of a lease.
+    let poll_time = start + 4 * HOT_LEASE;
+    sleep_until(poll_time - early).await;
+    behind.cluster.network.hold(behind.cluster.nodes[owner].name());
+    sleep_until(poll_time + late).await;
+    behind.cluster.network.release(behind.cluster.nodes[owner].name());
+    run_ready_tasks().await;
+    behind.kill(owner);
+    assert_eq!(behind.get(stand_in, "k").await, some("old"));
+    sleep_until(poll_time + HOT_LEASE + early).await;
+    behind.assert_unavailable(stand_in, "k").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn stand_in_prefers_a_newer_replica_to_a_value_it_loaded() {
+    let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
+    behind.cluster.kill(owner);
+    assert_eq!(behind.get(stand_in, "k").await, some("old"));
+    behind.revive(owner);
+    behind.put(owner, "k", "new").await.unwrap();
+    sleep(POLL_WAIT).await;
+    behind.kill(owner);
+    assert_eq!(behind.get(stand_in, "k").await, some("new"));
+    assert_eq!(behind.table.loads(), 1);
+}
+
+/// Who is in another view may know of others that have written.
+#[tokio::test(start_paused = true)]
+async fn replica_confirmation_is_valid_only_within_one_view() {
+    let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
+    let with_one_more = || {
+        let joiner = Member { state: MemberState::Joining, ..Member::new("n9", "n9") };
+        Members::new(members(&names(3)).iter().cloned().chain([joiner])).unwrap()
+    };
+    behind.cluster.nodes[stand_in].change_view(with_one_more()).unwrap();
+    behind.cluster.kill(owner);
+    behind.assert_unavailable(stand_in, "k").await;
+    behind.revive(owner);
+    sleep(SYNC_WAIT).await;
+    behind.cluster.kill(owner);
+    behind.assert_unavailable(stand_in, "k").await;
+    behind.revive(owner);
+    behind.cluster.nodes[owner].change_view(with_one_more()).unwrap();
+    sleep(SYNC_WAIT).await;
+    behind.kill(owner);
+    assert_eq!(behind.get(stand_in, "k").await, some("old"));
+}
+
+/// The record of the key may be among them.
+#[tokio::test(start_paused = true)]
+async fn stand_in_load_fails_if_replicas_are_dropped_meanwhile() {
+    let behind = three_nodes().await;
+    sleep(SYNC_WAIT).await;
+    // Of one slot.
+    let (key, other) = ("{k}1", "{k}2");
+    let KeyRoles { owner, stand_in, third } = behind.roles(key);
+    behind.put(owner, other, "new").await.unwrap();
+    sleep(POLL_WAIT).await;
+    behind.kill(owner);
+    behind.table.pause_loads();
+    let slow = behind.cluster.spawn_get(stand_in, key);
+    behind.table.wait_for_loads(1).await;
+    behind.drop_replicas(stand_in, third, key).await;
+    behind.table.allow_loads(1);
+    assert_eq!(slow.await.unwrap().unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stand_in_that_missed_a_replica_does_not_serve_until_resynced() {
+    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    behind.cluster.kill(stand_in);
+    behind.put(owner, "k", "new").await.unwrap();
+    assert_eq!(behind.records(third, "k").len(), 1);
+    sleep(POLL_WAIT).await;
+    behind.cluster.kill(owner);
+    behind.assert_unavailable(stand_in, "k").await;
+
+    behind.revive(stand_in);
+    behind.revive(owner);
+    sleep(SYNC_WAIT).await;
+    assert_eq!(behind.records(stand_in, "k").len(), 1);
+    behind.kill(owner);
+    assert_eq!(behind.get(third, "k").await, some("new"));
+    assert_eq!(behind.table.loads(), 0);
+}
+
+/// What is in doubt was not acknowledged, and may have been answered by its owner.
+#[tokio::test(start_paused = true)]
+async fn stand_in_does_not_serve_while_a_replica_is_unconfirmed() {
+    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    behind.cluster.kill(third);
+    behind.disks[stand_in].hold_appends(true);
+    assert_eq!(behind.put(owner, "k", "new").await.unwrap_err().kind(), ErrorKind::Indeterminate);
+    sleep(POLL_WAIT).await;
+    behind.kill(owner);
+    behind.assert_unavailable(stand_in, "k").await;
+}
+
+/// The origin may have been changed since, and the key invalidated.
+#[tokio::test(start_paused = true)]
+async fn replica_that_missed_its_flush_mark_is_not_served() {
+    let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
+    behind.put(owner, "k", "flushed").await.unwrap();
+    behind.cluster.kill(stand_in);
+    behind.flush_all(&[owner]).await;
+    behind.table.set("k", "changed there");
+    behind.cluster.groups[owner].invalidate("k", TIMEOUT).await.unwrap();
+    assert_eq!(behind.records(stand_in, "k").len(), 1);
+    sleep(POLL_WAIT).await;
+    behind.kill(owner);
+    behind.assert_unavailable(stand_in, "k").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn stand_in_that_dropped_replicas_does_not_serve_until_resynced() {
+    let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
+    behind.put(owner, "k", "new").await.unwrap();
+    sleep(POLL_WAIT).await;
+    behind.drop_replicas(stand_in, third, "k").await;
+    assert!(behind.records(stand_in, "k").is_empty());
+    behind.cluster.kill(owner);
+    behind.assert_unavailable(stand_in, "k").await;
+
+    behind.revive(owner);
+    sleep(SYNC_WAIT).await;
+    behind.kill(owner);
+    assert_eq!(behind.get(stand_in, "k").await, some("new"));
+    assert_eq!(behind.table.loads(), 0);
+}
+
+/// Nobody's view changes while it is away.
+#[tokio::test(start_paused = true)]
+async fn stand_in_restarted_with_an_empty_disk_receives_all_replicas() {
+    let table = FakeTable::new();
+    table.set("k", "old");
+    let behind = start_nodes(disks(2), &table, 2).await;
+    let KeyRoles { owner, stand_in, .. } =
+        KeyRoles { third: 0, owner: behind.cluster.owner("k"), stand_in: behind.cluster.stand_in("k") };
+    behind.put(owner, "k", "new").await.unwrap();
+    sleep(SYNC_WAIT).await;
+    behind.kill(stand_in);
+    let config = NodeConfig {
+        name: behind.cluster.nodes[stand_in].name().clone(),
+        http: "".into(),
+        ring: Ring::Slots,
+        incarnation: 9,
+        seed: 9,
+        clock: Arc::new(TokioClock::new()),
+        transport: Arc::new(behind.cluster.network.for_new_node()),
+    };
+    let node = Node::new(config, members(&names(2))).unwrap();
+    let disk = FakeRecords::new();
+    node.set_records(Arc::new(disk.clone()), false).unwrap();
+    let origin = Arc::new(table.clone());
+    let group =
+        node.open_group_behind("g", GroupConfig::default(), origin.clone(), origin, Duration::from_secs(1)).unwrap();
+    tokio::spawn(node.clone().claim_slots());
+    tokio::spawn(node.clone().keep_records());
+    behind.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
+    assert!(disk.all_records().is_empty());
+    sleep(SYNC_WAIT).await;
+    assert_eq!(disk.all_records().len(), 1);
+    behind.kill(owner);
+    assert_eq!(text(&group.get("k", TIMEOUT).await.unwrap()), "new");
+    assert_eq!(table.loads(), 0);
+}

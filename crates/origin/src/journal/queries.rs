@@ -1,0 +1,399 @@
+//! What can be asked of a [`Journal`]: each answer from one look at all of it, as it was after some commit.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use larder_core::placement::{Slot, SlotSet};
+use redb::{ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable};
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    DeadLetter, Journal, JournalError, Mark, Record, RecordId, RecordKey, Scope,
+    database::JournalDatabase,
+    record::{self, Corruption, table_keys},
+    tables,
+};
+
+/// Records, marks or dead letters of one answer, however many were asked for.
+pub const PAGE_LEN_MAX: usize = 1024;
+
+/// Bytes of one answer; at least one record comes whatever its size.
+const PAGE_BYTES_MAX: usize = 8 << 20;
+
+/// How long a reader waits while the journal gives room back to a full disk, or is read anew after it found no room: a large one takes seconds.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Journal {
+    /// The record of this version.
+    ///
+    /// # Errors
+    ///
+    /// [`JournalError::Damaged`] if it is not what was written; [`JournalError::Busy`] if a full disk is seen to for more than some
+    /// seconds. So for all that read.
+    pub async fn record(&self, id: RecordId) -> Result<Option<Record>, JournalError> {
+        Ok(self.records_of(vec![id]).await?.pop().flatten())
+    }
+
+    /// The records of these versions, each in its place.
+    ///
+    /// # Errors
+    ///
+    /// As [`record`](Self::record).
+    pub async fn records_of(&self, ids: Vec<RecordId>) -> Result<Vec<Option<Record>>, JournalError> {
+        self.read(move |snapshot| {
+            let table = snapshot.table(tables::RECORDS)?;
+            let find = |id: &RecordId| {
+                let table_key = table_keys::record(id);
+                let stored = table.get(&table_key[..]).map_err(|error| snapshot.read_error(error))?;
+                stored.map(|stored| snapshot.check_decoded(id, record::decode(&table_key, stored.value()))).transpose()
+            };
+            ids.iter().map(find).collect()
+        })
+        .await
+    }
+
+    /// The newest record of a key.
+    ///
+    /// # Errors
+    ///
+    /// As [`record`](Self::record).
+    pub async fn newest(&self, place: RecordKey) -> Result<Option<Record>, JournalError> {
+        self.read(move |snapshot| {
+            let table = snapshot.table(tables::RECORDS)?;
+            let prefix = table_keys::key(&place);
+            let mut range = snapshot.range(&table, &prefix, None)?;
+            let newest = range.next_back().transpose().map_err(|error| snapshot.read_error(error))?;
+            newest
+                .map(|(table_key, bytes)| {
+                    snapshot.check_decoded(&place, record::decode(table_key.value(), bytes.value()))
+                })
+                .transpose()
+        })
+        .await
+    }
+
+    /// Records of this part, by group, slot and key, those of a key by version; from after the one given, up to `len_max` or
+    /// [`PAGE_LEN_MAX`], and some megabytes. None are left when none come.
+    ///
+    /// # Errors
+    ///
+    /// As [`record`](Self::record).
+    pub async fn records(
+        &self,
+        scope: Scope,
+        after: Option<RecordId>,
+        len_max: usize,
+    ) -> Result<Vec<Record>, JournalError> {
+        let after = after.map(|id| table_keys::record(&id));
+        self.read_page(tables::RECORDS, scope, after, len_max, "a record", record::decode).await
+    }
+
+    /// Records of a group in these slots, as [`records`](Self::records), and about so many bytes of them.
+    ///
+    /// # Errors
+    ///
+    /// As [`record`](Self::record).
+    pub async fn records_in(
+        &self,
+        group: Arc<str>,
+        slots: Arc<SlotSet>,
+        after: Option<RecordId>,
+        bytes_max: usize,
+    ) -> Result<Vec<Record>, JournalError> {
+        let (after, budget) =
+            (after.map(|id| table_keys::record(&id)), PageBudget { bytes_max, ..PageBudget::new(PAGE_LEN_MAX) });
+        self.read_page_in_slots(tables::RECORDS, (group, slots), after, budget, "a record", record::decode).await
+    }
+
+    /// Marks of a group in these slots, likewise.
+    ///
+    /// # Errors
+    ///
+    /// As [`record`](Self::record).
+    pub async fn marks_in(
+        &self,
+        group: Arc<str>,
+        slots: Arc<SlotSet>,
+        after: Option<RecordKey>,
+    ) -> Result<Vec<Mark>, JournalError> {
+        let (after, budget) = (after.map(|place| table_keys::key(&place)), PageBudget::new(PAGE_LEN_MAX));
+        self.read_page_in_slots(tables::MARKS, (group, slots), after, budget, "a mark", record::decode_mark).await
+    }
+
+    /// A key's mark.
+    ///
+    /// # Errors
+    ///
+    /// As [`record`](Self::record).
+    pub async fn mark(&self, place: RecordKey) -> Result<Option<Mark>, JournalError> {
+        Ok(self.marks(Scope::Key(place), None, 1).await?.pop())
+    }
+
+    /// Marks of this part, as [`records`](Self::records).
+    ///
+    /// # Errors
+    ///
+    /// As [`record`](Self::record).
+    pub async fn marks(
+        &self,
+        scope: Scope,
+        after: Option<RecordKey>,
+        len_max: usize,
+    ) -> Result<Vec<Mark>, JournalError> {
+        let after = after.map(|place| table_keys::key(&place));
+        self.read_page(tables::MARKS, scope, after, len_max, "a mark", record::decode_mark).await
+    }
+
+    /// Dead letters with numbers above `after`, up to `len_max` or [`PAGE_LEN_MAX`], and some megabytes.
+    ///
+    /// # Errors
+    ///
+    /// As [`record`](Self::record).
+    pub async fn dead_letters(&self, after: u64, len_max: usize) -> Result<Vec<DeadLetter>, JournalError> {
+        let Some(first) = after.checked_add(1) else { return Ok(Vec::new()) };
+        self.read(move |snapshot| {
+            let table = snapshot.table(tables::DEAD_LETTERS)?;
+            let (mut found, mut bytes) = (Vec::new(), 0);
+            for entry in table.range(first..).map_err(|error| snapshot.read_error(error))? {
+                let (id, stored) = entry.map_err(|error| snapshot.read_error(error))?;
+                let id = id.value();
+                found.push(snapshot.check_decoded(
+                    &format_args!("dead letter {id}"),
+                    record::decode_dead_letter(id, stored.value()),
+                )?);
+                bytes += stored.value().len();
+                if found.len() >= len_max.min(PAGE_LEN_MAX) || bytes >= PAGE_BYTES_MAX {
+                    break;
+                }
+            }
+            Ok(found)
+        })
+        .await
+    }
+
+    /// The dead letter of this number.
+    ///
+    /// # Errors
+    ///
+    /// As [`record`](Self::record).
+    pub async fn dead_letter(&self, id: u64) -> Result<Option<DeadLetter>, JournalError> {
+        self.read(move |snapshot| {
+            let stored = snapshot.table(tables::DEAD_LETTERS)?.get(id).map_err(|error| snapshot.read_error(error))?;
+            let decode = |stored: &[u8]| record::decode_dead_letter(id, stored);
+            stored
+                .map(|stored| snapshot.check_decoded(&format_args!("dead letter {id}"), decode(stored.value())))
+                .transpose()
+        })
+        .await
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        work: impl Fn(&JournalSnapshot) -> Result<T, JournalError> + Send + Sync + 'static,
+    ) -> Result<T, JournalError> {
+        let (work, mut deadline) = (Arc::new(work), None);
+        loop {
+            let mut reopened = self.shared.reopened.subscribe();
+            let result = self.try_read(Arc::clone(&work)).await;
+            if !matches!(result, Err(JournalError::Busy)) {
+                return result;
+            }
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + REOPEN_TIMEOUT);
+            // The sender lives as long as the journal.
+            if timeout_at(deadline, reopened.changed()).await.is_err() {
+                return result;
+            }
+        }
+    }
+
+    async fn try_read<T: Send + 'static>(
+        &self,
+        work: Arc<impl Fn(&JournalSnapshot) -> Result<T, JournalError> + Send + Sync + 'static>,
+    ) -> Result<T, JournalError> {
+        let database = self.shared.database.read().clone();
+        let Some(database) = database else {
+            let busy = if self.queue.is_closed() { JournalError::Closed } else { JournalError::Busy };
+            return Err(self.failure().unwrap_or(busy));
+        };
+        let file = Arc::clone(&self.shared.name);
+        let done = self.readers.run(move || {
+            let snapshot = JournalSnapshot::new(&database, file)?;
+            work(&snapshot)
+        });
+        done.await.map_err(|error| JournalError::invalid(error.to_string()))?
+    }
+
+    async fn read_page<T: Send + 'static>(
+        &self,
+        table: redb::TableDefinition<'static, &'static [u8], &'static [u8]>,
+        scope: Scope,
+        after: Option<Vec<u8>>,
+        len_max: usize,
+        kind: &'static str,
+        decode: fn(&[u8], &[u8]) -> Result<T, Corruption>,
+    ) -> Result<Vec<T>, JournalError> {
+        self.read(move |snapshot| {
+            let table = snapshot.table(table)?;
+            let (mut found, mut budget) = (Vec::new(), PageBudget::new(len_max));
+            for entry in snapshot.range(&table, &scope.prefix(), after.as_deref())? {
+                let (table_key, stored) = entry.map_err(|error| snapshot.read_error(error))?;
+                let place = EntryLabel { kind, table_key: table_key.value() };
+                found.push(snapshot.check_decoded(&place, decode(table_key.value(), stored.value()))?);
+                if !budget.consume(found.len(), stored.value().len()) {
+                    break;
+                }
+            }
+            Ok(found)
+        })
+        .await
+    }
+
+    async fn read_page_in_slots<T: Send + 'static>(
+        &self,
+        table: redb::TableDefinition<'static, &'static [u8], &'static [u8]>,
+        (group, slots): (Arc<str>, Arc<SlotSet>),
+        after: Option<Vec<u8>>,
+        budget: PageBudget,
+        kind: &'static str,
+        decode: fn(&[u8], &[u8]) -> Result<T, Corruption>,
+    ) -> Result<Vec<T>, JournalError> {
+        self.read(move |snapshot| {
+            let table = snapshot.table(table)?;
+            let prefix = table_keys::group(&group);
+            let slot_of = |table_key: &[u8]| {
+                let number = table_key.get(prefix.len()..)?.first_chunk()?;
+                Slot::new(u16::from_be_bytes(*number))
+            };
+            let (mut found, mut after, mut budget) = (Vec::new(), after.clone(), budget);
+            'from: loop {
+                for entry in snapshot.range(&table, &prefix, after.as_deref())? {
+                    let (table_key, stored) = entry.map_err(|error| snapshot.read_error(error))?;
+                    let place = EntryLabel { kind, table_key: table_key.value() };
+                    let slot = slot_of(table_key.value()).ok_or(Corruption::TableKey);
+                    let slot = snapshot.check_decoded(&place, slot)?;
+                    if !slots.contains(slot) {
+                        // Nothing in between is looked at. No place is as short as a slot's.
+                        let Some(next) = slots.iter().find(|next| *next > slot) else { break 'from };
+                        after = Some(table_keys::slot(&group, next));
+                        continue 'from;
+                    }
+                    found.push(snapshot.check_decoded(&place, decode(table_key.value(), stored.value()))?);
+                    if !budget.consume(found.len(), stored.value().len()) {
+                        break 'from;
+                    }
+                }
+                break;
+            }
+            Ok(found)
+        })
+        .await
+    }
+}
+
+/// What there is room for in an answer.
+#[derive(Clone, Copy)]
+struct PageBudget {
+    len_max: usize,
+    bytes_max: usize,
+    bytes: usize,
+}
+
+impl PageBudget {
+    fn new(len_max: usize) -> Self {
+        Self { len_max: len_max.min(PAGE_LEN_MAX), bytes_max: PAGE_BYTES_MAX, bytes: 0 }
+    }
+
+    /// Whether anything goes beside so many, of which the last takes so many bytes.
+    fn consume(&mut self, len: usize, bytes: usize) -> bool {
+        self.bytes += bytes;
+        len < self.len_max && self.bytes < self.bytes_max
+    }
+}
+
+/// What stands at a place, for a message.
+pub(super) struct EntryLabel<'a> {
+    pub(super) kind: &'static str,
+    pub(super) table_key: &'a [u8],
+}
+
+impl fmt::Display for EntryLabel<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (table_keys::read_record(self.table_key), table_keys::read_key(self.table_key)) {
+            (Some(id), _) => write!(f, "{} of {id}", self.kind),
+            (_, Some(place)) => write!(f, "{} of {place}", self.kind),
+            _ => write!(f, "{} at no place", self.kind),
+        }
+    }
+}
+
+type EntryRange<'a> = redb::Range<'a, &'static [u8], &'static [u8]>;
+
+/// One look at all of the journal, as it was after some commit.
+pub(super) struct JournalSnapshot {
+    pub(super) txn: ReadTransaction,
+    file: Arc<str>,
+}
+
+impl JournalSnapshot {
+    pub(super) fn new(database: &JournalDatabase, file: Arc<str>) -> Result<Self, JournalError> {
+        let txn = database.redb().begin_read().map_err(|error| read_error(&file, error))?;
+        Ok(Self { txn, file })
+    }
+
+    pub(super) fn table<K: redb::Key + 'static, V: redb::Value + 'static>(
+        &self,
+        table: redb::TableDefinition<'static, K, V>,
+    ) -> Result<ReadOnlyTable<K, V>, JournalError> {
+        self.txn.open_table(table).map_err(|error| self.read_error(error))
+    }
+
+    /// What begins with `prefix` and stands after `after`.
+    pub(super) fn range<'a>(
+        &self,
+        table: &'a ReadOnlyTable<&'static [u8], &'static [u8]>,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+    ) -> Result<EntryRange<'a>, JournalError> {
+        use std::ops::Bound::{Excluded, Included, Unbounded};
+
+        let end = table_keys::prefix_end(prefix);
+        let start = after.filter(|after| *after >= prefix).map_or(Included(prefix), Excluded);
+        let range = (start, end.as_deref().map_or(Unbounded, Excluded));
+        ReadableTable::range::<&[u8]>(table, range).map_err(|error| self.read_error(error))
+    }
+
+    /// How many bytes the records take that stand from one place to another.
+    pub(super) fn records_len(&self, from: &[u8], to: &[u8]) -> Result<u64, JournalError> {
+        let records = self.table(tables::RECORDS)?;
+        let found = ReadableTable::range::<&[u8]>(&records, from..=to).map_err(|error| self.read_error(error))?;
+        let len = |entry: Result<_, redb::StorageError>| {
+            let (_, bytes): (_, redb::AccessGuard<'_, &[u8]>) = entry.map_err(|error| self.read_error(error))?;
+            Ok(bytes.value().len() as u64)
+        };
+        found.map(len).sum()
+    }
+
+    pub(super) fn read_error(&self, error: impl Into<redb::Error>) -> JournalError {
+        read_error(&self.file, error)
+    }
+
+    pub(super) fn check_decoded<T>(
+        &self,
+        kind: &impl fmt::Display,
+        read: Result<T, Corruption>,
+    ) -> Result<T, JournalError> {
+        let damaged =
+            |damage| JournalError::Damaged { file: Arc::clone(&self.file), what: format!("{kind}: {damage}").into() };
+        read.map_err(damaged)
+    }
+}
+
+fn read_error(file: &Arc<str>, error: impl Into<redb::Error>) -> JournalError {
+    match error.into() {
+        // A full disk was met, and is being seen to.
+        redb::Error::PreviousIo => JournalError::Busy,
+        error @ redb::Error::Corrupted(_) => {
+            JournalError::Damaged { file: Arc::clone(file), what: error.to_string().into() }
+        }
+        error => JournalError::Open { file: Arc::clone(file), cause: error.to_string().into() },
+    }
+}

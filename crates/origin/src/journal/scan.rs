@@ -1,0 +1,179 @@
+//! Opening a journal: all of it is read, so that nobody goes on without what was acknowledged.
+
+use std::{collections::HashMap, sync::Arc};
+
+use larder_core::{Version, version::HybridTime};
+use redb::{ReadableTable, ReadableTableMetadata};
+
+use super::{
+    JournalError,
+    database::JournalDatabase,
+    index::{IndexDelta, JournalIndex},
+    ops,
+    queries::{EntryLabel, JournalSnapshot},
+    record, tables,
+};
+use crate::storage::Storage;
+
+/// A journal that was opened.
+pub(super) struct OpenedJournal {
+    pub(super) database: JournalDatabase,
+    /// Of the last commit.
+    pub(super) last_commit: u64,
+    pub(super) contents: ScanResult,
+}
+
+pub(super) fn open(storage: &dyn Storage, name: &Arc<str>) -> Result<OpenedJournal, JournalError> {
+    let file = storage.open(&mut JournalDatabase::create).map_err(|error| match error.kind() {
+        std::io::ErrorKind::WouldBlock => JournalError::Locked { file: Arc::clone(name) },
+        std::io::ErrorKind::StorageFull => JournalError::NoRoom { file: Arc::clone(name) },
+        _ => JournalError::Open { file: Arc::clone(name), cause: error.to_string().into() },
+    })?;
+    let (database, number) = JournalDatabase::open(file, name)?;
+    let contents = rebuild_index(&database, name)?;
+    Ok(OpenedJournal { database, last_commit: number, contents })
+}
+
+/// What is found in a journal when it is opened.
+pub(super) struct ScanResult {
+    pub(super) index: JournalIndex,
+    /// The greatest clock reading in it.
+    pub(super) clock_floor: HybridTime,
+    pub(super) members: Option<Vec<Arc<str>>>,
+}
+
+/// Reads all of it. Whatever is not what was written is an error.
+pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Result<ScanResult, JournalError> {
+    let snapshot = JournalSnapshot::new(database, Arc::clone(name))?;
+    let metadata = tables::read_metadata(&snapshot.txn).map_err(|error| snapshot.read_error(error))?;
+    let metadata = metadata.map_err(|(what, damage)| JournalError::Damaged {
+        file: Arc::clone(name),
+        what: format!("{what}: {damage}").into(),
+    })?;
+    let mut floor = metadata.clock.max(metadata.horizons.highest.reading());
+    let mut index = JournalIndex::default();
+    index.horizons = metadata.horizons;
+    // What waits here was never flushed, and of a group's marks the oldest are forgotten first: so far one horizon for all can be its own.
+    let mut bounds: HashMap<Arc<str>, Version> = HashMap::new();
+    let mut bound = |group: &Arc<str>, to: Version| {
+        let bound = bounds.entry(Arc::clone(group)).or_insert(to);
+        *bound = to.min(*bound);
+    };
+    let records = snapshot.table(tables::RECORDS)?;
+    let mut found = 0;
+    for entry in snapshot.range(&records, &[], None)? {
+        let (at, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
+        let (at, bytes) = (at.value(), bytes.value());
+        let record =
+            snapshot.check_decoded(&EntryLabel { kind: "a record", table_key: at }, record::decode(at, bytes))?;
+        floor = floor.max(record.id.version.reading());
+        bound(&record.id.place.group, Version::new(record.id.version.reading(), 0));
+        index.apply(IndexDelta::added(&record, ops::cost(at, bytes)));
+        found += 1;
+    }
+    check_entry_count(&snapshot, name, "records", found, records.len())?;
+    let marks = snapshot.table(tables::MARKS)?;
+    found = 0;
+    for entry in snapshot.range(&marks, &[], None)? {
+        let (at, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
+        let mark = EntryLabel { kind: "a mark", table_key: at.value() };
+        let mark = snapshot.check_decoded(&mark, record::decode_mark(at.value(), bytes.value()))?;
+        floor = floor.max(mark.version.reading());
+        bound(&mark.place.group, mark.version);
+        found += 1;
+    }
+    check_entry_count(&snapshot, name, "marks", found, marks.len())?;
+    if index.horizons.is_legacy {
+        let last = index.horizons.highest;
+        bounds.into_iter().for_each(|(group, bound)| index.horizons.raise(group, last.min(bound)));
+    }
+    let dead = snapshot.table(tables::DEAD_LETTERS)?;
+    found = 0;
+    for entry in dead.iter().map_err(|error| snapshot.read_error(error))? {
+        let (id, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
+        let (id, bytes) = (id.value(), bytes.value());
+        let letter =
+            snapshot.check_decoded(&format_args!("dead letter {id}"), record::decode_dead_letter(id, bytes))?;
+        floor = floor.max(letter.record.id.version.reading());
+        let group = letter.record.id.place.group;
+        index.apply(IndexDelta::DeadLetterAdded { group, cost: ops::cost(&[], bytes) });
+        found += 1;
+    }
+    check_entry_count(&snapshot, name, "dead letters", found, dead.len())?;
+    Ok(ScanResult { index, clock_floor: floor, members: metadata.members })
+}
+
+/// Whether a table has as many entries as it says, which every commit counts.
+fn check_entry_count(
+    snapshot: &JournalSnapshot,
+    name: &Arc<str>,
+    what: &str,
+    found: u64,
+    expected: Result<u64, redb::StorageError>,
+) -> Result<(), JournalError> {
+    let expected = expected.map_err(|error| snapshot.read_error(error))?;
+    if found == expected {
+        return Ok(());
+    }
+    let what = format!("it has {found} {what}, and {expected} were written");
+    Err(JournalError::Damaged { file: Arc::clone(name), what: what.into() })
+}
+
+#[cfg(all(test, feature = "testing"))]
+mod tests {
+    use std::time::Duration;
+
+    use larder_core::{Change, Key, Version, testing::clock::TokioClock};
+
+    use super::*;
+    use crate::{
+        journal::{Journal, JournalConfig, Mark, Record, RecordKey},
+        storage::fake::FakeDisk,
+    };
+
+    fn version(number: u64) -> Version {
+        Version::new(HybridTime::from_bits(number), 1)
+    }
+
+    #[expect(clippy::unwrap_used, reason = "a helper that can't go on fails its test")]
+    fn mark(group: &str, number: u64) -> Mark {
+        let place = RecordKey::new(group, Key::new(format!("k{number}")).unwrap());
+        Mark { written_ms: number, ..Mark::new(place, version(number)) }
+    }
+
+    #[expect(clippy::unwrap_used, reason = "a helper that can't go on fails its test")]
+    async fn open_journal(disk: &FakeDisk) -> Journal {
+        let config = JournalConfig { marks_max: 2, mark_age_max: Duration::MAX, ..JournalConfig::default() };
+        Journal::open(disk.clone(), config, TokioClock::new()).await.unwrap()
+    }
+
+    /// Its one horizon was that of any group that had marks; of others nothing is known to be forgotten.
+    #[tokio::test]
+    async fn legacy_journal_with_a_shared_horizon_is_readable() {
+        let disk = FakeDisk::new(1);
+        let journal = open_journal(&disk).await;
+        journal.settle(vec![mark("idle", 1)]).await.unwrap();
+        let pending = RecordKey::new("waits", Key::new("k").unwrap()).at(version(3));
+        journal.append(Record::new(pending, Change::Delete)).await.unwrap();
+        for number in 2..=9 {
+            journal.settle(vec![mark("users", number)]).await.unwrap();
+        }
+        assert_eq!(journal.horizon_of("idle"), version(1));
+        journal.close().await;
+
+        let name: Arc<str> = "old".into();
+        let opened = open(&disk, &name).unwrap();
+        let txn = opened.database.redb().begin_write().unwrap();
+        tables::remove_group_horizons(&txn).unwrap();
+        txn.commit().unwrap();
+        drop(opened);
+        for _ in 0..2 {
+            let journal = open_journal(&disk).await;
+            assert_eq!(journal.horizon_of("users"), version(7));
+            assert!(journal.horizon_of("waits") < version(3), "it was never flushed");
+            assert_eq!((journal.horizon_of("idle"), journal.horizon()), (Version::ZERO, version(7)));
+            journal.remember_members(Vec::new()).await.unwrap();
+            journal.close().await;
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! [`ObjectConnector`]: how requests reach an object store: over the connections that HTTP origins have, and not over a second client library with a
+//! TLS of its own.
+
+use std::path::Path;
+
+use async_trait::async_trait;
+use http::{StatusCode, header::LOCATION};
+use http_body_util::{BodyExt, Limited};
+use object_store::{
+    ClientOptions,
+    client::{
+        HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
+        HttpResponseBody, HttpService,
+    },
+};
+
+use super::name::{Signer, restore_empty_segments};
+use crate::{ConfigError, http::client::PooledClient, tls::ClientTlsFiles};
+
+#[derive(Clone)]
+pub(super) struct ObjectConnector {
+    client: PooledClient<HttpRequestBody>,
+    signer: Signer,
+}
+
+impl ObjectConnector {
+    pub(super) fn new(is_https: bool, ca_file: Option<&Path>) -> Result<Self, ConfigError> {
+        let files = ClientTlsFiles { ca: ca_file, identity: None };
+        Ok(Self { client: PooledClient::new(is_https, files)?, signer: Signer::default() })
+    }
+
+    pub(super) const fn signer(&self) -> &Signer {
+        &self.signer
+    }
+}
+
+impl std::fmt::Debug for ObjectConnector {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Wire")
+    }
+}
+
+impl HttpConnector for ObjectConnector {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+/// An answer that blames neither a name nor who asks.
+#[derive(Debug)]
+pub(super) struct StatusError {
+    pub(super) status: StatusCode,
+    /// The store will never take what it was sent.
+    pub(super) is_permanent: bool,
+    /// Where the bucket is, if it is in another region than the request was signed for.
+    region: Option<Box<str>>,
+}
+
+impl std::error::Error for StatusError {}
+
+impl std::fmt::Display for StatusError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.region {
+            Some(region) => {
+                write!(f, "{}; the bucket is in the region {region}: set aws_region to it in options", self.status)
+            }
+            None if self.status.is_redirection() => {
+                write!(f, "{}; the bucket may be in another region: see aws_region in options", self.status)
+            }
+            None => write!(f, "{}", self.status),
+        }
+    }
+}
+
+impl StatusError {
+    /// Whether the same request may be answered soon, as S3's `SlowDown` says.
+    pub(super) fn is_throttled(&self) -> bool {
+        matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
+    }
+}
+
+/// What a store calls a bucket that isn't there: S3 and Google, Microsoft.
+const MISSING_BUCKET_CODES: [&str; 2] = ["NoSuchBucket", "ContainerNotFound"];
+
+/// What S3, and after it the others, call an object that they will never take. All else that they answer 400 to may be mended: a token that
+/// ran out, a region that is another.
+const INVALID_OBJECT_CODES: [&str; 4] = ["EntityTooLarge", "KeyTooLong", "MetadataTooLarge", "InvalidObjectName"];
+
+/// Where S3 says in which region a bucket is.
+const REGION_HEADER: &str = "x-amz-bucket-region";
+
+/// The longest error that is read, in bytes. They have some hundred.
+const ERROR_LEN_MAX: usize = 64 << 10;
+
+#[async_trait]
+impl HttpService for ObjectConnector {
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        restore_empty_segments(&mut request, &self.signer).await?;
+        let response = self.client.request(request).await.map_err(|error| {
+            let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted };
+            HttpError::new(kind, error)
+        })?;
+        let status = response.status();
+        // S3 sends who asks in a wrong region elsewhere without saying where, which no client can follow.
+        let is_region_redirect =
+            status.is_redirection() && status != StatusCode::NOT_MODIFIED && !response.headers().contains_key(LOCATION);
+        if !status.is_client_error() && !status.is_server_error() && !is_region_redirect {
+            let broken = |error| HttpError::new(HttpErrorKind::Interrupted, error);
+            return Ok(response.map(|body| HttpResponseBody::new(body.map_err(broken))));
+        }
+        let (parts, body) = response.into_parts();
+        let body = Limited::new(body, ERROR_LEN_MAX).collect().await;
+        let body = body.map_err(|error| HttpError::new_boxed(HttpErrorKind::Interrupted, error))?.to_bytes();
+        let text = String::from_utf8_lossy(&body);
+        let has_code = |codes: &[&str]| codes.iter().any(|code| text.contains(code));
+        // These the store's client has words for; of others it keeps the status to itself.
+        let is_known = match status {
+            StatusCode::NOT_FOUND => !has_code(&MISSING_BUCKET_CODES),
+            StatusCode::UNAUTHORIZED
+            | StatusCode::FORBIDDEN
+            | StatusCode::CONFLICT
+            | StatusCode::PRECONDITION_FAILED => true,
+            _ => false,
+        };
+        if is_known {
+            return Ok(HttpResponse::from_parts(parts, body.into()));
+        }
+        let is_permanent = match status {
+            // The last is how WebDAV says that no file can have the name, as a folder has it or it is too long (RFC 4918, 9.7.2).
+            StatusCode::PAYLOAD_TOO_LARGE | StatusCode::URI_TOO_LONG | StatusCode::METHOD_NOT_ALLOWED => true,
+            status => status.is_client_error() && has_code(&INVALID_OBJECT_CODES),
+        };
+        let reported = parts.headers.get(REGION_HEADER).and_then(|region| region.to_str().ok());
+        let is_wrong_region = is_region_redirect || has_code(&["AuthorizationHeaderMalformed"]);
+        let region = reported.or_else(|| text.split_once("<Region>")?.1.split_once('<').map(|(region, _)| region));
+        let region = region.filter(|region| is_wrong_region && is_region(region)).map(Into::into);
+        Err(HttpError::new(HttpErrorKind::Unknown, StatusError { status, is_permanent, region }))
+    }
+}
+
+/// Whether text from a store can be shown as a region's name.
+fn is_region(text: &str) -> bool {
+    (1..=32).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+}

@@ -1,0 +1,347 @@
+//! What the journal keeps, finds and counts on a disk that is well.
+
+use std::sync::{Arc, OnceLock};
+
+use larder_core::placement::Slot;
+use larder_origin::{
+    journal::{Appended, Holder, Mark, RECORD_OVERHEAD, path_in},
+    storage::{DiskStorage, Fill, StorageFile, fake::FakeDisk},
+};
+
+use super::*;
+
+#[tokio::test]
+async fn records_survive_reopening_in_version_order() {
+    let disk = FakeDisk::new(1);
+    let journal = open(disk.clone()).await.unwrap();
+    let full = Record::new(id("b", 1), Change::Put(Value::from("x").with_content_type("text/plain")))
+        .with_idempotency_key("once")
+        .held_as(Holder::CopyFor("n2".into()));
+    journal.append_all(vec![record("a", 9), record("a", 2), full.clone()]).await.unwrap();
+    journal.append(Record::new(id("a", 5), Change::Delete)).await.unwrap();
+    journal.close().await;
+
+    let journal = open(disk).await.unwrap();
+    let records_of_a = journal.records(Scope::Key(group_key("a")), None, 10).await.unwrap();
+    assert_eq!(
+        records_of_a.iter().map(|record| record.id.version).collect::<Vec<_>>(),
+        [version(2), version(5), version(9)]
+    );
+    assert_eq!(records_of_a[1].change, Change::Delete);
+    assert_eq!(journal.newest(group_key("a")).await.unwrap().unwrap().id, id("a", 9));
+    let found = journal.record(id("b", 1)).await.unwrap().unwrap();
+    assert_eq!(found, Record { written_ms: found.written_ms, ..full });
+    assert!(found.written_ms > 0 && journal.record(id("b", 2)).await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn records_are_filtered_by_scope_and_paginated() {
+    let journal = open(FakeDisk::new(1)).await.unwrap();
+    let other = RecordKey::new("users2", Key::new("a").unwrap()).at(version(1));
+    let mut records: Vec<Record> = (0..10).map(|number| record(&format!("{{tag}}{number}"), 1)).collect();
+    records.extend([record("a", 1), record("a", 2), Record::new(other.clone(), Change::Delete)]);
+    journal.append_all(records).await.unwrap();
+    let count = async |scope| journal.records(scope, None, 100).await.unwrap().len();
+    assert_eq!(count(Scope::All).await, 13);
+    assert_eq!(count(Scope::Group("users".into())).await, 12);
+    assert_eq!(count(Scope::Group("users2".into())).await, 1);
+    assert_eq!(count(Scope::Slot("users".into(), Slot::of("users", b"{tag}"))).await, 10);
+    assert_eq!(count(Scope::Key(group_key("a"))).await, 2);
+    assert_eq!(all_records(&journal).await.len(), 13);
+    let page = journal.records(Scope::Key(group_key("a")), Some(id("a", 1)), 10).await.unwrap();
+    assert_eq!(page.len(), 1);
+    assert_eq!(page[0].id, id("a", 2));
+    // Places of the same beginning are others'.
+    journal.append(record("aa", 1)).await.unwrap();
+    assert_eq!(count(Scope::Key(group_key("a"))).await, 2);
+}
+
+#[tokio::test]
+async fn flush_mark_removes_and_blocks_records_up_to_its_version() {
+    let disk = FakeDisk::new(1);
+    let journal = open(disk.clone()).await.unwrap();
+    journal.append_all(vec![record("a", 1), record("a", 2), record("a", 3), record("b", 1)]).await.unwrap();
+    assert_eq!(journal.settle(vec![Mark::new(group_key("a"), version(2))]).await.unwrap(), 2);
+    assert_eq!(ids(&journal).await.len(), 2);
+    journal.close().await;
+
+    let journal = open(disk).await.unwrap();
+    assert_eq!(journal.mark(group_key("a")).await.unwrap().unwrap().version, version(2));
+    // A copy that was long on its way.
+    assert_eq!(journal.append(record("a", 2)).await.unwrap(), Appended::Settled);
+    assert_eq!(journal.append(record("a", 4)).await.unwrap(), Appended::Stored);
+    // A mark that comes late does not take the newer one's place.
+    journal.settle(vec![Mark::new(group_key("a"), version(1))]).await.unwrap();
+    assert_eq!(journal.mark(group_key("a")).await.unwrap().unwrap().version, version(2));
+}
+
+#[tokio::test]
+async fn marks_are_pruned_and_records_below_the_horizon_become_dead_letters() {
+    let clock = ManualClock::default();
+    let config = JournalConfig { marks_max: 3, ..JournalConfig::default() };
+    let journal = Journal::open(FakeDisk::new(1), config, clock.clone()).await.unwrap();
+    for number in 1..=5 {
+        clock.advance(Duration::from_secs(1));
+        journal.settle(vec![Mark::new(group_key(&format!("k{number}")), version(number))]).await.unwrap();
+    }
+    let left = journal.marks(Scope::All, None, 10).await.unwrap();
+    assert_eq!(left.len(), 3);
+    assert_eq!(journal.horizon(), version(2));
+
+    assert_eq!(journal.append(record("k1", 1)).await.unwrap(), Appended::Buried);
+    assert_eq!(journal.append(record("k4", 4)).await.unwrap(), Appended::Settled);
+    assert_eq!(journal.append(record("k1", 3)).await.unwrap(), Appended::Stored);
+    let dead = journal.dead_letters(0, 10).await.unwrap();
+    assert_eq!(dead.len(), 1);
+    assert!(dead[0].record.id == id("k1", 1) && dead[0].reason.contains("older than the marks"));
+
+    clock.advance(Duration::from_secs(25 * 60 * 60));
+    journal.forget_old_marks().await.unwrap();
+    assert!(journal.marks(Scope::All, None, 10).await.unwrap().is_empty());
+    assert_eq!(journal.horizon(), version(5));
+    // What is here was never flushed, however old it is: it may change its holder.
+    let replica = record("k1", 3).held_as(Holder::CopyFor("n2".into()));
+    assert_eq!(journal.append(replica).await.unwrap(), Appended::Stored);
+}
+
+#[tokio::test]
+async fn horizons_are_independent_per_group() {
+    let (disk, config) = (FakeDisk::new(1), JournalConfig { marks_max: 3, ..JournalConfig::default() });
+    let clock = ManualClock::default();
+    let journal = Journal::open(disk.clone(), config.clone(), clock.clone()).await.unwrap();
+    for number in 5..=12 {
+        clock.advance(Duration::from_secs(1));
+        journal.settle(vec![Mark::new(group_key(&format!("k{number}")), version(number))]).await.unwrap();
+    }
+    journal.close().await;
+    let journal = Journal::open(disk, config, ManualClock::default()).await.unwrap();
+    assert_eq!((journal.horizon_of("users"), journal.horizon_of("orders")), (version(9), Version::ZERO));
+    let pending = Record::new(RecordKey::new("orders", Key::new("a").unwrap()).at(version(2)), Change::Delete);
+    assert_eq!(journal.append(pending).await.unwrap(), Appended::Stored);
+    assert_eq!(journal.append(record("a", 2)).await.unwrap(), Appended::Buried);
+}
+
+#[tokio::test]
+async fn raised_horizon_persists_and_can_be_bypassed_for_unflushed_records() {
+    let disk = FakeDisk::new(1);
+    let journal = open(disk.clone()).await.unwrap();
+    journal.raise_horizon("users".into(), version(5)).await.unwrap();
+    journal.raise_horizon("users".into(), version(4)).await.unwrap();
+    journal.close().await;
+    let journal = open(disk).await.unwrap();
+    assert_eq!((journal.horizon_of("users"), journal.clock_floor()), (version(5), version(5).reading()));
+    assert_eq!(journal.append(record("a", 5)).await.unwrap(), Appended::Buried);
+    assert_eq!(journal.append_of_any_age(vec![record("a", 5)]).await.unwrap(), [Appended::Stored]);
+    assert_eq!(journal.append(record("b", 6)).await.unwrap(), Appended::Stored);
+}
+
+#[tokio::test]
+async fn abandoned_write_and_its_coalesced_records_become_dead_letters() {
+    let disk = FakeDisk::new(1);
+    let journal = open(disk.clone()).await.unwrap();
+    journal.append_all(vec![record("a", 1), record("a", 2), record("a", 3)]).await.unwrap();
+    let dead_letter_ids = journal.bury(vec![(id("a", 2), "no such table".into())]).await.unwrap();
+    assert_eq!(dead_letter_ids, [1, 2]);
+    journal.close().await;
+
+    let journal = open(disk).await.unwrap();
+    assert_eq!(ids(&journal).await, [id("a", 3)]);
+    let dead = journal.dead_letters(0, 10).await.unwrap();
+    assert_eq!(dead.iter().map(|letter| letter.id).collect::<Vec<_>>(), [1, 2]);
+    assert!(dead[0].reason.starts_with("it was gathered with version"), "{}", dead[0].reason);
+    assert_eq!(&*dead[1].reason, "no such table");
+    assert_eq!(dead[1].record.change, record("a", 2).change);
+    assert_eq!(journal.dead_letter(2).await.unwrap().unwrap(), dead[1]);
+    assert_eq!(journal.mark(group_key("a")).await.unwrap().unwrap().version, version(2), "copies of it go as well");
+    assert_eq!(journal.group_stats("users").dead_letters, 2);
+
+    journal.drop_dead_letter(1).await.unwrap();
+    let error = journal.drop_dead_letter(1).await.unwrap_err();
+    assert_eq!(error.to_string(), "there is no dead letter 1");
+    assert_eq!(journal.dead_letters(0, 10).await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn records_can_change_holder_and_be_dropped_without_a_mark() {
+    let journal = open(FakeDisk::new(1)).await.unwrap();
+    let replica = |key| record(key, 1).held_as(Holder::CopyFor("n2".into()));
+    journal.append_all(vec![replica("a"), replica("b"), record("c", 1)]).await.unwrap();
+    let stats = journal.group_stats("users");
+    assert_eq!((stats.records, stats.copies), (1, 2));
+    assert_eq!(journal.oldest("users", 10), [id("c", 1)], "copies are others' to flush");
+
+    assert_eq!(journal.hold(vec![id("a", 1), id("z", 1)], Holder::Owner).await.unwrap(), 1);
+    assert_eq!(journal.record(id("a", 1)).await.unwrap().unwrap().holder, Holder::Owner);
+    assert_eq!(journal.drop_records(vec![id("b", 1), id("z", 1)]).await.unwrap(), 1);
+    let stats = journal.group_stats("users");
+    assert_eq!((stats.records, stats.copies), (2, 0));
+    assert!(journal.mark(group_key("b")).await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn clock_floor_covers_all_reserved_and_stored_timestamps() {
+    let disk = FakeDisk::new(1);
+    let timestamp = HybridTime::from_bits;
+    let journal = open(disk.clone()).await.unwrap();
+    assert_eq!((journal.clock_floor(), journal.members()), (timestamp(0), None));
+    journal.reserve_clock(timestamp(100)).await.unwrap();
+    journal.reserve_clock(timestamp(50)).await.unwrap();
+    journal.remember_members(vec!["n1".into(), "n2".into()]).await.unwrap();
+    journal.close().await;
+
+    let journal = open(disk.clone()).await.unwrap();
+    assert_eq!(journal.clock_floor(), timestamp(100));
+    assert_eq!(journal.members().unwrap(), [Arc::<str>::from("n1"), Arc::from("n2")]);
+    journal.append(record("a", 200)).await.unwrap();
+    journal.settle(vec![Mark::new(group_key("b"), version(300))]).await.unwrap();
+    journal.close().await;
+    assert_eq!(open(disk).await.unwrap().clock_floor(), timestamp(300));
+}
+
+#[tokio::test]
+async fn a_full_journal_refuses_writers_until_something_is_flushed() {
+    let config = JournalConfig { bytes_max: 3 * (RECORD_OVERHEAD + 60), ..JournalConfig::default() };
+    let journal = Journal::open(FakeDisk::new(1), config, ManualClock::default()).await.unwrap();
+    let mut number = 0;
+    let error = loop {
+        number += 1;
+        assert!(number <= 4, "it never fills up");
+        match journal.append(record(&format!("k{number}"), number)).await {
+            Ok(appended) => assert_eq!(appended, Appended::Stored),
+            Err(error) => break larder_core::Error::from(error),
+        }
+    };
+    assert_eq!(number, 4);
+    assert!(error.kind() == larder_core::ErrorKind::Overloaded && error.retry_after().is_some(), "{error}");
+    let before = journal.stats().bytes;
+    journal.settle(vec![Mark::new(group_key("k1"), version(1))]).await.unwrap();
+    assert!(journal.stats().bytes < before);
+    journal.append(record("k9", 9)).await.unwrap();
+}
+
+#[tokio::test]
+async fn overlong_text_field_is_rejected() {
+    let journal = open(FakeDisk::new(1)).await.unwrap();
+    let error = journal.append(record("a", 1).with_idempotency_key("x".repeat(5000))).await.unwrap_err();
+    assert_eq!(error.to_string(), "the idempotency key has more than 4096 bytes");
+    journal.append(record("b", 1)).await.unwrap();
+    journal.bury(vec![(id("b", 1), "é".repeat(5000).into())]).await.unwrap();
+    assert!(journal.dead_letter(1).await.unwrap().unwrap().reason.len() <= 4096, "a reason is cut");
+}
+
+#[tokio::test]
+async fn journal_is_locked_until_it_is_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = path_in(dir.path().join("not/there/yet"));
+    let journal = open(DiskStorage::new(&path)).await.unwrap();
+    journal.append(record("a", 1)).await.unwrap();
+    let error = open(DiskStorage::new(&path)).await.unwrap_err();
+    assert!(matches!(error, JournalError::Locked { .. }), "{error}");
+    assert!(error.to_string().starts_with(&format!("{} is open in another process", path.display())), "{error}");
+    journal.close().await;
+    assert_eq!(ids(&open(DiskStorage::new(&path)).await.unwrap()).await, [id("a", 1)]);
+}
+
+#[tokio::test]
+async fn close_commits_queued_writes_and_rejects_new_ones() {
+    let disk = FakeDisk::new(1);
+    let journal = open(disk.clone()).await.unwrap();
+    let waiting = journal.append(record("a", 1));
+    let (appended, ()) = tokio::join!(biased; waiting, journal.close());
+    appended.unwrap();
+    assert!(matches!(journal.append(record("b", 1)).await, Err(JournalError::Closed)));
+    assert!(matches!(journal.newest(group_key("a")).await, Err(JournalError::Closed)));
+    assert_eq!(ids(&open(disk).await.unwrap()).await, [id("a", 1)]);
+}
+
+#[tokio::test]
+async fn cancelled_append_is_still_committed() {
+    let disk = FakeDisk::new(1);
+    let journal = open(disk.clone()).await.unwrap();
+    disk.close_gate();
+    let append = journal.append(record("a", 1));
+    assert!(futures_util::future::FutureExt::now_or_never(append).is_none());
+    disk.open_gate();
+    journal.append(record("b", 1)).await.unwrap();
+    assert_eq!(ids(&journal).await.len(), 2);
+}
+
+/// A disk whose syncs take as long as it takes every caller to have asked again.
+#[derive(Clone, Debug)]
+struct PacedDisk {
+    disk: FakeDisk,
+    journal: Arc<OnceLock<Journal>>,
+    callers: Arc<AtomicU64>,
+}
+
+#[derive(Debug)]
+struct PacedFile {
+    file: Arc<dyn StorageFile>,
+    pace: PacedDisk,
+}
+
+impl Storage for PacedDisk {
+    fn name(&self) -> String {
+        self.disk.name()
+    }
+
+    fn open(&self, fill: Fill<'_>) -> std::io::Result<Arc<dyn StorageFile>> {
+        Ok(Arc::new(PacedFile { file: self.disk.open(fill)?, pace: self.clone() }))
+    }
+}
+
+impl StorageFile for PacedFile {
+    fn len(&self) -> std::io::Result<u64> {
+        self.file.len()
+    }
+
+    fn read(&self, at: u64, into: &mut [u8]) -> std::io::Result<()> {
+        self.file.read(at, into)
+    }
+
+    fn write(&self, at: u64, bytes: &[u8]) -> std::io::Result<()> {
+        self.file.write(at, bytes)
+    }
+
+    fn set_len(&self, len: u64) -> std::io::Result<()> {
+        self.file.set_len(len)
+    }
+
+    fn sync(&self) -> std::io::Result<()> {
+        let is_early = |journal: &Journal| journal.stats().waiting < self.pace.callers.load(Relaxed);
+        while self.pace.journal.get().is_some_and(is_early) {
+            std::thread::yield_now();
+        }
+        self.file.sync()
+    }
+}
+
+#[tokio::test]
+async fn concurrent_writers_share_a_commit() {
+    const CALLERS: u64 = 64;
+    const APPENDS: u64 = 20;
+    let pace = PacedDisk { disk: FakeDisk::new(1), journal: Arc::default(), callers: Arc::default() };
+    let journal = open(pace.clone()).await.unwrap();
+    pace.callers.store(CALLERS, Relaxed);
+    assert!(pace.journal.set(journal.clone()).is_ok());
+    let callers: Vec<_> = (0..CALLERS)
+        .map(|caller| {
+            let (journal, pace) = (journal.clone(), pace.clone());
+            tokio::spawn(async move {
+                for number in 0..APPENDS {
+                    if number == APPENDS - 1 {
+                        // It does not come again: nobody is to wait for it.
+                        pace.callers.fetch_sub(1, Relaxed);
+                    }
+                    journal.append(record(&format!("k{caller}"), number + 1)).await.unwrap();
+                }
+            })
+        })
+        .collect();
+    for caller in callers {
+        caller.await.unwrap();
+    }
+    let stats = journal.stats();
+    assert_eq!((stats.operations, stats.held.records), (CALLERS * APPENDS, CALLERS * APPENDS));
+    assert!(stats.commits * 20 <= CALLERS * APPENDS, "{} commits", stats.commits);
+}

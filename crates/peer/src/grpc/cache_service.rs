@@ -1,0 +1,232 @@
+//! `larder.v1.Cache`: what clients ask of a node over gRPC, as `proto/larder/v1/cache.proto` has it. Each call means what the
+//! request of the HTTP API means that has its name.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http::HeaderValue;
+use larder_core::{
+    Answer, Clock, Error, ErrorKind, Group, Node, Value, Version, check_group_name,
+    group::{GET_MANY_VALUES_LEN_MAX, WriteOptions},
+    peer::{Condition, WriteOp},
+    stats::GetOutcome,
+    store::{TAGS_MAX, Tag, Tags},
+};
+use prost::Message;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::{
+    api::{
+        self, DeleteRequest, DeleteResponse, Failed, GetManyRequest, GetManyResponse, GetRequest, GetResponse,
+        InvalidateRequest, InvalidateResponse, KeyAnswer, NotFound, PutRequest, PutResponse, cache_server::Cache,
+        condition::When, key_answer,
+    },
+    call::ClientCall,
+    convert::millis,
+    limits::LONG_MESSAGE_LEN,
+    status,
+};
+
+/// The media type of a value whose origin or writer gave none.
+const DEFAULT_CONTENT_TYPE: &str = "application/octet-stream";
+
+pub(super) struct CacheService(pub(super) Node);
+
+#[tonic::async_trait]
+impl Cache for CacheService {
+    async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+        let (call, GetRequest { group, key, known_version }) = split_request(request)?;
+        let group = self.group(&group)?;
+        let start = Instant::now();
+        let answer = group.get(&key, call.time_left()).await;
+        group.stats().get_durations.of(GetOutcome::of(&answer)).observe(start.elapsed());
+        let mut value = to_api_value(answer.map_err(status::from_error)?, self.0.clock())
+            .map_err(|cache_status| status::not_found(&cache_status))?;
+        let unchanged = !value.version.is_empty() && value.version == known_version;
+        if unchanged {
+            value.data = Bytes::new();
+        }
+        call.reserve_response(reservation_len(value.data.len(), value.content_type.len()))
+            .await
+            .map_err(status::from_error)?;
+        Ok(Response::new(GetResponse { value: Some(value), unchanged }))
+    }
+
+    async fn get_many(&self, request: Request<GetManyRequest>) -> Result<Response<GetManyResponse>, Status> {
+        let (call, GetManyRequest { group, keys }) = split_request(request)?;
+        let answers = self.group(&group)?.get_many(&keys, call.time_left()).await.map_err(status::from_error)?;
+        let mut bytes_left = GET_MANY_VALUES_LEN_MAX;
+        let answers = answers.into_iter().map(|answer| key_answer(answer, &mut bytes_left, self.0.clock())).collect();
+        let answer = GetManyResponse { answers };
+        let values_len = GET_MANY_VALUES_LEN_MAX - bytes_left;
+        call.reserve_response(reservation_len(values_len, answer.encoded_len() - values_len))
+            .await
+            .map_err(status::from_error)?;
+        Ok(Response::new(answer))
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        let (call, request) = split_request(request)?;
+        let PutRequest { group, key, value, content_type, ttl_ms, condition, tags, idempotency_key } = request;
+        let group = self.group(&group)?;
+        // With an origin the value lives on there, and a ttl of 0 only keeps it out of the cache.
+        if ttl_ms == Some(0) && !group.has_origin() {
+            return Err(invalid(
+                "with a ttl of 0 there would be no value: call Delete if that is meant, else give a ttl_ms of at least 1, or none",
+            ));
+        }
+        let value = with_content_type(Value::new(value), content_type)?.with_tags(parse_tags(&tags)?);
+        let op = WriteOp::Put { value, ttl: ttl_ms.map(Duration::from_millis) };
+        let options = write_options(&call, condition, idempotency_key)?;
+        let version = group.write(&key, op, options).await.map_err(status::from_error)?;
+        Ok(Response::new(PutResponse { version: format_version(version) }))
+    }
+
+    async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
+        let (call, DeleteRequest { group, key, condition, idempotency_key }) = split_request(request)?;
+        let group = self.group(&group)?;
+        let options = write_options(&call, condition, idempotency_key)?;
+        group.write(&key, WriteOp::Delete, options).await.map_err(status::from_error)?;
+        Ok(Response::new(DeleteResponse {}))
+    }
+
+    async fn invalidate(&self, request: Request<InvalidateRequest>) -> Result<Response<InvalidateResponse>, Status> {
+        let (call, InvalidateRequest { group, keys, tags, all }) = split_request(request)?;
+        let group = self.group(&group)?;
+        if keys.is_empty() && tags.is_empty() && !all {
+            return Err(invalid("the request names nothing: give keys or tags, or set all"));
+        }
+        if all {
+            group.invalidate_all(call.time_left()).await.map_err(status::from_error)?;
+        }
+        if !tags.is_empty() {
+            let tags: Vec<&[u8]> = tags.iter().map(|name| trim_tag(name)).collect();
+            group.invalidate_tags(&tags, call.time_left()).await.map_err(status::from_error)?;
+        }
+        group.invalidate_many(&keys, call.time_left()).await.map_err(status::from_error)?;
+        Ok(Response::new(InvalidateResponse {}))
+    }
+}
+
+impl CacheService {
+    /// A name that no group could have is a mistake of another kind than one that none has.
+    fn group(&self, name: &str) -> Result<Group, Status> {
+        let unknown = |unknown| check_group_name(name).err().unwrap_or(unknown);
+        self.0.group(name).map_err(|error| status::from_error(unknown(error)))
+    }
+}
+
+/// A request's call and message.
+pub(super) fn split_request<M>(mut request: Request<M>) -> Result<(Arc<ClientCall>, M), Status> {
+    // The listener puts one into every request.
+    let call = request
+        .extensions_mut()
+        .remove::<Arc<ClientCall>>()
+        .ok_or_else(|| Status::internal("the call is not known"))?;
+    Ok((call, request.into_inner()))
+}
+
+/// The value, or how it is known that there is none.
+fn to_api_value(answer: Answer, clock: &dyn Clock) -> Result<api::Value, String> {
+    let (cache_status, age) = (answer.cache_status().into_owned(), answer.age(clock));
+    let Answer { value: Some(value), version, ttl_left, .. } = answer else { return Err(cache_status) };
+    Ok(api::Value {
+        content_type: value.content_type().unwrap_or(DEFAULT_CONTENT_TYPE).to_owned(),
+        data: value.into_bytes(),
+        version: format_version(version),
+        age_ms: millis(age),
+        ttl_left_ms: ttl_left.map(millis),
+        cache_status,
+    })
+}
+
+/// How many bytes of room an answer needs. What goes beside its values, such as media types and errors, counts where it is long as well.
+fn reservation_len(values_len: usize, metadata_len: usize) -> usize {
+    if metadata_len > LONG_MESSAGE_LEN { values_len + metadata_len } else { values_len }
+}
+
+/// What became of one key of several. `bytes_left` is how many bytes of values the answer still has room for.
+fn key_answer(answer: Result<Answer, Error>, bytes_left: &mut usize, clock: &dyn Clock) -> KeyAnswer {
+    let outcome = match answer.map(|answer| to_api_value(answer, clock)) {
+        Err(error) => key_answer::Outcome::Failed(to_api_error(&error)),
+        Ok(Err(cache_status)) => key_answer::Outcome::NotFound(NotFound { cache_status }),
+        Ok(Ok(value)) => match bytes_left.checked_sub(value.data.len()) {
+            Some(rest) => {
+                *bytes_left = rest;
+                key_answer::Outcome::Value(value)
+            }
+            None => {
+                let message = "the answer is full: ask for this key in another call";
+                key_answer::Outcome::Failed(to_api_error(&Error::new(ErrorKind::TooLarge, message)))
+            }
+        },
+    };
+    KeyAnswer { outcome: Some(outcome) }
+}
+
+fn to_api_error(error: &Error) -> Failed {
+    Failed {
+        r#type: error.kind().slug().to_owned(),
+        message: error.message().to_owned(),
+        retry_after_ms: error.retry_after().map(millis),
+    }
+}
+
+fn format_version(version: Option<Version>) -> String {
+    version.map_or(String::new(), |version| version.to_string())
+}
+
+/// A condition that only newer nodes know is refused: the write must not be done as if it had none.
+fn parse_condition(condition: Option<api::Condition>) -> Result<Condition, Status> {
+    let Some(condition) = condition else { return Ok(Condition::Always) };
+    match condition.when {
+        Some(When::IfAbsent(true)) => Ok(Condition::IfAbsent),
+        Some(When::IfAbsent(false)) => Ok(Condition::Always),
+        Some(When::IfVersion(version)) => version
+            .parse()
+            .map(Condition::IfVersion)
+            .map_err(|_| invalid("a version has 24 hexadecimal digits: give one as a Get or Put told it")),
+        None => Err(invalid("the condition is none that this node knows: give if_version or if_absent")),
+    }
+}
+
+/// The value with the media type that its writer gives; clients of the HTTP API are told it in a header.
+fn with_content_type(value: Value, content_type: String) -> Result<Value, Status> {
+    if content_type.is_empty() {
+        return Ok(value);
+    }
+    if HeaderValue::from_str(&content_type).is_err() {
+        return Err(invalid("the content type can't be one: give a media type such as application/json"));
+    }
+    Ok(value.with_content_type(content_type))
+}
+
+fn write_options(
+    call: &ClientCall,
+    condition: Option<api::Condition>,
+    idempotency_key: String,
+) -> Result<WriteOptions, Status> {
+    let idempotency_key = (!idempotency_key.is_empty()).then(|| Arc::from(idempotency_key));
+    Ok(WriteOptions { condition: parse_condition(condition)?, idempotency_key, timeout: call.time_left() })
+}
+
+/// The name of a tag, which may have white space around it, as in a list of the HTTP API.
+fn trim_tag(tag: &str) -> &[u8] {
+    tag.as_bytes().trim_ascii()
+}
+
+fn parse_tags(names: &[String]) -> Result<Tags, Status> {
+    let mut tags = Tags::NONE;
+    for name in names {
+        let tag = Tag::of(trim_tag(name));
+        if !tags.iter().any(|known| known == tag) && !tags.push(tag) {
+            return Err(invalid(&format!("a value bears {TAGS_MAX} tags at most: give fewer")));
+        }
+    }
+    Ok(tags)
+}
+
+fn invalid(message: &str) -> Status {
+    status::from_error(Error::new(ErrorKind::Invalid, message))
+}

@@ -1,0 +1,230 @@
+//! [`ClientServices`]: the services that a listener has for clients, and what their calls may cost.
+
+use std::{
+    convert::Infallible,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use futures_util::future::BoxFuture;
+use http::{Request, Response};
+use hyper::body::Incoming;
+use larder_core::{Error, ErrorKind, Locks, Node};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tonic::{Status, body::Body, server::NamedService};
+use tonic_health::pb::{FILE_DESCRIPTOR_SET as HEALTH_DESCRIPTORS, health_server::HealthServer};
+use tower_service::Service;
+
+use super::{
+    api::{cache_server::CacheServer, lock_server::LockServer},
+    cache_service::CacheService,
+    call::{ChunkedResponseBody, ClientCall, LimitedRequestBody, MessageBudget, MessageLimit},
+    health::{HealthService, ReadinessCheck},
+    limits,
+    lock_service::GrpcLockService,
+    status,
+    streams::StreamTracker,
+};
+
+/// The descriptors of all that is in the folder `proto`, with its comments.
+const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
+
+const PUT: &str = "/larder.v1.Cache/Put";
+const GET_MANY: &str = "/larder.v1.Cache/GetMany";
+const INVALIDATE: &str = "/larder.v1.Cache/Invalidate";
+const WATCH: &str = "/grpc.health.v1.Health/Watch";
+
+/// A service, once its types are forgotten.
+type BoxedService = Box<dyn Fn(Request<LimitedRequestBody>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
+
+/// The services that a listener has for clients.
+pub(super) struct ClientServices {
+    put_limit: Arc<PutLimit>,
+    services: Vec<(&'static str, BoxedService)>,
+    message_budget: Arc<Semaphore>,
+    connections: Arc<Semaphore>,
+}
+
+/// The right to call on one connection.
+pub(super) struct ConnectionPermit {
+    budget: Arc<MessageBudget>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl ClientServices {
+    pub(super) fn new(
+        node: Node,
+        locks: Locks,
+        is_ready: ReadinessCheck,
+        shutting_down: watch::Receiver<bool>,
+    ) -> Self {
+        // How long requests may be is seen to before.
+        let cache = CacheServer::new(CacheService(node.clone())).max_decoding_message_size(usize::MAX);
+        let lock = LockServer::new(GrpcLockService { locks, shutting_down: shutting_down.clone() })
+            .max_decoding_message_size(usize::MAX);
+        let health = HealthServer::new(HealthService { is_ready, shutting_down });
+        let reflection = || {
+            tonic_reflection::server::Builder::configure()
+                .register_encoded_file_descriptor_set(DESCRIPTORS)
+                .register_encoded_file_descriptor_set(HEALTH_DESCRIPTORS)
+        };
+        let len_max = limits::MESSAGE_LEN_MAX;
+        let mut services = vec![box_service(cache), box_service(lock), box_service(health)];
+        // Both fail only if the descriptors are none, which then the tests tell.
+        services
+            .extend(reflection().build_v1().ok().map(|server| box_service(server.max_decoding_message_size(len_max))));
+        services.extend(
+            reflection().build_v1alpha().ok().map(|server| box_service(server.max_decoding_message_size(len_max))),
+        );
+        let connections = Arc::new(Semaphore::new(limits::CLIENT_CONNECTIONS_MAX));
+        let value_len_max = move || node.groups().iter().map(|group| group.config().value_len_max).max().unwrap_or(0);
+        Self {
+            put_limit: Arc::new(PutLimit::new(value_len_max)),
+            services,
+            message_budget: MessageBudget::new_global(),
+            connections,
+        }
+    }
+
+    /// The right to call on one more connection.
+    pub(super) fn admit(&self) -> Option<ConnectionPermit> {
+        let permit = self.connections.clone().try_acquire_owned().ok()?;
+        Some(ConnectionPermit { budget: MessageBudget::for_connection(self.message_budget.clone()), _permit: permit })
+    }
+
+    /// Answers a call.
+    pub(super) async fn handle(
+        &self,
+        request: Request<Incoming>,
+        permit: &ConnectionPermit,
+        streams: &Arc<StreamTracker>,
+    ) -> Response<Body> {
+        let path = request.uri().path();
+        let service = path.strip_prefix('/').and_then(|path| path.split_once('/')).map(|(service, _)| service);
+        let Some((_, handler)) = self.services.iter().find(|(name, _)| Some(*name) == service) else {
+            return unimplemented();
+        };
+        let len_max = match path {
+            PUT => MessageLimit::Put(self.put_limit.clone()),
+            GET_MANY | INVALIDATE => MessageLimit::Fixed(limits::GET_MANY_LEN_MAX),
+            _ => MessageLimit::Fixed(limits::MESSAGE_LEN_MAX),
+        };
+        let stream = if path == WATCH { streams.open_watch() } else { streams.open_call() };
+        let call = match ClientCall::new(request.headers(), permit.budget.clone(), stream) {
+            Ok(call) => call,
+            Err(error) => return error_response(error),
+        };
+        let (mut parts, body) = request.into_parts();
+        parts.extensions.insert(call.clone());
+        let body = LimitedRequestBody::new(body, len_max, call.clone());
+        handler(Request::from_parts(parts, body)).await.map(|body| Body::new(ChunkedResponseBody::new(body, call)))
+    }
+}
+
+/// The longest message that puts a value into any group.
+///
+/// Which group it is for shows only once a message is read, and there may be a thousand groups. So their limits are looked at
+/// only for a message that is longer than any was allowed to be before: it is refused, or a limit was raised. Where a limit was
+/// lowered, the group itself refuses the value.
+pub(super) struct PutLimit {
+    value_len_max: Box<dyn Fn() -> usize + Send + Sync>,
+    cached: AtomicUsize,
+}
+
+impl PutLimit {
+    fn new(value_len_max: impl Fn() -> usize + Send + Sync + 'static) -> Self {
+        Self { value_len_max: Box::new(value_len_max), cached: AtomicUsize::new(0) }
+    }
+
+    /// The limit by which a message of `len` bytes is judged.
+    pub(super) fn len_max(&self, len: usize) -> usize {
+        let cached = self.cached.load(Ordering::Relaxed);
+        if len <= cached {
+            return cached;
+        }
+        let len_max = (self.value_len_max)().saturating_add(limits::PUT_HEAD_LEN_MAX);
+        self.cached.store(len_max, Ordering::Relaxed);
+        len_max
+    }
+}
+
+fn box_service<S>(server: S) -> (&'static str, BoxedService)
+where
+    S: NamedService + Service<Request<LimitedRequestBody>, Response = Response<Body>, Error = Infallible>,
+    S: Clone + Send + Sync + 'static,
+    S::Future: Send + 'static,
+{
+    let handler: BoxedService = Box::new(move |request| {
+        let response_future = server.clone().call(request);
+        Box::pin(async move {
+            let Ok(response) = response_future.await;
+            response
+        })
+    });
+    (S::NAME, handler)
+}
+
+/// There is no such service.
+pub(super) fn unimplemented() -> Response<Body> {
+    Status::unimplemented("there is no such service: list them by reflection").into_http()
+}
+
+/// There are too many connections of clients.
+pub(super) fn too_many_connections() -> Response<Body> {
+    let message = "this node has all the connections it takes: ask another one, or try again";
+    error_response(Error::new(ErrorKind::Overloaded, message))
+}
+
+fn error_response(error: Error) -> Response<Body> {
+    status::from_error(error).into_http()
+}
+
+#[cfg(test)]
+mod tests {
+    use larder_core::{
+        Members, NodeConfig, Ring,
+        testing::{clock::TokioClock, fake_locks::FakeLocks, fake_peer::FakeNetwork},
+    };
+
+    use super::*;
+
+    #[test]
+    fn put_limit_is_recomputed_only_when_a_message_exceeds_it() {
+        let (scans, limit) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(1_000)));
+        let put_limit = PutLimit::new({
+            let (scans, limit) = (scans.clone(), limit.clone());
+            move || {
+                scans.fetch_add(1, Ordering::Relaxed);
+                limit.load(Ordering::Relaxed)
+            }
+        });
+        let is_accepted = |len| len <= put_limit.len_max(len);
+        assert!((0..1_000).all(is_accepted));
+        assert_eq!(scans.load(Ordering::Relaxed), 1);
+        assert!(!is_accepted(2_000 + limits::PUT_HEAD_LEN_MAX));
+        limit.store(2_000, Ordering::Relaxed);
+        assert!(is_accepted(2_000 + limits::PUT_HEAD_LEN_MAX), "a limit that was raised counts at once");
+    }
+
+    #[tokio::test]
+    async fn client_connections_are_limited() {
+        let config = NodeConfig {
+            name: "a".into(),
+            http: "".into(),
+            ring: Ring::Slots,
+            incarnation: 1,
+            seed: 1,
+            clock: Arc::new(TokioClock::new()),
+            transport: Arc::new(FakeNetwork::default()),
+        };
+        let node = Node::new(config, Members::default()).unwrap();
+        let locks = Locks::new(FakeLocks::new(TokioClock::new()), TokioClock::new());
+        let clients = ClientServices::new(node, locks, Arc::new(|| true), watch::channel(false).1);
+        let mut admitted: Vec<_> = (0..limits::CLIENT_CONNECTIONS_MAX).map(|_| clients.admit()).collect();
+        assert!(admitted.iter().all(Option::is_some) && clients.admit().is_none());
+        admitted.pop();
+        assert!(clients.admit().is_some(), "one that ends makes room for another");
+    }
+}

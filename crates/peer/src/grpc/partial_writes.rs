@@ -1,0 +1,133 @@
+//! [`PartialWrites`]: writes whose values are still to come in pieces.
+
+use std::collections::{BTreeSet, HashMap};
+
+use bytes::Bytes;
+use larder_core::{
+    peer::{PeerWrite, WriteOp},
+    store::Tags,
+};
+use tokio::time::Instant;
+
+use super::{chunks::ChunkAssembler, convert, limits};
+
+/// The writes of one asker that it has announced and not sent whole: at most [`limits::PARTIAL_COUNT_MAX`], of
+/// [`limits::PARTIAL_LEN_MAX`] bytes together.
+#[derive(Default)]
+pub(super) struct PartialWrites {
+    writes: HashMap<u64, PartialWrite>,
+    /// Their deadlines and ids, the earliest first: an asker that announces more than there is room for has those that are late
+    /// looked for with each write.
+    deadlines: BTreeSet<(Instant, u64)>,
+    /// The lengths that were announced.
+    len: usize,
+}
+
+struct PartialWrite {
+    write: PeerWrite,
+    content_type: String,
+    tags: Tags,
+    value: ChunkAssembler,
+}
+
+impl PartialWrites {
+    pub(super) fn contains(&self, id: u64) -> bool {
+        self.writes.contains_key(&id)
+    }
+
+    /// Takes a write whose value is to have `len` bytes. Those whose deadline has passed make room. `false`: there is none.
+    pub(super) fn begin(&mut self, id: u64, write: PeerWrite, metadata: (String, Tags), len: usize) -> bool {
+        if !self.has_room(len) {
+            self.drop_expired(Instant::now());
+        }
+        if !self.has_room(len) {
+            return false;
+        }
+        self.len += len;
+        self.deadlines.insert((write.deadline, id));
+        let (content_type, tags) = metadata;
+        self.writes.insert(id, PartialWrite { write, content_type, tags, value: ChunkAssembler::new(len) });
+        true
+    }
+
+    fn has_room(&self, len: usize) -> bool {
+        self.writes.len() < limits::PARTIAL_COUNT_MAX && self.len + len <= limits::PARTIAL_LEN_MAX
+    }
+
+    /// Forgets writes whose askers stopped sending. Says how many it looked at.
+    fn drop_expired(&mut self, now: Instant) -> usize {
+        let mut visited = 0;
+        while let Some((deadline, id)) = self.deadlines.first().copied() {
+            visited += 1;
+            if deadline > now {
+                break;
+            }
+            self.remove(id);
+        }
+        visited
+    }
+
+    /// No more is to come of this write.
+    pub(super) fn cancel(&mut self, id: u64) {
+        self.remove(id);
+    }
+
+    fn remove(&mut self, id: u64) -> Option<PartialWrite> {
+        let partial = self.writes.remove(&id)?;
+        self.deadlines.remove(&(partial.write.deadline, id));
+        self.len -= partial.value.len();
+        Some(partial)
+    }
+
+    /// Adds a piece of a write's value; gives the write once that is whole. One that was refused has no use for pieces.
+    ///
+    /// # Errors
+    ///
+    /// What is wrong with the piece.
+    pub(super) fn add(&mut self, id: u64, chunk: &[u8]) -> Result<Option<PeerWrite>, &'static str> {
+        let Some(partial) = self.writes.get_mut(&id) else { return Ok(None) };
+        let Some(bytes) = partial.value.add(chunk)? else { return Ok(None) };
+        Ok(self.remove(id).map(|partial| partial.into_write(bytes)))
+    }
+}
+
+impl PartialWrite {
+    fn into_write(self, bytes: Bytes) -> PeerWrite {
+        let Self { mut write, content_type, tags, .. } = self;
+        if let WriteOp::Put { value, .. } = &mut write.op {
+            *value = convert::parse_value(bytes, content_type).with_tags(tags);
+        }
+        write
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use larder_core::{Key, Value, peer::Condition};
+
+    use super::*;
+
+    fn write(deadline: Instant) -> PeerWrite {
+        let op = WriteOp::Put { value: Value::new(Bytes::new()), ttl: None };
+        let key = Key::new("k").unwrap();
+        PeerWrite { group: "g".into(), key, op, condition: Condition::Always, idempotency_key: None, deadline }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_table_drops_expired_writes_without_a_scan() {
+        let (now, mut partial) = (Instant::now(), PartialWrites::default());
+        let mut begin = |id: usize, seconds| {
+            let deadline = now + Duration::from_secs(seconds);
+            partial.begin(id as u64, write(deadline), Default::default(), 1)
+        };
+        assert!((0..limits::PARTIAL_COUNT_MAX).all(|id| begin(id, if id == 500 { 1 } else { 60 })));
+        assert!(!begin(usize::MAX, 60), "there is no room for another");
+        assert_eq!(partial.drop_expired(now), 1);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(partial.begin(u64::MAX, write(now + Duration::from_secs(60)), Default::default(), 1));
+        assert!(!partial.contains(500) && partial.contains(499));
+        assert_eq!(partial.len, limits::PARTIAL_COUNT_MAX);
+    }
+}

@@ -1,0 +1,213 @@
+//! What is said about records of writes, as the peer protocol has it, and back.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use larder_core::{
+    Change, Error, Key, Value, Version,
+    behind::{
+        FetchCursor, Mark, PIECE_LEN, RECORDS_MAX, Record, RecordId, RecordKey, RecordsCall, RecordsOp, RecordsReply,
+        SentRecord,
+    },
+    membership::MEMBERS_MAX,
+    peer::IDEMPOTENCY_KEY_LEN_MAX,
+};
+use prost::Message;
+
+use super::{
+    convert::{self, encode_version, millis, parse_version},
+    limits::SLOTS_LEN_MAX,
+    proto::{self, answer::Outcome, request::Op},
+    slot_messages::{invalid, parse_counted, parse_slots},
+};
+
+/// What is said.
+pub(super) fn encode_op(call: &RecordsCall) -> Op {
+    match &call.op {
+        RecordsOp::Replicate { records, marks, horizon } => {
+            Op::KeepRecords(proto::KeepRecords { records: encode_records(records, marks, &[], *horizon) })
+        }
+        RecordsOp::Piece { id, offset: at, bytes } => {
+            Op::KeepPiece(proto::KeepPiece { record: Some(encode_record_id(id)), at: *at, data: bytes.clone() })
+        }
+        RecordsOp::Fetch { slots, after } => {
+            let (after_record, after_mark) = match after {
+                FetchCursor::Start => (None, Bytes::new()),
+                FetchCursor::Record(id) => (Some(encode_record_id(id)), Bytes::new()),
+                FetchCursor::Mark(place) => (None, place.key.to_bytes()),
+            };
+            Op::TellRecords(proto::TellRecords { slots: slots.to_bytes().into(), after_record, after_mark })
+        }
+        RecordsOp::FetchPiece { id, offset: at } => {
+            Op::TellPiece(proto::TellPiece { record: Some(encode_record_id(id)), at: *at })
+        }
+        RecordsOp::Forget { slots } => Op::ForgetRecords(proto::ForgetRecords { slots: slots.to_bytes().into() }),
+        RecordsOp::RollBack { id } => Op::TakeBackRecord(proto::TakeBackRecord { record: Some(encode_record_id(id)) }),
+    }
+}
+
+/// What another node says of a group. `None`: it is not about records.
+pub(super) fn parse_op(op: Op, group: &Arc<str>) -> Option<Result<RecordsOp, Error>> {
+    Some(match op {
+        Op::KeepRecords(keep) => parse_records(keep.records, group).map(|batch| {
+            let (records, marks, _, horizon) = batch;
+            RecordsOp::Replicate { records, marks, horizon }
+        }),
+        Op::KeepPiece(piece) if piece.data.len() > PIECE_LEN => Err(invalid("a piece of a value is too long")),
+        Op::KeepPiece(proto::KeepPiece { record, at, data }) => parse_record_id(record, group)
+            // It waits for the others, and must not keep the frame that it came in.
+            .map(|id| RecordsOp::Piece { id, offset: at, bytes: Bytes::copy_from_slice(&data) }),
+        Op::TellRecords(request) => parse_fetch(request, group),
+        Op::TellPiece(proto::TellPiece { record, at }) => {
+            parse_record_id(record, group).map(|id| RecordsOp::FetchPiece { id, offset: at })
+        }
+        Op::ForgetRecords(forget) => parse_slots(&forget.slots).map(|slots| RecordsOp::Forget { slots }),
+        Op::TakeBackRecord(proto::TakeBackRecord { record }) => {
+            parse_record_id(record, group).map(|id| RecordsOp::RollBack { id })
+        }
+        _ => return None,
+    })
+}
+
+/// What this node answers.
+pub(super) fn encode_outcome(reply: &RecordsReply) -> Outcome {
+    match reply {
+        RecordsReply::Done => Outcome::RecordsDone(proto::RecordsDone {}),
+        RecordsReply::Page { records, marks, missing: unheard, horizon } => {
+            let (total, records) = (records.len(), truncate_to_fit(records));
+            // Marks come after the last record.
+            let marks = if records.len() < total { &[] } else { &marks[..] };
+            let places = records.iter().map(|sent| &sent.record.id.place).chain(marks.iter().map(|mark| &mark.place));
+            let group = places.map(|place| place.group.to_string()).next().unwrap_or_default();
+            Outcome::RecordsTold(proto::RecordsTold {
+                records: encode_records(records, marks, unheard, *horizon),
+                group,
+            })
+        }
+        RecordsReply::Piece(bytes) => Outcome::RecordPiece(proto::RecordPiece { data: bytes.clone() }),
+    }
+}
+
+/// What another node answers. `None`: it is not about records.
+pub(super) fn parse_outcome(outcome: Outcome) -> Option<Result<RecordsReply, Error>> {
+    Some(match outcome {
+        Outcome::RecordsDone(_) => Ok(RecordsReply::Done),
+        Outcome::RecordsTold(batch) => parse_records(batch.records, &batch.group.into())
+            .map(|(records, marks, unheard, horizon)| RecordsReply::Page { records, marks, missing: unheard, horizon }),
+        Outcome::RecordPiece(piece) if piece.data.len() > PIECE_LEN => Err(invalid("a piece of a value is too long")),
+        Outcome::RecordPiece(piece) => Ok(RecordsReply::Piece(piece.data)),
+        _ => return None,
+    })
+}
+
+fn encode_record_id(id: &RecordId) -> proto::RecordPlace {
+    proto::RecordPlace { key: id.place.key.to_bytes(), version: Some(encode_version(id.version)) }
+}
+
+fn parse_id(key: &[u8], version: Option<proto::Version>, group: &Arc<str>) -> Result<RecordId, Error> {
+    let version = version.ok_or_else(|| invalid("a record has no version"))?;
+    Ok(RecordKey::new(group.clone(), Key::copy_from(key)?).at(parse_version(version)))
+}
+
+fn parse_record_id(place: Option<proto::RecordPlace>, group: &Arc<str>) -> Result<RecordId, Error> {
+    let proto::RecordPlace { key, version } = place.ok_or_else(|| invalid("which record it is of is missing"))?;
+    parse_id(&key, version, group)
+}
+
+fn parse_fetch(request: proto::TellRecords, group: &Arc<str>) -> Result<RecordsOp, Error> {
+    let proto::TellRecords { slots, after_record, after_mark } = request;
+    let after = match (after_record, &after_mark[..]) {
+        (None, []) => FetchCursor::Start,
+        (record @ Some(_), []) => FetchCursor::Record(parse_record_id(record, group)?),
+        (None, mark) => FetchCursor::Mark(RecordKey::new(group.clone(), Key::copy_from(mark)?)),
+        (Some(_), _) => return Err(invalid("the last that is known is a record or a mark")),
+    };
+    Ok(RecordsOp::Fetch { slots: parse_slots(&slots)?, after })
+}
+
+fn encode_records(records: &[SentRecord], marks: &[Mark], unheard: &[Arc<str>], horizon: Version) -> Bytes {
+    let mark = |mark: &Mark| proto::RecordMark {
+        key: mark.place.key.to_bytes(),
+        version: Some(encode_version(mark.version)),
+        written_ms: mark.written_ms,
+    };
+    let records = proto::Records {
+        records: records.iter().map(encode_record).collect(),
+        marks: marks.iter().map(mark).collect(),
+        unheard: unheard.iter().map(|name| name.to_string()).collect(),
+        horizon: (horizon > Version::ZERO).then(|| encode_version(horizon)),
+    };
+    records.encode_to_vec().into()
+}
+
+/// The first of these records that an answer has room for, and at least one: whoever is told asks for those after them. The core counts
+/// keys and values alone, and long content types come on top.
+fn truncate_to_fit(records: &[SentRecord]) -> &[SentRecord] {
+    let mut len = 0;
+    let count = records.iter().take_while(|sent| {
+        len += encode_record(sent).encoded_len();
+        len <= SLOTS_LEN_MAX
+    });
+    &records[..count.count().max(1).min(records.len())]
+}
+
+fn encode_record(SentRecord { record, large_value_len: long_len }: &SentRecord) -> proto::Record {
+    let Record { id, change, ttl, idempotency_key, written_ms, .. } = record;
+    let value = match change {
+        Change::Put(value) => Some(value),
+        Change::Delete => None,
+    };
+    proto::Record {
+        key: id.place.key.to_bytes(),
+        version: Some(encode_version(id.version)),
+        value: value.filter(|_| *long_len == 0).map(Value::to_bytes),
+        content_type: value.and_then(Value::content_type).map(str::to_owned).unwrap_or_default(),
+        tags: value.map(|value| convert::encode_tags(value.tags())).unwrap_or_default(),
+        ttl_ms: ttl.map(millis),
+        idempotency_key: idempotency_key.as_ref().map(|key| key.to_string()).unwrap_or_default(),
+        written_ms: *written_ms,
+        long_len: *long_len,
+    }
+}
+
+/// Records, marks, members that were not heard, and how far marks may have been forgotten.
+type RecordBatch = (Vec<SentRecord>, Vec<Mark>, Vec<Arc<str>>, Version);
+
+fn parse_records(records: Bytes, group: &Arc<str>) -> Result<RecordBatch, Error> {
+    let records: proto::Records = parse_counted(records, 2 * RECORDS_MAX + MEMBERS_MAX)?;
+    let proto::Records { records, marks, unheard, horizon } = records;
+    if records.len() > RECORDS_MAX || marks.len() > RECORDS_MAX || unheard.len() > MEMBERS_MAX {
+        return Err(invalid("there are too many records"));
+    }
+    let mark = |mark: proto::RecordMark| {
+        let RecordId { place, version } = parse_id(&mark.key, mark.version, group)?;
+        Ok::<_, Error>(Mark { place, version, written_ms: mark.written_ms })
+    };
+    let records = records.into_iter().map(|record| parse_record(record, group)).collect::<Result<_, Error>>()?;
+    let marks = marks.into_iter().map(mark).collect::<Result<_, Error>>()?;
+    let horizon = horizon.map(parse_version).unwrap_or_default();
+    Ok((records, marks, unheard.into_iter().map(Arc::from).collect(), horizon))
+}
+
+fn parse_record(record: proto::Record, group: &Arc<str>) -> Result<SentRecord, Error> {
+    let proto::Record { key, version, value, content_type, tags, ttl_ms, idempotency_key, written_ms, long_len } =
+        record;
+    let id = parse_id(&key, version, group)?;
+    if value.as_ref().is_some_and(|value| value.len() > PIECE_LEN || long_len > 0) {
+        return Err(invalid("a record's value is too long, or comes twice"));
+    }
+    if idempotency_key.len() > IDEMPOTENCY_KEY_LEN_MAX {
+        return Err(invalid("an idempotency key is too long"));
+    }
+    let change = match value {
+        None if long_len == 0 => Change::Delete,
+        value => {
+            let bytes = Bytes::copy_from_slice(&value.unwrap_or_default());
+            Change::Put(convert::parse_value(bytes, content_type).with_tags(convert::parse_tags(&tags)))
+        }
+    };
+    let idempotency_key = (!idempotency_key.is_empty()).then(|| idempotency_key.into());
+    let ttl = ttl_ms.map(Duration::from_millis);
+    let record = Record { idempotency_key, written_ms, ..Record::new(id, change) }.with_ttl(ttl);
+    Ok(SentRecord { record, large_value_len: long_len })
+}

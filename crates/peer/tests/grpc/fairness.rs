@@ -1,0 +1,132 @@
+//! One request's values leave room for the others.
+
+use std::{future::ready, sync::Arc, time::Duration};
+
+use futures_util::future::{BoxFuture, join_all};
+use larder_core::{
+    Error, PeerService, Value, Version,
+    peer::{PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
+    testing::peer::{EchoNode, found, write},
+};
+use larder_peer::grpc::{
+    limits::{CHUNK_LEN, PARTIAL_LEN_MAX, READY_LEN},
+    proto::{self, Chunk, Frame, Request, answer::Outcome, request::Op},
+};
+use prost::Message;
+use tokio::time::timeout;
+
+use crate::{
+    node::{link, node},
+    raw::{Raw, RawNode},
+};
+
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+const EIGHT_MIB: usize = 8 << 20;
+
+/// How long the values are that it has at hand.
+const CACHED_VALUE_LEN: usize = 4 * 1024;
+
+/// Has to load `loaded`, has every other key at hand, and takes every write.
+struct MostlyCachedService;
+
+impl PeerService for MostlyCachedService {
+    fn serve_batch(self: Arc<Self>, questions: Vec<ReceivedGet>) -> Vec<ServeResult> {
+        let reply = |question: ReceivedGet| match question.key.as_bytes() {
+            b"loaded" => ServeResult::Pending(Box::pin(ready(Ok(found("v"))))),
+            _ => ServeResult::Ready(Ok(found(vec![7; CACHED_VALUE_LEN]))),
+        };
+        questions.into_iter().map(reply).collect()
+    }
+
+    fn serve_get(&self, question: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        EchoNode.serve_get(question)
+    }
+
+    fn write(&self, _: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+        Box::pin(ready(Ok(None)))
+    }
+}
+
+fn request(id: u64, key: &'static str, op: Op) -> Request {
+    Request { id, key: key.into(), left_ms: 60_000, op: Some(op), ..Request::default() }
+}
+
+fn frame(requests: Vec<Request>) -> Frame {
+    Frame { groups: vec!["g".into()], requests, ..Frame::default() }
+}
+
+#[tokio::test]
+async fn loaded_response_is_not_starved_by_cache_hits() {
+    const REQUESTS_PER_FRAME: u64 = 512;
+    let mut raw = Raw::hello(node(Arc::new(MostlyCachedService)).await.0).await;
+    let get = || Op::Get(proto::Get { value_len_max: EIGHT_MIB as u64, ..proto::Get::default() });
+    raw.send(&frame(vec![request(1, "loaded", get())]).encode_to_vec());
+    // Six times as much as waits to be sent when no more is read.
+    let frames = 6 * READY_LEN as u64 / (REQUESTS_PER_FRAME * CACHED_VALUE_LEN as u64);
+    for number in 1..=frames {
+        let requests =
+            (0..REQUESTS_PER_FRAME).map(|index| request(number * REQUESTS_PER_FRAME + index + 2, "at hand", get()));
+        raw.send(&frame(requests.collect()).encode_to_vec());
+    }
+    let mut before = 0;
+    loop {
+        let answers = timeout(TEST_TIMEOUT, raw.frame()).await.unwrap().answers;
+        if answers.iter().any(|answer| answer.id == 1) {
+            break;
+        }
+        before += answers.len() * CACHED_VALUE_LEN;
+    }
+    assert!(before <= 3 * READY_LEN, "{before} bytes came before it");
+}
+
+#[tokio::test]
+async fn large_writes_wait_for_buffer_space_at_the_peer() {
+    let (address, _node) = node(Arc::new(MostlyCachedService)).await;
+    let link = link(address);
+    let value = Value::from(vec![7; EIGHT_MIB]);
+    let put = |_| link.write(write("k", WriteOp::Put { value: value.clone(), ttl: None }));
+    let puts = join_all((0..3 * PARTIAL_LEN_MAX / EIGHT_MIB).map(put));
+    for outcome in timeout(TEST_TIMEOUT, puts).await.unwrap() {
+        assert!(outcome.is_ok(), "{outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn cancelled_write_frees_its_buffer_space() {
+    let mut raw = Raw::hello(node(Arc::new(MostlyCachedService)).await.0).await;
+    let put =
+        |id, len: usize| request(id, "k", Op::Put(proto::Put { chunked_len: len as u64, ..proto::Put::default() }));
+    // Its caller went while the frame was put together.
+    raw.send(&Frame { given_up: vec![1], ..frame(vec![put(1, PARTIAL_LEN_MAX)]) }.encode_to_vec());
+    let chunk = Chunk { id: 2, data: vec![7; CHUNK_LEN].into() };
+    let next = Frame { chunks: vec![chunk], ..frame(vec![put(2, CHUNK_LEN)]) };
+    raw.send(&next.encode_to_vec());
+    let answers = timeout(TEST_TIMEOUT, raw.frame()).await.unwrap().answers;
+    assert!(matches!(&answers[..], [answer] if matches!(answer.outcome, Some(Outcome::Written(_)))), "{answers:?}");
+}
+
+#[tokio::test]
+async fn peer_is_notified_when_a_large_write_is_cancelled() {
+    let mut other = RawNode::with_window(64 * 1024).await;
+    let link = link(other.address);
+    let mut put = link.write(write("k", WriteOp::Put { value: vec![7; EIGHT_MIB].into(), ttl: None }));
+    let (mut raw, first) = tokio::select! {
+        outcome = &mut put => panic!("{outcome:?}"),
+        started = async {
+            let mut raw = other.greet().await;
+            let first = raw.frame().await;
+            (raw, first)
+        } => started,
+    };
+    drop(put);
+    let (id, mut sent) = (first.requests[0].id, 0);
+    loop {
+        let next = timeout(TEST_TIMEOUT, raw.frame()).await.unwrap();
+        if next.given_up == [id] {
+            break;
+        }
+        sent += next.chunks.iter().map(|chunk| chunk.data.len()).sum::<usize>();
+        assert!(sent < EIGHT_MIB - CHUNK_LEN, "nobody waits for it, and all of it came");
+    }
+}

@@ -1,0 +1,84 @@
+//! [`HttpTarget`]: a node, asked as its clients ask it.
+
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use http_body_util::BodyExt;
+use larder_bench::Outcome;
+use larder_core::{ErrorKind, Key};
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::Target;
+use crate::commands::{
+    Failure, NodeUrl,
+    attempt::{Attempt, key_name},
+    client::{self, NodeClient, RESPONSE_TIMEOUT, key_path},
+};
+
+/// A group at a node, over connections that are kept: as many as there are gets under way.
+pub(super) struct HttpTarget {
+    client: NodeClient,
+    node: NodeUrl,
+    group: String,
+}
+
+impl HttpTarget {
+    pub(super) fn new(node: NodeUrl, group: &str) -> Self {
+        Self { client: NodeClient::new(node.clone()), node, group: group.to_owned() }
+    }
+
+    async fn fetch(&self, key: &Key) -> Outcome {
+        let Ok(response) = self.client.send(Method::GET, &key_path(&self.group, key), Bytes::new()).await else {
+            return Outcome::Failed("unreachable");
+        };
+        if response.status() == StatusCode::OK {
+            let mut body = response.into_body();
+            while let Some(frame) = body.frame().await {
+                if frame.is_err() {
+                    return Outcome::Failed("broke-off");
+                }
+            }
+            return Outcome::Found;
+        }
+        match client::read_problem(response).await {
+            Some(problem) if problem.r#type == "not-found" => Outcome::NotFound,
+            Some(problem) => Outcome::Failed(ErrorKind::from_slug(&problem.r#type).map_or("other", ErrorKind::slug)),
+            None => Outcome::Failed("other"),
+        }
+    }
+}
+
+impl Target for HttpTarget {
+    fn name(&self) -> String {
+        self.node.to_string()
+    }
+
+    /// Asks for no key: what is measured begins with the first.
+    async fn check(&self, _first: Key) -> Result<(), Failure> {
+        let groups =
+            self.client.get_json("/v1/groups").await.map_err(|failure| Attempt::read("the groups").explain(failure))?;
+        let names: Vec<&str> = groups["groups"].as_array().into_iter().flatten().filter_map(name).collect();
+        if names.contains(&self.group.as_str()) {
+            return Ok(());
+        }
+        let (node, names) = (&self.node, names.join(", "));
+        Err(Failure::usage(format!("there is no group {:?} at {node}; its groups: {names}", self.group)))
+    }
+
+    async fn get(&self, key: Key) -> Outcome {
+        timeout(RESPONSE_TIMEOUT, self.fetch(&key)).await.unwrap_or(Outcome::Failed("no-answer"))
+    }
+
+    async fn put(&self, key: Key, value: Bytes) -> Result<(), Failure> {
+        let Err(failure) = self.client.request(Method::PUT, &key_path(&self.group, &key), value).await else {
+            return Ok(());
+        };
+        Err(Attempt::change(key_name(&self.group, &key), "set")
+            .explain_for_group(&self.node, &self.group, failure)
+            .await)
+    }
+}
+
+fn name(group: &Value) -> Option<&str> {
+    group["name"].as_str()
+}

@@ -1,0 +1,225 @@
+//! A get's answer as HTTP tells it: the value, and in its headers what is known of it (RFC 9110, RFC 9111, RFC 9211).
+
+use std::{borrow::Cow, time::Duration};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use larder::peer::http::headers;
+use larder_core::{Answer, Clock, Outcome, Reuse, store::Tier};
+
+use super::{
+    Response, conditions,
+    problem::{Problem, ProblemKind},
+};
+
+/// How a value was come by (RFC 9211).
+const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
+
+const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
+
+/// In the place of a status that no header can hold; there is none such.
+const FALLBACK_STATUS: HeaderValue = HeaderValue::from_static("larder");
+
+const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
+const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
+
+/// How much a ttl may lose as it and the age are told in whole milliseconds, and read from two clocks. A ttl of 5 s is not to become 4 s by that.
+const ROUNDING_SLACK: Duration = Duration::from_millis(10);
+
+/// How many headers an answer with a value has at most, so that room for them is made once.
+const HEADERS_MAX: usize = 8;
+
+/// The answer to a client that sent `request`; the group allows clients to keep values for `max_age`.
+pub(super) fn response(answer: Answer, request: &HeaderMap, max_age: Duration, clock: &dyn Clock) -> Response {
+    let status = cache_status(&answer);
+    let age = answer.age(clock);
+    let Answer { value: Some(value), version, ttl_left, outcome, .. } = answer else {
+        let mut response = Response::from(Problem::new(ProblemKind::NotFound, "Check the key, or put a value there."));
+        response.headers_mut().insert(CACHE_STATUS, status);
+        return response;
+    };
+    // A 404 goes before the conditions, and If-Match before If-None-Match (RFC 9110, section 13.2).
+    if request.contains_key(header::IF_MATCH)
+        && let Err(problem) = conditions::check_match(request, version)
+    {
+        return problem.into();
+    }
+    let mut response = Response::default();
+    let outgoing = response.headers_mut();
+    outgoing.reserve(HEADERS_MAX);
+    if let Some(version) = version {
+        outgoing.insert(header::ETAG, headers::etag(version));
+    }
+    outgoing.insert(header::AGE, age.as_secs().into());
+    if let Some(remaining) = ttl_left {
+        outgoing.insert(headers::TTL_MS, headers::millis(remaining));
+    }
+    // The end of a copy is that of its lease; until when its owner keeps the value is among what the origin allows.
+    let ttl_left = ttl_left.filter(|_| outcome != Outcome::Hit(Tier::Hot));
+    outgoing.insert(header::CACHE_CONTROL, cache_control(max_age, age, ttl_left, value.reuse()));
+    outgoing.insert(CACHE_STATUS, status);
+    if request.contains_key(header::IF_NONE_MATCH) && conditions::is_not_modified(request, version) {
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
+        return response;
+    }
+    let content_type = value.content_type().and_then(|text| HeaderValue::from_str(text).ok());
+    outgoing.insert(header::CONTENT_TYPE, content_type.unwrap_or(OCTET_STREAM));
+    *response.body_mut() = value.into_bytes().into();
+    response
+}
+
+/// What clients are told of how long they may keep a value: `max_age` from now on, but no longer than its ttl lasts and its origin allows.
+/// `max-age` counts from the start of the load, as `HorizonPolicy` does.
+fn cache_control(max_age: Duration, age: Duration, ttl_left: Option<Duration>, reuse: Reuse) -> HeaderValue {
+    if reuse.no_store {
+        return NO_STORE;
+    }
+    if max_age.is_zero() || ttl_left.is_some_and(|remaining| remaining.is_zero()) {
+        return NO_CACHE;
+    }
+    let lifetime = [ttl_left.map(|remaining| age + remaining), reuse.clients_keep].into_iter().flatten().min();
+    let outgoing =
+        lifetime.map_or(u64::MAX, |end| (end + ROUNDING_SLACK).as_secs()).min(age.as_secs() + max_age.as_secs());
+    if outgoing <= age.as_secs() {
+        return NO_CACHE;
+    }
+    HeaderValue::from_maybe_shared(Bytes::from(format!("max-age={outgoing}"))).unwrap_or(NO_CACHE)
+}
+
+fn cache_status(answer: &Answer) -> HeaderValue {
+    match answer.cache_status() {
+        Cow::Borrowed(status) => HeaderValue::from_static(status),
+        Cow::Owned(status) => HeaderValue::from_maybe_shared(Bytes::from(status)).unwrap_or(FALLBACK_STATUS),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt;
+    use larder_core::{Moment, Value, Version, stats::Source, version::HybridTime};
+
+    use super::*;
+
+    /// A clock that stands a hundred seconds after 1970.
+    struct FixedClock;
+
+    impl Clock for FixedClock {
+        fn now(&self) -> Moment {
+            Moment::default()
+        }
+
+        fn wall_ms(&self) -> u64 {
+            100_000
+        }
+    }
+
+    fn answer(value: Option<Value>, outcome: Outcome) -> Answer {
+        let load_start = HybridTime::from_bits(92_500 << 16);
+        let version = value.is_some().then(|| Version::new(load_start, 42));
+        Answer { value, version, load_start, ttl_left: Some(Duration::from_millis(1_234)), outcome }
+    }
+
+    fn respond(outcome: Outcome, value: Option<Value>, request: &HeaderMap) -> Response {
+        response(answer(value, outcome), request, Duration::ZERO, &FixedClock)
+    }
+
+    #[tokio::test]
+    async fn response_has_the_value_and_its_metadata() {
+        let value = Value::from("{}").with_content_type("application/json");
+        let response = respond(Outcome::Hit(Tier::Main), Some(value), &HeaderMap::new());
+        let headers = response.headers();
+        assert_eq!(response.status(), 200);
+        assert_eq!(headers["etag"], "\"00000001695400000000002a\"");
+        assert_eq!(headers["age"], "7");
+        assert_eq!(headers["larder-ttl-ms"], "1234");
+        assert_eq!(headers["cache-control"], "no-cache");
+        assert_eq!(headers["content-type"], "application/json");
+        assert_eq!(headers["cache-status"], "larder; hit");
+        assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "{}");
+    }
+
+    #[test]
+    fn content_type_defaults_to_octet_stream() {
+        for value in [Value::from("x"), Value::from("x").with_content_type("a\nb")] {
+            let response = respond(Outcome::Hit(Tier::Main), Some(value), &HeaderMap::new());
+            assert_eq!(response.headers()["content-type"], "application/octet-stream");
+        }
+    }
+
+    #[test]
+    fn cache_status_reports_the_outcome() {
+        let miss = |collapsed, stored| Outcome::Miss { source: Source::Origin, collapsed, stored };
+        for (outcome, expected) in [
+            (Outcome::Hit(Tier::Hot), "larder; hit; detail=hot"),
+            (Outcome::Stale { by: Duration::from_millis(2_001) }, "larder; hit; ttl=-3; detail=stale"),
+            (miss(false, true), "larder; fwd=uri-miss; stored"),
+            (miss(true, true), "larder; fwd=uri-miss; collapsed"),
+            (miss(false, false), "larder; fwd=uri-miss"),
+        ] {
+            let response = respond(outcome, Some(Value::from("x")), &HeaderMap::new());
+            assert_eq!(response.headers()["cache-status"], expected);
+        }
+    }
+
+    #[test]
+    fn missing_value_returns_404_with_cache_status() {
+        let response = respond(Outcome::Hit(Tier::Main), None, &HeaderMap::new());
+        assert_eq!(response.status(), 404);
+        assert_eq!(response.headers()["cache-status"], "larder; hit; detail=negative");
+        assert_eq!(response.headers()["content-type"], "application/problem+json");
+    }
+
+    #[tokio::test]
+    async fn matching_if_none_match_returns_304() {
+        let etag = HeaderValue::from_static("\"00000001695400000000002a\"");
+        let request = HeaderMap::from_iter([(header::IF_NONE_MATCH, etag)]);
+        let response = respond(Outcome::Hit(Tier::Main), Some(Value::from("x")), &request);
+        assert_eq!(response.status(), 304);
+        assert_eq!(response.headers()["etag"], "\"00000001695400000000002a\"");
+        assert!(!response.headers().contains_key("content-type"));
+        assert!(response.into_body().collect().await.unwrap().to_bytes().is_empty());
+        assert_eq!(respond(Outcome::Hit(Tier::Main), None, &request).status(), 404);
+    }
+
+    /// What a client is told of a value that is 7.5 s old where the group allows 30 s.
+    fn cache_control_of(outcome: Outcome, ttl_left: Option<u64>, reuse: Reuse) -> String {
+        let answer = answer(Some(Value::from("x").with_reuse(reuse)), outcome);
+        let answer = Answer { ttl_left: ttl_left.map(Duration::from_millis), ..answer };
+        let response = response(answer, &HeaderMap::new(), Duration::from_secs(30), &FixedClock);
+        assert_eq!(response.headers()["age"], "7");
+        response.headers()["cache-control"].to_str().unwrap().to_owned()
+    }
+
+    #[test]
+    fn max_age_is_capped_by_group_ttl_and_origin() {
+        let hit = Outcome::Hit(Tier::Main);
+        let keep = |seconds| Reuse { clients_keep: Some(Duration::from_secs(seconds)), ..Reuse::default() };
+        let no_store = Reuse { no_store: true, ..Reuse::default() };
+        for (ttl_left, reuse, expected) in [
+            (None, Reuse::default(), "max-age=37"),
+            (Some(3_600_000), Reuse::default(), "max-age=37"),
+            (Some(12_500), Reuse::default(), "max-age=20"),
+            (Some(12_498), Reuse::default(), "max-age=20"),
+            (Some(400), Reuse::default(), "no-cache"),
+            (Some(0), Reuse::default(), "no-cache"),
+            (None, keep(20), "max-age=20"),
+            (None, keep(7), "no-cache"),
+            (Some(2_500), keep(20), "max-age=10"),
+            (None, no_store, "no-store"),
+        ] {
+            assert_eq!(cache_control_of(hit, ttl_left, reuse), expected, "{ttl_left:?} {reuse:?}");
+        }
+        let stale = Outcome::Stale { by: Duration::from_secs(1) };
+        assert_eq!(cache_control_of(stale, Some(0), Reuse::default()), "no-cache");
+    }
+
+    #[test]
+    fn hot_copy_lease_does_not_limit_max_age() {
+        let for_hot_copy = |reuse| cache_control_of(Outcome::Hit(Tier::Hot), Some(900), reuse);
+        assert_eq!(for_hot_copy(Reuse::default()), "max-age=37");
+        assert_eq!(
+            for_hot_copy(Reuse { clients_keep: Some(Duration::from_secs(20)), ..Reuse::default() }),
+            "max-age=20"
+        );
+    }
+}

@@ -1,0 +1,110 @@
+//! Metrics of the process, named as Prometheus' client libraries name them, so that dashboards for any program show them.
+//!
+//! They are the kernel's, read when somebody asks. Where `/proc` is missing or can't be read, so are they.
+
+use std::fs;
+
+use prometheus_client::metrics::MetricType;
+use rustix::{
+    process::{Resource, getrlimit},
+    time::{ClockId, clock_gettime},
+};
+
+use super::metrics::MetricFamily;
+
+/// In how many parts `/proc` splits a second: the same on all machines that Larder runs on, whatever the kernel's own ticks are.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// Every metric of the process.
+pub(super) const FAMILIES: &[MetricFamily] = &[
+    MetricFamily {
+        name: "process_cpu_seconds",
+        kind: MetricType::Counter,
+        labels: &[],
+        help: "Time that processors spent on the process, in seconds",
+        read: |_, samples| {
+            let spent = clock_gettime(ClockId::ProcessCPUTime);
+            samples.seconds(spent.tv_sec as f64 + spent.tv_nsec as f64 / 1e9)
+        },
+    },
+    MetricFamily {
+        name: "process_open_fds",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "Open file descriptors",
+        read: |_, samples| match fs::read_dir("/proc/self/fd") {
+            // One of them is open for this.
+            Ok(open) => samples.gauge(&[], open.count().saturating_sub(1) as u64),
+            Err(_) => Ok(()),
+        },
+    },
+    MetricFamily {
+        name: "process_max_fds",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "How many file descriptors may be open",
+        read: |_, samples| getrlimit(Resource::Nofile).current.map_or(Ok(()), |max| samples.gauge(&[], max)),
+    },
+    MetricFamily {
+        name: "process_virtual_memory_bytes",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "Size of the address space in use, in bytes",
+        read: |_, samples| read_memory_size("VmSize:").map_or(Ok(()), |bytes| samples.gauge(&[], bytes)),
+    },
+    MetricFamily {
+        name: "process_resident_memory_bytes",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "Memory that the process takes, in bytes",
+        read: |_, samples| read_memory_size("VmRSS:").map_or(Ok(()), |bytes| samples.gauge(&[], bytes)),
+    },
+    MetricFamily {
+        name: "process_start_time_seconds",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "When the process was started, in seconds since 1970",
+        read: |_, samples| start_time().map_or(Ok(()), |seconds| samples.timestamp(seconds)),
+    },
+];
+
+/// A line of the process' status that tells a size.
+fn read_memory_size(name: &str) -> Option<u64> {
+    parse_size(&fs::read_to_string("/proc/self/status").ok()?, name)
+}
+
+fn parse_size(status: &str, name: &str) -> Option<u64> {
+    let size = status.lines().find_map(|line| line.strip_prefix(name))?;
+    // The kernel's "kB" are 1,024 bytes.
+    size.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)
+}
+
+fn start_time() -> Option<f64> {
+    let since_boot = parse_start_time(&fs::read_to_string("/proc/self/stat").ok()?)?;
+    let system = fs::read_to_string("/proc/stat").ok()?;
+    let boot: u64 = system.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+    Some(boot as f64 + since_boot)
+}
+
+/// When the process was started, in seconds since the machine was.
+fn parse_start_time(stat: &str) -> Option<f64> {
+    // The program's name comes second, in parentheses, and may hold anything.
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let ticks: u64 = after_name.split_ascii_whitespace().nth(19)?.parse().ok()?;
+    Some(ticks as f64 / TICKS_PER_SECOND)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_proc_status_and_stat() {
+        let status = "Name:\tVmRSS: 7 kB\nVmSize:\t  1234 kB\nVmRSS:\t     12 kB\n";
+        assert_eq!((parse_size(status, "VmSize:"), parse_size(status, "VmRSS:")), (Some(1234 * 1024), Some(12 * 1024)));
+        assert_eq!(parse_size(status, "VmSwap:"), None);
+        let stat = "42 (a ) 1 2) S 1 42 42 0 -1 4194560 1 0 0 0 5 6 0 0 20 0 1 0 123456 789 10 18446744073709551615 1";
+        assert_eq!(parse_start_time(stat), Some(1234.56));
+        assert_eq!(parse_start_time("42 (a) S 1"), None);
+    }
+}

@@ -1,0 +1,137 @@
+//! Whether other nodes can reach this one where it tells them that it is, as far as its own machine can know.
+//!
+//! The configuration's own rules judge IP addresses. Here are host names, which have to be looked up: many machines map their own name to a
+//! loopback address, Debian and Ubuntu to 127.0.1.1.
+
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+
+use crate::{
+    commands::Failure,
+    config::{Config, Discovery},
+};
+
+/// Refuses a host name in `node.advertise` that leads nobody to this node. It may wait for a name server.
+///
+/// # Errors
+///
+/// The name, what it stands for, and what to set instead.
+pub(crate) fn check(config: &Config) -> Result<(), Failure> {
+    // A name that can't be looked up may be known to the others only.
+    let resolve = |host: &str| (host, 0).to_socket_addrs().map(|found| found.map(|it| it.ip()).collect());
+    check_with_resolver(|host| resolve(host).unwrap_or_default(), config)
+}
+
+fn check_with_resolver(resolve: impl Fn(&str) -> Vec<IpAddr>, config: &Config) -> Result<(), Failure> {
+    let Config { node, cluster, .. } = config;
+    let is_advertised = match cluster.discovery {
+        Discovery::None | Discovery::Static => false,
+        Discovery::Dns | Discovery::Gossip | Discovery::Etcd | Discovery::Consul => true,
+    };
+    let Some(host) = node.advertise.as_deref().filter(|host| is_advertised && host.parse::<IpAddr>().is_err()) else {
+        return Ok(());
+    };
+    let found = resolve(host);
+    let Some(first) = found.first() else { return Ok(()) };
+    let gossip = (cluster.discovery == Discovery::Gossip).then_some(("cluster.gossip", cluster.gossip));
+    let external = found.iter().find(|ip| !ip.is_loopback());
+    for (key, bound) in [("node.peer", node.peer)].into_iter().chain(gossip) {
+        let (ip, is_loopback) = (bound.ip(), bound.ip().is_loopback());
+        let advice = match external {
+            _ if is_loopback && found.contains(&ip) => continue,
+            Some(external) if is_loopback => {
+                format!("set {key} = \"{}\", where others reach it", SocketAddr::new(*external, bound.port()))
+            }
+            None if is_loopback => format!("set node.advertise = \"{ip}\""),
+            // By gossip the others are told what the name is here. Elsewhere they get the name, and look it up themselves.
+            None if key == "cluster.gossip" && host != "localhost" => {
+                let example = if ip.is_unspecified() { String::new() } else { format!(", \"{ip}\"") };
+                format!(
+                    "no other machine reaches this one there; set node.advertise to the IP address at which others reach it{example}"
+                )
+            }
+            _ => continue,
+        };
+        let message =
+            format!("node.advertise: {host:?} is {first} on this machine, but {key} listens on {bound}: {advice}");
+        return Err(Failure::failed(message));
+    }
+    Ok(())
+}
+
+/// The address of those behind a node's name that others are told, for a socket that is bound there.
+pub(crate) fn best_address(bound: SocketAddr, found: impl IntoIterator<Item = SocketAddr>) -> Option<SocketAddr> {
+    let rank = |it: &SocketAddr| {
+        let fits = bound.is_ipv6() || it.is_ipv4();
+        (fits, it.ip().is_loopback() == bound.ip().is_loopback())
+    };
+    // Of equals the first: the system sorts them.
+    found.into_iter().reduce(|one, other| if rank(&other) > rank(&one) { other } else { one })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What is said of a node that others are told to reach at `web1`.
+    fn check_error(ips: &[&str], lines: &str) -> Option<String> {
+        let config = format!("[security]\ninsecure = true\n[node]\nadvertise = 'web1'\n{lines}");
+        let config = Config::parse(&config, &[]).unwrap_or_else(|mistakes| panic!("{mistakes}"));
+        let resolve = |_: &str| ips.iter().map(|ip| ip.parse().unwrap()).collect();
+        check_with_resolver(resolve, &config).err().map(|failure| failure.to_string())
+    }
+
+    #[test]
+    fn unreachable_name_is_rejected_with_advice() {
+        let gossip =
+            |peer: &str, gossip: &str| format!("peer = '{peer}'\n[cluster]\ndiscovery = 'gossip'\ngossip = '{gossip}'");
+        let all = gossip("0.0.0.0:5274", "0.0.0.0:5275");
+        let cases: [(&[&str], &str, &str); 4] = [
+            (&["127.0.1.1"], &all, "set node.advertise to the IP address at which others reach it"),
+            (&["127.0.1.1"], &gossip("10.0.0.1:5274", "10.0.0.1:5275"), "others reach it, \"10.0.0.1\""),
+            (&["127.0.1.1"], &gossip("127.0.0.1:5274", "127.0.0.1:5275"), "set node.advertise = \"127.0.0.1\""),
+            (
+                &["10.0.0.1"],
+                "[cluster]\ndiscovery = 'etcd'",
+                "set node.peer = \"10.0.0.1:5274\", where others reach it",
+            ),
+        ];
+        for (ips, lines, advice) in cases {
+            let message = check_error(ips, lines).unwrap_or_else(|| panic!("it is taken: {lines}"));
+            assert!(message.starts_with("node.advertise: \"web1\" is ") && message.ends_with(advice), "{message}");
+        }
+    }
+
+    #[test]
+    fn possibly_reachable_name_is_accepted() {
+        let all = "peer = '0.0.0.0:5274'\n[cluster]\ndiscovery = 'gossip'\ngossip = '0.0.0.0:5275'";
+        let cases: [(&[&str], &str); 6] = [
+            (&["10.0.0.1"], all),
+            (&["127.0.1.1", "10.0.0.1"], all),
+            // Nobody knows it here.
+            (&[], all),
+            // The others look the name up themselves.
+            (&["127.0.1.1"], "peer = '0.0.0.0:5274'\n[cluster]\ndiscovery = 'etcd'"),
+            // All nodes are on this machine.
+            (&["127.0.0.1"], "[cluster]\ndiscovery = 'gossip'"),
+            // Nobody is told.
+            (&["10.0.0.1"], "[cluster]\ndiscovery = 'none'"),
+        ];
+        for (ips, lines) in cases {
+            assert_eq!(check_error(ips, lines), None, "{lines}");
+        }
+    }
+
+    #[test]
+    fn best_address_is_one_that_peers_can_reach() {
+        let best = |bound: &str, found: &[&str]| {
+            best_address(bound.parse().unwrap(), found.iter().map(|it| it.parse().unwrap())).map(|it| it.to_string())
+        };
+        assert_eq!(
+            best("0.0.0.0:1", &["127.0.1.1:1", "[fe80::1]:1", "10.0.0.1:1", "10.0.0.2:1"]).unwrap(),
+            "10.0.0.1:1"
+        );
+        assert_eq!(best("127.0.0.1:1", &["[::1]:1", "127.0.0.1:1"]).unwrap(), "127.0.0.1:1");
+        assert_eq!(best("[::]:1", &["[fe80::1]:1", "10.0.0.1:1"]).unwrap(), "[fe80::1]:1");
+        assert_eq!(best("0.0.0.0:1", &[]), None);
+    }
+}

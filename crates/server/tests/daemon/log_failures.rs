@@ -1,0 +1,52 @@
+//! Daemons whose log can't be written, or is not read any more: lines are lost, and nothing else.
+
+use std::{fs::File, io, process::Stdio};
+
+use rustix::process::Signal;
+use tokio::net::unix::pipe::Sender;
+
+use crate::{
+    client::{get_key, put_key, within},
+    gossip::{CONVERGENCE_TIMEOUT, gossip_config, wait_for_members},
+    process::Daemon,
+};
+
+const GROUPS: &str = "[groups.g]";
+
+/// A node whose log goes there joins a cluster, has its share of the keys, and leaves when it is told to.
+async fn check_node_lifecycle(stderr: impl Into<Stdio>) {
+    let listeners = "listen = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"";
+    let other = Daemon::start(&gossip_config("a", listeners, "127.0.0.1:0", &[], GROUPS)).await;
+    let seeds = [other.gossip_address.unwrap()];
+    let config = gossip_config("b", listeners, "127.0.0.1:0", &seeds, GROUPS);
+    let node = Daemon::start_logging_to(stderr, &config).await;
+    wait_for_members(&[&node, &other], &["a", "b"]).await;
+    for number in 0..20 {
+        let key = format!("key{number}");
+        assert_eq!(node.send(put_key(&key, "value")).await.status, 204);
+        assert_eq!(other.send(get_key(&key)).await.text(), "value");
+    }
+    node.signal(Signal::TERM);
+    assert_eq!(within(CONVERGENCE_TIMEOUT, "the end", node.exit_code()).await, Some(0));
+}
+
+#[tokio::test]
+async fn node_works_with_its_log_on_a_full_disk() {
+    check_node_lifecycle(File::options().write(true).open("/dev/full").unwrap()).await;
+}
+
+#[tokio::test]
+async fn node_works_after_its_log_reader_exits() {
+    let (reader, log) = io::pipe().unwrap();
+    drop(reader);
+    check_node_lifecycle(log).await;
+}
+
+#[tokio::test]
+async fn node_works_while_its_log_reader_is_stalled() {
+    let (_reader, log) = io::pipe().unwrap();
+    let log = Sender::from_owned_fd(log.into()).unwrap();
+    log.writable().await.unwrap();
+    while log.try_write(b"x").is_ok() {}
+    check_node_lifecycle(log.into_blocking_fd().unwrap()).await;
+}

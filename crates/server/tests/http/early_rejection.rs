@@ -1,0 +1,57 @@
+//! What becomes of a connection whose request is refused before its body was read.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::{api::TestNode, client::get};
+
+/// Long enough that the node has judged the head when the body comes.
+const BODY_DELAY: Duration = Duration::from_millis(20);
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_request_with_a_short_body_leaves_its_connection_usable() {
+    let daemon = TestNode::start().await;
+    let mut client = daemon.connect();
+    for (line, status) in [
+        ("PUT /v1/groups/users/keys/k HTTP/1.1", 405),
+        ("POST /v1/groups/plain/keys/k HTTP/1.1", 405),
+        ("POST /nowhere HTTP/1.1", 404),
+        ("PUT /v1/groups/nobody/keys/k HTTP/1.1", 404),
+        ("PUT /v1/groups/plain/keys/k HTTP/1.1\r\nIf-Match: \"another\"", 412),
+        ("DELETE /v1/groups/plain/keys/k HTTP/1.1", 204),
+    ] {
+        // Python's and curl's clients send the body behind its head, in a packet of its own.
+        client.send(format!("{line}\r\nHost: h\r\nContent-Length: 5\r\n\r\n")).await;
+        sleep(BODY_DELAY).await;
+        client.send("hello").await;
+        let refused = client.read_response().await.unwrap();
+        assert_eq!((refused.status, refused.closes_connection()), (status, false), "{line}");
+        client.send(get("/v1/groups/users/keys/next")).await;
+        assert_eq!(client.read_response().await.expect("the connection goes on").text(), "user next", "{line}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejection_closes_the_connection_if_the_body_is_large_or_missing() {
+    let daemon = TestNode::start().await;
+    let put = "PUT /v1/groups/plain/keys/k HTTP/1.1\r\nHost: h\r\n";
+    let refused_put = "PUT /v1/groups/users/keys/k HTTP/1.1\r\nHost: h\r\n";
+    for (head, status) in [
+        // Too long to be taken, and too long to be dropped.
+        (format!("{put}Content-Length: {}\r\n\r\n", (8 << 20) + 1), 413),
+        (format!("{refused_put}Content-Length: {}\r\n\r\n", 1 << 20), 405),
+        (format!("{refused_put}Transfer-Encoding: chunked\r\n\r\n"), 405),
+        // This one never comes.
+        (format!("{refused_put}Content-Length: 5\r\n\r\n"), 405),
+        // This client waits to be asked for its body, and is not.
+        (format!("{refused_put}Content-Length: 5\r\nExpect: 100-continue\r\n\r\n"), 405),
+    ] {
+        let (mut client, start) = (daemon.connect(), Instant::now());
+        client.send(&head).await;
+        let refused = client.read_response().await.unwrap();
+        assert_eq!((refused.status, refused.closes_connection()), (status, true), "{head}");
+        assert!(start.elapsed() < Duration::from_millis(300), "{head} took {:?}", start.elapsed());
+        assert!(client.read_response().await.is_none(), "{head}");
+    }
+}
