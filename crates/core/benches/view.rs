@@ -1,7 +1,8 @@
-//! What a view of many members costs: its owner table, the table of those who stand in for one of them, the whole change of a
-//! node's view when one joins, and memory.
+//! Measures the cost of large views: computing the owner table and one stand-in table, changing the view when a member
+//! joins, and memory use.
 //!
-//! `cargo xtask bench view`. Nodes compute views apart from the threads that serve; this measures on one thread.
+//! Run with `cargo xtask bench view`. The benchmark is single-threaded; real nodes compute views off their request
+//! threads.
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
@@ -17,7 +18,7 @@ use larder_core::{
 const SIZES: Scaled<&[usize]> = Scaled::new(&[3, 10, 100, 1_000, 4_000], &[3, 10]);
 const ROUNDS: Scaled<usize> = Scaled::new(5, 1);
 
-/// How many views are held at once to see how much memory one takes.
+/// Number of views kept alive to measure the memory per view.
 const MEMORY_SAMPLE_COUNT: usize = 20;
 
 fn main() {

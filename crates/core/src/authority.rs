@@ -1,18 +1,18 @@
-//! [`Authority`]: whether this node may answer as owner in groups with strong consistency (rules A2 and C6).
+//! [`Authority`] decides whether this node may serve as owner in strongly consistent groups (A2, C6).
 //!
-//! A proof is a read of all members that no failure of the registry can have made stale. It counts for the view that it shows, and for
-//! a slot only if it was read after whoever had the slot before had stopped: that one said so with a proof of its own, or what
-//! proof it could have had has run out.
+//! A proof is a linearizable read of the member list from the registry. It is valid for the view that it returns. It
+//! covers a slot only if it was requested after the previous owner stopped: either that owner released the slot while
+//! holding a proof, or any proof it could have had has expired.
 //!
-//! Who releases a slot has most often heard of the view that takes it away, of which no proof may have come yet. What counts then is the last
-//! proof from before: whoever owns the slot by a view that it didn't show waits for as long as it counts, or for this node's release.
+//! A releasing node usually has the new view but no proof of it yet, so it relies on its last earlier proof. That is
+//! safe because the new owner waits for either the release or that proof's expiry.
 //!
-//! A node that was without a proof for a moment may have been off the list meanwhile, and another in its place. It waits as if it had just
-//! received its view. What it holds is dropped where an origin has it too; in a group without one it is in doubt until the other members have
-//! said that none of them acted.
+//! During a gap between proofs, a node may have been removed and replaced. Afterwards it waits as if it had just
+//! received its view. It drops the entries of groups with an origin. Entries of other groups stay *in doubt* until all
+//! peers confirm that they did not serve its slots.
 //!
-//! Proofs come once a second. A request that needs one which only has to be sent has the membership looked at, so that a slot
-//! that a living node released is answered for milliseconds later.
+//! Proofs arrive once a second. A request that needs a newer one triggers a membership refresh, so a slot released by a
+//! live node is served within milliseconds.
 
 use std::{
     convert::Infallible,
@@ -38,59 +38,60 @@ use crate::{
     placement::{Slot, SlotSet},
 };
 
-/// A registry's lease is this many ninths of the time for which a proof counts.
+/// The registry's lease in ninths of a proof's lifetime: a proof is valid for 9/10 of the lease.
 const LEASE_NINTHS: u32 = 10;
 
-/// The least time between two looks at the membership that requests cause: all of them share the proof that a look brings.
+/// The minimum interval between membership refreshes triggered by requests. All waiting requests share the resulting
+/// proof.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
-/// How long a member may take to say what it acted for. One that takes longer is asked again with the next proof.
+/// How long a member may take to report which slots it served. On timeout it is asked again after the next proof.
 const RECONCILE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How many members are asked that at once.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
 
-/// How long what groups without an origin hold may stay in doubt after this node could answer again. A member that can't be reached for so
-/// long, and is one all the same, would keep their keys from being answered for ever.
+/// How long entries of groups without an origin may stay in doubt after this node regains authority. Without a limit,
+/// one listed but unreachable member would block their keys forever.
 const DOUBT_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// The latest proof.
+/// A proof that this node has accepted.
 #[derive(Debug)]
 struct AcceptedProof {
     members: Members,
     sent: Moment,
     until: Moment,
-    /// When the first proof was sent after which there was no moment without one.
+    /// The send time of the first proof after the last gap.
     unbroken_since: Moment,
-    /// What this node had before then counts from here on: nobody who acted in its place has a proof any more.
+    /// The time by which the proof of any node that replaced this one during the gap has expired.
     settled_at: Moment,
 }
 
-/// What the latest proof says.
+/// A node's latest proof of authority and its history of gaps between proofs.
 #[derive(Default)]
 pub(crate) struct Authority {
     latest: ArcSwapOption<AcceptedProof>,
-    /// The membership gives proofs, so that who grants locks needs one.
+    /// Whether the membership provides proofs. If so, granting a lock requires one.
     is_enabled: AtomicBool,
-    /// Told at each proof.
+    /// Notified on each new proof.
     changed: watch::Sender<()>,
-    /// Some request needs a proof that was sent from now on.
+    /// Notified when a request needs a fresh proof.
     refresh_requested: Notify,
-    /// How often this node was without a proof for a moment.
+    /// The number of gaps during which this node had no valid proof.
     gaps: AtomicU64,
-    /// The last proof before a moment without one, if what groups without an origin held then may have been overtaken.
+    /// The last proof before a gap. Set while entries of groups without an origin may be stale.
     before_gap: ArcSwapOption<AcceptedProof>,
-    /// This node has had authority for all its slots at the same time.
+    /// Whether this node has ever had authority for all its slots at once.
     had_full_authority: AtomicBool,
 }
 
 impl AcceptedProof {
-    /// For how long a node that is off the list may still have a proof.
+    /// Returns the registry's lease, which bounds how long a removed node may still have a valid proof.
     fn lease(&self) -> Duration {
         self.until.since(self.sent) * LEASE_NINTHS / 9
     }
 
-    /// After when a proof has to be sent to count for a slot that was gained then, and whose former owner vouched for it then.
+    /// Returns the time after which a proof must be sent to cover a slot, given when the slot was gained and when a
+    /// proven release arrived.
     fn earliest_send_time(&self, (gained, released_at): (Moment, Option<Moment>)) -> Moment {
         match released_at {
             Some(released_at) if released_at >= self.unbroken_since => released_at,
@@ -101,41 +102,43 @@ impl AcceptedProof {
 }
 
 impl Node {
-    /// Whether this node has proof that it owns the slot, and that nobody else acts for it.
+    /// Returns whether this node has proof that it owns `slot` and that no other node is active for it.
     pub(crate) fn has_authority(&self, slot: Slot) -> bool {
         self.authority_until(slot).is_some_and(|until| self.clock().now() < until)
     }
 
-    /// Until when this node may act for a slot, if it may, whatever views there have been since the proof: who begins to own the slot by a later
-    /// one has to wait for longer, or for this node's release.
+    /// Returns when this node's authority for `slot` expires, if it has any. Later views do not shorten it, because a
+    /// new owner must wait for the expiry or for a release.
     pub(crate) fn authority_until(&self, slot: Slot) -> Option<Moment> {
         let proven = self.authority().latest.load();
         let proven = (*proven).as_ref().filter(|_| self.ownership().holds(slot))?;
-        // A proof of a view in which the slot was another's was sent before it was gained.
+        // This also rules out proofs of views in which a peer owned the slot: they were sent before it was gained.
         (proven.sent > proven.earliest_send_time(self.ownership().takeover_times(slot))).then_some(proven.until)
     }
 
-    /// Until when it is known that nobody else acts for a slot for which this node does. It is also known before this node may act: of a slot
-    /// that came with its former owner's word, while there was no moment without a proof since.
+    /// Returns the time until which no other node can be active for a held slot.
+    ///
+    /// This can be known before this node has authority itself, if the release was proven and there has been no gap
+    /// since.
     fn exclusive_until(&self, slot: Slot) -> Option<Moment> {
         let proven = self.authority().latest.load();
         let proven = (*proven).as_ref().filter(|_| self.ownership().holds(slot))?;
         let (gained, released_at) = self.ownership().takeover_times(slot);
-        // What is in doubt here must not count elsewhere.
+        // A slot that is in doubt here must not be passed on as proven.
         let is_known = released_at.is_some_and(|released_at| released_at >= proven.unbroken_since)
             || (proven.sent > proven.earliest_send_time((gained, released_at)) && !self.is_in_doubt());
         is_known.then_some(proven.until)
     }
 
-    /// Remembers what is known of the slots that this node is about to lose: proofs to come are of views in which they are another's.
+    /// Saves the current proof for slots that this node is about to lose. Later proofs will show another owner.
     pub(crate) fn save_proof_for_lost_slots(&self, is_lost: impl Fn(Slot) -> bool) {
         let Some(until) = self.authority().latest.load().as_ref().map(|proven| proven.until) else { return };
         let lost = Slot::all().filter(|slot| is_lost(*slot) && self.exclusive_until(*slot) == Some(until));
         self.ownership().set_proven_until(&lost.collect(), until);
     }
 
-    /// Those of some slots whose release counts: this node acts for them, or did until its view gave them to another, and nobody else has.
-    /// It says the same if it is asked again, as the answer may get lost.
+    /// Returns the subset of `slots` that this node can release with proof that no other node has been active for them.
+    /// Idempotent, because the response may be lost.
     pub(crate) fn prove_release(&self, slots: &SlotSet, now: Moment) -> SlotSet {
         if !self.uses_proofs() {
             return SlotSet::default();
@@ -144,20 +147,20 @@ impl Node {
         slots.iter().filter(|slot| now < self.ownership().proven_until(*slot)).collect()
     }
 
-    /// Those of some slots of which groups with strong consistency hold here what nobody can have overtaken, whoever says that it acted for
-    /// them as well.
+    /// Returns the subset of `slots` whose entries in strong groups are provably current, even if a peer reports having
+    /// served them too.
     pub(crate) fn exclusive_slots(&self, slots: &SlotSet) -> SlotSet {
         let now = self.clock().now();
         slots.iter().filter(|slot| self.exclusive_until(*slot).is_some_and(|until| now < until)).collect()
     }
 
-    /// Whether this node's membership gives proofs.
+    /// Returns whether this node's membership provides proofs.
     pub(crate) fn uses_proofs(&self) -> bool {
         self.authority().is_enabled.load(Ordering::Acquire)
     }
 
-    /// Whether this node may grant locks of a slot as far as proofs go, and for how long who acted before may have had one. `None`: it
-    /// may not. Without a membership that gives any, all may.
+    /// Returns `None` if this node lacks the authority to grant locks in `slot`. Otherwise returns how long a previous
+    /// owner's proof may have lasted, which is zero if the membership has no proofs.
     pub(crate) fn lock_proof(&self, slot: Slot) -> Option<Duration> {
         if !self.uses_proofs() {
             return Some(Duration::ZERO);
@@ -167,8 +170,10 @@ impl Node {
         self.has_authority(slot).then_some(lease)
     }
 
-    /// Whether groups with strong consistency are answered for all that this node owns. Once they were it stays so: where the registry is
-    /// away they are not, but other groups are, and no node is better than another.
+    /// Returns whether this node has had authority for all its slots at least once, or has no strong groups.
+    ///
+    /// The result stays `true` during a registry outage, because other groups still work and all nodes are affected
+    /// equally.
     #[must_use]
     pub fn has_established_authority(&self) -> bool {
         let authority = self.authority();
@@ -186,24 +191,24 @@ impl Node {
         has_full_authority
     }
 
-    /// Tells of each proof.
+    /// Returns a receiver that is notified on each new proof.
     pub(crate) fn proofs(&self) -> watch::Receiver<()> {
         self.authority().changed.subscribe()
     }
 
-    /// How long it takes until a proof may count for a slot that this node acts for.
+    /// Returns how long it will be until a new proof can cover `slot`.
     pub(crate) fn time_until_provable(&self, slot: Slot) -> Duration {
         let proven = self.authority().latest.load();
         let from = (*proven).as_ref().map(|proven| proven.earliest_send_time(self.ownership().takeover_times(slot)));
         from.unwrap_or_default().since(self.clock().now())
     }
 
-    /// Has the membership looked at, which brings a proof.
+    /// Triggers a membership refresh to obtain a new proof.
     pub(crate) fn request_proof(&self) {
         self.authority().refresh_requested.notify_one();
     }
 
-    /// Takes proofs as they come, for as long as the membership lasts.
+    /// Processes incoming proofs until the membership closes.
     pub(crate) async fn follow_authority(
         self,
         proofs: watch::Receiver<Option<Proof>>,
@@ -229,18 +234,18 @@ impl Node {
         }
     }
 
-    /// Looks at the membership when a request needs a proof.
+    /// Refreshes the membership whenever a request needs a proof.
     async fn refresh_proofs_on_demand(&self, membership: &dyn Membership) -> Infallible {
         loop {
             self.authority().refresh_requested.notified().await;
-            // What a look that takes too long would have brought comes by itself.
+            // A timeout is harmless, because proofs also arrive periodically.
             let _in_time = timeout(LOOK_TIME_MAX, membership.look()).await;
             sleep(REFRESH_INTERVAL_MIN).await;
         }
     }
 
     async fn accept_proof(&self, proof: Proof) {
-        // A later view that it shows is adopted first.
+        // If the proof shows a newer view, adopt that view first.
         let (node, members) = (self.clone(), proof.members.clone());
         let is_adopted = if *self.view().members() == members {
             true
@@ -256,17 +261,17 @@ impl Node {
         let now = self.clock().now();
         let Proof { members, sent, until } = proof;
         let lease = until.since(sent) * LEASE_NINTHS / 9;
-        // By when it is taken, not by when it was sent: a read that took long may have been done after another node acted.
+        // Detect gaps by arrival time, not send time: a slow read may have executed after another node took over.
         let (since, settled) = match before {
             Some(before) if now < before.until => (before.unbroken_since, before.settled_at),
             before => {
                 if before.as_ref().is_some_and(|before| now.since(before.sent) >= QUIET_PERIOD) {
-                    // Who took this node for gone may have granted its locks from then on, and tells nobody where this one has not heard of
-                    // its view.
+                    // A peer that considered this node dead may have granted its locks by now. This node would not find
+                    // out if it never saw that peer's view.
                     self.ownership().extend_quiet(&Slot::all().collect(), now + QUIET_PERIOD);
                 }
                 self.handle_proof_gap(before);
-                // Somebody else may have acted meanwhile, and may have a proof for as long.
+                // Another node may have taken over during the gap, and its proof may last one more lease.
                 (sent, now + lease)
             }
         };
@@ -280,7 +285,7 @@ impl Node {
         self.authority().changed.send_replace(());
     }
 
-    /// This node had no proof for a moment. What it held before may have been overtaken.
+    /// Handles a gap between proofs, after which the entries of strong groups may be stale.
     fn handle_proof_gap(&self, before: Option<Arc<AcceptedProof>>) {
         let (mut is_in_doubt, doubted) = (false, &self.authority().before_gap);
         self.authority().gaps.fetch_add(1, Ordering::AcqRel);
@@ -292,28 +297,29 @@ impl Node {
                 is_in_doubt = true;
             }
         }
-        // Of two such moments the first one counts, until it is known what happened since.
+        // If an earlier gap is still unresolved, keep that one.
         if is_in_doubt && doubted.load().is_none() {
             doubted.store(before);
         }
     }
 
-    /// How often this node was not sure to be among the others, or had no proof of it for a moment. What began at another count may have
-    /// been overtaken.
+    /// Returns how often this node lost contact with its peers or had a gap between proofs. If the count changes during
+    /// an operation, its result may be stale.
     pub(crate) fn doubt_count(&self) -> u64 {
         self.contact().doubt_count() + self.authority().gaps.load(Ordering::Acquire)
     }
 
-    /// Whether it is not known yet if others acted in this node's place, and what groups without an origin hold may be too old.
+    /// Returns whether a gap is unresolved, so that entries of groups without an origin may be stale.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.authority().before_gap.load().is_some()
     }
 
-    /// Finds out about that each time that a proof comes.
+    /// After each proof, tries to find out whether a peer served this node's slots during the last gap. Drops stale
+    /// entries if so.
     async fn resolve_proof_gaps(&self) -> Infallible {
         let mut proofs = self.proofs();
         loop {
-            // The sender is a field of the node.
+            // Cannot fail, because the node owns the sender.
             drop(proofs.changed().await);
             let Authority { latest: proven, before_gap: doubted, changed, .. } = self.authority();
             let (Some(before), Some(current)) = (doubted.load_full(), proven.load_full()) else { continue };
@@ -325,7 +331,7 @@ impl Node {
                 continue;
             }
             let was_replaced = match found {
-                // Until then somebody may begin to act on a proof of before.
+                // Too early to tell: a peer could still take over using an older proof.
                 Some(false) if requested_at < current.settled_at => continue,
                 None if requested_at < current.settled_at + DOUBT_TIME_MAX => continue,
                 found => found.unwrap_or(true),
@@ -334,7 +340,7 @@ impl Node {
                 tracing::warn!(
                     "others may have acted while this node had no proof: what groups without an origin held is dropped"
                 );
-                // What came with its former owner's word since then is none of it.
+                // Keep the slots that arrived with a proven release after the gap.
                 let is_old = |slot: &Slot| {
                     self.ownership()
                         .takeover_times(*slot)
@@ -358,17 +364,19 @@ impl Node {
         }
     }
 
-    /// Whether others may have acted for slots of this node since that proof. `None`: not all members have said it yet.
+    /// Returns whether peers may have served this node's slots since the proof `before`, or `None` if that is not known
+    /// yet.
     ///
-    /// Who acted is a member and has the slot, or is gone. A member that has been there all the time has not seen this node off the list, without
-    /// which nobody acts in its place; so only one that came and went unseen by all of them could have.
+    /// A node that took over either still holds the slots or has left. A takeover also requires this node to have been
+    /// off the member list, which members that stayed throughout would have seen. Only a node that joined and left
+    /// unseen by all of them goes undetected.
     async fn was_replaced_since(&self, before: &AcceptedProof) -> Option<bool> {
         let (view, requested_at) = (self.view(), self.clock().now());
         let is_member = |member: &Member| {
             let index = view.members().position(&member.name);
             index.is_some_and(|index| view.members()[index].incarnation == member.incarnation)
         };
-        // One that was leaving owned nothing any more.
+        // A draining member owned no slots, so its departure does not matter.
         if before.members.iter().any(|member| member.state != MemberState::Draining && !is_member(member)) {
             return Some(true);
         }
@@ -395,7 +403,7 @@ impl Node {
                 return Some(true);
             }
             if slots.iter().any(|slot| view.is_mine(slot, &[])) {
-                // They are claimed from there, and what this node held of them goes (rule W5).
+                // Reconciliation claims the slots from that peer and drops the local entries (W5).
                 self.reconcile_later(name);
                 is_known = false;
             }

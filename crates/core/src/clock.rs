@@ -1,9 +1,9 @@
-//! Time, as the core sees it: handed in, never read from the machine.
+//! The clock interface. The core gets its time from an injected [`Clock`] and never reads the system clock.
 
 use std::{ops::Add, sync::Arc, time::Duration};
 
-/// A point on a clock that goes on while the machine sleeps (`CLOCK_BOOTTIME` on Linux), in nanoseconds since some
-/// start. Leases, ttl and authority are counted on it.
+/// A point in monotonic time, in nanoseconds since an arbitrary start. The clock keeps running during suspend
+/// (`CLOCK_BOOTTIME` on Linux). Leases, TTLs and proofs of authority are measured on it.
 ///
 /// ```
 /// use std::time::Duration;
@@ -19,28 +19,28 @@ use std::{ops::Add, sync::Arc, time::Duration};
 pub struct Moment(u64);
 
 impl Moment {
-    /// Later than every moment a clock reaches.
+    /// A moment later than any that a clock will reach.
     pub const NEVER: Self = Self(u64::MAX);
 
-    /// The moment this many nanoseconds after the clock's start.
+    /// Returns the moment `nanos` nanoseconds after the clock's start.
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds since the clock's start.
+    /// Returns the nanoseconds since the clock's start.
     #[must_use]
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// How long after `earlier` this is; zero if it is before.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// The moment `by` before this one, or the clock's start.
+    /// Subtracts `by`, saturating at the clock's start.
     #[must_use]
     pub fn before(self, by: Duration) -> Self {
         Self(self.0.saturating_sub(nanos(by)))
@@ -59,7 +59,7 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The two clocks of a machine. Timers are tokio's; this is for what has to be stamped or compared.
+/// A source of monotonic and wall clock time, for timestamps and comparisons. Timers use tokio's clock instead.
 ///
 /// ```
 /// use larder_core::{Clock, Moment};
@@ -79,19 +79,19 @@ fn nanos(duration: Duration) -> u64 {
 /// assert_eq!(Stopped.now(), Stopped.now());
 /// ```
 pub trait Clock: Send + Sync + 'static {
-    /// Now, on the clock that goes on while the machine sleeps.
+    /// Returns the monotonic time, which keeps advancing while the machine is suspended.
     fn now(&self) -> Moment;
 
-    /// The wall clock: milliseconds since 1970. It may jump.
+    /// Returns the wall clock time in milliseconds since the Unix epoch. It may jump.
     fn wall_ms(&self) -> u64;
 }
 
-/// What both clocks of a node said when they were read, once for all that happens together.
+/// A snapshot of both clocks, taken once for a batch of operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Now {
-    /// The clock that goes on while the machine sleeps.
+    /// The monotonic time, including time spent suspended.
     pub moment: Moment,
-    /// The wall clock: milliseconds since 1970.
+    /// The wall clock time, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
 }
 

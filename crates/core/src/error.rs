@@ -1,12 +1,12 @@
-//! [`Error`]: what went wrong, for callers to ask and for other nodes to be told.
+//! The [`Error`] type that is returned to callers and sent to peers.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::KEY_LEN_MAX;
 
-/// Why a request could not be answered. Cheap to clone: every waiter of a flight gets the same one.
+/// The error of a failed request. Cheap to clone, because all waiters of a flight share it.
 ///
-/// "Not found" is no error but an answer, `None`.
+/// A missing key is not an error; it is returned as `None`.
 ///
 /// ```
 /// use larder_core::{Error, ErrorKind};
@@ -27,7 +27,7 @@ struct ErrorInner {
     is_for_all_keys: bool,
 }
 
-/// The kinds of [`Error`], each with one meaning over HTTP and gRPC alike.
+/// The category of an [`Error`]. Each kind means the same over HTTP and gRPC.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ErrorKind {
@@ -35,21 +35,21 @@ pub enum ErrorKind {
     Invalid,
     /// There is no such group.
     UnknownGroup,
-    /// The group has an origin and takes no writes.
+    /// The group has an origin and does not accept writes.
     ReadOnly,
     /// A condition of a write was not met.
     VersionMismatch,
-    /// The idempotency key of a write is that of another write of the same key.
+    /// The idempotency key was already used for a different write to the same key.
     IdempotencyKeyReused,
     /// The key or the value is over its limit.
     TooLarge,
-    /// The origin answered with an error, broke off, or its loader panicked.
+    /// The origin returned an error, its connection broke, or the loader panicked.
     Origin,
     /// A limit on waiting work was reached; nothing was done.
     Overloaded,
-    /// No node that may answer for the key could be reached.
+    /// No node that can serve the key was reachable.
     OwnerUnreachable,
-    /// The node has no proof that it may answer for the key.
+    /// The node has no proof that it owns the key.
     NoAuthority,
     /// The node is leaving.
     Draining,
@@ -77,7 +77,7 @@ impl ErrorKind {
         Self::Indeterminate,
     ];
 
-    /// The kind's name on every wire: the `type` of a problem (RFC 9457) and what other nodes are told.
+    /// Returns the kind's wire name, used between nodes and as the `type` of an RFC 9457 problem.
     #[must_use]
     pub const fn slug(self) -> &'static str {
         match self {
@@ -97,7 +97,7 @@ impl ErrorKind {
         }
     }
 
-    /// The kind of this name; `None` if it names none.
+    /// Parses a wire name. Returns `None` if it is unknown.
     ///
     /// ```
     /// use larder_core::ErrorKind;
@@ -112,7 +112,7 @@ impl ErrorKind {
 }
 
 impl Error {
-    /// An error of this kind; `message` is one sentence that says what happened and what to do.
+    /// Creates an error. `message` should be one sentence that says what happened and what to do.
     pub fn new(kind: ErrorKind, message: impl Into<Box<str>>) -> Self {
         Self(Arc::new(ErrorInner {
             kind,
@@ -123,14 +123,14 @@ impl Error {
         }))
     }
 
-    /// The same error, with a hint when to try again.
+    /// Adds a hint for how long to wait before retrying.
     #[must_use]
     pub fn with_retry_after(self, after: Duration) -> Self {
         Self(Arc::new(ErrorInner { retry_after: Some(after), ..ErrorInner::clone(&self.0) }))
     }
 
-    /// The same error of an origin that wants to be left alone for so long, whatever key is asked for: until then the group loads nothing, a minute at
-    /// most.
+    /// Marks the error as the origin's request to back off for all keys. The group loads nothing for `after`, up to one
+    /// minute.
     ///
     /// ```
     /// use std::time::Duration;
@@ -144,12 +144,13 @@ impl Error {
         Self(Arc::new(ErrorInner { retry_after: Some(after), is_for_all_keys: true, ..ErrorInner::clone(&self.0) }))
     }
 
-    /// For how long its origin wants to be left alone.
+    /// Returns how long the origin asked the whole group to back off, if it did.
     pub(crate) fn origin_backoff(&self) -> Option<Duration> {
         self.0.retry_after.filter(|_| self.0.is_for_all_keys)
     }
 
-    /// As callers are told. They may be loaders of another group, whose origin this one is: that has other keys.
+    /// Clears the group-wide backoff before the error is returned. The caller may be the loader of another group, which
+    /// should not back off for all its keys.
     pub(crate) fn without_origin_backoff(self) -> Self {
         if !self.0.is_for_all_keys {
             return self;
@@ -157,8 +158,8 @@ impl Error {
         Self(Arc::new(ErrorInner { is_for_all_keys: false, ..ErrorInner::clone(&self.0) }))
     }
 
-    /// The same error of an origin that did answer: what is wrong is wrong with the key that was asked for, and says nothing of others. An
-    /// origin that fails for whatever reason otherwise, and for several keys, is taken to be away.
+    /// Marks the error as specific to the requested key, so that it does not count against the origin's health. An
+    /// origin with unmarked errors for several keys is considered unavailable.
     ///
     /// ```
     /// use larder_core::Error;
@@ -171,7 +172,7 @@ impl Error {
         Self(Arc::new(ErrorInner { is_about_one_key: true, ..ErrorInner::clone(&self.0) }))
     }
 
-    /// The origin failed in this way.
+    /// Creates an [`ErrorKind::Origin`] error.
     pub fn origin(message: impl fmt::Display) -> Self {
         Self::new(ErrorKind::Origin, message.to_string())
     }
@@ -187,55 +188,55 @@ impl Error {
         Self::new(ErrorKind::TimedOut, format!("the deadline passed while {activity}: allow more time or try again"))
     }
 
-    /// What kind of error it is.
+    /// Returns the error's kind.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
-    /// The sentence, without the kind.
+    /// Returns the message, without the kind.
     #[must_use]
     pub fn message(&self) -> &str {
         &self.0.message
     }
 
-    /// When to try again, if that is known.
+    /// Returns how long to wait before retrying, if known.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.0.retry_after
     }
 
-    /// Whether it [concerns one key](Self::about_one_key), as values do that are too long.
+    /// Returns whether the error is [specific to one key](Self::about_one_key). Oversized and invalid input always is.
     #[must_use]
     pub fn is_about_one_key(&self) -> bool {
         self.0.is_about_one_key || self.is_too_large() || self.is_invalid()
     }
 
-    /// Whether the request itself was malformed.
+    /// Returns whether the request was malformed.
     #[must_use]
     pub fn is_invalid(&self) -> bool {
         self.kind() == ErrorKind::Invalid
     }
 
-    /// Whether the key or the value was over its limit.
+    /// Returns whether the key or the value exceeded its size limit.
     #[must_use]
     pub fn is_too_large(&self) -> bool {
         self.kind() == ErrorKind::TooLarge
     }
 
-    /// Whether the origin failed.
+    /// Returns whether the origin failed.
     #[must_use]
     pub fn is_origin(&self) -> bool {
         self.kind() == ErrorKind::Origin
     }
 
-    /// Whether the deadline passed.
+    /// Returns whether the deadline passed.
     #[must_use]
     pub fn is_timeout(&self) -> bool {
         self.kind() == ErrorKind::TimedOut
     }
 
-    /// Whether the same request may succeed a little later.
+    /// Returns whether the same request may succeed if it is retried later.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         use ErrorKind::{Draining, NoAuthority, Overloaded, OwnerUnreachable, TimedOut};

@@ -1,7 +1,7 @@
-//! [`ExpiringSet`]: things that count for a while, at most so many of them.
+//! [`ExpiringSet`] is a bounded set whose items expire.
 //!
-//! All of one set count for the same time, so that they end in the order in which they came. What has ended is dropped when
-//! something is added: nobody looks through all of them, also when the set is full.
+//! All items of a set have the same lifetime, so they expire in insertion order. Each insertion removes expired items
+//! from the front of a queue; the set is never scanned, even when it is full.
 
 use std::{
     borrow::Borrow,
@@ -13,7 +13,7 @@ use crate::Moment;
 
 pub(crate) struct ExpiringSet<T, const LEN_MAX: usize> {
     expiries: HashMap<T, Moment>,
-    /// Each once, and when its time is looked at.
+    /// One entry per item, with the time at which to check its expiry.
     order: VecDeque<(T, Moment)>,
 }
 
@@ -24,7 +24,7 @@ impl<T, const LEN_MAX: usize> Default for ExpiringSet<T, LEN_MAX> {
 }
 
 impl<T: Clone + Eq + Hash, const LEN_MAX: usize> ExpiringSet<T, LEN_MAX> {
-    /// Adds one that counts until `expiry`, or has it count until then; `false`: there is no room.
+    /// Inserts an item or updates its expiry. Returns `false` if the set is full.
     pub(crate) fn insert(&mut self, item: &T, now: Moment, expiry: Moment) -> bool {
         self.expire(now);
         if let Some(existing) = self.expiries.get_mut(item) {
@@ -47,16 +47,16 @@ impl<T: Clone + Eq + Hash, const LEN_MAX: usize> ExpiringSet<T, LEN_MAX> {
         self.expiries.get(item).is_some_and(|expiry| now < *expiry)
     }
 
-    /// Those that count, each with its end.
+    /// Iterates over the unexpired items and their expiry times.
     pub(crate) fn iter(&self, now: Moment) -> impl Iterator<Item = (&T, Moment)> {
         self.expiries.iter().filter(move |(_, expiry)| now < **expiry).map(|(item, expiry)| (item, *expiry))
     }
 
-    /// Drops those that have ended; returns whether any is left.
+    /// Removes expired items and returns whether any item remains.
     pub(crate) fn expire(&mut self, now: Moment) -> bool {
         while let Some((item, _)) = self.order.pop_front_if(|(_, expiry)| *expiry <= now) {
             match self.expiries.get(&item) {
-                // It was added again since.
+                // The item was renewed, so queue it again.
                 Some(expiry) if now < *expiry => self.order.push_back((item, *expiry)),
                 _ => drop(self.expiries.remove(&item)),
             }

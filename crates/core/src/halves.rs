@@ -1,15 +1,14 @@
-//! [`Halves`]: which parts of a batch to try together next, once all of it together failed.
+//! [`Halves`] bisects a failed batch to isolate the item that caused the failure.
 //!
-//! One request for many keys fails for the sake of one of them, and does not say which. It is found by halving: so one
-//! key of a hundred costs the others eight requests more, and not a hundred. It knows nothing of what is in the batch.
+//! A batch request can fail because of one key without saying which. With bisection, one bad key in a hundred costs
+//! eight more batch requests instead of a hundred single ones. This module handles only index ranges.
 
 use std::ops::Range;
 
-/// How many are not halved any further, but tried one by one: for one among so many the halves would be as many requests.
+/// Ranges of up to this length are retried item by item, because bisecting them would take as many requests.
 const HALVED_LEN_MIN: usize = 8;
 
-/// The parts of a batch that are to be tried together, the first one last. What is in none of them any more and was not done is to be tried
-/// by itself.
+/// A stack of index ranges to try as batches. Once it is empty, the caller must try the unfinished items individually.
 ///
 /// ```
 /// use larder_core::halves::Halves;
@@ -23,7 +22,7 @@ const HALVED_LEN_MIN: usize = 8;
 pub struct Halves(Vec<Range<usize>>);
 
 impl Halves {
-    /// A batch of so many, of which none was tried.
+    /// Starts with an untried batch of `len` items.
     #[must_use]
     pub fn of(len: usize) -> Self {
         let mut halves = Self(Vec::new());
@@ -31,13 +30,13 @@ impl Halves {
         halves
     }
 
-    /// What to try together next.
+    /// Returns the next range to try as a batch.
     #[expect(clippy::should_implement_trait, reason = "what comes next depends on what failed")]
     pub fn next(&mut self) -> Option<Range<usize>> {
         self.0.pop()
     }
 
-    /// These failed together, and none of them is done.
+    /// Reports that the batch `part` failed as a whole, and queues its halves unless it is small.
     pub fn failed(&mut self, part: Range<usize>) {
         if part.len() > HALVED_LEN_MIN {
             let middle = part.start + part.len().div_ceil(2);
@@ -57,7 +56,8 @@ impl Halves {
 mod tests {
     use super::*;
 
-    /// What is left to be made one by one, and how many requests were made for many, where some changes of a batch can't be made.
+    /// Runs a batch in which the `poison` items fail. Returns the items left to try individually and the number of
+    /// batch requests.
     fn bisect(len: usize, poison: &[usize]) -> (Vec<usize>, usize) {
         let (mut halves, mut requests, mut done) = (Halves::of(len), 0, vec![false; len]);
         while let Some(part) = halves.next() {

@@ -1,13 +1,11 @@
-//! [`Health`]: what the requests to a peer tell of it, so that a dead one costs its callers one fast failure and not a
-//! time-out each.
+//! [`Health`] is a per-peer circuit breaker, so that requests to a dead peer fail fast instead of timing out.
 //!
-//! A state machine without I/O. After [`FAILURES_MAX`] failures in a row, or one question for a sign of life that stays
-//! unanswered, the peer is in *back-off*: requests are refused at once. When that is over, one request goes through as a
-//! probe. If it succeeds the peer is up again; if it fails, the next back-off is twice as long. (The half-open state of a
-//! circuit breaker: Nygard, "Release It!", 2007.)
+//! After [`FAILURES_MAX`] consecutive failures or one unanswered ping, the peer enters *backoff* and requests are
+//! rejected immediately. When the backoff ends, one request is let through as a probe. If it succeeds the peer is up
+//! again; if it fails, the backoff doubles. This is the half-open state in Nygard, "Release It!" (2007).
 //!
-//! It sends nothing by itself and does not judge what is a failure: its caller knows the difference between a peer that
-//! could not be reached and one that answered with an error.
+//! The state machine does no I/O. The caller decides what counts as a failure, because only it can tell an unreachable
+//! peer from one that returned an error.
 
 use std::{
     sync::{
@@ -20,18 +18,17 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Failures in a row after which a peer is left alone. One or two may be a connection that broke; at three, the callers
-/// have waited enough.
+/// The number of consecutive failures that start a backoff. One or two may be just a broken connection.
 pub const FAILURES_MAX: u32 = 3;
 
-/// The shortest back-off: a process that restarts is back in about this time.
+/// The shortest backoff, which is about the time a process needs to restart.
 pub const BACK_OFF_MIN: Duration = Duration::from_millis(100);
 
-/// The longest back-off: how late a peer that came back may be noticed. One that stays away costs one caller in that time
-/// a second at most, which is what an attempt to connect may take.
+/// The longest backoff, which bounds how late a recovered peer is noticed. A peer that stays down costs one caller per
+/// backoff a connection attempt of up to a second.
 pub const BACK_OFF_MAX: Duration = Duration::from_millis(500);
 
-/// The passive health of one peer.
+/// Tracks one peer's health from the outcomes of ordinary requests.
 ///
 /// # Examples
 ///
@@ -56,64 +53,64 @@ pub struct Health(Arc<HealthInner>);
 
 #[derive(Debug)]
 struct HealthInner {
-    /// Whose health it is, for the log.
+    /// The peer's name, for logging.
     name: Arc<str>,
-    /// Whether it is up and the last request did not fail: most requests need to know no more, and change nothing.
+    /// Whether the peer is up and the last request did not fail. Lets most requests skip the lock.
     is_healthy: AtomicBool,
-    /// As in the machine.
+    /// A copy of the state machine's generation, for the lock-free path.
     generation: AtomicU64,
     machine: Mutex<HealthMachine>,
 }
 
-/// Whether a request may be made.
+/// The decision whether a request may be sent.
 #[derive(Debug)]
 #[must_use]
 pub enum Admission {
-    /// It may; the permit wants to know how it ended.
+    /// Send the request and report its outcome through the permit.
     Go(Permit),
-    /// It may not: the peer is left alone.
+    /// Do not send the request, because the peer is in backoff.
     BackOff {
-        /// When asking again may make sense.
+        /// The earliest useful time to retry.
         until: Instant,
     },
 }
 
-/// What is known of a peer.
+/// The state of a peer's circuit breaker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HealthState {
-    /// Requests are made.
+    /// Requests are allowed.
     Up,
-    /// No requests are made; the first after `until` will be the probe.
+    /// Requests are rejected. The first one after `until` becomes the probe.
     BackOff {
-        /// When the back-off ends, or ended.
+        /// The end of the backoff, which may be in the past.
         until: Instant,
     },
-    /// The probe is under way.
+    /// A probe request is in flight.
     Probing,
 }
 
 #[derive(Debug)]
 struct HealthMachine {
     state: HealthState,
-    /// Failures in a row while it is up.
+    /// The number of consecutive failures while the peer is up.
     failures: u32,
-    /// Back-offs in a row.
+    /// The number of consecutive backoffs.
     back_offs: u32,
-    /// When the first of them began.
+    /// When the first of the consecutive backoffs began.
     unreachable_since: Option<Instant>,
-    /// The number of the present state of being up or in back-off: what a permit of an earlier one learns late is old news.
+    /// Incremented on each backoff and recovery, so that late failures from older permits can be ignored.
     generation: u64,
     random: fastrand::Rng,
 }
 
 impl Health {
-    /// The health of a peer of which nothing is known; `seed` decides the jitter of its back-offs.
+    /// Creates a tracker that considers the peer up. `seed` determines the backoff jitter.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self::named("".into(), seed)
     }
 
-    /// The same of a peer that the log names.
+    /// Like [`Self::new`], with a peer name for log messages.
     pub(crate) fn named(name: Arc<str>, seed: u64) -> Self {
         let random = fastrand::Rng::with_seed(seed);
         let machine = HealthMachine {
@@ -128,7 +125,7 @@ impl Health {
         Self(Arc::new(HealthInner { name, is_healthy, generation, machine: Mutex::new(machine) }))
     }
 
-    /// Asks whether a request may be made. The time matters to a peer only that is not up.
+    /// Decides whether a request may be sent. `now` is called only if the peer is not up.
     #[inline]
     pub fn admit(&self, now: impl FnOnce() -> Instant) -> Admission {
         let permit = |generation, probe_since| Admission::Go(Permit { health: self.clone(), generation, probe_since });
@@ -150,8 +147,8 @@ impl Health {
         }
     }
 
-    /// The peer was asked for a sign of life and gave none: that says as much as [`FAILURES_MAX`] failures, and each of
-    /// those would cost a caller just as long a wait.
+    /// Reports an unanswered ping. This starts a backoff immediately, because waiting for [`FAILURES_MAX`] failures
+    /// would cost as many timeouts.
     pub fn silent(&self, now: Instant) {
         self.update(|machine| {
             if !matches!(machine.state, HealthState::BackOff { .. }) {
@@ -160,7 +157,7 @@ impl Health {
         });
     }
 
-    /// It gave a sign of life.
+    /// Marks the peer as up after any response from it.
     pub(crate) fn mark_up(&self) {
         if !self.0.is_healthy.load(Ordering::Acquire) {
             self.update(HealthMachine::on_success);
@@ -182,7 +179,7 @@ impl Health {
         self.0.is_healthy.store(machine.state == HealthState::Up && machine.failures == 0, Ordering::Release);
     }
 
-    /// Whether [`admit`](Self::admit) would let a request go now.
+    /// Returns whether [`admit`](Self::admit) would allow a request at `now`.
     #[must_use]
     pub fn is_admitting(&self, now: Instant) -> bool {
         match self.state() {
@@ -192,13 +189,13 @@ impl Health {
         }
     }
 
-    /// Since when the peer has not been reached; `None`: it is up.
+    /// Returns when the peer became unreachable, or `None` if it is up.
     #[must_use]
     pub fn away_since(&self) -> Option<Instant> {
         self.0.machine.lock().unreachable_since
     }
 
-    /// What is known of the peer, for people to read.
+    /// Returns the current state, for display.
     #[must_use]
     pub fn state(&self) -> HealthState {
         self.0.machine.lock().state
@@ -223,8 +220,7 @@ impl HealthMachine {
     }
 
     fn back_off(&mut self, now: Instant) {
-        // Between half and the whole of a span that doubles, so that the nodes that lost a peer together don't come back to
-        // it together.
+        // Exponential backoff with 50-100% jitter, so that nodes that lost a peer together do not retry together.
         let doubled = BACK_OFF_MIN.saturating_mul(2_u32.saturating_pow(self.back_offs.saturating_add(1)));
         let span = doubled.min(BACK_OFF_MAX);
         let until = now + span.mul_f64(0.5 + 0.5 * self.random.f64());
@@ -236,27 +232,27 @@ impl HealthMachine {
     }
 }
 
-/// Leave to make one request. Dropped without a word it says nothing of the peer; if it was the probe's, the next request
-/// is the probe.
+/// Permission to send one request. Dropping it reports no outcome; if it was for the probe, the next request becomes
+/// the probe.
 #[derive(Debug)]
 #[must_use]
 pub struct Permit {
     health: Health,
     generation: u64,
-    /// Whether it is the probe's, and since when.
+    /// When the probe started, if this permit is for one.
     probe_since: Option<Instant>,
 }
 
 impl Permit {
-    /// The peer answered. It is up, even if others have failed meanwhile.
+    /// Reports that the peer responded. This marks it as up even if other requests have failed in the meantime.
     pub fn succeeded(self) {
         self.health.mark_up();
     }
 
-    /// The peer could not be reached, or broke off.
+    /// Reports that the peer was unreachable or the connection broke.
     pub fn failed(self, now: Instant) {
         self.health.update(|machine| {
-            // Requests that were under way together fail together: they count for the state they were made in only.
+            // Concurrent requests tend to fail together, so count a failure only in the generation that admitted it.
             if machine.generation == self.generation {
                 machine.on_failure(now);
             }
@@ -292,7 +288,7 @@ mod tests {
         }
     }
 
-    /// A peer in its first back-off, and that one's end.
+    /// Returns a peer in its first backoff, and when that backoff ends.
     fn peer_in_backoff(now: Instant) -> (Health, Instant) {
         let health = Health::new(1);
         (0..FAILURES_MAX).for_each(|_| expect_permit(&health, now).failed(now));
@@ -380,7 +376,7 @@ mod tests {
         health.silent(now);
         let until = expect_backoff(&health, now);
         assert!(until - now <= 2 * BACK_OFF_MIN);
-        // Those that waited with it tell nothing new, and neither does more silence.
+        // Neither the requests already in flight nor another unanswered ping extend the backoff.
         waiting.into_iter().for_each(|permit| permit.failed(now));
         health.silent(now);
         assert_eq!(health.state(), HealthState::BackOff { until });
@@ -429,7 +425,7 @@ mod tests {
     fn an_old_probe_does_not_end_a_new_one() {
         let (health, until) = peer_in_backoff(Instant::now());
         let old = expect_permit(&health, until);
-        // The peer comes up by another request's answer and is lost again while the old probe still waits.
+        // Another response marks the peer as up, and it fails again while the old probe is still in flight.
         health.update(HealthMachine::on_success);
         (0..FAILURES_MAX).for_each(|_| expect_permit(&health, until).failed(until));
         let later = expect_backoff(&health, until);

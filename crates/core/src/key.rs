@@ -1,4 +1,4 @@
-//! [`Key`]: what a value is found under.
+//! The [`Key`] type that identifies a value within a group.
 
 use std::{
     borrow::Borrow,
@@ -17,7 +17,7 @@ use crate::Error;
 /// Long enough for a URL or a composed identifier, short enough that a thousand of them fit into one batch.
 pub const KEY_LEN_MAX: usize = 1024;
 
-/// A key: any bytes, 1 to [`KEY_LEN_MAX`] of them. Cheap to clone.
+/// A cache key of 1 to [`KEY_LEN_MAX`] arbitrary bytes. Cheap to clone.
 ///
 /// # Examples
 ///
@@ -32,8 +32,8 @@ pub const KEY_LEN_MAX: usize = 1024;
 #[derive(Clone)]
 pub struct Key(KeyRepr);
 
-/// The longest key that is held in place: a UUID in text, and what most people put before a number. A key is on its way
-/// through several tables while it is fetched, and each look at it would be at another line of memory.
+/// The longest key stored inline. Fits a UUID string or a typical prefix plus a number. A key passes through several
+/// tables during a fetch, and a heap key would touch an extra cache line in each.
 const INLINE_LEN_MAX: usize = 39;
 
 #[derive(Clone)]
@@ -42,7 +42,8 @@ enum KeyRepr {
     Shared(Bytes),
 }
 
-/// Five whole words, so that it is copied word by word. The length comes last, where it also tells a short key from a shared one.
+/// Exactly five aligned words, so that it is copied word by word. The length comes last and doubles as the enum's
+/// niche.
 #[derive(Clone, Copy)]
 #[repr(C, align(8))]
 struct ShortKey {
@@ -51,26 +52,27 @@ struct ShortKey {
 }
 
 impl Key {
-    /// Takes `bytes` as a key.
+    /// Creates a key from `bytes`.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if there are none, [`ErrorKind::TooLarge`](crate::ErrorKind::TooLarge)
-    /// if there are more than [`KEY_LEN_MAX`].
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if `bytes` is empty, or
+    /// [`ErrorKind::TooLarge`](crate::ErrorKind::TooLarge) if it is longer than [`KEY_LEN_MAX`].
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, Error> {
         let bytes = bytes.into();
         Self::check(&bytes)?;
         Ok(Self::try_inline(&bytes).unwrap_or(Self(KeyRepr::Shared(bytes))))
     }
 
-    /// Copies `bytes` into a key; errors as [`Key::new`].
+    /// Copies `bytes` into a new key. Fails like [`Key::new`].
     #[inline]
     pub fn copy_from(bytes: &[u8]) -> Result<Self, Error> {
         Self::check(bytes)?;
         Ok(Self::try_inline(bytes).unwrap_or_else(|| Self(KeyRepr::Shared(Bytes::copy_from_slice(bytes)))))
     }
 
-    /// A key that shares no memory with others: one that was cut out of a long message does not keep the whole of it.
+    /// Copies the key out of any shared buffer, so that a key sliced from a large message does not keep the message
+    /// alive.
     #[must_use]
     pub fn detached(self) -> Self {
         match self.0 {
@@ -87,7 +89,7 @@ impl Key {
         Some(Self(KeyRepr::Inline(ShortKey { bytes, len })))
     }
 
-    /// Says whether `bytes` could be a key, without making one; errors as [`Key::new`].
+    /// Checks that `bytes` is a valid key without creating one. Fails like [`Key::new`].
     #[inline]
     pub fn check(bytes: &[u8]) -> Result<(), Error> {
         match bytes.len() {
@@ -96,7 +98,7 @@ impl Key {
         }
     }
 
-    /// The key's bytes.
+    /// Returns the key's bytes.
     #[inline]
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
@@ -106,7 +108,7 @@ impl Key {
         }
     }
 
-    /// The key's bytes: those of a long one shared, those of a short one copied.
+    /// Returns the key as [`Bytes`]. A long key shares its buffer; a short one is copied.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         match &self.0 {
@@ -124,7 +126,7 @@ impl PartialEq for Key {
 
 impl Eq for Key {}
 
-/// As the bytes are hashed, so that they can stand for it in a map's look-up.
+/// Hashes like the byte slice, so that maps can be queried with `&[u8]`.
 impl Hash for Key {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.as_bytes().hash(state);
@@ -155,7 +157,7 @@ impl Borrow<[u8]> for Key {
     }
 }
 
-/// Keys may be secrets, so that only their length and first bytes are shown.
+/// Shows only the length and first bytes, because keys may be secret.
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bytes = self.as_bytes();

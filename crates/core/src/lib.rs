@@ -1,20 +1,21 @@
-//! The heart of Larder, without sockets, files or a clock of its own.
+//! Larder's core logic. It opens no sockets or files and never reads the system clock.
 //!
-//! A tour, in the order in which a key meets things:
+//! The main parts, in the order in which a request reaches them:
 //!
-//! - [`Group::get`] is the read path, and [`group`] the place to start reading.
-//! - [`store`] keeps what was loaded, bounded in bytes.
-//! - [`flight`] makes one piece of work of however many callers miss a key at once.
-//! - [`placement`] says which slot a key falls into and who owns that; [`view`] which members there are, as of now.
-//! - [`Node`] holds what groups share.
+//! - [`Group::get`] is the read path. Start reading in [`group`].
+//! - [`store`] is the in-memory cache, bounded in bytes.
+//! - [`flight`] merges concurrent misses of a key into one load.
+//! - [`placement`] maps keys to slots and slots to owners; [`view`] holds the current members.
+//! - [`Node`] holds the state that groups share.
 //!
-//! Everything outside is behind a seam: the origin ([`Loader`], [`Store`]), other nodes ([`PeerClient`], [`Transport`],
-//! [`PeerService`]), who is in the cluster ([`Membership`]), who keeps locks ([`LockService`]), time ([`Clock`]). The feature
-//! `testing` has a fake and a contract suite for each.
+//! Every external dependency is a trait: the origin ([`Loader`], [`Store`]), peers ([`PeerClient`], [`Transport`],
+//! [`PeerService`]), the member list ([`Membership`]), locks ([`LockService`]) and time ([`Clock`]). The `testing`
+//! feature provides a fake and a contract test suite for each.
 //!
-//! [`store`], [`placement`] and [`flight`] know nothing of the rest and can be used alone.
+//! [`store`], [`placement`] and [`flight`] do not depend on the rest and can be used alone.
 
-// Both panic when their reader has gone or their disk is full, and take a part of the node along: log with `tracing`.
+// `println!` and `eprintln!` panic on a closed pipe or a full disk, which would kill the calling task. Log with
+// `tracing`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod authority;

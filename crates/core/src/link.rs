@@ -1,7 +1,7 @@
-//! [`Peer`]: another member as this node reaches it: the transport's link, what is known of its health, and counters.
+//! [`Peer`] wraps the transport's link to another member with health tracking and statistics.
 //!
-//! A dead or silent member does not cost each caller a deadline: after a few failures, or one silence that the transport
-//! tells of, it is left alone for a while ([`Health`]).
+//! After a few failures or one unanswered ping, requests to the member fail fast for a while instead of each waiting
+//! for its deadline ([`Health`]).
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,22 +16,22 @@ use crate::{
     stats::{Histogram, RequestResult, Results, Sizes, SizesSnapshot},
 };
 
-/// For how long what a probe found out counts.
+/// How long the result of a probe is cached.
 const PROBE_CACHE_TTL: Duration = Duration::from_millis(500);
 
-/// How long a probe may take. A member that is this slow to say anything is taken for dead.
+/// A member that does not respond to a probe within this time is considered dead.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is counted of the requests to one member.
+/// Statistics of the requests sent to one member.
 #[derive(Default, Debug)]
 pub struct PeerStats {
-    /// How they ended.
+    /// Request counts by outcome.
     pub results: Results,
-    /// How long they took.
+    /// Request latencies.
     pub duration: Histogram,
 }
 
-/// Another member, as this node reaches it.
+/// This node's link to another member.
 pub struct Peer {
     member: Member,
     client: Arc<dyn PeerClient>,
@@ -54,43 +54,43 @@ impl Peer {
         Self { member, client, health, last_probe: Mutex::new(None), clock, contact, stats: PeerStats::default() }
     }
 
-    /// Who it is.
+    /// Returns the member that this link leads to.
     #[must_use]
     pub fn member(&self) -> &Member {
         &self.member
     }
 
-    /// What is counted of the requests to it.
+    /// Returns the statistics of requests sent to this peer.
     #[must_use]
     pub fn stats(&self) -> &PeerStats {
         &self.stats
     }
 
-    /// How many requests were sent to it at a time. `None`: each by itself, as its transport has it.
+    /// Returns the distribution of request batch sizes, or `None` if the transport does not batch.
     #[must_use]
     pub fn batch_sizes(&self) -> Option<SizesSnapshot> {
         self.client.batch_sizes().map(Sizes::snapshot)
     }
 
-    /// Whether requests are made of it, or it is left alone for a while after failures.
+    /// Returns whether requests to this peer are allowed, that is, it is not in backoff after failures.
     #[must_use]
     pub fn is_admitted(&self) -> bool {
         self.health.is_admitting(Instant::now())
     }
 
-    /// For how long it has not been reached; `None`: it was, when this node last had something to say to it.
+    /// Returns how long the peer has been unreachable, or `None` if it was up at the last contact.
     #[must_use]
     pub fn unreached_for(&self) -> Option<Duration> {
         self.health.away_since().map(|since| since.elapsed())
     }
 
-    /// Whether this is the way to that member, and to this run of it.
+    /// Returns whether this link matches the name, address and incarnation of `member`.
     pub(crate) fn is_link_to(&self, member: &Member) -> bool {
         let Member { name, address, incarnation, .. } = &self.member;
         *name == member.name && *address == member.address && *incarnation == member.incarnation
     }
 
-    /// Asks for a key.
+    /// Sends a get request and delivers the result to the requester.
     #[inline]
     pub(crate) fn send_get(self: Arc<Self>, mut requester: impl Requester) {
         match self.admit() {
@@ -99,12 +99,13 @@ impl Peer {
         }
     }
 
-    /// The time, for what is asked or answered outside of a batch.
+    /// Reads the clock, for requests that are not part of a batch.
     fn now(&self) -> Moment {
         self.clock.now()
     }
 
-    /// Asks for a key, if the member gives a sign of life: for an asker that has waited for a silent member already.
+    /// Sends a get request only if the peer answers a probe. For callers that have already lost time on an unresponsive
+    /// member.
     pub(crate) async fn get_if_alive(self: &Arc<Self>, request: PeerGet) -> Result<PeerResponse, PeerError> {
         let admitted = self.clone().admit()?;
         if !self.is_alive().await {
@@ -123,13 +124,13 @@ impl Peer {
         result
     }
 
-    /// Asks for a key and waits for the answer.
+    /// Sends a get request and waits for the response.
     pub(crate) async fn get(self: &Arc<Self>, request: PeerGet) -> Result<PeerResponse, PeerError> {
         let admitted = self.clone().admit()?;
         admitted.get(request).await
     }
 
-    /// Whether it gives a sign of life by then.
+    /// Returns whether the peer answers a probe before `deadline`.
     pub(crate) async fn probe(&self, deadline: Instant) -> bool {
         let is_alive = self.client.probe(deadline).await.is_ok();
         if is_alive {
@@ -138,7 +139,7 @@ impl Peer {
         is_alive
     }
 
-    /// Finds out whether it is there at all, so that no request has to.
+    /// Probes the peer and updates its health, so that no request has to discover a failure.
     pub(crate) async fn check_health(&self) {
         if self.is_alive().await {
             self.health.mark_up();
@@ -147,7 +148,7 @@ impl Peer {
         }
     }
 
-    /// Says something about slots. That is not kept from a member that is left alone: who claims does so on its own account.
+    /// Sends a slot request. Ignores the backoff, because claimers handle their own retries.
     pub(crate) async fn send_slot_request(
         &self,
         request: SlotRequest,
@@ -166,7 +167,7 @@ impl Peer {
         }
     }
 
-    /// Probes the member, unless that was just done; all who wait for it share one probe.
+    /// Probes the peer unless a recent result is cached. Concurrent callers share one probe.
     async fn is_alive(&self) -> bool {
         let mut last = self.last_probe.lock().await;
         let now = Instant::now();
@@ -181,22 +182,22 @@ impl Peer {
     }
 }
 
-/// A request that was let go.
+/// A request that the peer's circuit breaker has admitted.
 struct AdmittedRequest {
     peer: Arc<Peer>,
     permit: Permit,
-    /// When it left, if it has.
+    /// When the request was sent, or `None` if it is still queued.
     sent: Option<Moment>,
 }
 
 impl AdmittedRequest {
-    /// Hands the question to the transport.
+    /// Hands the request to the transport.
     #[inline]
     fn send(self, requester: impl Requester) {
         self.peer.client.clone().send_get(Box::new(TrackedRequester { admitted: Some(self), requester }));
     }
 
-    /// Sends the question and waits for the answer.
+    /// Sends the request and waits for the response.
     async fn get(self, request: PeerGet) -> Result<PeerResponse, PeerError> {
         let deadline = request.deadline;
         let (requester, response) = oneshot_requester(request, move || SendDecision::Send(deadline));
@@ -204,7 +205,7 @@ impl AdmittedRequest {
         response.await
     }
 
-    /// Counts the request, and learns from it how the member is.
+    /// Records the outcome in the peer's statistics and health.
     fn finish(self, error: Option<&PeerError>, now: Moment) {
         let Self { peer, permit, sent } = self;
         if let Some(sent) = sent {
@@ -218,7 +219,8 @@ impl AdmittedRequest {
         };
         peer.stats.results.of(label).add(1);
         match error {
-            // A deadline that passes says something of the deadline, or of the origin; a silent member is told of.
+            // A timeout may be due to a short deadline or a slow origin. The transport reports unresponsive peers
+            // separately.
             Some(PeerError::TimedOut) => drop(permit),
             Some(PeerError::Unreachable { message, silent, .. }) => {
                 tracing::debug!(peer = %peer.member.name, %message, "peer request failed");
@@ -238,15 +240,15 @@ impl AdmittedRequest {
     }
 }
 
-/// An asker, and what is learned from its question.
+/// Wraps a requester to record the latency and outcome of its request.
 struct TrackedRequester<A> {
-    /// `None` once it has ended.
+    /// `None` once the request has finished.
     admitted: Option<AdmittedRequest>,
     requester: A,
 }
 
 impl<A> TrackedRequester<A> {
-    /// What the clocks say. `None`: it has ended.
+    /// Reads the clocks, or returns `None` if the request has finished.
     fn now(&self) -> Option<Now> {
         self.admitted.as_ref().map(|admitted| Now::read(&*admitted.peer.clock))
     }

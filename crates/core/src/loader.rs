@@ -1,4 +1,4 @@
-//! [`Loader`]: the seam to an origin.
+//! The [`Loader`] trait, which reads values from an origin.
 
 use std::time::Duration;
 
@@ -7,57 +7,57 @@ use tokio::time::Instant;
 
 use crate::{Key, Value};
 
-/// Why a load failed. The text reaches whoever asked for the key, so that it must hold no secret. An [`Error`](crate::Error)
-/// in the box keeps its kind; anything else counts as [`ErrorKind::Origin`](crate::ErrorKind::Origin).
+/// The error of a failed load. Its text is shown to clients, so it must not contain secrets. A boxed
+/// [`Error`](crate::Error) keeps its kind; any other error becomes [`ErrorKind::Origin`](crate::ErrorKind::Origin).
 pub type LoadError = Box<dyn std::error::Error + Send + Sync>;
 
-/// What is asked of an origin.
+/// A request to load one key from an origin.
 #[derive(Clone, Debug)]
 pub struct LoadRequest {
-    /// The key.
+    /// The key to load.
     pub key: Key,
-    /// What an earlier load brought, if it is still held: an origin that finds its [validator](Value::validator)
-    /// unchanged may answer [`Found::Unchanged`].
+    /// The previously loaded value, if it is still cached. If its [validator](Value::validator) is still current, the
+    /// loader may return [`Found::Unchanged`].
     pub previous: Option<Value>,
-    /// Values longer than this, in bytes, are refused; best before they are read.
+    /// The maximum value size in bytes. Loaders should reject larger values before reading them.
     pub value_len_max: usize,
-    /// When the answer is of no more use. The load's future is dropped then.
+    /// The time at which the load's future is dropped.
     pub deadline: Instant,
 }
 
-/// What an origin says of a key.
+/// The origin's response for a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Found {
-    /// Its value.
+    /// The key has this value.
     Value(Value),
-    /// That there is none.
+    /// The key does not exist.
     Nothing,
-    /// That it is still [`LoadRequest::previous`].
+    /// The value is the same as [`LoadRequest::previous`].
     Unchanged,
 }
 
-/// A load's result.
+/// The result of a successful load.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Loaded {
-    /// What was found.
+    /// The origin's response.
     pub found: Found,
-    /// How long it may be kept: `None` as the group has it, [`Duration::ZERO`] not at all.
+    /// How long to cache the result. `None` uses the group's TTL, and [`Duration::ZERO`] disables caching.
     pub ttl: Option<Duration>,
 }
 
 impl Loaded {
-    /// A value, to be kept as long as the group keeps values.
+    /// Creates a result with a value that is cached for the group's TTL.
     pub fn value(value: impl Into<Value>) -> Self {
         Self { found: Found::Value(value.into()), ttl: None }
     }
 
-    /// No such key.
+    /// Creates a result for a key that does not exist.
     #[must_use]
     pub const fn nothing() -> Self {
         Self { found: Found::Nothing, ttl: None }
     }
 
-    /// The same with a ttl of its own.
+    /// Overrides the group's TTL for this result.
     #[must_use]
     pub const fn with_ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
@@ -65,14 +65,14 @@ impl Loaded {
     }
 }
 
-/// Where values come from when no node has them.
+/// Loads values from an origin on a cache miss.
 ///
-/// At most one load of a key is under way for the callers of all nodes that share a view. A load that panics counts as
-/// failed. Its future is dropped at its deadline, and not before if nobody waits for it any longer: the origin would go on, and have more to do
-/// than it is allowed.
+/// Among nodes that share a view, at most one load per key is in flight. A panic counts as a failed load. The future
+/// runs until its deadline even if all callers have left, because the origin would keep working on it and could exceed
+/// its concurrency limit.
 ///
-/// An error says whether the origin is well: an [`Error`](crate::Error) [about one key](crate::Error::about_one_key) does, any other may
-/// be its last for a while.
+/// Errors count against the origin's health and may suspend loads for a while, unless they are an
+/// [`Error`](crate::Error) marked as [specific to one key](crate::Error::about_one_key).
 ///
 /// ```
 /// use futures_util::future::BoxFuture;
@@ -91,13 +91,15 @@ pub trait Loader: Send + Sync + 'static {
     /// Loads one key.
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>>;
 
-    /// How many keys [`load_many`](Self::load_many) takes at once; 1 (the default) if it isn't there.
+    /// Returns the maximum batch size for [`load_many`](Self::load_many). The default, 1, disables batching.
     fn batch_len_max(&self) -> usize {
         1
     }
 
-    /// Loads several keys in one request to the origin and answers each in its place. Only called with 2 to
-    /// [`batch_len_max`](Self::batch_len_max) requests. If it fails for all of them, for the sake of one maybe, they are loaded by halves.
+    /// Loads several keys in one origin request and returns the results in request order.
+    ///
+    /// Called only with 2 to [`batch_len_max`](Self::batch_len_max) requests. If the whole batch fails, it is retried
+    /// in halves, since a single key may be the cause.
     fn load_many(
         &self,
         requests: Vec<LoadRequest>,

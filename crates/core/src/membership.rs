@@ -1,4 +1,4 @@
-//! [`Membership`]: the seam to whatever knows who is in the cluster.
+//! The [`Membership`] trait, which supplies the cluster's member list.
 
 use std::{fmt, future::ready, sync::Arc, time::Duration};
 
@@ -7,18 +7,18 @@ use tokio::sync::watch;
 
 use crate::{Error, ErrorKind, Moment};
 
-/// The most members a view may have.
+/// The maximum number of members in a view.
 pub const MEMBERS_MAX: usize = 4096;
 
-/// What a member does for the cluster.
+/// A member's lifecycle state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub enum MemberState {
-    /// It owns nothing yet.
+    /// The member is starting and owns no slots yet.
     Joining,
-    /// It owns its share of the slots.
+    /// The member owns its share of the slots.
     #[default]
     Serving,
-    /// It is leaving and owns nothing any more.
+    /// The member is leaving and no longer owns slots.
     Draining,
 }
 
@@ -32,7 +32,7 @@ impl fmt::Display for MemberState {
     }
 }
 
-/// A node as the other nodes know it.
+/// A node's entry in the member list.
 ///
 /// ```
 /// use larder_core::{Member, MemberState};
@@ -42,24 +42,24 @@ impl fmt::Display for MemberState {
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Member {
-    /// Unique in the cluster.
+    /// The node's name, which is unique in the cluster.
     pub name: Arc<str>,
-    /// Tells this run of it from its earlier ones; 0 where the list doesn't know.
+    /// Distinguishes this run of the node from earlier ones. 0 if the list does not track incarnations.
     pub incarnation: u32,
-    /// Where the node-to-node transport reaches it: `host:port`, or a URL where the transport is HTTP.
+    /// The address for node-to-node traffic: `host:port`, or a URL for the HTTP transport.
     pub address: Arc<str>,
-    /// Where clients reach its HTTP API, `host:port`; empty if that is not known.
+    /// The `host:port` of the HTTP API for clients. Empty if unknown.
     pub http: Arc<str>,
-    /// Its share of the keys, in relation to the others' weights; 0 owns nothing.
+    /// The member's relative share of the keys. With weight 0 it owns none.
     pub weight: u32,
-    /// Where it stands, for people to read.
+    /// A location label, for display only.
     pub zone: Arc<str>,
-    /// What it does.
+    /// Whether the member is joining, serving or draining.
     pub state: MemberState,
 }
 
 impl Member {
-    /// A serving member of weight 1.
+    /// Creates a serving member with weight 1.
     pub fn new(name: impl Into<Arc<str>>, address: impl Into<Arc<str>>) -> Self {
         let empty: Arc<str> = Arc::from("");
         Self {
@@ -73,20 +73,20 @@ impl Member {
         }
     }
 
-    /// Whether it owns slots.
+    /// Returns whether the member owns slots: it is serving and has a non-zero weight.
     #[must_use]
     pub fn takes_keys(&self) -> bool {
         self.state == MemberState::Serving && self.weight > 0
     }
 
-    /// Whether this is the run of the node that has this incarnation. Where the list doesn't know incarnations, any run is.
+    /// Returns whether this entry describes the given incarnation. An entry without an incarnation matches any.
     #[must_use]
     pub fn matches_incarnation(&self, incarnation: u32) -> bool {
         self.incarnation == 0 || self.incarnation == incarnation
     }
 }
 
-/// A list of members: sorted by name, no name twice. Lists of the same members are equal, whatever their rank.
+/// A member list, sorted by name and free of duplicate names. Equality ignores the rank.
 ///
 /// # Examples
 ///
@@ -118,7 +118,7 @@ impl Members {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if a name is empty or stands twice, or if there are more than [`MEMBERS_MAX`].
+    /// [`ErrorKind::Invalid`] if a name is empty or duplicated, or there are more than [`MEMBERS_MAX`] members.
     pub fn new(members: impl IntoIterator<Item = Member>) -> Result<Self, Error> {
         let mut members: Vec<Member> = members.into_iter().collect();
         members.sort();
@@ -139,25 +139,26 @@ impl Members {
         Ok(Self { list: members.into(), rank: 0 })
     }
 
-    /// The same list, as of this revision or index of the registry that keeps it.
+    /// Sets the registry revision or index at which the list was read.
     #[must_use]
     pub fn ranked(self, rank: u64) -> Self {
         Self { rank, ..self }
     }
 
-    /// The revision or index that the list is as of: a greater one is later (rule W1). 0 where lists have none.
+    /// Returns the registry revision or index of the list, or 0 if there is none. A higher rank means a newer list
+    /// (W1).
     #[must_use]
     pub fn rank(&self) -> u64 {
         self.rank
     }
 
-    /// The place of the member of this name.
+    /// Returns the index of the member with the given name.
     #[must_use]
     pub fn position(&self, name: &str) -> Option<usize> {
         self.list.binary_search_by(|member| (*member.name).cmp(name)).ok()
     }
 
-    /// The place of this run of the node of this name. `None` also where another run of it, or another node, has the name.
+    /// Returns the index of the member with the given name, provided that its incarnation matches.
     ///
     /// ```
     /// use larder_core::{Member, Members};
@@ -181,11 +182,11 @@ impl std::ops::Deref for Members {
     }
 }
 
-/// That a node may act as owner by a list, for strong groups (rule A2): a read of all members that no failure of the
-/// registry can have made stale, and how long it counts.
+/// Time-limited proof of the member list, obtained by a linearizable read from the registry. A node needs one to serve
+/// strong groups (A2).
 ///
-/// Who was without a proof for a moment may have been off the list meanwhile and another in its place, also where the list
-/// is the same as before: it holds no slot any more, and claims its slots anew.
+/// During a gap between proofs a node may have been removed and replaced, even if the list looks unchanged. It must
+/// then establish ownership of its slots again.
 ///
 /// ```
 /// use std::time::Duration;
@@ -197,59 +198,61 @@ impl std::ops::Deref for Members {
 /// ```
 #[derive(Clone, Debug)]
 pub struct Proof {
-    /// What the read showed.
+    /// The member list that the read returned.
     pub members: Members,
     /// When the read was sent.
     pub sent: Moment,
-    /// From then on it counts no more: 0.9 times the registry's lease after it was sent.
+    /// When the proof expires: `sent` plus 90% of the registry's lease.
     pub until: Moment,
 }
 
 impl Proof {
-    /// Whether it counts at this moment.
+    /// Returns whether the proof is still valid at `now`.
     #[must_use]
     pub fn holds_at(&self, now: Moment) -> bool {
         now < self.until
     }
 }
 
-/// Whatever knows who is in the cluster.
+/// A source of the cluster's member list.
 ///
-/// Where nodes register themselves, the implementation knows which member is this node and tells the others of it; where
-/// somebody writes the list, a node has no say, and the calls that would have one do nothing.
+/// If nodes register themselves, the implementation also announces this node to its peers. With an externally managed
+/// list, `announce` and `leave` do nothing.
 pub trait Membership: Send + Sync + 'static {
-    /// The list as it is now and each later one.
+    /// Returns a receiver for the current member list and its updates.
     fn members(&self) -> watch::Receiver<Members>;
 
-    /// Tells the others what this node does from now on. It may take as long as the registry is away; the state stays what
-    /// was announced last, whatever fails on the way.
+    /// Announces this node's new state to the cluster. May wait for as long as the registry is unavailable. The most
+    /// recently announced state persists across failures.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the registry refuses this node for good, such as for a name that another live one has.
+    /// [`ErrorKind::Invalid`] if the registry rejects this node permanently, for example because a live node has the
+    /// same name.
     fn announce(&self, _state: MemberState) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(ready(Ok(())))
     }
 
-    /// Takes this node off the list, as far as the registry can be reached; it ends by itself within some seconds, and a
-    /// node that could not take itself off is off when its lease or its silence has run out.
+    /// Removes this node from the list, on a best-effort basis and within a few seconds. If that fails, the node is
+    /// removed when its lease expires or its peers time it out.
     fn leave(&self) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))
     }
 
-    /// Looks at once whether there is a later list, because another node seems to know one (rule W1). It ends within
-    /// [`LOOK_TIME_MAX`]; what was found is then in [`members`](Self::members).
+    /// Checks for a newer list immediately, because a peer seems to have one (W1). Completes within [`LOOK_TIME_MAX`]
+    /// and publishes the result through [`members`](Self::members).
     fn look(&self) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))
     }
 
-    /// The latest proof of authority, and each later one; `None`: this membership proves nothing, and groups with strong
-    /// consistency can't be had with it.
+    /// Returns a receiver for proofs of authority, or `None` if this membership has none and so cannot support strong
+    /// consistency.
     fn authority(&self) -> Option<watch::Receiver<Option<Proof>>> {
         None
     }
 
-    /// Whether nobody joins or leaves but by somebody's writing it into a list: a node that is away keeps what is its own (rule B6).
+    /// Returns whether the list changes only when an operator edits it, so that a node keeps its slots while it is down
+    /// (B6).
     fn is_fixed(&self) -> bool {
         false
     }
@@ -281,5 +284,6 @@ impl<M: Membership + ?Sized> Membership for Arc<M> {
     }
 }
 
-/// The longest that [`Membership::look`] takes: a registry that is well answers in milliseconds, and a question waits.
+/// The time limit for [`Membership::look`]. It is short because a request is waiting and a healthy registry responds in
+/// milliseconds.
 pub const LOOK_TIME_MAX: Duration = Duration::from_millis(250);

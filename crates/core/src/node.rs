@@ -1,4 +1,5 @@
-//! [`Node`]: what the groups of one node share: its name, its view of the cluster, its clocks and its chance.
+//! [`Node`] holds the state that all groups on a node share: its name, cluster view, clocks and random number
+//! generator.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -36,42 +37,44 @@ mod records;
 
 use groups::{GroupRegistry, NodeResources};
 
-/// The most groups of one node.
+/// The maximum number of groups on one node.
 pub const GROUPS_MAX: usize = 1024;
 
-/// How long members may take to say who they are. One that is there takes milliseconds.
+/// The timeout for a round of greetings. A live member responds within milliseconds.
 const GREETING_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How soon after that those who have not said it are asked again.
+/// The minimum interval between rounds of greetings.
 const GREETING_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// How many members are asked at once who they are, each over a connection of its own.
+/// The maximum number of concurrent greetings. Each uses its own connection.
 const GREETINGS_MAX: usize = 32;
 
-/// How soon after a look at the membership the next one is made: views that nobody has can be told by the thousand.
+/// The minimum interval between membership refreshes, because peers could report thousands of unknown views.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// What a node is made of.
+/// The settings and dependencies of a [`Node`].
 pub struct NodeConfig {
-    /// Its name among the members.
+    /// The node's name in the member list.
     pub name: Arc<str>,
-    /// Where clients reach its HTTP API, `host:port`, as other nodes are told; empty if it has none.
+    /// The `host:port` of the node's HTTP API, as advertised to peers. Empty if it has none.
     pub http: Arc<str>,
-    /// How keys are placed; the same on every node.
+    /// The key placement algorithm. Must be the same on every node.
     pub ring: Ring,
-    /// Tells this run of the node from its earlier ones and from all other nodes (rule V1).
+    /// Distinguishes this run from the node's earlier runs and from all other nodes, which makes versions unique (V1).
     pub incarnation: u32,
-    /// The start of everything that chance decides here.
+    /// The seed for all of the node's random decisions.
     pub seed: u64,
-    /// The clocks.
+    /// The source of monotonic and wall clock time.
     pub clock: Arc<dyn Clock>,
-    /// How other members are reached.
+    /// The transport used to reach peers.
     pub transport: Arc<dyn Transport>,
 }
 
-/// A member of the cluster. Cheap to clone. Owns everything that its groups share: two of them in one process have nothing in
-/// common. Its groups stay open while any clone of it is held; a [`Group`] holds no other groups. Programs start one through the crate `larder`,
-/// which adds the machine's clocks and the tasks that a node needs.
+/// A cache node. Cheap to clone.
+///
+/// A node owns all state that its groups share, so two nodes in one process are independent. Its groups stay open while
+/// any clone exists; a [`Group`] does not keep other groups open. Applications start a node through the `larder` crate,
+/// which adds the system clocks and the background tasks.
 ///
 /// ```
 /// # #[cfg(feature = "testing")] {
@@ -90,7 +93,7 @@ pub struct NodeConfig {
 /// ```
 pub struct Node(
     Arc<NodeInner>,
-    /// `None` where this belongs to what they hold.
+    /// Keeps the groups open. `None` in the handles that groups and lock services hold, to avoid a reference cycle.
     Option<Arc<NodeResources>>,
 );
 
@@ -98,68 +101,69 @@ struct NodeInner {
     config: NodeConfig,
     identity: Arc<NodeIdentity>,
     view: ArcSwap<View>,
-    /// Which slots it acts for.
     ownership: SlotOwnership,
-    /// The links to members that are none any more, and when they left: they may be claimed from.
+    /// Links to departed members and when they left. Kept so that slots can still be claimed from them.
     departed: Mutex<Vec<(Moment, Arc<Peer>)>>,
-    /// Where others reached it before it was a member no more, if that happened to this run.
+    /// The address that this incarnation had when it was removed from the member list, if it ever was.
     former_address: Mutex<Option<Arc<str>>>,
-    /// The locks that it keeps.
+    /// The cluster locks that this node manages as their owner.
     lock_manager: LockManager,
-    /// Until when locks may be held that were granted before it started.
+    /// Tracks when locks granted before this node started will have expired.
     earlier_locks: Mutex<EarlierLocks>,
-    /// Links to nodes that are no members, by their addresses.
+    /// Links to non-members, by address.
     non_member_links: Mutex<HashMap<Arc<str>, Arc<Peer>>>,
-    /// When it last heard of another member.
+    /// Tracks when a peer last responded, to detect that this node was paused.
     contact: Arc<PeerContact>,
-    /// What it can prove.
+    /// The latest proof of authority, for strong groups.
     authority: Authority,
-    /// Held while it asks whether its view stands.
+    /// Held while the node asks a peer whether its view is still current.
     liveness_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Since when there are the members that there are, and which were sent away.
+    /// When each member joined, and which members were removed.
     member_history: Mutex<MemberHistory>,
-    /// Members that came or began to serve, to be asked for what they acted for (rule W5).
+    /// Members that joined or started serving and must be asked which slots they served (W5).
     newcomers: Mutex<Vec<Arc<str>>>,
-    /// Members that are still to be asked: that did not answer, or were there before this node.
+    /// Members that still need reconciliation, because they did not respond or joined before this node.
     unreconciled: Mutex<BTreeSet<Arc<str>>>,
-    /// How many members have left, or started anew.
+    /// The number of members that have left or restarted.
     departures: Counter,
-    /// When this run of it began, if there were others then: what an earlier run lent them may be out. [`Moment::NEVER`]: there were none.
+    /// When this incarnation started; peers may still hold leases from the previous one. [`Moment::NEVER`] if there
+    /// were no peers.
     started_at: Moment,
-    /// What it knows of records of writes, if it keeps any.
+    /// Write-behind state, set if the node has a journal.
     replica_tracker: OnceLock<ReplicaTracker>,
-    /// Who took this node's marks and is no member of its view yet, and when (rule T1).
+    /// Nodes outside the view that fetched this node's invalidation marks, and when. Invalidations must wait for them
+    /// to join (T1).
     pending_joiners: Mutex<HashMap<Arc<str>, Moment>>,
-    /// Held while a view is put in the place of another.
+    /// Serializes view changes.
     view_change_lock: Mutex<()>,
     view_changes: Counter,
     groups: RwLock<GroupRegistry>,
-    /// What its handles keep alive. Not this: groups, and services that keep locks, hold the node.
+    /// Weak, because groups and lock services hold the node. The application's handles hold the strong references.
     resources: Weak<NodeResources>,
-    /// What loads take their locks by.
+    /// The lock service used for load locks.
     load_locks: Weak<OnceLock<Locks>>,
-    /// When members were last asked who they are. Held while they are.
+    /// When the last round of greetings ended. Locked for the duration of a round.
     last_greeting: tokio::sync::Mutex<Option<Instant>>,
     rng: Mutex<fastrand::Rng>,
 }
 
-/// Where a key belongs.
+/// The slot of a key and the members responsible for it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyPlace {
-    /// Its slot.
+    /// The key's slot.
     pub slot: Slot,
-    /// The name of its owner.
+    /// The name of the key's owner.
     pub owner: Option<Arc<str>>,
-    /// The name of who answers while the owner can't be reached.
+    /// The name of the member that serves the key while the owner is unreachable.
     pub stand_in: Option<Arc<str>>,
 }
 
 impl Node {
-    /// A node whose first view has these members.
+    /// Creates a node whose first view contains `members`.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if a member's address can't be one.
+    /// [`ErrorKind::Invalid`] if a member's address is invalid.
     pub fn new(config: NodeConfig, members: Members) -> Result<Self, Error> {
         let mut rng = fastrand::Rng::with_seed(config.seed);
         let identity = NodeIdentity::new(config.name.clone(), config.incarnation, config.clock.clone());
@@ -174,10 +178,10 @@ impl Node {
         let ownership = SlotOwnership::new(&config.name);
         let now = config.clock.now();
         let owned = ownership.lose_all_but(|slot| view.is_mine(slot, &[]), |_| false, now, Duration::ZERO);
-        // After a start it may have been away, and its stand-in in its place (rule C1).
+        // Claim each slot from its stand-in, which may have served it while this node was down (C1).
         let stand_in = |slot| view.stand_in(slot, &[]).map(|member| member.name.clone());
         let previous = |slot| if config.uses_claims() { stand_in(slot) } else { None };
-        // Those without weight never have keys.
+        // Members with zero weight never own keys.
         let others = || view.peers().map(|peer| peer.member()).filter(|member| member.weight > 0);
         if config.uses_claims() && view.is_serving() && !others().any(Member::takes_keys) {
             ownership.start_reconciliation(others().map(|member| member.name.clone()), true, now);
@@ -185,7 +189,7 @@ impl Node {
         ownership.gain(&owned, previous, identity.next_version(), now, true);
         contact.set_has_peers(config.uses_claims() && view.peers().next().is_some(), now);
         let mut member_history = MemberHistory::default();
-        // Those that were there before it may have acted for anything, as one did to which all others were joining.
+        // Existing members may have served any slot, for example if they saw all their peers as joining.
         let mut unreconciled: BTreeSet<Arc<str>> =
             member_history.record_view(view.members(), now).all.into_iter().collect();
         unreconciled.remove(&config.name);
@@ -224,25 +228,25 @@ impl Node {
         Ok(Self(inner, Some(resources)))
     }
 
-    /// Its name among the members.
+    /// Returns the node's name in the member list.
     #[must_use]
     pub fn name(&self) -> &Arc<str> {
         &self.0.config.name
     }
 
-    /// What it tells other nodes of itself.
+    /// Returns the identity, clock and view digest that this node sends to its peers.
     #[must_use]
     pub fn identity(&self) -> &Arc<NodeIdentity> {
         &self.0.identity
     }
 
-    /// Its clocks.
+    /// Returns the node's clock.
     #[must_use]
     pub fn clock(&self) -> &dyn Clock {
         &*self.0.config.clock
     }
 
-    /// The view as it is now.
+    /// Returns the current view.
     #[must_use]
     pub fn view(&self) -> Arc<View> {
         self.0.view.load_full()
@@ -253,18 +257,17 @@ impl Node {
         self.0.view.load()
     }
 
-    /// Which slots it acts for.
     #[inline]
     pub(crate) fn ownership(&self) -> &SlotOwnership {
         &self.0.ownership
     }
 
-    /// Whether slots are claimed before they are acted for.
+    /// Returns whether a slot must be claimed before it is served.
     pub(crate) fn uses_claims(&self) -> bool {
         self.0.config.uses_claims()
     }
 
-    /// Whether it answers for a key.
+    /// Returns the phase of a key's slot, which determines whether this node serves the key.
     #[inline]
     pub(crate) fn phase(&self, slot: Slot, key: &[u8]) -> SlotPhase {
         match self.0.config.ring {
@@ -274,18 +277,18 @@ impl Node {
         }
     }
 
-    /// Whether it acts for a key and is sure of that: what it does as the key's owner counts (rule A1).
+    /// Returns whether this node is active for a key and is sure that it was not paused and replaced (A1).
     pub(crate) fn is_active_now(&self, slot: Slot, key: &[u8]) -> bool {
         self.phase(slot, key) == SlotPhase::Active && self.contact().is_confirmed(|| self.clock().now())
     }
 
-    /// Whether it acts for a slot, and has all that there is of it.
+    /// Returns whether this node is active for `slot` and its handoff window has closed.
     #[inline]
     pub(crate) fn is_settled_at(&self, slot: Slot) -> bool {
         self.0.config.ring == Ring::Groupcache || self.0.ownership.is_settled_at(slot)
     }
 
-    /// Waits until it is known whether it answers for a slot.
+    /// Waits until it is decided whether this node serves `slot`.
     pub(crate) async fn wait_until_claimed(&self, slot: Slot) {
         self.confirm_membership().await;
         if self.0.config.ring == Ring::Slots {
@@ -293,7 +296,7 @@ impl Node {
         }
     }
 
-    /// Waits until it acts for a key, or another node does. Whether it does.
+    /// Waits until this node is active for a key. Returns `false` if the key belongs to another node.
     pub(crate) async fn wait_until_active(&self, slot: Slot, key: &[u8]) -> bool {
         self.confirm_membership().await;
         match self.0.config.ring {
@@ -302,7 +305,8 @@ impl Node {
         }
     }
 
-    /// Who is to be asked for a key: its owner, or who has the slot of what is this node's own.
+    /// Returns where to send a request for a key: normally its owner, but the current holder if a peer has taken one of
+    /// this node's slots.
     pub(crate) fn route_to_owner(&self, slot: Slot, key: &[u8]) -> KeyRoute {
         let view = self.peek_view();
         let route = view.route_to_owner(slot, key);
@@ -316,7 +320,7 @@ impl Node {
         }
     }
 
-    /// The same, but for who goes on answering though its view says that another is the owner.
+    /// Like [`Self::route_to_owner`], but routes to the new owner even during a lost slot's grace period.
     pub(crate) fn route_by_view(&self, slot: Slot, key: &[u8]) -> KeyRoute {
         match self.phase(slot, key) {
             SlotPhase::GracePeriod => self.peek_view().route_to_owner(slot, key),
@@ -324,7 +328,7 @@ impl Node {
         }
     }
 
-    /// The link to a member, or to one that was until lately.
+    /// Returns the link to a current or recently departed member.
     pub(crate) fn link_to(&self, name: &str) -> Option<Arc<Peer>> {
         let departed = || {
             let departed = self.0.departed.lock();
@@ -333,18 +337,17 @@ impl Node {
         self.peek_view().peer(name).cloned().or_else(departed)
     }
 
-    /// How often the view has changed.
+    /// Returns the number of view changes so far.
     #[must_use]
     pub fn view_changes(&self) -> u64 {
         self.0.view_changes.sum()
     }
 
-    /// The next version.
     pub(crate) fn next_version(&self) -> Version {
         self.0.identity.next_version()
     }
 
-    /// The clock reading that belongs to a load that began `age` ago.
+    /// Returns the start timestamp of a load that began `age` ago.
     pub(crate) fn timestamp_before(&self, age: Duration) -> HybridTime {
         HybridTime::before(self.clock().wall_ms(), age)
     }
@@ -353,7 +356,7 @@ impl Node {
         draw(&mut self.0.rng.lock())
     }
 
-    /// Where a key of a group belongs.
+    /// Returns the slot, owner and stand-in of a key in `group`.
     #[must_use]
     pub fn place(&self, group: &str, key: &[u8]) -> KeyPlace {
         let slot = Slot::of(group, key);
@@ -362,12 +365,12 @@ impl Node {
         KeyPlace { slot, owner: name(view.owner(slot, key)), stand_in: name(view.stand_in(slot, key)) }
     }
 
-    /// Opens a group. Without a loader it holds what is put into it.
+    /// Opens a group. Without a loader, the group contains only the values put into it.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the name is not `[a-z0-9][a-z0-9_-]{0,63}` or taken, or a setting is impossible, or there
-    /// are [`GROUPS_MAX`] groups.
+    /// [`ErrorKind::Invalid`] if the name is in use or does not match `[a-z0-9][a-z0-9_-]{0,63}`, a setting is invalid,
+    /// or [`GROUPS_MAX`] groups are already open.
     pub fn open_group(&self, name: &str, config: GroupConfig, loader: Option<Arc<dyn Loader>>) -> Result<Group, Error> {
         self.open_group_with(name, config, loader, GroupWriteMode::None)
     }
@@ -412,17 +415,19 @@ impl Node {
             resources.insert(group.clone());
         }
         drop(groups);
-        // It has to learn what is void.
+        // Wake the background task to fetch the group's invalidation marks.
         self.0.ownership.work.notify_one();
         Ok(group)
     }
 
-    /// Puts a view of these members in the place of the present one, unless they are the same. Works out its owner table
-    /// first: some milliseconds, more for hundreds of members, so that it should not run where requests are served.
+    /// Replaces the current view with one of `members`. Does nothing if the members are unchanged.
+    ///
+    /// Computing the owner table takes milliseconds, more with hundreds of members, so do not call this on a thread
+    /// that serves requests.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if a member's address can't be one; the present view stays.
+    /// [`ErrorKind::Invalid`] if a member's address is invalid. The current view is kept.
     pub fn change_view(&self, members: Members) -> Result<(), Error> {
         let _changing = self.0.view_change_lock.lock();
         let old = self.view();
@@ -442,11 +447,11 @@ impl Node {
         let new = Arc::new(new);
         let ownership = &self.0.ownership;
         self.record_departures(&old, &new, self.clock().now());
-        // Before anybody is answered under the new view.
+        // Start reconciliation before any request is served under the new view.
         let (newcomers, must_reconcile) = self.record_arrivals(&old, &new, self.clock().now());
-        // From here on no hit counts of a slot that is another's, or comes from one.
-        // Who comes after may not have heard yet; but one that was sent away has nothing to say, and who may have acted all the time has
-        // nobody to wait for.
+        // Stop serving hits for slots that are moving in or out. Lost slots get a grace period, because their new owner
+        // may not have this view yet. There is none if this node was removed from the cluster, or if the new owner may
+        // have been serving them all along.
         let allows_grace = new.contains_self() && !must_reconcile;
         let grace = if self.uses_claims() && allows_grace { self.hot_lease() } else { Duration::ZERO };
         self.save_proof_for_lost_slots(|slot| !new.is_mine(slot, &[]));
@@ -455,13 +460,13 @@ impl Node {
         if self.has_group_without_origin() && is_enabled(Rule::H1Back) {
             gained = gained.difference(&ownership.expect_back(&gained, is_member, self.clock().now()));
         }
-        // Who boards a flight after this sees the new view; who boarded before is found by the groups below.
+        // A flight that starts after this store sees the new view. Earlier flights are detached by the groups below.
         self.0.view.store(new.clone());
         self.0.identity.set_view(new.digest(), new.members());
         self.0.view_changes.add(1);
         self.redirect_lock_waiters(|slot| !new.is_mine(slot, &[]));
         self.forget_locks(|slot| gained.contains(slot));
-        // Slots that come back before anybody has claimed them.
+        // Slots that return before any peer has claimed them keep their entries.
         let intact = if old.is_serving() { gained.intersection(&ownership.lost()) } else { SlotSet::default() };
         let kept = PurgeExemptions { intact, ..PurgeExemptions::default() };
         for group in self.groups() {
@@ -491,8 +496,9 @@ impl Node {
         &self.0.liveness_lock
     }
 
-    /// Has those members say who they are of whom it is not known where their HTTP API is, so that
-    /// [`NodeIdentity::http_of`] tells it. Takes a quarter of a second at most, and nothing once all are known.
+    /// Greets the members whose HTTP address is unknown, so that [`NodeIdentity::http_of`] can return it.
+    ///
+    /// Takes at most 250 ms, and returns immediately once all addresses are known.
     pub async fn discover_http_addresses(&self) {
         let unknown = || {
             let view = self.view();
@@ -510,19 +516,20 @@ impl Node {
         let transport = &self.0.config.transport;
         let greetings =
             stream::iter(unknown()).for_each_concurrent(GREETINGS_MAX, async |member| transport.greet(&member).await);
-        // Who takes longer is asked the next time that somebody wants to know.
+        // Members that time out are greeted again on the next call.
         let _in_time = timeout(GREETING_TIMEOUT, greetings).await;
         *last = Some(Instant::now());
     }
 
-    /// This node as the server side of a transport sees it.
+    /// Returns the handler that a transport's server calls for incoming peer requests.
     #[must_use]
     pub fn service(&self, protocol: Protocol) -> Arc<dyn PeerService> {
         Arc::new(NodePeerService { node: self.clone(), protocol })
     }
 
-    /// Follows a membership for as long as it lasts, and looks at it when another node is heard to have a view that this
-    /// one doesn't know (rule W1). A list that can't be used is logged and passed over.
+    /// Applies each member list from `membership` until it closes. Invalid lists are logged and skipped.
+    ///
+    /// Also refreshes the membership whenever a peer reports a view that this node does not know (W1).
     pub async fn follow(self, membership: Arc<dyn Membership>) {
         let (proofs, proof_source) = (membership.authority(), membership.clone());
         let proving = async {
@@ -557,7 +564,7 @@ impl Node {
                     Err(_) => return,
                 },
                 wanted = views.next_pending() => {
-                    // A look that takes too long is as good as one that found nothing.
+                    // Treat a timeout like a refresh that found no change.
                     let _in_time = timeout(LOOK_TIME_MAX, membership.look()).await;
                     wanted
                 }
@@ -572,11 +579,11 @@ impl NodeConfig {
     }
 }
 
-/// Says whether `name` could be a group's: `[a-z0-9][a-z0-9_-]{0,63}`.
+/// Checks that `name` is a valid group name: `[a-z0-9][a-z0-9_-]{0,63}`.
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Invalid`] if it could not.
+/// [`ErrorKind::Invalid`] if it is not.
 pub fn check_group_name(name: &str) -> Result<(), Error> {
     let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let is_valid = matches!(name.as_bytes(), [first, rest @ ..]

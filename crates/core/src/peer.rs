@@ -1,7 +1,6 @@
-//! [`PeerClient`]: the seam to another node.
+//! The traits and messages for talking to other nodes, starting with [`PeerClient`].
 //!
-//! What a node asks of another is the same over every transport; how it gets there is the transport's affair. The core
-//! knows neither sockets nor wire formats.
+//! The messages are the same for every transport. Sockets and wire formats are left to the implementations.
 
 use std::{
     fmt,
@@ -21,205 +20,203 @@ use crate::{
     version::HybridTime,
 };
 
-/// In which part the receiver is asked (rules G3 and S1).
+/// The role in which the receiver should serve a get request (G3, S1).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum ReceiverRole {
-    /// As the key's owner.
+    /// The key's owner.
     Owner,
-    /// As the stand-in: the asker could not reach the owner.
+    /// The stand-in, because the requester could not reach the owner.
     StandIn,
-    /// As the owner, by a stand-in that was asked and reaches it. Not to be passed on, and gets no lease.
+    /// The owner, for a request forwarded by a stand-in. It must not be forwarded again and gets no lease.
     OwnerViaStandIn,
-    /// As the owner before, from whom the asker claimed the key's slot under this term: for what it holds, without a load
-    /// (rule H1).
+    /// The previous owner, which released the slot under this term. It returns its cached entry and never loads (H1).
     PreviousOwner(Version),
-    /// As another node that may have loaded the key under another view: for what it holds, without a load.
+    /// A node that may have loaded the key under a different view. It returns its cached entry and never loads.
     CacheOnly,
 }
 
-/// A question for a key's value.
+/// An outgoing request for a key's value.
 #[derive(Clone, Debug)]
 pub struct PeerGet {
     /// The group's name.
     pub group: Arc<str>,
     /// The key.
     pub key: Key,
-    /// In which part the receiver is asked.
+    /// The role in which the receiver should serve the request.
     pub role: ReceiverRole,
-    /// A value longer than this, in bytes, is refused; best before it is read.
+    /// The maximum value size in bytes. Transports should reject larger values before reading them.
     pub value_len_max: usize,
-    /// When the answer is of no more use.
+    /// When the requester stops waiting for the response.
     pub deadline: Instant,
 }
 
-/// A question and who asks it, as the transport that carries it sees them.
+/// A get request together with the callbacks through which the transport reports its progress.
 ///
-/// Dropped unanswered, it knows that there will be no answer.
+/// Dropping a requester signals that no response will come.
 pub trait Requester: Send + 'static {
-    /// What is asked.
+    /// Returns the request to send.
     fn request(&self) -> &PeerGet;
 
-    /// The question is about to be written. The transport calls this just before it writes it, and at the latest when it
-    /// has no more say in when that happens: callers may join the flight that asks for as long as it has not left (rule
-    /// G2).
+    /// Called just before the request is written, and at the latest when the transport loses control over its timing.
+    /// Callers may join the request's flight only until then (G2).
     fn before_send(&mut self) -> SendDecision;
 
-    /// The same, for a transport that writes many questions together and has read the clocks for all of them.
+    /// Like [`Self::before_send`], for transports that read the clock once per batch.
     fn before_send_at(&mut self, _now: Now) -> SendDecision {
         self.before_send()
     }
 
-    /// Takes the answer; there is one. It must be short and must not wait: other answers come after it.
+    /// Called once with the result. Must return quickly without blocking, because other responses are queued behind it.
     fn on_response(&mut self, response: Result<PeerResponse, PeerError>);
 
-    /// The same, for a transport that gets many answers together and has read the clocks for all of them.
+    /// Like [`Self::on_response`], for transports that read the clock once per batch.
     fn on_response_at(&mut self, response: Result<PeerResponse, PeerError>, _now: Now) {
         self.on_response(response);
     }
 }
 
-/// Whether a question is to leave.
+/// Tells the transport whether to send a queued request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SendDecision {
-    /// It is, and the answer is waited for until then. That may be later than [`PeerGet::deadline`] had it.
+    /// Send it and wait until this deadline, which may be later than [`PeerGet::deadline`].
     Send(Instant),
-    /// It is not, and the asker may be dropped: nobody waits for the answer any more.
+    /// Drop the request, because no caller is waiting for it any more.
     Cancel,
 }
 
-/// What the answering node knows of the value beside its bytes.
+/// Metadata that a peer returns with a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerMeta {
     /// The value's version.
     pub version: Version,
-    /// Time since its load began.
+    /// The time since the value's load began.
     pub age: Duration,
-    /// What is left of its ttl; `None` if it has none. Zero if it is served stale, and only then.
+    /// The remaining TTL, or `None` if the value has no TTL. Zero exactly when the value is stale.
     pub ttl_left: Option<Duration>,
-    /// The clock reading at the start of its load; zero if the node does not say.
+    /// The timestamp at which the load began, or zero if the peer did not report it.
     pub load_start: HybridTime,
 }
 
 impl PeerMeta {
-    /// When the load began at the latest, given an `estimate` from its age. Where wall clocks differ, the estimate alone can be later than a mark
-    /// that makes the value void.
+    /// Returns the earlier of the reported load start and an `estimate` based on the age. With clock skew, the estimate
+    /// alone could fall after a mark that invalidates the value.
     pub(crate) fn load_start_bound(&self, estimate: HybridTime) -> HybridTime {
         if self.load_start == HybridTime::default() { estimate } else { estimate.min(self.load_start) }
     }
 }
 
-/// What another node says of a key.
+/// A peer's response to a get request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PeerResponse {
-    /// Its value; `None`: the origin has no such key.
+    /// The lookup succeeded.
     Found {
-        /// The value.
+        /// The value, or `None` if the origin has no such key.
         value: Option<Value>,
-        /// What is known of it; golang/groupcache knows nothing.
+        /// The value's metadata. golang/groupcache nodes send none.
         meta: Option<PeerMeta>,
-        /// How long a copy may be kept, counted from when the question was sent; `None`: not at all.
+        /// How long the requester may keep a hot copy, counted from when it sent the request. `None` forbids a copy.
         lease: Option<Duration>,
     },
-    /// That it is not the owner (rule W2).
+    /// The peer does not own the key, and returns its view instead (W2).
     NotOwner {
-        /// The members as it sees them.
+        /// The peer's member list.
         members: Members,
-        /// Who may answer, as far as it knows.
+        /// The node to try instead, if the peer knows one.
         to: Option<Arc<str>>,
     },
-    /// That it holds nothing of the key: to who asks for no more ([`ReceiverRole::PreviousOwner`]).
+    /// The key is not cached. Sent only for requests that must not load, such as [`ReceiverRole::PreviousOwner`].
     NotHeld,
 }
 
-/// A condition of a write.
+/// The precondition of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Condition {
-    /// None.
+    /// Write unconditionally.
     #[default]
     Always,
-    /// Only while the key has this version.
+    /// Write only if the key has this version.
     IfVersion(Version),
-    /// Only where a get would find nothing.
+    /// Write only if a get would find no value.
     IfAbsent,
 }
 
-/// What is written.
+/// The operation that a write performs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WriteOp {
-    /// A value.
+    /// Stores a value.
     Put {
         /// The value.
         value: Value,
-        /// Its ttl: `None` as the group has it.
+        /// The value's TTL. `None` uses the group's.
         ttl: Option<Duration>,
     },
-    /// That there is none any more.
+    /// Deletes the key.
     Delete,
-    /// Nothing: what is cached of it is dropped, and its origin is left alone.
+    /// Drops all cached copies of the key without changing the origin.
     Invalidate {
-        /// The writer was this key's owner when it wrote it to the origin, and claims made another node the owner meanwhile, which
-        /// guards the key until it is told of the end: this is that (rules C2 and W3).
+        /// Set by a previous owner that lost the slot while it was writing the key to the origin. Tells the new owner
+        /// to release the write guard that it inherited (C2, W3).
         ///
-        /// Such an invalidation has an idempotency key if it is known what came of the write: that of the write if it was done, so that its
-        /// repetition is not done again, else one that is nobody's. Without, nothing of the key is kept for a while (rule P3).
+        /// The idempotency key reports the outcome. After a successful write it is that write's key, so that a retry is
+        /// not applied twice; for any other known outcome it is a placeholder. If it is absent, the outcome is unknown
+        /// and the key is not cached for a while (P3).
         ends_guard: bool,
     },
 }
 
-/// A write, for the key's owner.
+/// A write request sent to the key's owner.
 #[derive(Clone, Debug)]
 pub struct PeerWrite {
     /// The group's name.
     pub group: Arc<str>,
     /// The key.
     pub key: Key,
-    /// What is written.
+    /// The operation to perform.
     pub op: WriteOp,
-    /// On which condition.
+    /// The precondition for the write.
     pub condition: Condition,
-    /// A repetition of a write under the same one is answered as the first was.
+    /// A retry with the same idempotency key gets the first attempt's response.
     pub idempotency_key: Option<Arc<str>>,
-    /// When the work is bounded to end.
+    /// The time by which the write must finish.
     pub deadline: Instant,
 }
 
-/// The longest `Idempotency-Key`, in bytes: four times a UUID's text and some.
+/// The maximum length of an `Idempotency-Key` in bytes, enough for several UUID strings.
 pub const IDEMPOTENCY_KEY_LEN_MAX: usize = 256;
 
-/// Why another node gave no answer of its own.
+/// The error of a request to a peer.
 #[derive(Clone, Debug)]
 pub enum PeerError {
-    /// It could not be reached, or the connection broke, or it sent something that can't be read. Whether a request was
-    /// already written then matters to writes.
+    /// The peer could not be reached, the connection broke, or the response was malformed.
     Unreachable {
-        /// What happened, in one sentence.
+        /// A one-sentence description of the failure.
         message: Box<str>,
-        /// Whether the request may have been written.
+        /// Whether the request may have been sent. If so, a write may have taken effect.
         sent: bool,
-        /// Whether it gave no sign of life when it was asked for one. That says as much as several failures.
+        /// Whether the peer failed to answer a ping, which counts as several failures.
         silent: bool,
     },
-    /// The deadline passed before it answered.
+    /// The deadline passed before the peer responded.
     TimedOut,
-    /// It answered, with this error: that is the answer (rule G4).
+    /// The peer returned this error. It is final and never a reason to load elsewhere (G4).
     Remote(Error),
-    /// It answered that it failed, but neither why nor whether there is such a key: nodes of golang/groupcache can't say. The asker loads the
-    /// key itself, as those nodes do among each other.
+    /// A golang/groupcache node failed, which cannot distinguish an error from a missing key. The requester loads the
+    /// key itself, as groupcache does.
     Unexplained(Error),
 }
 
 impl PeerError {
-    /// Not reached, and nothing was sent.
+    /// Creates an error for a request that was never sent.
     pub fn not_sent(message: impl Into<Box<str>>) -> Self {
         Self::Unreachable { message: message.into(), sent: false, silent: false }
     }
 
-    /// Broke off after the request may have been sent.
+    /// Creates an error for a connection that failed after the request may have been sent.
     pub fn interrupted(message: impl Into<Box<str>>) -> Self {
         Self::Unreachable { message: message.into(), sent: true, silent: false }
     }
 
-    /// Gave no sign of life for [`SILENCE_MAX`], with a request that may have been sent.
+    /// Creates an error for a peer that was unresponsive for [`SILENCE_MAX`]. The request may have been sent.
     pub fn unresponsive(message: impl Into<Box<str>>) -> Self {
         Self::Unreachable { message: message.into(), sent: true, silent: true }
     }
@@ -237,36 +234,36 @@ impl fmt::Display for PeerError {
 
 impl std::error::Error for PeerError {}
 
-/// A [`PeerGet`] as the node that is asked gets it.
+/// A [`PeerGet`] as the receiving node sees it.
 #[derive(Clone, Debug)]
 pub struct ReceivedGet {
-    /// The name of who asks, which may be granted a lease; `None` where the transport doesn't tell.
+    /// The requester's name, needed to grant it a lease. `None` if the transport does not provide it.
     pub requester: Option<Arc<str>>,
     /// The group's name.
     pub group: Arc<str>,
     /// The key.
     pub key: Key,
-    /// In which part this node is asked.
+    /// The role in which this node should serve the request.
     pub role: ReceiverRole,
-    /// When the answer is of no more use.
+    /// When the requester stops waiting for the response.
     pub deadline: Instant,
 }
 
-/// What a node says to a question.
+/// The result of serving a peer's get request, either ready or pending.
 pub enum ServeResult {
-    /// This.
+    /// The response is available immediately.
     Ready(Result<PeerResponse, Error>),
-    /// It has to be waited for.
+    /// The response must be awaited.
     Pending(BoxFuture<'static, Result<PeerResponse, Error>>),
 }
 
-/// This node, as the server side of a transport sees it.
+/// Handles the peer requests that a transport's server receives.
 pub trait PeerService: Send + Sync + 'static {
-    /// Answers another node's question.
+    /// Serves a peer's get request.
     fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>>;
 
-    /// Answers questions that came together, each in its place. What is at hand is answered at once; what has to be loaded may
-    /// share requests to the origin.
+    /// Serves a batch of get requests and returns the results in request order. Hits are ready immediately; misses may
+    /// share origin requests.
     fn serve_batch(self: Arc<Self>, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
         let defer = |request| {
             let this = self.clone();
@@ -275,49 +272,51 @@ pub trait PeerService: Send + Sync + 'static {
         requests.into_iter().map(defer).collect()
     }
 
-    /// Carries out a write that another node passed on, as [`PeerClient::write`] tells it.
+    /// Executes a write that a peer forwarded. Returns the same result as [`PeerClient::write`].
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>>;
 
-    /// Takes what another node says about slots. The reply is of the request's kind.
+    /// Handles a slot request, such as a claim. The reply variant matches the request.
     fn slots(&self, _request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
         Box::pin(ready(Err(claims_unsupported())))
     }
 }
 
-/// How long the other node may give no sign of life before a link gives it up: whatever waits for it ends then.
+/// How long a peer may stay unresponsive before the link gives up and fails all pending requests.
 pub const SILENCE_MAX: Duration = Duration::from_millis(1_500);
 
 /// A link to one other node.
 ///
-/// Every call ends by its deadline, and sooner if the other node gives no sign of life for about [`SILENCE_MAX`]: the link
-/// asks for one where an answer takes long. A slow answer is waited for as long as it shows any.
+/// Every call completes by its deadline. While a response is slow the link pings the peer, and it fails the call early
+/// only if the peer is unresponsive for about [`SILENCE_MAX`].
 pub trait PeerClient: Send + Sync + 'static {
-    /// Asks for a key, and hands the answer to `requester`.
+    /// Sends a get request and delivers the result to the requester.
     fn send_get(self: Arc<Self>, requester: Box<dyn Requester>);
 
-    /// Has a key written; answers with the new version (of a delete: its own), or `None` if the transport doesn't tell.
+    /// Sends a write and returns its version, which deletes have too. Returns `None` if the transport does not carry
+    /// versions.
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>>;
 
-    /// Says something about slots, for an answer of its kind. Only where [`Transport::supports_claims`].
+    /// Sends a slot request and returns the matching reply. Requires [`Transport::supports_claims`].
     fn slots(&self, _request: SlotRequest, _deadline: Instant) -> BoxFuture<'_, Result<SlotReply, PeerError>> {
         Box::pin(ready(Err(PeerError::Remote(claims_unsupported()))))
     }
 
-    /// Asks whether it is there at all. Any sign of life will do.
+    /// Checks whether the peer is alive. Any response counts.
     fn probe(&self, deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>>;
 
-    /// How many requests it has sent at a time. `None` for a transport on which each goes by itself.
+    /// Returns the distribution of request batch sizes, or `None` if the transport does not batch.
     fn batch_sizes(&self) -> Option<&Sizes> {
         None
     }
 }
 
 impl dyn PeerClient {
-    /// Asks for a key and waits for the answer. Dropped, it is not asked any more if it has not left.
+    /// Sends a get request and waits for the response. Dropping the future cancels the request if it has not been sent
+    /// yet.
     ///
     /// # Errors
     ///
-    /// [`PeerError`].
+    /// [`PeerError`] if the peer is unreachable, times out or returns an error.
     pub async fn get(self: &Arc<Self>, request: PeerGet) -> Result<PeerResponse, PeerError> {
         let deadline = request.deadline;
         let (requester, response) = oneshot_requester(request, move || SendDecision::Send(deadline));
@@ -326,7 +325,8 @@ impl dyn PeerClient {
     }
 }
 
-/// An asker for one who waits, and what it waits for. While it does, `before_send` decides whether the question leaves.
+/// Returns a requester and a future for its response. The callback decides whether to send the request, unless the
+/// future has been dropped.
 pub(crate) fn oneshot_requester(
     request: PeerGet,
     before_send: impl FnMut() -> SendDecision + Send + 'static,
@@ -338,7 +338,7 @@ pub(crate) fn oneshot_requester(
 
 struct OneshotRequester<L> {
     request: PeerGet,
-    /// `None` once it is told.
+    /// `None` once the response has been delivered.
     sender: Option<oneshot::Sender<Result<PeerResponse, PeerError>>>,
     before_send: L,
 }
@@ -356,7 +356,7 @@ impl<L: FnMut() -> SendDecision + Send + 'static> Requester for OneshotRequester
     }
 
     fn on_response(&mut self, response: Result<PeerResponse, PeerError>) {
-        // Who does not wait any more needs none.
+        // Ignore the error: the caller has stopped waiting.
         drop(self.sender.take().map(|sender| sender.send(response)));
     }
 }
@@ -365,30 +365,30 @@ fn claims_unsupported() -> Error {
     Error::new(ErrorKind::Invalid, "slots are not passed on over this transport")
 }
 
-/// Makes links to members.
+/// Creates links to members.
 pub trait Transport: Send + Sync + 'static {
-    /// The name that metrics use: `http`, `grpc`.
+    /// Returns the transport's name in metrics: `http` or `grpc`.
     fn name(&self) -> &'static str;
 
-    /// Whether nodes can pass slots on over it, by [`PeerClient::slots`]. Over one that can't, a slot is whoever's the view
-    /// says, at once and cold.
+    /// Returns whether the transport supports [`PeerClient::slots`]. Without it, slots change owner as soon as the view
+    /// does and start with a cold cache.
     fn supports_claims(&self) -> bool {
         false
     }
 
-    /// Whose links these are. A node says so before it asks for any.
+    /// Sets the identity of the local node. Called before any link is created.
     fn set_identity(&self, _node: Arc<NodeIdentity>) {}
 
-    /// Has this member say who it is, to the [`NodeIdentity`] that was introduced, on a connection that is made for that and
-    /// has no bearing on the links. Nothing, for a transport on which nodes say nothing of themselves.
+    /// Performs a handshake with a member on a separate connection and stores the result in the local [`NodeIdentity`].
+    /// Does nothing if the transport has no handshake.
     fn greet(&self, _member: &Member) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 
-    /// A link to this member. Connects when it is first used.
+    /// Creates a link to `member` that connects on first use.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the member's address can't be one.
+    /// [`ErrorKind::Invalid`] if the member's address is invalid.
     fn link(&self, member: &Member) -> Result<Arc<dyn PeerClient>, Error>;
 }

@@ -1,4 +1,4 @@
-//! [`NodePeerService`]: a node as the server side of a transport sees it.
+//! [`NodePeerService`] dispatches incoming peer requests to a node and its groups.
 
 use std::sync::Arc;
 
@@ -11,14 +11,14 @@ use crate::{
     stats::Protocol,
 };
 
-/// A node as the server side of a transport sees it.
+/// A node's implementation of [`PeerService`].
 pub(crate) struct NodePeerService {
     pub(crate) node: Node,
     pub(crate) protocol: Protocol,
 }
 
 impl NodePeerService {
-    /// Answers questions of one group.
+    /// Serves a batch of requests that all belong to one group.
     fn serve_group_batch(&self, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
         let Some(first) = requests.first() else { return Vec::new() };
         match self.node.group(&first.group) {
@@ -38,7 +38,7 @@ impl PeerService for NodePeerService {
             let Some(first) = requests.first() else { return 0 };
             requests.iter().take_while(|request| request.group == first.group).count()
         };
-        // Most frames ask of one group. Of others, the questions of one that come in a row are answered together.
+        // Most frames address a single group. Otherwise, batch each run of consecutive requests for the same group.
         if run_len(&requests) == requests.len() {
             return self.serve_group_batch(requests);
         }
@@ -71,7 +71,7 @@ impl PeerService for NodePeerService {
                     SlotReply::Claimed(responses, carried)
                 }
                 SlotCall::Confirm { term, slots } => {
-                    // A late confirmation says nothing of slots that have been here again since.
+                    // Ignore a late confirmation for slots that have since returned to this node.
                     let slots = node.ownership().handle_confirm(&from, term, &slots);
                     node.forget_locks(|slot| slots.contains(slot) && !node.ownership().holds(slot));
                     SlotReply::Confirmed
@@ -99,13 +99,14 @@ impl PeerService for NodePeerService {
                     SlotReply::Revoked
                 }
                 SlotCall::Lock(call) => SlotReply::Lock(node.handle_lock_call(from, call).await?),
-                // A new one: copies are dated by this node's wall clock, which may be ahead of all that it gave or heard of.
+                // Take a fresh timestamp: hot copies are stamped with the wall clock, which may be ahead of every
+                // version issued or seen here.
                 SlotCall::Clock => SlotReply::Clock { reading: node.next_version().reading() },
                 SlotCall::Raise { group, marks, to } => {
                     SlotReply::Raised { known: node.group(&group)?.handle_raise(&marks, to)? }
                 }
                 SlotCall::Marks { group, marks } => {
-                    // In this order: what is raised from here on waits for the taker.
+                    // Register the joiner before reading the marks, so that any later invalidation waits for it.
                     node.note_marks_fetched_by(&from);
                     SlotReply::Marks { marks: node.group(&group)?.exchange_marks(marks)? }
                 }

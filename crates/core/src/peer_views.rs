@@ -1,8 +1,8 @@
-//! [`PeerViews`]: which views other nodes were heard to have, and which of them this node has looked for.
+//! [`PeerViews`] tracks the view digests that peers report, and which of them have triggered a membership refresh.
 //!
-//! Rule W1: who meets a view that it doesn't know looks at its membership first, then judges. A view is looked for once
-//! while somebody waits for it, and again from time to time while it goes on being heard. Here is only who wants what; the
-//! looking itself is the affair of whoever follows the membership.
+//! A node that sees an unknown view refreshes its membership before it handles the request (W1). Requests wait only for
+//! the first refresh per view; it is repeated in the background while peers keep reporting that view. The task that
+//! follows the membership performs the refreshes.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -14,16 +14,16 @@ use tokio::{
 
 use crate::membership::LOOK_TIME_MAX;
 
-/// How many views are remembered, this node's own and others': far more than there are at once while a membership settles.
+/// The maximum number of remembered views, local and remote. Far more than coexist while a membership settles.
 const VIEWS_MAX: usize = 64;
 
-/// How long after a look that did not find it a view is looked for again, if it is still heard.
+/// The interval between refreshes for an unknown view that peers keep reporting.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The views that this node has had, has looked for, or is to look for.
+/// Recently seen view digests and the refresh state of each.
 #[derive(Debug)]
 pub(crate) struct PeerViews {
-    /// The latest at the end.
+    /// Ordered from oldest to newest.
     views: Mutex<VecDeque<TrackedView>>,
     refresh_requested: Notify,
     refreshed: watch::Sender<()>,
@@ -37,13 +37,13 @@ struct TrackedView {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RefreshState {
-    /// It is, or was, this node's own.
+    /// This node has or had the view itself.
     NotNeeded,
-    /// It has not been looked for.
+    /// The first refresh has not finished yet.
     Pending,
-    /// It was looked for then, and not found.
+    /// A refresh at the given time did not find the view.
     Done(Instant),
-    /// It was looked for, and is to be once more. Nobody waits for that.
+    /// Another refresh is due. Requests do not wait for it.
     RetryPending,
 }
 
@@ -54,13 +54,14 @@ impl Default for PeerViews {
 }
 
 impl PeerViews {
-    /// This node has this view now.
+    /// Records that this node has adopted the view with `digest`.
     pub(crate) fn adopt(&self, digest: u64) {
         remember(&mut self.views.lock(), digest, RefreshState::NotNeeded);
         self.refreshed.send_replace(());
     }
 
-    /// Another node has this view. Whether this node can judge what it asks: it knows the view, or has looked for it.
+    /// Records a peer's view. Returns whether its request can be handled now, because the view is known or a refresh
+    /// was already tried.
     pub(crate) fn observe(&self, digest: u64) -> bool {
         let mut views = self.views.lock();
         let view = views.iter_mut().find(|view| view.digest == digest);
@@ -84,24 +85,24 @@ impl PeerViews {
         can_proceed
     }
 
-    /// Waits until this node can judge by this view: [`LOOK_TIME_MAX`] at most, and once.
+    /// Waits for the first refresh for `digest`, for at most [`LOOK_TIME_MAX`].
     pub(crate) async fn wait_for_refresh(&self, digest: u64) {
         let mut refreshed = self.refreshed.subscribe();
         if self.observe(digest) {
             return;
         }
-        // The sender is a field of this.
+        // Only the timeout can fail, because `self` owns the sender.
         if timeout(LOOK_TIME_MAX, refreshed.wait_for(|()| self.is_refreshed(digest))).await.is_err() {
             self.mark_refreshed(&[digest]);
         }
     }
 
     fn is_refreshed(&self, digest: u64) -> bool {
-        // One that was forgotten meanwhile has had its time.
+        // A view that was evicted in the meantime counts as refreshed.
         !self.views.lock().iter().any(|view| view.digest == digest && view.refresh == RefreshState::Pending)
     }
 
-    /// Waits until views are to be looked for: these.
+    /// Waits until some views need a refresh, and returns their digests.
     pub(crate) async fn next_pending(&self) -> Vec<u64> {
         loop {
             let is_pending =
@@ -114,7 +115,7 @@ impl PeerViews {
         }
     }
 
-    /// These have been looked for.
+    /// Records a finished refresh for `digests` and wakes the waiting requests.
     pub(crate) fn mark_refreshed(&self, digests: &[u64]) {
         let now = Instant::now();
         for view in self.views.lock().iter_mut() {

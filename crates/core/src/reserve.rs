@@ -1,17 +1,17 @@
-//! [`ClockReserve`]: how far a node's clock may go before its disk has to hear of it (rule V2).
+//! [`ClockReserve`] tracks how far a node's clock may advance before a new limit must be persisted (V2).
 //!
-//! A version is worth something only if no later run of the node gives a lower one, whatever its wall clock says by then. So a node
-//! with a disk reserves its clock ahead there and goes on above what it finds reserved after a restart. A version that goes out to an
-//! origin or into a journal, and the fence of a lock, waits until the reserve covers it; as it is renewed in time, hardly one ever does.
+//! Versions must keep increasing across restarts, even if the wall clock goes back. A node with a disk therefore
+//! persists a limit ahead of its clock and restarts above that limit. A version sent to an origin or a journal, or a
+//! lock's fence, waits until the limit covers it. The limit is renewed early, so waits are rare.
 //!
-//! **It knows no disk.** Who keeps one says how far the clock is reserved, and waits here for what is to be reserved next. A node
-//! that nobody keeps one for waits for nothing.
+//! **This module does no I/O.** An external task persists the limit and reports it here. Without such a task, nothing
+//! waits.
 
 use tokio::sync::{Notify, watch};
 
 use crate::{Error, version::HybridTime};
 
-/// How far a clock is reserved, and for whom it is not far enough.
+/// The persisted upper limit of a node's clock, which callers can wait on.
 ///
 /// # Examples
 ///
@@ -28,14 +28,14 @@ use crate::{Error, version::HybridTime};
 /// ```
 pub struct ClockReserve {
     state: watch::Sender<ReserveState>,
-    /// Somebody waits for more.
+    /// Notified when a caller needs a higher limit.
     extension_requested: Notify,
 }
 
 #[derive(Clone)]
 struct ReserveState {
     until: HybridTime,
-    /// Why it was not extended when that was tried last.
+    /// The error of the last attempt to extend the limit, if it failed.
     error: Option<Error>,
 }
 
@@ -47,12 +47,12 @@ impl Default for ClockReserve {
 }
 
 impl ClockReserve {
-    /// From here on only what is [reserved](Self::extend) is covered: nothing yet.
+    /// Starts enforcing the limit. No timestamp is covered until [`extend`](Self::extend) is called.
     pub fn begin(&self) {
         self.state.send_replace(ReserveState { until: HybridTime::default(), error: None });
     }
 
-    /// The clock is reserved up to `until`: a disk has it.
+    /// Raises the limit to `until`, which must already be on disk.
     pub fn extend(&self, until: HybridTime) {
         self.state.send_modify(|state| {
             state.until = state.until.max(until);
@@ -60,27 +60,27 @@ impl ClockReserve {
         });
     }
 
-    /// It could not be extended, which may go better the next time: who waits for more is told why.
+    /// Reports a temporary failure to extend the limit. Callers that need a higher limit get the error.
     pub fn delay(&self, error: Error) {
         self.state.send_modify(|state| state.error = Some(error));
     }
 
-    /// It will never be extended again, and nothing is covered any more.
+    /// Reports a permanent failure. No timestamp is covered from now on.
     pub fn end(&self, error: Error) {
         self.state.send_replace(ReserveState { until: HybridTime::default(), error: Some(error) });
     }
 
-    /// Whether a reading is covered: the disk has it, or there is none.
+    /// Returns whether the timestamp is within the persisted limit, or no limit is enforced.
     #[must_use]
     pub fn is_covered(&self, timestamp: HybridTime) -> bool {
         timestamp <= self.state.borrow().until
     }
 
-    /// Waits until a reading is covered.
+    /// Waits until the timestamp is within the persisted limit.
     ///
     /// # Errors
     ///
-    /// Why it can't be, as whoever keeps the reserve has said.
+    /// The error passed to [`delay`](Self::delay) or [`end`](Self::end), if the limit cannot be extended.
     pub async fn covers(&self, timestamp: HybridTime) -> Result<(), Error> {
         if self.is_covered(timestamp) {
             return Ok(());
@@ -88,14 +88,14 @@ impl ClockReserve {
         let mut state = self.state.subscribe();
         self.extension_requested.notify_one();
         let is_decided = |state: &ReserveState| timestamp <= state.until || state.error.is_some();
-        // The sender lives as long as this does.
+        // The channel cannot close, because `self` owns the sender.
         match state.wait_for(is_decided).await.map(|state| state.clone()) {
             Ok(ReserveState { until, error: Some(error) }) if until < timestamp => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// Waits until somebody waits for more than is covered.
+    /// Waits until a caller needs the limit to be extended.
     pub async fn wanted(&self) {
         self.extension_requested.notified().await;
     }
@@ -122,7 +122,7 @@ mod tests {
         Error::new(ErrorKind::Overloaded, "the disk is full")
     }
 
-    /// What a reading comes to if nobody waits.
+    /// Polls `covers` once. Returns `None` if it would wait.
     fn poll_once(reserve: &ClockReserve, bits: u64) -> Option<Result<(), ErrorKind>> {
         reserve.covers(timestamp(bits)).now_or_never().map(|covered| covered.map_err(|error| error.kind()))
     }

@@ -1,9 +1,9 @@
-//! [`Reuse`]: what an origin allows of its value beside the ttl.
+//! [`Reuse`] holds an origin's caching directives other than the TTL.
 
 use std::time::Duration;
 
-/// What an origin allows of its value beside the ttl, as HTTP's `Cache-Control` says it (RFC 9111, RFC 5861). The default says
-/// nothing: the group's settings decide.
+/// An origin's caching directives other than the TTL, modelled on HTTP `Cache-Control` (RFC 9111, RFC 5861). By default
+/// the group's settings apply.
 ///
 /// ```
 /// use std::time::Duration;
@@ -22,10 +22,10 @@ use std::time::Duration;
 pub struct Reuse {
     /// Clients, and caches between them and Larder, must not store the value at all.
     pub no_store: bool,
-    /// For how long they may use it without asking again, from the start of its load; `None`: as long as the group allows.
+    /// How long clients may cache the value, counted from the start of its load. `None` uses the group's setting.
     pub clients_keep: Option<Duration>,
-    /// For how long past its ttl the value is served while it is loaded anew, in the place of the group's setting.
+    /// How long past its TTL the value may be served while it is reloaded. Overrides the group's setting.
     pub stale_while_revalidate: Option<Duration>,
-    /// For how long past its ttl the value is served when its load fails, in the place of the group's setting.
+    /// How long past its TTL the value may be served if reloading fails. Overrides the group's setting.
     pub stale_if_error: Option<Duration>,
 }

@@ -1,63 +1,66 @@
-//! [`is_enabled`]: rules of the protocol that a test can take out, to see that they are needed.
+//! Switches that let tests disable one protocol rule to show that it is needed.
 //!
-//! Each is asked for where the code follows it. Outside this crate's own unit tests all are kept, and asking costs nothing.
+//! The code that implements a rule checks [`is_enabled`]. Outside this crate's unit tests that is a constant `true` and
+//! costs nothing.
 
 /// A rule of the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rule {
-    /// At a node that asks the owner, callers join a flight only until its question has left.
+    /// On a non-owner, callers may join a flight only until its request is sent.
     G2,
-    /// A load is installed only if nothing has overtaken its flight.
+    /// A loaded value is cached only if its flight is still attached.
     G6,
-    /// While a key is written no load of it begins, and nothing of it is lent or installed.
+    /// While a key is being written, no load starts, no lease is granted and no value is cached for it.
     P2,
-    /// Copies elsewhere are gone before a write is acknowledged.
+    /// All hot copies are revoked or expired before a write is acknowledged.
     P4,
-    /// Whose lease is ended also detaches the question that is under way.
+    /// Revoking a lease also detaches the holder's request in flight.
     P5,
-    /// Who is lent a copy counts from when it asked.
+    /// A lease holder counts the lease from when it sent the request.
     L1,
-    /// Who lost a slot while it wrote has the present owner told before it acknowledges.
+    /// A node that lost a slot during a write notifies the new owner before it acknowledges.
     W3,
-    /// Who gains a slot first drops what it holds of it.
+    /// A node that gains a slot first drops its entries for that slot.
     W4,
-    /// Who is claimed from stops acting.
+    /// A node stops serving a slot when a peer claims it.
     C2,
-    /// After a start a write waits until what an earlier run may have lent has run out.
+    /// After a restart, writes wait until the previous incarnation's leases have expired.
     C4,
-    /// A node whose claim is refused by a member that does not list it does not act.
+    /// A node does not serve a slot if a member that does not list it refuses its claim.
     C4Refused,
-    /// A node asks all members before it acts for a slot that nobody has handed to it.
+    /// A node asks all members before it serves a slot that was not released to it.
     W5Search,
-    /// A slot does not move on while entries are arriving that no origin has.
+    /// A slot is not released while entries of a group without an origin are still arriving.
     H1Pin,
-    /// A node keeps the entries that it is pushing, though their slot is about to come back.
+    /// A node keeps the entries that it is pushing, even if their slot is about to return.
     H1Back,
-    /// A write is on two disks before it is acknowledged, and under a later view before others are.
+    /// A write is on two disks before it is acknowledged. After a view change, replicas are restored before new writes
+    /// are accepted.
     B1,
-    /// Until it is flushed a record is what is answered.
+    /// Reads of a key are served from its record until that is flushed.
     B3,
-    /// Who gains a slot asks all members for its records before it answers.
+    /// A node that gains a slot recovers its records from all members before serving it.
     B4,
-    /// What is flushed is marked on two disks before its key is flushed again.
+    /// A flush mark is on two disks before its key is flushed again.
     B5,
-    /// A gathered record that is no newer than the horizon becomes a dead letter.
+    /// A recovered record at or below the horizon becomes a dead letter.
     B5Bury,
-    /// Records that a node holds from an earlier time as owner count no more than copies.
+    /// Records left from a node's earlier time as owner are trusted no more than replicas.
     B5Doubt,
-    /// An owner that releases a slot vouches for its pending records, however old they are.
+    /// An owner that releases a slot confirms that its records are pending, however old they are.
     B5Vouch,
-    /// An owner that acted at the same time as the claimer vouches for nothing.
+    /// An owner that was active at the same time as the claimer cannot confirm that its records are pending.
     B5Split,
-    /// After a restart with the same fixed list, members' copies do not replace the node's own records.
+    /// After a restart with the same static list, replicas from peers do not replace the node's own records.
     B5Own,
-    /// After such a restart, horizons from before the node stopped do not count against its own records.
+    /// After a restart with the same static list, horizons from before the node stopped do not apply to its own
+    /// records.
     B5Floor,
-    /// After a start nothing is flushed and nobody answered before all members of the last view were heard.
+    /// After a restart, nothing is flushed or served until all members of the last view have responded.
     B6,
 }
 
-/// Whether a rule is kept.
+/// Returns whether a rule is enabled, which outside tests it always is.
 #[cfg(not(test))]
 #[inline(always)]
 pub(crate) const fn is_enabled(_rule: Rule) -> bool {
@@ -77,12 +80,12 @@ mod switch {
         static TAKEN_OUT: Cell<Option<Rule>> = const { Cell::new(None) };
     }
 
-    /// Whether a rule is kept in what this thread runs.
+    /// Returns whether `rule` is enabled on this thread.
     pub(crate) fn is_enabled(rule: Rule) -> bool {
         TAKEN_OUT.get() != Some(rule)
     }
 
-    /// Does `work` on this thread without a rule.
+    /// Runs `work` with `rule` disabled on this thread.
     pub(crate) fn without_rule<R>(rule: Option<Rule>, work: impl FnOnce() -> R) -> R {
         struct RestoreRule(Option<Rule>);
         impl Drop for RestoreRule {

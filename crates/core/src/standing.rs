@@ -1,6 +1,6 @@
-//! [`NodeIdentity`]: who a node is and how far it has come: what it tells in every exchange with another.
+//! [`NodeIdentity`] holds the identity, clock and view digest that a node sends in every exchange with a peer.
 //!
-//! The node moves it on, the transports read it and tell it what they hear. It knows neither of them.
+//! The node updates it; transports read it and report what they receive. It depends on neither.
 
 use std::{
     collections::HashMap,
@@ -20,20 +20,19 @@ use crate::{
     version::{HybridClock, HybridTime},
 };
 
-/// How far another node's wall clock may be off this one's, in milliseconds (rule V2).
+/// The maximum difference between a peer's wall clock and this node's, in milliseconds (V2).
 pub const WALL_APART_MS_MAX: u64 = 10_000;
 
-/// How far a reading may be ahead of this node's wall clock, in milliseconds (rule V2).
+/// How far a received timestamp may be ahead of this node's wall clock, in milliseconds (V2).
 pub const READING_AHEAD_MS_MAX: u64 = 60_000;
 
-/// The longest text that is taken for where a member's HTTP API is, in bytes: a DNS name and a port, with room.
+/// The maximum length of a member's HTTP address, in bytes. Ample for a DNS name and a port.
 const HTTP_LEN_MAX: usize = 512;
 
-/// A node's name, incarnation, clock reading and view digest; and where its HTTP API is, and that of each other member which
-/// has said so.
+/// A node's name, incarnation, hybrid clock and view digest, plus the HTTP addresses of the node and its peers.
 ///
-/// The latter is for people and for clients. It is no part of a view: nodes that have heard less agree with the others on
-/// who owns what all the same.
+/// HTTP addresses are for operators and clients only. They are not part of the view, so nodes agree on ownership even
+/// if they know different addresses.
 ///
 /// # Examples
 ///
@@ -60,12 +59,12 @@ pub struct NodeIdentity {
     views: PeerViews,
     http: Arc<str>,
     cluster: OnceLock<Arc<str>>,
-    /// The other members of the present view, and where their HTTP APIs are, empty until they have said so.
+    /// The HTTP address of each peer in the current view. Empty until the peer reports it.
     peer_http: Mutex<HashMap<Arc<str>, Arc<str>>>,
 }
 
 impl NodeIdentity {
-    /// A node that has no view yet.
+    /// Creates the identity of a node that has no view yet.
     pub fn new(name: impl Into<Arc<str>>, incarnation: u32, clock: Arc<dyn Clock>) -> Self {
         let versions = HybridClock::new(incarnation);
         Self {
@@ -82,65 +81,65 @@ impl NodeIdentity {
         }
     }
 
-    /// The same node, whose HTTP API clients reach at `http`, `host:port`.
+    /// Sets the `host:port` at which clients reach the node's HTTP API.
     #[must_use]
     pub fn with_http(self, http: impl Into<Arc<str>>) -> Self {
         Self { http: http.into(), ..self }
     }
 
-    /// The node's name among the members.
+    /// Returns the node's name in the member list.
     #[must_use]
     pub fn name(&self) -> &Arc<str> {
         &self.name
     }
 
-    /// Names the node's cluster, before the node talks to others. Only the first name counts.
+    /// Sets the cluster name. Call this before contacting peers; only the first call has an effect.
     pub fn name_cluster(&self, name: Arc<str>) {
         self.cluster.get_or_init(|| name);
     }
 
-    /// The name of its cluster; empty if that has none.
+    /// Returns the cluster name, or an empty string if none is set.
     #[must_use]
     pub fn cluster(&self) -> &str {
         self.cluster.get().map_or("", |name| name)
     }
 
-    /// Tells this run of the node from its earlier ones.
+    /// Returns the number that distinguishes this run of the node from earlier ones.
     #[must_use]
     pub fn incarnation(&self) -> u32 {
         self.incarnation
     }
 
-    /// Its wall clock: milliseconds since 1970.
+    /// Returns the wall clock time in milliseconds since the Unix epoch.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         self.clock.wall_ms()
     }
 
-    /// What its clocks say.
+    /// Reads the monotonic clock and the wall clock.
     #[must_use]
     pub fn now(&self) -> Now {
         Now::read(&*self.clock)
     }
 
-    /// Its clock reading.
+    /// Returns the latest hybrid timestamp issued or observed.
     #[must_use]
     pub fn reading(&self) -> HybridTime {
         self.versions.latest()
     }
 
-    /// The next version.
+    /// Issues a new version, greater than all issued or observed so far.
     pub fn next_version(&self) -> Version {
         self.versions.next(self.wall_ms())
     }
 
-    /// How far its clock is reserved on a disk, if one is kept for it (rule V2).
+    /// Returns the persisted clock limit that keeps versions increasing across restarts (V2).
     #[must_use]
     pub fn reserve(&self) -> &ClockReserve {
         &self.reserve
     }
 
-    /// The digest of its view; 0 before the first.
+    /// Returns the digest of the current view, or 0 if there is none yet.
     #[must_use]
     pub fn view_digest(&self) -> u64 {
         self.view_digest.load(Ordering::Relaxed)
@@ -158,31 +157,31 @@ impl NodeIdentity {
         }));
     }
 
-    /// Another node has the view of this digest; 0: none. One that this node doesn't know is looked for in its membership.
-    /// Whether it can judge already what the other asks: the view is known, or was looked for (rule W1).
+    /// Records a peer's view digest (0 for none). An unknown view triggers a membership refresh.
+    ///
+    /// Returns whether the peer's request can be handled now, because the view is known or a refresh was already tried
+    /// (W1).
     pub fn observe_view(&self, digest: u64) -> bool {
         digest == 0 || digest == self.view_digest() || self.views.observe(digest)
     }
 
-    /// Waits until this node can judge what a node of this view asks. That takes
-    /// [`LOOK_TIME_MAX`](crate::membership::LOOK_TIME_MAX) at most, and the second time nothing.
+    /// Waits until requests made under the given view can be handled. Waits only once per view, for at most
+    /// [`LOOK_TIME_MAX`](crate::membership::LOOK_TIME_MAX).
     pub async fn wait_for_view(&self, digest: u64) {
         self.views.wait_for_refresh(digest).await;
     }
 
-    /// The views that others have been heard to have.
     pub(crate) fn peer_views(&self) -> &PeerViews {
         &self.views
     }
 
-    /// Where clients reach its HTTP API, `host:port`; empty if it has none.
+    /// Returns the `host:port` of the node's HTTP API, or an empty string if it has none.
     #[must_use]
     pub fn http(&self) -> &Arc<str> {
         &self.http
     }
 
-    /// Takes down where another node says that its HTTP API is. Passed over is what no member of the view says, and what can't
-    /// be an address.
+    /// Stores the HTTP address that a peer reported. Ignores non-members and invalid addresses.
     pub fn set_peer_http(&self, name: &str, http: &str) {
         let is_valid = (1..=HTTP_LEN_MAX).contains(&http.len()) && http.bytes().all(|byte| byte.is_ascii_graphic());
         if is_valid && let Some(known) = self.peer_http.lock().get_mut(name) {
@@ -190,8 +189,8 @@ impl NodeIdentity {
         }
     }
 
-    /// Where clients reach a member's HTTP API, `host:port`: as the membership has it, else as the member itself has said;
-    /// empty if neither is known.
+    /// Returns the `host:port` of a member's HTTP API, or an empty string if unknown. The member list takes precedence
+    /// over the address that the member reported.
     #[must_use]
     pub fn http_of(&self, member: &Member) -> Arc<str> {
         if !member.http.is_empty() {
@@ -203,14 +202,14 @@ impl NodeIdentity {
         self.peer_http.lock().get(&member.name).cloned().unwrap_or_default()
     }
 
-    /// Moves the clock past what another node's reading is (rule V1).
+    /// Advances the clock past a timestamp received from a peer (V1).
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if it is more than [`READING_AHEAD_MS_MAX`] ahead of this node's wall clock (rule V2); the clock
-    /// then stays.
+    /// [`ErrorKind::Invalid`] if the timestamp is more than [`READING_AHEAD_MS_MAX`] ahead of this node's wall clock
+    /// (V2). The clock is left unchanged.
     pub fn observe(&self, timestamp: HybridTime) -> Result<(), Error> {
-        // Readings that are behind are most of them, and the wall clock need not be asked for those.
+        // Fast path: most timestamps are not ahead, and need no wall clock read.
         if timestamp <= self.reading() {
             return Ok(());
         }
@@ -223,16 +222,16 @@ impl NodeIdentity {
         Ok(())
     }
 
-    /// Goes on above a reading of an earlier run of this node, however far ahead of its wall clock that is (rule V2).
+    /// Advances the clock past a timestamp from an earlier incarnation, however far it is ahead of the wall clock (V2).
     pub fn start_above(&self, timestamp: HybridTime) {
         self.versions.observe(timestamp);
     }
 
-    /// Whether another node's wall clock is near enough to this one's (rule V2).
+    /// Checks that a peer's wall clock is close enough to this node's (V2).
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if it is more than [`WALL_APART_MS_MAX`] off.
+    /// [`ErrorKind::Invalid`] if they differ by more than [`WALL_APART_MS_MAX`].
     pub fn check_wall(&self, other_ms: u64) -> Result<(), Error> {
         let skew_ms = self.wall_ms().abs_diff(other_ms);
         if skew_ms > WALL_APART_MS_MAX {

@@ -1,4 +1,4 @@
-//! [`Store`]: the seam to an origin that takes writes.
+//! The [`Store`] trait, which writes changes to an origin.
 
 use std::{fmt, sync::Arc};
 
@@ -7,59 +7,58 @@ use tokio::time::Instant;
 
 use crate::{Error, Key, LoadError, Value, Version};
 
-/// What is to become of a key at its origin.
+/// A change to a key at its origin.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// It has this value.
+    /// Sets the key to this value.
     Put(Value),
-    /// It has none.
+    /// Deletes the key.
     Delete,
 }
 
-/// A change for an origin.
+/// A request to apply one change at an origin.
 #[derive(Clone, Debug)]
 pub struct Update {
-    /// The key.
+    /// The key to change.
     pub key: Key,
-    /// What is to become of it.
+    /// The put or delete to apply.
     pub change: Change,
-    /// Its place among all changes of the key. An origin that *fences* takes nothing older than what it has, which is what
-    /// keeps a write of a node that stood still from undoing a later one.
+    /// Orders the changes to the key. An origin that *fences* rejects older versions, so a paused node cannot undo a
+    /// newer write.
     pub version: Version,
-    /// Tells a repetition from another write: the writer's own `Idempotency-Key`. An origin that wants one where there is
-    /// none takes the version's text, which no other write of the cluster has.
+    /// The writer's `Idempotency-Key`, which identifies retries. If it is absent and the origin needs one, use the
+    /// version string, which is unique in the cluster.
     pub idempotency_key: Option<Arc<str>>,
-    /// When the answer is of no more use. The future is dropped then.
+    /// The time at which the update's future is dropped.
     pub deadline: Instant,
 }
 
-/// Why an origin did not take a change. The text reaches whoever wrote, so that it must hold no secret.
+/// The error of a failed origin write. Its text is shown to the writer, so it must not contain secrets.
 #[derive(Debug)]
 pub enum UpdateError {
-    /// It is certain that nothing changed, and the same change would fare no better later: the origin refused it for what it is, such
-    /// as by a constraint. A write-behind change ends here.
+    /// The origin rejected the change permanently, for example because of a constraint. Nothing changed, and
+    /// write-behind does not retry.
     Refused(LoadError),
-    /// It is certain that nothing changed, for a reason that is none of the change's: the origin was not reached, was too busy or did
-    /// not let this node in. The same change may succeed later.
+    /// The origin was unreachable, overloaded or denied access. Nothing changed, and a retry may succeed.
     Unreached(LoadError),
-    /// The origin has a newer version of the key. Nothing changed, but what is cached is old.
+    /// The origin has a newer version of the key. Nothing changed, but the cached value is stale.
     Conflict,
-    /// The change may be made or not, now or a little later: no answer came, or none that tells.
+    /// There was no conclusive response. The change may have been applied, or may still be.
     Unknown(LoadError),
 }
 
 impl UpdateError {
-    /// Nothing changed and nothing will, for this reason.
+    /// Creates an error for a permanent rejection.
     pub fn refused(message: impl fmt::Display) -> Self {
         Self::Refused(Error::origin(message).into())
     }
 
-    /// Nothing changed for now, for this reason.
+    /// Creates an error for a temporary failure that changed nothing.
     pub fn unreached(message: impl fmt::Display) -> Self {
         Self::Unreached(Error::origin(message).into())
     }
 
-    /// Nobody knows what changed, for this reason.
+    /// Creates an error for a write whose outcome is unknown.
     pub fn unknown(message: impl fmt::Display) -> Self {
         Self::Unknown(Error::origin(message).into())
     }
@@ -76,10 +75,11 @@ impl fmt::Display for UpdateError {
 
 impl std::error::Error for UpdateError {}
 
-/// Where changes of values go: what a group with write-through or write-behind has beside its [`Loader`](crate::Loader).
+/// Writes changes to an origin. Write-through and write-behind groups need one in addition to their
+/// [`Loader`](crate::Loader).
 ///
-/// One change of a key is under way at a time, in the order of their versions, as long as its owner is not replaced. A
-/// change that panics counts as [`UpdateError::Unknown`].
+/// Changes to a key are applied one at a time in version order, unless its owner is replaced. A panic counts as
+/// [`UpdateError::Unknown`].
 ///
 /// ```
 /// use std::{collections::HashMap, sync::Mutex};
@@ -105,16 +105,18 @@ impl std::error::Error for UpdateError {}
 /// }
 /// ```
 pub trait Store: Send + Sync + 'static {
-    /// Makes one change. That there is nothing to delete is no error.
+    /// Applies one change. Deleting a missing key is not an error.
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>>;
 
-    /// How many changes [`update_many`](Self::update_many) takes at once; 1 (the default) if it isn't there.
+    /// Returns the maximum batch size for [`update_many`](Self::update_many). The default, 1, disables batching.
     fn update_batch_len_max(&self) -> usize {
         1
     }
 
-    /// Makes several changes of different keys in one request to the origin and answers each in its place. Only called with 2
-    /// to [`update_batch_len_max`](Self::update_batch_len_max) of them. That one is refused must not keep back another.
+    /// Applies changes to distinct keys in one origin request and returns the results in request order.
+    ///
+    /// Called only with 2 to [`update_batch_len_max`](Self::update_batch_len_max) updates. A rejected update must not
+    /// prevent the others.
     fn update_many(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<(), UpdateError>>> {
         Box::pin(async move {
             let mut results = Vec::with_capacity(updates.len());
@@ -125,7 +127,7 @@ pub trait Store: Send + Sync + 'static {
         })
     }
 
-    /// Whether it takes no change that is older than what it has.
+    /// Returns whether the origin rejects changes that are older than its current version.
     fn fences(&self) -> bool {
         false
     }

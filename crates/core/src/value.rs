@@ -1,4 +1,4 @@
-//! [`Value`]: what is cached.
+//! The [`Value`] type that the cache stores.
 
 use std::{fmt, sync::Arc};
 
@@ -9,8 +9,8 @@ use crate::{
     store::{Entry, Tags},
 };
 
-/// A value: bytes, and what its origin or writer said about them. Cheap to clone; the bytes are never copied on their
-/// way to a socket.
+/// A cached value: bytes plus metadata from the origin or writer. Cheap to clone, and the bytes reach the socket
+/// without being copied.
 ///
 /// # Examples
 ///
@@ -24,70 +24,70 @@ use crate::{
 #[derive(Clone)]
 pub struct Value(ValueRepr);
 
-/// Where the bytes are.
+/// The storage behind a [`Value`].
 #[derive(Clone)]
 enum ValueRepr {
-    /// As whoever made the value gave them.
+    /// The buffer that the value was created from.
     Bytes { bytes: Bytes, metadata: Option<Arc<ValueMetadata>> },
-    /// In a store's entry, shared with it.
+    /// An entry shared with the in-memory store.
     Entry(Entry),
 }
 
-/// What is known of a value beside its bytes; most values have none of it.
+/// A value's optional metadata. Most values have none.
 #[derive(Clone, Default)]
 pub(crate) struct ValueMetadata {
     content_type: Option<Box<str>>,
     validator: Option<Box<str>>,
-    /// `None` if the origin allows nothing of its own.
+    /// `None` if the origin gave no caching directives.
     reuse: Option<Box<Reuse>>,
     tags: Tags,
 }
 
 impl ValueMetadata {
-    /// Whether there is more to it than tags.
+    /// Returns whether any field other than the tags is set.
     pub(crate) fn has_more_than_tags(&self) -> bool {
         self.content_type.is_some() || self.validator.is_some() || self.reuse.is_some()
     }
 
-    /// What the origin allows beside the ttl.
+    /// Returns the origin's caching directives.
     pub(crate) fn reuse(&self) -> Reuse {
         self.reuse.as_deref().copied().unwrap_or_default()
     }
 
-    /// What it takes in memory, in bytes.
+    /// Returns the memory used by the metadata, in bytes.
     pub(crate) fn cost(&self) -> usize {
         let text_len = |text: &Option<Box<str>>| text.as_ref().map_or(0, |text| text.len());
         let reuse = self.reuse.as_ref().map_or(0, |_| size_of::<Reuse>());
-        // The allocation holds two counters before the struct.
+        // The 16 bytes are the `Arc`'s two reference counts.
         size_of::<Self>() + 16 + text_len(&self.content_type) + text_len(&self.validator) + reuse
     }
 }
 
 impl Value {
-    /// A value of these bytes.
+    /// Creates a value without metadata.
     pub fn new(bytes: impl Into<Bytes>) -> Self {
         Self(ValueRepr::Bytes { bytes: bytes.into(), metadata: None })
     }
 
-    /// The value of an entry, shared with the store.
+    /// Creates a value that shares its bytes with a store entry.
     pub(crate) const fn from_entry(entry: Entry) -> Self {
         Self(ValueRepr::Entry(entry))
     }
 
-    /// The same value with a media type (RFC 9110, section 8.3).
+    /// Sets the media type (RFC 9110, section 8.3).
     #[must_use]
     pub fn with_content_type(self, content_type: impl Into<Box<str>>) -> Self {
         self.with_metadata(|metadata| metadata.content_type = Some(content_type.into()))
     }
 
-    /// The same value with its origin's validator, such as an HTTP `ETag`: a later load hands it back to the origin,
-    /// which may then say that nothing changed.
+    /// Sets the origin's validator, such as an HTTP `ETag`. A later load passes it back, so that the origin can report
+    /// the value as unchanged.
     #[must_use]
     pub fn with_validator(self, validator: impl Into<Box<str>>) -> Self {
         self.with_metadata(|metadata| metadata.validator = Some(validator.into()))
     }
 
-    /// The same value with what its origin allows of it beside the ttl.
+    /// Sets the origin's caching directives.
     #[must_use]
     pub fn with_reuse(self, reuse: Reuse) -> Self {
         if reuse == self.reuse() {
@@ -97,7 +97,7 @@ impl Value {
         self.with_metadata(|metadata| metadata.reuse = reuse)
     }
 
-    /// The same value with tags, by which it can be invalidated together with others.
+    /// Sets the tags by which the value can be invalidated together with others.
     #[must_use]
     pub fn with_tags(self, tags: Tags) -> Self {
         if tags.is_empty() && self.tags().is_empty() {
@@ -121,13 +121,13 @@ impl Value {
         }
     }
 
-    /// The media type, if the origin or the writer gave one.
+    /// Returns the media type, if the origin or writer set one.
     #[must_use]
     pub fn content_type(&self) -> Option<&str> {
         self.metadata()?.content_type.as_deref()
     }
 
-    /// Its tags.
+    /// Returns the value's tags.
     #[must_use]
     pub fn tags(&self) -> Tags {
         match &self.0 {
@@ -136,25 +136,25 @@ impl Value {
         }
     }
 
-    /// The origin's validator, if it gave one.
+    /// Returns the origin's validator, if it set one.
     #[must_use]
     pub fn validator(&self) -> Option<&str> {
         self.metadata()?.validator.as_deref()
     }
 
-    /// What the origin allows of it beside the ttl.
+    /// Returns the origin's caching directives.
     #[must_use]
     pub fn reuse(&self) -> Reuse {
         self.metadata().map(|metadata| metadata.reuse()).unwrap_or_default()
     }
 
-    /// The bytes, shared and not copied.
+    /// Returns the bytes without copying them.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         self.clone().into_bytes()
     }
 
-    /// The bytes, shared and not copied.
+    /// Converts the value into its bytes without copying them.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         match self.0 {
@@ -163,7 +163,7 @@ impl Value {
         }
     }
 
-    /// What the value costs in memory beside its bytes, in bytes; the store counts it.
+    /// Returns the memory used by the value's metadata, in bytes. It counts towards the store's capacity.
     #[must_use]
     pub fn overhead(&self) -> usize {
         self.metadata().map_or(0, |metadata| metadata.cost())
@@ -182,7 +182,7 @@ impl std::ops::Deref for Value {
     }
 }
 
-/// What the origin allows of them makes no difference between values, as little as a ttl does.
+/// Equality ignores caching directives, just as it ignores the TTL.
 impl PartialEq for Value {
     fn eq(&self, other: &Self) -> bool {
         **self == **other
@@ -211,7 +211,7 @@ macro_rules! value_from {
 }
 value_from!(Bytes, Vec<u8>, String, &'static str, &'static [u8]);
 
-/// Values may be secrets: only the length is shown.
+/// Shows only the length, because values may be secret.
 impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Value({} bytes)", self.len())

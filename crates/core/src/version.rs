@@ -1,7 +1,7 @@
-//! [`Version`]: which of two values of a key is the later one, and the hybrid clock that versions are read from.
+//! [`Version`] orders the values of a key, and [`HybridClock`] issues versions.
 //!
-//! A hybrid logical clock (Kulkarni and others, "Logical Physical Clocks", OPODIS 2014) follows the wall clock and never
-//! goes back: where the wall clock stands still or was turned back, it counts.
+//! A hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", OPODIS 2014) follows the wall clock but never
+//! goes backwards. If the wall clock stalls or is set back, it increments a counter instead.
 
 use std::{
     fmt,
@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-/// A reading of a [`HybridClock`]: 48 bits of milliseconds since 1970 and 16 bits of counter.
+/// A [`HybridClock`] timestamp: 48 bits of milliseconds since the Unix epoch and a 16-bit counter.
 ///
 /// ```
 /// use larder_core::version::HybridTime;
@@ -21,33 +21,33 @@ use std::{
 pub struct HybridTime(u64);
 
 impl HybridTime {
-    /// The reading with this bit pattern.
+    /// Creates a timestamp from its wire representation.
     #[must_use]
     pub const fn from_bits(bits: u64) -> Self {
         Self(bits)
     }
 
-    /// The reading of a load that began `age` before the wall clock said this.
+    /// Returns the timestamp that lies `age` before `wall_ms`.
     pub(crate) fn before(wall_ms: u64, age: Duration) -> Self {
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         Self(wall_ms.saturating_sub(age_ms) << 16)
     }
 
-    /// The bit pattern, as it travels between nodes.
+    /// Returns the wire representation.
     #[must_use]
     pub const fn to_bits(self) -> u64 {
         self.0
     }
 
-    /// Milliseconds since 1970.
+    /// Returns the wall clock part, in milliseconds since the Unix epoch.
     #[must_use]
     pub const fn wall_ms(self) -> u64 {
         self.0 >> 16
     }
 }
 
-/// The place of a value in the order of all values of its key: a clock reading and its node's incarnation (rule V1).
-/// Written as 24 hexadecimal digits, later versions greater.
+/// A unique, ordered version of a key's value: a hybrid timestamp plus the issuing node's incarnation (V1). It is
+/// formatted as 24 hexadecimal digits that sort in version order.
 ///
 /// # Examples
 ///
@@ -66,22 +66,22 @@ pub struct Version {
 }
 
 impl Version {
-    /// Before every version that a clock gives.
+    /// A version lower than any that a clock issues.
     pub const ZERO: Self = Self { time: HybridTime(0), incarnation: 0 };
 
-    /// The version of this reading at the node of this incarnation.
+    /// Creates a version from a timestamp and the issuing node's incarnation.
     #[must_use]
     pub const fn new(time: HybridTime, incarnation: u32) -> Self {
         Self { time, incarnation }
     }
 
-    /// The clock reading.
+    /// Returns the timestamp.
     #[must_use]
     pub const fn reading(self) -> HybridTime {
         self.time
     }
 
-    /// The incarnation of the node that gave it.
+    /// Returns the incarnation of the node that issued the version.
     #[must_use]
     pub const fn incarnation(self) -> u32 {
         self.incarnation
@@ -100,7 +100,7 @@ impl fmt::Debug for Version {
     }
 }
 
-/// What was given for a version is not 24 hexadecimal digits.
+/// The error returned when a version string is not 24 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a version is 24 hexadecimal digits")]
 pub struct ParseVersionError;
@@ -118,7 +118,7 @@ impl FromStr for Version {
     }
 }
 
-/// A clock that follows the wall clock, never goes back and never gives the same reading twice.
+/// A clock that follows the wall clock, but never goes backwards or repeats a timestamp.
 ///
 /// ```
 /// use larder_core::HybridClock;
@@ -135,13 +135,13 @@ pub struct HybridClock {
 }
 
 impl HybridClock {
-    /// A clock for the node of this incarnation, which no other node of the cluster may share.
+    /// Creates a clock. `incarnation` must be unique in the cluster.
     #[must_use]
     pub const fn new(incarnation: u32) -> Self {
         Self { last: AtomicU64::new(0), incarnation }
     }
 
-    /// The next version, given the wall clock's milliseconds since 1970.
+    /// Issues the next version, given the wall clock time in milliseconds since the Unix epoch.
     pub fn next(&self, wall_ms: u64) -> Version {
         let wall = wall_ms << 16;
         let step = |last: u64| Some(wall.max(last + 1));
@@ -151,12 +151,12 @@ impl HybridClock {
         Version::new(HybridTime(wall.max(last + 1)), self.incarnation)
     }
 
-    /// Moves past a reading that another node sent, so that what happens here afterwards is ordered after it.
+    /// Advances the clock past a peer's timestamp, so that later local events are ordered after it.
     pub fn observe(&self, time: HybridTime) {
         self.last.fetch_max(time.0, Ordering::AcqRel);
     }
 
-    /// The latest reading given or observed.
+    /// Returns the latest timestamp issued or observed.
     #[must_use]
     pub fn latest(&self) -> HybridTime {
         HybridTime(self.last.load(Ordering::Acquire))

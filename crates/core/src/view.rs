@@ -1,4 +1,4 @@
-//! [`View`]: the agreed member list with its owner table. Immutable; a node swaps one for the next in one step (rule W1).
+//! A [`View`] is a member list with its owner table. It is immutable, and a node replaces it atomically (W1).
 
 use std::sync::Arc;
 
@@ -10,45 +10,45 @@ use crate::{
     placement::{GroupcacheRing, Placement, Slot, SlotTable},
 };
 
-/// Which function of the members places the keys.
+/// The algorithm that assigns keys to members.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Ring {
-    /// Slots, by capped weighted rendezvous hashing.
+    /// Keys map to slots, which are assigned by capped weighted rendezvous hashing.
     #[default]
     Slots,
-    /// golang/groupcache's own ring, for clusters with Go nodes. Members are known by their addresses.
+    /// golang/groupcache's hash ring, for clusters with Go nodes. Members are identified by address.
     Groupcache,
 }
 
-/// Who answers for a key.
+/// The node that should serve a key.
 pub(crate) enum KeyRoute {
     /// This node.
     Local,
-    /// Another one.
+    /// The given peer.
     Remote(Arc<Peer>),
-    /// Nobody: no member takes keys.
+    /// No member owns any keys.
     NoOwner,
 }
 
-/// The agreed member list, who owns what, and the links to the others.
+/// A snapshot of the cluster: its members, the owner of each key, and links to the peers.
 pub struct View {
     members: Members,
     me: Option<usize>,
-    /// Another run of this node, or another node, has its name.
+    /// Whether another node or incarnation is listed under this node's name.
     has_duplicate_name: bool,
     peers: Box<[Option<Arc<Peer>>]>,
-    /// The members that take keys, in the order in which the placement knows them.
+    /// The indexes of the members that own keys, in placement order.
     owner_indexes: Box<[usize]>,
     placement: Placement,
     digest: u64,
     number: u64,
-    /// Held while it is worked out who stands in for a member, so that those who ask meanwhile wait and take no thread.
+    /// Held while a stand-in table is computed, so that concurrent callers wait without occupying a thread each.
     stand_in_lock: Mutex<()>,
 }
 
 impl View {
-    /// As this run of the node of this name has it. Where another has the name, that one is a member like any other, and this
-    /// node is none.
+    /// Builds the view of the node with `name` and `incarnation`. If another incarnation is listed under that name, it
+    /// is treated as a peer and this node as a non-member.
     pub(crate) fn new(
         members: Members,
         (name, incarnation): (&str, u32),
@@ -89,70 +89,71 @@ impl View {
         })
     }
 
-    /// All members, sorted by name.
+    /// Returns all members, sorted by name.
     #[must_use]
     pub fn members(&self) -> &Members {
         &self.members
     }
 
-    /// The links to the other members.
+    /// Returns the links to all other members.
     pub fn peers(&self) -> impl Iterator<Item = &Arc<Peer>> {
         self.peers.iter().flatten()
     }
 
-    /// The link to another member.
+    /// Returns the link to the peer with the given name.
     #[must_use]
     pub fn peer(&self, name: &str) -> Option<&Arc<Peer>> {
         self.peers[self.members.position(name)?].as_ref()
     }
 
-    /// The same for equal members, on every machine and version.
+    /// Returns a hash of the member list that is stable across machines and releases.
     #[must_use]
     pub fn digest(&self) -> u64 {
         self.digest
     }
 
-    /// How many views this node had before.
+    /// Returns the view's local sequence number, starting at 0.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Whether this node is a member.
+    /// Returns whether this node is a member.
     pub(crate) fn contains_self(&self) -> bool {
         self.me.is_some()
     }
 
-    /// This node as a member.
+    /// Returns this node's entry in the member list.
     pub(crate) fn me(&self) -> Option<&Member> {
         self.me.map(|me| &self.members[me])
     }
 
-    /// Whether the member of this node's name is another run or another node: what is said to that one does not reach this node.
+    /// Returns whether another node or incarnation is listed under this node's name, and so receives the messages sent
+    /// to that name.
     pub(crate) fn has_duplicate_name(&self) -> bool {
         self.has_duplicate_name
     }
 
-    /// Whether this node is a serving member, so that it may own keys and answer for them.
+    /// Returns whether this node is a member in the serving state, so that it can own keys.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         self.me.is_some_and(|me| self.members[me].state == MemberState::Serving)
     }
 
-    /// Whether this node owns the key.
+    /// Returns whether this node owns the key.
     #[inline]
     #[must_use]
     pub fn is_mine(&self, slot: Slot, key: &[u8]) -> bool {
         self.me.is_some() && self.member_index(self.placement.owner(slot, key)) == self.me
     }
 
-    /// Who owns the key.
+    /// Returns the key's owner.
     #[must_use]
     pub fn owner(&self, slot: Slot, key: &[u8]) -> Option<&Member> {
         self.member_index(self.placement.owner(slot, key)).map(|index| &self.members[index])
     }
 
-    /// Who answers for the key while its owner can't be reached.
+    /// Returns the member that serves the key while its owner is unreachable.
     #[must_use]
     pub fn stand_in(&self, slot: Slot, key: &[u8]) -> Option<&Member> {
         self.member_index(self.placement.stand_in(slot, key)).map(|index| &self.members[index])
@@ -162,27 +163,29 @@ impl View {
         self.route(self.placement.owner(slot, key))
     }
 
-    /// Who answers for the key while its owner can't be reached. What has to be worked out for that, once for each owner, is
-    /// worked out where it holds up nobody who is served: with a thousand members it takes as long as the view itself did.
+    /// Returns the route to the key's stand-in.
+    ///
+    /// Each owner's stand-in table is computed on first use, on a blocking thread: with a thousand members it takes as
+    /// long as building the view.
     pub(crate) async fn route_to_stand_in(self: &Arc<Self>, slot: Slot, key: &Key) -> KeyRoute {
         if !self.placement.knows_stand_in(slot) {
             let _guard = self.stand_in_lock.lock().await;
             if !self.placement.knows_stand_in(slot) {
                 let view = self.clone();
-                // If this failed, what follows would fail in the same way, and be heard of there.
+                // Ignore a failure here; the call below would fail the same way and surface it.
                 let _computed = spawn_blocking(move || view.placement.stand_in(slot, &[])).await;
             }
         }
         self.route(self.placement.stand_in(slot, key.as_bytes()))
     }
 
-    /// Whether keys are placed by slots; golang/groupcache's ring has none.
+    /// Returns whether keys are placed by slot. The groupcache ring has no slots.
     #[must_use]
     pub fn has_slots(&self) -> bool {
         matches!(self.placement, Placement::Slots(_))
     }
 
-    /// How many slots the member at this place of [`members`](Self::members) owns.
+    /// Returns the number of slots owned by the member at `index` in [`members`](Self::members).
     #[must_use]
     pub fn slot_count(&self, index: usize) -> usize {
         let Placement::Slots(table) = &self.placement else { return 0 };
@@ -190,7 +193,7 @@ impl View {
         owner.map_or(0, |owner| table.slots_of(owner).len())
     }
 
-    /// How many slots this node owns.
+    /// Returns the number of slots that this node owns.
     #[must_use]
     pub fn owned_slot_count(&self) -> usize {
         self.me.map_or(0, |me| self.slot_count(me))
@@ -209,7 +212,7 @@ impl View {
     }
 }
 
-/// CRC-64 of what nodes must agree on about each member, each text with its length before it.
+/// Returns the CRC-64 of the ring type and the member fields that all nodes must agree on. Strings are length-prefixed.
 fn digest(members: &Members, ring: Ring) -> u64 {
     const CRC: crc::Crc<u64> = crc::Crc::<u64>::new(&crc::CRC_64_XZ);
     let mut digest = CRC.digest();

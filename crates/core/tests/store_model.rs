@@ -1,7 +1,7 @@
-//! The store's lock-free parts under loom, which runs them in every order that threads and memory allow: the same files as in
-//! the store, on loom's atomics, with entries that notice when they are used after they were freed.
+//! Model-checks the store's lock-free code with loom, which explores thread interleavings and memory orderings.
 //!
-//! Where loom would need too long, it is told how often a thread may be interrupted ([`PREEMPTIONS_MAX`]).
+//! The store's own source files are compiled against loom's atomics and a mock entry that detects use after free.
+//! [`PREEMPTIONS_MAX`] bounds the search.
 
 #![cfg(not(miri))]
 #![allow(unsafe_code, dead_code, reason = "a test of unsafe code, which uses a part of it")]
@@ -27,13 +27,13 @@ use index::{IndexWriter, OwnedBuckets, ShardIndex};
 use loom::{sync::Mutex, thread};
 use readers::Readers;
 
-/// A forgotten fence or seat is found with two.
+/// Loom's preemption bound. Two preemptions are enough to find a missing fence or read guard.
 const PREEMPTIONS_MAX: usize = 3;
 
-/// How many threads there may be, the first included.
+/// Maximum number of threads, including the main thread.
 const THREADS_MAX: usize = 3;
 
-/// What `sync.rs` is to the store.
+/// Replaces the store's `sync.rs` with loom's primitives.
 mod sync {
     pub(super) use loom::{
         sync::atomic::{AtomicPtr, AtomicU64, AtomicUsize, Ordering, fence},
@@ -42,14 +42,14 @@ mod sync {
 
     use super::THREADS_MAX;
 
-    /// Loom takes stores and loads that are sequentially consistent for weaker ones, but fences for what they are.
+    /// Uses a fence, because loom models `SeqCst` fences exactly but treats `SeqCst` loads and stores as weaker.
     pub(super) fn announce(at: &AtomicUsize, value: usize) {
         at.store(value, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
     loom::thread_local! {
-        /// Which of the values is this thread's.
+        /// This thread's index into a `ThreadLocal`.
         pub(super) static NUMBER: std::cell::Cell<usize> = std::cell::Cell::new(0);
     }
 
@@ -74,7 +74,7 @@ mod sync {
     }
 }
 
-/// What `entry.rs` is to the store: an entry that is a key and a number.
+/// Replaces the store's `entry.rs` with a mock entry that holds a key and a number.
 mod entry {
     use std::{marker::PhantomData, mem::ManuallyDrop, ops::Deref, ptr::NonNull};
 
@@ -87,7 +87,7 @@ mod entry {
         refs: AtomicUsize,
         key: [u8; 1],
         number: u32,
-        /// Loom complains if this is written to while, or unordered with when, it is read.
+        /// Cleared on free. Loom reports a data race if that is not ordered after every read.
         alive: UnsafeCell<bool>,
     }
 
@@ -99,17 +99,17 @@ mod entry {
 
     pub(super) struct Entry(pub(super) NonNull<EntryHeader>);
 
-    // SAFETY: What is shared is atomic, or watched by loom.
+    // SAFETY: All shared mutable state is atomic or checked by loom.
     unsafe impl Send for Entry {}
 
     impl Entry {
         fn header(&self) -> &EntryHeader {
-            // SAFETY: The test keeps all headers to its end.
+            // SAFETY: All headers stay allocated until the test ends.
             unsafe { self.0.as_ref() }
         }
 
         pub(super) fn number(&self) -> u32 {
-            // SAFETY: Loom watches that nobody writes meanwhile.
+            // SAFETY: Loom checks that there is no concurrent write.
             assert!(self.header().alive.with(|alive| unsafe { *alive }), "used after it was freed");
             self.header().number
         }
@@ -149,7 +149,7 @@ mod entry {
         fn drop(&mut self) {
             if self.header().refs.fetch_sub(1, Ordering::Release) == 1 {
                 fence(Ordering::Acquire);
-                // SAFETY: Loom watches that nobody reads meanwhile.
+                // SAFETY: Loom checks that there is no concurrent read.
                 self.header().alive.with_mut(|alive| unsafe { *alive = false });
             }
         }
@@ -176,25 +176,25 @@ mod entry {
     }
 }
 
-/// What is taken out of the shard.
+/// An object removed from the shard and waiting to be freed.
 enum Garbage {
     Entry(Entry),
     Buckets(OwnedBuckets),
 }
 
-/// A shard without a policy.
+/// A shard without an eviction policy.
 struct Shard {
     index: ShardIndex,
     writer: Mutex<IndexWriter>,
     readers: Readers<Garbage>,
     hasher: KeyHasher,
-    /// Nothing is given back to the allocator before the end, so that a mistake is seen and not suffered.
+    /// Keeps all headers allocated, so that a use after free fails an assertion instead of causing undefined behaviour.
     headers: std::sync::Mutex<Vec<Arc<EntryHeader>>>,
 }
 
 const SEED: u64 = 1;
 
-/// What is freed counts for so much that its thread tries at once.
+/// A size large enough that retiring an object triggers reclamation immediately.
 const RETIRED_BYTES: usize = 1 << 15;
 
 impl Shard {
@@ -218,7 +218,7 @@ impl Shard {
         entry
     }
 
-    /// What a look-up does: sits down, looks, takes a reference, and uses it after it has left.
+    /// Models a lookup: clones the entry under a read guard, then uses it after the guard is dropped.
     fn get(&self, key: u8) -> Option<u32> {
         let entry = {
             let guard = self.readers.enter(0);
@@ -227,7 +227,7 @@ impl Shard {
         Some(entry.number())
     }
 
-    /// What a look-up does with an entry that turns out to be another key's.
+    /// Models a hash collision: reads an entry without taking a reference to it.
     fn probe(&self, key: u8) {
         let guard = self.readers.enter(0);
         let index = self.index.pin(&guard);
@@ -257,13 +257,13 @@ impl Shard {
     }
 }
 
-/// The n-th of keys that are all in one table.
+/// Returns the `n`th key that hashes to the first table.
 fn key(n: usize) -> u8 {
     let table = |key: u8| KeyHasher::new(SEED).hash(&[key]).locator().0 >> 29;
     (0..=u8::MAX).filter(|&key| table(key) == 0).nth(n).unwrap()
 }
 
-/// Runs a reader beside a writer, on a shard that holds the first keys of one table, in every order.
+/// Explores the interleavings of one reader and one writer on a shard that starts with `key_count` keys in one table.
 fn check_interleavings(key_count: usize, read: fn(&Shard), write: fn(&Shard)) {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(PREEMPTIONS_MAX);

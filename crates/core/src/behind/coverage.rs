@@ -1,13 +1,13 @@
-//! Complete copies: of which slots a member has copies of all records and marks that their owner has, so that it may answer for the owner
-//! while that can't be reached (rule S1).
+//! Replica coverage: the slots for which a member has all of the owner's records and flush marks. Only for those may it
+//! stand in for an unreachable owner (S1).
 //!
-//! The owner knows ([`ReplicaCoverage`]); who may have to stand in asks it, some times in a lease, and remembers what it heard ([`CoverageReports`]). What
-//! the owner says is true of the moment at which it answers. The asker counts `hot_lease` from when it *asked*, which is earlier, as who
-//! is lent a copy does (rule L1): every write that was acknowledged before it asked is among its records or at the origin. So nothing
-//! that it answers with has been out of date for longer than `hot_lease`, whatever has become of the owner since.
+//! The owner tracks coverage in [`ReplicaCoverage`]. Each stand-in polls the owner several times per lease and caches
+//! the reply in [`CoverageReports`]. It trusts a reply for `hot_lease`, counted from when it *sent* the request, as
+//! with a hot copy (L1). Every write acknowledged before then is in its journal or at the origin, so its responses are
+//! at most `hot_lease` stale, whatever happens to the owner.
 //!
-//! **What a member has dropped it tells with its next question**, and after a start that it may have dropped everything: the owner then
-//! knows that its copies are not there any more, and brings them anew.
+//! **A member reports dropped replicas in its next poll.** After a restart it reports that it may have dropped all of
+//! them. The owner then sends them again.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -25,41 +25,44 @@ use crate::{
     placement::{Slot, SlotSet, SlotsBy},
 };
 
-/// How often a member asks within a lease: for three quarters of one at least it can stand in for an owner that dies.
+/// How often a stand-in polls per lease. With four polls it can cover for a dead owner for at least three quarters of a
+/// lease.
 const POLLS_PER_LEASE: u32 = 4;
 
-/// What takes the place of a lease where stand-ins don't answer: lost copies are made anew within some seconds.
+/// The lease that sets the poll rate when no group uses stand-ins. Lost replicas are still restored within seconds.
 const FALLBACK_LEASE: Duration = Duration::from_secs(20);
 
-/// The shortest time between two questions: of a shorter lease little is left once the answer is there.
+/// The minimum interval between polls. A lease that needs faster polling would have almost expired when the reply
+/// arrives.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// How often the owner looks whether copies are incomplete. Most are complete once the copies of a view are made; others are so when one
-/// had to go elsewhere, or a member has started anew.
+/// How often the owner checks for gaps in coverage. Replication after a view change closes most gaps; new ones appear
+/// when a replica goes to a fallback member or a member restarts.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
-/// At the owner: which member has copies of everything.
+/// The owner's record of which member has a complete set of replicas for each slot.
 #[derive(Default)]
 pub(super) struct ReplicaCoverage(Mutex<CoverageTable>);
 
 #[derive(Default)]
 struct CoverageTable {
     targets: HashMap<Slot, ReplicaTarget>,
-    /// Those of which all is there, by the member that has it.
+    /// The fully replicated slots, by the member that stores the replicas.
     complete: SlotsBy<Arc<str>>,
-    /// How often some may have become incomplete.
+    /// Incremented whenever a slot may have lost coverage.
     generation: u64,
 }
 
 #[derive(Clone)]
 struct ReplicaTarget {
     name: Arc<str>,
-    /// They are on their way until then. What is written meanwhile goes there too.
+    /// `false` while the initial transfer is running. New writes go to the member during the transfer too.
     is_complete: bool,
 }
 
 impl CoverageTable {
-    /// Changes which member has the copies of slots, and nothing else does. Slots that change alike go from set to set together.
+    /// Sets or clears the replica target of `slots`. All changes go through here, so that the per-member index stays in
+    /// sync; it is updated in batches.
     fn set(&mut self, slots: &[Slot], target: Option<&ReplicaTarget>) {
         let covering_member = |target: &ReplicaTarget| target.is_complete.then(|| target.name.clone());
         let after = target.and_then(covering_member);
@@ -88,7 +91,7 @@ impl CoverageTable {
 }
 
 impl ReplicaCoverage {
-    /// All that there is of these slots is about to be brought to a member.
+    /// Records that a full transfer of `slots` to member `name` is starting.
     pub(super) fn start_transfer(&self, slots: &SlotSet, name: &Arc<str>) {
         let mut complete = self.0.lock();
         let is_elsewhere = |slot: &Slot| complete.targets.get(slot).is_none_or(|target| target.name != *name);
@@ -96,7 +99,7 @@ impl ReplicaCoverage {
         complete.set(&started, Some(&ReplicaTarget { name: name.clone(), is_complete: false }));
     }
 
-    /// It was brought there. It is complete where nothing has gone elsewhere meanwhile.
+    /// Marks the transferred slots as covered, except those with a replica that went to another member in the meantime.
     pub(super) fn finish_transfer(&self, slots: &SlotSet, name: &Arc<str>) {
         let mut complete = self.0.lock();
         let is_here = |slot: &Slot| complete.targets.get(slot).is_some_and(|target| target.name == *name);
@@ -104,17 +107,19 @@ impl ReplicaCoverage {
         complete.set(&ended, Some(&ReplicaTarget { name: name.clone(), is_complete: true }));
     }
 
-    /// The copy of a record of the slot is at this member. Told before the write is acknowledged.
+    /// Notes that a record of `slot` was replicated to `name`, which ends any other member's coverage. Call this before
+    /// acknowledging the write.
     pub(super) fn note_replica(&self, slot: Slot, name: &str) {
         self.0.lock().retain([slot], |target| *target.name == *name);
     }
 
-    /// Where the copy of a record of the slot is, is not known.
+    /// Ends the coverage of `slot`, because the location of one of its replicas is unknown.
     pub(super) fn note_unknown_replica(&self, slot: Slot) {
         self.0.lock().retain([slot], |_| false);
     }
 
-    /// A mark of each of these slots was taken down by these members. Told before the owner goes by them.
+    /// Notes which members stored a flush mark of each slot; any other member loses coverage. Call this before the
+    /// owner applies the marks.
     pub(super) fn note_marks<'a>(&self, stored_by: impl IntoIterator<Item = (Slot, &'a [Arc<str>])>) {
         let mut complete = self.0.lock();
         for (slot, names) in stored_by {
@@ -122,12 +127,12 @@ impl ReplicaCoverage {
         }
     }
 
-    /// What others have of these slots is not all that there is any more.
+    /// Ends the coverage of `slots` for all members.
     pub(super) fn invalidate(&self, slots: &SlotSet) {
         self.0.lock().retain(slots.iter(), |_| false);
     }
 
-    /// A member has dropped copies of these slots, or may have.
+    /// Ends the coverage of `slots` for a member that may have dropped their replicas.
     fn note_dropped(&self, slots: &SlotSet, member: &str) {
         self.0.lock().retain(slots.iter(), |target| *target.name != *member);
     }
@@ -136,38 +141,38 @@ impl ReplicaCoverage {
         self.0.lock().generation
     }
 
-    /// Who has them, or is about to: marks go there too.
+    /// Returns the member that has or is receiving all replicas of `slot`. It must get the flush marks too.
     pub(super) fn target(&self, slot: Slot) -> Option<Arc<str>> {
         self.0.lock().targets.get(&slot).map(|target| target.name.clone())
     }
 
-    /// The slots of which a member has all that there is.
+    /// Returns the slots for which member `name` has all replicas.
     fn covered_by(&self, name: &str) -> SlotSet {
         self.0.lock().complete.get(name).cloned().unwrap_or_default()
     }
 }
 
-/// At who may have to stand in: what owners have said.
+/// A stand-in's cache of the latest coverage report from each owner.
 #[derive(Default)]
 pub(super) struct CoverageReports(Mutex<CoverageReportTable>);
 
 #[derive(Default)]
 struct CoverageReportTable {
     by_owner: HashMap<Arc<str>, CoverageReport>,
-    /// How often something was dropped.
+    /// The number of replicas dropped so far.
     drops: u64,
 }
 
 struct CoverageReport {
-    /// The slots of which this node has all copies.
+    /// The slots for which this node has all replicas.
     slots: SlotSet,
-    /// When that was asked.
+    /// When the request for this report was sent.
     requested_at: Moment,
-    /// Under which view.
+    /// The view number at the time of the request.
     view: u64,
-    /// The slots of which this node has dropped copies for the owner, or may have, and has not told it.
+    /// The slots whose replicas this node may have dropped without the owner knowing yet.
     dropped: SlotSet,
-    /// Of them those since it was last asked.
+    /// The slots whose replicas were dropped after the last poll was sent.
     dropped_since_poll: SlotSet,
 }
 
@@ -177,35 +182,35 @@ impl Default for CoverageReport {
             slots: SlotSet::default(),
             requested_at: Moment::default(),
             view: 0,
-            // An earlier run may have kept them on another disk.
+            // An earlier incarnation may have stored the replicas on a different disk.
             dropped: Slot::all().collect(),
             dropped_since_poll: SlotSet::default(),
         }
     }
 }
 
-/// For how long a node may answer in the place of an owner.
+/// Time-limited permission to serve reads from replicas on behalf of an owner.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct CoverageLease {
-    /// Of whose records it has copies.
+    /// The owner whose records this node replicates.
     owner: Arc<str>,
-    /// Until then, if nothing comes in between.
+    /// The expiry. A view change or a dropped replica ends the lease earlier.
     pub(crate) until: Moment,
-    /// The group's horizon: a copy that old may have missed its mark, which the owner has forgotten since (rule B5).
+    /// The group's horizon. A replica this old may have missed a flush mark that the owner has since dropped (B5).
     horizon: Version,
     view: u64,
     drops: u64,
 }
 
 impl CoverageLease {
-    /// Whether a record is known to be a copy of a pending record of the owner.
+    /// Returns whether `record` is known to be a replica of one of the owner's pending records.
     pub(crate) fn is_pending_replica(&self, record: &Record) -> bool {
         replica_owner(&record.holder).as_ref() == Some(&self.owner) && record.id.version > self.horizon
     }
 }
 
 impl CoverageReports {
-    /// Gives back what an owner is to be told with a question.
+    /// Starts a poll and returns the dropped slots to report to `owner`.
     fn start_poll(&self, owner: &Arc<str>) -> SlotSet {
         let mut reports = self.0.lock();
         let report = reports.by_owner.entry(owner.clone()).or_default();
@@ -213,7 +218,7 @@ impl CoverageReports {
         report.dropped.clone()
     }
 
-    /// It answered.
+    /// Stores the owner's reply, minus the slots whose replicas were dropped during the poll.
     fn finish_poll(&self, owner: &Arc<str>, mut slots: SlotSet, requested_at: Moment, view: u64) {
         let mut reports = self.0.lock();
         let Some(report) = reports.by_owner.get_mut(owner) else { return };
@@ -222,7 +227,7 @@ impl CoverageReports {
         (report.slots, report.requested_at, report.view) = (slots, requested_at, view);
     }
 
-    /// Copies of these slots' records are about to be dropped that this node has kept for others.
+    /// Ends the coverage of the given slots. Call this before dropping their replicas.
     pub(super) fn note_dropped(&self, replicas: impl IntoIterator<Item = (Slot, Arc<str>)>) {
         let mut reports = self.0.lock();
         for (slot, owner) in replicas {
@@ -235,14 +240,14 @@ impl CoverageReports {
         }
     }
 
-    /// Members that have left are asked anew if they come back.
+    /// Removes the reports of departed members, so that polling starts from scratch if they return.
     fn retain_members(&self, view: &View) {
         self.0.lock().by_owner.retain(|name, _| view.members().position(name).is_some());
     }
 }
 
 impl Node {
-    /// For how long this node may answer for a slot's owner, by what that said.
+    /// Returns a lease for standing in for the owner of `slot`, if its latest report allows that.
     pub(crate) fn coverage_lease(&self, group: &str, slot: Slot, lease: Duration) -> Option<CoverageLease> {
         let tracker = self.replica_tracker()?;
         let view = self.peek_view();
@@ -257,7 +262,8 @@ impl Node {
         self.is_coverage_valid(&coverage).then_some(coverage)
     }
 
-    /// Whether that still holds: what was looked up since then had everything to go by.
+    /// Returns whether the lease is still valid, in which case all lookups made under it saw a complete set of
+    /// replicas.
     pub(crate) fn is_coverage_valid(&self, coverage: &CoverageLease) -> bool {
         let drops = self.replica_tracker().map(|tracker| tracker.reports.0.lock().drops);
         drops == Some(coverage.drops)
@@ -265,8 +271,8 @@ impl Node {
             && self.clock().now() < coverage.until
     }
 
-    /// Asks the others of which of their slots this node has copies of everything: each once in a part of a lease, and none where no
-    /// group needs it.
+    /// Asks each peer, several times per lease, which of its slots this node covers. Idles while there is no
+    /// write-behind group.
     pub(super) async fn poll_coverage(&self, tracker: &ReplicaTracker) {
         loop {
             let lease = self.wait_for_stand_in_lease(tracker).await;
@@ -279,8 +285,9 @@ impl Node {
         }
     }
 
-    /// Waits until there is a group whose writes are made behind. Gives back the shortest time for which stand-ins answer for any. Where they don't,
-    /// the questions show all the same which copies were lost with a disk.
+    /// Waits until a write-behind group is open and returns the shortest stand-in lease of such groups.
+    ///
+    /// If none uses stand-ins, returns a fallback, because polling also detects replicas lost with a disk.
     async fn wait_for_stand_in_lease(&self, tracker: &ReplicaTracker) -> Duration {
         loop {
             let mut opened = tracker.changed.subscribe();
@@ -290,7 +297,7 @@ impl Node {
             if !self.write_behind_groups().is_empty() {
                 return FALLBACK_LEASE;
             }
-            // The sender is the node's.
+            // Cannot fail, because the node owns the sender.
             drop(opened.changed().await);
         }
     }
@@ -305,21 +312,21 @@ impl Node {
         }
     }
 
-    /// Answers a member that asks what [`poll_coverage`](Self::poll_coverage) does, under the view of this digest.
+    /// Answers a [coverage poll](Self::poll_coverage). `view` is the digest of the requester's view.
     pub(crate) fn handle_coverage_poll(&self, requester: &Arc<str>, view: u64, dropped: &SlotSet) -> SlotSet {
         let Some(tracker) = self.replica_tracker() else { return SlotSet::default() };
         tracker.coverage.note_dropped(dropped, requester);
-        // As for an answer of its own (rule A1).
+        // As for any response as owner, first check that this node was not paused and replaced (A1).
         let is_sure = self.contact().is_confirmed(|| self.clock().now()) && self.peek_view().digest() == view;
         if !is_sure {
             return SlotSet::default();
         }
-        // In this order: what is gathered makes copies incomplete before it counts.
+        // Read the recovered slots first: recovery resets a slot's coverage before it marks the slot as recovered.
         let recovered = self.ownership().recovered();
         tracker.coverage.covered_by(requester).intersection(&recovered)
     }
 
-    /// Brings copies to stand-ins that don't have all of them, from time to time.
+    /// Periodically sends replicas to stand-ins whose set is incomplete.
     pub(super) async fn repair_coverage(&self, tracker: &ReplicaTracker) {
         let (mut seen_complete, mut stand_ins) = (None, (None, HashMap::new()));
         loop {
@@ -356,8 +363,8 @@ impl Node {
     }
 }
 
-/// The stand-ins of some slots by a view, each with those that it stands in for. What has to be worked out for that, once for each owner,
-/// holds up nobody who is served.
+/// Groups `slots` by their stand-in. Runs on a blocking thread, so that computing each owner's stand-in table does not
+/// delay requests.
 pub(super) async fn slots_by_stand_in(view: &Arc<View>, slots: SlotSet) -> Option<HashMap<Option<Arc<str>>, SlotSet>> {
     let view = view.clone();
     let task = spawn_blocking(move || {
@@ -371,7 +378,7 @@ pub(super) async fn slots_by_stand_in(view: &Arc<View>, slots: SlotSet) -> Optio
     task.await.ok()
 }
 
-/// For whom a record is kept, if that is another.
+/// Returns the owner of a replica, or `None` if this node owns the record.
 pub(super) fn replica_owner(holder: &Holder) -> Option<Arc<str>> {
     match holder {
         Holder::Owner => None,

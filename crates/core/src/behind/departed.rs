@@ -1,11 +1,11 @@
-//! When a node may forget a member that has left (rule B4).
+//! Decides when a node may forget a departed member (B4).
 //!
-//! A gathering does without one member, because each record is on two. So a departed member counts until *every* remaining member has
-//! replaced the copies that it kept there. Otherwise:
+//! Recovery tolerates one missing member, because each record is on two. A departed member must therefore count as
+//! missing until *every* remaining member has replaced the replicas that it stored there. Otherwise:
 //!
 //! 1. A record is on `a` and `b`. `b` leaves, and `c`, which has all records of its own slots, forgets `b`.
 //! 2. `a` dies before it has copied the record to `c`.
-//! 3. `c` misses only `a`, goes on without it, and answers with the origin's older value.
+//! 3. `c` sees only `a` as missing, proceeds without it, and serves the origin's older value.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -18,30 +18,29 @@ use super::{
 };
 use crate::{Error, ErrorKind, Node, View, membership::MEMBERS_MAX, peer::PeerError, placement::SlotSet};
 
-/// How long a member delays its answer while it makes copies, so that the asker hears at once when they are made.
+/// How long a member holds back its reply while it is still replicating, so that the requester learns of completion
+/// immediately.
 const REPLICATION_WAIT: Duration = Duration::from_millis(500);
 
-/// How long the asker waits for that answer.
+/// How long the requester waits for a member's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause before a member is asked again; it doubles. Views mostly differ for milliseconds.
+/// The initial retry backoff, doubled on each attempt. It is short because views usually converge within milliseconds.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 
-/// The longest such pause.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// How many members are asked at once.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 impl Node {
-    /// Whether this node has all records of its slots, each with a second copy within the view.
+    /// Returns whether this node has all records of its slots, each with a replica on a member of `view`.
     fn is_replicated(&self, tracker: &ReplicaTracker, view: &View) -> bool {
-        // In this order: a gathering unsettles the copies before its records count.
+        // Check recovery first: it marks slots as unreplicated before it marks them as recovered.
         self.has_all_records(view) && tracker.is_settled(view.number())
     }
 
-    /// Drops members that have left from the journal, once this node does not need them for its own slots: a restart would wait for them.
-    /// Gatherings go on asking them.
+    /// Removes departed members from the journal once this node's slots no longer need them, so that a restart does not
+    /// wait for them. Recoveries still query them.
     pub(super) async fn forget_departed(&self, tracker: &ReplicaTracker) -> Result<(), Error> {
         let (view, remembered) = (self.view(), tracker.records.members().unwrap_or_default());
         let (present, departed): (Vec<_>, Vec<_>) =
@@ -63,14 +62,16 @@ impl Node {
         Ok(())
     }
 
-    /// The departed members on which only peers may still rely. None while this node takes slots over: their last owner may have relied on them.
+    /// Returns the departed members that only peers may still rely on. Empty during a takeover, because the previous
+    /// owner may have relied on them.
     pub(super) fn unneeded_members(&self, tracker: &ReplicaTracker, view: &View) -> Vec<Arc<str>> {
         tracker.departed.lock().retain(|name| view.members().position(name).is_none());
         let departed: Vec<Arc<str>> = tracker.departed.lock().iter().cloned().collect();
         if !departed.is_empty() && self.is_replicated(tracker, view) { departed } else { Vec::new() }
     }
 
-    /// Waits until no member of the view relies on the departed ones. The keeper cancels the wait when the view changes.
+    /// Waits until no member of `view` relies on the `departed` members. The maintenance task cancels the wait when the
+    /// view changes.
     pub(super) async fn wait_until_peers_replicated(&self, view: &View, departed: &[Arc<str>]) {
         let Some(group) = self.write_behind_groups().first().map(|group| group.name().clone()) else { return };
         let peers: Vec<Arc<str>> = view.peers().map(|peer| peer.member().name.clone()).collect();
@@ -84,7 +85,7 @@ impl Node {
             let request = RecordsOp::Fetch { slots: SlotSet::default(), after: FetchCursor::Start };
             match self.send_records_op(&peer, group, request, Instant::now() + REPLY_TIMEOUT).await {
                 Ok(RecordsReply::Page { missing, .. }) if !departed.iter().any(|name| missing.contains(name)) => return,
-                // It has no journal.
+                // The peer has no journal.
                 Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return,
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%peer, %error, "a member does not say where its copies of writes are"),
@@ -94,7 +95,7 @@ impl Node {
         }
     }
 
-    /// The members that may have one of the two copies of a record of this node's slots.
+    /// Returns the members that may hold one of the two copies of any record in this node's slots.
     pub(super) async fn members_relied_on(&self, tracker: &ReplicaTracker) -> Vec<Arc<str>> {
         let is_done = |view: &View| self.write_behind_groups().is_empty() || self.is_replicated(tracker, view);
         let is_in_time = timeout(REPLICATION_WAIT, self.wait_for_records(|| is_done(&self.view()))).await.is_ok();

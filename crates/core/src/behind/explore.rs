@@ -1,9 +1,14 @@
-//! Every state that three journals can reach with one key while they forget marks (rule B5).
+//! Explores every state that three journals can reach for one key while they drop old flush marks (B5).
 //!
-//! The real [`AgeCheck`] and [`Witness`] decide which records are flushed and which become dead letters. Journals and messages are a model, in
-//! which a gathering is one step. Only writes are bounded: one of the key, and one more, before or after it ([`SecondWrite`]). Any number of
-//! times, in any order, the owner flushes, hands the slot over, restarts, crashes or is paused and replaced; members leave and return; a journal
-//! forgets a mark; copies and marks go to either member; a member is not heard; `Forget` is lost. One node fails at a time.
+//! The real [`AgeCheck`] and [`Witness`] decide which records are flushed and which become dead letters. Journals and
+//! messages are modelled, and a recovery is a single step. Only writes are bounded: one to the key, and one more before
+//! or after it ([`SecondWrite`]). One node fails at a time. These events can happen any number of times, in any order:
+//!
+//! - The owner flushes, hands off the slot, restarts, crashes, or is paused and replaced.
+//! - A member leaves, returns or fails to respond.
+//! - A journal drops a mark.
+//! - Replicas and marks go to either member.
+//! - A `Forget` message is lost.
 
 use std::{
     collections::{BTreeSet, HashSet, VecDeque},
@@ -21,13 +26,13 @@ use crate::{
     version::HybridTime,
 };
 
-/// Writes of the key: an old one, and the newer one that it could overwrite.
+/// The number of writes to the key: an old one, and a newer one that the old one could overwrite.
 const WRITES: usize = 2;
 
-/// The owner is always the first node, and the others are sorted, so that states count once that differ only in names.
+/// The owner's index. The other nodes are kept sorted, so states that differ only in node names are visited once.
 const OWNER: usize = 0;
 
-/// Where the other write goes.
+/// The target of the second write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SecondWrite {
     SameKey,
@@ -35,7 +40,7 @@ enum SecondWrite {
     OtherGroup,
 }
 
-/// A rule that is taken out.
+/// A rule to disable, to show that it is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum DisabledHorizonRule {
     Nothing,
@@ -43,19 +48,19 @@ enum DisabledHorizonRule {
     Code(Rule),
     /// In the model: a journal has a horizon for each group.
     HorizonPerGroup,
-    /// In the model: members report their horizon to a node that gathers.
+    /// In the model: members report their horizon to a recovering node.
     HorizonWithRecords,
-    /// In the model: an owner sends its horizon when it makes copies anew.
+    /// In the model: an owner sends its horizon when it restores replicas.
     HorizonWithReplicas,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum HorizonViolation {
-    /// The owner would answer with, and flush, a record that is older than the origin's value.
+    /// The owner would serve and flush a record that is older than the origin's value.
     Stale,
     /// The last write is neither at the origin, nor with the owner, nor a dead letter.
     Lost,
-    /// A pending write became a dead letter in a planned step, or though its group has forgotten no mark.
+    /// A pending write became a dead letter during a planned change, or although its group has dropped no mark.
     NeedlessDeadLetter,
 }
 
@@ -70,11 +75,11 @@ enum Presence {
     #[default]
     Member,
     Left,
-    /// It crashed or was paused as the owner, at this time.
+    /// The node crashed or was paused at the given time, while it was the owner.
     Replaced(u8),
 }
 
-/// A node's journal. Versions are the times of their writes, from 1; 0 is none.
+/// A node's journal. A version is the time of its write, starting at 1; 0 means none.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 struct ModelJournal {
     presence: Presence,
@@ -93,11 +98,11 @@ struct JournalCluster {
     /// The newest dead letter.
     dead_letter: u8,
     has_other_write: bool,
-    /// Whether a mark of the key's group was forgotten anywhere.
+    /// Whether any journal has dropped a mark of the key's group.
     has_forgotten: bool,
 }
 
-/// The circumstances under which a node gathers.
+/// The circumstances under which a node recovers the slot.
 #[derive(Clone, Copy)]
 struct RecoveryCase {
     node: usize,
@@ -122,7 +127,7 @@ impl JournalCluster {
         (0..3).filter(|peer| *peer != node && self.disks[*peer].presence == Presence::Member).collect()
     }
 
-    /// The nodes that may get the owner's second copy: the owner itself if it is alone.
+    /// Returns the nodes that may receive the owner's replica, or the owner itself if it is alone.
     fn replica_targets(&self) -> Vec<usize> {
         let peers = self.peers_of(OWNER);
         if peers.is_empty() { vec![OWNER] } else { peers }
@@ -172,7 +177,7 @@ struct HorizonExplorer {
 }
 
 impl HorizonExplorer {
-    /// Goes through all states, or up to the first that breaks a promise.
+    /// Visits every reachable state, stopping at the first violation.
     fn run(disabled: DisabledHorizonRule, scope: SecondWrite) -> Self {
         let mut explorer = Self {
             disabled,
@@ -256,7 +261,7 @@ impl HorizonExplorer {
         }
     }
 
-    /// The owner restarts: with a fixed list it does without any member, otherwise it hears all (rule B6).
+    /// Restarts the owner. With static membership it may skip any peer; otherwise all must respond (B6).
     fn restart(&mut self, world: JournalCluster) {
         let own = OwnRecords::PendingAt(version(world.now).reading());
         self.recover(world, RecoveryCase { own, is_planned: true, ..RecoveryCase::for_node(OWNER) }, 2);
@@ -284,12 +289,12 @@ impl HorizonExplorer {
             Presence::Left => self.restore_replicas(joined),
             Presence::Replaced(stopped) => {
                 self.restore_replicas(joined);
-                // It starts with its former list, which names it the owner.
+                // The node restarts with its old member list, in which it is the owner.
                 let own = OwnRecords::PendingAt(version(stopped).reading());
                 for released_by in [None, Some(OWNER)] {
                     self.recover(joined, RecoveryCase { own, released_by, ..RecoveryCase::for_node(node) }, 0);
                 }
-                // It wakes, and either of the two owners claims the slot from the other.
+                // The node resumes, and either of the two owners claims the slot from the other.
                 for (by, from) in [(node, OWNER), (OWNER, node)] {
                     self.recover(
                         joined,
@@ -301,7 +306,8 @@ impl HorizonExplorer {
         }
     }
 
-    /// A node hears its peers in every order, and misses up to `missing_max` of them, but not one that released the slot.
+    /// Runs a recovery for every order of peer responses. Up to `missing_max` peers may fail to respond, but not the
+    /// one that released the slot.
     fn recover(&mut self, world: JournalCluster, case: RecoveryCase, missing_max: usize) {
         let peers = world.peers_of(case.node);
         let orders: &[&[usize]] = match peers[..] {
@@ -363,7 +369,7 @@ impl HorizonExplorer {
         }
     }
 
-    /// The owner brings its records, its mark and its horizon to either member (rule B1).
+    /// Sends the owner's records, mark and horizon to each possible replica target (B1).
     fn restore_replicas(&mut self, world: JournalCluster) {
         for target in world.replica_targets() {
             let mut next = world;

@@ -1,5 +1,5 @@
-//! What is done about the records of a node: gathered where it gains slots, brought onto as many disks as they have to be on, and
-//! forgotten where they need not be any more.
+//! The write-behind background task. It recovers the records of gained slots, replicates them, and tells peers to drop
+//! copies that are no longer needed.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -16,18 +16,19 @@ use crate::{
     rules::{Rule, is_enabled},
 };
 
-/// The pause where something came in between while it was seen to.
+/// The delay before another pass when the state changed during the last one.
 const RECHECK_DELAY: Duration = Duration::from_millis(100);
 
-/// The pause after the journal could not be written, or nobody could be reached who keeps copies.
+/// The delay after a journal write failed or no member could store replicas.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How long a member may take to forget what it need not keep. If it does not, it keeps it for longer.
+/// The timeout for asking a member to drop obsolete records. On failure it just keeps them longer.
 const FORGET_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Node {
-    /// Keeps the records of groups whose writes are made behind: gathers those of slots that this node comes to act for, and sees to it
-    /// that each is on two disks. To be polled for as long as the node is to take part; nothing where it keeps none.
+    /// Runs write-behind maintenance: recovers the records of newly active slots and keeps each record on two disks.
+    ///
+    /// Poll this for as long as the node is in the cluster. Returns immediately if the node has no journal.
     pub async fn keep_records(self) {
         let Some(tracker) = self.replica_tracker() else { return };
         tokio::join!(self.maintain_records(tracker), self.poll_coverage(tracker), self.repair_coverage(tracker));
@@ -42,7 +43,7 @@ impl Node {
                     .for_each(|recovery| drop(recoveries.spawn(recovery)));
             }
             let delay = match self.run_replication_pass(tracker).await.and(self.forget_departed(tracker).await) {
-                // Until something happens.
+                // Nothing to do until the next event.
                 Ok(()) if tracker.is_settled(self.view().number()) => None,
                 Ok(()) => Some(RECHECK_DELAY),
                 Err(error) => {
@@ -52,13 +53,13 @@ impl Node {
             };
             let view = self.view();
             let departed = self.unneeded_members(tracker, &view);
-            // Slots that come are seen to also where nobody keeps second copies: what there is of them can be read.
+            // Recover new slots even while replication is failing, so that they can at least be read.
             tokio::select! {
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
                 () = tracker.work.notified() => has_new_work = true,
                 () = self.wait_until_peers_replicated(&view, &departed), if !departed.is_empty() => tracker.departed.lock().clear(),
                 Some(_) = recoveries.join_next() => {}
-                // The sender is the node's.
+                // Cannot fail, because the node owns the sender.
                 _ = claims.changed() => has_new_work = true,
             }
         }
@@ -67,16 +68,16 @@ impl Node {
     async fn run_replication_pass(&self, tracker: &ReplicaTracker) -> Result<(), Error> {
         let (view, generation) = (self.view(), tracker.generation());
         if tracker.is_settled(view.number()) {
-            // Slots may have been taken over since it was.
+            // More recoveries may have finished since the view settled.
             self.clean_up_recovery_sources(tracker).await;
             return Ok(());
         }
-        // Before anything is taken down under this view: who may have it has to be known after a start (rule B6). Those before are to be
-        // asked until no member relies on them (rule B4, `departed.rs`).
+        // Persist the members before accepting writes under this view, so that a restart knows where replicas may be
+        // (B6). Earlier members stay listed until no member relies on them (B4, `departed.rs`).
         let mut members: BTreeSet<Arc<str>> = view.members().iter().map(|member| member.name.clone()).collect();
         let (missing, groups) = (tracker.missing_members(), self.write_behind_groups());
         if groups.is_empty() {
-            // Nobody can have anything of this run yet.
+            // No group is open, so no peer can have records from this incarnation.
             members.extend(tracker.unseen_members());
         } else {
             if missing.is_empty() && self.has_all_records(&view) && tracker.is_startup_recovery_done(&groups) {
@@ -99,7 +100,7 @@ impl Node {
         Ok(())
     }
 
-    /// Everything is where it has to be: those who told need not keep it.
+    /// Tells the sources of finished recoveries to drop their records. Call this only when replication is complete.
     async fn clean_up_recovery_sources(&self, tracker: &ReplicaTracker) {
         let finished = std::mem::take(&mut *tracker.pending_cleanup.lock());
         for FinishedRecovery { sources: members, groups, slots } in finished {
@@ -123,19 +124,20 @@ impl Node {
         }
     }
 
-    /// Begins no more flushes of these slots (rule C2). Those in flight end before this node reports the slots' records.
+    /// Stops new flushes of `slots` (C2). Flushes in flight finish before this node reports the slots' records.
     pub(crate) fn stop_flushing(&self, slots: &SlotSet) {
         if let Some(tracker) = self.replica_tracker().filter(|_| !slots.is_empty()) {
             let (records, slots) = (tracker.records.clone(), Arc::new(slots.clone()));
             let mut release = async move { records.release(slots, Instant::now()).await }.boxed();
-            // The first poll stops the flushers. In a task it could come after the next flush, or after the slots are back.
+            // Poll once inline, which stops the flushers. A spawned task might not run until after the next flush, or
+            // after the slots have returned.
             if (&mut release).now_or_never().is_none() {
                 tokio::spawn(release);
             }
         }
     }
 
-    /// The same, except for slots that this node acts for. It gathers the others anew if they come back, which resumes their flushes.
+    /// Stops flushing the `slots` that this node is not active for. If they return, recovery restarts their flushes.
     pub(crate) fn stop_flushing_inactive(&self, slots: &SlotSet) {
         self.with_flush_order_lock(|| {
             let active = self.ownership().unclaimed().difference(&self.ownership().lost());
@@ -143,14 +145,15 @@ impl Node {
         });
     }
 
-    /// Runs `stop`, which decides to stop flushers and does so. A takeover that begins meanwhile resumes them only afterwards.
+    /// Runs `stop`, which chooses flushers and stops them, under a lock. A concurrent takeover restarts them only after
+    /// it returns.
     pub(crate) fn with_flush_order_lock<T>(&self, stop: impl FnOnce() -> T) -> T {
         let _guard = self.replica_tracker().map(|tracker| tracker.flush_order.lock());
         stop()
     }
 
-    /// Flushes everything without waiting for more, then waits until others have what is left; until then at most. Gives back how many
-    /// writes are only here (rule H3).
+    /// Flushes records without delay until `flushed_by`, then waits up to `until` for peers to take over the rest (H3).
+    /// Returns the number of writes still pending on this node.
     pub async fn drain_records(&self, flushed_by: Instant, until: Instant) -> u64 {
         let Some(tracker) = self.replica_tracker() else { return 0 };
         tracker.records.drain(flushed_by).await;
@@ -160,7 +163,7 @@ impl Node {
         if !view.members().iter().any(|member| member.takes_keys() && member.name != *self.name()) {
             return remaining();
         }
-        // Who takes the slots says when it has all of them.
+        // The count drops when the new owners confirm that they have all the records.
         drop(timeout_at(until, self.wait_for_records(|| remaining() == 0)).await);
         remaining()
     }

@@ -1,4 +1,4 @@
-//! What nodes say to each other about records of writes.
+//! Node-to-node messages for replicating and recovering write-behind records.
 
 use std::sync::Arc;
 
@@ -7,113 +7,115 @@ use bytes::Bytes;
 use super::{Mark, Record, RecordId, RecordKey};
 use crate::{Version, placement::SlotSet};
 
-/// The most records, and the most marks, of one message.
+/// The maximum number of records in one message. The same limit applies to flush marks.
 pub const RECORDS_MAX: usize = 512;
 
-/// When a message takes no more records, in bytes of keys and values: what a gigabit link carries in 2 ms.
+/// The key and value bytes at which a message is full. A gigabit link carries this in 2 ms.
 pub const RECORDS_LEN: usize = 256 * 1024;
 
-/// The longest value that travels with its record, and the longest piece of one that travels by itself, in bytes.
+/// The largest value sent inline with its record, in bytes. Larger values are split into pieces of this size.
 pub const PIECE_LEN: usize = 256 * 1024;
 
-/// A record on its way.
+/// A record as sent between nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SentRecord {
-    /// The record. What it is held for is the receiver's to say.
+    /// The record. The receiver sets its holder.
     pub record: Record,
-    /// More than 0: the value, of so many bytes, is not with it and comes in pieces: before it to who keeps it, and as they are asked for
-    /// to who was told of it.
+    /// The length of a value that is sent separately in pieces, or 0 if it is inline. Replication pushes the pieces
+    /// before the record; recovery fetches them afterwards.
     pub large_value_len: u64,
 }
 
-/// Something about the records of a group.
+/// A request concerning the records of one group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecordsCall {
     /// The group's name.
     pub group: Arc<str>,
-    /// What.
+    /// The operation to perform.
     pub op: RecordsOp,
 }
 
-/// What is said about records.
+/// An operation on a peer's journal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RecordsOp {
-    /// They are to be kept as the second copies of who says it; the marks are to be taken down (rules B1 and B5).
+    /// Stores the records as replicas for the sender and persists the flush marks (B1, B5).
     Replicate {
-        /// At most [`RECORDS_MAX`], and [`RECORDS_LEN`] bytes unless it is one.
+        /// At most [`RECORDS_MAX`] records. Only a single record may exceed [`RECORDS_LEN`] bytes.
         records: Vec<SentRecord>,
-        /// At most [`RECORDS_MAX`].
+        /// At most [`RECORDS_MAX`] flush marks.
         marks: Vec<Mark>,
-        /// Up to which version marks of the group may have been forgotten; the least one, where that is not said.
+        /// The version up to which the sender may have dropped flush marks, or `Version::ZERO` if not reported.
         horizon: Version,
     },
-    /// A piece of a value whose record is about to come.
+    /// Delivers a piece of a large value ahead of its record.
     Piece {
-        /// The record.
+        /// The record that the value belongs to.
         id: RecordId,
-        /// Where in the value it begins.
+        /// The byte offset of the piece in the value.
         offset: u64,
-        /// At most [`PIECE_LEN`].
+        /// At most [`PIECE_LEN`] bytes.
         bytes: Bytes,
     },
-    /// Asks for all that the other has of slots, which it must have let go of; from after this record, or this mark (rule B4).
+    /// Requests the next page of the receiver's records and flush marks. The receiver must not be active for the slots
+    /// (B4).
     ///
-    /// With no slots it asks which members the receiver relies on for its own records, of all groups. The answer names them in `missing`.
+    /// With an empty slot set, asks instead which members the receiver relies on for its own records in any group. The
+    /// reply lists them in `missing`.
     Fetch {
-        /// Which slots.
+        /// The slots to fetch.
         slots: SlotSet,
-        /// The last that is known: records come first.
+        /// The last item received. Records come before marks.
         after: FetchCursor,
     },
-    /// Asks for a piece of a value of which was told.
+    /// Requests a piece of a fetched record's large value.
     FetchPiece {
-        /// The record.
+        /// The record that the value belongs to.
         id: RecordId,
-        /// Where in the value it begins.
+        /// The byte offset of the piece in the value.
         offset: u64,
     },
-    /// All that was told of these slots is where it has to be: what the other has of it need not be kept, but for second copies for who
-    /// says it.
+    /// Reports that the sender has recovered and replicated these slots. The receiver drops their records, except
+    /// replicas that it stores for the sender.
     Forget {
-        /// Which slots.
+        /// The recovered slots.
         slots: SlotSet,
     },
-    /// Who says it could not take a record down itself: the copy that the other keeps for it goes.
+    /// Drops a replica because the sender failed to append the record to its own journal.
     RollBack {
-        /// The record.
+        /// The record to drop.
         id: RecordId,
     },
 }
 
-/// How far the telling has come.
+/// The position at which a paged fetch of records and flush marks continues.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub enum FetchCursor {
-    /// It begins.
+    /// At the beginning.
     #[default]
     Start,
-    /// This record.
+    /// After this record.
     Record(RecordId),
-    /// This key's mark.
+    /// After this key's flush mark.
     Mark(RecordKey),
 }
 
-/// What a node answers to what is said about records.
+/// The reply to a [`RecordsCall`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RecordsReply {
-    /// It is done, and outlasts the machine.
+    /// The operation succeeded, and its journal changes are durable.
     Done,
-    /// Some of what there is, in order. Nothing more is left when nothing comes.
+    /// One page of records or flush marks, in order. An empty page signals the end.
     Page {
-        /// As in [`RecordsOp::Replicate`].
+        /// The records, with the same limits as in [`RecordsOp::Replicate`].
         records: Vec<SentRecord>,
-        /// After the last record: at most [`RECORDS_MAX`].
+        /// At most [`RECORDS_MAX`] flush marks, sent after the last record.
         marks: Vec<Mark>,
-        /// Members that the other itself has asked for records of these slots without an answer. Its own name is among them where it did not
-        /// have all records of theirs when it let go of them, so that it can't say whether they still wait.
+        /// The members that did not respond to the responder's own recovery of these slots. It lists itself if it
+        /// released the slots before recovering them, and so cannot confirm that the records are pending.
         missing: Vec<Arc<str>>,
-        /// As in [`RecordsOp::Replicate`].
+        /// The version up to which the responder may have dropped flush marks, or `Version::ZERO` if not reported.
         horizon: Version,
     },
-    /// A piece of a value; nothing, where it ends or the record is gone.
+    /// A piece of a value. Empty if the value has ended or the record no longer exists.
     Piece(Bytes),
 }

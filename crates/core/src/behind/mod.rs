@@ -1,11 +1,14 @@
-//! Write-behind: writes that are acknowledged once they are on disks, and reach their origin later (rules B1 to B7).
+//! Write-behind: a write is acknowledged once it is on disk and is flushed to the origin later (B1 to B7).
 //!
-//! [`Records`] is the seam to what keeps them on this node's disk and brings them to the origin; `record.rs` says what they are. What
-//! a group does about them is in `group/behind.rs`. `replica_tracker.rs` says of which slots this node has all the records that there are, and
-//! `maintenance.rs` sees to it that it does: `recovery.rs` gets them from other nodes, and `replicas.rs` sees to second copies.
+//! - `record.rs` defines records and flush marks.
+//! - [`Records`] is the interface to the journal, which stores them locally and flushes them.
+//! - `replica_tracker.rs` tracks the slots for which this node has every record.
+//! - `maintenance.rs` is the background task. It recovers records from peers (`recovery.rs`) and replicates them
+//!   (`replicas.rs`).
+//! - `group/behind.rs` connects all this to a group's reads and writes.
 //!
-//! **Who keeps records decides nothing**: which of them are this node's to flush, when a slot is answered for, where the second copy is
-//! and what becomes of cached values is decided here.
+//! **The journal makes no decisions.** This module decides which records the node flushes, when a slot is served, where
+//! replicas go and what happens to cached values.
 
 mod coverage;
 mod departed;
@@ -37,90 +40,94 @@ pub(crate) use replicas::{RecordDurability, unconfirmed_replica_error};
 
 use crate::{Error, Group, Store, Version, placement::SlotSet, version::HybridTime};
 
-/// Which part of a group's capacity its unflushed writes may take at a node: one in so many (rule B3). They can't be evicted, so that
-/// the rest of the cache would have to make room.
+/// A group's unflushed writes may use at most `capacity / UNFLUSHED_PART` on a node (B3). They cannot be evicted, so
+/// they displace cached entries.
 pub const UNFLUSHED_PART: u64 = 4;
 
-/// What a group has on this node's disk, and what was brought to its origin.
+/// A group's journal and flush statistics on this node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct RecordStats {
-    /// Records that this node is to flush.
+    /// The number of records that this node has yet to flush.
     pub pending: u64,
-    /// What those take, in bytes.
+    /// The size of the pending records, in bytes.
     pub pending_bytes: u64,
-    /// When the oldest of them was written, by the wall clock, in milliseconds since 1970.
+    /// When the oldest pending record was written, in milliseconds since the Unix epoch.
     pub oldest_ms: Option<u64>,
-    /// Records that it keeps for other nodes.
+    /// The number of replicas stored for other nodes.
     pub copies: u64,
-    /// Writes that were given up and nobody has seen to.
+    /// The number of abandoned writes that have not been retried or dropped.
     pub dead_letters: u64,
-    /// Changes that the origin took, since the node started.
+    /// The number of changes that the origin accepted since the node started.
     pub flushed: u64,
-    /// Changes for which it had something newer.
+    /// The number of changes rejected because the origin had a newer version.
     pub conflicts: u64,
-    /// Changes that are tried again.
+    /// The number of changes that failed and were scheduled for a retry.
     pub failed: u64,
 }
 
-/// What keeps records on this node's disk, and brings those that are this node's to their origins. One for a node.
+/// A node's journal: stores records on disk and flushes those that the node owns to their origins.
 ///
-/// Everything that changes it outlasts the machine once it is answered. The crate `larder-origin` has one, `Behind`, over its
-/// journal; the feature `testing` has one in memory.
+/// Every change is durable once its future completes. `larder-origin` provides the on-disk implementation, `Behind`;
+/// the `testing` feature provides one in memory.
 pub trait Records: Send + Sync + 'static {
-    /// The greatest clock reading in it: this node's versions go on above.
+    /// Returns the greatest timestamp in the journal. The node issues only versions above it.
     fn floor(&self) -> HybridTime;
 
-    /// The members that it was last told of; nothing where it never was.
+    /// Returns the member list that was last stored, if any.
     fn members(&self) -> Option<Vec<Arc<str>>>;
 
-    /// Remembers these members.
+    /// Persists the member list.
     fn remember_members(&self, members: Vec<Arc<str>>) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// Takes records down, all or none. One that is there already is replaced, so that its holder can change.
+    /// Appends records atomically. An existing record is replaced, which allows its holder to change.
     ///
-    /// An error of a kind other than [`Indeterminate`](crate::ErrorKind::Indeterminate) says that none was.
+    /// Any error other than [`Indeterminate`](crate::ErrorKind::Indeterminate) means that nothing was appended.
     fn append(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>>;
 
-    /// Takes records down as [`append`](Self::append) does, and none is [buried](Appended::Buried), however old it is: it is known that they
-    /// wait, or will be.
+    /// Like [`append`](Self::append), but never turns an old record into a [dead letter](Appended::Buried). The caller
+    /// knows that the records are pending, or checks their age later.
     fn append_of_any_age(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
         self.append(records)
     }
 
-    /// Up to which version marks of a group may have been forgotten, here or where that was [told](Self::raise_horizon) of: of a record that is
-    /// as old nobody knows by its mark whether it was flushed (rule B5). The least version: none were.
+    /// Returns the group's horizon: the version up to which flush marks may have been dropped, here or [on a
+    /// peer](Self::raise_horizon).
+    ///
+    /// Marks cannot show whether a record this old was flushed (B5). `Version::ZERO` means that no mark was dropped.
     fn horizon(&self, _group: &str) -> Version {
         Version::ZERO
     }
 
-    /// Marks of a group were forgotten elsewhere, up to this version.
+    /// Records that a peer has dropped flush marks of a group up to the given version.
     fn raise_horizon(&self, _group: Arc<str>, _to: Version) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(ready(Ok(())))
     }
 
-    /// Takes marks down. The records up to them go.
+    /// Persists flush marks and removes the records that they cover.
     fn settle(&self, marks: Vec<Mark>) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// Makes dead letters of these records, with what was gathered under them, for these reasons; their keys are marked.
+    /// Moves records to the dead letters, each with a reason, along with the older records that they supersede. Their
+    /// keys get flush marks.
     fn bury(&self, letters: Vec<(RecordId, Arc<str>)>) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// Holds these records for another reason from now on, as far as they are there.
+    /// Changes the holder of the given records. Missing records are skipped.
     fn hold(&self, ids: Vec<RecordId>, holder: Holder) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// Drops these records, without marks.
+    /// Removes records without writing flush marks.
     fn discard(&self, ids: Vec<RecordId>) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// The version of the newest record of a key, whatever it is held for. Nothing is waited for.
+    /// Returns the version of a key's newest record, whether owned or a replica. Does not block.
     fn newest_version(&self, place: &RecordKey) -> Option<Version>;
 
-    /// This record.
+    /// Reads the record with the given ID.
     fn record(&self, id: RecordId) -> BoxFuture<'_, Result<Option<Record>, Error>>;
 
-    /// The newest record of a key.
+    /// Reads the newest record of a key.
     fn newest(&self, place: RecordKey) -> BoxFuture<'_, Result<Option<Record>, Error>>;
 
-    /// Records of a group in these slots, by slot and key, those of a key by version; from after the one given, as many as are
-    /// convenient, and about so many bytes of them. None are left when none come.
+    /// Reads the next page of a group's records in `slots`, ordered by slot, key and version.
+    ///
+    /// The page starts behind `after` and holds up to roughly `bytes_max` bytes. Only an empty page signals the end.
     fn records(
         &self,
         group: Arc<str>,
@@ -129,7 +136,7 @@ pub trait Records: Send + Sync + 'static {
         bytes_max: usize,
     ) -> BoxFuture<'_, Result<Vec<Record>, Error>>;
 
-    /// Marks of a group in these slots, likewise.
+    /// Reads the next page of a group's flush marks in `slots`. An empty page signals the end.
     fn marks(
         &self,
         group: Arc<str>,
@@ -137,31 +144,33 @@ pub trait Records: Send + Sync + 'static {
         after: Option<RecordKey>,
     ) -> BoxFuture<'_, Result<Vec<Mark>, Error>>;
 
-    /// What a group has in it.
+    /// Returns the statistics of a group.
     fn stats(&self, group: &str) -> RecordStats;
 
-    /// Why nothing is taken down any more, if that is so: the node has to say so and to be started anew (rule B7).
+    /// Returns the error that stopped the journal from accepting writes, if any. The node must report it and be
+    /// restarted (B7).
     fn failure(&self) -> Option<Error>;
 
-    /// A group opens whose records go to `store`. It is told what became of them ([`Group::flushed`]), and its
-    /// [turns](Group::origin_turn) are waited for. Nothing is flushed until it is [taken up](Self::take_up) or
-    /// [recorded](Self::recorded).
+    /// Registers a group whose records are flushed to `store`.
+    ///
+    /// Each flush waits for an [origin permit](Group::origin_turn) and reports its outcome to [`Group::flushed`]. A
+    /// record is flushed only after [`take_up`](Self::take_up) or [`recorded`](Self::recorded) has covered it.
     fn open(&self, group: &Group, store: Arc<dyn Store>, write_delay: Duration);
 
-    /// This node is to flush all that it holds as owner of these slots from now on, of all groups.
+    /// Starts flushing the records that this node owns in `slots`, in all groups.
     fn take_up(&self, slots: Arc<SlotSet>) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// The same of one group. Who knows no such difference does it for all.
+    /// Like [`take_up`](Self::take_up), for one group. The default implementation applies to all groups.
     fn take_up_in(&self, _group: &Arc<str>, slots: Arc<SlotSet>) -> BoxFuture<'_, Result<(), Error>> {
         self.take_up(slots)
     }
 
-    /// A record that this node is to flush was taken down.
+    /// Schedules a newly appended record for flushing.
     fn recorded(&self, id: &RecordId);
 
-    /// This node flushes nothing of these slots any more. Answered when nothing of them is under way, or at `until`.
+    /// Stops flushing `slots`. Completes when none of their flushes is in flight, or at `until`.
     fn release(&self, slots: Arc<SlotSet>, until: Instant) -> BoxFuture<'_, ()>;
 
-    /// Flushes everything without delay. Answered when all is flushed or at `until`, with how many keys are left.
+    /// Flushes all records without delay. Completes when done or at `until`, and returns the number of unflushed keys.
     fn drain(&self, until: Instant) -> BoxFuture<'_, usize>;
 }

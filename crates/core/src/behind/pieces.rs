@@ -1,4 +1,4 @@
-//! Records on their way: long values go in pieces, ahead of their records.
+//! Packs records into messages, and splits and reassembles values that are too large to send inline.
 
 use std::{collections::HashMap, iter::Peekable, sync::Arc, time::Duration};
 
@@ -11,13 +11,13 @@ use super::{
 };
 use crate::{Change, Error, ErrorKind, Moment, Value};
 
-/// The most bytes of values of which pieces have come and not all: eight of the longest that groups allow unless told otherwise.
+/// The maximum total size of partly received values: eight values of the default maximum size.
 const PARTIAL_LEN_MAX: usize = 64 << 20;
 
-/// How long a value is waited for of which no more pieces come.
+/// How long a partly received value is kept after its latest piece.
 const PARTIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Values of which pieces have come, by who sends them.
+/// Reassembles large values from their pieces, per sender and record.
 #[derive(Default)]
 pub(super) struct ValueAssembler(Mutex<PartialValues>);
 
@@ -28,7 +28,7 @@ struct PartialValues {
 }
 
 impl ValueAssembler {
-    /// Takes a piece. Pieces come in order; one at the start begins anew.
+    /// Appends a piece. Pieces must arrive in order, and offset 0 restarts the value.
     pub(super) fn add(
         &self,
         from: &Arc<str>,
@@ -63,7 +63,7 @@ impl ValueAssembler {
         Ok(())
     }
 
-    /// The record, with its value, if that has come.
+    /// Returns the record with its reassembled value. Fails if pieces are missing.
     pub(super) fn assemble(&self, from: &Arc<str>, sent: SentRecord) -> Result<Record, Error> {
         let SentRecord { record, large_value_len } = sent;
         if large_value_len == 0 {
@@ -77,7 +77,7 @@ impl ValueAssembler {
     }
 }
 
-/// A record whose value came by itself.
+/// Attaches a separately sent value to its record, checking the length.
 pub(super) fn with_value(record: Record, bytes: Bytes, large_value_len: u64) -> Result<Record, Error> {
     if bytes.len() as u64 != large_value_len {
         return Err(invalid("a value has another length than was announced"));
@@ -91,7 +91,7 @@ pub(super) fn with_value(record: Record, bytes: Bytes, large_value_len: u64) -> 
     Ok(Record { change: Change::Put(value), ..record })
 }
 
-/// A record as it is sent, and its value if that has to go by itself.
+/// Prepares a record for sending. A value that is too large to send inline is returned separately.
 pub(super) fn split_for_sending(record: Record) -> (SentRecord, Option<Bytes>) {
     match &record.change {
         Change::Put(value) if value.len() > PIECE_LEN => {
@@ -107,7 +107,7 @@ pub(super) fn split_for_sending(record: Record) -> (SentRecord, Option<Bytes>) {
     }
 }
 
-/// What a record takes with its value, in bytes.
+/// Returns the size of a record's key and value, in bytes.
 fn record_len(record: &Record) -> usize {
     let value_len = match &record.change {
         Change::Put(value) => value.len(),
@@ -116,13 +116,13 @@ fn record_len(record: &Record) -> usize {
     record.id.place.key.as_bytes().len() + value_len
 }
 
-/// As many of these records as go into a message; the others are left.
+/// Takes as many records as fit into one message.
 pub(super) fn take_message(records: &mut Peekable<impl Iterator<Item = SentRecord>>) -> Vec<SentRecord> {
     take_batch(records, |sent| record_len(&sent.record))
 }
 
-/// As many of these records as go to who keeps copies at a time; the others are left. Of a value that goes by itself all counts, so
-/// that at most one waits for its record there.
+/// Takes the next batch of records to replicate. Large values count in full, so the receiver buffers at most one per
+/// batch.
 pub(super) fn take_replica_batch(records: &mut Peekable<impl Iterator<Item = Record>>) -> Vec<Record> {
     take_batch(records, record_len)
 }

@@ -1,12 +1,13 @@
-//! [`Record`]: a write that its origin does not have yet; [`Mark`]: up to which version a key is there.
+//! A [`Record`] is a write that has not reached its origin yet. A [`Mark`] states up to which version a key has been
+//! flushed.
 //!
-//! What they look like on a disk is the affair of who keeps them, and what they look like on the wire that of the transport.
+//! The journal defines their disk format, and the transport their wire format.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{Change, Key, Version, placement::Slot};
 
-/// A key of a group.
+/// A key together with its group and slot.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RecordKey {
     /// The group.
@@ -18,20 +19,20 @@ pub struct RecordKey {
 }
 
 impl RecordKey {
-    /// The place of a group's key.
+    /// Combines a group name and a key, and computes their slot.
     pub fn new(group: impl Into<Arc<str>>, key: Key) -> Self {
         let group = group.into();
         Self { slot: Slot::of(&group, key.as_bytes()), group, key }
     }
 
-    /// The record of this version here.
+    /// Returns the ID of this key's record with the given version.
     #[must_use]
     pub const fn at(self, version: Version) -> RecordId {
         RecordId { place: self, version }
     }
 }
 
-/// Keys may be secrets, so that only their length and first bytes are shown.
+/// Shows only the key's length and first bytes, because keys may be secret.
 impl fmt::Display for RecordKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {:?}", self.group, self.key)
@@ -44,12 +45,12 @@ impl fmt::Debug for RecordKey {
     }
 }
 
-/// A write: where, and its version, which no other write of the cluster has.
+/// Identifies a write by its key and its version, which is unique in the cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RecordId {
-    /// Where.
+    /// The key that was written.
     pub place: RecordKey,
-    /// Which.
+    /// The version of the write.
     pub version: Version,
 }
 
@@ -65,16 +66,16 @@ impl fmt::Debug for RecordId {
     }
 }
 
-/// What a node holds a record for.
+/// The role in which a node stores a record.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Holder {
-    /// It owned the slot when it took the write, or took the record over since: it is to flush it.
+    /// This node must flush the record. It accepted the write as the slot's owner or took it over later.
     Owner,
-    /// It keeps the second copy for the member of this name, which is to flush it.
+    /// This node stores a replica for the named member, which must flush the record.
     CopyFor(Arc<str>),
 }
 
-/// A write that its origin does not have yet.
+/// A write that has not reached its origin yet.
 ///
 /// # Examples
 ///
@@ -88,42 +89,42 @@ pub enum Holder {
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// Which write it is.
+    /// The key and version of the write.
     pub id: RecordId,
-    /// What is to become of the key. Of a value its bytes, content type and tags are kept.
+    /// The put or delete. A put stores the value's bytes, content type and tags.
     pub change: Change,
-    /// How long the value is fresh once it was looked up, if its writer said so.
+    /// How long the value stays fresh after it is looked up, if the writer set a TTL.
     pub ttl: Option<Duration>,
-    /// The writer's own, if there was one.
+    /// The idempotency key that the writer supplied, if any.
     pub idempotency_key: Option<Arc<str>>,
-    /// What this node holds it for.
+    /// Whether this node owns the record or stores it as a replica.
     pub holder: Holder,
-    /// When it was first taken down, by the wall clock, in milliseconds since 1970; 0 has who keeps it fill it in.
+    /// When the record was first appended, in milliseconds since the Unix epoch. If 0, the journal fills it in.
     pub written_ms: u64,
 }
 
 impl Record {
-    /// A write that this node took as owner, now.
+    /// Creates a record owned by this node. The journal timestamps it on append.
     #[must_use]
     pub const fn new(id: RecordId, change: Change) -> Self {
         Self { id, change, ttl: None, idempotency_key: None, holder: Holder::Owner, written_ms: 0 }
     }
 
-    /// The same, of a value that is fresh for so long.
+    /// Sets how long the value stays fresh.
     #[must_use]
     pub const fn with_ttl(mut self, ttl: Option<Duration>) -> Self {
         self.ttl = ttl;
         self
     }
 
-    /// The same, with its writer's idempotency key.
+    /// Sets the writer's idempotency key.
     #[must_use]
     pub fn with_idempotency_key(mut self, key: impl Into<Arc<str>>) -> Self {
         self.idempotency_key = Some(key.into());
         self
     }
 
-    /// The same, held for this reason.
+    /// Sets the role in which the record is stored.
     #[must_use]
     pub fn held_as(mut self, holder: Holder) -> Self {
         self.holder = holder;
@@ -131,54 +132,54 @@ impl Record {
     }
 }
 
-/// That a key's writes up to a version are at the origin, or need not go there any more.
+/// A flush mark: a key's writes up to a version have reached the origin or no longer need to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mark {
     /// The key.
     pub place: RecordKey,
-    /// The newest version that is settled.
+    /// The newest version that the mark covers.
     pub version: Version,
-    /// When it was settled, by the wall clock, in milliseconds since 1970; 0 has who keeps it fill it in.
+    /// When the mark was written, in milliseconds since the Unix epoch. If 0, the journal fills it in.
     pub written_ms: u64,
 }
 
 impl Mark {
-    /// That everything up to `version` is settled, now.
+    /// Creates a mark that covers the key's writes up to `version`.
     #[must_use]
     pub const fn new(place: RecordKey, version: Version) -> Self {
         Self { place, version, written_ms: 0 }
     }
 }
 
-/// What became of a record that was to be taken down.
+/// The outcome of appending a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Appended {
-    /// It is there.
+    /// The record was stored.
     Stored,
-    /// Its key has a mark of its version or a later one: it needs no keeping.
+    /// The record was skipped, because a flush mark already covers its version.
     Settled,
-    /// It is older than marks that were forgotten, so that nobody knows whether it was flushed: it is among the dead letters.
+    /// The record became a dead letter. It is older than the horizon, so it may already have been flushed.
     Buried,
 }
 
-/// How a key's changes up to a version came to their end.
+/// The final outcome of flushing a key's changes up to a version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Settled {
-    /// The origin has them.
+    /// The origin accepted the changes.
     Flushed,
-    /// The origin has something newer.
+    /// The origin has a newer version.
     Conflict,
-    /// The origin refuses them for good, for this reason.
+    /// The origin rejected the changes permanently, for the given reason.
     Refused(Arc<str>),
 }
 
-/// What is to be taken down before the key is flushed again.
+/// The result of a flush. It must be persisted before the key is flushed again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Settlement {
     /// The key.
     pub key: Key,
-    /// Up to which version.
+    /// The newest version that the flush covered.
     pub version: Version,
-    /// How.
+    /// The outcome of the flush.
     pub how: Settled,
 }

@@ -1,11 +1,12 @@
-//! Gathering: a node that comes to act for slots gets the records of them from all members that may have any (rules B4 and B6).
+//! Recovery: a node that becomes active for slots fetches their records from every member that may have any (B4, B6).
 //!
-//! Each record is on two disks. So all of them are here once every member but one has told what it has; one that does not answer is done
-//! without. After a start that is not so: what this node had may have been taken over and flushed by others meanwhile, and everybody has
-//! to be heard. Where the list of members is fixed and the journal knows it, those who can't be reached are done without: they can have taken over
-//! only while this node was off the list, and the members that did are on it now. A group that is opened later has a start of its own.
+//! Each record is on two disks, so recovery is normally complete once all members but one have responded. After a
+//! restart all must respond, because peers may have taken over and flushed this node's records in the meantime. The
+//! exception is a static member list that matches the journal's. There unreachable members are skipped: a peer can only
+//! have taken over while this node was off the list, and any that did is on it now. A group that is opened later runs
+//! its own startup recovery.
 //!
-//! A gathered record may be too old to be flushed: `horizon.rs` decides that when all members have answered (rule B5).
+//! A recovered record may be too old to flush. `horizon.rs` decides that after the members have responded (B5).
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -31,47 +32,46 @@ use crate::{
     rules::{Rule, is_enabled},
 };
 
-/// How long a member may take to answer beyond the time that a flush may take, which it has to let end.
+/// The time a member gets to respond, in addition to the time it needs to finish flushes in flight.
 const FETCH_GRACE: Duration = Duration::from_secs(3);
 
-/// The pause before a member is asked again; it doubles.
+/// The initial retry backoff, doubled on each attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 
-/// The longest such pause.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The pause after the journal could not be written.
+/// The delay before retrying a failed journal write.
 const JOURNAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Why a record that came back is a dead letter.
+/// The dead letter reason for a recovered record that is too old to flush.
 const TOO_OLD: &str = "it came back late, and may have been at the origin before newer writes: see what the origin has, then retry or drop it";
 
-/// Slots whose records are being gathered.
+/// A recovery in progress for a set of slots and groups.
 pub(super) struct Recovery {
     id: u64,
-    /// Those of these groups, by their names: a node does not hold its groups.
+    /// The groups being recovered. Stored by name, because a node does not keep its groups alive.
     groups: Arc<[Arc<str>]>,
     slots: SlotsByTerm,
-    /// Who is to be asked and was not yet.
+    /// Members that have not been queried yet.
     to_query: BTreeSet<Arc<str>>,
-    /// Who has not told all.
+    /// Members that have not sent all their records yet.
     pending: BTreeSet<Arc<str>>,
-    /// Those of them that can't be reached.
+    /// Pending members that could not be reached.
     unreachable: BTreeSet<Arc<str>>,
     responded: BTreeSet<Arc<str>>,
-    /// The members that handed the slots over. They have the records, or say which members do.
+    /// The members that released the slots. They have the records or know which members do.
     releasers: BTreeSet<Arc<str>>,
     /// Departed members that are asked only while a releaser can't be reached.
     departed: BTreeSet<Arc<str>>,
-    /// How many may be done without.
+    /// How many unreachable members may be skipped.
     missing_max: usize,
     is_forced: bool,
     age_check: AgeCheck,
-    /// Slots that went on to other nodes, which have all their records by now, by group.
+    /// Slots that a later owner has fully recovered, by group.
     recovered_elsewhere: HashMap<Arc<str>, SlotSet>,
 }
 
-/// What a node gives up to go on without members that don't answer.
+/// The result of a forced takeover: the slots that stopped waiting, and the members whose records were given up.
 ///
 /// ```
 /// use larder_core::behind::Takeover;
@@ -81,9 +81,9 @@ pub(super) struct Recovery {
 /// ```
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Takeover {
-    /// How many slots waited.
+    /// The number of slots that were waiting.
     pub slots: usize,
-    /// For whom.
+    /// The members that had not responded.
     pub without: Vec<Arc<str>>,
 }
 
@@ -102,7 +102,7 @@ impl fmt::Display for Takeover {
 }
 
 impl Recovery {
-    /// The members that are to be asked now.
+    /// Removes and returns the members to query next.
     fn take_members_to_query(&mut self) -> BTreeSet<Arc<str>> {
         if self.releasers.is_subset(&self.responded) {
             self.pending.retain(|name| !self.departed.contains(name));
@@ -116,13 +116,13 @@ impl Recovery {
         std::mem::take(&mut self.to_query)
     }
 
-    /// Whether all is here, or as much as can be.
+    /// Returns whether enough members have responded, or a takeover was forced.
     fn is_complete(&self) -> bool {
         let can_miss = self.pending.len() <= self.missing_max && self.pending.is_subset(&self.unreachable);
         self.is_forced || can_miss
     }
 
-    /// Whether all its slots were gathered by later owners, or belong to a later gathering.
+    /// Returns whether every slot was recovered by a later owner or has moved to a later recovery.
     fn is_obsolete(&self) -> bool {
         let slots = self.slots.all();
         let is_passed_on =
@@ -130,14 +130,13 @@ impl Recovery {
         slots.is_empty() || self.groups.iter().all(is_passed_on)
     }
 
-    /// Whether it is about records of this group.
     fn has_group(&self, group: &str) -> bool {
         self.groups.iter().any(|found| **found == *group)
     }
 }
 
 impl ReplicaTracker {
-    /// Members that have not told this node what a group has of some of these slots.
+    /// Returns the members that have not yet sent the group's records for some of `slots`.
     pub(super) fn missing_members_for(&self, group: &str, slots: &SlotSet) -> Vec<Arc<str>> {
         let recoveries = self.recoveries.lock();
         let overlaps = |it: &&Recovery| it.has_group(group) && !it.slots.all().is_disjoint(slots);
@@ -146,12 +145,12 @@ impl ReplicaTracker {
         missing.into_iter().collect()
     }
 
-    /// Members that have not told what they may have of any slots.
+    /// Returns the members that any recovery is still waiting for.
     pub(super) fn missing_members(&self) -> BTreeSet<Arc<str>> {
         self.recoveries.lock().iter().flat_map(|recovery| recovery.pending.iter().cloned()).collect()
     }
 
-    /// Another node has all records of these slots, so the members that this node did not hear about them are not missing any more.
+    /// Stops waiting for the records of `slots`, because another node has recovered all of them.
     pub(super) fn mark_recovered_elsewhere(&self, group: &Arc<str>, slots: &SlotSet) {
         let mut recoveries = self.recoveries.lock();
         for recovery in recoveries.iter_mut().filter(|recovery| recovery.has_group(group)) {
@@ -165,7 +164,7 @@ impl ReplicaTracker {
         }
     }
 
-    /// Whether the journal holds this record as its owner.
+    /// Returns whether the journal holds the record as its owner rather than as a replica.
     async fn owns(&self, id: &RecordId) -> Result<bool, Error> {
         Ok(self.records.record(id.clone()).await?.is_some_and(|record| record.holder == Holder::Owner))
     }
@@ -174,7 +173,8 @@ impl ReplicaTracker {
         self.recoveries.lock().iter_mut().find(|recovery| recovery.id == id).map(update)
     }
 
-    /// A member has told all that it has, and whom it has not heard itself.
+    /// Notes that member `name` has sent all its records, and adds the members that it was still waiting for to the
+    /// recovery.
     fn mark_responded(&self, id: u64, me: &Arc<str>, name: &Arc<str>, missing: Vec<Arc<str>>) {
         self.with_recovery(id, |recovery| {
             recovery.pending.remove(name);
@@ -197,19 +197,19 @@ impl ReplicaTracker {
 }
 
 impl Node {
-    /// Begins to gather records of slots that this node has come to act for. Gives back what is to be polled for that.
+    /// Starts recovering the records of newly active slots. Returns one future per recovery for the caller to run.
     pub(super) fn start_recoveries(
         &self,
         tracker: &ReplicaTracker,
         view: &View,
     ) -> Vec<impl Future<Output = ()> + Send + use<>> {
         let (held, groups) = (SlotsByTerm::from_pairs(self.ownership().unrecovered()), self.write_behind_groups());
-        // What is asked before there is a group is asked of none (rule B6).
+        // Recovery is per group, so it must wait until a group is open (B6).
         if held.is_empty() || groups.is_empty() {
             return Vec::new();
         }
         let mut recoveries = tracker.recoveries.lock();
-        // Groups that lack the same, and are as far, are gathered together.
+        // Groups share a recovery if they lack the same slots and agree on whether it is their startup recovery.
         let mut batches: Vec<(bool, SlotsByTerm, Vec<Arc<str>>)> = Vec::new();
         for group in &*groups {
             let (is_past_startup, mut unrecovered) = tracker.unrecovered(group.name(), &held);
@@ -225,7 +225,7 @@ impl Node {
         batches.retain(|(_, slots, _)| !slots.is_empty());
         let (before, remembered) = (&tracker.previous_members, tracker.records.members());
         let present: BTreeSet<Arc<str>> = view.members().iter().map(|member| member.name.clone()).collect();
-        // A journal that knows of none has just been made, perhaps in the place of one that was lost.
+        // A journal without a member list is new and may have replaced a lost one.
         let has_same_members = before.as_ref().is_some_and(|names| names.iter().cloned().eq(present.iter().cloned()));
         let trusts_journal = (tracker.is_static && has_same_members) || !is_enabled(Rule::B6);
         let mut started = Vec::with_capacity(batches.len());
@@ -241,7 +241,7 @@ impl Node {
             if !(is_past_startup || trusts_journal) {
                 missing.extend(tracker.unseen_members());
             }
-            // What an earlier gathering of the slots has not got is still to be had.
+            // Also wait for the members that earlier recoveries of these slots were waiting for.
             let is_earlier = |recovery: &&Recovery| {
                 let shares_group = groups.iter().any(|group| recovery.has_group(group));
                 shares_group && !recovery.slots.all().is_disjoint(&slots.all())
@@ -277,7 +277,7 @@ impl Node {
                 recovered_elsewhere: HashMap::new(),
             });
         }
-        // Of these slots this node has let go since.
+        // Remove slots from older recoveries if they are now being recovered under a new term.
         let restarted =
             started.iter().fold(SlotSet::default(), |restarted, recovery| restarted.union(&recovery.slots.all()));
         for recovery in recoveries.iter_mut() {
@@ -293,20 +293,20 @@ impl Node {
         tasks
     }
 
-    /// Of those of these slots of which no group lacks anything all records are here.
+    /// Marks the `slots` that every group has recovered in the claim state.
     fn publish_recovered(&self, tracker: &ReplicaTracker, slots: SlotsByTerm) {
         let (groups_opened, groups) = (tracker.groups_opened(), self.write_behind_groups());
         let without =
             |slots: SlotsByTerm, group: &Group| slots.difference(&tracker.unrecovered(group.name(), &slots).1);
         self.ownership().mark_recovered(&groups.iter().fold(slots, without).pairs());
         if tracker.groups_opened() != groups_opened {
-            // One that has opened meanwhile may lack some.
+            // A group was opened in the meantime and may still lack records.
             self.ownership().reset_recovered();
             tracker.work.notify_one();
         }
     }
 
-    /// Gathers until all is here, then takes it over.
+    /// Fetches records until the recovery is complete, then takes ownership of them.
     async fn run_recovery(self, id: u64) {
         let Some(tracker) = self.replica_tracker() else { return };
         let mut fetches = FuturesUnordered::new();
@@ -321,7 +321,7 @@ impl Node {
                 break;
             }
             if self.recovering_slots(tracker, id).is_empty() {
-                // What is missing stays known, for who claims the slots now.
+                // Leave the recovery registered, so that the next claimer learns which members are missing.
                 return;
             }
             for name in to_query {
@@ -345,12 +345,12 @@ impl Node {
         tracker.work.notify_one();
     }
 
-    /// The slots of a gathering that this node still acts for.
+    /// Returns the slots of a recovery that this node is still active for.
     fn recovering_slots(&self, tracker: &ReplicaTracker, id: u64) -> SlotSet {
         tracker.with_recovery(id, |recovery| self.ownership().still_held(&recovery.slots.pairs())).unwrap_or_default()
     }
 
-    /// The slots of a gathering that this member acted for until it let go of them for this node.
+    /// Returns the slots of a recovery that member `from` released to this node.
     fn slots_released_by(&self, tracker: &ReplicaTracker, id: u64, from: &str) -> SlotSet {
         let (slots, now) =
             (tracker.with_recovery(id, |recovery| recovery.slots.pairs()).unwrap_or_default(), self.clock().now());
@@ -358,22 +358,23 @@ impl Node {
         slots.iter().filter(|pair| was_released(pair)).map(|(slot, _)| *slot).collect()
     }
 
-    /// Has a member tell all that it has of slots, as often as it takes. Gives back whom that one has not heard.
+    /// Fetches a member's records, retrying until it succeeds. Returns the members that it was itself still waiting
+    /// for.
     async fn fetch_records(&self, id: u64, from: &Arc<str>) -> Vec<Arc<str>> {
         let Some(tracker) = self.replica_tracker() else { return Vec::new() };
         let (mut backoff, mut released, mut has_marks) = (BACKOFF_MIN, SlotSet::default(), false);
         loop {
-            // Some may have gone on to others meanwhile, who act for them.
+            // Some slots may have moved to other nodes since the last attempt.
             let slots = self.recovering_slots(tracker, id);
             if slots.is_empty() {
-                // The member stays unheard. `run_recovery` sees the same change of the claims, and drops this future.
+                // The member stays pending. `run_recovery` sees the same claim change and drops this future.
                 return std::future::pending().await;
             }
-            // That is known for a while only.
+            // Accumulate across retries, because the releaser is known only while the handoff window is open.
             released = released.union(&self.slots_released_by(tracker, id, from));
             match self.try_fetch_records(tracker, id, from, &slots, &released, &mut has_marks).await {
                 Ok(missing) => return missing,
-                // It has no journal, and so nothing to tell.
+                // The member has no journal, and therefore no records.
                 Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return Vec::new(),
                 Err(error) => {
                     tracing::debug!(%from, %error, "a member does not tell what records of writes it has");
@@ -394,7 +395,7 @@ impl Node {
         released: &SlotSet,
         has_marks: &mut bool,
     ) -> Result<Vec<Arc<str>>, PeerError> {
-        // Why records could not be kept, if some could not.
+        // `append_error` is set if the journal had no room for some records.
         let (mut all_missing, mut append_error) = (Vec::new(), None);
         let names = tracker.with_recovery(id, |recovery| recovery.groups.clone()).unwrap_or_default();
         let prefers_own = tracker.with_recovery(id, |recovery| recovery.age_check.prefers_own()).unwrap_or_default();
@@ -408,7 +409,7 @@ impl Node {
                 else {
                     return Err(PeerError::interrupted("it answered something else than it was asked"));
                 };
-                // Who had not heard everybody either can't say what still waits.
+                // A member that had not finished its own recovery cannot know which records are still pending.
                 let had_recovered = !missing.contains(from);
                 let is_pending = |key: &RecordKey| {
                     let has_released = had_recovered && released.contains(key.slot);
@@ -435,35 +436,36 @@ impl Node {
                     if prefers_own && tracker.owns(&sent.record.id).await.map_err(PeerError::Remote)? {
                         continue;
                     }
-                    // Of what is no more than a copy it is not known yet whether it is to be flushed.
+                    // Store unconfirmed records as replicas until the age check decides whether to flush them.
                     let holder =
                         if is_pending(&sent.record.id.place) { Holder::Owner } else { Holder::CopyFor(from.clone()) };
                     fetched.push(self.fetch_value(from, name, sent).await?.held_as(holder));
                 }
                 let stored = async {
-                    // In this order: what is settled need not be taken down.
+                    // Store marks first, so that records that they cover need not be appended.
                     if !marks.is_empty() {
                         tracker.records.settle(marks).await?;
                     }
-                    // How old they may be is known when all have told.
+                    // The age check runs later, once the members have responded.
                     if !fetched.is_empty() {
                         tracker.records.append_of_any_age(fetched).await?;
                     }
                     Ok::<(), Error>(())
                 };
                 match stored.await {
-                    // A journal may be full of writes that others have flushed since. The marks, which come last, make room for another try.
+                    // The journal may be full of writes that peers have since flushed. Continue to the marks, which
+                    // come last and free space for a retry.
                     Err(error) if error.kind() == ErrorKind::Overloaded && !*has_marks => append_error = Some(error),
                     stored => stored.map_err(PeerError::Remote)?,
                 }
             }
         }
         *has_marks = true;
-        // What can't be kept here has not been told.
+        // The member counts as having responded only if all its records were stored.
         append_error.map_or(Ok(all_missing), |error| Err(PeerError::Remote(error)))
     }
 
-    /// A record with its value, if that has to be asked for.
+    /// Returns the complete record, fetching its value in pieces if it was too large to send inline.
     async fn fetch_value(&self, from: &str, group: &Arc<str>, sent: SentRecord) -> Result<Record, PeerError> {
         let SentRecord { record, large_value_len } = sent;
         if large_value_len == 0 {
@@ -480,25 +482,26 @@ impl Node {
         with_value(record, value.freeze(), large_value_len).map_err(PeerError::Remote)
     }
 
-    /// All that there is of the slots is here: it is this node's from now on.
+    /// Takes ownership of the recovered records and starts flushing them.
     async fn finish_recovery(&self, tracker: &ReplicaTracker, id: u64, age_check: &AgeCheck) -> Result<(), Error> {
         let found = tracker.with_recovery(id, |it| (it.groups.clone(), it.slots.clone(), it.responded.clone()));
         let Some((names, slots, responded)) = found else { return Ok(()) };
         let groups = self.groups_named(&names);
         let terms = slots.pairs();
-        // Who is not waited for any more may have told something that is on its way to the disk, where things are done in order.
+        // A cancelled fetch may still have an append queued. The journal runs operations in order, so this empty one
+        // acts as a barrier.
         tracker.records.discard(Vec::new()).await?;
         for group in &groups {
             self.adopt_group_records(tracker, group, &terms, age_check).await?;
         }
         let held = Arc::new(self.ownership().still_held(&terms));
         tracker.mark_unreplicated(&held);
-        // A stop that was decided before these slots came ends first. Later ones leave them alone.
+        // Wait for any flusher stop that was decided before these slots arrived. Later stops skip them.
         drop(tracker.flush_order.lock());
         for group in &groups {
             tracker.records.take_up_in(group.name(), held.clone()).await?;
         }
-        // A claim may have stopped the flushers just before they took the slots up.
+        // A claim may have stopped the flushers just before they were started above.
         self.stop_flushing_inactive(&held);
         tracker.recoveries.lock().retain(|recovery| recovery.id != id);
         let slots = slots.intersection(&held);
@@ -525,12 +528,12 @@ impl Node {
             let mut page = records.records(group.name().clone(), held.clone(), after, RECORDS_LEN).await?;
             let Some(last) = page.last() else { return Ok(()) };
             after = Some(last.id.clone());
-            // A slot may have moved on while the disk was busy. Its records here are the next owner's second copies then.
+            // A slot may have moved during the disk read. Its records here are then the next owner's replicas.
             let still_held = self.ownership().still_held(terms);
             page.retain(|record| still_held.contains(record.id.place.slot));
             let (old, page): (Vec<Record>, Vec<Record>) = page.into_iter().partition(is_too_old);
             if !old.is_empty() {
-                // Those before the newest of a key go with it.
+                // Dead-lettering a key's newest record also covers its older ones.
                 let newest = old.chunk_by(|one, next| one.id.place == next.id.place).filter_map(<[Record]>::last);
                 records.bury(newest.map(|record| (record.id.clone(), TOO_OLD.into())).collect()).await?;
                 let count = old.len();
@@ -548,14 +551,15 @@ impl Node {
         }
     }
 
-    /// Goes on without the members that don't answer for the records of writes that they may have, and says what that gives up
-    /// (rules B4 and B6). To be done if they don't come back.
+    /// Forces recovery to finish without the members that have not responded, and returns a summary (B4, B6).
+    ///
+    /// Acknowledged writes stored only on those members are given up, so use this only if they will not come back.
     pub fn take_over_records(&self) -> Takeover {
         let Some(tracker) = self.replica_tracker() else { return Takeover::default() };
         let mut recoveries = tracker.recoveries.lock();
         let (mut slots, mut without) = (SlotSet::default(), BTreeSet::new());
         for recovery in recoveries.iter_mut() {
-            // Of what went to others meanwhile those are told whom nobody has heard.
+            // Skip slots that have moved. Their new owners are told which members are missing.
             let held = self.ownership().still_held(&recovery.slots.pairs());
             if !held.is_empty() {
                 recovery.is_forced = true;

@@ -1,8 +1,8 @@
-//! [`ReplicaTracker`]: of which slots this node has all the records that there are, and where their second copies are (rules B1, B4 and B6).
+//! [`ReplicaTracker`] tracks the slots for which this node has every record, and where their replicas are (B1, B4, B6).
 //!
-//! A slot whose records may be elsewhere is not answered for: what would be answered, or loaded, might be older than a write that was
-//! acknowledged. That this node has them is known of each group under the term of its claim, so that nothing has to be said when it loses the
-//! slot: the next time that it acts for it, it does so under another. Of which slots it has those of all groups is kept beside the claims
+//! A slot is not served while some of its records may be elsewhere, because a read could return a value older than an
+//! acknowledged write. Recovery is tracked per group and claim term. Losing a slot therefore needs no cleanup: if it
+//! comes back, it has a new term. The set of slots recovered in *all* groups is stored with the claims
 //! (`claim/slots.rs`).
 
 use std::{
@@ -34,26 +34,27 @@ use crate::{
     version::HybridTime,
 };
 
-/// How long a member is asked last to keep copies that could not, as long as it takes to find out again.
+/// How long a member is tried last after it failed to store a replica. Matches the time that another failed attempt
+/// would cost.
 const SUSPECT_TIME: Duration = Duration::from_secs(1);
 
-/// No view: they are numbered from 0.
+/// Sentinel for "no view". Zero is a valid view number.
 const NO_VIEW: u64 = u64::MAX;
 
-/// What a node knows of the records that there are.
+/// Tracks the recovery and replication of a node's write-behind records.
 pub(crate) struct ReplicaTracker {
     pub(super) records: Arc<dyn Records>,
-    /// Nobody joins or leaves but by somebody's writing it into a list: who owns a slot has owned it all along (rule B6).
+    /// Whether membership is a static list, so that slots change owner only when the list is edited (B6).
     pub(super) is_static: bool,
-    /// The members that there were when the last run of this node ended (rule B6).
+    /// The members at the time the previous incarnation stopped (B6).
     pub(super) previous_members: Option<Vec<Arc<str>>>,
-    /// How far the journal had come when this node started.
+    /// The greatest timestamp in the journal at startup.
     pub(super) startup_floor: HybridTime,
-    /// Those of them that have not been members since this node had all records for the first time: who was has handed on what it had when it
-    /// left.
+    /// The previous incarnation's members that have not been in a view since the first complete recovery. The others
+    /// handed over their records when they left.
     unseen_members: Mutex<BTreeSet<Arc<str>>>,
     progress: Mutex<RecoveryProgress>,
-    /// The number of the view whose members are remembered, and under which everything is on as many disks as it has to be.
+    /// The number of the view whose members are persisted and under which all records are fully replicated.
     settled_view: AtomicU64,
     replicas: Mutex<ReplicaLocations>,
     suspects: Mutex<HashMap<Arc<str>, Instant>>,
@@ -61,47 +62,49 @@ pub(crate) struct ReplicaTracker {
     pub(super) reports: CoverageReports,
     pub(super) partial: ValueAssembler,
     pub(super) recoveries: Mutex<Vec<Recovery>>,
-    /// Members that have left and that the journal has forgotten, while a peer may still rely on their copies (`departed.rs`).
+    /// Departed members that were removed from the journal's member list, but whose replicas a peer may still rely on
+    /// (`departed.rs`).
     pub(super) departed: Mutex<BTreeSet<Arc<str>>>,
     /// Held from the decision to stop flushers until they are stopped, so that a late stop does not undo a takeover.
     pub(super) flush_order: Mutex<()>,
-    /// The next gathering's number. None is reused: the task of a gathering that was replaced may still be running.
+    /// The next recovery ID. IDs are never reused, because the task of a replaced recovery may still be running.
     pub(super) next_recovery_id: AtomicU64,
-    /// Members that told what they have of slots, which need not keep it once it is where it has to be.
+    /// Finished recoveries whose sources can drop their records once this node has replicated them.
     pub(super) pending_cleanup: Mutex<Vec<FinishedRecovery>>,
     pub(super) changed: watch::Sender<()>,
-    /// There is something new to do for who keeps records.
+    /// Wakes the record maintenance task.
     pub(super) work: Notify,
 }
 
-/// Who told what they have of slots, of which groups, and under which terms this node acts for those.
+/// The members that sent records in a finished recovery, with the groups and slots that it covered.
 pub(super) struct FinishedRecovery {
     pub(super) sources: BTreeSet<Arc<str>>,
     pub(super) groups: Arc<[Arc<str>]>,
     pub(super) slots: SlotsByTerm,
 }
 
-/// Where the second copies of this node's records are.
+/// The locations of the replicas of this node's records.
 #[derive(Default)]
 struct ReplicaLocations {
-    /// Members that have or may have some, by slot.
+    /// The members that have or may have replicas, by slot.
     holders: HashMap<Slot, SmallVec<[Arc<str>; 2]>>,
-    /// Slots of which all records are on their way to a member. One that gets more from elsewhere meanwhile is none of them any more.
+    /// The slots being transferred to a member in full. A slot is removed if it recovers more records during the
+    /// transfer.
     in_transfer: SlotSet,
 }
 
 #[derive(Default)]
 struct RecoveryProgress {
-    /// Of which slots all records of a group are here, or were under an earlier term. Of a group that is not in it those are not here that could
-    /// be had at the start of this run (rule B6).
+    /// The recovered slots of each group, with their terms. A group is absent until its startup recovery has finished
+    /// (B6).
     groups: HashMap<Arc<str>, SlotsByTerm>,
-    /// How often it came to be that records are not on as many disks as they have to be.
+    /// Incremented whenever records become under-replicated.
     generation: u64,
-    /// How often a group was opened.
+    /// Incremented whenever a group is opened.
     groups_opened: u64,
 }
 
-/// Slots, each once, by the terms under which a node acts for them, or did.
+/// A set of slots, grouped by the term under which this node is or was active for each.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub(super) struct SlotsByTerm(BTreeMap<Version, SlotSet>);
 
@@ -128,12 +131,12 @@ impl SlotsByTerm {
         self.0.get(&term).is_some_and(|slots| slots.contains(slot))
     }
 
-    /// Those that the other does not have under the same term.
+    /// Returns the slots that `other` does not contain under the same term.
     pub(super) fn difference(&self, other: &Self) -> Self {
         self.map_slots(|term, slots| other.0.get(term).map_or_else(|| slots.clone(), |theirs| slots.difference(theirs)))
     }
 
-    /// Those of these slots.
+    /// Returns the entries that are in `slots`.
     pub(super) fn intersection(&self, slots: &SlotSet) -> Self {
         self.map_slots(|_, term_slots| term_slots.intersection(slots))
     }
@@ -143,7 +146,7 @@ impl SlotsByTerm {
         Self(changed.filter(|(_, slots)| !slots.is_empty()).collect())
     }
 
-    /// These slots are under these terms from now on.
+    /// Adds the slots of `other`, replacing their earlier terms.
     fn add(&mut self, other: &Self) {
         let all = other.all();
         *self = self.map_slots(|_, slots| slots.difference(&all));
@@ -183,7 +186,8 @@ impl ReplicaTracker {
         &self.records
     }
 
-    /// Another group has opened, whose records may be elsewhere. What was gathered of it before then was taken up by nobody.
+    /// Restarts recovery for a newly opened group. Peers may hold its records, and any recovered earlier were never
+    /// scheduled for flushing.
     pub(crate) fn on_group_opened(&self, group: &str, ownership: &SlotOwnership) {
         let mut progress = self.progress.lock();
         progress.groups.remove(group);
@@ -194,7 +198,7 @@ impl ReplicaTracker {
         self.work.notify_one();
     }
 
-    /// All records that these groups have of these slots are here, each for as long as this node acts for the slot under this term.
+    /// Marks `slots` as recovered in `groups`, for as long as this node holds each slot under the given term.
     pub(super) fn mark_recovered(&self, groups: &[Group], slots: &SlotsByTerm) {
         let mut progress = self.progress.lock();
         for group in groups {
@@ -204,50 +208,51 @@ impl ReplicaTracker {
         self.changed.send_replace(());
     }
 
-    /// How often a group was opened: who has looked at all of them before may have missed one.
+    /// Returns how many times a group was opened. Compare it before and after iterating over the groups to detect a
+    /// missed one.
     pub(super) fn groups_opened(&self) -> u64 {
         self.progress.lock().groups_opened
     }
 
-    /// Whether all records that a group has of a slot were here when this node acted for it under this term.
+    /// Returns whether the group's records in `slot` were recovered under `term`.
     pub(super) fn is_recovered(&self, group: &str, slot: Slot, term: Version) -> bool {
         self.progress.lock().groups.get(group).is_some_and(|recovered| recovered.contains(slot, term))
     }
 
-    /// Those of some slots of which this node does not have all records of a group, and whether it had any of it in this run.
+    /// Returns whether the group's startup recovery has finished, and the subset of `slots` that still needs recovery.
     pub(super) fn unrecovered(&self, group: &str, slots: &SlotsByTerm) -> (bool, SlotsByTerm) {
         let progress = self.progress.lock();
         let recovered = progress.groups.get(group);
         (recovered.is_some(), recovered.map_or_else(|| slots.clone(), |recovered| slots.difference(recovered)))
     }
 
-    /// Whether what could be had at the start of this run was had of these groups (rule B6).
+    /// Returns whether all `groups` have finished their startup recovery (B6).
     pub(super) fn is_startup_recovery_done(&self, groups: &[Group]) -> bool {
         let progress = self.progress.lock();
         groups.iter().all(|group| progress.groups.contains_key(group.name()))
     }
 
-    /// Members that there were when the last run ended, and of whom this one has not had everything.
+    /// Returns the previous incarnation's members that may still hold unrecovered records.
     pub(super) fn unseen_members(&self) -> BTreeSet<Arc<str>> {
         self.unseen_members.lock().clone()
     }
 
-    /// This node has all records of all groups under this view.
+    /// Marks the members of `view` as seen. Call this once all groups are fully recovered under that view.
     pub(super) fn mark_members_seen(&self, view: &View) {
         self.unseen_members.lock().retain(|name| view.members().position(name).is_none());
     }
 
-    /// How often it came to be that records are not where they have to be: for [`mark_settled`](Self::mark_settled).
+    /// Returns the counter to pass to [`Self::mark_settled`]. It changes whenever records become under-replicated.
     pub(super) fn generation(&self) -> u64 {
         self.progress.lock().generation
     }
 
-    /// Records of slots that this node gained are not where they have to be. Nothing is taken down until they are (rule B1).
+    /// Marks newly gained slots as under-replicated. No write is accepted until their records have replicas (B1).
     pub(super) fn mark_unreplicated(&self, slots: &SlotSet) {
         let mut progress = self.progress.lock();
         progress.generation += 1;
         self.settled_view.store(NO_VIEW, Ordering::Release);
-        // Who had them when this node acted for the slots before may have dropped them.
+        // Members that held replicas the last time this node owned the slots may have dropped them.
         let mut replicas = self.replicas.lock();
         slots.iter().for_each(|slot| drop(replicas.holders.remove(&slot)));
         replicas.in_transfer = replicas.in_transfer.difference(slots);
@@ -255,7 +260,8 @@ impl ReplicaTracker {
         self.coverage.invalidate(slots);
     }
 
-    /// Everything is as it has to be under the view of this number, unless something was [unsettled](Self::mark_unreplicated) since then.
+    /// Marks replication as complete under `view`, unless [`Self::mark_unreplicated`] was called after `generation` was
+    /// read.
     pub(super) fn mark_settled(&self, view: u64, generation: u64) {
         let progress = self.progress.lock();
         if progress.generation == generation {
@@ -269,7 +275,7 @@ impl ReplicaTracker {
         self.settled_view.load(Ordering::Acquire) == view
     }
 
-    /// A member has copies of records of a slot, or may have.
+    /// Notes that member `name` has or may have replicas of `slot`.
     pub(super) fn add_holder(&self, slot: Slot, name: &Arc<str>) {
         let mut replicas = self.replicas.lock();
         let slot_holders = replicas.holders.entry(slot).or_default();
@@ -278,17 +284,18 @@ impl ReplicaTracker {
         }
     }
 
-    /// Members that have or may have copies of records of a slot.
+    /// Returns the members that have or may have replicas of `slot`.
     pub(super) fn holders(&self, slot: Slot) -> SmallVec<[Arc<str>; 2]> {
         self.replicas.lock().holders.get(&slot).cloned().unwrap_or_default()
     }
 
-    /// All records that there are of these slots are about to be brought to a member.
+    /// Notes that a transfer of all records in `slots` is starting.
     pub(super) fn start_transfer(&self, slots: &SlotSet) {
         self.replicas.lock().in_transfer = slots.clone();
     }
 
-    /// The member has them. It does not have all of those slots that were [unsettled](Self::mark_unreplicated) meanwhile.
+    /// Adds `name` as a holder of the transferred slots, except those [marked unreplicated](Self::mark_unreplicated)
+    /// during the transfer.
     pub(super) fn finish_transfer(&self, name: &Arc<str>, view: &View) {
         let ReplicaLocations { holders, in_transfer } = &mut *self.replicas.lock();
         for slot in std::mem::take(in_transfer).iter() {
@@ -300,7 +307,7 @@ impl ReplicaTracker {
         }
     }
 
-    /// Whether all records of a slot have copies at members of the view, and this one is to have those that come.
+    /// Returns whether all replica holders of `slot` are members of `view` and `to` is one of them.
     pub(super) fn is_replicated_to(&self, slot: Slot, to: Option<&str>, view: &View) -> bool {
         let replicas = self.replicas.lock();
         let slot_holders = replicas.holders.get(&slot).map_or(&[][..], |slot_holders| slot_holders);
@@ -308,7 +315,7 @@ impl ReplicaTracker {
         is_holder && slot_holders.iter().all(|name| view.members().position(name).is_some())
     }
 
-    /// A member could not keep a copy just now.
+    /// Lowers the priority of a member that just failed to store a replica.
     pub(super) fn mark_suspect(&self, name: &Arc<str>) {
         let (mut suspects, now) = (self.suspects.lock(), Instant::now());
         suspects.retain(|_, until| now < *until);
@@ -321,7 +328,7 @@ impl ReplicaTracker {
 }
 
 impl Node {
-    /// Whether this node has all records that a group has of a slot that it acts for.
+    /// Returns whether this node holds `slot` and has recovered all of the group's records in it.
     pub(crate) fn has_recovered_slot(&self, group: &str, slot: Slot) -> bool {
         let has_all = |tracker: &ReplicaTracker| {
             let term = self.ownership().held_term(slot);
@@ -330,13 +337,13 @@ impl Node {
         self.replica_tracker().is_some_and(has_all)
     }
 
-    /// Whether writes of a slot can be taken down: all its records are here, and on as many disks as they have to be (rule B1).
+    /// Returns whether `slot` can accept writes, which requires its records to be recovered and replicated (B1).
     pub(crate) fn can_accept_records(&self, group: &str, slot: Slot) -> bool {
         let is_settled = || self.replica_tracker().is_some_and(|tracker| tracker.is_settled(self.peek_view().number()));
         is_settled() && self.has_recovered_slot(group, slot)
     }
 
-    /// Waits until it is so, of what is known of records. Who waits has a deadline of its own.
+    /// Waits until a condition on the record or claim state holds. The caller must apply its own timeout.
     pub(crate) async fn wait_for_records(&self, condition: impl Fn() -> bool) {
         let Some(tracker) = self.replica_tracker() else { return };
         loop {
@@ -352,10 +359,10 @@ impl Node {
         }
     }
 
-    /// Whether this node acts for all slots that a view says are its own, and has all their records.
+    /// Returns whether this node is active for every slot that it owns in `view` and has recovered their records.
     pub(super) fn has_all_records(&self, view: &View) -> bool {
         let recovered = self.ownership().recovered();
-        // Looked through once for each view, and for slots that were gathered since.
+        // This full scan runs once per view, and again after more slots are recovered.
         recovered.len() >= view.owned_slot_count()
             && Slot::all().all(|slot| recovered.contains(slot) || !view.is_mine(slot, &[]))
             && self.ownership().unrecovered().is_empty()
@@ -370,7 +377,7 @@ mod tests {
         testing::{clock::TokioClock, fake_peer::FakeNetwork, fake_records::FakeRecords},
     };
 
-    /// Else the node that told of them would forget them, and they would be on one disk only.
+    /// Otherwise the source would drop the records and leave them on a single disk.
     #[test]
     fn records_recovered_during_a_transfer_are_replicated_again() {
         let config = NodeConfig {

@@ -1,7 +1,8 @@
-//! Second copies: where they are, how they get there, and what this node keeps for others (rules B1 and B5).
+//! Replicates records and flush marks to peers, and stores the replicas that peers send (B1, B5).
 //!
-//! A record goes to the owner's disk and to the other's at the same time: a write waits for one sync, and twice as many share each. If the
-//! owner's own disk turns out to have no room, the copy is taken back; where that can't be, whether it was written is in doubt.
+//! A record is written to the owner's journal and a peer's concurrently. A write therefore waits for one sync instead
+//! of two, and twice as many writes share each sync. If the local append fails, the replica is rolled back; if that
+//! fails too, the write is indeterminate.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,50 +32,50 @@ use crate::{
     rules::{Rule, is_enabled},
 };
 
-/// How long a member may take to take records down: its disk takes milliseconds.
+/// How long a member may take to persist replicas. This normally takes milliseconds.
 const REPLICATE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same for each piece of a long value.
+/// The timeout for sending one piece of a large value.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many members are asked to keep a copy.
+/// The maximum number of members to try for one replica.
 const REPLICATE_ATTEMPTS_MAX: usize = 3;
 
-/// Messages with marks that are on their way to one member at once.
+/// The maximum number of flush mark messages in flight to one member.
 const MARK_MESSAGES_MAX: usize = 8;
 
-/// How long flushes that are under way may take to end beyond the time that the origin has: what came of them has to be taken down.
+/// The time, beyond the origin's timeout, that flushes in flight get to persist their results.
 const RELEASE_GRACE: Duration = Duration::from_secs(1);
 
-/// The same where the group is not open.
+/// How long to wait for flushes in flight if the group is not open, so that its timeout is unknown.
 const RELEASE_WAIT: Duration = Duration::from_secs(10);
 
-/// Where a record is that was taken down here.
+/// How durable a record is after it was appended locally.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RecordDurability {
-    /// On as many disks as it has to be.
+    /// The record is on the required number of disks.
     Safe,
-    /// A second copy may be somewhere.
+    /// It is unknown whether a replica was stored.
     Unknown,
 }
 
-/// What became of the second copy of a record.
+/// The outcome of replicating a record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum ReplicaOutcome {
-    /// It is on the disk of this one.
+    /// The named member persisted the replica.
     Stored(Arc<str>),
     /// There is no other member.
     Alone,
-    /// It is nowhere.
+    /// No member stored the replica.
     NotStored,
-    /// It may be somewhere.
+    /// A member may have stored the replica without confirming it.
     Unknown,
 }
 
-/// What became of second copies under a view.
+/// The result of replicating a record under one view.
 struct ReplicationAttempt {
     outcome: ReplicaOutcome,
-    /// Besides, there may be one with a member that did not answer.
+    /// Whether a member that did not respond may also have a replica.
     has_unconfirmed: bool,
     /// The view's number.
     view: u64,
@@ -87,7 +88,7 @@ impl ReplicationAttempt {
 }
 
 impl Node {
-    /// Who may keep copies of a slot's records: the stand-in first.
+    /// Returns the members that can store replicas of `slot`, best first. The stand-in leads if it is reachable.
     fn replica_candidates(&self, tracker: &ReplicaTracker, view: &View, slot: Slot) -> Vec<Arc<str>> {
         let members = view.members();
         let first = view.stand_in(slot, &[]).and_then(|member| members.position(&member.name)).unwrap_or(0);
@@ -99,16 +100,18 @@ impl Node {
         others.into_iter().map(|member| member.name.clone()).collect()
     }
 
-    /// Takes a record of a slot that this node acts for down, here and at another member (rule B1).
+    /// Persists a record of an active slot in the local journal and on one peer (B1).
     ///
     /// # Errors
     ///
-    /// [`Error`] if nothing was, or, of the kind [`Indeterminate`](ErrorKind::Indeterminate), if that is not known.
+    /// [`Indeterminate`](ErrorKind::Indeterminate) if the record may have been stored. Any other [`Error`] means that
+    /// it was not.
     pub(crate) async fn persist_record(&self, record: &Record, deadline: Instant) -> Result<RecordDurability, Error> {
         let Some(tracker) = self.replica_tracker() else { return Err(no_replica_target_error()) };
         let slot = record.id.place.slot;
         let persisted = self.append_and_replicate(tracker, record, deadline).await;
-        // Before it is acknowledged, and once it is here: what is brought to a member meanwhile may be without it.
+        // Update coverage after the append but before the acknowledgement: a concurrent full transfer may have missed
+        // this record.
         match &persisted {
             Ok((RecordDurability::Safe, Some(name))) => tracker.coverage.note_replica(slot, name),
             Ok((RecordDurability::Safe, None)) => {}
@@ -117,7 +120,7 @@ impl Node {
         persisted.map(|(persisted, _)| persisted)
     }
 
-    /// Gives back who has the second copy, too.
+    /// Appends and replicates a record concurrently. Also returns the member that stores the replica.
     async fn append_and_replicate(
         &self,
         tracker: &ReplicaTracker,
@@ -125,7 +128,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<(RecordDurability, Option<Arc<str>>), Error> {
         let mut local = tracker.records.append(vec![record.clone()]);
-        // What is refused without its being tried costs nobody a copy.
+        // Poll once, so that no replica is sent if the journal rejects the record outright.
         let immediate = (&mut local).now_or_never().transpose()?;
         let replicate = async {
             if is_enabled(Rule::B1) {
@@ -141,8 +144,8 @@ impl Node {
         if let Err(error) = local {
             return Err(self.roll_back_replica(record, replicas, error).await);
         }
-        // Who has left may not be asked by those who look for records; and what was brought to others under a new view was what was here by
-        // then.
+        // Replicate again if the view changed. The replica's holder may have left, so that recovery would not ask it,
+        // and the transfer for the new view may have missed this record.
         while matches!(replicas.outcome, ReplicaOutcome::Stored(_)) && replicas.view != self.peek_view().number() {
             let retry = if Instant::now() < deadline {
                 self.replicate_record(tracker, record, deadline).await
@@ -164,10 +167,10 @@ impl Node {
         }
     }
 
-    /// This node could not take a record down, of which there may be copies. Gives back what the writer is told.
+    /// Rolls back the replica after the local append failed. Returns the error to report to the writer.
     async fn roll_back_replica(&self, record: &Record, replicas: ReplicationAttempt, error: Error) -> Error {
         match replicas.outcome {
-            // Whether it is here is not known either.
+            // The local append may have succeeded, so a rollback would not settle the outcome.
             _ if error.kind() == ErrorKind::Indeterminate => error,
             ReplicaOutcome::Alone | ReplicaOutcome::NotStored => error,
             ReplicaOutcome::Stored(name) if !replicas.has_unconfirmed => {
@@ -180,7 +183,7 @@ impl Node {
         }
     }
 
-    /// Has another member keep a copy of a record.
+    /// Sends a replica of `record` to the first candidate that accepts it.
     async fn replicate_record(
         &self,
         tracker: &ReplicaTracker,
@@ -214,7 +217,7 @@ impl Node {
         replicas
     }
 
-    /// Has a member keep copies.
+    /// Sends records and flush marks to member `name`, and waits until it has persisted them.
     async fn send_replicas(
         &self,
         name: &Arc<str>,
@@ -235,7 +238,7 @@ impl Node {
             for bytes in pieces {
                 let op = RecordsOp::Piece { id: id.clone(), offset, bytes };
                 let result = self.send_records_op(name, group, op, deadline.min(Instant::now() + PIECE_TIMEOUT)).await;
-                // Without its record it is nothing yet.
+                // Pieces have no effect without their record, so this failure counts as "not sent".
                 result.map_err(|error| PeerError::not_sent(error.to_string()))?;
                 offset += PIECE_LEN as u64;
             }
@@ -259,7 +262,8 @@ impl Node {
         }
     }
 
-    /// Takes marks down where the copies are, so that those need not be kept any more: on one disk beside this node's (rule B5).
+    /// Sends flush marks to the members that hold the replicas, which can then drop them. Each mark must reach at least
+    /// one peer (B5).
     pub(crate) async fn replicate_flush_marks(&self, group: &Arc<str>, marks: &[Mark]) -> Result<(), Error> {
         let Some(tracker) = self.replica_tracker() else { return Ok(()) };
         let view = self.view();
@@ -303,7 +307,7 @@ impl Node {
         Err(no_replica_target_error())
     }
 
-    /// Who is to take the marks of a slot: all that have copies of its records, and answer.
+    /// Returns the members to send a slot's flush marks to, preferring its responsive replica holders.
     fn flush_mark_recipients(&self, tracker: &ReplicaTracker, view: &View, slot: Slot) -> Vec<Arc<str>> {
         let target = tracker.coverage.target(slot);
         let holders: BTreeSet<Arc<str>> = tracker.holders(slot).into_iter().chain(target).collect();
@@ -322,11 +326,11 @@ impl Node {
             let (node, name, group) = (self.clone(), name.clone(), group.clone());
             async move { node.send_replicas(&name, &group, Vec::new(), marks, Instant::now() + REPLICATE_TIMEOUT).await }
         });
-        // Several at once, so that they share commits there.
+        // Send concurrently, so that the messages share journal commits on the peer.
         stream::iter(requests).buffer_unordered(MARK_MESSAGES_MAX).try_collect().await
     }
 
-    /// Sees to it that everything that this node is to flush, and every mark, has a second copy under a view.
+    /// Ensures that every owned record and every flush mark has a replica on a member of `view`.
     pub(super) async fn restore_replicas(&self, tracker: &ReplicaTracker, view: &Arc<View>) -> Result<(), Error> {
         let held = self.ownership().unclaimed();
         if view.peers().next().is_none() || held.is_empty() {
@@ -359,7 +363,7 @@ impl Node {
         Ok(())
     }
 
-    /// Brings all that this node is to flush of these slots, and every mark, to a member.
+    /// Sends all owned records and all flush marks in `slots` to member `name`, and updates its coverage.
     pub(super) async fn replicate_slots(
         &self,
         tracker: &ReplicaTracker,
@@ -397,7 +401,7 @@ impl Node {
                 after = Some(last.place.clone());
                 self.send_flush_marks(name, group, &page).await.map_err(to_error)?;
             }
-            // After the marks: what is forgotten meanwhile counts.
+            // Read the horizon after the marks, so that it covers marks dropped during the transfer.
             let horizon = records.horizon(group);
             if horizon > Version::ZERO {
                 let op = RecordsOp::Replicate { records: Vec::new(), marks: Vec::new(), horizon };
@@ -407,7 +411,7 @@ impl Node {
         Ok(())
     }
 
-    /// Does what another node says about records.
+    /// Handles a peer's replication or recovery request.
     pub(crate) async fn handle_records_call(&self, from: &Arc<str>, call: RecordsCall) -> Result<RecordsReply, Error> {
         let Some(tracker) = self.replica_tracker() else {
             return Err(Error::new(
@@ -465,7 +469,7 @@ impl Node {
         let records = records.into_iter().map(assemble).collect::<Result<Vec<_>, Error>>()?;
         let slots: Vec<Slot> = records.iter().map(|record| record.id.place.slot).collect();
         let appended = async {
-            // Copies are looked at when they are taken over.
+            // The age of a replica is checked only when it is taken over.
             let appended =
                 if records.is_empty() { Vec::new() } else { tracker.records.append_of_any_age(records).await? };
             let buried = slots.into_iter().zip(appended).filter(|(_, outcome)| *outcome == Appended::Buried);
@@ -478,7 +482,7 @@ impl Node {
         Ok(RecordsReply::Done)
     }
 
-    /// Drops a copy that this node keeps for another.
+    /// Drops a replica that this node stores for `owner`.
     async fn drop_replica(
         &self,
         tracker: &ReplicaTracker,
@@ -495,7 +499,8 @@ impl Node {
         Ok(RecordsReply::Done)
     }
 
-    /// Tells what this node has of slots that it has let go of. It flushes nothing of them any more (rules C2 and B4).
+    /// Stops flushing `slots` and returns the next page of their records or flush marks. Fails if any of them is active
+    /// here (C2, B4).
     async fn read_records_page(
         &self,
         tracker: &ReplicaTracker,
@@ -523,7 +528,7 @@ impl Node {
                     if !is_recovered {
                         missing.push(self.name().clone());
                     }
-                    // One message says the same of all its records.
+                    // The recovery status applies to the whole page, so end the page where it changes.
                     let page = page.into_iter().take_while(|record| has_all(record.id.place.slot) == is_recovered);
                     let records = take_message(&mut page.map(|record| split_for_sending(record).0).peekable());
                     return Ok(RecordsReply::Page { records, marks: Vec::new(), missing, horizon: Version::ZERO });
@@ -533,12 +538,12 @@ impl Node {
         };
         let mut marks = tracker.records.marks(group.clone(), slots, after_mark).await?;
         marks.truncate(RECORDS_MAX);
-        // After the marks: what is forgotten meanwhile counts.
+        // Read the horizon after the marks, so that it covers marks dropped in between.
         let horizon = tracker.records.horizon(&group);
         Ok(RecordsReply::Page { records: Vec::new(), marks, missing, horizon })
     }
 
-    /// Drops what this node has of slots, but for second copies for `owner`, which has all of it.
+    /// Drops the records in `slots` after `owner` has recovered them, except replicas stored for that owner.
     async fn forget_records(
         &self,
         tracker: &ReplicaTracker,
@@ -550,7 +555,7 @@ impl Node {
         let mut after: Option<RecordId> = None;
         loop {
             let page = tracker.records.records(group.clone(), slots.clone(), after, RECORDS_LEN).await?;
-            // For each page: the slots may have come back while the disk was busy, and their records are this node's again.
+            // Check on every page: if the slots returned during the disk read, this node owns their records again.
             if self.ownership().is_active_for_any(&slots) {
                 return Err(slot_active_error());
             }
@@ -572,7 +577,7 @@ impl Node {
     }
 }
 
-/// Whether what was said may have been done though it was answered like this.
+/// Returns whether the peer may have applied the request despite `error`.
 fn may_have_applied(error: &PeerError) -> bool {
     match error {
         PeerError::Unreachable { sent, .. } => *sent,

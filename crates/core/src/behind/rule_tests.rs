@@ -1,4 +1,4 @@
-//! What goes wrong without each of the rules of write-behind: the same story, told with the rule and without it.
+//! Shows that each write-behind rule is needed, by running a scenario with and without it.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -18,19 +18,19 @@ use crate::{
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longer than nodes take to agree on anything: some leases.
+/// Several leases, which is long enough for the cluster to settle.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// Three nodes.
+/// A three-node cluster with in-memory journals and a fake origin.
 struct WriteBehindCluster {
     network: FakeNetwork,
     table: FakeTable,
     disks: Vec<FakeRecords>,
     nodes: Vec<Node>,
     groups: Vec<Group>,
-    /// Owner, stand-in and the third of the key.
+    /// Node indexes by role: the test key's owner, its stand-in, and the third node.
     roles: [usize; 3],
-    /// What the nodes do by themselves.
+    /// The background tasks of each running node.
     tasks: Mutex<HashMap<usize, JoinSet<()>>>,
 }
 
@@ -89,13 +89,13 @@ impl WriteBehindCluster {
         self.tasks.lock().insert(place, tasks);
     }
 
-    /// The same disks and origin, in a later run of those of the parts that are there.
+    /// Returns a new cluster with the same disks and origin, in which only the given roles are running.
     fn restart(&self, running: &[usize]) -> Self {
         let disks = self.disks.iter().map(FakeRecords::restarted).collect();
         Self::new(disks, self.table.clone(), running)
     }
 
-    /// Those of the parts that are left have a view of themselves.
+    /// Gives the nodes with the given roles a view that contains only them.
     fn shrink_view(&self, remaining: &[usize]) {
         let remaining: Vec<usize> = remaining.iter().map(|role| self.roles[*role]).collect();
         for place in &remaining {
@@ -117,7 +117,7 @@ impl WriteBehindCluster {
         }
     }
 
-    /// What a part answers within a while; nothing if it gives no answer.
+    /// Reads the test key at the given role's node, retrying on errors. Returns `None` on timeout.
     async fn get(&self, role: usize) -> Option<String> {
         let group = &self.groups[self.roles[role]];
         let answered = async {
@@ -141,12 +141,12 @@ async fn settled_cluster() -> WriteBehindCluster {
     cluster.table.set("k", "old");
     cluster.put(0, "first").await;
     cluster.flush(0).await;
-    // Until then the nodes make second copies of all that is there, as after any change of the members.
+    // Wait for the replication that follows every view change.
     sleep(SETTLE_TIME).await;
     cluster
 }
 
-/// The owner's disk is lost with it.
+/// The owner's disk is lost along with the owner.
 async fn replica_is_served_after_the_owner_dies() -> bool {
     let cluster = settled_cluster().await;
     cluster.put(0, "new").await;
@@ -162,7 +162,7 @@ async fn unflushed_write_survives_invalidation() -> bool {
     cluster.get(1).await.as_deref() == Some("new")
 }
 
-/// The copy is not with who becomes the owner.
+/// The stand-in is down during the write, so the replica goes to the third node.
 async fn new_owner_recovers_a_replica_from_a_peer() -> bool {
     let cluster = settled_cluster().await;
     cluster.kill(1);
@@ -203,7 +203,7 @@ fn run_scenario(scenario: impl Future<Output = bool>) -> bool {
     runtime.expect("a runtime").block_on(scenario)
 }
 
-/// Tells a story with a rule and without it.
+/// Asserts that a scenario passes with `rule` and fails without it.
 fn assert_rule_is_needed<S: Future<Output = bool>>(rule: Rule, scenario: impl Fn() -> S) {
     assert!(run_scenario(scenario()), "{rule:?} is kept, and something is wrong all the same");
     assert!(!without_rule(Some(rule), || run_scenario(scenario())), "nothing is wrong without {rule:?}");

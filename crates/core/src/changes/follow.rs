@@ -1,11 +1,12 @@
-//! Which nodes listen to an origin, and what happens when one is gone.
+//! Elects the nodes that listen to a change feed, and handles failover.
 //!
-//! Two locks decide, so that nodes need no other agreement. The node with the first is the *teller*: it listens, and invalidates what it hears.
-//! The node with the second is the *standby*: it listens too, and remembers what it heard lately. When the teller is gone, the standby gets the
-//! first lock and tells once more what it remembers, and so misses nothing. The other nodes look now and then whether a place is free.
+//! Two locks decide the roles. The *primary* holds the first; it listens and invalidates each change. The *standby*
+//! holds the second; it listens too and buffers recent changes. When the primary fails, the standby takes its lock and
+//! replays the buffer, so no change is missed. The other nodes poll for a free role.
 //!
-//! A teller that begins and can't know what happened before invalidates the whole group. To invalidate twice costs a load, and to miss a change
-//! leaves an old value: so where the lock service is away for long, two nodes listen and tell without locks.
+//! A new primary that may have missed changes invalidates the whole group. A duplicate invalidation only costs a load,
+//! whereas a missed one leaves a stale value. So during a long lock service outage, two nodes act as primary without
+//! locks.
 
 use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
 
@@ -15,41 +16,42 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{ChangeFeed, Changed, Changes, SILENCE_MAX, invalidation_queue::InvalidationQueue};
 use crate::{Error, Group, KeyPlace, LoadError, LockGuard, Locks};
 
-/// How long a place stays taken whose node has vanished, where the service counts so finely: until then changes are told to nobody, and
-/// remembered by the standby.
+/// The requested TTL of the role locks. After the primary dies, the standby buffers changes for this long before it can
+/// invalidate them.
 const ROLE_TTL: Duration = Duration::from_secs(5);
 
-/// How many ttls that may take where the service counts in longer ones, as Consul does: two, and one in which nobody gets the lock.
+/// The failover time, in TTLs, for services that grant longer TTLs than requested. Consul takes two to expire the lock
+/// and one of lock delay.
 const COARSE_TTLS: u32 = 3;
 
-/// How long the standby waits for the teller's place at a time. It is woken when the place is free.
+/// The wait time of each attempt to acquire the primary lock. The attempt succeeds as soon as the lock is free.
 const PRIMARY_LOCK_WAIT: Duration = Duration::from_secs(2);
 
-/// How often those without a place look whether one is free, on average.
+/// How often nodes without a role check for a free one, before jitter.
 const ROLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// For how long the lock service may be away until nodes without a place listen all the same. Those that have one go on.
+/// How long the lock service may be unavailable before nodes without a role listen anyway. Nodes with a role keep
+/// listening.
 const LOCK_OUTAGE_MAX: Duration = Duration::from_secs(15);
 
-/// How long an origin may take until it is listened to.
+/// The timeout for subscribing to the feed.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the standby must have heard everything if its own connection broke before: the teller's may have broken too, and it may not have come to
-/// tell what both have missed.
+/// How long a standby must listen after a reconnect before it trusts its buffer. The primary may have been disconnected
+/// too, and may not yet have invalidated the changes that both missed.
 const RECONNECT_OVERLAP: Duration = Duration::from_secs(60);
 
-/// The most changes that the standby remembers. With more, the whole group is invalidated when it takes over.
+/// The maximum number of changes that the standby buffers. After an overflow, a takeover invalidates the whole group.
 const REPLAY_LEN_MAX: usize = 65_536;
 
-/// The pause before an origin that can't be heard is listened to again; it doubles.
+/// The initial backoff before reconnecting to the feed, doubled on each failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
-/// The longest such pause.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// What a node does for a feed.
+/// A node's role in following a change feed.
 enum FeedRole {
-    /// Tells; with a lock, unless the lock service is away.
+    /// Invalidates changes. Holds the primary lock unless the lock service is unavailable.
     Primary(Option<LockGuard>),
     Standby(LockGuard),
 }
@@ -62,10 +64,10 @@ struct FeedFollower {
 }
 
 impl Group {
-    /// Invalidates, on every node, what others change at the origin, for as long as this future is kept. To be called at every node: they agree
-    /// by `locks` on which of them listens. Dropped, it leaves its place to another node.
+    /// Invalidates the changes that `feed` reports, on all nodes, for as long as this future runs.
     ///
-    /// What was missed while nobody listened is not known: the whole group is invalidated then. That needs nodes that speak gRPC.
+    /// Call this on every node; they use `locks` to elect the listener. Dropping the future passes the role to another
+    /// node. After a period without a listener the whole group is invalidated, which requires the gRPC transport.
     pub async fn follow_changes(self, feed: Arc<dyn ChangeFeed>, locks: Locks) -> Infallible {
         let follower = FeedFollower { group: self, feed, locks, queue: InvalidationQueue::default() };
         tokio::select! {
@@ -86,7 +88,7 @@ impl FeedFollower {
             let result = self.listen(role, was_disconnected).await;
             was_disconnected = result.is_err();
             if let Err(error) = result {
-                // A new reason is logged too: a closed connection may be followed by a missing right.
+                // Also log when the error changes, for example from a closed connection to a missing permission.
                 let error = error.to_string();
                 if backoff == BACKOFF_MIN || started.elapsed() > BACKOFF_MAX || error != logged {
                     tracing::warn!(group = %self.group.name(), %error, "changes at the origin can't be heard");
@@ -98,13 +100,13 @@ impl FeedFollower {
         }
     }
 
-    /// Half of a time to all of it: nodes that ask at once don't go on doing so.
+    /// Returns a random 50-100% of `time`, so that nodes do not retry in lockstep.
     fn jitter(&self, time: Duration) -> Duration {
         time.mul_f64(self.group.node().with_rng(|rng| 0.5 + rng.f64() / 2.0))
     }
 
-    /// Waits until there is something to do for this node. `is_urgent`: no other node may be listening, so it does not wait for a
-    /// lock service that is away.
+    /// Waits until this node gets a role. If `is_urgent`, there may be no other listener, so a lock service outage is
+    /// not waited out.
     async fn acquire_role(&self, is_urgent: bool) -> FeedRole {
         let mut outage_start = None;
         loop {
@@ -127,7 +129,7 @@ impl FeedFollower {
         }
     }
 
-    /// Whether this node is one of the two that listen where there are no locks to choose them.
+    /// Returns whether this node is one of the two that listen while the lock service is unavailable.
     fn is_fallback_listener(&self) -> bool {
         let (node, name) = (self.group.node(), self.group.name());
         let KeyPlace { owner, stand_in, .. } = node.place(name, name.as_bytes());
@@ -139,7 +141,7 @@ impl FeedFollower {
         self.locks.lock(name).ttl(ROLE_TTL).wait(wait).try_acquire().await
     }
 
-    /// Listens until the origin can't be heard any more, or the place is lost.
+    /// Follows the feed until it fails or this node loses its role.
     async fn listen(&self, role: FeedRole, was_disconnected: bool) -> Result<(), LoadError> {
         let Ok(listening) = timeout(SUBSCRIBE_TIMEOUT, self.feed.listen()).await else {
             return Err(format!("the origin did not answer within {SUBSCRIBE_TIMEOUT:?}").into());
@@ -159,7 +161,8 @@ impl FeedFollower {
         self.run_primary(changes, primary_lock).await
     }
 
-    /// Remembers what is heard until the teller is gone, and tells it then. `None`: this node has lost its own place.
+    /// Buffers changes until the primary fails, then replays them. Returns `None` if this node loses the standby lock
+    /// first.
     async fn run_standby(
         &self,
         changes: &mut Changes,
@@ -181,10 +184,10 @@ impl FeedFollower {
                 }
             };
             match primary_lock {
-                // The teller was there a moment ago.
+                // The primary still holds its lock.
                 Ok(None) => {
                     has_overlap = since.elapsed() > overlap;
-                    // While a member is away, the teller may still be retrying changes of any age.
+                    // While a member is unreachable, the primary may still be retrying changes of any age.
                     if self.group.node().view().peers().all(|peer| peer.unreached_for().is_none()) {
                         buffer.remove_expired();
                     }
@@ -197,7 +200,7 @@ impl FeedFollower {
         }
     }
 
-    /// Invalidates what is heard until another node does it, or the origin can't be heard any more.
+    /// Queues each change for invalidation until another node becomes primary or the feed fails.
     async fn run_primary(&self, mut changes: Changes, primary_lock: Option<LockGuard>) -> Result<(), LoadError> {
         let replaced = self.wait_until_replaced(primary_lock);
         tokio::pin!(replaced);
@@ -210,14 +213,14 @@ impl FeedFollower {
         }
     }
 
-    /// Keeps the teller's lock, as far as there are locks. Ends when another node has it.
+    /// Holds or reacquires the primary lock, and returns once another node has it.
     async fn wait_until_replaced(&self, mut primary_lock: Option<LockGuard>) {
         loop {
             match &primary_lock {
                 Some(lock) => lock.lost().await,
                 None => sleep(self.jitter(ROLE_POLL_INTERVAL)).await,
             }
-            // A lock that was lost here may last a moment yet where it is kept.
+            // Wait briefly, because the service may still hold a lock that has expired locally.
             primary_lock = match self.try_lock("tells", PRIMARY_LOCK_WAIT).await {
                 Ok(None) => return,
                 result => result.ok().flatten(),
@@ -226,8 +229,8 @@ impl FeedFollower {
     }
 }
 
-/// For how long a teller may have told nothing when its place is free, as far as the standby can know: since its node vanished, and
-/// before that since it heard nothing.
+/// Returns how long a failed primary may have been missing changes when its lock becomes free: the time to detect a
+/// dead feed plus the time for the lock to expire.
 fn gap_max(ttl: Duration) -> Duration {
     SILENCE_MAX + if ttl > ROLE_TTL { ttl * COARSE_TTLS } else { ROLE_TTL }
 }
@@ -236,16 +239,15 @@ fn fail_if_closed(changed: Option<Result<Changed, LoadError>>) -> Result<Changed
     changed.unwrap_or_else(|| Err("the origin has closed the connection".into()))
 }
 
-/// What was heard lately.
+/// The recent changes that a standby replays when it takes over.
 struct ReplayBuffer {
     retention: Duration,
     changes: VecDeque<(Instant, Changed)>,
-    /// When something was forgotten too early, last.
+    /// When a change was last dropped because the buffer was full.
     overflowed_at: Option<Instant>,
 }
 
 impl ReplayBuffer {
-    /// Of so long.
     fn new(time: Duration) -> Self {
         Self { retention: time, changes: VecDeque::new(), overflowed_at: None }
     }
@@ -266,7 +268,7 @@ impl ReplayBuffer {
         self.changes.push_back((now, changed));
     }
 
-    /// What is to be told once more; everything, where that may not be all that was changed.
+    /// Returns the buffered changes, or `Changed::Everything` if some may be missing.
     fn replay(self, has_overlap: bool) -> Box<dyn Iterator<Item = Changed> + Send> {
         if has_overlap && self.overflowed_at.is_none() {
             return Box::new(self.changes.into_iter().map(|(_, changed)| changed));

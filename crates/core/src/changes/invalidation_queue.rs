@@ -1,7 +1,7 @@
-//! [`InvalidationQueue`]: changes that were heard and are still to be invalidated on every node.
+//! [`InvalidationQueue`] queues changes from a feed until they have been invalidated on every node.
 //!
-//! A key that changes again and again waits once. What fails is told again until it has been, and holds up nothing else: the owner of one key may be
-//! away, or, for tags and whole groups, any listed member.
+//! Repeated changes to a key are queued once. An invalidation fails while the key's owner is unreachable, or any member
+//! for tags and whole groups. It is then retried until it succeeds, without blocking the others.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -25,22 +25,23 @@ use crate::{
     store::Mark,
 };
 
-/// The most keys and tags that wait. With more, the whole group is invalidated: somebody has rewritten a table.
+/// The maximum number of queued keys and tags. Beyond this, as after a table rewrite, the whole group is invalidated
+/// instead.
 const QUEUED_MAX: usize = 65_536;
 
-/// How many invalidations are under way at once.
+/// The maximum number of concurrent invalidations.
 const IN_FLIGHT_MAX: usize = 256;
 
-/// How many of them are retries: the keys of a dead owner must not hold up the others.
+/// The maximum number of concurrent retries, so that the keys of a dead owner do not block the rest.
 const RETRIES_IN_FLIGHT_MAX: usize = IN_FLIGHT_MAX / 4;
 
-/// How often the log says that invalidations fail.
+/// The minimum interval between warnings about failed invalidations.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// How long one may take. A member that has just died is waited for no longer than it takes to find that out.
+/// The timeout of one invalidation. Long enough to detect that a member has just died.
 const INVALIDATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause before what failed is told again.
+/// The delay before failed invalidations are retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -54,17 +55,17 @@ struct QueuedChanges {
     keys: DedupQueue<Key>,
     tags: DedupQueue<Box<[u8]>>,
     everything: bool,
-    /// Keys and tags were too many, and `everything` has taken their place.
+    /// Whether the queue overflowed, so that `everything` replaced the keys and tags.
     has_overflowed: bool,
 }
 
-/// What waits once, in the order in which it came.
+/// A FIFO queue that ignores duplicates.
 struct DedupQueue<T> {
     order: VecDeque<T>,
     present: HashSet<T>,
 }
 
-/// What is told with one request.
+/// The changes covered by one invalidation request.
 #[derive(Clone)]
 enum InvalidationBatch {
     Key(Key),
@@ -78,7 +79,7 @@ impl InvalidationQueue {
         self.added.notify_one();
     }
 
-    /// Invalidates what comes, for ever.
+    /// Sends queued invalidations and retries failed ones. Never returns.
     pub(super) async fn run(&self, group: &Group) -> Infallible {
         let (mut batches, mut retry_at, mut warned) = (FuturesUnordered::new(), None, None::<Instant>);
         let (mut failed, mut retries, mut retried) = (Vec::new(), QueuedChanges::default(), 0);
@@ -110,7 +111,7 @@ impl InvalidationQueue {
                     retry_at = None;
                     failed.drain(..).for_each(|batch| retries.requeue(batch));
                     if mem::take(&mut retries.has_overflowed) {
-                        // No member has had this invalidation yet.
+                        // Queue this as a first attempt, because no member has received it yet.
                         self.add(Changed::Everything);
                     }
                 }

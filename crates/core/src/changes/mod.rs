@@ -1,7 +1,8 @@
-//! [`ChangeFeed`]: the seam to an origin that tells what others change in it, behind the cache's back.
+//! The [`ChangeFeed`] trait, through which an origin reports changes that bypass the cache.
 //!
-//! One node of the cluster listens and invalidates, on every node, what it hears; a second one listens too and takes its place when it is
-//! gone: [`Group::follow_changes`](crate::Group::follow_changes) in `follow.rs`. What was heard and is not yet invalidated waits in `invalidation_queue.rs`.
+//! One node listens to the feed and invalidates each change cluster-wide, while a second stands by to replace it; see
+//! [`Group::follow_changes`](crate::Group::follow_changes) in `follow.rs`. Pending invalidations are queued in
+//! `invalidation_queue.rs`.
 
 mod follow;
 mod invalidation_queue;
@@ -12,24 +13,24 @@ use futures_util::{future::BoxFuture, stream::BoxStream};
 
 use crate::{Key, LoadError};
 
-/// How soon a feed finds out that it hears nothing any more, at the latest.
+/// The maximum time that a feed may take to detect a dead connection.
 pub const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// What was changed at an origin.
+/// The scope of a change at an origin.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Changed {
     /// The value of a key.
     Key(Key),
-    /// All values that bear a tag.
+    /// All values with a tag.
     Tag(Box<[u8]>),
-    /// All that there is, or more than can be told.
+    /// All values, or too many to list.
     Everything,
 }
 
-/// The changes at an origin, as they happen. It ends with an error when the origin can't be heard any more.
+/// A live stream of an origin's changes. It ends with an error if the connection is lost.
 pub type Changes = BoxStream<'static, Result<Changed, LoadError>>;
 
-/// An origin that tells what is changed in it.
+/// A source of change notifications from an origin.
 ///
 /// ```
 /// use futures_util::{StreamExt, future::{BoxFuture, ready}, stream};
@@ -45,7 +46,9 @@ pub type Changes = BoxStream<'static, Result<Changed, LoadError>>;
 /// }
 /// ```
 pub trait ChangeFeed: Send + Sync + 'static {
-    /// Begins to listen. Once this has returned, every change that is committed is heard, or the stream ends with an error: within
-    /// [`SILENCE_MAX`] also where the connection goes silent. The text of an error reaches logs, so that it must hold no secret.
+    /// Subscribes to changes.
+    ///
+    /// Once this returns, the stream must yield every committed change or end with an error, within [`SILENCE_MAX`] if
+    /// the connection hangs. Errors are logged, so they must not contain secrets.
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>>;
 }

@@ -1,6 +1,6 @@
-//! What is done about the claims of a node: they are sent, repeated and given up, and what was released is handed over.
+//! The claim driver: a background task that sends, retries and abandons claims, and starts handoffs.
 //!
-//! What a step means is `state.rs`; here are time and messages.
+//! The state transitions are in `state.rs`. This module adds the timers and messages.
 
 use std::{
     collections::HashMap,
@@ -29,43 +29,44 @@ use crate::{
     rules::{Rule, is_enabled},
 };
 
-/// How long the answer to a claim is waited for before it is repeated.
+/// How long to wait for the response to a claim before retrying.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause before a claim that came to nothing is repeated; it doubles, and half of it is chance.
+/// The initial backoff after a failed claim. It doubles each time, with 50% jitter.
 pub(super) const CLAIM_BACKOFF_MIN: Duration = Duration::from_millis(20);
 
-/// The longest such pause: how late a node that comes back is claimed from.
+/// The maximum backoff, which bounds how late a recovered node receives the claim.
 const CLAIM_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// How often the claims are looked at while some are under way.
+/// The driver's polling interval while claims are pending.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The same while there are only such as are in no hurry, or members to be asked again.
+/// The polling interval when only polite claims or reconciliation retries are pending.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often slots are claimed back that others have of what is this node's own (rule C5). Until then nobody may answer for them: by their
-/// own view the others don't own them.
+/// How often this node tries to claim back slots that it owns but has released (C5). Until then they may be unserved,
+/// since the holder's view does not make it the owner.
 const CLAIM_BACK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The pause before members are asked again for what they acted for (rule W5): some may not be there for long.
+/// The delay before a failed reconciliation is retried (W5). The member may stay unreachable for a long time.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often it is looked at whether another member was heard of lately.
+/// How often to check that a peer has responded recently.
 const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Of whom is claimed, and whether politely: such claims are in no hurry and must not hold up others.
+/// The node that a claim is sent to, and whether the claim is polite. Polite claims are tracked separately so that they
+/// never delay urgent ones.
 type ClaimTarget = (Arc<str>, bool);
 
-/// How it is with the claims of one addressee. One is under way at a time.
+/// The retry state for one target, which has at most one claim in flight.
 struct ClaimRetryState {
-    /// How often it came to nothing.
+    /// The number of unanswered attempts.
     failures: u32,
-    /// When it is repeated; `None`: it is under way.
+    /// When to send the next attempt, or `None` while one is in flight.
     retry_at: Option<Instant>,
 }
 
-/// What sending a claim came to, from best to worst.
+/// The result of sending a claim, ordered from best to worst.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum ClaimAttempt {
     Answered,
@@ -73,12 +74,12 @@ enum ClaimAttempt {
     Unanswered,
 }
 
-/// Does what there is to do about the claims of `node`, for as long as it is polled.
+/// Runs the claim driver of `node` until the future is dropped.
 pub(crate) async fn drive(node: Node) {
     let mut claims_in_flight: JoinSet<(ClaimTarget, ClaimAttempt)> = JoinSet::new();
     let (mut pushing, mut late, mut background, mut fetching_marks) =
         (JoinSet::new(), JoinSet::new(), JoinSet::new(), JoinSet::new());
-    // Those that were there before this node are asked at once.
+    // Reconcile immediately with the members that were running before this node started.
     let (mut reconciling, mut reconcile_at) = (JoinSet::new(), Instant::now());
     background.spawn(refresh_contact_loop(node.clone()));
     let mut retries: HashMap<ClaimTarget, ClaimRetryState> = HashMap::new();
@@ -90,7 +91,8 @@ pub(crate) async fn drive(node: Node) {
         if giving_up.is_empty() && !overdue.is_empty() {
             giving_up.spawn(node.clone().take_over_overdue(overdue));
         }
-        // Under the view before, who is new in this one can't be reached, and what it says is not judged rightly.
+        // Wait for the view change to finish. Under the old view, new members are unreachable and their replies would
+        // be misread.
         let awaited = if node.is_changing_view() { Vec::new() } else { node.ownership().take_members_to_reconcile() };
         if !awaited.is_empty() {
             let node = node.clone();
@@ -101,7 +103,7 @@ pub(crate) async fn drive(node: Node) {
             let (marks_node, asks, members) = (node.clone(), node.clone(), newcomers.clone());
             background.spawn(async move { marks_node.sync_marks_with(members).await });
             background.spawn(async move {
-                // Who says nothing is asked again.
+                // Members that do not reply are queued for a retry.
                 let _is_member = asks.reconcile_with_all(newcomers).await;
             });
             node.ownership().retry_claims_now();
@@ -118,7 +120,7 @@ pub(crate) async fn drive(node: Node) {
                 reconciling.spawn(async move { node.reconcile_with_all(late).await });
             }
         }
-        // Who does not know what is void must not act (rule T2).
+        // A node must fetch the invalidation marks before it claims any slot (T2).
         let lacks_marks = node.is_awaiting_marks();
         if fetching_marks.is_empty() && lacks_marks {
             fetching_marks.spawn(node.clone().fetch_initial_marks());
@@ -132,7 +134,8 @@ pub(crate) async fn drive(node: Node) {
         let asks = if lacks_marks { Vec::new() } else { node.ownership().claims_to_send() };
         retries.retain(|(to, is_polite), retry| {
             let is_pending = |(target, claim): &(Arc<str>, SlotsClaim)| target == to && claim.is_polite == *is_polite;
-            // A refused claim begins anew at its first node, and is soon back here: the pause has to outlast that.
+            // A refused claim restarts at its first node and is soon redirected here again, so keep the backoff
+            // meanwhile.
             retry.retry_at.is_none_or(|at| now < at && retry.failures == 0) || asks.iter().any(is_pending)
         });
         for (to, claim) in asks {
@@ -196,7 +199,7 @@ async fn refresh_contact_loop(node: Node) {
         let mut changed = node.ownership().changes();
         node.refresh_contact().await;
         if node.contact().is_alone() {
-            // Until the view changes. The sender is the node's.
+            // Sleep until the view changes. This cannot fail, because the node owns the sender.
             drop(changed.changed().await);
         } else {
             sleep(CONTACT_INTERVAL).await;
@@ -204,7 +207,7 @@ async fn refresh_contact_loop(node: Node) {
     }
 }
 
-/// Sends a claim, and does what the answer says.
+/// Sends a claim and applies the response.
 async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt {
     let (term, count) = (claim.term, claim.slots.len());
     match node.call_peer(&to, SlotCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await {
@@ -222,7 +225,7 @@ async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt
                 return sent;
             }
             let slots = dead_ends.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
-            // The answer no longer counts for the claims that this sends on.
+            // Claims that the search redirects will ignore the response below.
             node.find_holders(&slots, |member| member == &*to).await;
             sent.max(node.handle_claim_response(&to, term, dead_ends, &carried).await)
         }
@@ -240,7 +243,7 @@ async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt
 }
 
 impl Node {
-    /// Says something about slots to a member, or to one that was until lately.
+    /// Sends a control message to a current or recently departed member, and waits for the reply.
     pub(crate) async fn call_peer(&self, to: &str, call: SlotCall, deadline: Instant) -> Result<SlotReply, PeerError> {
         let Some(peer) = self.link_to(to) else {
             return Err(PeerError::not_sent(format!("node {to:?} is no member")));
@@ -249,7 +252,7 @@ impl Node {
         peer.send_slot_request(request, deadline).await
     }
 
-    /// How long nothing has to be done about the claims unless something happens, of which the node is told; `None`: for ever.
+    /// Returns how long the driver may sleep, or `None` to sleep until it is notified.
     fn claim_poll_delay(&self) -> Option<Duration> {
         let ownership = self.ownership();
         if ownership.is_claiming() || ownership.has_handoffs() || ownership.is_reconciling() {
@@ -261,10 +264,10 @@ impl Node {
         }
     }
 
-    /// What time brings about.
+    /// Processes expired timers: reconciliation waits, late claims, grace periods and handoff windows.
     fn process_claim_timers(&self) {
         let now = self.clock().now();
-        // Who was sent away may be there all the same: it is asked, and has its time to answer.
+        // A removed member may still be running, so it gets the full timeout unless it is known to be unreachable.
         let lost = |name: &str| {
             self.link_to(name).is_none() || self.ownership().last_failure(name) == Some(ContactFailure::Unreachable)
         };
@@ -299,7 +302,7 @@ impl Node {
         let claimed = self.ownership().claim_back(is_unavailable, self.next_version(), now);
         if !claimed.is_empty() {
             tracing::info!(slots = claimed.len(), "slots are claimed back");
-            // What they do while they can't be reached is to be heard once they can.
+            // Unreachable members may keep serving these slots, so reconcile once they are back.
             let unavailable = view.peers().map(|peer| &peer.member().name).filter(|name| is_unavailable(name));
             unavailable.for_each(|name| self.reconcile_later(name.clone()));
             self.forget_locks(|slot| claimed.contains(slot));
@@ -308,7 +311,7 @@ impl Node {
         }
     }
 
-    /// `from` answered the claim of `term`.
+    /// Applies the response from `from` to the claim with this `term`.
     async fn handle_claim_response(
         &self,
         from: &Arc<str>,
@@ -327,7 +330,8 @@ impl Node {
             if matches!(answer, ClaimResponse::Refused { owner: Some(_), .. }) && !is_enabled(Rule::C4Refused) {
                 *answer = ClaimResponse::Released { was_active: false };
             }
-            // One whom this node doesn't know is asked through who told of it. Where neither knows the other, each acts in the end.
+            // If the named owner is not in this view, go through the node that named it. If that node is unknown too,
+            // both sides eventually serve the slot.
             if let ClaimResponse::Refused { owner, .. } = answer
                 && owner.as_ref().is_some_and(|owner| view.peer(owner).is_none())
             {
@@ -337,7 +341,8 @@ impl Node {
         let (fresh, now) = (self.next_version(), self.clock().now());
         let is_released = |(_, answer): &&(SlotSet, ClaimResponse)| matches!(answer, ClaimResponse::Released { .. });
         let released = answers.iter().filter(is_released).fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
-        // Before this node has the slots: from then on another may claim them, and is to be told all that came along.
+        // Import before becoming the holder. From then on another node may claim the slots, and it must receive this
+        // state too.
         self.import_write_state(&released, carried, now);
         let ClaimProgress {
             activated: acts,
@@ -364,7 +369,7 @@ impl Node {
             if self.has_group_without_origin() && is_enabled(Rule::H1Pin) {
                 self.ownership().pin(&heard, term, now + handoff::PINNED_FOR);
             }
-            // Groups with strong consistency have loaded nothing before the answer came.
+            // Strong groups load nothing while a claim is pending, so they have nothing to drop.
             let is_reading =
                 |slot: &Slot| self.ownership().phase(*slot) == SlotPhase::ReadOnly && !overtaken.contains(*slot);
             let reads = forgets.iter().filter(is_reading).collect();
@@ -374,14 +379,15 @@ impl Node {
             let (node, from) = (self.clone(), from.clone());
             tokio::spawn(async move {
                 let confirm = SlotCall::Confirm { term, slots: acts };
-                // If it gets lost, the next claim of the slots tells as much.
+                // Best effort: the next claim of these slots implies the confirmation.
                 drop(node.call_peer(&from, confirm, Instant::now() + CLAIM_TIMEOUT).await);
             });
         }
         if is_turned_down { ClaimAttempt::Refused } else { ClaimAttempt::Answered }
     }
 
-    /// Takes what came with slots that this node has by now. Who claims them before that grants no locks for a while, and counts on no proof.
+    /// Imports the locks and proofs of slots that this node now holds. A node that claims the slots before this step
+    /// gets no proof and delays granting locks.
     fn import_locks_and_proofs(
         &self,
         slots: &SlotSet,
@@ -390,19 +396,19 @@ impl Node {
         now: Moment,
     ) {
         if let Some(locks) = locks.as_ref().filter(|locks| self.has_plausible_fences(locks)) {
-            // Where owners have to prove what they own, who couldn't may not have been the last to grant.
+            // If the membership gives proofs, a releaser without one may not have been the last node to grant locks.
             let is_trusted = |slot: &Slot| !self.uses_proofs() || vouched.contains(*slot);
             self.import_locks(&heard.iter().filter(is_trusted).collect(), locks, now);
         }
         self.ownership().mark_release_proven(&vouched.intersection(slots), now);
     }
 
-    /// Takes what came with slots that this node is about to have (rule C2).
+    /// Imports the leases, write guards and idempotency results of slots that this node is about to hold (C2).
     fn import_write_state(&self, slots: &SlotSet, carried: &ReleasedState, now: Moment) {
         let ReleasedState { leased, leases_left, guards, write_outcomes: remembered, .. } = carried;
         self.ownership().inherit_leases(&leased.intersection(slots), now + *leases_left);
         self.keys_in_slots(slots, guards).for_each(|(group, key)| group.inherit_guard(key));
-        // The latest come first, and are to be forgotten last.
+        // The list is newest first. Insert in reverse, so that the newest are evicted last.
         for remembered in remembered.iter().rev() {
             if slots.contains(Slot::of(&remembered.group, remembered.key.as_bytes()))
                 && let Ok(group) = self.group(&remembered.group)
@@ -412,14 +418,15 @@ impl Node {
         }
     }
 
-    /// This node did not get these slots after all, as it gave up its claim: who writes their keys tells another of the end.
+    /// Cancels the inherited guards of slots whose claim this node had already abandoned. The writers will report to
+    /// another node.
     fn cancel_inherited_guards(&self, slots: &SlotSet, carried: &ReleasedState) {
         if !slots.is_empty() {
             self.keys_in_slots(slots, &carried.guards).for_each(|(group, key)| group.cancel_inherited_guard(key));
         }
     }
 
-    /// Those of some keys that are of these slots, with their groups.
+    /// Returns the keys that belong to `slots`, each with its group.
     fn keys_in_slots<'a>(
         &self,
         slots: &SlotSet,
@@ -429,12 +436,12 @@ impl Node {
         keys.filter_map(|(group, key)| Some((self.group(group).ok()?, key)))
     }
 
-    /// Rids the stores of what they hold of some slots, and detaches what is under way for them.
+    /// Detaches the flights and drops the cached entries of `slots` in all groups.
     pub(super) async fn drop_slots(&self, slots: SlotSet) {
         self.drop_slots_except(slots, PurgeExemptions::default()).await;
     }
 
-    /// The same, but for what is `kept` of them.
+    /// Like [`drop_slots`](Self::drop_slots), but spares the entries that `kept` exempts.
     pub(super) async fn drop_slots_except(&self, slots: SlotSet, kept: PurgeExemptions) {
         if slots.is_empty() {
             return;
@@ -451,16 +458,16 @@ impl Node {
         }
     }
 
-    /// Sends the claims of this node, and does what their answers say; hands over what is claimed from it. To be polled for
-    /// as long as the node is to take part in a cluster whose transport [carries claims](crate::Transport::supports_claims).
+    /// Runs the claim protocol: claims the slots that this node gains and hands off the ones it loses. If the transport
+    /// [carries claims](crate::Transport::supports_claims), this must be polled for as long as the node is in the
+    /// cluster.
     pub async fn claim_slots(self) {
         if self.uses_claims() {
             drive(self).await;
         }
     }
 
-    /// Whether the node acts for all slots that are its own, but for those whose owner before is no member any more: of that
-    /// one no answer is waited for.
+    /// Returns whether no reconciliation or claim is pending. Claims sent to departed members are ignored.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let view = self.view();
@@ -468,8 +475,8 @@ impl Node {
             && !self.ownership().is_claiming_from(|from| view.members().position(from).is_some())
     }
 
-    /// Whether the node is [settled](Self::is_settled), and no other node answers for any of its slots in its place. Members whose lists
-    /// do not name this node yet do that, and it passes its clients' requests on to them.
+    /// Returns whether the node is [settled](Self::is_settled) and serves all its slots itself. Members that do not
+    /// list this node yet keep serving its slots, and it forwards requests to them.
     #[must_use]
     pub fn has_all_its_slots(&self) -> bool {
         !self.is_changing_view()
@@ -478,9 +485,10 @@ impl Node {
             && self.is_settled()
     }
 
-    /// Bounds the bytes of keys and values that this node pushes to who claims slots from it (rule H1), each time that somebody does;
-    /// 1 GiB unless it is told. With 0 nothing is pushed, nor does this node ask who had its slots before for what it misses: slots
-    /// begin empty, and in groups without an origin what was in them is lost.
+    /// Limits the bytes of keys and values that this node pushes in each handoff (H1). The default is 1 GiB.
+    ///
+    /// Zero disables both pushes and lookups at the previous owner. Moved slots then start empty, so a group without an
+    /// origin loses their data.
     pub fn limit_handoffs(&self, bytes: usize) {
         self.ownership().handoff_len_max.store(bytes, Ordering::Relaxed);
     }
@@ -489,8 +497,8 @@ impl Node {
         self.ownership().handoff_len_max.load(Ordering::Relaxed)
     }
 
-    /// Waits until all slots of this node were claimed by others, and their entries handed over, or there is nobody who
-    /// would claim any.
+    /// Waits until peers have claimed all of this node's slots and received their entries, or no peer is left to take
+    /// them.
     pub async fn handed_over(&self) {
         let has_others = || {
             let view = self.view();

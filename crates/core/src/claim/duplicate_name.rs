@@ -1,13 +1,16 @@
-//! Two live runs of one node: its name passes from one to the other, and the slots with it.
+//! Moves slots between two live incarnations that have the same node name.
 //!
-//! Claims go by names, and the members know one address for a name. So the run that loses the name tells the other run where it is reached:
+//! Claims are addressed by name, and members know only one address per name. So the incarnation that loses the name
+//! sends its address to the other:
 //!
-//! 1. `n0` stands still and is taken off the lists. Its replacement, of the same name at another address, takes writes.
-//! 2. The lists name the first run again. The first run never heard of the second, and holds the values from before.
-//! 3. The second run hears that it is no member any more, and [gives its slots back](Node::give_back). The first run drops its old values and
-//!    claims the slots from the second, as from any previous owner.
+//! 1. `n0` is paused and removed from the member list. A replacement with the same name and a new address accepts
+//!    writes.
+//! 2. The member list points to the first incarnation again. It knows nothing of the second and still caches old
+//!    values.
+//! 3. The second sees that it is no longer a member and [gives its slots back](Node::give_back).
+//! 4. The first drops its old values and claims the slots from the second, as from any previous owner.
 //!
-//! A node never claims from itself, so in its claims its own name stands for the other run.
+//! A node never claims from itself, so in a claim its own name refers to the other incarnation.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,11 +19,11 @@ use tokio::time::Instant;
 use super::{message::SlotCall, ownership::ContactFailure};
 use crate::{Error, ErrorKind, Node, Version, peer::PeerError, placement::SlotSet};
 
-/// How long the other run may take to drop its old values, after which it claims.
+/// How long the other incarnation may take to drop its old values and reply.
 const GIVE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Tells the run that has this node's name now which slots this run acted for.
+    /// Reports the slots that this node served to the incarnation that now has its name.
     pub(super) async fn give_back(&self) -> Result<(), ContactFailure> {
         let Some(address) = self.former_address().filter(|_| self.peek_view().has_duplicate_name()) else {
             return Ok(());
@@ -29,7 +32,7 @@ impl Node {
             let call = SlotCall::GiveBack { address: address.clone(), last_active_term, slots };
             match self.call_peer(self.name(), call, Instant::now() + GIVE_BACK_TIMEOUT).await {
                 Ok(_) => {}
-                // An older version does not know such calls.
+                // Older Larder versions do not support this call.
                 Err(PeerError::Remote(error)) if error.is_invalid() => {
                     tracing::info!(%error, "the node that has this one's name now does not take its slots");
                 }
@@ -42,11 +45,11 @@ impl Node {
         Ok(())
     }
 
-    /// Another run of this node gives slots back. Claims those for which that run acted later than this one.
+    /// Handles slots returned by another incarnation of this node, and claims the ones that it served more recently.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::OwnerUnreachable`] if this node can't claim them yet: it is to be told again.
+    /// Returns [`ErrorKind::OwnerUnreachable`] if this node cannot claim them yet. The sender must retry.
     pub(crate) async fn handle_give_back(
         &self,
         from: &Arc<str>,
@@ -62,11 +65,11 @@ impl Node {
         if !view.is_serving() || !self.link_other_incarnation(address) {
             return Err(not_yet());
         }
-        // Terms grow from owner to owner: where this run has the later one, its values are the newer ones.
+        // Terms increase with each owner, so the incarnation with the later term has the newer values.
         let is_behind = |slot: &_| view.is_mine(*slot, &[]) && self.ownership().acquired_term(*slot) < last_active_term;
         let behind: SlotSet = slots.iter().filter(is_behind).collect();
         let (node, from, sent) = (self.clone(), from.clone(), self.clock().now());
-        // In a task of its own: the request may be cancelled, and the claims are not to be left half made.
+        // Use a separate task, so that cancelling the request cannot leave the claims half done.
         let claimed = tokio::spawn(async move { node.claim_contested((&from, sent), &behind, false).await });
         match claimed.await {
             Ok(outcome) if outcome.is_complete => Ok(()),

@@ -1,8 +1,8 @@
-//! Every state that three nodes can bring one slot into, within two changes of the view and one crash.
+//! A model checker that visits every state of one slot on three nodes, with up to two view changes and one crash.
 //!
-//! The nodes run the very [`SlotState`]. A message that was sent once may come at any later time, any number of times or
-//! never: so they are lost, doubled and reordered, and nodes pause. Views come to each node when they like, and some not at
-//! all. What is bounded is how many fresh terms each node takes.
+//! The nodes run the production [`SlotState`]. A sent message may be delivered at any later time, repeatedly or never,
+//! which models loss, duplication, reordering and pauses. Each node receives views independently and may skip some. The
+//! search is bounded by the number of new terms.
 
 mod concurrent_start;
 #[cfg(feature = "testing")]
@@ -15,41 +15,42 @@ use crate::{Version, version::HybridTime};
 
 const NODES: usize = 3;
 const VIEWS: u8 = 3;
-/// How far the worlds are followed.
+/// The bounds of one search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct ClaimSearchBounds {
-    /// The fresh terms of all nodes together: a claim for each change of the view, and more for who is refused or claims back.
+    /// How many new terms the nodes may take in total: one per view change, plus extras for refused claims and for
+    /// claiming back.
     terms: u8,
-    /// Whether a node crashes, and restarts or not.
+    /// Whether one node may crash, with or without a restart.
     has_crash: bool,
-    /// Whether the owner may find out at any time that another acted as well, and claims from it (rule W5).
+    /// Whether the owner may discover at any time that a peer also served the slot, and claim it from that peer (W5).
     has_reconciliation: bool,
 }
 
-/// Without a crash there is more to follow of everything else.
+/// Searches without a crash can afford more terms.
 const SEARCH_BOUNDS: [ClaimSearchBounds; 3] = [
     ClaimSearchBounds { terms: 4, has_crash: false, has_reconciliation: false },
     ClaimSearchBounds { terms: 3, has_crash: false, has_reconciliation: true },
     ClaimSearchBounds { terms: 2, has_crash: true, has_reconciliation: true },
 ];
-/// In how many steps a cluster whose messages flow again has to settle.
+/// The cluster must converge within this many steps once delivery is reliable.
 const STEPS_MAX: usize = 40;
 
-/// A rule that is taken out, to see that it is needed.
+/// A rule to disable, in order to show that it is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum DisabledClaimRule {
     Nothing,
-    /// C2: who is claimed from stops acting.
+    /// A node that receives a claim stops serving the slot (C2).
     Stopping,
-    /// C3: a lower term is refused.
+    /// A claim with a lower term is refused (C3).
     Refusing,
-    /// C3: who is claiming gives its claim up when another claims the slot from it.
+    /// A node abandons its own pending claim when it receives one for the same slot (C3).
     GivingUp,
-    /// C3: who does not act for the slot names who may.
+    /// A node that does not hold the slot redirects the claimer (C3).
     Redirecting,
-    /// C2: what was released is kept until it is confirmed, and goes to who claims after a claim that was given up.
+    /// A release is retained until it is confirmed, and passes to the next claimer if the first gives up (C2).
     Retaining,
-    /// C5: who released a slot that is its own by its view claims it back.
+    /// A node claims back a released slot that its view still assigns to it (C5).
     ClaimingBack,
 }
 
@@ -63,7 +64,7 @@ enum ClaimModelMessage {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct ClaimModelNode {
     slot: SlotState,
-    /// The view that it has; 0: none.
+    /// The number of the node's current view, or 0 if it has none.
     view: u8,
     is_down: bool,
     clock: u64,
@@ -87,8 +88,8 @@ struct ClaimModel {
 }
 
 impl ClaimModelState {
-    /// Lets go of the messages that change nothing any more, whenever they come: answers that nobody waits for, and
-    /// whatever goes to who is gone.
+    /// Removes messages that can no longer have an effect: replies that no node is waiting for, and claims sent to a
+    /// dead node.
     fn prune_obsolete_messages(&mut self) {
         let members = &self.members;
         self.sent.retain(|message| match *message {
@@ -102,7 +103,7 @@ impl ClaimModelState {
         });
     }
 
-    /// What a world settles into depends on its members alone.
+    /// Hashes only the nodes' states, since convergence does not depend on the messages in flight.
     fn members_fingerprint(&self) -> u64 {
         fingerprint(&self.members)
     }
@@ -125,7 +126,7 @@ impl ClaimModel {
         self.owner(view) == Some(node)
     }
 
-    /// The first owner acts; the others have the same view.
+    /// Returns the state in which all nodes have the first view and its owner is active.
     fn initial_state(&self) -> ClaimModelState {
         let member = ClaimModelNode { slot: SlotState::NEW, view: 1, is_down: false, clock: 0, incarnation: 0 };
         let mut members = [member; NODES];
@@ -147,7 +148,7 @@ impl ClaimModel {
 
     fn deliver_view(&self, state: &mut ClaimModelState, node: usize, view: u8) -> Option<()> {
         let before = state.members[node].view;
-        // One that was away may find its own name there, and then it is its stand-in that was the owner meanwhile.
+        // A restarted node may find that it was the previous owner itself. It then claims from its stand-in.
         let previous = self.owner(if before == 0 { view - 1 } else { before });
         let previous = if before == 0 && previous == Some(node) { Some((node + 1) % NODES) } else { previous };
         state.members[node].view = view;
@@ -266,7 +267,7 @@ impl ClaimModel {
         Some(())
     }
 
-    /// The owner hears that `from` acts or acted.
+    /// Lets the owner discover that `from` serves or served the slot.
     fn reconcile(&self, state: &mut ClaimModelState, node: usize, from: usize) -> Option<()> {
         let ClaimModelNode { slot, view, is_down: is_gone, .. } = state.members[node];
         let is_active = |slot: &SlotState| matches!(slot.role(), SlotRole::Active { .. });
@@ -288,7 +289,7 @@ impl ClaimModel {
             ClaimModelNode { slot: SlotState::NEW, view: 0, is_down: !restarts, clock: member.clock, incarnation: 1 };
     }
 
-    /// Every world that can come next.
+    /// Returns every state that is reachable in one step.
     fn successors(&self, state: &ClaimModelState) -> Vec<ClaimModelState> {
         let mut states = Vec::new();
         let mut step = |step: &dyn Fn(&mut ClaimModelState) -> Option<()>| {
@@ -328,7 +329,7 @@ impl ClaimModel {
         states
     }
 
-    /// What is wrong with a world at once.
+    /// Checks the invariants that must hold in every state.
     fn check_safety(&self, state: &ClaimModelState) -> Result<(), String> {
         let acting = |alone: bool| {
             let is_active = move |member: &&ClaimModelNode| matches!(member.slot.role(), SlotRole::Active { unilateral: value } if alone || !*value);
@@ -338,14 +339,15 @@ impl ClaimModel {
         if terms.len() < acting(true).count() {
             return Err("two act under one term".into());
         }
-        // Who acts alone has no word of the one before, which may be cut off; two who both have it are one too many.
+        // A node that took over without a release may overlap with a partitioned owner. Two nodes that both got a
+        // release must not overlap.
         if acting(false).count() > 1 {
             return Err("two act who were both told that the one before had stopped".into());
         }
         Ok(())
     }
 
-    /// What is wrong with a world once all have the last view and messages flow.
+    /// Checks that only the owner ends up active once all nodes have the final view and delivery is reliable.
     fn check_convergence(&self, state: &ClaimModelState) -> Result<(), String> {
         let mut state = ClaimModelState { sent: BTreeSet::new(), ..state.clone() };
         let owner = self.owners[usize::from(VIEWS) - 1];
@@ -391,7 +393,7 @@ fn version(clock: &mut u64, node: usize, incarnation: u32) -> Version {
     Version::new(HybridTime::from_bits(*clock), incarnation * 8 + u32::try_from(node).unwrap() + 1)
 }
 
-/// Goes through all worlds; says how many there are, or what is wrong with the first that is.
+/// Searches all states breadth-first. Returns their number, or the first violation.
 fn explore(model: ClaimModel) -> Result<usize, String> {
     let initial = model.initial_state();
     let mut settled = HashSet::new();
@@ -408,13 +410,13 @@ fn explore(model: ClaimModel) -> Result<usize, String> {
     Ok(seen.len())
 }
 
-/// Two worlds of a million with one fingerprint of 64 bits would be a marvel.
+/// Hashes a state. With 64 bits, a collision among a million states is very unlikely.
 fn fingerprint(value: &impl std::hash::Hash) -> u64 {
     use std::hash::BuildHasher;
     foldhash::fast::FixedState::with_seed(7).hash_one(value)
 }
 
-/// The owners of three views, but for the names of the nodes.
+/// Every sequence of owners over three views, up to renaming of the nodes.
 const OWNERS: [[usize; 3]; 5] = [[0, 0, 1], [0, 1, 1], [0, 1, 0], [0, 1, 2], [0, 0, 0]];
 
 #[test]

@@ -1,4 +1,4 @@
-//! [`Handoff`]: entries on their way to who claimed their slots, the hottest first (rule H1).
+//! [`Handoff`]: pushes the cached entries of released slots to their new owner, hottest first (H1).
 
 use std::{collections::HashSet, future::ready, sync::Arc, time::Duration};
 
@@ -15,73 +15,75 @@ use crate::{
     store::Hottest,
 };
 
-/// The most bytes of keys and values that one handoff pushes, unless [`Node::limit_handoffs`] says otherwise: what a gigabit link
-/// carries in ten seconds. What comes after is asked for as it is needed.
+/// The default for [`Node::limit_handoffs`]: about ten seconds on a gigabit link. Entries beyond the limit are fetched
+/// on demand.
 pub(crate) const HANDOFF_LEN_MAX: usize = 1 << 30;
 
-/// How long a push may take: who takes it has only to store it.
+/// The timeout for one push. The receiver only has to store the entries.
 pub(crate) const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For how long entries are pushed again that nobody else has: longer than a node stands still that is a member all the same, by the leases that
-/// nodes mostly have, and a third of the time for which they are taken.
+/// How long pushes are retried for a group without an origin. With typical membership leases, a node that is paused for
+/// longer gets removed. This is a third of the handoff window.
 const PUSH_RETRY_PERIOD: Duration = Duration::from_secs(10);
 
-/// The pause before that: whoever claimed them is about to hear of it, or is not there for a while.
+/// The delay between push retries. The claimer may not have seen the release yet, or may be briefly unavailable.
 const PUSH_BACKOFF: Duration = Duration::from_millis(500);
 
-/// How long the claimer's confirmation is waited for: it takes milliseconds, but it may get lost.
+/// How long to wait for the claimer's confirmation. It normally takes milliseconds, but can be lost.
 pub(crate) const CONFIRM_WAIT: Duration = Duration::from_millis(200);
 
-/// For how long at most a slot stays with its claimer while entries are arriving that no origin has: a gigabit link carries 200 MB in that time,
-/// and writes wait for the next owner meanwhile. A slot that moves on earlier loses the rest if it goes back, or if the node between leaves.
+/// The longest time that a slot is pinned to its claimer while entries without an origin are arriving: about 200 MB on
+/// a gigabit link. Writes for the next owner wait meanwhile. If the slot moves before the transfer ends, the rest is
+/// lost should it move back or the relaying node leave.
 pub(crate) const PINNED_FOR: Duration = Duration::from_secs(2);
 
-/// How many long values a claimer fetches at once.
+/// How many large values a claimer pulls concurrently.
 const PULL_CONCURRENCY_MAX: usize = 4;
 
-/// How many entries are looked at between two turns of everybody else's.
+/// How many entries are scanned before yielding to other tasks.
 const SCAN_BATCH_MAX: usize = 512;
 
-/// Slots that were released together.
+/// A pending transfer of the slots that were released to one claim.
 pub(crate) struct Handoff {
-    /// Who claimed them.
+    /// The claimer's name.
     pub(crate) to: Arc<str>,
     pub(crate) term: Version,
     pub(crate) slots: SlotSet,
-    /// When it begins: once the claimer has confirmed, before which it takes nothing, or as if it had.
+    /// When to start pushing: on the claimer's confirmation, or after a timeout if that is lost. The claimer would
+    /// reject earlier pushes.
     pub(crate) starts_at: Moment,
 }
 
-/// What goes to one of those who claimed.
+/// Buffers and sends the entries of one handoff.
 struct PushBuffer {
     handoff: Handoff,
     entries: Vec<PushedEntry>,
     len: usize,
-    /// Keys whose values are too long for that, and how long those are.
+    /// The keys and sizes of values that are too large to push.
     large: Vec<(Group, Key, usize)>,
-    /// When the first of the entries was taken from the store.
+    /// When the oldest buffered entry was read from the store.
     since: Moment,
-    /// What may still go.
+    /// The remaining byte budget.
     len_left: usize,
-    /// The claimer can't be reached, or has had as much as may go.
+    /// Whether the claimer is unreachable or the budget is used up.
     is_closed: bool,
-    /// It takes nothing more of this group.
+    /// Whether the claimer accepts no more entries of the current group.
     is_refused: bool,
-    /// Something did not arrive that nobody else has.
+    /// Whether an entry of a group without an origin failed to arrive.
     needs_retry: bool,
 }
 
-/// What a push has left of a handoff, and nobody else has.
+/// The entries of groups without an origin that the first pass of a handoff did not deliver.
 pub(crate) struct HandoffRemainder {
     handoff: Handoff,
-    /// Keys whose values are too long to be pushed.
+    /// The keys of values that are too large to push.
     large: Vec<(Group, Key)>,
-    /// Something did not arrive.
+    /// Whether a push failed and must be repeated.
     needs_retry: bool,
 }
 
-/// Pushes the entries of slots that were released, to all nodes that claimed them, in one walk through each store. What that leaves is to be
-/// [brought](deliver_remainder) while others get theirs.
+/// Pushes the entries of all `handoffs` in one scan of each store. Returns the unfinished ones, to be
+/// [completed](deliver_remainder) without delaying later handoffs.
 pub(crate) async fn push(node: Node, handoffs: Vec<Handoff>) -> Vec<HandoffRemainder> {
     let remainders = push_groups(&node, handoffs, |_| true).await;
     let (remaining, done): (Vec<HandoffRemainder>, Vec<HandoffRemainder>) =
@@ -90,17 +92,17 @@ pub(crate) async fn push(node: Node, handoffs: Vec<Handoff>) -> Vec<HandoffRemai
     remaining
 }
 
-/// Tells the claimer that no more entries are coming, so that the slots may move on.
+/// Notifies the claimer that no more entries are coming, which unpins the slots.
 async fn send_handoff_end(node: &Node, Handoff { to, term, slots, .. }: Handoff) {
     node.ownership().end_push(&slots, term);
     if let Err(error) = node.call_peer(&to, SlotCall::HandedOver { term, slots }, Instant::now() + CONFIRM_WAIT).await {
-        // The claimer keeps the slots for `PINNED_FOR` then.
+        // The claimer will unpin the slots after `PINNED_FOR` instead.
         tracing::debug!(%to, %error, "the end of a handoff was not confirmed");
     }
 }
 
-/// Has the claimer fetch long values, and pushes what groups without an origin hold until it arrives, or for a while: the claimer may stand
-/// still, or not have heard yet that it has the slots.
+/// Finishes a handoff for groups without an origin: has the claimer pull large values and retries failed pushes, for a
+/// limited time. The claimer may be paused or may not have seen the release yet.
 pub(crate) async fn deliver_remainder(
     node: Node,
     HandoffRemainder { mut handoff, mut large, mut needs_retry }: HandoffRemainder,
@@ -109,7 +111,7 @@ pub(crate) async fn deliver_remainder(
     loop {
         if needs_retry {
             sleep(PUSH_BACKOFF).await;
-            // Where the claimer has given up, another node may have claimed them, by a handoff of its own.
+            // If the claimer gave up, a slot may now belong to another node's handoff.
             handoff.slots =
                 handoff.slots.iter().filter(|slot| node.ownership().was_released_under(*slot, handoff.term)).collect();
             let Some(remaining) = push_groups(&node, vec![handoff], |group| !group.has_origin()).await.pop() else {
@@ -129,7 +131,7 @@ pub(crate) async fn deliver_remainder(
     }
 }
 
-/// Pushes what such groups hold. Gives back what is left of each handoff.
+/// Pushes the entries of the groups that match `filter`, and returns the remainder of each handoff.
 async fn push_groups(node: &Node, handoffs: Vec<Handoff>, filter: impl Fn(&Group) -> bool) -> Vec<HandoffRemainder> {
     const NONE: usize = usize::MAX;
     let mut buffer_by_slot = vec![NONE; usize::from(SLOT_COUNT)];
@@ -152,7 +154,7 @@ async fn push_groups(node: &Node, handoffs: Vec<Handoff>, filter: impl Fn(&Group
     };
     let mut buffers: Vec<PushBuffer> = handoffs.into_iter().map(buffer).collect();
     let mut groups = node.groups();
-    // Nobody else has what those without an origin hold: they come first, while there is room.
+    // Groups without an origin cannot reload their entries, so they use the budget first.
     groups.sort_by_key(Group::has_origin);
     for group in groups.iter().filter(|group| filter(group)) {
         let mut cursor = Hottest::start();
@@ -193,7 +195,7 @@ async fn push_groups(node: &Node, handoffs: Vec<Handoff>, filter: impl Fn(&Group
 impl PushBuffer {
     async fn send(&mut self, node: &Node, group: &Group) {
         let (mut entries, len) = (std::mem::take(&mut self.entries), std::mem::take(&mut self.len));
-        // However long it takes to arrive, nothing is kept past its ttl for it.
+        // Deduct the buffering time and the worst-case transit time, so that no entry outlives its ttl.
         let waited = node.clock().now().since(self.since);
         entries.retain_mut(|entry| {
             entry.meta.age += waited;
@@ -208,7 +210,7 @@ impl PushBuffer {
             entries = rest;
             match node.call_peer(&self.handoff.to, call, Instant::now() + PUSH_TIMEOUT).await {
                 Ok(SlotReply::Pushed { wants_more: true }) => group.stats().handoffs.of(Direction::Out).add(count),
-                // Some of it has not arrived. The rest may.
+                // Part of this batch was rejected, but later batches may be accepted.
                 Ok(SlotReply::Pushed { .. }) if !group.has_origin() => self.needs_retry |= self.len_left > 0,
                 // The claimer may be about to open the group, or never have it.
                 Ok(_) | Err(PeerError::Remote(_)) => self.is_refused = true,
@@ -218,14 +220,14 @@ impl PushBuffer {
                 }
             }
         }
-        // What was not sent as something else was not taken counts as well.
+        // Entries that were skipped after an earlier failure also need a retry.
         let is_stopped = self.is_closed || self.is_refused;
         self.needs_retry |= is_stopped && self.len_left > 0 && !group.has_origin() && len > 0;
         self.len_left = self.len_left.saturating_sub(len);
         self.is_closed |= self.len_left == 0;
     }
 
-    /// Long values get what room the others have left.
+    /// Returns the remaining work, including the large values that fit into the unused budget.
     fn into_remainder(mut self) -> HandoffRemainder {
         let mut large = Vec::new();
         for (group, key, len) in self.large {

@@ -1,14 +1,15 @@
-//! The search for a slot's holder, before this node acts for a slot that no node has handed to it (rule W5).
+//! Searches for a slot's holder before this node takes over a slot that was not released to it (W5).
 //!
-//! A claim goes to the owner in the claimer's last view. Where members hear of changes in different orders, that node may never have had
-//! the slot:
+//! A claim goes to the owner in the claimer's previous view. If members see changes in different orders, that node may
+//! never have held the slot:
 //!
-//! 1. `a` holds a slot, and `b` is next in line. Both begin to drain.
-//! 2. `b` hears of its own drain first, and never claims the slot.
-//! 3. `c` hears of `a` first, then of `b`, and claims the slot from `b`, which has nothing to release.
+//! 1. `a` holds a slot, and `b` is next in line. Both start to drain.
+//! 2. `b` sees its own drain first, so it never claims the slot.
+//! 3. `c` sees the drain of `a` first, then that of `b`. It claims the slot from `b`, which has nothing to release.
 //!
-//! If `c` acted now, the values, leases and locks at `a` would be lost. So it asks every member, and sends its claim on to `a`. It does the
-//! same before it gives up on a previous owner that does not answer. Only requests for the claimed slots wait meanwhile.
+//! If `c` started serving now, the values, leases and locks on `a` would be lost. So it queries every member and
+//! redirects its claim to `a`. It does the same before giving up on an unresponsive previous owner. Only requests for
+//! the claimed slots wait for the search.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,16 +28,16 @@ use crate::{
     rules::{Rule, is_enabled},
 };
 
-/// How many members are asked at once.
+/// The maximum number of members queried concurrently.
 const SEARCH_CONCURRENCY_MAX: usize = 64;
 
-/// How long a node goes on claiming from a node that is no member of its view, and yet answers. Views that can agree do so sooner. Where they
-/// can't, both nodes act.
+/// How long to keep claiming from a node that responds but is not in this node's view. Views normally converge sooner.
+/// If they do not, both nodes serve the slot.
 const DISAGREEMENT_WAIT: Duration = Duration::from_secs(3);
 
 impl Node {
-    /// Asks the members, except `skipped` ones, whether they hold any of these claimed slots, and sends the claims on to those that do. Returns
-    /// the slots for which it found a holder. A member that does not answer in time counts as cut off.
+    /// Asks all members except the `skipped` ones whether they hold any of `slots`, and redirects the claims to those
+    /// that do. Returns the redirected slots. A member that does not reply in time is treated as partitioned.
     pub(super) async fn find_holders(&self, slots: &SlotSet, skipped: impl Fn(&str) -> bool) -> SlotSet {
         let (view, deadline) = (self.view(), Instant::now() + CLAIM_WAIT);
         let members = view.peers().map(|peer| peer.member().name.clone());
@@ -60,47 +61,48 @@ impl Node {
                 trails.push((member, in_transit));
             }
         }
-        // Only where no member holds a slot: the trail may end at a dead node.
+        // Follow slots in transit only as a last resort, because the trail may end at a dead node.
         for (releaser, in_transit) in trails {
             missing = missing.difference(&self.ownership().follow_trail(&in_transit.intersection(&missing), &releaser));
         }
         slots.difference(&missing)
     }
 
-    /// The claimed slots for whose previous owner this node has waited long enough.
+    /// Returns the slots whose claims have waited too long for the previous owner.
     pub(super) fn overdue_claims(&self) -> SlotSet {
         let (view, lease) = (self.view(), self.hot_lease());
         let wait = |name: &str| {
             let is_unresponsive = self.link_to(name).is_none() || self.ownership().last_failure(name).is_some();
-            // A node that answers is not gone. It may be this node that was removed, and is about to hear of it.
+            // Wait longer for a node that still responds: it may be this node that was removed.
             let wait = if is_unresponsive { lease } else { lease.max(DISAGREEMENT_WAIT) };
             view.peer(name).is_none().then_some(wait)
         };
         self.ownership().overdue(wait, lease, self.clock().now())
     }
 
-    /// Acts for slots whose claims are [overdue](Self::overdue_claims), unless a member holds them.
+    /// Takes over the slots of [overdue](Self::overdue_claims) claims without a release, unless a member holds them.
     pub(super) async fn take_over_overdue(self, overdue: SlotSet) {
         let ownership = self.ownership();
         let is_waited_for =
             |name: &str| ownership.last_failure(name).is_some() && ownership.is_claiming_from(|from| from == name);
         ownership.distrust(&overdue);
         let found = self.find_holders(&overdue, is_waited_for).await;
-        // Answers and views may have come meanwhile.
+        // Check again, since a response or a new view may have arrived during the search.
         ownership.activate_unanswered(&overdue.difference(&found).intersection(&self.overdue_claims()));
         if !found.is_empty() {
-            // Without leases they may be overdue again at once.
+            // With `hot_lease` at zero the claims are immediately overdue again, so avoid spinning.
             sleep(CLAIM_BACKOFF_MIN).await;
         }
     }
 }
 
 impl ClaimTable {
-    /// The slots that this node holds, and those in transit: their claimer has not confirmed the release, or may have answered the same
-    /// search a moment before it got them.
+    /// Returns the slots that this node holds and the slots in transit from it. A slot is in transit if its release is
+    /// unconfirmed, or so recent that the claimer may have answered the same search before receiving it.
     pub(crate) fn held_and_in_transit(&self, now: Moment) -> (SlotSet, SlotSet) {
         if self.reconciliation.is_starting() {
-            // This node has answered for nothing, and leaves its other slots to any member that claims them (`reconciliation.rs`).
+            // A starting node has served nothing yet, so it reports only slots that were released to it
+            // (`reconciliation.rs`).
             return (self.acquired_by_release(self.held()), SlotSet::default());
         }
         let released = self.slots.retained.union_where(|_| true);
@@ -109,14 +111,15 @@ impl ClaimTable {
         (self.held().clone(), in_transit.fold(just_released, |all, (_, slots)| all.union(&slots)))
     }
 
-    /// Those of some slots that this node holds because their former owner released them to it, a short while ago.
+    /// Returns the subset of `slots` that a previous owner recently released to this node.
     pub(crate) fn acquired_by_release(&self, slots: &SlotSet) -> SlotSet {
         let received = self.slots.entries(slots).filter(|(entry, _)| entry.handoff().is_some());
         received.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
     }
 
-    /// Goes on acting for these slots under a new term, so that their records are gathered again; not for those whose handoff is still open. Returns
-    /// the renewed slots. Requests for them wait until they are [clean](Self::mark_purged) and [shown](Self::show).
+    /// Starts a new term for `slots`, so that their records are recovered again. Skips slots with an open handoff
+    /// window. Returns the renewed slots, whose requests wait until they are [purged](Self::mark_purged) and
+    /// [published](Self::show).
     pub(crate) fn renew(&mut self, slots: &SlotSet, term: Version) -> SlotSet {
         let renewed = slots.intersection(self.served()).difference(&self.acquired_by_release(slots));
         self.slots.change_all(&renewed, |_, entry| {
@@ -128,13 +131,13 @@ impl ClaimTable {
         renewed
     }
 
-    /// The previous owner of these slots has not accounted for them. A member that holds them may have acted at the same time, behind a cut: its cached
-    /// entries may be stale, and its locks not all (rules H2 and C4).
+    /// Marks slots that the previous owner has not accounted for. Their holder may have served them concurrently behind
+    /// a partition, so its entries may be stale and its list of locks incomplete (H2, C4).
     pub(crate) fn distrust(&mut self, slots: &SlotSet) {
         self.slots.change_all(slots, |_, entry| (entry.is_split, entry.quiet_before) = (true, entry.quiet_until));
     }
 
-    /// Sends the claims of these slots on to their holder. Returns the slots that are claimed from it now.
+    /// Redirects the pending claims of `slots` to `holder`, and returns the redirected slots.
     pub(crate) fn redirect(&mut self, slots: &SlotSet, holder: &Arc<str>, now: Moment) -> SlotSet {
         let (holder, mut redirected) = (self.nodes.id(holder), SlotSet::default());
         self.slots.change_all(slots, |slots, entry| {
@@ -148,8 +151,8 @@ impl ClaimTable {
         redirected
     }
 
-    /// Sends the claims of these slots on to a member that has released them, and knows to which node. Returns the slots that are claimed from
-    /// it now.
+    /// Redirects the pending claims of `slots` to a member that released them and knows where they went. Returns the
+    /// redirected slots.
     pub(crate) fn follow_trail(&mut self, slots: &SlotSet, releaser: &Arc<str>) -> SlotSet {
         let (releaser, mut followed) = (self.nodes.id(releaser), SlotSet::default());
         self.slots.change_all(slots, |slots, entry| {
@@ -160,7 +163,8 @@ impl ClaimTable {
         followed
     }
 
-    /// The slots that were claimed for a `lease` from a stand-in after a start, or for as long as `wait` says from a node that is no member.
+    /// Returns the slots whose claims have timed out. The first claim after a start waits for `lease`. Other claims
+    /// wait as long as `wait` specifies for their target, or forever if it returns `None`.
     pub(crate) fn overdue(&self, wait: impl Fn(&str) -> Option<Duration>, lease: Duration, now: Moment) -> SlotSet {
         self.pending_where(|claim, from| {
             let wait = if claim.is_first { Some(lease) } else { wait(from) };
@@ -168,7 +172,7 @@ impl ClaimTable {
         })
     }
 
-    /// Acts for those of these slots that still wait for the answer to a claim, and returns them.
+    /// Takes over those of `slots` that are still waiting for a response, and returns them.
     pub(crate) fn give_up(&mut self, slots: &SlotSet) -> SlotSet {
         let given_up = self.pending_where(|_, _| true).intersection(slots);
         self.slots.change_all(&given_up, |_, entry| {

@@ -1,8 +1,8 @@
-//! Whether a node has been among the others all the time (rules A1 and W5).
+//! Detects that peers may have served this node's slots during a pause or partition (A1, W5).
 //!
-//! A node that slept, or was stopped, may have been sent away meanwhile and others have acted in its place. It finds that out
-//! by its clock, which goes on: before it answers for anything again, it asks. Likewise a node whose view gains a member
-//! asks it for what it acted for while they did not share a view.
+//! A paused node may have been removed from the cluster and replaced. Its clock keeps running, so it notices the gap
+//! and checks with its peers before it serves again. Similarly, when a member appears in the view, the node
+//! *reconciles* with it: it asks which slots that member served while their views differed.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -28,48 +28,48 @@ use crate::{
     placement::{Slot, SlotSet},
 };
 
-/// For how long a node is sure to be among the others after it heard of one, at most: half of a usual lease.
+/// The longest time for which a peer's response confirms this node's membership: half the default `hot_lease`.
 const VALIDITY_MAX: Duration = Duration::from_millis(500);
 
-/// The shortest such time: nodes under load take some time to say a word.
+/// The shortest time for which a response confirms membership, since busy peers respond slowly.
 const VALIDITY_MIN: Duration = Duration::from_millis(250);
 
-/// How long who is asked whether the view stands has for the answer. If nobody has one, the node is cut off anyway, and goes
-/// on.
+/// How long a peer has to confirm the view. If none does, this node assumes a partition and keeps serving.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// How long a node asks that has not even done so for a while. It stood still, so that most likely it is not cut off, and others have acted
-/// in its place: its links are to be made anew, and they may be busy.
+/// How long a node keeps trying to reach its peers after a pause. It has more likely been replaced than partitioned, so
+/// this allows for reconnecting and for busy peers.
 const AFTER_PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a node that others have sent away waits to hear of it from its own membership, or that it is back. Where somebody writes the lists, they
-/// may differ for good.
+/// How long a node that its peers have removed waits for the views to agree. Static member lists may never agree.
 const REMOVAL_WAIT: Duration = Duration::from_secs(3);
 
-/// How many are asked at once.
+/// How many peers a membership check queries concurrently.
 const CHECKED_PEERS_MAX: usize = 3;
 
-/// How many members are asked at once for what they acted for.
+/// The maximum number of concurrent reconciliation requests.
 const RECONCILE_CONCURRENCY_MAX: usize = 32;
 
-/// How long that may take each of them. Who takes longer is asked again.
+/// How long to wait for a reconciliation reply before retrying.
 const RECONCILE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// For how long it counts what a member said that it had: longer than a node takes to hear that another is gone. Later on others may have it.
+/// How long a member's report of its slots is trusted. This outlasts failure detection, after which the slots may have
+/// moved.
 const REPORT_TTL: Duration = Duration::from_secs(30);
 
-/// The pause before one is asked again for whose word requests wait.
+/// The delay before retrying a reconciliation that is blocking requests.
 const RECONCILE_BACKOFF: Duration = Duration::from_millis(10);
 
-/// When this node last asked something of another that was answered.
+/// Tracks when a peer last confirmed this node's membership by answering a request.
 ///
-/// It moves on by questions that were sent before its time was over; after that it takes [`Node::confirm_membership`].
+/// Only requests sent while the confirmation is valid extend it. Once it has expired, [`Node::confirm_membership`] must
+/// run.
 pub(crate) struct PeerContact {
-    /// [`Moment::NEVER`] while there is nobody else.
+    /// When the last answered request was sent, or [`Moment::NEVER`] if there are no peers.
     last: AtomicU64,
-    /// Half of the shortest lease of any group, in nanoseconds.
+    /// How long a confirmation is valid, in nanoseconds: half the shortest `hot_lease` of any group.
     validity: AtomicU64,
-    /// How often the node was not sure to be among the others.
+    /// How many times the confirmation has expired.
     doubt_count: AtomicU64,
 }
 
@@ -91,29 +91,31 @@ impl PeerContact {
         self.last() + self.validity()
     }
 
-    /// Whether the node is sure to be among the others. A node by itself always is, and needs no clock for it.
+    /// Returns whether this node's membership was confirmed recently. Always true without peers, which avoids reading
+    /// the clock.
     #[inline]
     pub(crate) fn is_confirmed(&self, now: impl FnOnce() -> Moment) -> bool {
         self.is_alone() || now() < self.expires_at()
     }
 
-    /// How often the node was not sure to be among the others: what began at another count may have been overtaken.
+    /// Returns how many times the confirmation has expired. If this changes during an operation, its result may be
+    /// outdated.
     pub(crate) fn doubt_count(&self) -> u64 {
         self.doubt_count.load(Ordering::Acquire)
     }
 
-    /// Whether there is nobody else.
+    /// Returns whether this node has no peers.
     #[inline]
     pub(crate) fn is_alone(&self) -> bool {
         self.last() == Moment::NEVER
     }
 
-    /// Copies of some group's values may be kept for so long.
+    /// Shortens the validity of a confirmation to suit a group with this `hot_lease`.
     pub(crate) fn limit_to_lease(&self, lease: Duration) {
         self.validity.fetch_min(nanos((lease / 2).max(VALIDITY_MIN)), Ordering::Relaxed);
     }
 
-    /// A question that was sent then has been answered.
+    /// Records that a peer answered a request that was sent at `sent`.
     #[inline]
     pub(crate) fn record_response(&self, sent: Moment) {
         let last = self.last();
@@ -126,53 +128,53 @@ impl PeerContact {
         self.last.store(to.as_nanos(), Ordering::Relaxed);
     }
 
-    /// There are others from now on, or none.
+    /// Records whether the new view has any peers.
     pub(crate) fn set_has_peers(&self, has_peers: bool, now: Moment) {
         match (has_peers, self.is_alone()) {
             (true, true) => self.set(now),
-            // To one that slept the others seem to be gone, until it hears them.
+            // After a pause the peers may only seem to be gone, so trust an empty view only while confirmed.
             (false, false) if self.is_confirmed(|| now) => self.set(Moment::NEVER),
             _ => {}
         }
     }
 }
 
-/// Since when a node's view has had the members that it has, and which it had before.
+/// Tracks when each member entered or left this node's view, and what it reported during reconciliation.
 #[derive(Default)]
 pub(crate) struct MemberHistory {
     seen: HashMap<Arc<str>, MemberPresence>,
-    /// Which nodes have asked this one what it did, and had done nothing that was this one's to do: what they do from then on they claim
-    /// first. Some are no members yet.
+    /// The incarnations that reconciled with this node without having served its slots. From then on they claim a slot
+    /// before serving it. Some are not members yet.
     reconciled: HashMap<Arc<str>, u32>,
-    /// Who has been told, under this view, that this node acted for what is its own. It is told once, or two that disagree would ask each
-    /// other without end.
+    /// The members that were notified, in this view, that this node served their slots. Each is notified only once, or
+    /// two nodes that disagree would reconcile forever.
     notified: HashSet<Arc<str>>,
-    /// Slots that members had when they were asked last, though by this node's view they were neither theirs nor its own: this node had not
-    /// heard yet which member had left.
+    /// Slots that a member reported holding although this node's view assigns them to a third node. This happens when
+    /// the member learned of a departure first.
     reported_slots: HashMap<Arc<str>, (Moment, SlotSet)>,
-    /// When members came that had been serving apart from this node.
+    /// When each member rejoined after serving on the other side of a partition.
     reunited: HashMap<Arc<str>, Moment>,
 }
 
-/// Who is new in a view.
+/// The members that are new in a view.
 #[derive(PartialEq, Eq, Default, Debug)]
 pub(crate) struct NewMembers {
-    /// Members that came, or take keys from now on.
+    /// Members that joined or started to own keys.
     pub(crate) all: Vec<Arc<str>>,
-    /// Those of them that take keys and may have done so without knowing this node.
+    /// The subset that may have served keys without knowing about this node.
     pub(crate) unreconciled: Vec<Arc<str>>,
 }
 
 struct MemberPresence {
     incarnation: u32,
     takes_keys: bool,
-    /// `None`: it was sent away.
+    /// When the member entered the view, or `None` if it was removed.
     since: Option<Moment>,
 }
 
 impl MemberHistory {
-    /// Takes down the members of a view. Those are told that came, and who takes keys from now on: by its own view it may have done so
-    /// for a while, and have been the only one.
+    /// Records a view and returns its new members. These include members that just started to own keys, since by their
+    /// own view they may have been the sole owner for a while.
     pub(crate) fn record_view(&mut self, members: &Members, now: Moment) -> NewMembers {
         let Self { seen: all, reconciled: acquainted, notified: told, reported_slots: holds, reunited } = self;
         reunited.retain(|_, joined| now.since(*joined) < REPORT_TTL);
@@ -182,7 +184,7 @@ impl MemberHistory {
         }
         for (name, seen) in all.iter_mut() {
             if members.position(name).is_none() && seen.since.take().is_some() {
-                // Apart from this node it may do anything.
+                // Outside this view it may serve any slot, so it must reconcile again.
                 acquainted.remove(name);
             }
         }
@@ -198,7 +200,7 @@ impl MemberHistory {
             }
             if before.is_none_or(|before| takes_keys && !before.takes_keys) {
                 joined.all.push(name.clone());
-                // Not every list of members knows incarnations.
+                // Membership backends that do not track incarnations report zero.
                 let is_known = |known: &u32| *known == *incarnation || *incarnation == 0;
                 if takes_keys && !acquainted.get(name).is_some_and(is_known) {
                     joined.unreconciled.push(name.clone());
@@ -210,20 +212,21 @@ impl MemberHistory {
         joined
     }
 
-    /// A node has asked what this one did. `served_our_slots`: it had done what was this one's to do.
+    /// Records a reconciliation request from a node. `served_our_slots` says whether it served slots that this node
+    /// owns.
     pub(crate) fn record_request(&mut self, name: &Arc<str>, incarnation: u32, served_our_slots: bool) {
         if served_our_slots {
             self.reconciled.remove(name);
         } else {
             if self.reconciled.len() >= 2 * MEMBERS_MAX {
-                // Of those that never became members some are left.
+                // Purge the nodes that never became members.
                 self.reconciled.retain(|name, _| self.seen.contains_key(name));
             }
             self.reconciled.insert(name.clone(), incarnation);
         }
     }
 
-    /// A member has said that it has these slots, which are neither its own nor this node's by this node's view.
+    /// Records that a member holds slots that this node's view assigns to a third node.
     pub(crate) fn record_held_slots(&mut self, name: &Arc<str>, slots: SlotSet, now: Moment) {
         if slots.is_empty() {
             self.reported_slots.remove(name);
@@ -232,7 +235,7 @@ impl MemberHistory {
         }
     }
 
-    /// The member that has said so of a slot lately.
+    /// Returns the member that recently reported holding `slot`.
     pub(crate) fn holder(&self, slot: Slot, now: Moment) -> Option<Arc<str>> {
         let holds = |(_, (reported_at, slots)): &(_, &(Moment, SlotSet))| {
             now.since(*reported_at) < REPORT_TTL && slots.contains(slot)
@@ -240,17 +243,17 @@ impl MemberHistory {
         self.reported_slots.iter().find(holds).map(|(name, _)| name.clone())
     }
 
-    /// These members have been serving apart from this node until now.
+    /// Records that `members` have just rejoined after a partition.
     pub(crate) fn reunite(&mut self, members: &[Arc<str>], now: Moment) {
         self.reunited.extend(members.iter().map(|name| (name.clone(), now)));
     }
 
-    /// Whether a member has been serving apart from this node until lately.
+    /// Returns whether a member was recently serving on the other side of a partition.
     pub(crate) fn was_partitioned(&self, name: &str, now: Moment) -> bool {
         self.reunited.get(name).is_some_and(|joined| now.since(*joined) < REPORT_TTL)
     }
 
-    /// Whether a member has still to be told that this node acted for what is that one's.
+    /// Returns whether a member has yet to be notified that this node served its slots.
     pub(crate) fn needs_overlap_notice(&self, name: &str) -> bool {
         !self.notified.contains(name)
     }
@@ -259,26 +262,28 @@ impl MemberHistory {
         self.notified.insert(name.clone());
     }
 
-    /// This node begins to take keys that nobody gave it, and hears its members first: others don't know that.
+    /// Forgets reconciliations with non-members. Called when this node takes slots without a claim, which only its
+    /// members will learn about.
     pub(crate) fn forget_non_members(&mut self, members: &Members) {
         self.reconciled.retain(|name, _| members.position(name).is_some());
     }
 
-    /// How many nodes of lesser names have been members, this run of it being asked.
+    /// Counts the current and former members whose names sort before `name`.
     pub(crate) fn rank(&self, name: &str) -> u64 {
         self.seen.keys().filter(|known| ***known < *name).count() as u64
     }
 
-    /// For how long this run of a node has been a member without a break. `None`: it was sent away, or another run has its name. One
-    /// whose name never was a member's has not been: where somebody writes them, lists may differ.
+    /// Returns how long this incarnation has continuously been a member, or `None` if it was removed or another
+    /// incarnation has its name. An unknown name gives `Duration::MAX`: it was never removed, and static member lists
+    /// may differ.
     pub(crate) fn member_for(&self, name: &str, incarnation: u32, now: Moment) -> Option<Duration> {
         match self.seen.get(name) {
             None => Some(Duration::MAX),
-            // Not every list of members knows incarnations.
+            // Membership backends that do not track incarnations report zero.
             Some(seen) if seen.incarnation == incarnation || seen.incarnation == 0 => {
                 seen.since.map(|since| now.since(since))
             }
-            // One that has just begun is about to be a member, and waits until it is.
+            // A node that just restarted waits until its new incarnation is in the view.
             Some(_) => None,
         }
     }
@@ -288,26 +293,28 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// What came of asking a member for what it did.
+/// The result of reconciling with one member.
 struct ReconcileStatus {
-    /// Whether this node is a member by that one's view.
+    /// Whether this node is in that member's view.
     is_member: bool,
-    /// Some of what it has is being claimed from somebody else: it is to be asked again then.
+    /// Whether some of its slots are still being claimed from a third node, so that the reconciliation must be
+    /// repeated.
     is_premature: bool,
 }
 
-/// What another says of this node and of itself.
+/// A peer's reply to a reconciliation request.
 struct ReconcileReport {
-    /// When it was asked.
+    /// When the request was sent.
     sent: Moment,
-    /// For how long this node has been in its view; `None`: it was sent away.
+    /// How long this node has been in the peer's view, or `None` if it was removed.
     member_for: Option<Duration>,
-    /// What it acted for.
+    /// The slots that the peer served.
     slots: SlotSet,
 }
 
 impl Node {
-    /// Waits until the node is sure that its view stands, or that nobody can tell it (rule A1).
+    /// Waits until a peer has confirmed this node's view, or none can be reached. A node that may have been paused must
+    /// do this before serving as an owner (A1).
     pub(crate) async fn confirm_membership(&self) {
         let is_confirmed = || self.contact().is_confirmed(|| self.clock().now());
         while !is_confirmed() {
@@ -315,15 +322,15 @@ impl Node {
             if is_confirmed() {
                 return;
             }
-            // In a task of its own: who waits for it may go at any time, and what it has begun is not to be left half done.
+            // Run the check in its own task, so that it finishes even if the caller cancels.
             let node = self.clone();
             let check = tokio::spawn(async move {
                 node.run_membership_check().await;
-                // Timers may have stood still as well.
+                // The claim driver's timers may have been paused too.
                 node.ownership().work.notify_one();
                 drop(check_lock);
             });
-            // If it panicked another begins.
+            // If the task panicked, the loop starts another.
             drop(check.await);
         }
     }
@@ -332,7 +339,7 @@ impl Node {
         self.contact().doubt_count.fetch_add(1, Ordering::AcqRel);
         let now = || self.clock().now();
         let stood_still = || now().since(self.contact().last());
-        // Also while it asked: what comes to nothing then does not say that it is cut off.
+        // A pause can also happen during the check. A timeout then does not indicate a partition.
         let is_paused = || stood_still() > 2 * self.contact().validity();
         let (mut was_paused, mut query_all, mut until) = (false, false, Instant::now() + CHECK_TIMEOUT);
         let disagreement_deadline = Instant::now() + REMOVAL_WAIT;
@@ -352,27 +359,27 @@ impl Node {
             } else {
                 self.sample_membership(peers.clone()).await
             };
-            // The slowest of all may take longer than what the others said counts.
+            // Query all peers only until one replies: waiting for the slowest could outlast the others' confirmations.
             query_all &= is_member.is_none();
             match is_member {
                 None if !was_paused && is_paused() => {}
-                // Links of before may be dead, and who is there be busy.
+                // Old links may be dead and peers may be busy, so retry.
                 None if !peers.is_empty() && Instant::now() + CHECK_TIMEOUT < until => sleep(CHECK_TIMEOUT).await,
                 None => {
                     tracing::debug!("nobody says whether the view stands");
-                    // Those that are members are asked all the same, until they say it.
+                    // Keep trying to reconcile in the background.
                     peers.into_iter().for_each(|peer| self.reconcile_later(peer));
                     self.contact().set(if is_alone { Moment::NEVER } else { now() });
                 }
                 Some(true) => self.contact().set(sent),
                 Some(false) if !view.is_serving() => self.contact().set(now()),
-                // It was sent away. Its membership is about to say so, or that it is back.
+                // The peers have removed this node. Wait for its own view to agree, or for it to be readmitted.
                 Some(false) if Instant::now() < disagreement_deadline => sleep(CHECK_TIMEOUT).await,
                 Some(false) => {
                     tracing::warn!(
                         "other members' lists do not name this node, and its own does: others answer for its keys"
                     );
-                    // They refuse its claims, and its callers are sent to them (rule C4).
+                    // The peers refuse this node's claims, so its requests are forwarded to them (C4).
                     self.reconcile_with_all(peers).await;
                     self.contact().set(now());
                 }
@@ -380,7 +387,8 @@ impl Node {
         }
     }
 
-    /// Asks some members whether this node is one, and all of them what they acted for if it was sent away. `None`: nobody answers.
+    /// Asks a few peers whether this node is still a member, and reconciles with all if it was temporarily removed.
+    /// Returns `None` if no peer replies.
     async fn sample_membership(&self, mut members: Vec<Arc<str>>) -> Option<bool> {
         let last = self.contact().last();
         self.with_rng(|rng| rng.shuffle(&mut members));
@@ -400,10 +408,10 @@ impl Node {
         Some(member_for.is_some())
     }
 
-    /// Sees to it that the node stays sure.
+    /// Probes a random peer when this node's membership confirmation is about to expire.
     pub(super) async fn refresh_contact(&self) {
         if self.contact().is_alone() && self.peek_view().peers().next().is_some() {
-            // They came while it found out that it was alone.
+            // Peers joined while the last check concluded that this node was alone.
             self.contact().set_has_peers(true, self.clock().now());
         }
         let (now, expires_at) = (self.clock().now(), self.contact().expires_at());
@@ -419,15 +427,16 @@ impl Node {
             if peer.probe(Instant::now() + CHECK_TIMEOUT).await {
                 self.contact().record_response(now);
             } else {
-                // It may only be busy, and others are to be asked meanwhile.
+                // The peer may just be busy. Check it in the background, so that the next probe is not delayed.
                 tokio::spawn(async move { peer.check_health().await });
             }
         }
     }
 
-    /// Asks members for what they acted for while they did not share a view with this node, and claims from them what of it
-    /// is this node's (rule W5). Who does not say it, or has some that is still being claimed from another, is to be asked again. Gives
-    /// back whether this node is a member by somebody's view; `None`: nobody answered.
+    /// Asks `members` which slots they served while their views differed, and claims the ones that this node owns (W5).
+    /// Schedules a retry if a member does not reply or a slot is still being claimed elsewhere.
+    ///
+    /// Returns whether any member has this node in its view, or `None` if none replied.
     pub(super) async fn reconcile_with_all(&self, members: Vec<Arc<str>>) -> Option<bool> {
         let reconcile = |member: Arc<str>| async move { self.reconcile_with(&member).await };
         let mut report = stream::iter(members).map(reconcile).buffer_unordered(RECONCILE_CONCURRENCY_MAX);
@@ -442,7 +451,7 @@ impl Node {
 
     async fn reconcile_with(&self, from: &Arc<str>) -> Result<ReconcileStatus, ContactFailure> {
         let report = if from == self.name() {
-            // Another run has the name: this one is no member, and owns nothing.
+            // Another incarnation has taken this name, so this one is not a member and owns nothing.
             let report = |()| ReconcileReport { sent: self.clock().now(), member_for: None, slots: SlotSet::default() };
             self.give_back().await.map(report)
         } else {
@@ -471,10 +480,12 @@ impl Node {
         Ok(ReconcileStatus { is_member: member_for.is_some(), is_premature: is_early })
     }
 
-    /// Claims slots of this node from one that acted for them as well, as it said when it was asked at `sent`.
+    /// Claims the slots in `mine` from a peer that also served them, according to its reply to a request sent at
+    /// `sent`.
     ///
-    /// `was_partitioned`: its view was without this node. Then its side may have acted for all slots, and a node of that side may have died since and can't
-    /// say so. This node begins a new term for its other slots, and keeps of them only what no origin has.
+    /// If the peer was partitioned from this node, its side may have served any slot, including on a node that has
+    /// since died. This node then starts a new term for its other slots too, and drops their entries unless the group
+    /// has no origin.
     pub(super) async fn claim_contested(
         &self,
         (from, sent): (&Arc<str>, Moment),
@@ -506,7 +517,8 @@ impl Node {
         outcome
     }
 
-    /// Hears those for whose word requests wait. Who can't be reached has nothing to say, and is asked again later.
+    /// Reconciles with the members that are blocking requests. An unreachable member stops blocking and is retried
+    /// later.
     pub(super) async fn reconcile_with_awaited(&self, members: Vec<Arc<str>>) {
         let reconcile = async |member: Arc<str>| {
             while let Some(call) = self.ownership().pending_round(&member) {
@@ -532,7 +544,7 @@ impl Node {
                 if has_yours {
                     self.mark_notified(&from);
                 }
-                // The member's claim of a slot that was handed to this node will be sent on to this node.
+                // Ignore the member's claims on slots that were handed to this node: they will be redirected here.
                 let slots = slots.difference(&self.ownership().acquired_by_release(&claimed));
                 Ok(ReconcileReport { sent, member_for, slots })
             }
@@ -545,7 +557,7 @@ impl Node {
         }
     }
 
-    /// Answers a member that asks what [`reconcile_with_all`](Self::reconcile_with_all) does.
+    /// Handles a request sent by a peer's [`reconcile_with_all`](Self::reconcile_with_all).
     pub(crate) fn handle_reconcile_request(
         &self,
         from: &Arc<str>,
@@ -555,7 +567,7 @@ impl Node {
     ) -> SlotReply {
         let now = self.clock().now();
         self.note_reconcile_request(from, incarnation, served_our_slots);
-        // Names come from outside: only members are remembered.
+        // The name is untrusted input, so only schedule work for members.
         let is_member = self.peek_view().members().position(from).is_some();
         if served_our_slots && is_member {
             self.ownership().retry_claims_now();

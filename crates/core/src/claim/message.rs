@@ -1,4 +1,4 @@
-//! What nodes say to each other beside gets and writes: about slots, copies and marks.
+//! Control messages between nodes: claims, handoffs, lease revocations, invalidation marks, locks and records.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,276 +12,282 @@ use crate::{
     version::HybridTime,
 };
 
-/// The most entries of one [`SlotCall::Push`].
+/// The maximum number of entries in one [`SlotCall::Push`].
 pub const PUSH_ENTRIES_MAX: usize = 512;
 
-/// When a push takes nothing more, in bytes of keys and values: what a gigabit link carries in 2 ms.
+/// A push is sent once it holds this many bytes of keys and values, about 2 ms on a gigabit link.
 pub const PUSH_LEN: usize = 256 * 1024;
 
-/// The longest value that is pushed, in bytes. Who took over the slot asks for longer ones when it needs them.
+/// The size in bytes of the largest value that is pushed. The new owner fetches larger values on demand.
 pub const PUSH_VALUE_LEN_MAX: usize = 64 * 1024;
 
-/// The most marks of one [`SlotCall::Marks`]: all that a group has.
+/// The maximum number of marks in one [`SlotCall::Marks`], which is all the marks of a group.
 pub const MARKS_MAX: usize = TAG_COUNT as usize + 1;
 
-/// The most keys that an answer to a claim names as being written, of all groups: more than the origins of most nodes take at once.
+/// The maximum number of write guards in the response to a claim, across all groups. Few nodes have this many origin
+/// writes in flight.
 pub const GUARDS_MAX: usize = 4_096;
 
-/// The most answers to writes with an idempotency key that go with slots, the latest first; after those writes of which nobody knows what came.
+/// The maximum number of write outcomes in the response to a claim. Indeterminate writes come first, then idempotency
+/// results from newest to oldest.
 pub const REMEMBERED_MAX: usize = 4_096;
 
-/// The most bytes of keys and names that go with an answer to a claim. What comes after is left out.
+/// The maximum bytes of keys and names in the response to a claim. Anything beyond this is omitted.
 pub const CARRIED_LEN_MAX: usize = 256 * 1024;
 
-/// What a node says to another about slots, copies or marks.
+/// A control message and its sender.
 #[derive(Clone, Debug)]
 pub struct SlotRequest {
-    /// The name of who says it.
+    /// The sender's name.
     pub from: Arc<str>,
-    /// Tells this run of it from its earlier ones.
+    /// Distinguishes this run of the sender from earlier ones.
     pub incarnation: u32,
-    /// What it says.
+    /// The requested operation.
     pub call: SlotCall,
 }
 
-/// What is said about slots.
+/// The operation that a control message requests.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SlotCall {
-    /// Claims slots from who is asked (rule C1).
+    /// Asks the receiver to release slots to the sender (C1).
     Claim(SlotsClaim),
-    /// What was told when these slots were released under this term is stored (rule C2).
+    /// Confirms that the claimer stored the state sent with a release, so the receiver can discard it (C2).
     Confirm {
-        /// The claim's.
+        /// The term of the claim.
         term: Version,
-        /// All or some that were released under it.
+        /// Some or all of the slots released under that term.
         slots: SlotSet,
     },
-    /// Asks which slots the other acted for, and since when the asker has been a member without a break (rules W5 and A1).
+    /// Asks which slots the receiver served, and how long the sender has continuously been in its view (W5, A1).
     Reconcile {
-        /// The asker acted for slots that the other owns by the asker's view, and nobody has claimed them from it: it is to be asked in
-        /// turn.
+        /// Whether the sender served slots that its view now assigns to the receiver, and that are still unclaimed. If
+        /// so, the receiver must reconcile with the sender too.
         served_your_slots: bool,
-        /// Nobody gave the asker its slots, and it has answered for none of them yet.
+        /// Whether the sender took its slots without a claim and has not served them yet.
         is_starting: bool,
     },
-    /// The asker is another run of the receiver's node. It acted for these slots until the lists gave its name to the receiver, which is to claim
-    /// them from it.
+    /// Asks the receiver to claim slots from another incarnation with the same name, which served them until the
+    /// receiver replaced it in the member list.
     GiveBack {
-        /// Where the asker is reached, as it is no member any more.
+        /// The sender's address, which is no longer in the member list.
         address: Arc<str>,
-        /// The term under which it acted for them last.
+        /// The last term in which the sender served the slots.
         last_active_term: Version,
-        /// Nobody has claimed them from it.
+        /// The slots that have not been claimed from the sender.
         slots: SlotSet,
     },
-    /// Asks which slots the receiver holds, before the asker acts for slots that no node has handed to it (rule W5).
+    /// Asks which slots the receiver holds. Sent before taking over slots without a release (W5).
     Held,
-    /// The sender has pushed all that it is going to push of these slots, which may move on now.
+    /// Signals the end of a handoff, after which the slots may move again.
     HandedOver {
-        /// The claim's.
+        /// The term of the claim.
         term: Version,
-        /// All or some that were released under it.
+        /// Some or all of the slots released under that term.
         slots: SlotSet,
     },
-    /// Hands over entries of slots that were released under this term (rule H1).
+    /// Transfers cached entries of released slots to their new owner (H1).
     Push {
-        /// The claim's.
+        /// The term of the claim.
         term: Version,
-        /// Of which group they are.
+        /// The group that the entries belong to.
         group: Arc<str>,
         /// At most [`PUSH_ENTRIES_MAX`], the hottest first.
         entries: Vec<PushedEntry>,
     },
-    /// Ends a lease: the copy of this key goes, and one that is on its way is not kept (rule P5).
+    /// Revokes a lease. The receiver drops its hot copy and does not cache one that is still in flight (P5).
     Revoke {
-        /// Of which group it is.
+        /// The key's group.
         group: Arc<str>,
-        /// The key.
+        /// The leased key.
         key: Key,
     },
-    /// Asks for the reading of the clock.
+    /// Requests a timestamp from the receiver's hybrid clock.
     Clock,
-    /// Raises marks of a group (rule T1).
+    /// Invalidates tags or a whole group by raising their marks (T1).
     Raise {
         /// The group's name.
         group: Arc<str>,
-        /// At most [`MARKS_MAX`].
+        /// The marks to raise, at most [`MARKS_MAX`].
         marks: Vec<Mark>,
-        /// How high.
+        /// The marks' new timestamp.
         to: HybridTime,
     },
-    /// Asks about a lock of its owner.
+    /// A lock operation, sent to the node that owns the lock's slot.
     Lock(LockCall),
-    /// Tells all marks of a group, and asks for the other's (rule T2).
+    /// Sends all invalidation marks of a group and requests the receiver's (T2).
     Marks {
         /// The group's name.
         group: Arc<str>,
-        /// At most [`MARKS_MAX`]; those that were never raised are left out.
+        /// The marks that were ever raised, with their timestamps. At most [`MARKS_MAX`].
         marks: Vec<(Mark, HybridTime)>,
     },
-    /// Something about records of writes.
+    /// An operation on write-behind records.
     Records(RecordsCall),
-    /// Asks of which slots that the other acts for who asks has copies of all records (rule S1).
+    /// Asks for which of the receiver's slots the sender has a replica of every record. A stand-in may only serve those
+    /// slots (S1).
     Copies {
-        /// The digest of the asker's view: the other answers under the same.
+        /// The digest of the sender's view, which must match the receiver's.
         view: u64,
-        /// Of these slots it has dropped copies, or may have: what the other knew of them does not hold any more.
+        /// Slots whose replicas the sender may have dropped. The receiver must stop counting them as replicated.
         dropped: SlotSet,
     },
 }
 
-/// A claim of slots that are asked for in the same words.
+/// A claim for a set of slots that share the same parameters.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SlotsClaim {
-    /// Under which the claimer will act.
+    /// The term in which the claimer will serve the slots.
     pub term: Version,
-    /// The term under which it acted for them last, since it started; zero: none.
+    /// The last term in which this incarnation of the claimer served the slots, or zero if it never did.
     pub last_active_term: Version,
-    /// Who sent the claimer here, and what that one has given up.
+    /// The node that redirected the claimer here, and the claims that node waived.
     pub redirected_by: Option<(Arc<str>, ClaimWaiver)>,
-    /// Only those are claimed that the other does not own by its own view (rule C5).
+    /// If set, the receiver keeps the slots that its own view assigns to it (C5).
     pub is_polite: bool,
-    /// Which.
+    /// The slots being claimed.
     pub slots: SlotSet,
 }
 
-/// What a node that does not act for a slot has to say for itself.
+/// A node's promise not to act on its earlier claims to a slot. It is sent with a redirect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct ClaimWaiver {
-    /// Of what it claims, or claimed before it started anew, it will act under nothing until this term.
+    /// The node waives all its claims up to this term, including those of earlier incarnations.
     pub until: Version,
-    /// The term that it acted under last, since it started. If there is none: a zero reading with the node's incarnation, or zero.
+    /// The last term in which this incarnation served the slot. If it never did, a zero timestamp with the node's
+    /// incarnation, or zero.
     pub last_active_term: Version,
 }
 
-/// What a node says to a claim.
+/// A node's response to a claim.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum ClaimResponse {
-    /// It does not act for the slots any more.
+    /// The node no longer serves the slots, and the claimer may take them.
     Released {
-        /// It did, since it started.
+        /// Whether this incarnation of the node had served them.
         was_active: bool,
     },
-    /// It knows a later term, or the claimer is no member of its view.
+    /// The node knows a later term, or the claimer is not in its view.
     Refused {
-        /// The greatest term that it knows.
+        /// The highest term that the node knows.
         known: Version,
-        /// In the latter case, whose the slots are by its view.
+        /// If the claimer is not a member, the slots' owner in the node's view.
         owner: Option<Arc<str>>,
     },
-    /// It does not act for the slots, and gives up what claim it has to them: ask there.
+    /// The node does not hold the slots. It waives its own claims and redirects the claimer.
     Redirect {
-        /// A node's name.
+        /// The name of the node to try next.
         at: Arc<str>,
-        /// What it gives up.
+        /// The claims that the responding node waives.
         waiver: ClaimWaiver,
     },
 }
 
-/// An entry on its way to the new owner of its slot.
+/// A cached entry that is transferred in a handoff.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PushedEntry {
-    /// Its key.
+    /// The entry's key.
     pub key: Key,
-    /// Its value; `None`: the origin has none.
+    /// The value, or `None` for a cached "not found".
     pub value: Option<Value>,
-    /// What is known of it.
+    /// The entry's version, age and remaining ttl.
     pub meta: PeerMeta,
 }
 
-/// What a node answers to what is said about slots.
+/// The reply to a [`SlotCall`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SlotReply {
-    /// To a claim: what it says of which slots, and what goes with those that it releases.
+    /// The response for each subset of the claimed slots, and the state that moves with the released ones.
     Claimed(Vec<(SlotSet, ClaimResponse)>, ReleasedState),
-    /// To a confirmation, to the end of a handoff, and to slots that are given back.
+    /// Acknowledges [`SlotCall::Confirm`], [`SlotCall::HandedOver`] or [`SlotCall::GiveBack`].
     Confirmed,
-    /// To the question which slots it holds.
+    /// The reply to [`SlotCall::Held`].
     Held {
-        /// It acts or acted for these, and has not released them.
+        /// Slots that the responder serves or served and has not released.
         slots: SlotSet,
-        /// It has just released these, or their claimer has not confirmed it.
+        /// Slots whose release is very recent or unconfirmed.
         in_transit: SlotSet,
     },
-    /// To a recall.
+    /// The reply to a reconciliation request.
     Reconciled {
-        /// For how long the asker has been a member of the other's view, without a break; `None`: it was sent away. No time is
-        /// too long for one that never was a member: lists that somebody writes may differ.
+        /// How long the requester has continuously been in the responder's view, or `None` if it was removed. The
+        /// maximum duration means that it was never listed, which can happen with static member lists.
         member_for: Option<Duration>,
-        /// Slots that the other acts for or acted for, and nobody has claimed from it.
+        /// Slots that the responder serves or served, and that no node has claimed from it.
         slots: SlotSet,
-        /// An asker that begins also finds among `slots` those that the other only claims: these.
+        /// The subset of `slots` that the responder is still claiming. These are only reported to a starting requester.
         claimed: SlotSet,
-        /// For how long locks may be held that earlier runs of the other granted; `None`: it can't say.
+        /// How much longer locks granted by the responder's earlier incarnations may be held, or `None` if unknown.
         earlier_locks: Option<Duration>,
-        /// Which run of the other says so; 0: it doesn't say.
+        /// The responder's incarnation, or 0 if it is not reported.
         incarnation: u32,
     },
-    /// To a push.
+    /// The reply to [`SlotCall::Push`].
     Pushed {
-        /// Whether it takes more of this handoff.
+        /// Whether the responder accepts more entries of this handoff.
         wants_more: bool,
     },
-    /// To a revocation.
+    /// Confirms that the hot copy was dropped.
     Revoked,
-    /// To a question for the clock.
+    /// The reply to [`SlotCall::Clock`].
     Clock {
-        /// Later than all that it gave or heard of, and not behind its wall clock.
+        /// A timestamp later than any that the responder has issued or seen, and not behind its wall clock.
         reading: HybridTime,
     },
-    /// To marks that are to be raised.
+    /// The reply to [`SlotCall::Raise`].
     Raised {
-        /// How high the highest of them was before: as high or higher, and the raise counts for nothing.
+        /// The highest mark that was already at or above the requested timestamp and so did not change, or zero.
         known: HybridTime,
     },
-    /// To what was asked about a lock.
+    /// The result of a lock operation.
     Lock(LockReply),
-    /// To marks that were told.
+    /// The reply to [`SlotCall::Marks`].
     Marks {
-        /// Its own, at most [`MARKS_MAX`].
+        /// The responder's marks, at most [`MARKS_MAX`].
         marks: Vec<(Mark, HybridTime)>,
     },
-    /// To what was said about records.
+    /// The result of an operation on write-behind records.
     Records(RecordsReply),
-    /// To a question for copies.
+    /// The reply to [`SlotCall::Copies`].
     Copies {
-        /// The slots of which the asker has them all.
+        /// The slots for which the requester has a replica of every record.
         slots: SlotSet,
     },
 }
 
-/// What goes with slots that are released beside their entries (rule C2).
+/// The state, other than cached entries, that moves to the claimer with released slots (C2).
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ReleasedState {
-    /// Slots that the releaser could prove to have, for groups with strong consistency (rule C6).
+    /// Slots for which the releaser had proof of authority. Strong groups only trust such releases (C6).
     pub proven: SlotSet,
-    /// Slots of which others may hold copies.
+    /// Slots of which peers may still hold hot copies.
     pub leased: SlotSet,
-    /// For how long yet, at most.
+    /// The time until the last lease on those copies expires.
     pub leases_left: Duration,
-    /// Keys that are being written to their origin, by group: at most [`GUARDS_MAX`]. Others end by their writers' word alone.
+    /// The group and key of each origin write in flight, at most [`GUARDS_MAX`]. Further keys rely on the invalidation
+    /// that their writer sends when it finishes.
     pub guards: Vec<(Arc<str>, Key)>,
-    /// Answers to writes with an idempotency key, at most [`REMEMBERED_MAX`].
+    /// Idempotency results and indeterminate writes, at most [`REMEMBERED_MAX`].
     pub write_outcomes: Vec<PastWrite>,
-    /// Locks. `None`: the releaser knows of none such.
+    /// The locks in the released slots, or `None` if the releaser did not report them.
     pub locks: Option<CarriedLocks>,
 }
 
-/// What came of a write with an idempotency key; or that nobody knows what came of one, which may still arrive at the origin.
+/// The outcome of a write with an idempotency key, or a marker for an indeterminate write that may still reach the
+/// origin.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PastWrite {
-    /// Of which group the key is.
+    /// The key's group.
     pub group: Arc<str>,
     /// The key that was written.
     pub key: Key,
-    /// The writer's. Empty: nobody knows what came of the write, so that nothing of the key is kept until the group's `hard_timeout` has passed
-    /// since (rule P3).
+    /// The client's idempotency key. An empty one marks an indeterminate write, whose key must not be cached until
+    /// `hard_timeout` after it (P3).
     pub idempotency_key: Arc<str>,
-    /// The write's version; `None`: its condition was not met. Where nobody knows what came of it: any version if that is so of more keys of the
-    /// group than are told, so that nothing of the group is kept.
+    /// The write's version, or `None` if its condition was not met. For an indeterminate write, any version means that
+    /// there were too many to list, so no key of the group may be cached.
     pub version: Option<Version>,
-    /// What tells the write from others under the same idempotency key; zero: not known.
+    /// A checksum of the write, to detect reuse of the idempotency key. Zero if unknown.
     pub fingerprint: u64,
-    /// How long ago that was.
+    /// The time since the write finished.
     pub age: Duration,
 }

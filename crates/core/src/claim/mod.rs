@@ -1,11 +1,17 @@
-//! Claims: how a slot passes from its previous owner to the next.
+//! Claims: how a slot moves from its previous owner to the next.
 //!
-//! A node acts for a slot once the one that acted before has stopped (rules C1 to C6). `state.rs` is what one node knows of
-//! one slot, `slots.rs` keeps that of all slots, `table.rs` is what happens to them, `nodes.rs` numbers for those who have them, `outcomes.rs`
-//! what a step of them comes to, and `ownership.rs` what all that the node serves asks of it. `drive.rs` sends the claims, `release.rs` answers those of others; `handoff.rs` sends the entries that go with a slot, and
-//! `window.rs` says for how long they are taken.
-//! `liveness.rs` finds out whether others acted for slots without this node's knowing, and `reconciliation.rs` says for whose word requests wait.
-//! `holders.rs` finds the holder of a slot whose previous owner never had it. `duplicate_name.rs` is for two live runs of one node.
+//! A node becomes active for a slot only after the previous owner has stopped serving it (C1 to C6).
+//!
+//! - `state.rs`: the state machine of one slot.
+//! - `slots.rs`, `nodes.rs`: compact storage for the states of all slots.
+//! - `table.rs`, `outcomes.rs`: transitions on sets of slots, and their results.
+//! - `ownership.rs`: the interface that the rest of the node uses.
+//! - `drive.rs`, `release.rs`: sending claims and answering them.
+//! - `handoff.rs`, `window.rs`: transferring cached entries, and how long they are accepted.
+//! - `liveness.rs`: detecting that peers served this node's slots during a pause or partition.
+//! - `reconciliation.rs`: the members that must reply before this node serves requests.
+//! - `holders.rs`: finding a slot's holder when the previous owner never had it.
+//! - `duplicate_name.rs`: two live incarnations with the same name.
 
 mod drive;
 mod duplicate_name;

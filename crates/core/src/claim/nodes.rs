@@ -1,10 +1,10 @@
-//! [`NodeNames`]: numbers for the names of nodes, as each of the slots refers to some.
+//! [`NodeNames`]: interns node names as small IDs, to keep the per-slot state compact.
 
 use std::{collections::HashMap, sync::Arc};
 
 use super::state::NodeId;
 
-/// The numbers of nodes. Names are few: those of the members that there ever were.
+/// Maps node names to IDs and back. Entries are never removed, since a cluster sees few distinct names.
 #[derive(Default)]
 pub(super) struct NodeNames {
     names: Vec<Arc<str>>,

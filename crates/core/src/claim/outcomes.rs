@@ -1,61 +1,62 @@
-//! What steps of the claims of many slots come to.
+//! The results of claim transitions that apply to many slots at once.
 
 use super::message::ClaimResponse;
 use crate::placement::SlotSet;
 
-/// What answers came to.
+/// The effects of a peer's response to a claim.
 #[derive(Debug, Default)]
 pub(crate) struct ClaimProgress {
-    /// Slots that the node acts for from now on.
+    /// Slots for which this node is now active.
     pub(crate) activated: SlotSet,
-    /// Some of them had been left to another: somebody else may have begun to act for them since the others were heard.
+    /// Whether any activated slot had been left to another node. If so, a third node may have served it since the last
+    /// reconciliation.
     pub(crate) needs_reconciliation: bool,
-    /// Those of them that who answered had acted for itself.
+    /// Activated slots that the responder had served itself.
     pub(crate) served_by_responder: SlotSet,
-    /// Those of them whose last holder has not said which leases it granted.
+    /// Activated slots whose last holder has not reported its leases.
     pub(crate) unaccounted: SlotSet,
-    /// Those of them of which it loaded something meanwhile, which is not to be kept (rule C4).
+    /// Activated slots whose entries must be dropped, because they were loaded while the claim was pending (C4).
     pub(crate) to_purge: SlotSet,
-    /// Of the latter, slots of which this node held all that there was before, and nobody has had them since.
+    /// Among the slots to purge, those whose local data is still complete because no other node has served them.
     pub(crate) intact: SlotSet,
-    /// Slots of which this node held all that there was before, and another has had them since.
+    /// Slots whose local data was complete, but that another node has served since.
     pub(crate) superseded: SlotSet,
-    /// Slots that are left to who has them by a view of which this node is no member.
+    /// Slots that stay with their current holder, because its view does not include this node.
     pub(crate) deferred: SlotSet,
-    /// Claims were turned down, to be repeated a little later.
+    /// Whether any claim was refused and must be retried.
     pub(crate) is_refused: bool,
 }
 
-/// Slots of which some groups keep what they hold though it is dropped.
+/// The slots that certain groups keep when cached entries are purged.
 #[derive(Debug, Default)]
 pub(crate) struct PurgeExemptions {
-    /// Of these, groups with strong consistency: the node can prove that nobody else acted for them.
+    /// Strong groups keep these slots, since this node can prove that no other node served them.
     pub(crate) proven: SlotSet,
-    /// Of these, groups without an origin: there is nothing of them elsewhere.
+    /// Groups without an origin keep these slots, since no other node has their data.
     pub(crate) intact: SlotSet,
 }
 
-/// What came of slots that another acted for as well.
+/// The effects of learning that a peer also served some of this node's slots.
 #[derive(Debug)]
 pub(crate) struct ReconcileOutcome {
-    /// Slots that are claimed from there.
+    /// Slots that this node now claims from the peer.
     pub(crate) claimed: SlotSet,
-    /// Slots for which a node may have acted that is dead by now.
+    /// Slots that got a new term, because a node that has since died may have served them.
     pub(crate) renewed: SlotSet,
-    /// There are no others that somebody else has, or may have.
+    /// Whether all reported slots were handled. False if a third node may hold some.
     pub(crate) is_complete: bool,
-    /// There are others that this node is still claiming from somebody else, to be recalled once it has them.
+    /// Whether some slots are still being claimed from a third node, and must be reconciled afterwards.
     pub(crate) is_premature: bool,
 }
 
-/// What was released, and to whom: the answers to a claim.
+/// The responses to an incoming claim, and its effects on this node.
 #[derive(Debug, Default)]
 pub(crate) struct ReleaseOutcome {
     pub(crate) responses: Vec<(SlotSet, ClaimResponse)>,
-    /// All but those that the node has just got and is not ready to give away.
+    /// The claimed slots, except those that this node just acquired and cannot release yet.
     pub(crate) decided: SlotSet,
-    /// Slots that the node answered for until then.
+    /// Slots that this node served until this claim.
     pub(crate) stopped: SlotSet,
-    /// Slots of which it holds entries that the claimer may want.
+    /// Slots whose cached entries should be handed off to the claimer.
     pub(crate) to_hand_off: SlotSet,
 }

@@ -1,4 +1,4 @@
-//! [`SlotOwnership`]: which slots this node acts for, as all that it serves at once ask it.
+//! [`SlotOwnership`] tracks which slots this node is active for and is shared by all concurrent requests.
 
 mod holders;
 mod locks;
@@ -32,56 +32,58 @@ use crate::{
     placement::{SLOT_COUNT, Slot, SlotSet},
 };
 
-/// Beside a slot's phase: who had it before is asked for what this node doesn't have.
+/// Flag in a slot's phase byte: misses try the previous owner first.
 const WARMING: u8 = 8;
 
-/// Beside it: the node acts, but has to hear others first (rule W5).
+/// Flag in a slot's phase byte: the slot is active, but requests wait until the node has reconciled with its peers
+/// (W5).
 const BLOCKED: u8 = 16;
 
-/// How often it is looked at again whether reads of a slot begin that should have: as often as its claim is.
+/// How often a read rechecks a slot that is still blocked after its deadline. Claims are checked at the same interval.
 const LATE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Which slots this node acts for.
+/// Tracks which slots this node is active for.
 ///
-/// A hit asks with one load of a byte. The bytes follow [`ClaimTable`], which knows the reasons, and are written under its lock
-/// alone; so that nothing counts too early, what a step of the claims means for the stores is done before its byte is
-/// written, where it gives the node a slot, and after, where it takes one away.
+/// A cache hit checks its slot with one atomic byte load. The bytes mirror the full state in [`ClaimTable`] and are
+/// written only under its lock. When the node gains a slot, the stores are updated before the byte; when it loses one,
+/// after. That way a request never sees a store that is not ready.
 pub(crate) struct SlotOwnership {
     claims: Mutex<ClaimTable>,
     phases: Box<[AtomicU8]>,
     changed: watch::Sender<()>,
-    /// When the last lease ends that came with a slot, in nanoseconds. After that a write needs no lock to find that none is left.
+    /// The expiry of the last lease inherited with a slot, in nanoseconds. Later writes can skip the lease check
+    /// without locking.
     last_lease_expiry: AtomicU64,
-    /// There is something new to do for whoever sends claims and entries.
+    /// Wakes the task that sends claims and handoffs.
     pub(crate) work: Notify,
-    /// Another node may grant by now what it refused.
+    /// Set when a peer may now grant a claim that it refused earlier.
     retry_requested: AtomicBool,
     handoffs: Mutex<HandoffQueue>,
-    /// The most bytes of keys and values that one handoff pushes.
+    /// The maximum number of key and value bytes that one handoff pushes.
     pub(crate) handoff_len_max: AtomicUsize,
-    /// Who did not answer the last claim.
+    /// The peers that did not answer the last claim, and why.
     failures: Mutex<HashMap<Arc<str>, ContactFailure>>,
 }
 
-/// Why a member did not answer a claim or a question.
+/// The reason a member did not answer a claim or another request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ContactFailure {
-    /// It could not be asked.
+    /// The request could not be sent.
     Unreachable,
-    /// It did not answer in time, or something else.
+    /// The request timed out or got an unexpected response.
     NoResponse,
 }
 
-/// What goes to who claimed it.
+/// Handoffs waiting to be sent to their claimers.
 #[derive(Default)]
 struct HandoffQueue {
     waiting: Vec<Handoff>,
-    /// Some are on their way.
+    /// Whether any handoff is in progress.
     is_sending: bool,
 }
 
 impl SlotOwnership {
-    /// A node that acts for nothing yet.
+    /// Creates the state of a node with no active slots.
     pub(crate) fn new(me: &Arc<str>) -> Self {
         Self {
             claims: Mutex::new(ClaimTable::new(me)),
@@ -101,7 +103,7 @@ impl SlotOwnership {
         &self.phases[usize::from(slot.number())]
     }
 
-    /// Whether the node answers for a slot.
+    /// Returns the phase of `slot` as requests see it.
     #[inline]
     pub(crate) fn phase(&self, slot: Slot) -> SlotPhase {
         match self.phase_byte(slot).load(Ordering::Acquire) & !WARMING {
@@ -114,18 +116,19 @@ impl SlotOwnership {
         }
     }
 
-    /// Whether the node acts for a slot, though requests may still [wait](Self::start_reconciliation).
+    /// Returns whether this node is active for `slot`, even if requests still wait for
+    /// [reconciliation](Self::start_reconciliation).
     pub(crate) fn holds(&self, slot: Slot) -> bool {
         self.phase_byte(slot).load(Ordering::Acquire) & !(WARMING | BLOCKED) == SlotPhase::Active as u8
     }
 
-    /// Whether who had the slot before is asked for what this node doesn't have.
+    /// Returns whether misses in `slot` should try the previous owner first.
     #[inline]
     pub(crate) fn is_warming(&self, slot: Slot) -> bool {
         self.phase_byte(slot).load(Ordering::Acquire) & WARMING != 0
     }
 
-    /// Whether the node acts for the slot and all that there is of it is in its store.
+    /// Returns whether this node is active for `slot` and its handoff window has closed.
     #[inline]
     pub(crate) fn is_settled_at(&self, slot: Slot) -> bool {
         self.phase_byte(slot).load(Ordering::Acquire) == SlotPhase::Active as u8
@@ -144,13 +147,15 @@ impl SlotOwnership {
         self.notify_all();
     }
 
-    /// These slots are still whole, though their owner was to be another: nobody has acted for them since this node did.
+    /// Records that no other node became active for `slots` while a view assigned them elsewhere, so their entries are
+    /// still valid.
     pub(crate) fn mark_intact(&self, slots: &SlotSet) {
         self.claims.lock().mark_intact(slots);
     }
 
-    /// The view changed: these are all that this node owns. Tells those that it begins to own: they are to be
-    /// [gained](Self::gain) once the stores are rid of what they hold of them.
+    /// Handles a view change by giving up every slot that this node no longer owns.
+    ///
+    /// Returns the newly owned slots. The caller must purge them from the stores and then [gain](Self::gain) them.
     pub(crate) fn lose_all_but(
         &self,
         is_owned: impl Fn(Slot) -> bool,
@@ -164,7 +169,7 @@ impl SlotOwnership {
         claims.lose(&others, now, grace);
         self.publish_locked(&mut claims, &others);
         let gained = claims.slots_to_gain(&owned, is_member);
-        // Who asks for one of those in between waits.
+        // Block requests for the new slots until the caller has gained them.
         claims.block_requests(&gained);
         for slot in gained.iter() {
             self.phase_byte(slot).store(SlotPhase::Claiming as u8, Ordering::Release);
@@ -172,7 +177,7 @@ impl SlotOwnership {
         gained
     }
 
-    /// This node owns these slots from now on, which others did before.
+    /// Makes this node the owner of `slots` and publishes their phases.
     pub(crate) fn gain(
         &self,
         slots: &SlotSet,
@@ -186,7 +191,7 @@ impl SlotOwnership {
         self.publish_locked(&mut claims, slots);
     }
 
-    /// Waits until it is known whether the node answers for a slot: [`CLAIM_WAIT`](super::table::CLAIM_WAIT) at most.
+    /// Waits until it is decided whether this node serves `slot`, for at most [`CLAIM_WAIT`](super::table::CLAIM_WAIT).
     pub(crate) async fn wait_until_claimed(&self, slot: Slot, clock: &dyn Clock) {
         while self.phase(slot) == SlotPhase::Claiming {
             let mut changed = self.changed.subscribe();
@@ -196,114 +201,118 @@ impl SlotOwnership {
                 self.expire_reconciliation(clock.now());
             }
             if self.phase(slot) == SlotPhase::Claiming {
-                // Told or not, it is looked at again. However late it is, reads don't begin before the stores are rid of what they held of
-                // the slot, and who sees to that needs its turn.
+                // Sleep even if the deadline has passed, then check again. Reads cannot start until the slot is purged
+                // from the stores, and spinning here would starve the task that purges it.
                 drop(timeout(remaining.max(LATE_POLL_INTERVAL), changed.changed()).await);
             }
         }
     }
 
-    /// Waits until the node acts for a slot, or another does. Whether it does.
+    /// Waits until this node is active for `slot`. Returns `false` if the slot belongs to another node.
     pub(crate) async fn wait_until_active(&self, slot: Slot) -> bool {
         loop {
             let mut changed = self.changed.subscribe();
             match self.phase(slot) {
                 SlotPhase::Active => return true,
                 SlotPhase::Inactive | SlotPhase::GracePeriod => return false,
-                // The sender is a field of this.
+                // Cannot fail, because `self` owns the sender.
                 SlotPhase::Claiming | SlotPhase::ReadOnly => drop(changed.changed().await),
             }
         }
     }
 
-    /// Another node has this one's slots and knows that they are: claims that wait after a refusal are sent at once.
+    /// Retries refused claims without waiting for their backoff. Called when a peer learns that it holds this node's
+    /// slots.
     pub(crate) fn retry_claims_now(&self) {
         self.retry_requested.store(true, Ordering::Release);
         self.work.notify_one();
     }
 
-    /// Whether claims are to be [sent at once](Self::retry_claims_now).
+    /// Returns and clears the flag set by [`Self::retry_claims_now`].
     pub(crate) fn take_retry_request(&self) -> bool {
         self.retry_requested.swap(false, Ordering::AcqRel)
     }
 
-    /// Tells of every change of the claims.
+    /// Returns a receiver that is notified whenever the claim state changes.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// The term under which the node acts for a slot, or did until its view gave it to another that has not claimed it.
+    /// Returns the term under which this node holds `slot`. A slot lost in a view change stays held until a peer claims
+    /// it.
     pub(crate) fn held_term(&self, slot: Slot) -> Option<Version> {
         self.claims.lock().held_term(slot)
     }
 
-    /// Of these slots, those that the node still holds under these terms, and its view has not given to others.
+    /// Returns the subset of `slots` that this node still owns in its view and holds under the given terms.
     pub(crate) fn still_held(&self, slots: &[(Slot, Version)]) -> SlotSet {
         let claims = self.claims.lock();
         let is_held = |slot, term| claims.held_term(slot) == Some(term) && !claims.lost().contains(slot);
         slots.iter().filter(|(slot, term)| is_held(*slot, *term)).map(|(slot, _)| *slot).collect()
     }
 
-    /// The term under which the node acted for a slot last, since it started.
+    /// Returns the last term under which this incarnation was active for `slot`.
     pub(crate) fn last_active_term(&self, slot: Slot) -> Version {
         self.claims.lock().last_active_term(slot)
     }
 
-    /// All records of writes of these slots are here, each for as long as the node holds the slot under this term (rule B4).
+    /// Notes that all write-behind records of `slots` have been recovered. This stays true for a slot while the node
+    /// holds it under the given term (B4).
     pub(crate) fn mark_recovered(&self, slots: &[(Slot, Version)]) {
         self.claims.lock().mark_recovered(slots);
     }
 
-    /// There may be records of writes elsewhere, whatever was gathered.
+    /// Marks every slot as needing recovery again, because peers may hold more write-behind records.
     pub(crate) fn reset_recovered(&self) {
         self.claims.lock().reset_recovered();
     }
 
-    /// The slots that the node acts for and has all records of.
+    /// Returns the active slots whose write-behind records have all been recovered.
     pub(crate) fn recovered(&self) -> SlotSet {
         let claims = self.claims.lock();
         claims.recovered().intersection(claims.served())
     }
 
-    /// The slots that the node holds, each with its term, of which it does not have all records.
+    /// Returns the held slots whose write-behind records still need recovery, each with its term.
     pub(crate) fn unrecovered(&self) -> Vec<(Slot, Version)> {
         let claims = self.claims.lock();
         let slots = claims.held().difference(claims.recovered()).difference(claims.lost());
         slots.iter().filter_map(|slot| claims.held_term(slot).map(|term| (slot, term))).collect()
     }
 
-    /// Whether the node acts for any of these slots, though requests may still wait for the stores.
+    /// Returns whether this node is active for any of `slots`, even if requests still wait for the stores.
     pub(crate) fn is_active_for_any(&self, slots: &SlotSet) -> bool {
         let claims = self.claims.lock();
         !claims.held().difference(claims.lost()).is_disjoint(slots)
     }
 
-    /// Waits until it is so of the claims.
+    /// Waits until the condition holds, checking it after every change of the claim state.
     pub(crate) async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
         loop {
             let mut changed = self.changed.subscribe();
-            // Not under the channel's lock: who tells of a change holds that of the claims.
+            // Check outside the channel's lock to avoid a deadlock: senders notify while holding the `claims` lock.
             if condition(self) {
                 return;
             }
-            // The sender is a field of this.
+            // Cannot fail, because `self` owns the sender.
             drop(changed.changed().await);
         }
     }
 
-    /// Whether some slot is claimed that has not been had yet.
+    /// Returns whether any non-polite claim is pending.
     pub(crate) fn is_claiming(&self) -> bool {
         self.claims.lock().is_claiming()
     }
 
-    /// Whether some slot is claimed from somebody like that.
+    /// Returns whether a non-polite claim is pending against any peer that matches the predicate.
     pub(crate) fn is_claiming_from(&self, predicate: impl Fn(&str) -> bool) -> bool {
         self.claims.lock().is_claiming_from(predicate)
     }
 
-    /// Whether some slot waits for who claims it, or its entries for being handed over.
+    /// Returns whether this node still holds an unclaimed slot or has an unfinished handoff.
     pub(crate) fn has_to_hand_over(&self) -> bool {
-        // In this order: who claims the last slots has what goes with them waiting before the slots are not unclaimed any more.
+        // Check the slots first. A claim queues its handoff before unlocking `claims`, so once no slot is held, every
+        // handoff is visible.
         if !self.claims.lock().held().is_empty() {
             return true;
         }
@@ -311,17 +320,17 @@ impl SlotOwnership {
         handoffs.is_sending || !handoffs.waiting.is_empty()
     }
 
-    /// The slots that this node acts or acted for, and that nobody has claimed from it.
+    /// Returns the slots that this node is or was active for and that no peer has claimed.
     pub(crate) fn unclaimed(&self) -> SlotSet {
         self.claims.lock().held().clone()
     }
 
-    /// The slots that this node acted for until its view gave them to others, who have not claimed them.
+    /// Returns the slots that this node lost in a view change and that no peer has claimed yet.
     pub(crate) fn lost(&self) -> SlotSet {
         self.claims.lock().lost().clone()
     }
 
-    /// The same, by the terms under which it acted for them.
+    /// Returns the [lost](Self::lost) slots, grouped by the term under which this node was active for them.
     pub(crate) fn lost_by_term(&self) -> BTreeMap<Version, SlotSet> {
         self.claims.lock().lost_by_term()
     }
@@ -335,27 +344,28 @@ impl SlotOwnership {
         self.claims.lock().likely_holder(slot)
     }
 
-    /// Since when this node is to own a slot, and when it heard from who had it, who could prove that, that it had stopped.
+    /// Returns when this node gained `slot`, and when it received a release from a previous owner with proof of
+    /// authority, if it did.
     pub(crate) fn takeover_times(&self, slot: Slot) -> (Moment, Option<Moment>) {
         self.claims.lock().takeover_times(slot)
     }
 
-    /// Who released these slots could prove that it had them.
+    /// Records that the node that released `slots` had proof of authority for them.
     pub(crate) fn mark_release_proven(&self, slots: &SlotSet, now: Moment) {
         self.claims.lock().mark_release_proven(slots, now);
     }
 
-    /// This node is about to lose these slots, and nobody else acts for them before then.
+    /// Records, just before this node loses `slots`, that no other node can be active for them before `wait_until`.
     pub(crate) fn set_proven_until(&self, slots: &SlotSet, until: Moment) {
         self.claims.lock().set_proven_until(slots, until);
     }
 
-    /// Until when it is known of a slot that this node lost that nobody else acts for it.
+    /// Returns the time until which no other node can be active for a slot that this node lost.
     pub(crate) fn proven_until(&self, slot: Slot) -> Moment {
         self.claims.lock().proven_until(slot)
     }
 
-    /// Until when others may hold copies of a slot that were lent before this node had it.
+    /// Returns when the leases that earlier owners granted for `slot` expire.
     pub(crate) fn inherited_lease_expiry(&self, slot: Slot, now: Moment) -> Moment {
         if self.has_leases(now) { self.claims.lock().inherited_lease_expiry(slot) } else { Moment::default() }
     }
@@ -364,7 +374,8 @@ impl SlotOwnership {
         now.as_nanos() < self.last_lease_expiry.load(Ordering::Acquire)
     }
 
-    /// Those of some slots of which others may still hold such copies, and for how long.
+    /// Returns the subset of `slots` with unexpired leases from earlier owners, and the time until the last one
+    /// expires.
     pub(crate) fn inherited_leases(&self, slots: &SlotSet, now: Moment) -> (SlotSet, Duration) {
         if !self.has_leases(now) {
             return (SlotSet::default(), Duration::ZERO);
@@ -373,7 +384,7 @@ impl SlotOwnership {
         (leased, until.since(now))
     }
 
-    /// Others may hold copies of these slots until then.
+    /// Records that peers may hold hot copies from `slots` up to `wait_until`.
     pub(crate) fn inherit_leases(&self, slots: &SlotSet, until: Moment) {
         if !slots.is_empty() {
             self.claims.lock().inherit_leases(slots, until);
@@ -381,8 +392,10 @@ impl SlotOwnership {
         }
     }
 
-    /// Another node's claim. It does not act for what it stops from here on; the stores are to be told. What it holds of it
-    /// is to be handed over from then on, or once the claimer has confirmed.
+    /// Handles a peer's claim. This node stops serving the released slots immediately, and the caller must notify the
+    /// stores.
+    ///
+    /// Their handoff starts when the claimer confirms, or after [`CONFIRM_WAIT`].
     pub(crate) fn handle_claim(&self, claimer: &Arc<str>, claim: &SlotsClaim, now: Moment) -> ReleaseOutcome {
         let mut claims = self.claims.lock();
         let claimed = claims.handle_claim(claimer, claim, now);
@@ -395,7 +408,7 @@ impl SlotOwnership {
         claimed
     }
 
-    /// What is to be handed over by now, for who does it and then says so.
+    /// Removes and returns the handoffs that are due. Call [`Self::finish_handoffs`] after sending them.
     pub(crate) fn take_handoffs(&self, now: Moment) -> Vec<Handoff> {
         let mut handoffs = self.handoffs.lock();
         let (due, wait) =
@@ -406,34 +419,34 @@ impl SlotOwnership {
         due
     }
 
-    /// Whether others have slots that are this node's own by its view.
+    /// Returns whether peers hold slots that this node owns in its view.
     pub(crate) fn has_slots_to_claim_back(&self) -> bool {
         self.claims.lock().has_slots_to_claim_back()
     }
 
-    /// Whether some slot has come for which the stores are not ready yet.
+    /// Returns whether any acquired slot is still waiting for the stores to be ready.
     pub(crate) fn has_unready_slots(&self) -> bool {
         let claims = self.claims.lock();
         !claims.held().difference(claims.lost()).difference(claims.served()).is_empty()
     }
 
-    /// When time next brings something about, claims and handoffs apart.
+    /// Returns the next time a slot's timer expires, not counting claims and handoffs.
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
         self.claims.lock().next_deadline()
     }
 
-    /// Whether something waits to be handed over.
+    /// Returns whether any handoff is queued.
     pub(crate) fn has_handoffs(&self) -> bool {
         !self.handoffs.lock().waiting.is_empty()
     }
 
-    /// What was taken has been handed over.
+    /// Marks the handoffs returned by [`Self::take_handoffs`] as finished.
     pub(crate) fn finish_handoffs(&self) {
         self.handoffs.lock().is_sending = false;
         self.changed.send_replace(());
     }
 
-    /// As [`ClaimTable::handle_confirm`]. The handoff begins now.
+    /// Calls [`ClaimTable::handle_confirm`] and starts the matching handoff immediately.
     pub(crate) fn handle_confirm(&self, claimer: &Arc<str>, term: Version, slots: &SlotSet) -> SlotSet {
         let confirmed = self.claims.lock().handle_confirm(claimer, term, slots);
         for handoff in &mut self.handoffs.lock().waiting {
@@ -445,12 +458,12 @@ impl SlotOwnership {
         confirmed
     }
 
-    /// Why a node did not answer the last claim; `None`: it did, or none was made yet.
+    /// Returns why the last claim sent to `name` failed, if it did.
     pub(crate) fn last_failure(&self, name: &str) -> Option<ContactFailure> {
         self.failures.lock().get(name).copied()
     }
 
-    /// A claim of a node was answered, or was not.
+    /// Records the result of a claim sent to `name`. `None` means that the peer answered.
     pub(crate) fn set_last_failure(&self, name: &Arc<str>, failure: Option<ContactFailure>) {
         let mut failures = self.failures.lock();
         match failure {
@@ -459,13 +472,13 @@ impl SlotOwnership {
         }
     }
 
-    /// What is to be asked of whom.
+    /// Returns the claims to send and their recipients.
     pub(crate) fn claims_to_send(&self) -> Vec<(Arc<str>, SlotsClaim)> {
         self.claims.lock().claims_to_send()
     }
 
-    /// `from` answered the claim of `term`. Those that the node may act for from now on are to be [shown](Self::publish_phases) once the
-    /// stores have forgotten what is to be forgotten.
+    /// Handles the response of `from` to the claim with `term`. The caller must purge stale entries and then
+    /// [publish](Self::publish_phases) the newly active slots.
     pub(crate) fn handle_response(
         &self,
         from: &Arc<str>,
@@ -477,19 +490,20 @@ impl SlotOwnership {
         self.claims.lock().handle_response(from, term, answers, fresh, now)
     }
 
-    /// What the claims say of these slots counts from now on.
+    /// Makes the current phases of `slots` visible to requests.
     pub(crate) fn publish_phases(&self, slots: &SlotSet) {
         self.publish_locked(&mut self.claims.lock(), slots);
     }
 
-    /// Reads begin of what has been claimed for long enough, or from who is gone (rule C4).
+    /// Allows reads of slots whose claim has waited long enough or whose previous owner has departed (C4).
     pub(crate) fn mark_late_claims(&self, has_departed: impl Fn(&str) -> bool, now: Moment) {
         let mut claims = self.claims.lock();
         let late = claims.mark_late_claims(has_departed, now);
         self.publish_locked(&mut claims, &late);
     }
 
-    /// Claims back what others have of what is this node's own (rule C5), once the stores are [clean](Self::mark_purged) of it.
+    /// Claims back slots that this node owns but that peers hold (C5). Returns the slots that must first be
+    /// [purged](Self::mark_purged).
     pub(crate) fn claim_back(&self, is_unreachable: impl Fn(&str) -> bool, term: Version, now: Moment) -> SlotSet {
         let mut claims = self.claims.lock();
         let claimed = claims.claim_back(is_unreachable, term, now);
@@ -497,8 +511,10 @@ impl SlotOwnership {
         claimed
     }
 
-    /// Claims from `from` what that one acted for as well, unknown to this node (rule W5), once the stores are
-    /// [clean](Self::mark_purged) of it. Nothing of it counts from here on. If there is any, the `suspect` slots are [renewed](ClaimTable::renew).
+    /// Handles the discovery that `from` was active for `slots` too (W5).
+    ///
+    /// This node stops serving them, and claims them from that peer once the stores are [clean](Self::mark_purged). If
+    /// any slot is affected, the `suspect` slots are [renewed](ClaimTable::renew).
     pub(crate) fn reconcile(
         &self,
         slots: &SlotSet,
@@ -511,7 +527,8 @@ impl SlotOwnership {
         let mut reconciled = claims.reconcile(slots, (from, requested_at), term, now);
         if !reconciled.claimed.is_empty() && !claims.reconciliation.is_starting() {
             reconciled.renewed = claims.renew(suspect, term);
-            // The node still holds them, and can prove that when the next member answers.
+            // Block the renewed slots but keep holding them, so that the node can prove ownership when the next member
+            // responds.
             reconciled
                 .renewed
                 .for_each(|slot| self.phase_byte(slot).store(SlotPhase::Active as u8 | BLOCKED, Ordering::Release));
@@ -520,13 +537,13 @@ impl SlotOwnership {
         reconciled
     }
 
-    /// The stores are rid of what they held of these slots.
+    /// Records that the stores have purged their entries for `slots`.
     pub(crate) fn mark_purged(&self, slots: &SlotSet) {
         self.claims.lock().mark_purged(slots);
         self.work.notify_one();
     }
 
-    /// The node does not answer any more for what it lost long enough ago though nobody has claimed it.
+    /// Stops serving lost slots whose grace period ended without a claim, and returns them.
     pub(crate) fn expire_grace_periods(&self, now: Moment) -> SlotSet {
         let mut claims = self.claims.lock();
         let stopped = claims.expire_grace_periods(now);
@@ -534,7 +551,7 @@ impl SlotOwnership {
         stopped
     }
 
-    /// Ends the windows that are over. When the last one is, `all_warm` is called before another begins.
+    /// Closes expired handoff windows. If that closes the last one, calls `all_warm` before another can open.
     pub(crate) fn close_expired_windows(&self, now: Moment, all_warm: impl FnOnce()) {
         let mut claims = self.claims.lock();
         let warm = claims.close_expired_windows(now);
@@ -544,7 +561,8 @@ impl SlotOwnership {
         self.publish_locked(&mut claims, &warm);
     }
 
-    /// Slots whose entries nobody will ask for any more, and which of them nobody has claimed yet.
+    /// Returns the slots whose entries no longer need to be retained for a handoff, and the subset that no peer has
+    /// claimed.
     pub(crate) fn expire_retained(&self, now: Moment) -> (SlotSet, SlotSet) {
         self.claims.lock().expire_retained(now)
     }
@@ -559,11 +577,11 @@ mod tests {
     use super::{super::table::CLAIM_WAIT, *};
     use crate::{testing::clock::TokioClock, version::HybridTime};
 
-    /// If it kept the processor nobody could make the stores rid of it.
+    /// A waiter that spins would starve the task that purges the slot.
     #[test]
     fn waiting_for_a_late_slot_yields_to_other_tasks() {
         let (done, is_done) = mpsc::channel();
-        // One that never lets go of its thread can't be given up there.
+        // Use a separate thread, because a task that never yields cannot be timed out on its own thread.
         thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
             let scenario = async {

@@ -1,50 +1,52 @@
-//! [`Reconciliation`]: whom a node hears before it answers for its slots (rule W5).
+//! [`Reconciliation`]: tracks the members that must reply before this node serves its slots (W5).
 //!
-//! Another may have acted for them without its knowing. Where nodes start together, nobody gave any of them its slots; where a cluster
-//! was cut, each part had all of them. So the node asks the others what they did, and requests wait for their word.
+//! A peer may have served the same slots unnoticed: nodes that start together take slots without a claim, and each side
+//! of a partition serves all slots. So the node asks its peers which slots they served, and requests wait for the
+//! replies.
 //!
-//! Of several that begin at once, the one of the least name does. The others leave the slots to it, until all have the same view.
-//! Whoever begins is in this state before it asks, so that of any two that do, one hears of the other.
+//! A node that took its slots without a claim and has not served them yet is *starting*. If several nodes start
+//! concurrently, the smallest name wins, and the others leave the slots to it until the views agree. A node enters this
+//! state before it sends any request, so of any two such nodes at least one sees the other.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::table::CLAIM_WAIT;
 use crate::Moment;
 
-/// How long requests wait for a member's word. One that is there takes milliseconds; one that isn't is asked for it all the same.
+/// How long requests wait for one member's reply, which normally takes milliseconds. After that, the member is retried
+/// in the background.
 const MEMBER_WAIT_MAX: Duration = CLAIM_WAIT;
 
-/// The same where members come one by one, or are to be heard again.
+/// How long requests wait in total, if more members are added or queried again during the wait.
 const TOTAL_WAIT_MAX: Duration = CLAIM_WAIT.saturating_mul(2);
 
-/// The members that a node has to hear.
+/// The reconciliations that are blocking this node's requests.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
 pub(super) struct Reconciliation {
-    /// Who has said nothing yet.
+    /// The members that have not replied yet.
     awaited: BTreeMap<Arc<str>, AwaitedMember>,
-    /// Since when requests wait.
+    /// When requests started waiting.
     since: Moment,
-    /// How often members were called.
+    /// The last round number that was assigned.
     last_round: u32,
-    /// Those of them whom nobody has begun to ask.
+    /// The members whose request has not been sent yet.
     unsent: Vec<Arc<str>>,
-    /// For whom requests have waited long enough.
+    /// The members that timed out and no longer block requests.
     late: Vec<Arc<str>>,
-    /// Nobody gave the node its slots, and it has answered for none of them yet.
+    /// Whether this node took its slots without a claim and has not served them yet.
     is_starting: bool,
 }
 
-/// A member that has to be heard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct AwaitedMember {
-    /// Until when requests wait for it.
+    /// When this member stops blocking requests.
     until: Moment,
-    /// What it says counts if it was asked after it was called last.
+    /// Only a reply to a request from this round counts. Earlier replies may be outdated.
     round: u32,
 }
 
 impl Reconciliation {
-    /// The node has to hear these members. `is_starting`: as nobody gave it its slots.
+    /// Blocks requests until `members` have replied. `is_starting` is true if this node took its slots without a claim.
     pub(super) fn await_members(
         &mut self,
         members: impl IntoIterator<Item = Arc<str>>,
@@ -63,37 +65,37 @@ impl Reconciliation {
         self.is_starting |= is_starting && self.is_pending();
     }
 
-    /// Whether requests wait.
+    /// Returns whether requests are waiting for any member.
     pub(super) fn is_pending(&self) -> bool {
         !self.awaited.is_empty()
     }
 
-    /// Whether the node has slots that nobody gave it, and has answered for none yet.
+    /// Returns whether this node took its slots without a claim and has not served them yet.
     pub(super) fn is_starting(&self) -> bool {
         self.is_starting
     }
 
-    /// Whether somebody is to be asked whom nobody has begun to ask.
+    /// Returns whether any request has yet to be sent.
     pub(super) fn has_unsent(&self) -> bool {
         !self.unsent.is_empty()
     }
 
-    /// Members that are to be asked from now on.
+    /// Takes the members that the caller must now query.
     pub(super) fn take_unsent(&mut self) -> Vec<Arc<str>> {
         std::mem::take(&mut self.unsent)
     }
 
-    /// By which call a member has to be heard. `None`: it has been.
+    /// Returns the round that `member` must reply to, or `None` if no reply is awaited.
     pub(super) fn pending_round(&self, member: &str) -> Option<u32> {
         self.awaited.get(member).map(|awaited| awaited.round)
     }
 
-    /// Until when requests wait at most.
+    /// Returns the latest time until which requests may be blocked.
     pub(super) fn deadline(&self) -> Option<Moment> {
         self.awaited.values().map(|awaited| awaited.until).max()
     }
 
-    /// A member that was asked by this call has said what it did.
+    /// Records a member's reply. A reply to an earlier round is ignored.
     pub(super) fn record_reply(&mut self, member: &str, round: u32) {
         if self.pending_round(member) == Some(round) {
             self.awaited.remove(member);
@@ -101,19 +103,19 @@ impl Reconciliation {
         self.is_starting &= self.is_pending();
     }
 
-    /// Requests wait no longer for those for whom they have waited long enough.
+    /// Stops waiting for the members whose deadlines have passed.
     pub(super) fn expire(&mut self, now: Moment) {
         self.late.extend(self.awaited.extract_if(.., |_, awaited| awaited.until <= now).map(|(member, _)| member));
         self.is_starting &= self.is_pending();
     }
 
-    /// Members that are to be asked all the same.
+    /// Takes the members that timed out, to be retried in the background.
     pub(super) fn take_late(&mut self) -> Vec<Arc<str>> {
         std::mem::take(&mut self.late)
     }
 
-    /// Another node asks what this one, `me`, does. Whether it is told: one that was there before has nothing to fear of a node that begins,
-    /// which asks it in turn.
+    /// Handles a peer's request and returns whether to report this node's slots. A starting node yields to an
+    /// established member or a smaller name: it reports nothing and queries that peer instead.
     pub(super) fn should_report_slots(
         &mut self,
         me: &str,
@@ -121,12 +123,12 @@ impl Reconciliation {
         is_peer_starting: bool,
         now: Moment,
     ) -> bool {
-        // One that is no member yet can't be asked in turn.
+        // A non-member cannot be queried, so it always gets the report.
         if !self.is_starting || !is_member {
             return true;
         }
         if is_peer_starting && **from < *me {
-            // It did not when this node asked it, maybe, and comes first.
+            // The peer wins the tie, but may have replied before it took its slots. Query it again.
             self.await_members([from.clone()], false, now);
         }
         is_peer_starting && *me < **from

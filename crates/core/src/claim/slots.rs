@@ -1,10 +1,10 @@
-//! [`SlotStates`]: what a node knows of each slot, and which slots there is something to do about.
+//! [`SlotStates`]: stores the state of every slot, and indexes the slots by the work they need.
 //!
-//! Slots are gained, claimed and released by the thousand, and of all that went the same way the node knows the same. So it keeps that once, as an
-//! [`SlotEntry`], with the set of slots that it is true of, and changes it once for all of them.
+//! Slots are gained, claimed and released by the thousand, and slots with the same history have the same state. Each
+//! distinct [`SlotEntry`] is therefore stored and updated once, together with its set of slots.
 //!
-//! Timers and requests ask the sets, so that what they cost goes by what there is to do and not by how many slots there are.
-//! **Entries change in [`SlotStates::change_all`] alone**, which moves the slots from set to set: none of them can miss a change.
+//! Timers and requests use the indexes, so their cost depends on the pending work and not on the number of slots.
+//! **Only [`SlotStates::change_all`] modifies entries**, which keeps the indexes consistent.
 
 use std::collections::HashMap;
 
@@ -16,82 +16,86 @@ use crate::{
     placement::{SLOT_COUNT, Slot, SlotSet, SlotsBy},
 };
 
-/// Whether a node answers for a slot that its view says is its own.
+/// Whether and how this node serves requests for a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum SlotPhase {
-    /// It does not act: another has it.
+    /// Another node serves the slot.
     Inactive,
-    /// It claims it and waits for the answer.
+    /// A claim is pending, and requests wait for the response.
     Claiming,
-    /// It claims it, and the answer takes so long that reads begin.
+    /// The response to the claim is late, so reads proceed while writes still wait.
     ReadOnly,
-    /// It acts.
+    /// This node serves reads and writes as the owner.
     Active,
-    /// It acted, and its view says that another node does; but that one has not claimed the slot, and may not have heard.
+    /// The view has moved the slot, but the new owner may not know yet and has not claimed it. This node still serves
+    /// reads.
     GracePeriod,
 }
 
-/// What a node knows of a slot.
+/// This node's claim state, timers and flags for a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct SlotEntry {
     pub(super) state: SlotState,
-    /// The node's view names it the owner.
+    /// Whether this node's view makes it the owner.
     pub(super) is_mine: bool,
-    /// The phase that requests go by. It follows the state once the stores are ready for it.
+    /// The phase that requests see. It catches up with `state` once the stores are ready.
     pub(super) published: SlotPhase,
-    /// When the slot was gained, for a claim.
+    /// When the slot was gained. Claim timeouts count from here.
     pub(super) gained_at: Moment,
-    /// The claim is the first since the node started, of a stand-in, which took no writes; or it was refused by one that does not know this node.
+    /// Whether this is the first claim after a start, sent to a stand-in that accepted no writes. Also set if the claim
+    /// was refused by a node that does not know this one.
     pub(super) is_first: bool,
-    /// The window in which the slot's former owner hands over what it holds. It stays open when the slot goes on to another: what comes then
-    /// is [passed on](super::table::ClaimTable::relay_route).
+    /// The open handoff window, if any. It stays open if the slot moves again, so that late entries can be
+    /// [relayed](super::table::ClaimTable::relay_route).
     pub(super) handoff_window: Option<HandoffWindow>,
-    /// How many are about to rid the stores of what they hold of the slot: before that it is not claimed.
+    /// The number of unfinished purges of the slot's cached entries. No claim is sent until this is zero.
     pub(super) pending_purges: u8,
-    /// Nobody has claimed the slot from this node since it acted for it: what it holds is still all that there is.
+    /// Whether the local data is still complete, because no node has claimed the slot since this node served it.
     pub(super) is_intact: bool,
-    /// Whom it was claimed from had acted for it at the same time as this node: what that one holds may be older than what was written
-    /// here (rule H2).
+    /// Whether the previous owner served the slot concurrently with this node, so that its entries may be older than
+    /// local writes (H2).
     pub(super) is_split: bool,
-    /// The node goes on answering though its view gives the slot to another; or has requests wait for a slot that is
-    /// [on its way back](super::table::ClaimTable::expect_back). Until when.
+    /// The end of the grace period. Until then this node serves reads of a slot that it lost, or holds requests for a
+    /// slot that it [expects back](super::table::ClaimTable::expect_back).
     pub(super) grace_until: Option<Moment>,
-    /// Until when others may hold copies that were lent before this node had the slot.
+    /// When the leases granted by previous owners expire.
     pub(super) leased_until: Moment,
-    /// Who released the slot to this node could prove that it had it: when that was heard (rule C6).
+    /// When this node received a release backed by proof of authority, if it did (C6).
     pub(super) proven_release_at: Option<Moment>,
-    /// Until when this node knows of a slot that its view took from it that nobody else has acted for it since; the clock's start: it doesn't.
+    /// For a slot that this node lost, the time until which it can prove that no other node served it. Zero if there is
+    /// no proof.
     pub(super) proven_until: Moment,
-    /// Until when no locks of the slot are granted, as nobody has said which there are (rule C4); the clock's start: there is nothing to
-    /// wait for.
+    /// No locks in this slot are granted before this time, because the existing ones are unknown (C4). Zero if there is
+    /// no wait.
     pub(super) quiet_until: Moment,
-    /// What that was before a claim whose answer may lift it.
+    /// The end of the quiet period before the pending claim extended it. The response may restore it.
     pub(super) quiet_before: Moment,
-    /// The store may hold entries of the slot though the node does not act for it, for who claimed it under this term, or will
-    /// (zero). Until when.
+    /// Set while entries of a slot that this node no longer serves are retained for a handoff: the claim's term (zero
+    /// if still unclaimed) and the expiry.
     pub(super) retained: Option<(Version, Moment)>,
-    /// This node is still pushing those entries to the claimer.
+    /// Whether this node is still pushing the retained entries to the claimer.
     pub(super) is_pushing: bool,
-    /// The term of the slot's last [renewal](super::table::ClaimTable::renew), and the term under which the node had got it.
+    /// The term of the slot's last [renewal](super::table::ClaimTable::renew), and the term in which this node acquired
+    /// the slot.
     pub(super) renewal: Option<(Version, Version)>,
-    /// The term under which this node has gathered all records of writes of the slot (rule B4).
+    /// The term for which this node has recovered all write-behind records of the slot (B4).
     pub(super) recovered_term: Version,
 }
 
-/// The time in which what a slot's former owner holds is of use to this node (rule H1).
+/// The period after a claim in which this node accepts entries from the previous owner (H1).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct HandoffWindow {
-    /// The former owner.
+    /// The previous owner.
     pub(super) from: NodeId,
-    /// Under which it released the slot to this node.
+    /// The term under which the slot was released to this node.
     pub(super) term: Version,
     pub(super) until: Moment,
-    /// Until when the slot does not move on, because entries that no origin has are still arriving.
+    /// The slot is not released before this time, because entries of a group without an origin are still arriving.
     pub(super) pinned_until: Moment,
 }
 
 impl SlotEntry {
-    /// A slot that the node knows nothing of.
+    /// The initial entry of every slot.
     const NEW: Self = Self {
         state: SlotState::NEW,
         is_mine: false,
@@ -114,7 +118,7 @@ impl SlotEntry {
         recovered_term: Version::ZERO,
     };
 
-    /// Whether the node answers for the slot, by its state.
+    /// Derives the phase from the current state. Requests see it only once it is published.
     pub(super) fn phase(&self) -> SlotPhase {
         match self.state.role() {
             SlotRole::Active { .. } => SlotPhase::Active,
@@ -129,17 +133,18 @@ impl SlotEntry {
         }
     }
 
-    /// The window of the handoff by which the node holds the slot.
+    /// Returns the handoff window, if it belongs to the term in which this node holds the slot.
     pub(super) fn handoff(&self) -> Option<HandoffWindow> {
         self.handoff_window.filter(|window| self.held_term() == Some(window.term))
     }
 
-    /// Whether entries that no origin has are still arriving.
+    /// Returns whether the slot must stay here because entries without an origin are still arriving.
     pub(super) fn is_pinned(&self, now: Moment) -> bool {
         self.handoff_window.is_some_and(|window| now < window.pinned_until)
     }
 
-    /// The term under which the node got the slot last. A renewal brings no newer values, and does not count.
+    /// Returns the term in which this node last acquired the slot. Renewals are ignored, since they bring no newer
+    /// values.
     pub(super) fn acquired_term(&self) -> Version {
         match self.renewal {
             Some((renewed, acquired)) if renewed == self.state.last_active_term() => acquired,
@@ -147,7 +152,8 @@ impl SlotEntry {
         }
     }
 
-    /// Forgets what says nothing any more of a slot that another has, so that slots that went different ways become alike again.
+    /// Resets the obsolete fields of a slot that another node holds, so that slots with different histories can share
+    /// an entry again.
     pub(super) fn clear_history(&mut self, now: Moment) {
         let clear_if_past = |until: Moment| if until <= now { Moment::default() } else { until };
         (self.gained_at, self.is_first, self.proven_release_at) = (Moment::default(), false, None);
@@ -156,26 +162,27 @@ impl SlotEntry {
         (self.proven_until, self.renewal) = (clear_if_past(self.proven_until), None);
     }
 
-    /// The term under which the node acts for the slot, or did until its view gave it to another that has not claimed it.
+    /// Returns the term in which this node holds the slot. A slot lost in a view change counts as held until it is
+    /// claimed.
     pub(super) fn held_term(&self) -> Option<Version> {
         matches!(self.state.role(), SlotRole::Active { .. } | SlotRole::Lost).then(|| self.state.last_active_term())
     }
 }
 
-/// Claims that are made, repeated and given up together.
+/// Identifies a batch of claims that are sent, retried and abandoned together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct PendingClaim {
-    /// Who is asked.
+    /// The node that the claim is sent to.
     pub(super) from: NodeId,
     pub(super) request: ClaimRequest,
     pub(super) gained_at: Moment,
     pub(super) is_first: bool,
     pub(super) is_dirty: bool,
-    /// Reads have begun.
+    /// Whether the response is late, so that reads already proceed.
     pub(super) is_late: bool,
 }
 
-/// The sets that a slot belongs to.
+/// Determines where a slot appears in each index of the table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct SlotIndexKeys {
     is_held: bool,
@@ -215,37 +222,37 @@ impl SlotIndexKeys {
     }
 }
 
-/// Slots of which the node knows the same.
+/// An entry and all the slots that share it.
 struct SlotClass {
     entry: SlotEntry,
     slots: SlotSet,
 }
 
-/// The slots of one node.
+/// The state of all slots on one node.
 pub(super) struct SlotStates {
-    /// Each slot is in one of them, and no two that have any have the same entry. An empty one is free to be used anew.
+    /// Each slot is in exactly one class, and non-empty classes have distinct entries. Empty classes are reused.
     classes: Vec<SlotClass>,
-    /// Where in `classes` each slot is.
+    /// The index of each slot's class.
     indices: Box<[u16]>,
-    /// Where in `classes` each entry is.
+    /// The index of each entry's class.
     by_entry: HashMap<SlotEntry, u16, RandomState>,
     free: Vec<u16>,
-    /// Those with a [held term](SlotEntry::held_term).
+    /// Slots with a [held term](SlotEntry::held_term).
     pub(super) held: SlotSet,
-    /// Those that the node acted for until its view gave them to others, who have not claimed them.
+    /// Slots that this node lost in a view change and that have not been claimed yet.
     pub(super) lost: SlotSet,
-    /// Those that requests are told the node acts for.
+    /// Slots whose published phase is active.
     pub(super) served: SlotSet,
-    /// Those that are held and of which it has gathered all records under the present term.
+    /// Held slots whose records have all been recovered in the current term.
     pub(super) recovered: SlotSet,
-    /// Those of the node's own that others have and that it doesn't claim back yet, by who has them (rule C5).
+    /// Slots that this node owns but has yet to claim back, grouped by their holder (C5).
     pub(super) taken: SlotsBy<NodeId>,
     pub(super) claims: SlotsBy<PendingClaim>,
-    /// By when they end.
+    /// This index and the next two are ordered by expiry.
     pub(super) grace_periods: SlotsBy<Moment>,
     pub(super) handoff_windows: SlotsBy<Moment>,
     pub(super) retained: SlotsBy<Moment>,
-    /// How many entries were looked at.
+    /// Counts entry lookups, so that tests can bound the cost of an operation.
     #[cfg(test)]
     pub(super) lookups: std::cell::Cell<usize>,
 }
@@ -283,7 +290,7 @@ impl SlotStates {
         usize::from(self.indices[usize::from(slot.number())])
     }
 
-    /// Takes slots of which the same is known out of these. `None`: there are none left.
+    /// Removes the slots of one class from `remaining` and returns them. Returns `None` once it is empty.
     fn take_class(&self, remaining: &mut SlotSet) -> Option<(&SlotClass, SlotSet)> {
         let class = &self.classes[self.index(remaining.first()?)];
         #[cfg(test)]
@@ -293,13 +300,13 @@ impl SlotStates {
         Some((class, slots))
     }
 
-    /// What is known of these slots, and of which of them.
+    /// Groups `slots` by their entry.
     pub(super) fn entries(&self, slots: &SlotSet) -> impl Iterator<Item = (&SlotEntry, SlotSet)> {
         let mut remaining = slots.clone();
         std::iter::from_fn(move || self.take_class(&mut remaining).map(|(class, slots)| (&class.entry, slots)))
     }
 
-    /// Changes what is known of some slots, and sees to the sets. `change` is called once for those of which the same was known.
+    /// Calls `change` once for each distinct entry among `slots`, and updates the indexes.
     pub(super) fn change_all(&mut self, slots: &SlotSet, mut change: impl FnMut(&SlotSet, &mut SlotEntry)) {
         let mut remaining = slots.clone();
         while let Some((class, slots)) = self.take_class(&mut remaining) {
@@ -313,7 +320,7 @@ impl SlotStates {
         }
     }
 
-    /// From now on this is known of these slots, and not any more what was known of them and maybe others.
+    /// Moves `slots`, which all have the entry `before`, into the class of `entry`.
     fn reassign(&mut self, slots: SlotSet, before: &SlotEntry, entry: SlotEntry) {
         let Some(from) = slots.first().map(|slot| self.index(slot)) else { return };
         let is_whole_class = self.classes[from].slots.len() == slots.len();
@@ -328,7 +335,7 @@ impl SlotStates {
                 return;
             }
             None => {
-                // There are no more of them than slots.
+                // There are never more classes than slots, so the index fits in a `u16`.
                 let to = self.free.pop().unwrap_or(self.classes.len() as u16);
                 self.by_entry.insert(entry, to);
                 to
@@ -365,7 +372,7 @@ impl SlotStates {
         self.retained.move_slots(slots, before.retained_until, after.retained_until);
     }
 
-    /// When the next of the windows ends.
+    /// Returns when the next grace period, handoff window or retention period ends.
     pub(super) fn next_deadline(&self) -> Option<Moment> {
         [&self.grace_periods, &self.handoff_windows, &self.retained]
             .into_iter()
@@ -384,7 +391,7 @@ mod tests {
         Slot::all().skip(from).step_by(every).collect()
     }
 
-    /// Beside a table that has an entry for each slot.
+    /// Compares the table with a naive model that stores one entry per slot.
     #[test]
     fn random_updates_match_a_naive_model() {
         let mut random = fastrand::Rng::with_seed(7);

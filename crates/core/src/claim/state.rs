@@ -1,102 +1,103 @@
-//! [`SlotState`]: whether this node acts for a slot, and how that passes from node to node: a state machine without I/O.
+//! [`SlotState`]: the state machine that moves one slot between nodes (C1 to C5).
 //!
-//! It is told what the view says, what came from other nodes and which waits are over, and says what the node is to answer
-//! or ask. The rules that it keeps are C1 to C5 of the protocol; what they are for stands beside each step. It knows neither
-//! time nor messages nor what a slot holds: those are the affair of the code around it.
+//! Its inputs are view changes, peer messages and timeouts. Its outputs are the claims and responses to send. It does
+//! no I/O, reads no clock and knows nothing about the slot's contents.
 
 use super::message::ClaimWaiver;
 use crate::Version;
 
-/// A node, as the table around these states numbers them.
+/// An interned node name.
 pub(crate) type NodeId = u32;
 
-/// How many nodes a claim is sent on to before it begins anew with the first: chains are as long as there were views that a
-/// claimer did not hear of.
+/// How many redirects a claim follows before it restarts at its first node. A chain has one hop per view that the
+/// claimer missed.
 const HOPS_MAX: u8 = 8;
 
-/// How often a claim follows a slot in transit that a search has found. A trail that ends at a dead node is found again and again.
+/// How many times a claim follows a slot that a search found in transit. Without a limit, a trail that ends at a dead
+/// node would be followed forever.
 const TRAILS_MAX: u8 = 3;
 
-/// A slot, as one node sees it.
+/// One node's claim state for one slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct SlotState {
-    /// The greatest term that this node took or released under.
+    /// The highest term in which this node claimed or released the slot.
     term: Version,
-    /// The term that it acted under last.
+    /// The last term in which this node served the slot.
     last_active_term: Version,
     role: SlotRole,
-    /// What it released and nobody has confirmed (rule C2). It outlives a claim of its own.
+    /// The last release, retained until the claimer confirms it (C2). It survives a new claim by this node.
     unconfirmed: Option<UnconfirmedRelease>,
 }
 
-/// A release that was not confirmed.
+/// A release that the claimer has not confirmed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct UnconfirmedRelease {
     to: NodeId,
     term: Version,
-    /// The node had acted for the slot.
+    /// Whether this node had served the slot.
     was_active: bool,
 }
 
 impl UnconfirmedRelease {
-    /// Whether the claimer may have acted under this release, by what it says. A later run of it can't know.
+    /// Returns whether the claimer may have served the slot under this release, judging by its waiver. A claimer that
+    /// has restarted cannot rule it out.
     fn may_be_used(&self, ClaimWaiver { until, last_active_term: acted }: ClaimWaiver, incarnation: u32) -> bool {
         let has_restarted = ![0, self.term.incarnation()].contains(&incarnation) && self.term < until;
         self.term <= acted || has_restarted
     }
 }
 
-/// What a node is to a slot.
+/// A node's role for one slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum SlotRole {
-    /// Nothing, since it started.
+    /// The node has neither held nor claimed the slot since it started.
     Idle,
-    /// It acts as the owner.
+    /// The node serves the slot as its owner.
     Active {
-        /// Nobody told it that the one before had stopped: that one is gone, or had forgotten.
+        /// Whether it took over without a release from the last holder, which had departed or lost its state.
         unilateral: bool,
     },
-    /// It acted until its view gave the slot to another, and keeps what it knows for whoever claims it.
+    /// A view change moved the slot away. The node retains its state for the claimer.
     Lost,
-    /// It claims the slot.
+    /// The node is waiting for the response to its claim.
     Claiming(OutgoingClaim),
-    /// It did not get what it claimed, as its view changed or another claimed the slot.
+    /// The node abandoned its claim, because its view changed or another node claimed the slot.
     GaveUp {
-        /// Whom it was claiming from.
+        /// The target of the abandoned claim.
         from: NodeId,
-        /// Who claimed it then.
+        /// The competing claimer, if any.
         to: Option<NodeId>,
     },
-    /// It released the slot.
+    /// The node released the slot.
     Released {
-        /// To this node, which may know more by now.
+        /// The claimer, which may have passed the slot on since.
         to: NodeId,
     },
 }
 
-/// A claim under way.
+/// A claim that this node is pursuing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct OutgoingClaim {
-    /// The owner before, as far as this node knows (rule C1).
+    /// The previous owner as far as this node knows, which receives the claim first (C1).
     pub(crate) first: NodeId,
-    /// Who is asked now.
+    /// The current target, after any redirects.
     pub(crate) from: NodeId,
-    /// Whom else this node knows of that may have the slot.
+    /// Another node that may hold the slot, to try if the redirects lead nowhere.
     fallback: Option<NodeId>,
-    /// Who sent it there.
+    /// The node that redirected the claim to its current target, and that node's waiver.
     redirected_by: Option<(NodeId, ClaimWaiver)>,
     hops: u8,
     trails: u8,
-    /// The node to which this one released the slot last has said that it never took it.
+    /// Whether the node to which this one last released the slot has reported that it never served it.
     is_returned: bool,
-    /// Who is asked took so long that reads begin (rule C4).
+    /// Whether the response is so late that reads proceed without it (C4).
     pub(crate) is_late: bool,
-    /// Gets the slot only from one that does not own it by its own view (rule C5).
+    /// A polite claim succeeds only if the holder's own view does not make it the owner (C5).
     pub(crate) is_polite: bool,
 }
 
 impl OutgoingClaim {
-    /// From nobody yet.
+    /// Default values. The caller must fill in the target.
     const NEW: Self = Self {
         first: 0,
         from: 0,
@@ -110,46 +111,48 @@ impl OutgoingClaim {
     };
 }
 
-/// What is asked of the node that is claimed from.
+/// A claim for a single slot, as its receiver sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(crate) struct ClaimRequest {
     pub(crate) term: Version,
-    /// The term that the claimer acted under last, since it started.
+    /// The last term in which this incarnation of the claimer served the slot.
     pub(crate) last_active_term: Version,
-    /// Who sent the claimer here.
+    /// The node that redirected the claimer here, and that node's waiver.
     pub(crate) redirected_by: Option<(NodeId, ClaimWaiver)>,
-    /// Only if this node does not own the slot by its own view.
+    /// If set, the receiver keeps the slot as long as its own view makes it the owner.
     pub(crate) is_polite: bool,
 }
 
-/// What a node says to a claim.
+/// The response to a claim for a single slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(crate) enum ClaimDecision {
-    /// It does not act for the slot any more. `was_active`: it did, since it started.
+    /// The node no longer serves the slot. The flag says whether this incarnation had served it.
     Released { was_active: bool },
-    /// It knows a later term, the greatest that it knows; or the claimer is no member of its view, by which `owner` has the slot.
+    /// Either the node knows a later term, `known`, or the claimer is not in its view, which assigns the slot to
+    /// `owner`.
     Refused { known: Version, owner: Option<NodeId> },
-    /// It does not act for the slot, and gives up what claim it has to it: ask there.
+    /// The node does not hold the slot. It waives its own claims and redirects the claimer to `at`.
     Redirect { at: NodeId, waiver: ClaimWaiver },
 }
 
-/// What an answer came to.
+/// The claimer's next step after a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ClaimStep {
-    /// It answers no claim that is under way.
+    /// The response matches no pending claim.
     Ignore,
-    /// The node acts from now on. It is to tell who answered that it has what was told.
+    /// The node is now active and must confirm the release.
     Activate,
-    /// The same, and no other node has acted since this one released the slot.
+    /// The node is active again and must confirm the release. No other node has served the slot since this one released
+    /// it.
     Resume,
-    /// It is to ask another node.
+    /// The node must send the claim to another peer.
     FollowRedirect,
-    /// It is to ask again a little later, and to look whether its view still stands.
+    /// The node must check that its view is current and retry after a delay.
     RetryLater,
 }
 
 impl SlotState {
-    /// A slot that the node knows nothing of.
+    /// The state of every slot when a node starts.
     pub(crate) const NEW: Self =
         Self { term: Version::ZERO, last_active_term: Version::ZERO, role: SlotRole::Idle, unconfirmed: None };
 
@@ -158,7 +161,7 @@ impl SlotState {
         self.term
     }
 
-    /// The term that this node acted under last.
+    /// Returns the last term in which this node served the slot.
     pub(crate) fn last_active_term(&self) -> Version {
         self.last_active_term
     }
@@ -167,12 +170,12 @@ impl SlotState {
         &self.role
     }
 
-    /// The node's view names it the owner from now on. `previous`: the owner before, if there was one other than this node;
-    /// `term` is fresh. Whether it has to claim: else it acts.
+    /// Handles a view that makes this node the owner. `previous` is the previous owner, if that was another node, and
+    /// `term` must be new. Returns `true` if the slot must be claimed, and `false` if the node is active.
     pub(crate) fn on_gained(&mut self, previous: Option<NodeId>, term: Version) -> bool {
         match self.role {
             SlotRole::Active { .. } => return false,
-            // The claim goes on.
+            // Continue with the pending claim.
             SlotRole::Claiming(_) => return true,
             _ => {}
         }
@@ -194,8 +197,9 @@ impl SlotState {
         }
     }
 
-    /// `from` may have acted for the slot as well, unknown to this node: it claims it from there (rule W5). `is_polite`: it leaves the slot
-    /// to that one for as long as it is its own by its view; also if it `is_deferred` it to another. Whether it does.
+    /// Claims the slot from a peer that may also have served it (W5), provided that this node is active or
+    /// `is_deferred` says that it had left the slot to another node. A polite claim lets the peer keep the slot while
+    /// its view makes it the owner. Returns whether a claim was started.
     pub(crate) fn on_contested(&mut self, from: NodeId, is_polite: bool, is_deferred: bool, term: Version) -> bool {
         let claims = is_deferred || matches!(self.role, SlotRole::Active { .. });
         if claims {
@@ -204,7 +208,7 @@ impl SlotState {
         claims
     }
 
-    /// To whom this node leaves the slot for as long as it is that one's own by its view.
+    /// Returns the target of a polite claim, which keeps the slot while its view makes it the owner.
     pub(crate) fn deferred_to(&self) -> Option<NodeId> {
         match self.role {
             SlotRole::Claiming(claim) if claim.is_polite => Some(claim.from),
@@ -212,12 +216,12 @@ impl SlotState {
         }
     }
 
-    /// Whether this node claims the slot in earnest.
+    /// Returns whether a claim is pending, not counting polite ones.
     pub(crate) fn is_claiming(&self) -> bool {
         matches!(self.role, SlotRole::Claiming(claim) if !claim.is_polite)
     }
 
-    /// Whether this node claims the slot from `at`, or knows that it would have to.
+    /// Returns whether this node is claiming the slot from `at`, or already knows that it went there.
     pub(crate) fn is_known_at(&self, at: NodeId) -> bool {
         match self.role {
             SlotRole::Claiming(OutgoingClaim { first, from, .. }) => first == at || from == at,
@@ -226,8 +230,8 @@ impl SlotState {
         }
     }
 
-    /// The node's view names another owner from now on. `is_starting`: it has answered for nothing yet. What nobody gave it then, nobody has to claim from
-    /// it.
+    /// Handles a view that moves the slot to another node. If this node is starting and took the slot without a
+    /// release, it has served nothing, so there is nothing to claim from it.
     pub(crate) fn on_lost(&mut self, is_starting: bool) {
         self.role = match self.role {
             SlotRole::Active { unilateral: true } if is_starting => SlotRole::Idle,
@@ -237,7 +241,7 @@ impl SlotState {
         };
     }
 
-    /// This node's answer to a claim. `is_mine`: its own view names it the owner.
+    /// Handles a claim and returns the response. `is_mine` says whether this node's view makes it the owner.
     pub(crate) fn handle_claim(&mut self, claimer: NodeId, request: ClaimRequest, is_mine: bool) -> ClaimDecision {
         let claimer_waiver = ClaimWaiver { until: request.term, last_active_term: request.last_active_term };
         let redirector =
@@ -245,11 +249,12 @@ impl SlotState {
         for (node, waiver, incarnation) in
             redirector.into_iter().chain([(claimer, claimer_waiver, request.term.incarnation())])
         {
-            // Its confirmation got lost. What this node still has of the slot may be out of date.
+            // If that node may have used the release, its confirmation was lost and this node's data may be outdated.
             self.unconfirmed
                 .take_if(|unconfirmed| unconfirmed.to == node && unconfirmed.may_be_used(waiver, incarnation));
         }
-        // Who it was released to has given up every claim until then and will act under none: nobody has the slot.
+        // If the recipient of the last release has waived its claim, no node holds the slot and it can be released
+        // again.
         let is_waived = |release: &UnconfirmedRelease| {
             let waiver = |(by, waiver): (NodeId, ClaimWaiver)| by == release.to && release.term <= waiver.until;
             request.redirected_by.is_some_and(waiver) || (claimer == release.to && release.term < request.term)
@@ -259,7 +264,7 @@ impl SlotState {
         {
             return self.release(claimer, request.term, release.was_active);
         }
-        // Two that asked each other have both given up: nobody has the slot.
+        // Two nodes claimed the slot from each other and both gave up, so no node holds it.
         if let SlotRole::GaveUp { from, to: Some(to) } = self.role
             && to == claimer
             && request.term == self.term
@@ -270,19 +275,19 @@ impl SlotState {
         if let Some(response) = self.repeated_response(claimer, request.term) {
             return response;
         }
-        // A claim that was overtaken on its way must not take the slot from who got it since (rule C3).
+        // A delayed claim must not take the slot from a node that acquired it in a later term (C3).
         let is_refused = request.term <= self.term || (request.is_polite && is_mine && self.is_active_or_claiming());
         if is_refused {
             return ClaimDecision::Refused { known: self.term, owner: None };
         }
         match self.role {
-            // It stops, even if it hasn't heard of the claimer's view (rule C2).
+            // Stop serving, even if this node has not seen the claimer's view yet (C2).
             SlotRole::Active { .. } | SlotRole::Lost => self.release(claimer, request.term, true),
             SlotRole::Idle => self.release(claimer, request.term, false),
             SlotRole::Claiming(OutgoingClaim { from, .. }) | SlotRole::GaveUp { from, to: None } => {
                 self.yield_to(claimer, request.term, from)
             }
-            // The last claimer has given up as well, or asks again: the slot is still to be had where this node wanted it from.
+            // The last claimer has also given up or is retrying, so the slot is still at this node's original target.
             SlotRole::GaveUp { from, to: Some(to) }
                 if to == claimer || request.redirected_by.is_some_and(|(by, _)| by == to) =>
             {
@@ -294,7 +299,7 @@ impl SlotState {
         }
     }
 
-    /// A claim that comes twice gets the same answer again (rule C3).
+    /// Returns the earlier response if this claim is a duplicate (C3).
     fn repeated_response(&self, claimer: NodeId, term: Version) -> Option<ClaimDecision> {
         match self.role {
             _ if term != self.term => None,
@@ -306,12 +311,12 @@ impl SlotState {
         }
     }
 
-    /// The claimer has what it was told when the slot was released. Whether that was news.
+    /// Handles the claimer's confirmation of a release. Returns whether that release was still unconfirmed.
     pub(crate) fn handle_confirm(&mut self, claimer: NodeId, term: Version) -> bool {
         self.unconfirmed.take_if(|unconfirmed| unconfirmed.to == claimer && unconfirmed.term == term).is_some()
     }
 
-    /// What the node asks of the one that it claims from now.
+    /// Returns the target and request of the pending claim, if any.
     pub(crate) fn pending_request(&self) -> Option<(NodeId, ClaimRequest)> {
         let SlotRole::Claiming(OutgoingClaim { from, redirected_by: gave_up, is_polite, .. }) = self.role else {
             return None;
@@ -327,7 +332,8 @@ impl SlotState {
         ))
     }
 
-    /// `from` answered the claim of `term`. `me` is this node, and `fresh` a term above all that it knows, the answer's included.
+    /// Handles the response from `from` to the claim with this `term`. `fresh` is the term for a retry, and must exceed
+    /// all known terms, including the one in the response.
     pub(crate) fn handle_response(
         &mut self,
         me: NodeId,
@@ -341,7 +347,7 @@ impl SlotState {
             return ClaimStep::Ignore;
         }
         if let (ClaimDecision::Redirect { waiver, .. }, Some(unconfirmed)) = (response, self.unconfirmed) {
-            // Nodes of earlier versions don't say which run they are.
+            // Older Larder versions do not report their incarnation.
             let is_unused = waiver.last_active_term != Version::ZERO
                 && !unconfirmed.may_be_used(waiver, waiver.last_active_term.incarnation());
             claim.is_returned |= unconfirmed.to == from && unconfirmed.was_active && is_unused;
@@ -357,13 +363,13 @@ impl SlotState {
                 claim.redirected_by = None;
                 claim.hops = 0;
                 if let Some(owner) = owner {
-                    // It has the slot until its view changes as well, and answers for this node (rule C4).
+                    // That owner keeps the slot and serves this node's requests until its own view changes (C4).
                     (claim.first, claim.is_polite, claim.is_late) = (owner, true, false);
                 }
                 claim.from = claim.first;
                 ClaimStep::RetryLater
             }
-            // Whoever was asked knows of nobody else that could have it.
+            // Redirected back to this node, so the responder knows no other holder.
             ClaimDecision::Redirect { at, .. } if at == me => match claim.fallback.take() {
                 Some(other) => {
                     claim.from = other;
@@ -391,21 +397,21 @@ impl SlotState {
         }
     }
 
-    /// If the node acts, it does so under this fresh term from now on.
+    /// Switches to a new term if this node is active.
     pub(crate) fn renew(&mut self, term: Version) {
         if let SlotRole::Active { unilateral } = self.role {
             self.activate(term, unilateral);
         }
     }
 
-    /// `holder` says that it holds the slot. Whether the claim goes to it from now on.
+    /// Redirects the pending claim to a node that reported holding the slot. Returns `false` if no claim is pending.
     pub(crate) fn redirect(&mut self, holder: NodeId) -> bool {
         let SlotRole::Claiming(claim) = &mut self.role else { return false };
         (claim.first, claim.from, claim.redirected_by, claim.hops) = (holder, holder, None, 0);
         true
     }
 
-    /// `releaser` says that the slot is on its way from there to another node. Whether the claim goes to it from now on.
+    /// Redirects the pending claim to a node that reported the slot as in transit. Returns whether it did.
     pub(crate) fn follow_trail(&mut self, releaser: NodeId) -> bool {
         if self.is_in_transit() {
             // This node's own release is the end of the trail.
@@ -416,23 +422,25 @@ impl SlotState {
         claim.trails <= TRAILS_MAX && self.redirect(releaser)
     }
 
-    /// Whether this node has acted for the slot and released it, and the claimer has not confirmed that.
+    /// Returns whether this node served and released the slot, and the release is still unconfirmed.
     pub(crate) fn is_in_transit(&self) -> bool {
         self.unconfirmed.is_some_and(|unconfirmed| unconfirmed.was_active)
     }
 
-    /// Who is asked has had its time: reads begin (rule C4). Whether that is news.
+    /// Records that the previous owner did not respond in time, which lets reads proceed (C4). Returns whether the
+    /// state changed.
     pub(crate) fn mark_late(&mut self) -> bool {
         match &mut self.role {
-            // Who has it answers for it.
+            // During a polite claim the holder still serves the slot.
             SlotRole::Claiming(claim) if claim.is_polite => false,
             SlotRole::Claiming(claim) => !std::mem::replace(&mut claim.is_late, true),
             _ => false,
         }
     }
 
-    /// Who is asked is no member any more, and all that it may have granted has run out: nobody will answer. Whether the node acts. One that
-    /// was asked politely acts for the slot: it is to be [claimed back](Self::claim_back) first.
+    /// Takes over without a release, after the claim's target has departed and its leases have expired. Returns whether
+    /// the node became active. The target of a polite claim still serves the slot, so it must be [claimed
+    /// back](Self::claim_back) first.
     pub(crate) fn take_over(&mut self) -> bool {
         let gives_up = matches!(self.role, SlotRole::Claiming(claim) if !claim.is_polite);
         if gives_up {
@@ -441,8 +449,8 @@ impl SlotState {
         gives_up
     }
 
-    /// The node's view names it the owner, and it released the slot to another or let it claim it: it claims it back (rule C5).
-    /// From one that can't be reached at any rate, else only if that one has learnt that it doesn't own it. Whether it does.
+    /// Claims back a slot that this node gave away although its view still makes it the owner (C5). The claim is polite
+    /// unless the holder is unreachable. Returns whether a claim was started.
     pub(crate) fn claim_back(&mut self, is_unreachable: bool, term: Version) -> bool {
         let to = match self.role {
             SlotRole::Released { to } | SlotRole::GaveUp { to: Some(to), .. } => to,
@@ -453,7 +461,7 @@ impl SlotState {
         true
     }
 
-    /// What it released last. After it was confirmed there is nothing more to tell.
+    /// Returns the last release. Once it is confirmed, this node has no state left to hand over.
     fn last_release(&self) -> Option<UnconfirmedRelease> {
         match self.role {
             SlotRole::Released { to } => {
@@ -479,7 +487,7 @@ impl SlotState {
         self.unconfirmed = None;
     }
 
-    /// Gives up what claim it has, for that of another.
+    /// Abandons this node's claim in favour of `claimer`, and redirects it to `from`.
     fn yield_to(&mut self, claimer: NodeId, term: Version, from: NodeId) -> ClaimDecision {
         self.term = term;
         self.role = SlotRole::GaveUp { from, to: Some(claimer) };
@@ -497,13 +505,13 @@ impl SlotState {
         ClaimDecision::Released { was_active }
     }
 
-    /// Whether this confirmation would be news.
+    /// Returns whether the release to `claimer` under `term` is still unconfirmed.
     #[cfg(test)]
     pub(super) fn waits_for_confirmation(&self, claimer: NodeId, term: Version) -> bool {
         self.unconfirmed.is_some_and(|unconfirmed| unconfirmed.to == claimer && unconfirmed.term == term)
     }
 
-    /// As if no term had been seen.
+    /// Resets the term, so that no claim is refused as outdated.
     #[cfg(test)]
     pub(super) fn forget_term(&mut self) {
         self.term = Version::ZERO;
@@ -519,7 +527,7 @@ mod tests {
         Version::new(HybridTime::from_bits(number), 1)
     }
 
-    /// Each of two has claimed a slot from the other, unknown to a view that gave it to both, when a third comes to own it.
+    /// Two nodes both served a slot and are claiming it from each other when a third node becomes the owner.
     #[test]
     fn claimer_gets_the_slot_when_two_nodes_redirect_to_each_other() {
         let (a, b, c) = (1, 2, 3);

@@ -1,7 +1,7 @@
-//! [`ClaimTable`]: the states of all slots at one node, and the claims of many slots that travel as one.
+//! [`ClaimTable`] holds one node's state for every slot and batches claims for many slots into one message.
 //!
-//! It is told of views, claims, answers and time that has passed, and says which slots that concerns. Who sends, waits and
-//! repeats is the code around it; what a step means for one slot is `state.rs`.
+//! It does no I/O. Callers feed it view changes, claims, responses and the current time, and it returns the affected
+//! slots. Sending, waiting and retrying are up to the caller. The per-slot transitions are in `state.rs`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,26 +20,28 @@ use crate::{
     rules::{Rule, is_enabled},
 };
 
-/// For how long what a slot's previous owner holds is of use to the next (rule H1).
+/// How long after a claim the new owner may still take entries from the previous owner (H1).
 pub(crate) const HANDOFF_TIME: Duration = Duration::from_secs(30);
 
-/// How long reads wait for who is claimed from (rule C4), unless that one can't be reached. One that can has only to let go, and
-/// is late where it is busy: in the restart of five busy nodes, three quarters of what was loaded again was so after 50 ms.
+/// How long reads wait for a reachable previous owner to answer a claim (C4).
+///
+/// Releasing a slot is cheap, but a busy node answers late. In a restart of five busy nodes, a 50 ms wait caused three
+/// quarters of the reloads.
 pub(crate) const CLAIM_WAIT: Duration = Duration::from_millis(500);
 
-/// The slots of one node.
+/// One node's claim state for every slot.
 pub(crate) struct ClaimTable {
     pub(super) nodes: NodeNames,
     me: NodeId,
     pub(super) slots: SlotStates,
-    /// For whose word requests wait.
+    /// The peers that must be reconciled with before requests are served.
     pub(super) reconciliation: Reconciliation,
-    /// Nobody held a lock when the node started.
+    /// Whether it is known that no lock was held when this node started.
     started_without_locks: bool,
 }
 
 impl ClaimTable {
-    /// A node that acts for nothing yet.
+    /// Creates a table with no active slots.
     pub(crate) fn new(me: &Arc<str>) -> Self {
         let mut nodes = NodeNames::default();
         let me = nodes.id(me);
@@ -52,14 +54,15 @@ impl ClaimTable {
         }
     }
 
-    /// Whether the node answers for a slot.
     #[cfg(test)]
     pub(crate) fn phase(&self, slot: Slot) -> SlotPhase {
         self.slots.get(slot).phase()
     }
 
-    /// Requests go by the present phases of these slots from now on. `on_publish` gets them, and whether this node asks the slots' former owner for
-    /// what it doesn't have: once for all slots of which the same is known.
+    /// Makes the current phases of `slots` visible to requests.
+    ///
+    /// The callback runs once for each set of slots in the same state. It receives the set, its phase, and whether
+    /// misses should try the previous owner first.
     pub(crate) fn publish(&mut self, slots: &SlotSet, on_publish: impl Fn(&SlotSet, SlotPhase, bool)) {
         self.slots.change_all(slots, |slots, entry| {
             entry.published = entry.phase();
@@ -67,17 +70,17 @@ impl ClaimTable {
         });
     }
 
-    /// Requests for these slots wait from now on, until they are [shown](Self::publish).
+    /// Blocks requests for `slots` until their phases are [published](Self::publish).
     pub(crate) fn block_requests(&mut self, slots: &SlotSet) {
         self.slots.change_all(slots, |_, entry| entry.published = SlotPhase::Claiming);
     }
 
-    /// The slots that requests are told this node acts for.
+    /// Returns the slots whose published phase is active.
     pub(crate) fn served(&self) -> &SlotSet {
         &self.slots.served
     }
 
-    /// Who else may have a slot that this node does not act for.
+    /// Returns the peer that may hold `slot`, if this node is not active for it.
     pub(crate) fn likely_holder(&self, slot: Slot) -> Option<Arc<str>> {
         match self.slots.get(slot).state.role() {
             SlotRole::Released { to } | SlotRole::GaveUp { to: Some(to), .. } => Some(self.nodes.name(*to)),
@@ -86,22 +89,24 @@ impl ClaimTable {
         }
     }
 
-    /// The term under which this node acts for a slot, or did until its view gave it to another that has not claimed it.
+    /// Returns the term under which this node holds `slot`. A slot lost in a view change stays held until a peer claims
+    /// it.
     pub(crate) fn held_term(&self, slot: Slot) -> Option<Version> {
         self.slots.get(slot).held_term()
     }
 
-    /// The term under which this node acted for a slot last, since it started.
+    /// Returns the last term under which this incarnation was active for `slot`.
     pub(crate) fn last_active_term(&self, slot: Slot) -> Version {
         self.slots.get(slot).state.last_active_term()
     }
 
-    /// The slots that have one: those that this node acts or acted for, and that nobody has claimed from it.
+    /// Returns the slots that this node is or was active for and that no peer has claimed.
     pub(crate) fn held(&self) -> &SlotSet {
         &self.slots.held
     }
 
-    /// All records of writes of these slots are here, each for as long as the node holds the slot under this term (rule B4).
+    /// Notes that all write-behind records of `slots` have been recovered. This stays true for a slot while the node
+    /// holds it under the given term (B4).
     pub(crate) fn mark_recovered(&mut self, slots: &[(Slot, Version)]) {
         let mut by_term: BTreeMap<Version, SlotSet> = BTreeMap::new();
         slots.iter().for_each(|(slot, term)| by_term.entry(*term).or_default().insert(*slot));
@@ -110,71 +115,73 @@ impl ClaimTable {
         }
     }
 
-    /// There may be records of writes elsewhere, whatever was gathered.
+    /// Marks every slot as needing recovery again, because peers may hold more write-behind records.
     pub(crate) fn reset_recovered(&mut self) {
         let recorded = self.slots.recovered.clone();
         self.slots.change_all(&recorded, |_, entry| entry.recovered_term = Version::ZERO);
     }
 
-    /// The slots that this node holds and has all records of.
+    /// Returns the held slots whose write-behind records have all been recovered.
     pub(crate) fn recovered(&self) -> &SlotSet {
         &self.slots.recovered
     }
 
-    /// Until when reads wait for a slot's claim, or for those whom the node has to hear first.
+    /// Returns the time at which reads of `slot` stop waiting for its claim or for reconciliation.
     pub(crate) fn read_wait_deadline(&self, slot: Slot) -> Moment {
         let entry = self.slots.get(slot);
         let deadline = self.reconciliation.deadline().filter(|_| entry.published == SlotPhase::Active);
         deadline.unwrap_or(entry.gained_at + CLAIM_WAIT)
     }
 
-    /// Whether who had a slot before had acted for it at the same time as this node.
+    /// Returns whether the previous owner of `slot` was active for it at the same time as this node.
     pub(crate) fn is_split(&self, slot: Slot) -> bool {
         self.slots.get(slot).is_split
     }
 
-    /// Since when this node is to own a slot, and when it heard from who had it, who could prove that, that it had stopped.
+    /// Returns when this node gained `slot`, and when it received a release from a previous owner with proof of
+    /// authority, if it did.
     pub(crate) fn takeover_times(&self, slot: Slot) -> (Moment, Option<Moment>) {
         let entry = self.slots.get(slot);
         (entry.gained_at, entry.proven_release_at)
     }
 
-    /// Who released these slots could prove that it had them.
+    /// Records that the node that released `slots` had proof of authority for them.
     pub(crate) fn mark_release_proven(&mut self, slots: &SlotSet, now: Moment) {
         self.slots.change_all(slots, |_, entry| entry.proven_release_at = Some(now));
     }
 
-    /// This node is about to lose these slots, and nobody else acts for them before then.
+    /// Records, just before this node loses `slots`, that no other node can be active for them before `until`.
     pub(crate) fn set_proven_until(&mut self, slots: &SlotSet, until: Moment) {
         self.slots.change_all(slots, |_, entry| entry.proven_until = until);
     }
 
-    /// Until when it is known of a slot that this node lost that nobody else acts for it.
+    /// Returns the time until which no other node can be active for a slot that this node lost.
     pub(crate) fn proven_until(&self, slot: Slot) -> Moment {
         self.slots.get(slot).proven_until
     }
 
-    /// Until when no locks of a slot are granted; the clock's start: there is nothing to wait for.
+    /// Returns the end of the slot's quiet period, during which no locks are granted. `Moment::default()` means that
+    /// there is none.
     pub(crate) fn quiet_until(&self, slot: Slot) -> Moment {
         self.slots.get(slot).quiet_until
     }
 
-    /// Who had these slots before has said which locks there are.
+    /// Cancels the quiet period that the claim started, because the previous owner has reported its locks.
     pub(crate) fn cancel_quiet(&mut self, slots: &SlotSet) {
         self.slots.change_all(slots, |_, entry| entry.quiet_until = entry.quiet_before);
     }
 
-    /// Those of some slots of which no locks are granted yet, and until when of the last.
+    /// Returns the subset of `slots` that cannot grant locks yet, and when the last quiet period ends.
     pub(crate) fn quiet_slots(&self, slots: &SlotSet, now: Moment) -> (SlotSet, Moment) {
         self.filter_unexpired(slots, now, |entry| entry.quiet_until)
     }
 
-    /// No locks of these slots are granted until then.
+    /// Prevents locks in `slots` from being granted before `until`.
     pub(crate) fn extend_quiet(&mut self, slots: &SlotSet, until: Moment) {
         self.slots.change_all(slots, |_, entry| entry.quiet_until = entry.quiet_until.max(until));
     }
 
-    /// Of the slots that this node has and nobody gave it, no lock of before is held after `until`.
+    /// Caps the quiet period of slots that this node took without a release. All earlier locks must expire by `until`.
     pub(crate) fn shorten_quiet(&mut self, until: Moment, now: Moment) {
         let (held, until) = (self.slots.held.clone(), if until <= now { Moment::default() } else { until });
         self.slots.change_all(&held, |_, entry| {
@@ -184,23 +191,23 @@ impl ClaimTable {
         });
     }
 
-    /// Nobody has granted any locks until now.
+    /// Declares that no lock has been granted so far, which ends all quiet periods.
     pub(crate) fn assume_no_locks(&mut self) {
         self.started_without_locks = true;
         self.slots.change_all(&Slot::all().collect(), |_, entry| entry.quiet_until = Moment::default());
     }
 
-    /// Until when others may hold copies of a slot that were lent before this node had it.
+    /// Returns when the leases that earlier owners granted for `slot` expire.
     pub(crate) fn inherited_lease_expiry(&self, slot: Slot) -> Moment {
         self.slots.get(slot).leased_until
     }
 
-    /// Those of some slots of which others may still hold such copies, and until when of the last.
+    /// Returns the subset of `slots` with unexpired leases from earlier owners, and the latest expiry.
     pub(crate) fn inherited_leases(&self, slots: &SlotSet, now: Moment) -> (SlotSet, Moment) {
         self.filter_unexpired(slots, now, |entry| entry.leased_until)
     }
 
-    /// Those of some slots for which this has not passed yet, and the last of them.
+    /// Returns the subset of `slots` whose `until` is still in the future, and the latest such time.
     fn filter_unexpired(
         &self,
         slots: &SlotSet,
@@ -212,12 +219,13 @@ impl ClaimTable {
         unexpired.fold((SlotSet::default(), now), |(all, last), (until, slots)| (all.union(&slots), last.max(until)))
     }
 
-    /// Others may hold copies of these slots until then.
+    /// Records that peers may hold hot copies from `slots` up to `until`.
     pub(crate) fn inherit_leases(&mut self, slots: &SlotSet, until: Moment) {
         self.slots.change_all(slots, |_, entry| entry.leased_until = entry.leased_until.max(until));
     }
 
-    /// The view changed: these are others' from now on. The node goes on to answer for them until they are claimed, or for a while.
+    /// Handles a view change that assigns `slots` to peers. This node keeps serving reads until the slots are claimed
+    /// or the grace period ends.
     pub(crate) fn lose(&mut self, slots: &SlotSet, now: Moment, grace: Duration) {
         let is_new = self.reconciliation.is_starting();
         self.slots.change_all(slots, |_, entry| {
@@ -226,29 +234,33 @@ impl ClaimTable {
             entry.is_mine = false;
             if acted && matches!(entry.state.role(), SlotRole::Lost) {
                 entry.retained = Some((Version::ZERO, now + HANDOFF_TIME));
-                // What the stores still hold may be older than what its former owner acknowledged.
+                // A dirty slot gets no grace period: its entries may be older than writes that the previous owner
+                // acknowledged.
                 entry.grace_until = (!grace.is_zero() && entry.pending_purges == 0).then(|| now + grace);
             }
         });
     }
 
-    /// Of these slots, which are the node's own by its view, those that it neither acts for nor claims. They are to be
-    /// [gained](Self::gain) once the stores are rid of what they hold of them. Not those that a member has claimed from it: that one may know a
-    /// later view, and gets their entries; they are [claimed back](Self::claim_back) if it doesn't.
+    /// Returns the slots that this node owns in its view but is neither active for nor claiming. The caller must purge
+    /// them from the stores and then [gain](Self::gain) them.
+    ///
+    /// Slots that a member has claimed from this node are excluded, because that member may have a newer view and need
+    /// their entries. If it does not, they are [claimed back](Self::claim_back).
     pub(crate) fn slots_to_gain(&self, owned: &SlotSet, is_member: impl Fn(&str) -> bool) -> SlotSet {
         let active = self.slots.held.difference(&self.slots.lost);
         let taken = self.slots.taken.union_where(|by| is_member(self.nodes.name_ref(*by)));
         owned.difference(&active).difference(&self.slots.claims.union_where(|_| true)).difference(&taken)
     }
 
-    /// Slots for which the node does not answer any more though nobody has claimed them.
+    /// Stops serving lost slots whose grace period ended without a claim, and returns them.
     pub(crate) fn expire_grace_periods(&mut self, now: Moment) -> SlotSet {
         let stopped = self.slots.grace_periods.union_where(|until| *until <= now);
         self.slots.change_all(&stopped, |_, entry| entry.grace_until = None);
         stopped
     }
 
-    /// This node owns these slots from now on, which `previous` did before: its own name stands for another run of it.
+    /// Makes this node the owner of `slots`. `previous` gives each slot's previous owner; this node's own name means an
+    /// earlier incarnation.
     pub(crate) fn gain(
         &mut self,
         slots: &SlotSet,
@@ -262,7 +274,7 @@ impl ClaimTable {
             by_previous.entry(previous(slot).map(|name| self.nodes.id(&name))).or_default().insert(slot);
         }
         for (previous, slots) in by_previous {
-            // Nobody had them in any view: what was vouched for at the start holds for them too.
+            // A slot that never had an owner cannot have locks if there were none at startup.
             let quiet =
                 if self.started_without_locks && previous.is_none() { Moment::default() } else { now + QUIET_PERIOD };
             self.slots.change_all(&slots, |_, entry| {
@@ -277,13 +289,16 @@ impl ClaimTable {
         }
     }
 
-    /// Nobody has acted for these since this node did.
+    /// Records that no other node has been active for `slots` since this node was, so their entries are still valid.
     pub(crate) fn mark_intact(&mut self, slots: &SlotSet) {
         self.slots.change_all(slots, |_, entry| entry.is_intact = true);
     }
 
-    /// Another may have acted for these as well, as it says: this node claims them from there, once the stores are [clean](Self::mark_purged). If it
-    /// [begins](Reconciliation::is_starting) it leaves them to that one, as long as they are its own by its view.
+    /// Handles a peer's report that it may have been active for `slots` too.
+    ///
+    /// This node claims them from the peer once the stores are [clean](Self::mark_purged). A
+    /// [starting](Reconciliation::is_starting) node instead leaves them to the peer for as long as the peer's view
+    /// assigns them to it.
     pub(crate) fn reconcile(
         &mut self,
         slots: &SlotSet,
@@ -295,12 +310,13 @@ impl ClaimTable {
         let (mut reclaimed, mut is_all, mut is_early) = (SlotSet::default(), true, false);
         let names = &self.nodes;
         self.slots.change_all(slots, |slots, entry| {
-            // The slot came after the member was asked: from that member, or perhaps from it by way of another, which it can tell.
+            // The slot arrived after the request was sent, so the report may be stale. It came either from this peer or
+            // through a third node; in the second case the peer must be asked again.
             if let Some(window) = entry.handoff().filter(|window| window.until >= asked + HANDOFF_TIME) {
                 (is_all, is_early) = (is_all && window.from == from, is_early || window.from != from);
                 return;
             }
-            // Of several that begin with this node, the one of the least name has the slots.
+            // When several nodes start together, the one with the smallest name keeps the slots.
             let is_left_later =
                 entry.state.deferred_to().is_some_and(|other| names.name_ref(from) < names.name_ref(other));
             if entry.state.on_contested(from, is_starting, is_starting && is_left_later, term) {
@@ -323,17 +339,17 @@ impl ClaimTable {
         }
     }
 
-    /// The stores are rid of what they held of these slots.
+    /// Records that the stores have purged their entries for `slots`.
     pub(crate) fn mark_purged(&mut self, slots: &SlotSet) {
         self.slots.change_all(slots, |_, entry| entry.pending_purges = entry.pending_purges.saturating_sub(1));
     }
 
-    /// The slots that this node acted for until its view gave them to others, who have not claimed them.
+    /// Returns the slots that this node lost in a view change and that no peer has claimed yet.
     pub(crate) fn lost(&self) -> &SlotSet {
         &self.slots.lost
     }
 
-    /// The same, by the terms under which it acted for them.
+    /// Returns the [lost](Self::lost) slots, grouped by the term under which this node was active for them.
     pub(crate) fn lost_by_term(&self) -> BTreeMap<Version, SlotSet> {
         let mut by_term: BTreeMap<Version, SlotSet> = BTreeMap::new();
         for (entry, slots) in self.slots.entries(&self.slots.lost) {
@@ -343,36 +359,38 @@ impl ClaimTable {
         by_term
     }
 
-    /// Whether a slot is claimed that has not been had yet, but for those that another has by its own view.
+    /// Returns whether any claim is pending, except for slots whose holder still considers itself their owner.
     pub(crate) fn is_claiming(&self) -> bool {
         self.is_claiming_from(|_| true)
     }
 
-    /// The slots that this node claims, also those that it leaves to others than `requester` for now.
+    /// Returns the slots with a pending claim, except those that this node is leaving to the requester for now.
     pub(crate) fn claimed_from_others(&self, requester: &str) -> SlotSet {
         self.slots
             .claims
             .union_where(|claim| !(claim.request.is_polite && **self.nodes.name_ref(claim.from) == *requester))
     }
 
-    /// Whether a slot is claimed from somebody like that.
+    /// Returns whether a non-polite claim is pending against any peer that matches the predicate.
     pub(crate) fn is_claiming_from(&self, predicate: impl Fn(&str) -> bool) -> bool {
         let mut claims = self.slots.claims.iter().map(|(claim, _)| claim);
         claims.any(|claim| !claim.request.is_polite && predicate(self.nodes.name_ref(claim.from)))
     }
 
-    /// Whether others have slots that are this node's own by its view: it claims them back, or is about to (rule C5).
+    /// Returns whether peers hold slots that this node owns in its view and therefore has to claim back (C5).
     pub(crate) fn has_slots_to_claim_back(&self) -> bool {
         !self.slots.taken.is_empty() || self.slots.claims.iter().any(|(claim, _)| claim.request.is_polite)
     }
 
-    /// When time next brings something about, claims apart.
+    /// Returns the next time a slot's timer expires, not counting claim timeouts.
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
         self.slots.next_deadline()
     }
 
-    /// Slots whose entries nobody will ask for any more, for the stores to be rid of them before the node [claims](Self::mark_purged) one again; and
-    /// those of them that nobody has claimed yet, of which they may be all that there is.
+    /// Stops retaining entries for slots whose handoff window has ended.
+    ///
+    /// Returns the slots to purge and [mark clean](Self::mark_purged) before they can be claimed again, and the subset
+    /// that no peer has claimed. For that subset this node may hold the only copy.
     pub(crate) fn expire_retained(&mut self, now: Moment) -> (SlotSet, SlotSet) {
         let expired = self.slots.retained.union_where(|until| *until <= now);
         let mut forgotten = SlotSet::default();
@@ -382,7 +400,7 @@ impl ClaimTable {
                 forgotten = forgotten.union(slots);
                 entry.pending_purges += 1;
             }
-            // Of a slot that is this node's own by its view, it still counts since when.
+            // Keep the history of a slot that this node owns in its view: the time it was gained is still needed.
             if !entry.is_mine && matches!(entry.state.role(), SlotRole::Released { .. }) {
                 entry.clear_history(now);
             }
@@ -391,7 +409,7 @@ impl ClaimTable {
         (forgotten, unclaimed)
     }
 
-    /// What is to be asked of whom, the claims of one node that say the same together.
+    /// Returns the claims to send and their recipients. Identical claims to one peer are merged.
     pub(crate) fn claims_to_send(&self) -> Vec<(Arc<str>, SlotsClaim)> {
         let mut requests: BTreeMap<(NodeId, ClaimRequest), SlotSet> = BTreeMap::new();
         for (claim, slots) in self.slots.claims.iter().filter(|(claim, _)| !claim.is_dirty) {
@@ -402,7 +420,7 @@ impl ClaimTable {
         requests.into_iter().map(named).collect()
     }
 
-    /// Answers another node's claim.
+    /// Handles a peer's claim and returns the response for each slot.
     pub(crate) fn handle_claim(&mut self, claimer: &Arc<str>, asked: &SlotsClaim, now: Moment) -> ReleaseOutcome {
         let claimer = self.nodes.id(claimer);
         let SlotsClaim { term, last_active_term: acted, redirected_by: gave_up, is_polite, slots } = asked;
@@ -415,7 +433,8 @@ impl ClaimTable {
             let is_unready =
                 matches!(entry.state.role(), SlotRole::Active { .. }) && entry.published != SlotPhase::Active;
             if is_unready || (entry.held_term().is_some() && (entry.pending_purges > 0 || entry.is_pinned(now))) {
-                // The stores still hold stale entries, or lack some that are on their way: the claimer asks again in a moment.
+                // The stores still hold stale entries, or a handoff is still arriving. Refuse; the claimer will retry
+                // shortly.
                 let refused = answers
                     .entry(ClaimDecision::Refused { known: entry.state.last_active_term(), owner: None })
                     .or_default();
@@ -429,7 +448,7 @@ impl ClaimTable {
             if !is_enabled(Rule::C2) {
                 entry.state = before;
             }
-            // The node that it was released to may have given up its claim before it had any of the entries.
+            // Hand off again under a new term: the earlier claimer may have given up before it received any entries.
             let is_released_again = answer == ClaimDecision::Released { was_active: true }
                 && entry.retained.is_some_and(|(term, _)| term != request.term);
             if (was_held && matches!(answer, ClaimDecision::Released { .. })) || is_released_again {
@@ -448,7 +467,8 @@ impl ClaimTable {
         claimed
     }
 
-    /// `from` answered the claim of `term`. `fresh` is above every term that is known, the answers' included.
+    /// Handles the response of `from` to the claim with `term`. `fresh` must be greater than every known term,
+    /// including those in the response.
     pub(crate) fn handle_response(
         &mut self,
         from: &Arc<str>,
@@ -472,19 +492,20 @@ impl ClaimTable {
             let hands_over = answer == ClaimDecision::Released { was_active: true };
             self.slots.change_all(&slots, |slots, entry| {
                 let (before, was_left) = (entry.phase(), entry.state.deferred_to().is_some());
-                // Of the latter there may be entries that the other has overtaken.
+                // If the slot was read early or left to a peer, that peer may have newer versions of the local entries.
                 let is_stale = before == SlotPhase::ReadOnly || was_left;
                 match entry.state.handle_response(me, from, term, answer, fresh) {
                     ClaimStep::Ignore | ClaimStep::FollowRedirect => {}
                     outcome @ (ClaimStep::Activate | ClaimStep::Resume) => {
                         answered.needs_reconciliation |= was_left;
                         entry.is_intact |= outcome == ClaimStep::Resume && entry.retained.is_some();
-                        // An earlier run of the node that answers may have granted leases and locks (rule C4).
+                        // An earlier incarnation of the responder may have granted leases and locks (C4).
                         let is_unaccounted = !hands_over && !entry.is_intact;
                         if is_unaccounted && (was_left || !entry.is_first) {
                             answered.unaccounted = answered.unaccounted.union(slots);
                         }
-                        // A slot that was left to another node has not been gained. The locks that come along lift this.
+                        // A slot that was left to a peer has no fresh quiet period, so start one. Receiving the peer's
+                        // locks cancels it.
                         if was_left && (hands_over || is_unaccounted) {
                             entry.quiet_until = entry.quiet_until.max(now + QUIET_PERIOD);
                         }
@@ -520,7 +541,8 @@ impl ClaimTable {
         answered
     }
 
-    /// The claimer has stored what it was told when these slots were released to it. Returns the slots of which that is news.
+    /// Handles the claimer's confirmation that it stored the state sent with the release. Returns the newly confirmed
+    /// slots.
     pub(crate) fn handle_confirm(&mut self, claimer: &Arc<str>, term: Version, slots: &SlotSet) -> SlotSet {
         let (claimer, mut confirmed) = (self.nodes.id(claimer), SlotSet::default());
         self.slots.change_all(slots, |slots, entry| {
@@ -531,13 +553,15 @@ impl ClaimTable {
         confirmed
     }
 
-    /// The slots of those claims that wait for an answer and are not polite, once the stores are ready for it.
+    /// Returns the slots whose pending claim matches the predicate, skipping polite claims and slots that still need a
+    /// purge.
     pub(super) fn pending_where(&self, predicate: impl Fn(&PendingClaim, &str) -> bool) -> SlotSet {
         let waits = |claim: &PendingClaim| !claim.is_dirty && !claim.request.is_polite;
         self.slots.claims.union_where(|claim| waits(claim) && predicate(claim, self.nodes.name_ref(claim.from)))
     }
 
-    /// Slots whose claims have waited for [`CLAIM_WAIT`], or are of one that is gone, of which no answer is to be expected: reads begin.
+    /// Allows reads of slots whose claim has waited for [`CLAIM_WAIT`] or whose previous owner has departed. Returns
+    /// those slots.
     pub(crate) fn mark_late_claims(&mut self, has_departed: impl Fn(&str) -> bool, now: Moment) -> SlotSet {
         let late = self
             .pending_where(|claim, from| !claim.is_late && (now >= claim.gained_at + CLAIM_WAIT || has_departed(from)));
@@ -547,23 +571,25 @@ impl ClaimTable {
         late
     }
 
-    /// Claims back the slots that this node's view says are its own and that others have (rule C5): politely of who can be
-    /// reached. The others are told; they are claimed once the stores are [clean](Self::mark_purged).
+    /// Claims back slots that this node owns in its view but that peers hold (C5).
+    ///
+    /// Reachable peers get a polite claim, which they may refuse. Returns the slots of unreachable peers; these are
+    /// claimed once the stores are [clean](Self::mark_purged).
     pub(crate) fn claim_back(&mut self, is_unreachable: impl Fn(&str) -> bool, term: Version, now: Moment) -> SlotSet {
         let is_unreachable = |node: &NodeId| is_unreachable(self.nodes.name_ref(*node));
         let reachable = self.slots.taken.union_where(|by| !is_unreachable(by));
-        // Who has been asked politely and can't be reached any more is asked again.
+        // If the recipient of a polite claim has become unreachable, replace the claim with an ordinary one.
         let was_asked = |claim: &PendingClaim| claim.request.is_polite && is_unreachable(&claim.from);
         let unreachable = self.slots.taken.union_where(is_unreachable).union(&self.slots.claims.union_where(was_asked));
         self.slots.change_all(&reachable, |_, entry| {
             entry.is_split &= !matches!(entry.state.role(), SlotRole::Released { .. });
             entry.state.claim_back(false, term);
             (entry.is_first, entry.is_intact) = (false, false);
-            // What was known of the slot when this node had it last says nothing of whoever has had it since.
+            // Another node has held the slot in between, so the old proofs no longer apply.
             (entry.gained_at, entry.proven_release_at, entry.proven_until) = (now, None, Moment::default());
         });
         self.slots.change_all(&unreachable, |_, entry| {
-            // Where it was refused as a stranger the other may be on this node's list for good.
+            // If the peer refused this node as a non-member, it may stay on this node's member list forever.
             entry.is_first &= entry.state.deferred_to().is_some();
             entry.state.claim_back(true, term);
             (entry.gained_at, entry.retained, entry.handoff_window, entry.grace_until) = (now, None, None, None);
@@ -575,7 +601,7 @@ impl ClaimTable {
         unreachable
     }
 
-    /// Tells states of a slot apart that may go on differently. What time brings about is told by the tenth of a second.
+    /// Returns a string that distinguishes slot states that can behave differently. Times are rounded to 100 ms.
     #[cfg(test)]
     pub(crate) fn fingerprint(&self, slot: Slot, now: Moment) -> String {
         let entry = self.slots.get(slot);
@@ -629,7 +655,7 @@ mod tests {
         name.into()
     }
 
-    /// Slots below this one are `a`'s, the others `b`'s.
+    /// Assigns slots below `border` to `a` and the rest to `b`.
     fn owner(slot: Slot, border: u16) -> Arc<str> {
         name(if slot.number() < border { "a" } else { "b" })
     }
@@ -760,7 +786,7 @@ mod tests {
         }
     }
 
-    /// Whether the locks that come along count is judged afterwards.
+    /// The caller decides later whether the locks sent with the release can be trusted.
     #[test]
     fn claimed_back_slot_grants_no_locks_until_its_locks_arrive() {
         let (mut a, b, slot) = (ClaimTable::new(&name("a")), name("b"), Slot::new(0).unwrap());
@@ -785,7 +811,7 @@ mod tests {
         assert_eq!((a.phase(slot), a.quiet_until(slot)), (SlotPhase::Active, now + QUIET_PERIOD));
     }
 
-    /// Members that come, claim some slots and go again leave a term behind, and nothing else.
+    /// Members that join, claim slots and leave must leave no per-slot state behind except a term.
     #[test]
     fn slots_with_different_histories_merge_into_one_state() {
         let mut a = ClaimTable::new(&name("a"));
@@ -811,7 +837,7 @@ mod tests {
         assert_eq!(a.slots.entries(&Slot::all().collect()).count(), 1);
     }
 
-    /// Once all is settled, timers and requests go on asking about all slots.
+    /// Timers and requests keep querying the table in the steady state, so those queries must be cheap.
     #[test]
     fn idle_table_visits_no_slots() {
         let (mut a, mut b) = (ClaimTable::new(&name("a")), ClaimTable::new(&name("b")));

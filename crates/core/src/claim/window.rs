@@ -1,4 +1,4 @@
-//! What the claims say of entries that a slot's former owner hands over (rule H1): which node sends them, under which term, and where they go.
+//! Handoff windows: which node sends a slot's entries after a claim, under which term, and where they go (H1).
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -12,25 +12,26 @@ use crate::{
     placement::{Slot, SlotSet},
 };
 
-/// The way of entries through this node: their slot came from one node and went on to another before they had all arrived.
+/// The route for relaying the entries of a slot that was claimed from this node before its handoff to this node had
+/// finished.
 pub(crate) struct RelayRoute {
-    /// The node that hands them over.
+    /// The previous owner, which sends the entries.
     pub(crate) from: Arc<str>,
-    /// Under which it released the slot to this node.
+    /// The term under which `from` released the slot to this node.
     pub(crate) inbound_term: Version,
     /// The node that claimed the slot from this one.
     pub(crate) to: Arc<str>,
-    /// Under which.
+    /// The term under which this node released the slot to `to`.
     pub(crate) outbound_term: Version,
 }
 
 impl ClaimTable {
-    /// Whether any slot's former owner still hands over what it holds.
+    /// Returns whether any handoff window is open.
     pub(crate) fn is_any_warming(&self) -> bool {
         !self.slots.handoff_windows.is_empty()
     }
 
-    /// The terms under which slots came whose former owners still hand over what they hold.
+    /// Returns the terms of all open handoff windows.
     pub(crate) fn open_terms(&self) -> BTreeSet<Version> {
         self.slots
             .entries(&self.slots.handoff_windows.union_where(|_| true))
@@ -38,29 +39,29 @@ impl ClaimTable {
             .collect()
     }
 
-    /// The former owner of a slot that this node holds, and the term by which that node knows the handoff.
+    /// Returns the previous owner of a held slot and the term of its handoff, while the window is open.
     pub(crate) fn handoff_source(&self, slot: Slot, now: Moment) -> Option<(Arc<str>, Version)> {
         let window = self.slots.get(slot).handoff().filter(|window| now < window.until)?;
         Some((self.nodes.name(window.from), window.term))
     }
 
-    /// The nodes that have handed these slots to this one. `None`: some slot has not come that way.
+    /// Returns the nodes that handed `slots` to this node, or `None` if any slot came without a handoff.
     pub(crate) fn releasers(&self, slots: &SlotSet) -> Option<BTreeSet<Arc<str>>> {
         self.slots.entries(slots).map(|(entry, _)| Some(self.nodes.name(entry.handoff()?.from))).collect()
     }
 
-    /// The term under which a slot came whose former owner still hands over what it holds, to this node or through it.
+    /// Returns the term of the slot's open handoff window, whether this node stores or relays the entries.
     pub(crate) fn open_term(&self, slot: Slot, now: Moment) -> Option<Version> {
         self.slots.get(slot).handoff_window.filter(|window| now < window.until).map(|window| window.term)
     }
 
-    /// The way through this node, where a slot has gone on before all had come.
+    /// Returns the route for relaying entries if `slot` moved on before its handoff finished.
     pub(crate) fn relay_route(&self, slot: Slot, now: Moment) -> Option<RelayRoute> {
         let entry = self.slots.get(slot);
         let window = entry.handoff_window.filter(|window| now < window.until)?;
         let to = match *entry.state.role() {
             SlotRole::Released { to } | SlotRole::GaveUp { from: to, to: None } => to,
-            // It only asks whether the slot is to be had again, and may be sent on.
+            // A polite claim may have been redirected, so use its first recipient.
             SlotRole::Claiming(claim) if claim.is_polite => claim.first,
             _ => return None,
         };
@@ -69,19 +70,20 @@ impl ClaimTable {
         Some(RelayRoute { from, inbound_term: window.term, to, outbound_term })
     }
 
-    /// Whether `term` is the one under which this node released the slot last.
+    /// Returns whether this node last released `slot` under `term`.
     pub(crate) fn was_released_under(&self, slot: Slot, term: Version) -> bool {
         self.slots.get(slot).retained.is_some_and(|(known_term, _)| known_term == term)
     }
 
-    /// Whether `term` is the one under which `from` released the slot to this node, within the window, and the stores are ready for what comes.
+    /// Returns whether to accept entries for `slot`: `from` released it under `term`, the window is open and the stores
+    /// are ready.
     pub(crate) fn accepts_handoff(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
         let entry = self.slots.get(slot);
         entry.published == entry.phase()
             && self.handoff_source(slot, now).is_some_and(|(source, known_term)| *source == *from && known_term == term)
     }
 
-    /// Slots that came under this term are not released before `until`.
+    /// Prevents the `slots` acquired under `term` from being released before `until`.
     pub(crate) fn pin(&mut self, slots: &SlotSet, term: Version, until: Moment) {
         self.slots.change_all(slots, |_, entry| {
             if let Some(window) = entry.handoff_window.as_mut().filter(|window| window.term == term) {
@@ -90,15 +92,17 @@ impl ClaimTable {
         });
     }
 
-    /// This node has pushed all that it is going to push of the slots that it released under this term.
+    /// Records that this node has finished pushing the `slots` that it released under `term`.
     pub(crate) fn end_push(&mut self, slots: &SlotSet, term: Version) {
         self.slots.change_all(slots, |_, entry| {
             entry.is_pushing &= entry.retained.is_some_and(|(known_term, _)| known_term != term)
         });
     }
 
-    /// Of the slots that a new view gives this node, returns those that it has just released to a member and is still pushing. They are
-    /// [claimed back](Self::claim_back) while requests wait. To gain them, it would drop the entries that the member is waiting for.
+    /// Returns the subset of `gained` that this node has just released to a member and is still pushing.
+    ///
+    /// Gaining these slots normally would drop entries that the member is waiting for, so they are [claimed
+    /// back](Self::claim_back) instead while requests wait.
     pub(crate) fn expect_back(&mut self, gained: &SlotSet, is_member: impl Fn(&str) -> bool, now: Moment) -> SlotSet {
         let pinned =
             self.slots.retained.union_where(|until| now + HANDOFF_TIME < *until + PINNED_FOR).intersection(gained);
@@ -114,12 +118,12 @@ impl ClaimTable {
         expected
     }
 
-    /// This node takes nothing more from the slot's former owner.
+    /// Stops accepting entries for `slot` from its previous owner.
     pub(crate) fn close_window(&mut self, slot: Slot) {
         self.slots.change_all(&[slot].into_iter().collect(), |_, entry| entry.handoff_window = None);
     }
 
-    /// Slots whose window is over.
+    /// Closes expired handoff windows and returns their slots.
     pub(crate) fn close_expired_windows(&mut self, now: Moment) -> SlotSet {
         let warm = self.slots.handoff_windows.union_where(|until| *until <= now);
         self.slots.change_all(&warm, |_, entry| entry.handoff_window = None);
@@ -139,7 +143,7 @@ mod tests {
         Version::new(HybridTime::from_bits(number), 1)
     }
 
-    /// `b` has some slots from `a`, under term 2.
+    /// Returns the table of node `b` after it took `slots` from `a` under term 2.
     fn taken_over(slots: &SlotSet) -> ClaimTable {
         let mut b = ClaimTable::new(&"b".into());
         b.gain(slots, |_| Some("a".into()), version(2), Moment::default(), false);
@@ -165,7 +169,7 @@ mod tests {
         b.handle_claim(&claimer.into(), &claim, Moment::default()).to_hand_off
     }
 
-    /// Also while the node between asks whether it may have the slot back, and once it knows that it may not.
+    /// Relaying continues while the middle node tries to claim the slot back, and after it gives up.
     #[test]
     fn entries_of_a_moved_slot_are_relayed_until_the_window_closes() {
         let slots: SlotSet = Slot::all().take(3).collect();
@@ -188,7 +192,7 @@ mod tests {
         assert_eq!(route(&b, now + HANDOFF_TIME), None);
     }
 
-    /// The node that claimed them may have given up before it had anything.
+    /// The claimer may have given up before it received any entries.
     #[test]
     fn release_under_a_new_term_starts_a_new_handoff() {
         let slots: SlotSet = Slot::all().take(3).collect();

@@ -1,13 +1,13 @@
-//! [`Alarm`]: one timer for all deadlines of a table of flights.
+//! [`Alarm`]: a single timer for all deadlines in a flight table.
 //!
-//! Most flights land long before their callers' deadlines. A timer for each caller would be set and cleared for nothing,
-//! millions of times a second. So there is one, set for the earliest deadline: whoever waits compares theirs with it, and
-//! moves it only if theirs is earlier. When it goes off, a task wakes the waiters that are late, and sets it for the earliest of the others.
+//! Most flights complete long before their deadlines, so per-caller timers would be set and cancelled millions of times
+//! per second for nothing. Instead, one timer is set to the earliest deadline, and a waiter resets it only if its own
+//! is earlier. When it fires, a task wakes the expired waiters and sets it to the next deadline.
 //!
-//! A table is divided into shards, and each has its earliest deadline written down as [`ShardDeadline`]. So only the shards are looked through in
-//! which a deadline has passed: what one late caller costs is bounded by the waiters of a shard.
+//! Each shard records its earliest deadline in a [`ShardDeadline`]. Only shards with an expired deadline are scanned,
+//! so one timeout costs at most one shard scan.
 //!
-//! It knows no flights: what there is to look through is the [`AlarmTarget`] of it.
+//! The alarm accesses the table only through the [`AlarmTarget`] trait.
 
 use std::{
     sync::{
@@ -23,25 +23,24 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// The least time between two looks, of which each may be at all flights if some of every shard are late. Nobody needs a deadline exact to the millisecond.
+/// The minimum interval between scans. A scan may visit every flight, and deadlines need no millisecond precision.
 const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(2);
 
-/// No deadline is watched.
+/// The sentinel for "no deadline".
 const NEVER: u64 = u64::MAX;
 
-/// What has deadlines to watch.
+/// A table of waiters whose deadlines an [`Alarm`] enforces.
 pub(super) trait AlarmTarget: Send + Sync + 'static {
-    /// Its alarm.
     fn alarm(&self) -> &Arc<Alarm>;
 
-    /// Wakes all whose deadline is not after `now`, and says which is the earliest of the others.
+    /// Wakes the waiters whose deadlines have passed, and returns the earliest remaining deadline.
     fn wake_expired(&self, now: Instant) -> Option<Instant>;
 
-    /// Takes back what all shards have due, and wakes all waiters.
+    /// Clears every shard's deadline and wakes all waiters, so that they set the alarm again.
     fn wake_all(&self);
 }
 
-/// A deadline before which no waiter of a shard is late, in nanoseconds after the alarm's start.
+/// A lower bound on the deadlines of a shard's waiters, in nanoseconds since the alarm was created.
 pub(super) struct ShardDeadline(AtomicU64);
 
 impl Default for ShardDeadline {
@@ -51,18 +50,18 @@ impl Default for ShardDeadline {
 }
 
 impl ShardDeadline {
-    /// No deadline is known any more: who waits sets the alarm anew.
+    /// Clears the deadline, so that the next waiter to be polled sets the alarm again.
     pub(super) fn clear(&self) {
         self.0.store(NEVER, Ordering::Relaxed);
     }
 }
 
-/// When the next look is due.
+/// A timer that fires at the earliest deadline of any waiter.
 pub(super) struct Alarm {
     start: Instant,
-    /// Nanoseconds after the start.
+    /// When the alarm fires, in nanoseconds since `start`.
     fires_at: AtomicU64,
-    /// Whether there is a task that watches. Held to move `fires_at` to an earlier time.
+    /// Whether the timer task is running. This lock is also held to move the alarm earlier.
     has_task: Mutex<bool>,
     rescheduled: Notify,
 }
@@ -73,13 +72,15 @@ impl Alarm {
         Arc::new(Self { start: Instant::now(), fires_at: at, has_task, rescheduled: Notify::new() })
     }
 
-    /// Whether it goes off by `deadline` for the shard of `due`. A waiter asks under the lock under which it is woken:
-    /// [`scan_if_due`](Self::scan_if_due) takes `due` back before it looks, so that it either finds the waiter, or the waiter finds it taken back.
+    /// Returns whether the alarm will fire for this shard by `deadline`.
+    ///
+    /// Call this under the lock that protects the waiter's waker. [`scan_if_due`](Self::scan_if_due) clears `due`
+    /// before scanning, so either the scan finds the waiter or the waiter sees `due` cleared.
     pub(super) fn is_set_for(&self, due: &ShardDeadline, deadline: Instant) -> bool {
         due.0.load(Ordering::Relaxed) <= self.nanos(deadline)
     }
 
-    /// Has it go off by `deadline` for the shard of `due`. Not to be called under a lock that the watched takes.
+    /// Ensures that the alarm fires for this shard by `deadline`. The caller must not hold any of the table's locks.
     pub(super) fn set_for(&self, due: &ShardDeadline, deadline: Instant, target: &Arc<impl AlarmTarget>) {
         let at = self.nanos(deadline);
         due.0.fetch_min(at, Ordering::Relaxed);
@@ -94,8 +95,8 @@ impl Alarm {
         }
     }
 
-    /// Looks through a shard if a waiter there may be late by `now`: `scan` returns the earliest deadline of those that are not.
-    /// Returns the shard's next deadline.
+    /// Runs `scan` if the shard's deadline has passed, and returns the shard's next deadline. `scan` must return the
+    /// earliest deadline that has not expired.
     pub(super) fn scan_if_due(
         &self,
         due: &ShardDeadline,
@@ -114,8 +115,8 @@ impl Alarm {
         }
     }
 
-    /// The watch is about to look. Under the lock, so that a waiter that sets the alarm either does so after this, or has written down before
-    /// what the watch then finds due.
+    /// Clears the alarm before a scan. The lock ensures that a concurrent waiter either sets the alarm afterwards, or
+    /// has already published a deadline that the scan will see.
     fn clear(&self) {
         let _guard = self.has_task.lock();
         self.fires_at.store(NEVER, Ordering::Relaxed);
@@ -127,7 +128,7 @@ impl Alarm {
     }
 }
 
-/// The task that watches. It ends when nobody waits, or what it watches is gone.
+/// The timer task. It exits when no waiters are left or the table is dropped.
 struct AlarmTask<W: AlarmTarget> {
     alarm: Arc<Alarm>,
     target: Weak<W>,
@@ -158,7 +159,7 @@ impl<W: AlarmTarget> AlarmTask<W> {
 }
 
 impl<W: AlarmTarget> Drop for AlarmTask<W> {
-    /// The runtime that it ran on may end before those who wait: they set the alarm anew.
+    /// If the task's runtime shuts down, wakes the waiters on other runtimes so that they spawn a new task.
     fn drop(&mut self) {
         if self.has_ended {
             return;

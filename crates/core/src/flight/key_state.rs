@@ -1,11 +1,11 @@
-//! What the flight table knows of one key: a state machine without I/O.
+//! The flights and writers of one key, as a state machine without I/O.
 //!
-//! Flights of a key come and go like this. One is *open* while callers may join it. It is *attached* until something
-//! overtakes it: a write, an invalidation, a change of owner. At most [`UNDER_WAY_MAX`] work at the same time, so that a
-//! key that is detached again and again can't pile loads up; one more may be *queued* behind them, open to everyone.
+//! A flight is *open* while callers may join it, and *attached* until a write, an invalidation or a change of owner
+//! supersedes it. At most [`UNDER_WAY_MAX`] flights run concurrently, so that repeated detaching cannot pile up loads.
+//! One more may be *queued* behind them, and stays open.
 //!
-//! Writers of a key have their turns in the order in which they came. From the first one's coming to the last one's end the
-//! key is *guarded* (rule P2): what was under way is detached, and no flight begins.
+//! Writers run in arrival order. While there is any writer the key is *guarded*: running flights are detached and no
+//! flight starts (P2).
 
 use std::collections::VecDeque;
 
@@ -14,24 +14,24 @@ use tokio::time::Instant;
 
 use crate::rules::{Rule, is_enabled};
 
-/// The most flights of one key that work at the same time (rules G2 and I1): one that is open, and one that was sealed
-/// or detached before it. Of two that are attached, the one that began earlier is detached once the later one has brought something.
+/// The maximum number of running flights per key: an open one, and an earlier one that was sealed or detached (G2, I1).
+/// If the later flight completes first, the earlier one is detached.
 pub const UNDER_WAY_MAX: usize = 2;
 
-/// The most writers of one key that wait for their turns: each is a caller's open request.
+/// The maximum number of queued writers per key. Each belongs to an open request.
 pub const WRITERS_MAX: usize = 1_024;
 
-/// Tells the flights and the writers of a shard apart. Later ones have greater numbers.
+/// Identifies a flight or writer within a shard. IDs increase monotonically.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct FlightId(pub(super) u64);
 
-/// Counts how often all flights of a table were sealed. A flight that began in an earlier era is not joined any more.
+/// Incremented to seal all flights of a table. A flight that started in an earlier epoch cannot be joined.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct SealEpoch(pub(super) u64);
 
 struct FlightEntry<F> {
     id: FlightId,
-    /// When it began; of no account while it is queued.
+    /// The epoch in which the flight started running. Ignored while it is queued.
     epoch: SealEpoch,
     open: bool,
     attached: bool,
@@ -41,19 +41,19 @@ struct FlightEntry<F> {
     flight: F,
 }
 
-/// One who writes the key, or waits for that. `W` tells it of its turn.
+/// An active or queued writer. `W` notifies it when it reaches the front of the queue.
 struct WriterEntry<W> {
     id: FlightId,
     notifier: Option<W>,
-    /// What it does can't be undone any more: the origin was asked.
+    /// Whether the write was sent to the origin or journal and can no longer be undone.
     is_committing: bool,
 }
 
-/// The flights and the writers of one key. `F` is the shell's handle of a flight, `W` that of a writer who waits.
+/// The flights and writers of one key. `F` is the caller's handle for a flight, and `W` its handle for a queued writer.
 pub(super) struct KeyState<F, W = ()> {
-    /// Most keys have one.
+    /// Most keys have a single flight, which is stored inline.
     entries: SmallVec<[FlightEntry<F>; 1]>,
-    /// The first one has its turn. Most keys have none, and the place of an empty one is all that they take.
+    /// The writer at the front holds the write lock. Boxed because most keys have no writers.
     #[expect(
         clippy::box_collection,
         reason = "there is a state for each key in flight: a word of it is for writers, not four"
@@ -70,18 +70,18 @@ impl<F: Clone, W> KeyState<F, W> {
         self.entries.is_empty() && !self.is_guarded()
     }
 
-    /// Whether somebody writes the key, or waits for that.
+    /// Returns whether the key has an active or queued writer.
     pub(super) fn is_guarded(&self) -> bool {
         self.writers.is_some()
     }
 
-    /// Whether the key is guarded against loads, copies and installations (rule P2).
+    /// Returns whether a write guard blocks loading, leasing and caching the key (P2).
     pub(super) fn is_blocked(&self) -> bool {
         self.is_guarded() && is_enabled(Rule::P2)
     }
 
-    /// A writer comes: what is under way is detached. Whether it has its turn at once; else it is told when it does. `None`: there
-    /// are [`WRITERS_MAX`].
+    /// Queues a writer and detaches the running flights. Returns whether the writer is first in the queue, or `None` if
+    /// there are already [`WRITERS_MAX`].
     pub(super) fn enqueue_writer(&mut self, id: FlightId, notifier: W) -> Option<bool> {
         self.detach();
         let writers = self.writers.get_or_insert_default();
@@ -93,7 +93,7 @@ impl<F: Clone, W> KeyState<F, W> {
         Some(is_first)
     }
 
-    /// The writer whose turn it is does from here on what can't be undone.
+    /// Records that this writer's change can no longer be undone.
     pub(super) fn begin_commit(&mut self, id: FlightId) {
         let writer = self.writers.as_mut().and_then(|writers| writers.iter_mut().find(|writer| writer.id == id));
         if let Some(writer) = writer {
@@ -101,13 +101,13 @@ impl<F: Clone, W> KeyState<F, W> {
         }
     }
 
-    /// Whether a writer does what can't be undone.
+    /// Returns whether any writer's change can no longer be undone.
     pub(super) fn is_committing(&self) -> bool {
         self.writers.as_ref().is_some_and(|writers| writers.iter().any(|writer| writer.is_committing))
     }
 
-    /// A writer goes, done or not. Answers with whom to tell that it is its turn, and the queued flights that begin now as nobody
-    /// writes any more.
+    /// Removes a finished or cancelled writer. Returns the next writer to notify and, if no writers remain, the queued
+    /// flights that may start.
     pub(super) fn remove_writer(&mut self, id: FlightId, epoch: SealEpoch) -> (Option<W>, SmallVec<[F; 1]>) {
         let Some(writers) = &mut self.writers else { return (None, SmallVec::new()) };
         writers.retain(|writer| writer.id != id);
@@ -122,12 +122,12 @@ impl<F: Clone, W> KeyState<F, W> {
         (next, started)
     }
 
-    /// Every flight, whatever its state.
+    /// Iterates over all flights, running or queued.
     pub(super) fn flights(&self) -> impl Iterator<Item = &F> {
         self.entries.iter().map(|entry| &entry.flight)
     }
 
-    /// A caller joins the open flight, if there is one.
+    /// Adds a waiter to the open flight, if there is one.
     pub(super) fn join(&mut self, deadline: Instant, epoch: SealEpoch) -> Option<F> {
         let is_open = |entry: &&mut FlightEntry<F>| entry.open && (entry.epoch == epoch || !entry.running);
         let entry = self.entries.iter_mut().find(is_open)?;
@@ -136,28 +136,27 @@ impl<F: Clone, W> KeyState<F, W> {
         Some(entry.flight.clone())
     }
 
-    /// A caller that found none to join leads this flight. Where there [is no room](Self::has_room) it is queued, and begins
-    /// when another has ended.
+    /// Adds a new flight. If there [is no room](Self::has_room) for it to run, it is queued.
     pub(super) fn lead(&mut self, id: FlightId, deadline: Instant, flight: F, epoch: SealEpoch) {
         let running = self.has_room();
         self.entries.push(FlightEntry { id, epoch, open: true, attached: true, running, waiters: 1, deadline, flight });
     }
 
-    /// Whether another flight may be under way.
+    /// Returns whether another flight may start running.
     pub(super) fn has_room(&self) -> bool {
         !self.is_blocked() && self.running_count() < UNDER_WAY_MAX
     }
 
-    /// Nobody joins this flight any more. Says until when it is waited for; `None`: not at all.
+    /// Closes a flight to new callers. Returns its latest deadline, or `None` if it has no waiters.
     pub(super) fn seal(&mut self, id: FlightId) -> Option<Instant> {
         let entry = self.entry(id)?;
-        // Rule G2.
+        // A caller must not join a request that was already sent (G2).
         entry.open &= !is_enabled(Rule::G2);
         (entry.waiters > 0).then_some(entry.deadline)
     }
 
-    /// Something overtook the key: what is under way must not be installed and takes no more callers. A flight that is
-    /// only queued has asked nothing yet, so that it can't bring anything old.
+    /// Detaches the running flights: they accept no more callers, and their results must not be cached. A queued flight
+    /// has read nothing yet, so it stays attached.
     pub(super) fn detach(&mut self) {
         for entry in self.entries.iter_mut().filter(|entry| entry.running) {
             entry.open = false;
@@ -165,14 +164,15 @@ impl<F: Clone, W> KeyState<F, W> {
         }
     }
 
-    /// The leader waits too from here on, so that the flight is not abandoned if all callers go. False if they have gone already.
+    /// Counts the leader as a waiter, so that the flight survives if all callers leave. Returns `false` if they already
+    /// have.
     pub(super) fn keep_alive(&mut self, id: FlightId) -> bool {
         let Some(entry) = self.entry(id).filter(|entry| entry.waiters > 0) else { return false };
         entry.waiters += 1;
         true
     }
 
-    /// A caller goes. Says whether it was the last: the flight is abandoned then and nobody joins it any more.
+    /// Removes a waiter. Returns `true` if it was the last, which abandons and closes the flight.
     pub(super) fn leave(&mut self, id: FlightId) -> bool {
         let Some(entry) = self.entry(id) else { return false };
         entry.waiters = entry.waiters.saturating_sub(1);
@@ -184,8 +184,8 @@ impl<F: Clone, W> KeyState<F, W> {
         true
     }
 
-    /// A flight's leader is through with it. Answers with a queued flight that begins now. If it `has_result` something, a flight that began
-    /// earlier and goes on is detached: it asked earlier, so that it may bring something older.
+    /// Removes a finished flight, and returns a queued flight that may now start. If there is a result, earlier flights
+    /// that are still running are detached, because their results could be older.
     pub(super) fn finish(&mut self, id: FlightId, has_result: bool, epoch: SealEpoch) -> Option<F> {
         if matches!(&self.entries[..], [only] if only.id == id) {
             self.entries.clear();
@@ -208,16 +208,16 @@ impl<F: Clone, W> KeyState<F, W> {
     }
 
     pub(super) fn is_attached(&self, id: FlightId) -> bool {
-        // Rule G6.
+        // Only an attached flight may cache its result (G6).
         self.entries.iter().any(|entry| entry.id == id && (entry.attached || !is_enabled(Rule::G6)))
     }
 
-    /// The latest deadline of those who ever joined.
+    /// Returns the latest deadline of any caller that joined the flight.
     pub(super) fn deadline(&self, id: FlightId) -> Option<Instant> {
         self.entries.iter().find(|entry| entry.id == id).map(|entry| entry.deadline)
     }
 
-    /// Tells states apart that may go on differently.
+    /// Encodes the state for the model checker, so that equivalent states compare equal.
     #[cfg(test)]
     pub(super) fn state_key(&self) -> String {
         let flight = |entry: &FlightEntry<F>| {
@@ -229,7 +229,7 @@ impl<F: Clone, W> KeyState<F, W> {
         format!("{flights:?}{:?}", writers.collect::<Vec<_>>())
     }
 
-    /// How many flights may be installed that work already.
+    /// Counts the running flights whose results may be cached.
     #[cfg(test)]
     pub(super) fn attached_running_count(&self) -> usize {
         self.entries.iter().filter(|entry| entry.attached && entry.running).count()
@@ -272,7 +272,7 @@ mod tests {
             self.state.join(deadline, self.epoch).map(FlightId)
         }
 
-        /// Leads a flight, and says whether it may begin.
+        /// Adds a flight, and returns its ID and whether it starts immediately.
         fn lead(&mut self) -> (FlightId, bool) {
             let deadline = self.deadline();
             assert!(self.state.join(deadline, self.epoch).is_none(), "should lead");
@@ -397,7 +397,7 @@ mod tests {
         let (late, started) = driver.lead();
         assert!(!started, "a get that misses waits");
         assert_eq!(driver.state.finish(early, true, driver.epoch), None, "also where there is room");
-        // One that gives up before its turn is passed over.
+        // A writer that cancels while queued is skipped.
         assert_eq!(driver.state.remove_writer(FlightId(102), driver.epoch).0, None);
         assert_eq!(driver.state.remove_writer(FlightId(101), driver.epoch).0, Some(103));
         assert!(driver.state.is_guarded());

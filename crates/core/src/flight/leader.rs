@@ -1,4 +1,4 @@
-//! [`Leader`]: the one who does a flight's work.
+//! [`Leader`]: the handle that runs and completes a flight.
 
 use std::{
     future::Future,
@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use super::Flight;
 use crate::Key;
 
-/// The one who does a flight's work. Dropped without [`complete`](Self::complete), it leaves its waiters with
-/// [`WaitError::LeaderLost`](super::WaitError::LeaderLost).
+/// The handle held by the task that does a flight's work. If it is dropped without calling
+/// [`complete`](Self::complete), the waiters get [`WaitError::LeaderLost`](super::WaitError::LeaderLost).
 pub struct Leader<T: Clone> {
     flight: Arc<Flight<T>>,
     is_complete: bool,
@@ -26,29 +26,30 @@ impl<T: Clone> Leader<T> {
         Self { flight, is_complete: false }
     }
 
-    /// The key that the flight is of.
+    /// Returns the flight's key.
     #[must_use]
     pub fn key(&self) -> &Key {
         &self.flight.key
     }
 
-    /// Whether the flight may begin.
+    /// Returns whether the flight may start its work.
     #[must_use]
     pub fn is_cleared(&self) -> bool {
         self.flight.is_cleared.load(Ordering::Acquire)
     }
 
-    /// Waits until the flight may begin: fewer than [`UNDER_WAY_MAX`](super::UNDER_WAY_MAX) others of its key are under way.
+    /// Waits until the flight may start: its key has no writers and fewer than [`UNDER_WAY_MAX`](super::UNDER_WAY_MAX)
+    /// running flights.
     pub async fn cleared(&self) {
         self.wait_for_flag(&self.flight.is_cleared).await;
     }
 
-    /// Waits until nobody waits for the result any more.
+    /// Waits until all waiters have left.
     pub async fn abandoned(&self) {
         self.wait_for_flag(&self.flight.is_abandoned).await;
     }
 
-    /// Only the leader's own task may wait.
+    /// Waits until `flag` is set. There is only one waker, so only the leader's task may call this.
     async fn wait_for_flag(&self, flag: &AtomicBool) {
         std::future::poll_fn(|cx| {
             self.flight.leader.register(cx.waker());
@@ -57,7 +58,7 @@ impl<T: Clone> Leader<T> {
         .await;
     }
 
-    /// Waits for clearance and does `work`; drops it and answers `None` if everybody has left.
+    /// Runs `work` once the flight may start. If all waiters leave first, drops it and returns `None`.
     pub async fn unless_abandoned<R>(&self, work: impl Future<Output = R>) -> Option<R> {
         tokio::select! {
             result = async { self.cleared().await; work.await } => Some(result),
@@ -65,40 +66,41 @@ impl<T: Clone> Leader<T> {
         }
     }
 
-    /// The latest deadline of those who boarded.
+    /// Returns the latest deadline of any caller that joined the flight.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let flight = &self.flight;
         flight.state(&mut flight.lock_shard()).and_then(|state| state.deadline(flight.id))
     }
 
-    /// Goes on though everybody may leave: others can still join, and what it brings is kept. False if everybody has left already.
+    /// Keeps the flight joinable and its result cacheable even if all waiters leave. Returns `false` if they already
+    /// have.
     #[must_use]
     pub fn keep_alive(&self) -> bool {
         let flight = &self.flight;
         flight.state(&mut flight.lock_shard()).is_some_and(|state| state.keep_alive(flight.id))
     }
 
-    /// Seals the flight.
+    /// Closes the flight to new callers.
     pub fn seal(&self) -> Sealed {
         seal(&self.flight)
     }
 
-    /// What seals the flight, for whoever sends its question.
+    /// Returns a handle with which the transport can seal the flight when it sends the request.
     #[must_use]
     pub fn sealer(&self) -> Sealer<T> {
         Sealer(self.flight.clone())
     }
 
-    /// Ends the flight. `install` makes the result and is told whether it may be kept: whether the flight is still
-    /// attached. Nothing can [overtake](super::Flights::try_write) the key between that and the end of `install`.
+    /// Completes the flight with the result of `install`. Its argument is `true` if the flight is still attached, so
+    /// that the result may be cached. No [write](super::Flights::try_write) to the key can run until `install` returns.
     pub fn complete(mut self, install: impl FnOnce(bool) -> T) {
-        // If `install` panics, the leader is dropped before it has landed.
+        // Set the flag afterwards, so that `Drop` fails the waiters if `install` panics.
         self.flight.complete(install);
         self.is_complete = true;
     }
 
-    /// Ends the flight with a result that is only for its waiters: nothing is installed.
+    /// Completes the flight with a result that is delivered to the waiters but not cached.
     #[inline]
     pub(crate) fn deliver(mut self, result: T) {
         self.is_complete = true;
@@ -114,12 +116,12 @@ impl<T: Clone> Drop for Leader<T> {
     }
 }
 
-/// What sealing a flight comes to.
+/// The result of sealing a flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sealed {
-    /// Nobody joins it any more, and those who did wait until then at the latest.
+    /// The flight has waiters, and this is their latest deadline.
     Until(Instant),
-    /// Nobody waits for it: its question need not be asked.
+    /// The flight has no waiters, so its request need not be sent.
     Abandoned,
 }
 
@@ -130,11 +132,11 @@ fn seal<T>(flight: &Flight<T>) -> Sealed {
     }
 }
 
-/// Seals a flight: nobody joins it any more.
+/// A handle that can seal a flight on behalf of its leader.
 pub struct Sealer<T>(Arc<Flight<T>>);
 
 impl<T> Sealer<T> {
-    /// Seals it.
+    /// Closes the flight to new callers.
     pub fn seal(&self) -> Sealed {
         seal(&self.0)
     }

@@ -1,20 +1,21 @@
-//! Flights: however many callers miss a key at the same moment, one of them does the work and all get its result.
+//! Request coalescing, like Go's `singleflight`: concurrent callers for one key share one unit of work, called a
+//! *flight*.
 //!
-//! The first caller to [`join`](Flights::join) a key becomes its *leader*, later ones join. The leader's work runs in a
-//! task of its own, so that a caller who gives up, or panics, takes nobody along. A flight lives while any of its waiters
-//! lives; when the last one leaves, the leader is told and its work is dropped.
+//! The first caller to [`join`](Flights::join) becomes the flight's *leader*, and later callers wait for its result.
+//! The work runs in its own task, so a caller that cancels or panics does not affect the others. When the last waiter
+//! leaves, the work is dropped.
 //!
-//! Two things end the right to join before the result is there. A flight is *sealed* when it has asked its question
-//! elsewhere: whoever comes later must ask again, or it could get the answer to a question that was put before a write
-//! it knows of. A flight is *detached* when its key was written, invalidated or given away: its waiters still get
-//! what it brings, but it may not be installed anywhere. [`Leader::complete`] tells, in one step with the end of the flight,
-//! whether it may.
+//! Unlike `singleflight`, a flight can close to new callers before it completes:
 //!
-//! Who writes a key has a place in its queue of writers, a [`Writer`]. While there is any, the key is guarded: nothing that is
-//! under way may be installed, and no flight of it begins.
+//! - It is *sealed* once its request has been sent to a peer. A later caller must send a new request, or it could get a
+//!   response that predates a write it has already seen.
+//! - It is *detached* when its key is written, invalidated or moved to another node. Its waiters still get the result,
+//!   but the result must not be cached. [`Leader::complete`] reports this atomically with the completion.
 //!
-//! This module knows nothing of stores, nodes or origins. The idea is that of Go's `singleflight`; what differs is
-//! written above.
+//! Writes to a key queue up as [`Writer`]s. While any exists, the key is *guarded*: running flights are detached and
+//! new ones wait.
+//!
+//! This module does not depend on stores, nodes or origins.
 //!
 //! # Examples
 //!
@@ -71,14 +72,14 @@ pub use writer::Writer;
 
 use crate::Key;
 
-/// How many flights a table has room for, whose keys chance spreads over its shards. Each is a caller's open request, so that this also bounds the
-/// memory they take: about 500 bytes a flight.
+/// The approximate capacity of a flight table, which is enforced per shard. Each flight belongs to an open request and
+/// takes about 500 bytes.
 pub const FLIGHTS_MAX: usize = 65_536;
 
-/// Locks per table: enough that two cores seldom meet at one, few enough to walk when slots move.
+/// Shards per table: enough to make lock contention rare, but few enough to scan when slots move.
 const SHARD_COUNT: usize = 64;
 
-/// The most flights of a shard. Keys are spread by chance, so that some shards have more of [`FLIGHTS_MAX`] than others.
+/// The maximum number of flights per shard: its share of [`FLIGHTS_MAX`], plus 25% because keys hash unevenly.
 const SHARD_FLIGHTS_MAX: usize = FLIGHTS_MAX / SHARD_COUNT * 5 / 4;
 
 type RowState<T> = KeyState<Arc<Flight<T>>, oneshot::Sender<()>>;
@@ -93,7 +94,7 @@ struct FlightTable<T> {
     alarm: Arc<Alarm>,
 }
 
-/// What those who are in a flight share.
+/// The state shared by a flight's leader and waiters.
 struct Flight<T> {
     table: Arc<FlightTable<T>>,
     key: Key,
@@ -103,18 +104,18 @@ struct Flight<T> {
     completion: Mutex<FlightCompletion<T>>,
     is_cleared: AtomicBool,
     is_abandoned: AtomicBool,
-    /// Woken when either becomes true.
+    /// Woken when `is_cleared` or `is_abandoned` is set.
     leader: AtomicWaker,
 }
 
-/// A flight's end, and who is to hear of it.
+/// A flight's result and the tasks waiting for it.
 struct FlightCompletion<T> {
-    /// `Some(None)`: the leader went without a result.
+    /// `Some(None)` if the leader was dropped without a result.
     result: Option<Option<T>>,
     wakers: WakerList,
 }
 
-/// What a caller becomes.
+/// The result of [`Flights::join`]: the caller joined a flight, leads a new one, or found the table full.
 ///
 /// ```
 /// use std::time::Duration;
@@ -128,7 +129,7 @@ struct FlightCompletion<T> {
 /// let deadline = Instant::now() + Duration::from_secs(1);
 /// let Boarding::Leads(leader, first) = flights.board(&key, deadline) else { unreachable!() };
 /// let Boarding::Joined(second) = flights.board(&key, deadline) else { unreachable!() };
-/// // A write comes in between: the result may not be kept.
+/// // A concurrent write detaches the flight, so its result must not be cached.
 /// flights.overtake(&key, || ());
 /// leader.land(|attached| if attached { "kept" } else { "not kept" });
 /// assert_eq!((first.wait().await, second.wait().await), (Ok("not kept"), Ok("not kept")));
@@ -136,24 +137,24 @@ struct FlightCompletion<T> {
 /// # }
 /// ```
 pub enum JoinOutcome<T: Clone> {
-    /// One of those who wait.
+    /// The caller joined an existing flight.
     Joined(Waiter<T>),
-    /// The one who does the work, and waits like the others.
+    /// The caller started a new flight. It must do the work, and receives the result like any other waiter.
     Leads(Leader<T>, Waiter<T>),
-    /// Nothing: so many flights are under way that there is no room, which is about [`FLIGHTS_MAX`].
+    /// The table is at its capacity of about [`FLIGHTS_MAX`] flights.
     Full,
 }
 
 /// Why a waiter got no result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WaitError {
-    /// Its deadline passed.
+    /// The waiter's deadline passed.
     #[error("the deadline passed")]
     TimedOut,
-    /// The leader went without a result: its work panicked, or its runtime was shut down.
+    /// The leader was dropped without a result, because its work panicked or its runtime shut down.
     #[error("the work ended without a result")]
     LeaderLost,
-    /// So many flights are under way that there is no room.
+    /// The flight table is full.
     #[error("too many flights are under way")]
     Full,
 }
@@ -171,7 +172,7 @@ impl<T: Clone + Send + Sync + 'static> Default for Flights<T> {
 }
 
 impl<T: Clone + Send + Sync + 'static> Flights<T> {
-    /// An empty table.
+    /// Creates an empty table.
     #[must_use]
     pub fn new() -> Self {
         Self(Arc::new(FlightTable {
@@ -182,19 +183,20 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         }))
     }
 
-    /// How many flights are under way or queued.
+    /// Returns the number of running and queued flights.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.shards.iter().map(|shard| shard.lock_for_reading().flight_count).sum()
     }
 
-    /// Whether no flight is under way.
+    /// Returns whether the table has no flights.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Joins the key's open flight, or becomes the leader of a new one. Waits until `deadline` at most.
+    /// Joins the open flight for `key`, or starts a new one with the caller as its leader. The returned waiter times
+    /// out at `deadline`.
     #[inline]
     pub fn join(&self, key: &Key, deadline: Instant) -> JoinOutcome<T> {
         let hash = self.0.hash(key);
@@ -229,8 +231,8 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         JoinOutcome::Leads(Leader::new(flight.clone()), Waiter::new(flight, deadline))
     }
 
-    /// Detaches what is under way for `key`, runs `write`, and lets no flight of the key land or begin meanwhile: a write that
-    /// takes one step. `None`, and nothing was done, while somebody else writes it: who wants to has to [queue](Self::write).
+    /// Detaches the running flights of `key` and runs `write` under the key's lock. Does nothing and returns `None` if
+    /// the key has writers, in which case the caller must [queue](Self::write).
     pub fn try_write<R>(&self, key: &Key, write: impl FnOnce() -> R) -> Option<R> {
         let hash = self.0.hash(key);
         let mut locked = self.0.lock_shard(hash);
@@ -243,8 +245,8 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         Some(self.0.shard(hash).with_key_busy(&mut locked, hash, write))
     }
 
-    /// Comes to write `key`: detaches what is under way, and lets nothing begin or be installed until it has ended. `None`: too
-    /// many write it already.
+    /// Queues a writer for `key`. Running flights are detached, and no new flight starts until the writer is dropped.
+    /// Returns `None` if the queue is full.
     #[must_use]
     pub fn write(&self, key: &Key) -> Option<Writer<T>> {
         let hash = self.0.hash(key);
@@ -262,8 +264,8 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         Some(Writer { table: self.0.clone(), row, hash, id, turn })
     }
 
-    /// Runs `work` while no flight of `key` lands or begins and nobody writes it. `None`, and nothing was done, while somebody
-    /// does. Other keys may wait for the work: it must be short.
+    /// Runs `work` under the shard's lock, or returns `None` if `key` has writers. `work` must be short, because it
+    /// blocks other keys.
     pub fn unless_guarded<R>(&self, key: &Key, work: impl FnOnce() -> R) -> Option<R> {
         let hash = self.0.hash(key);
         let mut locked = self.0.lock_shard(hash);
@@ -271,13 +273,14 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         (!is_guarded).then(work)
     }
 
-    /// Runs `work` while no flight of `key` lands or begins and nothing [overtakes](Self::try_write) it.
+    /// Runs `work` under the key's lock, so that no flight of `key` starts or completes and no [write](Self::try_write)
+    /// is applied meanwhile.
     pub fn with_key_locked<R>(&self, key: &Key, work: impl FnOnce() -> R) -> R {
         let hash = self.0.hash(key);
         self.0.shard(hash).with_key_busy(&mut self.0.lock_shard(hash), hash, work)
     }
 
-    /// Tells states of a key apart that may go on differently, and how many flights of it work that may be installed.
+    /// Returns the key's state for the model checker, and its number of running, attached flights.
     #[cfg(test)]
     pub(crate) fn state_key(&self, key: &Key) -> (String, usize) {
         let hash = self.0.hash(key);
@@ -286,7 +289,7 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         state.map_or_else(Default::default, |state| (state.state_key(), state.attached_running_count()))
     }
 
-    /// The keys of those that `filter` picks whose writers do what [can't be undone](Writer::begin_commit).
+    /// Returns the keys that match `filter` and have a write that [can no longer be undone](Writer::begin_commit).
     pub fn committing_keys(&self, filter: impl Fn(&Key) -> bool) -> Vec<Key> {
         let mut written = Vec::new();
         for shard in &self.0.shards {
@@ -297,20 +300,19 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         written
     }
 
-    /// Whether a writer of `key` does what [can't be undone](Writer::begin_commit).
+    /// Returns whether `key` has a write that [can no longer be undone](Writer::begin_commit).
     #[must_use]
     pub fn is_committing(&self, key: &Key) -> bool {
         let hash = self.0.hash(key);
         self.0.lock_shard(hash).rows.find(hash, key).is_some_and(|(_, state)| state.is_committing())
     }
 
-    /// Seals all flights that are under way: a caller that comes from here on gets nothing that was asked for before. In one step, whatever
-    /// their number.
+    /// Seals all running flights in constant time, so that later callers never share work that started earlier.
     pub fn seal_all(&self) {
         self.0.seal_epoch.fetch_add(1, Ordering::Release);
     }
 
-    /// Detaches the flights of every key that `filter` picks.
+    /// Detaches the flights of every key that matches `filter`.
     pub fn detach_all(&self, filter: impl Fn(&Key) -> bool) {
         for shard in &self.0.shards {
             for row in shard.lock_all().rows.iter_mut().filter(|row| filter(&row.key)) {
@@ -319,11 +321,11 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         }
     }
 
-    /// Does `work` once for all who ask for `key` at the same time. Joins the flight under way if there is one.
+    /// Runs `work` once for all concurrent callers with the same `key`, and returns the shared result.
     ///
     /// # Errors
     ///
-    /// [`WaitError`]; only this caller's own deadline ends its waiting.
+    /// Returns a [`WaitError`] if there is no result. Each caller times out only at its own deadline.
     pub async fn run<F, W>(&self, key: &Key, deadline: Instant, work: F) -> Result<T, WaitError>
     where
         F: FnOnce() -> W,
@@ -356,18 +358,18 @@ impl<T> FlightTable<T> {
     }
 
     fn shard(&self, hash: u64) -> &FlightShard<T> {
-        // The table takes the top bits and the lowest ones for itself.
+        // Use the middle bits, because the shard's hash table uses the highest and the lowest.
         &self.shards[(hash >> 32) as usize % SHARD_COUNT]
     }
 
-    /// What there is of a key's shard, once nobody [works](FlightShard::with_key_busy) on the key.
+    /// Locks the key's shard, waiting until the key is not [busy](FlightShard::with_key_busy).
     fn lock_shard(&self, hash: u64) -> MutexGuard<'_, FlightShardState<T>> {
         self.shard(hash).lock(hash)
     }
 }
 
 impl<T> FlightShard<T> {
-    /// Adds those whose deadline is not after `now` to `expired`; returns the earliest deadline of the others.
+    /// Collects the wakers whose deadlines have passed, and returns the earliest remaining deadline.
     fn collect_expired(&self, now: Instant, expired: &mut Vec<Waker>) -> Option<Instant> {
         let mut next = None::<Instant>;
         for flight in self.lock_for_reading().rows.iter().flat_map(|row| row.state.flights()) {
@@ -391,7 +393,7 @@ impl<T: Send + Sync + 'static> AlarmTarget for FlightTable<T> {
     fn wake_expired(&self, now: Instant) -> Option<Instant> {
         let (mut expired, mut next) = (Vec::new(), None::<Instant>);
         for shard in &self.shards {
-            // Only where a deadline has passed: most shards have none.
+            // Scan a shard only if its earliest deadline has passed, which is rare.
             let due = self.alarm.scan_if_due(&shard.due, now, || shard.collect_expired(now, &mut expired));
             next = next.into_iter().chain(due).min();
         }
@@ -416,12 +418,12 @@ impl<T> Flight<T> {
         self.table.lock_shard(self.hash)
     }
 
-    /// What the table knows of the key.
+    /// Returns the state of this flight's key.
     fn state<'a>(&self, locked: &'a mut FlightShardState<T>) -> Option<&'a mut RowState<T>> {
         locked.rows.get_mut(self.row)
     }
 
-    /// Ends the flight. `install` makes the result and is told whether the flight is attached.
+    /// Completes the flight with the result of `install`, whose argument says whether the flight is still attached.
     fn complete(&self, install: impl FnOnce(bool) -> T) {
         let mut locked = self.lock_shard();
         let Some(is_attached) = self.state(&mut locked).map(|state| state.is_attached(self.id)) else { return };
@@ -429,13 +431,14 @@ impl<T> Flight<T> {
         self.finish(locked, Some(result));
     }
 
-    /// Takes the flight out of the table and wakes its waiters. `None`: the leader went without a result.
+    /// Removes the flight from the table and wakes its waiters. `result` is `None` if the leader was dropped.
     #[inline]
     fn finish(&self, mut locked: MutexGuard<'_, FlightShardState<T>>, result: Option<T>) {
         let has_result = result.is_some();
         let FlightShardState { rows, flight_count: flights, .. } = &mut *locked;
         let Some(state) = rows.get_mut(self.row) else { return };
-        // The result is set before the flight leaves the table, so that who finds none there finds it in the store.
+        // Publish the result before removing the flight, so that a caller that finds no flight finds the value in the
+        // store.
         let wakers = {
             let mut completion = self.completion.lock();
             completion.result = Some(result);

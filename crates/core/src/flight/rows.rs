@@ -1,8 +1,8 @@
 //! [`KeyRows`]: the keys of a shard that have flights or writers.
 //!
-//! A row lives for about one round trip, and a hash table would spread the rows over all of its memory. Here the table holds only
-//! their numbers: a new row takes the place that was vacated last, which is still in the processor's cache, and a flight finds
-//! its row again without a look-up.
+//! A row lives for about one round trip, and a hash table would scatter the rows across its memory. So they are stored
+//! in a slab, and the hash table holds only their indices. A new row reuses the most recently freed entry, which is
+//! still in the CPU cache, and a flight finds its row without hashing.
 
 use hashbrown::HashTable;
 use slab::Slab;
@@ -10,7 +10,8 @@ use slab::Slab;
 use super::RowState;
 use crate::Key;
 
-/// Where a row is. Another key may get the number once the row is removed; its flights and writers have other ids.
+/// A row's index in the slab. Another key may reuse it after removal, which is safe because flight and writer IDs are
+/// never reused.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct RowIndex(u32);
 
@@ -39,7 +40,7 @@ impl<T> KeyRows<T> {
     #[inline]
     pub(super) fn add(&mut self, hash: u64, key: &Key, hash_of: impl Fn(&Key) -> u64) -> (RowIndex, &mut RowState<T>) {
         let index = self.rows.insert(KeyRow { key: key.clone(), state: RowState::new() });
-        // Each row stands for an open request: there are far fewer than the type holds.
+        // Each row belongs to an open request, so the index always fits in a `u32`.
         let row_index = RowIndex(index as u32);
         self.indices.insert_unique(hash, row_index, |row_index| hash_of(&self.rows[row_index.0 as usize].key));
         (row_index, &mut self.rows[index].state)

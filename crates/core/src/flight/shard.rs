@@ -1,17 +1,17 @@
-//! [`FlightShard`]: a part of a table's keys, behind one lock.
+//! [`FlightShard`]: a subset of a flight table's keys behind one lock.
 //!
-//! What lands or is written may be a value of megabytes, which takes milliseconds to copy into a store. Nobody holds the lock meanwhile: the
-//! key is *busy*. A thread that wants that key waits, and the other keys of the shard go on.
+//! Copying a large value into the store can take milliseconds. The lock is released during the copy, and the key is
+//! marked *busy* instead. Only threads that need that key wait.
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use smallvec::SmallVec;
 
 use super::{KeyRows, ShardDeadline};
 
-/// A part of the keys. What all flights have to change is kept here and not in the table, where every core would wait for it.
+/// One shard of a flight table. Counters are per shard, so that cores do not contend on them.
 pub(super) struct FlightShard<T> {
     state: Mutex<FlightShardState<T>>,
-    /// Notified when a key is busy no more.
+    /// Notified when a key stops being busy.
     freed: Condvar,
     /// The earliest deadline of its waiters.
     pub(super) due: ShardDeadline,
@@ -19,11 +19,10 @@ pub(super) struct FlightShard<T> {
 
 pub(super) struct FlightShardState<T> {
     pub(super) rows: KeyRows<T>,
-    /// Numbers the flights and writers of the shard.
+    /// The ID of the next flight or writer.
     pub(super) next_id: u64,
-    /// How many flights there are.
     pub(super) flight_count: usize,
-    /// The hashes of the busy keys: one for each thread that works on a key, at most.
+    /// The hashes of the busy keys, at most one per thread.
     busy: SmallVec<[u64; 2]>,
     /// How many threads wait until no key is busy.
     waiting_for_all: usize,
@@ -41,12 +40,12 @@ impl<T> FlightShard<T> {
         Self { state: Mutex::new(state), freed: Condvar::new(), due: ShardDeadline::default() }
     }
 
-    /// The keys, some of which may be busy: only to look at them.
+    /// Locks the shard without waiting for busy keys. The caller must only read.
     pub(super) fn lock_for_reading(&self) -> MutexGuard<'_, FlightShardState<T>> {
         self.state.lock()
     }
 
-    /// The keys, once the key of this hash is not busy.
+    /// Locks the shard, waiting until the key with this hash is not busy.
     #[inline]
     pub(super) fn lock(&self, hash: u64) -> MutexGuard<'_, FlightShardState<T>> {
         let mut state = self.state.lock();
@@ -56,7 +55,7 @@ impl<T> FlightShard<T> {
         state
     }
 
-    /// The keys, once none of them is busy.
+    /// Locks the shard, waiting until no key is busy.
     pub(super) fn lock_all(&self) -> MutexGuard<'_, FlightShardState<T>> {
         let mut state = self.state.lock();
         while !state.busy.is_empty() {
@@ -67,7 +66,8 @@ impl<T> FlightShard<T> {
         state
     }
 
-    /// Does `with_key_busy` while the key of this hash is busy, for which `state` were [locked](Self::lock). They are unlocked meanwhile.
+    /// Marks the key busy and runs `with_key_busy` with the shard unlocked. The guard must come from
+    /// [`lock`](Self::lock) with the same hash.
     pub(super) fn with_key_busy<R>(
         &self,
         state: &mut MutexGuard<'_, FlightShardState<T>>,
@@ -75,7 +75,7 @@ impl<T> FlightShard<T> {
         work: impl FnOnce() -> R,
     ) -> R {
         if state.waiting_for_all > 0 {
-            // With one busy key after the other, a thread that waits for all of them would do so without an end.
+            // Keep the lock, or a stream of busy keys could starve `lock_all`.
             return work();
         }
         state.busy.push(hash);
@@ -84,7 +84,7 @@ impl<T> FlightShard<T> {
     }
 }
 
-/// A key that is busy until this is dropped, also if the work panics.
+/// Clears a key's busy flag on drop, even if the work panics.
 struct BusyKeyGuard<'a, 'b, T> {
     shard: &'a FlightShard<T>,
     state: &'a mut MutexGuard<'b, FlightShardState<T>>,

@@ -184,7 +184,7 @@ async fn each_caller_is_woken_at_its_own_deadline() {
     let flights: Flights<u32> = Flights::new();
     let start = Instant::now();
     let mut callers = tokio::task::JoinSet::new();
-    // Late ones and early ones come by turns: an alarm that was set is moved.
+    // Mix late and early deadlines, so that the alarm has to be rescheduled.
     for secs in [30_u64, 5, 20, 1, 10, 1] {
         let flights = flights.clone();
         let deadline = start + Duration::from_secs(secs);
@@ -234,7 +234,7 @@ async fn deadlines_still_fire_after_the_alarm_runtime_shuts_down() {
     assert_eq!(waits.await.unwrap(), Err(WaitError::TimedOut));
 }
 
-/// Does `work` in a thread of its own. Whether it is done `timeout` this time.
+/// Runs `work` on a new thread and returns whether it finishes within `timeout`.
 fn finishes_within(timeout: Duration, work: impl FnOnce() + Send + 'static) -> bool {
     let (done, is_done) = mpsc::channel();
     thread::spawn(move || {
@@ -244,7 +244,7 @@ fn finishes_within(timeout: Duration, work: impl FnOnce() + Send + 'static) -> b
     is_done.recv_timeout(timeout).is_ok()
 }
 
-/// Does `work` by each way in which a value may be installed.
+/// Runs `work` through each method that can install a value.
 fn for_each_install_path(flights: &Flights<u32>, work: impl Fn()) {
     let (leader, _waiter) = lead(flights);
     leader.complete(|_| {
@@ -256,7 +256,7 @@ fn for_each_install_path(flights: &Flights<u32>, work: impl Fn()) {
     flights.write(&key()).unwrap().end(&work);
 }
 
-/// Another key of the same shard.
+/// Returns another key in the same shard.
 fn neighbour(flights: &Flights<u32>) -> Key {
     let shard = |key: &Key| std::ptr::from_ref(flights.0.shard(flights.0.hash(key)));
     let mut others = (0_u32..).map(|number| Key::copy_from(&number.to_le_bytes()).unwrap());
@@ -275,7 +275,7 @@ async fn completed_flight_does_not_seal_a_key_that_reuses_its_row() {
     assert_eq!(waiter.wait().await, Ok(1));
 }
 
-/// What is installed may take milliseconds to copy.
+/// Installing a large value can take milliseconds.
 #[tokio::test]
 async fn installing_a_value_does_not_block_other_keys() {
     let flights: Flights<u32> = Flights::new();

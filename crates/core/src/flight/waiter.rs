@@ -1,4 +1,4 @@
-//! [`Waiter`]: a caller's place in a flight.
+//! [`Waiter`]: a caller's handle for receiving a flight's result.
 
 use std::{
     future::Future,
@@ -10,11 +10,11 @@ use tokio::time::Instant;
 
 use super::{Flight, WaitError};
 
-/// One who waits for a flight's result. Dropping it leaves the flight.
+/// Receives a flight's result. Dropping it leaves the flight.
 pub struct Waiter<T: Clone> {
     flight: Arc<Flight<T>>,
     deadline: Instant,
-    /// Of its place among those who wait.
+    /// This waiter's index in the waker list, once it has been polled.
     waker_index: Option<u32>,
     has_result: bool,
 }
@@ -26,16 +26,16 @@ impl<T: Clone> Waiter<T> {
 }
 
 impl<T: Clone + Send + Sync + 'static> Waiter<T> {
-    /// Waits for the result, until the deadline that was given at boarding.
+    /// Waits for the result until the deadline that was given when joining.
     ///
     /// # Errors
     ///
-    /// [`WaitError`].
+    /// Returns a [`WaitError`] if the deadline passes or the leader is dropped.
     pub async fn wait(mut self) -> Result<T, WaitError> {
         self.wait_until(self.deadline).await
     }
 
-    /// Waits until `deadline` only, and may be asked again after.
+    /// Waits for the result until `deadline`. Can be called again after a timeout.
     ///
     /// # Errors
     ///
@@ -44,7 +44,8 @@ impl<T: Clone + Send + Sync + 'static> Waiter<T> {
         std::future::poll_fn(move |cx| self.poll(cx, deadline, |result| result.cloned()))
     }
 
-    /// Waits as [`wait`](Self::wait) does, and lends the result to `wait_with`, which must be short. May be asked again after.
+    /// Like [`wait`](Self::wait), but passes the result to `wait_with` by reference and can be called again.
+    /// `wait_with` runs under a lock, so it must be short.
     pub(crate) fn wait_with<R>(&mut self, read: impl Fn(Result<&T, WaitError>) -> R) -> impl Future<Output = R> {
         std::future::poll_fn(move |cx| self.poll(cx, self.deadline, &read))
     }
@@ -70,7 +71,7 @@ impl<T: Clone + Send + Sync + 'static> Waiter<T> {
         let due = &table.shard(self.flight.hash).due;
         let is_alarm_set = table.alarm.is_set_for(due, deadline);
         drop(completion);
-        // Who begins to wait need not look at the clock: a deadline that has passed sets off the alarm.
+        // Skip the clock read on the first poll: an expired deadline triggers the alarm anyway.
         if !is_first_poll && deadline <= Instant::now() {
             return Poll::Ready(read(Err(WaitError::TimedOut)));
         }

@@ -1,16 +1,16 @@
-//! [`WakerList`]: the tasks to be woken at a flight's end. Thousands may wait for a slow key, so that coming, being polled again and
-//! going each take one step, whatever their number.
+//! [`WakerList`]: the tasks to wake when a flight completes. Thousands may wait for a slow key, so insertion, update
+//! and removal take constant time.
 
 use std::task::Waker;
 
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-/// Mostly one task waits.
+/// A slab of wakers that stores the common case of one waiter inline.
 #[derive(Default)]
 pub(super) struct WakerList {
     entries: SmallVec<[WakerEntry; 1]>,
-    /// The free place that was left last.
+    /// The head of the free list.
     free: Option<u32>,
 }
 
@@ -19,12 +19,12 @@ enum WakerEntry {
         deadline: Instant,
         waker: Waker,
     },
-    /// With the free place that was left before it.
+    /// Holds the index of the next free entry.
     Free(Option<u32>),
 }
 
 impl WakerList {
-    /// A task waits until `deadline`; returns the number of its place.
+    /// Registers a waker with its deadline, and returns its index.
     #[inline]
     pub(super) fn add(&mut self, deadline: Instant, waker: Waker) -> u32 {
         let occupied = WakerEntry::Occupied { deadline, waker };
@@ -40,21 +40,21 @@ impl WakerList {
         (self.entries.len() - 1) as u32
     }
 
-    /// The task at this place waits on, until `deadline`.
+    /// Replaces the deadline and waker at `index`.
     pub(super) fn update(&mut self, index: u32, deadline: Instant, waker: Waker) {
         if let Some(entry) = self.entries.get_mut(index as usize) {
             *entry = WakerEntry::Occupied { deadline, waker };
         }
     }
 
-    /// The task at this place does not wait any more.
+    /// Frees the entry at `index`.
     pub(super) fn remove(&mut self, index: u32) {
         if let Some(entry) = self.entries.get_mut(index as usize) {
             *entry = WakerEntry::Free(self.free.replace(index));
         }
     }
 
-    /// Those that wait.
+    /// Iterates over the registered deadlines and wakers.
     pub(super) fn iter(&self) -> impl Iterator<Item = (Instant, &Waker)> {
         self.entries.iter().filter_map(|entry| match entry {
             WakerEntry::Occupied { deadline, waker } => Some((*deadline, waker)),
@@ -62,7 +62,6 @@ impl WakerList {
         })
     }
 
-    /// Wakes all of them.
     #[inline]
     pub(super) fn wake_all(self) {
         for entry in self.entries {

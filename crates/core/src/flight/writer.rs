@@ -1,4 +1,4 @@
-//! [`Writer`]: a place in a key's queue of writers.
+//! [`Writer`]: a position in a key's write queue.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::{FlightId, FlightTable, RowIndex};
 
-/// A place in a key's queue of writers. While it is there the key is guarded; dropped, it leaves the queue.
+/// A position in a key's write queue. The key stays guarded while the writer exists, and dropping it leaves the queue.
 ///
 /// ```
 /// use std::time::Duration;
@@ -19,7 +19,7 @@ use super::{FlightId, FlightTable, RowIndex};
 /// let key = Key::new("k")?;
 /// let mut writer = flights.write(&key).expect("nobody else writes");
 /// writer.turn().await;
-/// // Who comes meanwhile waits, so that it can't bring what the write is about to replace.
+/// // A new flight waits, so that it cannot read the value that the write is about to replace.
 /// let deadline = Instant::now() + Duration::from_secs(1);
 /// let Boarding::Leads(leader, waiter) = flights.board(&key, deadline) else { unreachable!() };
 /// assert!(!leader.is_cleared());
@@ -34,22 +34,22 @@ pub struct Writer<T> {
     pub(super) row: RowIndex,
     pub(super) hash: u64,
     pub(super) id: FlightId,
-    /// `None`: it has its turn.
+    /// Signals that this writer has reached the front of the queue. `None` once it has.
     pub(super) turn: Option<oneshot::Receiver<()>>,
 }
 
 impl<T> Writer<T> {
-    /// Waits for its turn: those who came before have ended.
+    /// Waits until all earlier writers of the key have finished.
     pub async fn turn(&mut self) {
         if let Some(turn) = &mut self.turn {
-            // The sender is in the table until this one has its turn or goes.
+            // The table holds the sender until this writer reaches the front or is dropped.
             drop(turn.await);
             self.turn = None;
         }
     }
 
-    /// Says that it does from here on what can't be undone, if `check` agrees, which is asked in one step with that. Whether it
-    /// does.
+    /// Marks the write as irreversible if `check` returns `true`, and returns that result. Both steps run under the
+    /// key's lock.
     pub fn begin_commit(&self, check: impl FnOnce() -> bool) -> bool {
         let mut locked = self.table.lock_shard(self.hash);
         if !check() {
@@ -61,10 +61,10 @@ impl<T> Writer<T> {
         true
     }
 
-    /// Ends the write: runs `work` while nothing of the key lands or begins, and leaves the queue.
+    /// Finishes the write: runs `work` under the key's lock, then leaves the queue.
     pub fn end<R>(self, work: impl FnOnce() -> R) -> R {
         self.table.shard(self.hash).with_key_busy(&mut self.table.lock_shard(self.hash), self.hash, work)
-        // The lock goes first, then the place in the queue.
+        // The lock guard is dropped before `self`, whose `Drop` takes the lock again.
     }
 }
 
@@ -82,7 +82,7 @@ impl<T> Drop for Writer<T> {
         }
         drop(locked);
         if let Some(next) = next {
-            // Who has gone meanwhile passes the turn on as it goes.
+            // If the next writer has been cancelled, its own `Drop` notifies its successor.
             let _ignored = next.send(());
         }
     }

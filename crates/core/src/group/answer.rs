@@ -1,4 +1,4 @@
-//! [`Answer`]: a value, or that there is none, and how it was come by.
+//! [`Answer`]: the result of a get, with its version, freshness and source.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -10,28 +10,28 @@ use crate::{
     version::HybridTime,
 };
 
-/// How an answer was come by.
+/// Whether a get was a hit, a stale hit or a miss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// The node's own store had it.
+    /// Served from the local store.
     Hit(Tier),
-    /// The store had it past its ttl, within the windows that allow it; or that of another node had.
+    /// Served past its ttl, within a configured stale window, from the local store or a peer's.
     Stale {
-        /// How long past its ttl it is; zero where only the other node knows that.
+        /// Time since the ttl expired. Zero if the value came from a peer, which does not report it.
         by: Duration,
     },
-    /// It had to be fetched.
+    /// Not in the local store, so it was fetched.
     Miss {
-        /// From where.
+        /// Where the value came from.
         source: Source,
-        /// Whether the fetch was another caller's.
+        /// Whether this get shared a fetch that another caller started.
         collapsed: bool,
-        /// Whether this node keeps it.
+        /// Whether this node cached the value.
         stored: bool,
     },
 }
 
-/// The answer to a get: the value, and what is known of it.
+/// The result of a get: the value and its metadata.
 ///
 /// ```
 /// use larder_core::{Answer, Outcome};
@@ -46,15 +46,15 @@ pub enum Outcome {
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Answer {
-    /// The value; `None`: there is none.
+    /// The value, or `None` if the key does not exist.
     pub value: Option<Value>,
-    /// Its version; golang/groupcache's nodes tell none.
+    /// The value's version. Nodes running golang/groupcache do not report one.
     pub version: Option<Version>,
-    /// When its load began, on its owner's hybrid clock.
+    /// When the value's load started, on the owner's hybrid clock.
     pub load_start: HybridTime,
-    /// What is left of its ttl, zero if it is stale; `None`: it has none.
+    /// The remaining ttl: zero if the value is stale, `None` if it never expires.
     pub ttl_left: Option<Duration>,
-    /// How it was come by.
+    /// Whether the get was a hit, a stale hit or a miss.
     pub outcome: Outcome,
 }
 
@@ -87,7 +87,7 @@ impl Answer {
         Self { value: None, version: None, load_start, ttl_left: None, outcome }
     }
 
-    /// Time since its load began.
+    /// Returns the time since the value's load started.
     #[must_use]
     pub fn age(&self, clock: &dyn Clock) -> Duration {
         self.age_at(clock.wall_ms())
@@ -97,7 +97,7 @@ impl Answer {
         Duration::from_millis(wall_ms.saturating_sub(self.load_start.wall_ms()))
     }
 
-    /// How it was come by, as HTTP's `Cache-Status` says it (RFC 9211).
+    /// Formats the outcome as an HTTP `Cache-Status` header value (RFC 9211).
     ///
     /// ```
     /// use larder_core::Answer;
@@ -114,21 +114,21 @@ impl Answer {
             (Outcome::Hit(Tier::Hot | Tier::StandIn), Some(_)) => "larder; hit; detail=hot",
             (Outcome::Stale { by }, _) if by.is_zero() => "larder; hit; detail=stale",
             (Outcome::Stale { by }, _) => {
-                // Rounded up: what is stale by half a second is not fresh.
+                // Round up, so that a value that is stale by half a second does not look fresh.
                 let seconds = by.as_secs() + u64::from(by.subsec_nanos() > 0);
                 return Cow::Owned(format!("larder; hit; ttl=-{seconds}; detail=stale"));
             }
-            // That the value was stored is told to the one who had it fetched.
+            // Only the caller that started the fetch sees `stored`.
             (Outcome::Miss { collapsed: true, .. }, _) => "larder; fwd=uri-miss; collapsed",
             (Outcome::Miss { stored: true, .. }, _) => "larder; fwd=uri-miss; stored",
             (Outcome::Miss { .. }, _) => "larder; fwd=uri-miss",
         })
     }
 
-    /// As another node is told, at this time of the wall clock.
+    /// Converts the answer into a response for a peer, computing its age at `wall_ms`.
     pub(super) fn into_peer_response(self, wall_ms: u64) -> PeerResponse {
         let age = self.age_at(wall_ms);
-        // Nothing is left of a stale value's ttl; of any other's there is, be it ever so little.
+        // On the wire a ttl of zero means stale, so a fresh value must report more than zero.
         let is_stale = matches!(self.outcome, Outcome::Stale { .. });
         let ttl_left = self.ttl_left.map(|left| if is_stale { Duration::ZERO } else { left.max(TTL_LEFT_MIN) });
         let meta = self.version.map(|version| PeerMeta { version, age, ttl_left, load_start: self.load_start });
@@ -136,10 +136,10 @@ impl Answer {
     }
 }
 
-/// What another node is told is left of the ttl of a value that is not stale, at least.
+/// The smallest remaining ttl reported to a peer for a fresh value.
 const TTL_LEFT_MIN: Duration = Duration::from_nanos(1);
 
-/// What a flight brings to all who wait for it.
+/// The value and metadata that a successful flight delivers to its waiters.
 #[derive(Clone, Debug)]
 pub(super) struct FetchedValue {
     pub(super) value: Option<Value>,
@@ -151,6 +151,6 @@ pub(super) struct FetchedValue {
 }
 
 impl FetchedValue {
-    /// Until when a value was fresh that another node answered with though it was stale: only that node knows.
+    /// The `fresh_until` of a value that a peer served stale. Only that peer knows the real expiry.
     pub(super) const STALE: Moment = Moment::from_nanos(0);
 }

@@ -1,8 +1,8 @@
-//! Writes that the origin gets later (rules B1 to B3): how the owner of a key takes them down, what it answers until they are at the
-//! origin, and what becomes of cached values then.
+//! Write-behind on the key's owner: journals writes, serves them until they are flushed, and updates the cache
+//! afterwards (B1 to B3).
 //!
-//! Until it is flushed a record is the truth for its key: a get that finds nothing in the store is answered from it, and no load takes
-//! its place. So nothing has to be kept from being evicted.
+//! An unflushed record is authoritative for its key. A get that misses the store is served from the record, never from
+//! the origin, so entries need not be pinned against eviction.
 
 use std::{any::Any, sync::Arc, time::Duration};
 
@@ -32,22 +32,23 @@ use crate::{
     store::{Inserted, Meta, Tier},
 };
 
-/// How long who needs records that may be elsewhere waits for them: those who have them answer in milliseconds.
+/// How long a request waits for records to be recovered from peers. A healthy peer replies within milliseconds.
 const RECOVERY_WAIT: Duration = Duration::from_secs(2);
 
-/// When a writer should try again that found too much unflushed: the origin has to take some first.
+/// The retry hint for a write that was rejected because too much data is waiting to be flushed.
 const UNFLUSHED_RETRY: Duration = Duration::from_secs(1);
 
 impl Group {
-    /// What it has on disk, if its writes go to the origin later.
+    /// Returns the group's journal statistics, or `None` if it does not use write-behind.
     #[must_use]
     pub fn record_stats(&self) -> Option<RecordStats> {
         self.0.records.as_ref().map(|records| records.stats(self.name()))
     }
 
-    /// Waits for a turn to ask the origin something, shared with loads; it ends when what is given back is dropped.
+    /// Acquires a permit for one origin request, from the same limit as loads. Dropping the returned value releases it.
     ///
-    /// A node that stood still first asks whether others have replaced it (rule A1), so a flusher picks its records after it has the turn.
+    /// A node that was paused also checks here whether it has been replaced (A1), so a flusher must select its records
+    /// after acquiring the permit.
     pub fn origin_turn(&self) -> BoxFuture<'static, Box<dyn Any + Send>> {
         let permit = self.0.origin.as_ref().map(super::Origin::acquire_flush_permit);
         let node = self.0.node.clone();
@@ -61,12 +62,12 @@ impl Group {
         })
     }
 
-    /// Takes down what became of writes at the origin. When this is answered the next change of their keys may be made there; an error
-    /// says that it has to be told again (rules B2 and B5).
+    /// Persists the outcomes of flushed writes. The next write of these keys may be flushed only after this succeeds
+    /// (B2, B5).
     ///
     /// # Errors
     ///
-    /// [`Error`] if it is not on as many disks as it has to be.
+    /// Returns an [`Error`] if the outcomes did not reach enough disks. The caller must report them again.
     pub async fn flushed(&self, settlements: Vec<Settlement>) -> Result<(), Error> {
         let GroupInner { records: Some(records), stats, node, .. } = &*self.0 else { return Ok(()) };
         let (mut marks, mut dead_letters, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
@@ -81,7 +82,7 @@ impl Group {
             }
         }
         let letter_count = dead_letters.len() as u64;
-        // All of it may be asked again. What was flushed comes first, as it makes room on a full disk.
+        // Every step is safe to retry. Flush marks go first because they free space on a full disk.
         if !marks.is_empty() {
             if is_enabled(Rule::B5) {
                 node.replicate_flush_marks(self.name(), &marks).await?;
@@ -91,21 +92,21 @@ impl Group {
         if !dead_letters.is_empty() {
             let refused: Vec<Mark> =
                 dead_letters.iter().map(|(id, _)| Mark::new(id.place.clone(), id.version)).collect();
-            // Before its mark, with which the other disk drops its copy.
+            // Store the dead letters first: the flush mark makes the peer drop its replica.
             records.bury(dead_letters).await?;
             if is_enabled(Rule::B5) {
                 node.replicate_flush_marks(self.name(), &refused).await?;
             }
         }
         stats.dead_letters.add(letter_count);
-        // After that: before it, what is answered comes from the record.
+        // Invalidate last. While the record exists, a get would cache it again.
         for key in rejected {
             self.invalidate_rejected(key).await;
         }
         Ok(())
     }
 
-    /// The origin has something else than what is cached of a key.
+    /// Invalidates a key on all nodes because the origin did not accept the cached value.
     async fn invalidate_rejected(&self, key: Key) {
         let invalidate = PeerWrite {
             group: self.name().clone(),
@@ -120,12 +121,12 @@ impl Group {
         }
     }
 
-    /// `store`, with what is asked of it counted.
+    /// Wraps `store` so that its requests appear in this group's origin metrics.
     pub(crate) fn metered_store(&self, store: Arc<dyn Store>) -> Arc<dyn Store> {
         Arc::new(MeteredStore { store, group: self.clone() })
     }
 
-    /// Waits until this node has all records of a slot (rules B4 and B6).
+    /// Waits until this node has recovered all records of `slot` or no longer serves it (B4, B6).
     pub(super) async fn wait_for_records(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
         let node = &self.0.node;
         let has_all = || node.has_recovered_slot(self.name(), slot);
@@ -133,7 +134,7 @@ impl Group {
         self.wait_for_journal_state(deadline, is_ready, has_all()).await
     }
 
-    /// The same, and until those that come can be kept as they have to be (rule B1).
+    /// Waits until the slot's records are recovered and new ones can be replicated (B1).
     pub(super) async fn wait_until_appendable(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
         let node = &self.0.node;
         let can_append = || node.can_accept_records(self.name(), slot);
@@ -162,19 +163,19 @@ impl Group {
         self.0.node.phase(slot, key) == SlotPhase::Inactive
     }
 
-    /// The version of the newest record of a key here.
+    /// Returns the version of the newest local record for `key`.
     pub(super) fn newest_record_version(&self, key: &Key) -> Option<Version> {
         let records = self.0.records.as_ref()?;
         records.newest_version(&RecordKey::new(self.name().clone(), key.clone()))
     }
 
-    /// Whether a key of a slot can be loaded without regard to records.
+    /// Returns whether `key` is known to have no unflushed record, so that it can be loaded from the origin.
     pub(super) fn has_no_record(&self, key: &Key, slot: Slot) -> bool {
         !self.writes_behind()
             || (self.0.node.has_recovered_slot(self.name(), slot) && self.newest_record_version(key).is_none())
     }
 
-    /// The newest record of a key here.
+    /// Reads the newest local record for `key`.
     pub(super) async fn read_record(&self, key: &Key) -> Result<Option<Record>, Error> {
         match &self.0.records {
             Some(records) if is_enabled(Rule::B3) && self.newest_record_version(key).is_some() => {
@@ -184,14 +185,15 @@ impl Group {
         }
     }
 
-    /// For how long this node has all that was written of a slot whose owner can't be reached (rule S1).
+    /// Returns how long this stand-in can assume that it has every record of `slot`. It may not serve from an
+    /// incomplete set (S1).
     pub(super) fn replica_coverage(&self, slot: Slot, role: LoadRole) -> Option<CoverageLease> {
         (role == LoadRole::StandIn)
             .then(|| self.0.node.coverage_lease(self.name(), slot, self.config().hot_lease))
             .flatten()
     }
 
-    /// The end of a flight that found a record.
+    /// Completes a flight with the value of an unflushed record.
     pub(super) fn complete_from_record(
         &self,
         (key, slot, role): (&Key, Slot, LoadRole),
@@ -204,11 +206,11 @@ impl Group {
             Change::Put(value) => Some(value),
             Change::Delete => None,
         };
-        // From when it was looked up, as for what is loaded: what was invalidated before is the record still.
+        // As with a load, the ttl and age count from the lookup: the record stays valid despite earlier invalidations.
         let ttl = self.effective_ttl(role, value.is_some(), ttl.filter(|_| value.is_some()));
         let fresh_until = ttl.map_or(Moment::NEVER, |ttl| start.moment + ttl);
         let (version, load_start) = (id.version, start.timestamp);
-        // A stand-in looks it up again: the next one may have come by then.
+        // A stand-in does not cache the value, because a newer record may arrive at any time.
         let stored = attached && role == LoadRole::Owner && ttl != Some(Duration::ZERO) && {
             let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until: fresh_until };
             matches!(self.0.store.insert(key.as_bytes(), value.clone(), meta), Inserted::Stored)
@@ -220,7 +222,7 @@ impl Group {
         FlightResult::Fetched(FetchedValue { value, version: Some(version), load_start, fresh_until, source, stored })
     }
 
-    /// Judges the condition of a write by the newest record of its key. `None`: there is none.
+    /// Evaluates a write's condition against the key's newest record. Returns `None` if there is no record.
     pub(super) async fn check_condition_on_record(&self, write: &PeerWrite) -> Result<Option<bool>, Error> {
         let Some(record) = self.read_record(&write.key).await? else { return Ok(None) };
         let exists = matches!(record.change, Change::Put(_));
@@ -231,8 +233,8 @@ impl Group {
         }))
     }
 
-    /// Does a write whose turn it is and whose condition is met: it is taken down, copies elsewhere go, and its value takes the place of
-    /// what is here; then it is acknowledged.
+    /// Journals a write, revokes the key's hot copies and updates the store. The caller holds the key's write lock and
+    /// has checked the condition.
     pub(super) async fn write_behind(
         &self,
         write: &PeerWrite,
@@ -249,7 +251,7 @@ impl Group {
         self.check_journal_room(&change)?;
         node.confirm_membership().await;
         let version = node.next_version();
-        // Either this sees that the slot was claimed, or who claims it is told of the write.
+        // Either this check sees a concurrent claim, or the claimer is notified of this write.
         if !writer.begin_commit(|| self.can_commit(key, slot_term) && node.can_accept_records(self.name(), slot)) {
             return Err(not_owner_error());
         }
@@ -257,17 +259,17 @@ impl Group {
         let record = Record { idempotency_key: write.idempotency_key.clone(), ..Record::new(id.clone(), change) };
         let record = record.with_ttl(ttl);
         let appended = node.persist_record(&record, write.deadline).await?;
-        // The copies elsewhere go, however long that takes: the write is taken down.
+        // The write is already journaled, so the hot copies must go even if the deadline passes.
         self.end_leases(key, slot, None).await?;
-        // While that took place this node may have stood still, and another have acted for it.
+        // This node may have been paused and replaced while it waited.
         node.confirm_membership().await;
         let has_slot = writer.end(|| {
             let has_slot = self.is_still_active(key, slot_term);
             if has_slot {
-                // The condition was judged when the write had its turn, and nobody else had one since.
+                // The condition was checked under the write lock, which is still held.
                 let write = PeerWrite { condition: Condition::Always, ..write.clone() };
                 if self.apply_to_store(&write, slot, version).is_err() {
-                    // It does not fit in: it is answered from the record.
+                    // The value is too large for the store. Gets will read it from the record.
                     self.0.store.remove(key.as_bytes());
                 }
                 if appended != RecordDurability::Unknown {
@@ -281,14 +283,14 @@ impl Group {
         }
         records.recorded(&id);
         if !node.ownership().holds(slot) {
-            // A claim on another thread may have stopped the flusher just before it heard of this record.
+            // A concurrent claim may have stopped the flusher just before it was notified of this record.
             node.stop_flushing_inactive(&[slot].into_iter().collect());
         }
         if appended == RecordDurability::Unknown { Err(unconfirmed_replica_error()) } else { Ok(version) }
     }
 
-    /// The slot went to another node while a write was taken down: that one does it anew, as it may have asked for records before this one
-    /// was there (rule W3).
+    /// Repeats a write on the new owner after the slot moved during journaling. The new owner may have recovered the
+    /// slot's records before this one existed (W3).
     async fn redo_on_new_owner(&self, write: &PeerWrite, id: RecordId) -> Result<Version, Error> {
         let (version, indeterminate) = (id.version, |error: Error| {
             let message = format!("the key's owner changed while it was written: {}", error.message());
@@ -301,8 +303,8 @@ impl Group {
         Ok(self.route_write(write.clone()).await.map_err(indeterminate)?.unwrap_or(version))
     }
 
-    /// A record is this node's from now on: what is older goes and is not taken from who had the slot before, also once the record is at the
-    /// origin; and its writer's repetition is known.
+    /// Takes over a record: drops any older cached value and remembers the record's idempotency key. A tombstone stops
+    /// the handoff from restoring an older value, even after the record is flushed.
     pub(crate) fn adopt_record(&self, record: &Record) {
         let Record { id: RecordId { place: location, version }, idempotency_key, .. } = record;
         self.0.loads.with_key_locked(&location.key, || {
@@ -318,7 +320,7 @@ impl Group {
         }
     }
 
-    /// Whether a write may be taken down beside all that is not flushed yet (rule B3).
+    /// Rejects a write if the journal has failed or the group's limit on unflushed bytes would be exceeded (B3).
     fn check_journal_room(&self, change: &Change) -> Result<(), Error> {
         let GroupInner { records: Some(records), settings, .. } = &*self.0 else { return Ok(()) };
         if let Some(failure) = records.failure() {
@@ -337,18 +339,18 @@ impl Group {
     }
 }
 
-/// A stand-in may be without something that was written.
+/// Returns the error for a stand-in that may be missing records.
 pub(super) fn incomplete_replica_error() -> Error {
     unreachable_error("the owner of the key can't be reached, and nobody else may have all that was written: try again")
 }
 
-/// A store, with what is asked of it counted as the group's requests to its origin.
+/// A [`Store`] wrapper that records each request in the group's origin metrics.
 struct MeteredStore {
     store: Arc<dyn Store>,
     group: Group,
 }
 
-/// A request that is under way. One that is given up has taken too long.
+/// Records a request's duration and result when dropped. A cancelled request counts as a timeout.
 struct OriginWriteTimer<'a> {
     group: &'a Group,
     start: Moment,

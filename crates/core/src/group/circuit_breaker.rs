@@ -1,14 +1,14 @@
-//! [`CircuitBreaker`]: what failed loads tell of a key and of its origin, so that an origin that fails is asked less than one that works.
+//! [`CircuitBreaker`]: backs off from failing keys and origins, so that failures reduce the load on the origin.
 //!
-//! - A key whose load fails again is left alone for a moment, and longer each time.
-//! - Once nothing but failures came for [`OUTAGE_AFTER`], of several keys, the origin itself is taken to be away: a load goes there now and
-//!   then, as a probe, until one is answered. Then everything is loaded again.
-//! - An origin that [says](Error::retry_after) when to try again is left alone until then.
+//! - A key that fails repeatedly gets an exponential backoff.
+//! - If several keys fail and nothing succeeds for [`OUTAGE_AFTER`], the origin is considered unavailable. Only
+//!   occasional probes are let through until one succeeds.
+//! - If the origin sends a [retry hint](Error::retry_after), no load is sent until then.
 //!
-//! What concerns a single key is an answer of the origin, such as "not found" or a value that is too long.
+//! A response about a single key, such as "not found" or an oversized value, shows that the origin is up.
 //!
-//! It is like a peer's [health](crate::health), but for two things. An origin may fail for some keys and work for others, so that failures in a
-//! row say little. And a probe may hang as long as a load may take, so that the next one does not wait for its end.
+//! This differs from peer [health](crate::health) in two ways. An origin can fail for some keys only, so consecutive
+//! failures prove little. And a probe can hang until the load timeout, so the next probe does not wait for it.
 
 use std::{
     hash::BuildHasher,
@@ -22,37 +22,39 @@ use tokio::time::Instant;
 
 use crate::{Error, ErrorKind, Key};
 
-/// Failures of a key within this time of the first are one: callers that ask together, or once more at once, are not to suffer from an
-/// error that does not come back.
+/// Failures of a key within this time of the first count as one, so that a transient error does not trigger a backoff
+/// for concurrent callers or an immediate retry.
 const FAILURE_MERGE_WINDOW: Duration = Duration::from_millis(10);
 
-/// How long a key is left alone after its second failure in a row. It doubles with each.
+/// The backoff after a key's second consecutive failure. It doubles with each further failure.
 const KEY_BACKOFF_MIN: Duration = Duration::from_millis(100);
 
-/// The longest that a key is left alone, and how late it may be noticed that it can be loaded again.
+/// The maximum backoff for a key, which bounds how late its recovery is noticed.
 const KEY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// How many keys are remembered. A key takes the place of another one now and then, which is asked for too early then.
+/// The size of the table of failed keys. On a collision the older key is forgotten and retried early.
 const KEYS_MAX: usize = 1_024;
 
-/// For how long there must have been nothing but failures until the origin is taken to be away: one that restarts may be back earlier.
+/// How long every load must fail before the origin is considered unavailable. A quick restart stays below this.
 const OUTAGE_AFTER: Duration = Duration::from_secs(1);
 
-/// Of how many keys they must be: fewer may have something wrong that others have not, and cost little by themselves.
+/// How many distinct keys must fail to indicate an outage. With fewer, the keys themselves may be at fault, and
+/// retrying them is cheap.
 const OUTAGE_KEYS_MIN: usize = 3;
 
-/// The longest pause between two probes: it costs the origin two requests a second at most, and it is noticed in that time that it is back.
+/// The maximum interval between probes, which bounds how late recovery is noticed. At this interval the origin gets at
+/// most two requests per second.
 const PROBE_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// If nobody asked for so long after a probe was due, nothing is known of the origin any more.
+/// An outage is forgotten if no load arrives for this long after a probe was due.
 const OUTAGE_EXPIRY: Duration = Duration::from_secs(5);
 
-/// The longest that an origin is left alone because it says so. Some name an hour for a restart that takes a minute, and nothing can be loaded
-/// meanwhile.
+/// The cap on an origin's retry hint. Some origins request an hour for a one-minute restart, which would block all
+/// loads for that long.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct CircuitBreaker {
-    /// Whether nothing has failed lately. Most loads need to know no more.
+    /// True if nothing has failed recently, which lets most loads skip the lock.
     is_healthy: AtomicBool,
     /// How many requests the origin has answered.
     response_count: AtomicU64,
@@ -60,24 +62,24 @@ pub(super) struct CircuitBreaker {
     state: Mutex<BreakerState>,
 }
 
-/// What a load may do.
+/// How the circuit breaker admitted a load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LoadAdmission {
-    /// Ask the origin, unless that is found to be away before its turn.
+    /// A normal load. It is still rejected if an outage starts while it waits for a permit.
     Load,
-    /// Ask it in any case, to see whether it is back.
+    /// A load that is sent despite an outage, to test whether the origin has recovered.
     Probe,
 }
 
 struct BreakerState {
-    /// By their hashes.
+    /// Recently failed keys, indexed by hash.
     keys: Vec<Option<FailedKey>>,
-    /// Since when there are nothing but failures, and of which keys the first were.
+    /// The start of the current run of failures, and the hashes of its first keys.
     streak: Option<(Instant, Vec<u64>)>,
     outage: Option<OriginOutage>,
-    /// Until when the origin wants to be left alone, and the error that says so.
+    /// When the origin's retry hint expires, and the error that carried the hint.
     cooldown: Option<(Instant, Error)>,
-    /// When there is nothing left to remember, if nothing else fails.
+    /// When this state can be cleared, unless another load fails.
     healthy_at: Instant,
     random: fastrand::Rng,
 }
@@ -85,28 +87,29 @@ struct BreakerState {
 struct FailedKey {
     hash: u64,
     since: Instant,
-    /// How often it failed after the first time.
+    /// The number of failures after the first.
     repeats: u32,
     until: Instant,
     error: Error,
 }
 
 struct OriginOutage {
-    /// Of keys that have not failed lately. The others may have something wrong that these have not.
+    /// Probes with keys that have not failed recently. They have their own schedule so that broken keys cannot hide a
+    /// healthy origin.
     fresh_keys: ProbeSchedule,
-    /// Of keys that have.
+    /// Probes with keys that have failed recently.
     failed_keys: ProbeSchedule,
     error: Error,
 }
 
-/// One after the other, with longer and longer pauses.
+/// Schedules probes with exponential backoff.
 struct ProbeSchedule {
     count: u32,
     next: Instant,
 }
 
 impl CircuitBreaker {
-    /// `seed` decides the jitter of its pauses.
+    /// `seed` seeds the backoff jitter.
     pub(super) fn new(seed: u64) -> Self {
         let random = fastrand::Rng::with_seed(seed);
         let (keys, healthy_at) = (Vec::new(), Instant::now());
@@ -119,16 +122,17 @@ impl CircuitBreaker {
         }
     }
 
-    /// How many requests the origin has answered: to be told when one that begins now [fails](Self::failed_keys).
+    /// Returns how many requests the origin has answered. Read this before a load and pass it to
+    /// [`failed_keys`](Self::failed_keys) if the load fails.
     pub(super) fn response_count(&self) -> u64 {
         self.response_count.load(Ordering::Relaxed)
     }
 
-    /// Whether a key may be loaded.
+    /// Decides whether `key` may be loaded now.
     ///
     /// # Errors
     ///
-    /// The last failure, and when it is tried again.
+    /// During a backoff, returns the last failure with a retry hint.
     pub(super) fn admit(&self, key: &Key) -> Result<LoadAdmission, Error> {
         if self.is_healthy.load(Ordering::Acquire) {
             return Ok(LoadAdmission::Load);
@@ -154,7 +158,7 @@ impl CircuitBreaker {
         Ok(LoadAdmission::Load)
     }
 
-    /// Whether a load of a key would not be [admitted](Self::admit) now.
+    /// Returns whether [`admit`](Self::admit) would reject `key`, without using up a probe.
     pub(super) fn would_reject(&self, key: &Key) -> bool {
         if self.is_healthy.load(Ordering::Acquire) {
             return false;
@@ -170,7 +174,7 @@ impl CircuitBreaker {
         }
     }
 
-    /// Whether the origin is taken to be away, or wants to be left alone; the error says so.
+    /// Returns an error if the origin is unavailable or its retry hint has not expired.
     pub(super) fn outage_error(&self) -> Option<Error> {
         if self.is_healthy.load(Ordering::Acquire) {
             return None;
@@ -179,7 +183,7 @@ impl CircuitBreaker {
         state.cooldown_error(now).or_else(|| Some(state.outage.as_ref()?.to_error(true, now)))
     }
 
-    /// The origin has answered for a key.
+    /// Records a successful load, which ends any outage and clears the key's backoff.
     pub(super) fn record_success(&self, key: &Key) {
         self.response_count.fetch_add(1, Ordering::Relaxed);
         if self.is_healthy.load(Ordering::Acquire) {
@@ -195,12 +199,12 @@ impl CircuitBreaker {
         }
     }
 
-    /// The load of a key failed that began at `since`, when there were so many `response_count`.
+    /// Records a failed load, given the time and the origin's response count at its start.
     pub(super) fn record_failure(&self, key: &Key, error: &Error, since: Instant, response_count: u64) {
         self.record_batch_failure(&[key], error, since, response_count);
     }
 
-    /// The same of several keys in one request: it says no more of the origin than one key does.
+    /// Records a failed batch load. Every key backs off, but the batch counts as a single failure of the origin.
     pub(super) fn record_batch_failure(&self, keys: &[&Key], error: &Error, since: Instant, response_count: u64) {
         let Some(first) = keys.first() else { return };
         let (now, hash) = (Instant::now(), self.hash(first));
@@ -211,7 +215,7 @@ impl CircuitBreaker {
             self.response_count.fetch_add(1, Ordering::Relaxed);
             state.end_outage();
         } else {
-            // If nothing was answered while it was tried, it says as much of all that time.
+            // If no other request was answered meanwhile, the origin has been failing since this one started.
             let began = if response_count == self.response_count() { since } else { now };
             state.record_origin_failure(hash, had_failed, error, began, now);
             state.start_cooldown(error, now);
@@ -224,7 +228,6 @@ impl CircuitBreaker {
     }
 }
 
-/// Where a key is remembered.
 fn table_index(hash: u64) -> usize {
     (hash % KEYS_MAX as u64) as usize
 }
@@ -238,7 +241,7 @@ impl BreakerState {
         self.keys.get(table_index(hash))?.as_ref()
     }
 
-    /// A load may go to an origin that is away, if it is time.
+    /// Admits a load during an outage if a probe is due.
     fn try_probe(&mut self, hash: u64, now: Instant) -> Result<LoadAdmission, Error> {
         let has_failed = self.has_failed(hash);
         let Some(outage) = &mut self.outage else { return Ok(LoadAdmission::Load) };
@@ -250,7 +253,7 @@ impl BreakerState {
         if now < probes.next {
             return Err(outage.to_error(has_failed, now));
         }
-        // As long as only keys have failed that always do, the others are loaded.
+        // While only known bad keys have failed, other keys are admitted without backoff.
         if has_failed || probes.count > 0 {
             probes.next = now + backoff(probes.count, PROBE_BACKOFF_MAX, &mut self.random);
             probes.count += 1;
@@ -263,7 +266,7 @@ impl BreakerState {
             self.keys.resize_with(KEYS_MAX, || None);
         }
         let entry = &mut self.keys[table_index(hash)];
-        // One that was left in peace for so long is judged anew.
+        // Reset the backoff of a key that has not failed for a while.
         let previous = entry.take().filter(|failed| failed.hash == hash && now < failed.until + KEY_BACKOFF_MAX);
         let (since, repeats, until) = match previous {
             Some(FailedKey { since, repeats: 0, until, .. }) if now < since + FAILURE_MERGE_WINDOW => (since, 0, until),
@@ -297,7 +300,7 @@ impl BreakerState {
         }
     }
 
-    /// Leaves the origin alone for as long as its error says.
+    /// Suspends loads for as long as the error's retry hint requests.
     fn start_cooldown(&mut self, error: &Error, now: Instant) {
         let Some(after) = error.origin_backoff() else { return };
         let until = now + after.min(RETRY_AFTER_MAX);
@@ -307,18 +310,17 @@ impl BreakerState {
         }
     }
 
-    /// Why nothing is loaded now, if the origin wants to be left alone.
+    /// Returns an error while the origin's retry hint is in effect.
     fn cooldown_error(&self, now: Instant) -> Option<Error> {
         let (until, error) = self.cooldown.as_ref().filter(|(until, _)| now < *until)?;
         Some(backoff_error("the origin wants to be left alone", error, *until - now))
     }
 
-    /// The origin answers.
     fn end_outage(&mut self) {
         self.streak = None;
         if self.outage.take().is_some() {
             tracing::info!("the origin is back");
-            // They failed as it was away.
+            // These keys failed only because of the outage.
             self.keys.clear();
         }
     }
@@ -340,7 +342,7 @@ impl OriginOutage {
     }
 }
 
-/// A pause that doubles each time. Between half and the whole of it, so that what failed together is not tried together again.
+/// Returns an exponential backoff, jittered to 50-100% so that loads that failed together are not retried together.
 fn backoff(previous: u32, max: Duration, random: &mut fastrand::Rng) -> Duration {
     let doubled = KEY_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(previous));
     doubled.min(max).mul_f64(0.5 + 0.5 * random.f64())
@@ -348,7 +350,7 @@ fn backoff(previous: u32, max: Duration, random: &mut fastrand::Rng) -> Duration
 
 fn backoff_error(what: &str, last: &Error, after: Duration) -> Error {
     let message = format!("{what}, and is asked for again in {} ms: {}", after.as_millis().max(1), last.message());
-    // That its own deadline passed is not true of this request.
+    // An earlier request timed out, not this one, so report an origin error.
     let kind = if last.is_timeout() { ErrorKind::Origin } else { last.kind() };
     Error::new(kind, message).with_retry_after(after)
 }
@@ -369,7 +371,7 @@ mod tests {
         breaker.record_failure(&key(name), &Error::origin("it is on fire"), Instant::now(), breaker.response_count());
     }
 
-    /// Has several keys fail until the origin is taken to be away.
+    /// Fails several keys until the origin is considered unavailable.
     async fn tripped_breaker() -> CircuitBreaker {
         let breaker = CircuitBreaker::new(1);
         for name in 0..OUTAGE_KEYS_MIN {
@@ -477,7 +479,7 @@ mod tests {
         assert!(breaker.outage_error().is_none());
     }
 
-    /// Requests that hang take as long as they may: none of the next ones has to do so too.
+    /// After one round of loads has hung until its timeout, later loads should fail fast.
     #[tokio::test(start_paused = true)]
     async fn concurrent_timeouts_start_an_outage() {
         let (breaker, since) = (CircuitBreaker::new(1), Instant::now());
@@ -489,7 +491,7 @@ mod tests {
         assert_eq!(breaker.outage_error().unwrap().kind(), ErrorKind::Origin);
     }
 
-    /// Some keys that always fail are asked for again and again, and others hardly ever.
+    /// A few broken keys get most of the requests, and healthy keys get very few.
     #[tokio::test(start_paused = true)]
     async fn failing_keys_do_not_block_other_keys() {
         let breaker = tripped_breaker().await;

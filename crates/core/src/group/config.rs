@@ -1,14 +1,14 @@
-//! [`GroupConfig`]: how a group keeps and loads its values.
+//! [`GroupConfig`]: how a group caches and loads its values.
 
 use std::time::Duration;
 
 use super::load_lock::LoadLock;
 use crate::{Error, ErrorKind, store::Policy};
 
-/// The longest lease on a copy: what a cluster that lost touch with an owner may serve is never older than this.
+/// The maximum `hot_lease`. It bounds how stale a hot copy can be while the owner is unreachable.
 pub const HOT_LEASE_MAX: Duration = Duration::from_secs(60);
 
-/// What a group promises of its answers.
+/// The consistency guarantee of a group.
 ///
 /// ```
 /// use larder_core::group::Consistency;
@@ -17,16 +17,17 @@ pub const HOT_LEASE_MAX: Duration = Duration::from_secs(60);
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Consistency {
-    /// A get that begins after a write was acknowledged returns nothing older, between nodes that share a view and reach each other. It
-    /// stays available: while views differ or a link is cut, what is returned is older by [`GroupConfig::hot_lease`] at most.
+    /// A get that starts after a write was acknowledged never returns an older value, as long as the nodes share a view
+    /// and can reach each other. During a partition or view change the group stays available, and values are stale by
+    /// at most [`GroupConfig::hot_lease`].
     #[default]
     Eventual,
-    /// Linearizable for each key, whatever fails; where that can't be kept, an error. It needs a membership that
-    /// [proves](crate::Membership::authority) who owns what.
+    /// Linearizable per key under any failure. Requests fail when that cannot be guaranteed. Requires a membership
+    /// backend that can [prove](crate::Membership::authority) ownership.
     Strong,
 }
 
-/// How a group keeps and loads its values. [`GroupConfig::default`] has the documented defaults.
+/// How a group caches and loads its values. [`GroupConfig::default`] returns the documented defaults.
 ///
 /// ```
 /// use std::time::Duration;
@@ -38,38 +39,40 @@ pub enum Consistency {
 /// ```
 #[derive(Clone, PartialEq, Debug)]
 pub struct GroupConfig {
-    /// Bytes for keys, values and bookkeeping, main and hot tier together.
+    /// The memory budget for keys, values and metadata, shared by the main and hot tiers.
     pub capacity_bytes: u64,
-    /// Which entry goes when there is no room.
+    /// The eviction policy.
     pub policy: Policy,
-    /// How long a value is fresh, from the start of its load; `None`: until it is evicted or invalidated.
+    /// How long a value is fresh, counted from the start of its load. With `None` it stays fresh until evicted or
+    /// invalidated.
     pub ttl: Option<Duration>,
-    /// Up to which part of it the group's ttl, or the origin's, is shortened at random, 0.0 to 1.0, so that what came together does not
-    /// expire together. A ttl that a put brings is exact.
+    /// The largest fraction (0.0 to 1.0) by which the group's or origin's ttl is randomly shortened, so that values
+    /// loaded together do not expire together. A ttl passed to a put is not jittered.
     pub ttl_jitter: f64,
-    /// How long "not found" is remembered; zero: never.
+    /// How long "not found" is cached. Zero disables negative caching.
     pub negative_ttl: Duration,
-    /// For how long past its ttl a value is served while it is loaded anew behind (RFC 5861).
+    /// How long past its ttl a value is served while it is refreshed in the background (RFC 5861).
     pub stale_while_revalidate: Duration,
-    /// For how long past its ttl a value is served when its load fails or exceeds `soft_timeout` (RFC 5861).
+    /// How long past its ttl a value is served if reloading it fails or exceeds `soft_timeout` (RFC 5861).
     pub stale_if_error: Duration,
-    /// After which part of its ttl a value in use is loaded anew behind, 0.0 to 1.0; 0.0: never.
+    /// The fraction of the ttl (0.0 to 1.0) after which a hit triggers a background refresh. Zero disables it.
     pub refresh_ahead: f64,
-    /// How long a caller waits for a load before it is content with a stale value; zero: as long as it takes.
+    /// How long a caller waits for a load before it falls back to a stale value. Zero disables this timeout.
     pub soft_timeout: Duration,
-    /// How long a load may take.
+    /// The time limit for a load.
     pub hard_timeout: Duration,
-    /// How long a node that isn't the owner may keep a copy; zero: not at all. With strong consistency none does.
+    /// How long a node other than the owner may cache a hot copy. Zero disables hot copies, as does strong consistency.
     pub hot_lease: Duration,
-    /// What its answers promise.
+    /// The consistency guarantee for reads and writes.
     pub consistency: Consistency,
-    /// The longest value, in bytes.
+    /// The maximum size of a value, in bytes.
     pub value_len_max: usize,
-    /// How many loads may be under way at once at this node.
+    /// The maximum number of concurrent origin requests from this node.
     pub origin_concurrency: usize,
-    /// The same for the whole cluster, divided among its members; 0: no such limit.
+    /// The maximum number of concurrent origin requests from the whole cluster, divided among the members. Zero means
+    /// no limit.
     pub origin_budget: usize,
-    /// Whether loads are made under a lock. With one, keys are loaded each by itself.
+    /// Whether each load takes a cluster-wide lock on its key. Such loads are not batched.
     pub load_lock: LoadLock,
 }
 
@@ -97,11 +100,11 @@ impl Default for GroupConfig {
 }
 
 impl GroupConfig {
-    /// Says whether the settings can be.
+    /// Validates the configuration.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] names the first that can't.
+    /// Returns [`ErrorKind::Invalid`] for the first invalid setting.
     pub fn check(&self) -> Result<(), Error> {
         let is_fraction = |value: f64| (0.0..=1.0).contains(&value);
         let message = if self.capacity_bytes == 0 {
@@ -126,7 +129,7 @@ impl GroupConfig {
         Err(Error::new(ErrorKind::Invalid, message))
     }
 
-    /// Says whether an open group may go from these settings to `new` ones.
+    /// Checks that `new` changes no setting that is fixed while the group is open.
     pub(super) fn check_change(&self, new: &Self) -> Result<(), Error> {
         let fixed = [
             ("capacity", self.capacity_bytes == new.capacity_bytes),

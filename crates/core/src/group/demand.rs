@@ -1,14 +1,15 @@
-//! [`HotKeySketch`]: which keys other nodes ask for so often that they are worth a copy there.
+//! [`HotKeySketch`]: finds the keys that peers request often enough to justify a hot copy.
 //!
-//! It tracks frequent keys as Misra and Gries do ("Finding repeated elements", 1982), in small lines: a key's hash names one line of
-//! [`BUCKET_LEN`] keys, and a key that is not among them takes one off the least frequent, whose place it gets once nothing is left. So a
-//! count never includes another key's requests, however many keys are asked for at once. A rare key is not counted for long; a
-//! frequent one stays. Each request touches one line, and nothing is ever swept: a count is halved for each window that has passed
-//! when it is next looked at. A window is as long as a lease, so that a count tells the requests of about the last one and a half.
+//! It runs the Misra-Gries algorithm ("Finding repeated elements", 1982) in small buckets. A key hashes to a bucket of
+//! [`BUCKET_LEN`] counters. An untracked key decrements the smallest counter and takes it over once it is zero. So a
+//! count never includes another key's requests, rare keys drop out quickly, and frequent keys stay.
 //!
-//! A copy costs the other node memory and a later write a message; it saves the other node as many requests as it would have
-//! made within the lease. So a key is *hot* once each other node, if all ask alike, asks for it [`HOT_THRESHOLD`] times a lease. Where copies
-//! take more than their share of the capacity, that number is doubled, and halved again as they take less.
+//! Each request touches one bucket, and there is no sweep: on access, a count is halved once per elapsed window. A
+//! window lasts one lease, so a count covers about the last 1.5 leases.
+//!
+//! A hot copy costs the peer memory and the next write a message, and saves the peer's requests during the lease. A key
+//! is therefore *hot* once the average peer requests it [`HOT_THRESHOLD`] times per lease. The threshold doubles while
+//! hot copies exceed their share of the capacity, and halves again as they shrink.
 
 use std::{
     hash::BuildHasher,
@@ -20,48 +21,48 @@ use foldhash::quality::RandomState;
 
 use crate::Moment;
 
-/// The lines of a group: 64 KiB. Together they track 8,192 keys, half of those that [leases](super::leases) have room for.
+/// Buckets per group (64 KiB). They track 8,192 keys in total, half the capacity of the [lease table](super::leases).
 const BUCKET_COUNT: usize = 2_048;
 
-/// The keys of a line. Three of four stay while rare keys contend for the last.
+/// Counters per bucket. Three frequent keys can stay while rare keys compete for the fourth counter.
 const BUCKET_LEN: usize = 4;
 
-/// How many requests a copy has to save.
+/// How many requests per lease a hot copy must save to be worthwhile.
 const HOT_THRESHOLD: u32 = 4;
 
-/// How many windows late a thread's clock reading may be. A count that seems to be of a later window than that is as old as the numbers
-/// of windows can tell.
+/// How many windows a thread's timestamp may lag behind. A counter that seems further in the future is really very old:
+/// the window number has wrapped around.
 const WINDOW_LAG_MAX: u16 = 8;
 
-/// By how much more a key has to be asked for at most where copies take too much.
+/// How many times the threshold can double when hot copies use too much memory.
 const THRESHOLD_SHIFT_MAX: u32 = 10;
 
 pub(super) struct HotKeySketch {
     buckets: Box<[SketchBucket]>,
     hasher: RandomState,
-    /// The window that began last.
+    /// The number of the current window.
     window: AtomicU64,
-    /// What was lent since it began, in bytes. A copy is lent anew in each window in which it is used.
+    /// Bytes leased in the current window. A hot copy in use is leased again in every window.
     leased_bytes: AtomicU64,
-    /// A key must be asked for two to the power of this times as often.
+    /// The threshold for a hot key is multiplied by two to this power.
     threshold_shift: AtomicU32,
 }
 
-/// Half a line of the processor's cache, so that no request touches two.
+/// A bucket fills half a CPU cache line and is aligned so that it never spans two.
 #[derive(Default)]
 #[repr(align(32))]
 struct SketchBucket([AtomicU64; BUCKET_LEN]);
 
-/// A stretch of time as long as a lease.
+/// The wrapping sequence number of a time window that lasts one lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SketchWindow(u16);
 
-/// A key that is tracked.
+/// The request count of one key, packed into 64 bits for storage.
 #[derive(Clone, Copy)]
 struct KeyCounter {
-    /// The half of the key's hash that did not choose the line.
+    /// The upper half of the key's hash. The lower half selects the bucket.
     fingerprint: u32,
-    /// When it was last counted.
+    /// The window in which the count was last updated.
     window: SketchWindow,
     count: u16,
 }
@@ -75,10 +76,10 @@ impl KeyCounter {
         u64::from(self.fingerprint) << 32 | u64::from(self.window.0) << 16 | u64::from(self.count)
     }
 
-    /// The same key, its count as it is by now.
+    /// Halves the count once for each window that has elapsed.
     fn decay_to(self, window: SketchWindow) -> Self {
         let elapsed = window.0.wrapping_sub(self.window.0);
-        // A thread may have read its clock before another that has counted here since.
+        // Another thread with a later timestamp may have updated the counter first.
         if elapsed > u16::MAX - WINDOW_LAG_MAX {
             return self;
         }
@@ -99,12 +100,12 @@ impl Default for HotKeySketch {
 }
 
 impl HotKeySketch {
-    /// Counts a request of another node for a key; returns how often the key was asked for lately.
+    /// Counts a peer's request for `key` and returns the key's recent request count.
     pub(super) fn record_request(&self, key: &[u8], window: SketchWindow) -> u32 {
         let hash = self.hasher.hash_one(key);
         let SketchBucket(counters) = &self.buckets[hash as usize % BUCKET_COUNT];
         let fingerprint = (hash >> 32) as u32;
-        // Two threads that count at the same moment may count one request: an estimate bears that.
+        // Concurrent updates can lose an increment, which is fine for an estimate.
         let (mut smallest, mut victim) = (KeyCounter::from_bits(u64::MAX), &counters[0]);
         for at in counters {
             let counter = KeyCounter::from_bits(at.load(Ordering::Relaxed)).decay_to(window);
@@ -127,21 +128,21 @@ impl HotKeySketch {
         u32::from(is_free)
     }
 
-    /// Whether a key that was asked for so often is worth a copy at each of `peer_count`.
+    /// Returns whether a key with this request count justifies a hot copy on every peer.
     pub(super) fn is_hot(&self, request_count: u32, peer_count: usize) -> bool {
         let peer_count = u32::try_from(peer_count.max(1)).unwrap_or(u32::MAX);
-        // A count holds half a window too much, on the average.
+        // On average a count covers 1.5 windows.
         let threshold = HOT_THRESHOLD.saturating_mul(peer_count).saturating_mul(3) / 2;
         request_count >= threshold.saturating_mul(1 << self.threshold_shift.load(Ordering::Relaxed))
     }
 
-    /// Copies of so many bytes were lent.
+    /// Records that `len` bytes were leased to a peer.
     pub(super) fn record_lease(&self, len: u64) {
         self.leased_bytes.fetch_add(len, Ordering::Relaxed);
     }
 
-    /// The window that `now` is in. With each new one the demands on a hot key follow what copies took in the last, of which
-    /// `copies_len_max` may be out at a time.
+    /// Returns the window that contains `now`. When a new window starts, adjusts the threshold to keep the leased bytes
+    /// below `copies_len_max`.
     pub(super) fn advance_window(&self, now: Moment, lease: Duration, copies_len_max: u64) -> SketchWindow {
         let window = now.as_nanos() / u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX).max(1);
         let last = self.window.load(Ordering::Relaxed);
@@ -167,15 +168,15 @@ mod tests {
 
     const LEASE: Duration = Duration::from_secs(1);
 
-    /// The requests of a busy node in a lease.
+    /// The number of requests that a busy node sends during one lease.
     const REQUESTS: usize = 400_000;
 
     fn request_times(demand: &HotKeySketch, key: &str, window: SketchWindow, times: u32) -> u32 {
         (0..times).map(|_| demand.record_request(key.as_bytes(), window)).last().unwrap_or(0)
     }
 
-    /// Which keys were hot at one of so many requests by one other node, in the second of two windows. `draw` is handed a number from 0 to 1
-    /// and chooses a key.
+    /// Simulates two windows of requests from one peer and returns the keys that were hot in the second. `draw` maps a
+    /// random number from 0 to 1 to a key.
     fn hot_keys(draw: impl Fn(f64) -> u64) -> std::collections::BTreeSet<u64> {
         let (demand, mut rng) = (HotKeySketch::default(), fastrand::Rng::with_seed(7));
         let mut hot = std::collections::BTreeSet::new();
@@ -209,7 +210,7 @@ mod tests {
         assert!(hot.len() < 10, "{} keys", hot.len());
     }
 
-    /// Popularity by Zipf's law with an exponent near one: a key's rank is what the power of the number of keys is.
+    /// Raising the key count to a random power gives a Zipf distribution with an exponent near one.
     #[test]
     fn the_hottest_hundred_of_a_million_keys_are_found_within_two_leases() {
         let hot = hot_keys(|at| 1e6_f64.powf(at) as u64);

@@ -1,7 +1,8 @@
-//! Handoff: what a group does with entries that change owners (rules H1 and H2).
+//! Handoff: transfers cached entries from a slot's previous owner to its new owner (H1, H2).
 //!
-//! For a while after a slot came here, a miss first looks at the node that had it before, and that node sends what it has.
-//! Nothing of it takes the place of what was written here since: a tombstone stays for each key that was.
+//! During the handoff window the previous owner pushes its entries, and a miss checks the previous owner before the
+//! origin. Each key written on the new owner gets a tombstone, so that a transferred entry never replaces a newer
+//! write.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,67 +20,68 @@ use crate::{
     view::View,
 };
 
-/// How long a miss waits for the node that had the slot before: it has only to look.
+/// How long a miss waits for the previous owner, which only has to check its store.
 const PEEK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The same in a group without an origin, where nobody else has the value: long enough for a link to be made anew.
+/// The peek timeout in a group without an origin. The previous owner has the only copy, so this allows time to
+/// reconnect.
 const NO_ORIGIN_PEEK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause before that node is asked again.
+/// The delay between attempts to reach the previous owner.
 const PEEK_BACKOFF: Duration = Duration::from_millis(20);
 
-/// How long the new owner of a long value may take to fetch it and to answer with it. That takes a link twice the time of the value.
+/// How long the new owner may take to pull a large value and return it. The value crosses the link twice.
 const PULL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What goes to the next owner of its slot.
+/// An entry to transfer to its slot's new owner.
 pub(crate) enum HandoffItem {
-    /// In a push.
+    /// An entry that is small enough to push.
     Entry(PushedEntry),
-    /// When it [asks for it](Group::trigger_pull): so many bytes.
+    /// The key and size of a large value that the new owner must [pull](Group::trigger_pull).
     Large(Key, usize),
 }
 
-/// What the node that had a slot before says of a key.
+/// The result of looking up a key on the slot's previous owner.
 pub(super) enum PeekResult {
-    /// There is nobody to ask, or nothing may be taken.
+    /// There is no previous owner, or its entry can no longer be accepted.
     Closed,
     Found(TransferredEntry),
     NotHeld,
-    /// It is no member any more: what it had is lost.
+    /// The previous owner has left the cluster, so its entries are lost.
     Departed,
-    /// It can't be reached, and may be back in a moment.
+    /// The previous owner is unreachable, perhaps only briefly.
     Unreachable,
-    /// It did not answer in time.
+    /// The previous owner gave no usable response in time.
     Unknown,
 }
 
-/// An entry that comes from who had its slot before.
+/// An entry received from the slot's previous owner.
 pub(super) struct TransferredEntry {
     pub(super) value: Option<Value>,
     pub(super) meta: PeerMeta,
-    /// From when what is left of its ttl counts.
+    /// The local time from which the remaining ttl counts.
     pub(super) as_of: Moment,
-    /// Under which the slot came.
+    /// The term under which this node claimed the slot.
     pub(super) term: Version,
 }
 
 impl Group {
-    /// Detaches all flights of keys of these slots.
+    /// Detaches the flights of all keys in `slots`.
     pub(crate) fn detach(&self, slots: &SlotSet) {
         let in_slots = |key: &Key| slots.contains(Slot::of(self.name(), key.as_bytes()));
         self.0.loads.detach_all(in_slots);
-        // A copy that is still on its way must not take the place of what this node holds as the key's owner.
+        // A hot copy that is still in flight must not replace an entry that this node stores as the owner.
         self.0.remote_gets.detach_all(in_slots);
     }
 
-    /// Drops what is held of these slots.
+    /// Drops all cached entries in `slots`.
     pub(crate) fn drop_slots(&self, slots: &SlotSet) {
         if !slots.is_empty() {
             self.0.store.drop_slots(|slot| slots.contains(slot));
         }
     }
 
-    /// The same, but for what is `kept` of them.
+    /// Drops the cached entries in `slots`, except for the slots that `kept` exempts for this kind of group.
     pub(crate) fn drop_slots_except(&self, slots: &SlotSet, kept: &PurgeExemptions) {
         let mut dropped = slots.clone();
         if self.is_strong() {
@@ -91,14 +93,14 @@ impl Group {
         self.drop_slots(&dropped);
     }
 
-    /// Drops what is held of keys that are other nodes', where those do not ask for it.
+    /// Drops the entries that other nodes own. Used when no handoff takes place.
     pub(crate) fn drop_unowned(&self, view: &View) {
-        // Entries know their slot and not their hash on groupcache's ring: there, all go.
+        // Entries do not record their position on the groupcache ring, so with that ring all are dropped.
         self.0.store.drop_slots(|slot| !view.has_slots() || !view.is_mine(slot, &[]));
     }
 
-    /// Shows entries that may be handed over, the hottest first, as [`Store::hottest`](crate::store::Store::hottest) does. Of one that is too long
-    /// to be pushed, and that no origin has, the key and the length.
+    /// Visits the entries to hand off, hottest first, like [`Store::hottest`](crate::store::Store::hottest). A value
+    /// that is too large to push is reported by key and size, or skipped if the group has an origin.
     pub(crate) fn scan_for_handoff(
         &self,
         from: &mut Hottest,
@@ -126,8 +128,8 @@ impl Group {
         })
     }
 
-    /// Has the node that claimed its slot fetch a value that is too long to be pushed: asked for it, that node asks this one. Or the node that
-    /// has the slot by then. False if it can't be reached: it is to be asked again.
+    /// Makes the new owner pull a value that is too large to push: a get for the key causes it to peek at this node.
+    /// Follows redirects if the slot has moved again. Returns `false` if the caller should retry.
     pub(crate) async fn trigger_pull(&self, owner: &str, key: &Key) -> bool {
         let (mut owner, deadline) = (Arc::from(owner), Instant::now() + PULL_TIMEOUT);
         for _ in 0..ROUTE_TRIES_MAX {
@@ -136,7 +138,7 @@ impl Group {
                 Ok(PeerResponse::NotOwner { to: Some(to), .. }) if to != *self.0.node.name() => owner = to,
                 Ok(_) => return true,
                 Err(PeerError::Unreachable { .. } | PeerError::TimedOut) => return false,
-                // That one did not get it in time, or has yet to open the group.
+                // Retry if the new owner did not get the value in time or has not opened the group yet.
                 Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => {
                     let is_transient = matches!(
                         error.kind(),
@@ -152,8 +154,9 @@ impl Group {
         false
     }
 
-    /// Takes entries that `from` pushes under a claim's term, and passes those on whose slots have gone to another since. Whether more is
-    /// welcome. Where no origin has them, all have to arrive: else they are to be pushed again.
+    /// Accepts entries that `from` pushed under `term`, and returns whether the sender should continue. A group without
+    /// an origin must not lose any: it relays entries whose slots have moved again, and `false` makes the sender push
+    /// them again.
     pub(crate) async fn handle_push(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> bool {
         let count = entries.len();
         let unaccepted = self.store_pushed(from, term, entries);
@@ -164,7 +167,7 @@ impl Group {
         }
     }
 
-    /// Gives back those whose slots are not here, or not yet.
+    /// Stores pushed entries. Returns the entries whose slots this node does not currently accept.
     fn store_pushed(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> Vec<PushedEntry> {
         let GroupInner { node, loads, stats, .. } = &*self.0;
         let as_of = self.now();
@@ -177,16 +180,18 @@ impl Group {
                 continue;
             }
             let PushedEntry { key, value, meta } = &entry;
-            // The former owner said how old the entry was when it left. It must not pass for later than a mark that was raised since.
+            // The age excludes the time in transit. Assume the worst case, so that the entry cannot escape an
+            // invalidation mark.
             let meta = PeerMeta { age: meta.age + PUSH_TIMEOUT, ..*meta };
             let transferred = TransferredEntry { value: value.clone(), meta, as_of, term };
-            // It may have gone on to another while this came to its turn, or the key have been written.
+            // Check again under the key's lock: the slot may have moved, or the key may have been written.
             let store = || {
-                // In this order: when nothing is taken any more, the tombstones go.
+                // Check the tombstone first, because closing the handoff window clears the tombstones.
                 let is_superseded = self.0.tombstones.contains(key, term);
                 accepts().then(|| !is_superseded && self.install(key, slot, &transferred))
             };
-            // Where no origin has the value, it is kept also while the key is written: a write that waits for its turn may come to nothing.
+            // Without an origin this is the only copy, so store it even if the key is guarded: the queued write may
+            // still fail.
             let is_stored = if self.has_origin() {
                 loads.unless_guarded(key, store)
             } else {
@@ -201,15 +206,15 @@ impl Group {
         unaccepted
     }
 
-    /// Whether what the node that had a slot before holds may be the latest: where that has to be proved, it proved to have had it. Where both
-    /// nodes acted at the same time only the origin knows (rule H2).
+    /// Returns whether the previous owner's entries can be trusted. A strong group requires that it released the slot
+    /// with proof. If both nodes served the slot concurrently, only the origin knows the latest values (H2).
     pub(super) fn accepts_handoff(&self, slot: Slot) -> bool {
         let ownership = self.0.node.ownership();
         (!self.is_strong() || ownership.takeover_times(slot).1.is_some())
             && !(self.has_origin() && ownership.is_split(slot))
     }
 
-    /// What this node holds of a key whose slot was claimed from it under this term.
+    /// Serves a peek from the node that claimed `slot` under `term`.
     pub(super) fn serve_handoff_peek(&self, key: &Key, slot: Slot, term: Version) -> PeerResponse {
         let now = self.now();
         let cached = || {
@@ -225,7 +230,8 @@ impl Group {
         }
     }
 
-    /// Asks the node that had the slot before. Where nobody else has the value, a broken link is no answer yet.
+    /// Looks up `key` on the previous owner. Without an origin that node has the only copy, so connection failures are
+    /// retried.
     pub(super) async fn peek_previous_owner(&self, key: &Key, slot: Slot) -> PeekResult {
         if self.has_origin() {
             return self.peek_once(key, slot, Instant::now() + PEEK_TIMEOUT).await;
@@ -264,13 +270,13 @@ impl Group {
         }
     }
 
-    /// Whether what the slot's former owner holds of a key has nothing to say any more: the key was written here since, or nothing is taken
-    /// over any longer. In this order: when that time ends, the tombstones go.
+    /// Returns whether the previous owner's entry is obsolete, because the key was written here or the handoff window
+    /// has closed. The tombstone must be checked first, since closing the window clears it.
     pub(super) fn is_superseded(&self, key: &Key, slot: Slot, term: Version) -> bool {
         self.0.tombstones.contains(key, term) || self.0.node.ownership().open_term(slot, self.now()) != Some(term)
     }
 
-    /// Has the store hold what a get would find, for a write that depends on it (rule P7).
+    /// Fetches `key` from the previous owner if needed, so that a conditional write sees the same value as a get (P7).
     pub(super) async fn pull_from_previous_owner(&self, key: &Key, slot: Slot) -> Result<(), Error> {
         if self.0.node.is_settled_at(slot) || self.0.store.peek(key.as_bytes(), self.now()).is_some() {
             return Ok(());
@@ -293,22 +299,22 @@ impl Group {
         }
     }
 
-    /// The node that had the key before is gone: unless it has sent the value meanwhile, there is none, and none comes any more. It may only have
-    /// stood still, and goes on sending what it had. Called with the key held in the table of loads.
+    /// In a strong group, makes a miss final after the previous owner has departed. That node may only have been
+    /// paused, so a tombstone blocks a late push. Called under the key's lock in the flight table.
     fn mark_lost(&self, key: &Key, slot: Slot) {
         if self.is_strong() && self.0.store.peek(key.as_bytes(), self.now()).is_none() {
             self.add_tombstone(key, slot);
         }
     }
 
-    /// The end of a flight of a group without an origin whose key's former owner is gone.
+    /// Completes a flight in a group without an origin after the previous owner has departed.
     pub(super) fn complete_as_lost(&self, key: &Key, slot: Slot) -> FlightResult {
         self.mark_lost(key, slot);
         self.recheck_before_load(key, slot, LoadRole::Owner, None)
             .unwrap_or_else(|| FlightResult::Fetched(self.not_found_value()))
     }
 
-    /// The end of a flight that found the value at the node that had the slot before.
+    /// Completes a flight with an entry from the previous owner.
     pub(super) fn complete_from_handoff(
         &self,
         key: &Key,
@@ -318,7 +324,7 @@ impl Group {
     ) -> FlightResult {
         let GroupInner { node, stats, .. } = &*self.0;
         if !attached && !self.has_origin() && !node.ownership().holds(slot) {
-            // The slot's present owner has to get it too, or no node has it in the end.
+            // The slot has moved again. Retry through the current owner, or no node would end up with the value.
             return FlightResult::Reroute;
         }
         stats.loads.of(Source::Handoff).add(1);
@@ -338,17 +344,17 @@ impl Group {
         })
     }
 
-    /// When the load of an entry began, or earlier: it may have been on its way since it was asked for. Where there is no origin it was put, and has its
-    /// version since then.
+    /// Returns a lower bound on when the entry's load started, allowing for time in transit. Without an origin the
+    /// entry came from a put, so its version gives the exact time.
     fn estimate_load_start(&self, meta: &PeerMeta, as_of: Moment) -> HybridTime {
         let loaded = || meta.load_start_bound(self.0.node.timestamp_before(meta.age + self.now().since(as_of)));
         if self.has_origin() { loaded() } else { meta.version.reading() }
     }
 
-    /// Stores an entry, unless a later one is there. Whoever calls holds the key in the table of loads.
+    /// Stores a transferred entry unless a newer version exists. Called under the key's lock in the flight table.
     pub(super) fn install(&self, key: &Key, slot: Slot, transferred: &TransferredEntry) -> bool {
         let TransferredEntry { value, meta: PeerMeta { version, ttl_left, .. }, as_of, .. } = transferred;
-        // What was taken down here is the truth (rule B3).
+        // An unflushed record is authoritative for its key (B3).
         if self.newest_record_version(key).is_some_and(|newest| newest > *version) {
             return false;
         }
@@ -366,11 +372,11 @@ impl Group {
         matches!(stored, crate::store::ConditionalInsert::Stored)
     }
 
-    /// The key is written here: whoever had it before has nothing of it any more. Called with the key held in the table of
-    /// loads.
+    /// Records that `key` was written here, so that the handoff cannot restore an older value. Called under the key's
+    /// lock in the flight table.
     pub(super) fn add_tombstone(&self, key: &Key, slot: Slot) {
         let GroupInner { node, tombstones, .. } = &*self.0;
-        // Also if the slot has been claimed from this node this very moment: what comes is passed on.
+        // Needed even if this node has just released the slot, because it relays late entries to the new owner.
         if let Some(term) = node.ownership().open_term(slot, self.now())
             && !tombstones.add(key, term, || node.ownership().open_terms())
         {
@@ -387,12 +393,12 @@ impl Group {
             .is_some_and(|(_, term)| self.0.tombstones.contains(key, term))
     }
 
-    /// No slot takes anything any more from who had it before.
+    /// Clears the tombstones. Called once all handoff windows have closed.
     pub(crate) fn clear_tombstones(&self) {
         self.0.tombstones.clear();
     }
 
-    /// The name of who may answer for a slot that is not this node's to answer for.
+    /// Returns the node to redirect to for a slot that this node does not serve.
     pub(super) fn redirect_target(&self, slot: Slot, key: &[u8]) -> Option<Arc<str>> {
         let GroupInner { node, .. } = &*self.0;
         let owner = || node.view().owner(slot, key).map(|member| member.name.clone());

@@ -1,7 +1,7 @@
-//! Entries on their way through this node: their slot went on to another node before its first owner had sent them all.
+//! Relays a handoff when a slot moves from A to this node and on to B before A has sent all its entries.
 //!
-//! Where an origin has them too, they are loaded as they are needed. Without one, this node passes on what arrives to
-//! the slot's present owner, and that node's questions to the first owner. What was written here meanwhile is newer, and stops both.
+//! A group with an origin simply reloads the missing entries. Without an origin, this node forwards A's pushes to B and
+//! B's peeks to A. It forwards neither for a key that was written here, since A's value is outdated.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,11 +15,12 @@ use crate::{
     placement::Slot,
 };
 
-/// How long the next owner may take to store what is passed on: half of what a push may take, as the node that pushes it waits too.
+/// How long the new owner may take to store relayed entries. Half the push timeout, because the original sender is
+/// waiting too.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Group {
-    /// The way that entries of a slot take through this node, if there is one.
+    /// Returns the source and destination if this node is relaying the handoff of `slot`.
     fn relay_route(&self, slot: Slot) -> Option<RelayRoute> {
         if self.has_origin() || !self.accepts_handoff(slot) {
             return None;
@@ -27,20 +28,20 @@ impl Group {
         self.0.node.ownership().relay_route(slot, self.now())
     }
 
-    /// Passes these entries on that `from` pushes, which are not for this node to keep. Whether all were taken.
+    /// Forwards entries pushed by `from` to their slots' new owners. Returns whether all were accepted.
     pub(super) async fn relay_push(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> bool {
         let (mut all_accepted, mut by_owner) = (true, BTreeMap::<_, Vec<PushedEntry>>::new());
         let ownership = self.0.node.ownership();
         for entry in entries {
             let slot = Slot::of(self.name(), entry.key.as_bytes());
             if ownership.holds(slot) && ownership.open_term(slot, self.now()).is_none() {
-                // It takes nothing more of this slot, however often it comes.
+                // The slot's handoff window has closed, so a retry would not help.
                 continue;
             }
             let route = self.relay_route(slot);
             match route.filter(|route| *route.from == *from && route.inbound_term == term) {
                 None => all_accepted = false,
-                // A write that met the claim is done by now: it holds the key for as long.
+                // Taking the key's lock waits for any write that raced with the claim.
                 Some(_) if self.0.loads.with_key_locked(&entry.key, || self.is_superseded(&entry.key, slot, term)) => {}
                 Some(RelayRoute { to, outbound_term: went_under, .. }) => {
                     by_owner.entry((to, went_under)).or_default().push(entry)
@@ -55,12 +56,12 @@ impl Group {
         all_accepted
     }
 
-    /// Whether the node that claimed a slot from this one is to be told what the first owner holds.
+    /// Returns whether a peek under `term` should be forwarded to the slot's original owner.
     pub(super) fn should_relay_peek(&self, slot: Slot, term: Version) -> bool {
         self.relay_route(slot).is_some_and(|route| route.outbound_term == term)
     }
 
-    /// Asks a slot's first owner for its present one.
+    /// Forwards the current owner's peek to the slot's original owner.
     pub(super) async fn relay_peek(self, request: ReceivedGet, slot: Slot) -> Result<PeerResponse, Error> {
         let Some(RelayRoute { from, inbound_term: came_under, .. }) = self.relay_route(slot) else {
             return Ok(PeerResponse::NotHeld);

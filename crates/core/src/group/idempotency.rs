@@ -1,5 +1,5 @@
-//! [`IdempotencyCache`]: what came of writes with an idempotency key, so that a repetition is answered as the first was, and another write under the same
-//! key is told from it.
+//! [`IdempotencyCache`]: stores the outcomes of writes that carry an idempotency key. A retry gets the original
+//! response, and a different write that reuses the key is detected.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -12,20 +12,20 @@ use parking_lot::Mutex;
 
 use crate::{Change, Key, Moment, Version, peer::WriteOp};
 
-/// For how long it is remembered: as long as people and programs try a request again.
+/// How long an outcome is stored. Long enough to cover manual and automatic retries.
 const OUTCOME_TTL: Duration = Duration::from_secs(600);
 
-/// The most writes that a group remembers, the latest. One takes some 200 bytes: 3 MB.
+/// The maximum number of outcomes per group, about 3 MB at 200 bytes each. The oldest are evicted first.
 const OUTCOMES_MAX: usize = 16_384;
 
-/// What came of a write: its version, or that its condition was not met (`None`).
+/// The version that a write produced, or `None` if its condition was not met.
 pub(super) type WrittenVersion = Option<Version>;
 
-/// A key and the idempotency key of a write to it.
+/// Identifies a write by its cache key and its idempotency key.
 type WriteId = (Key, Arc<str>);
 
-/// What tells a write from others under the same idempotency key: a checksum of the operation and of the value's bytes. Nodes tell it each other, so
-/// that every version of Larder has to make the same. The ttl is left out: a client that tries again may have less time left to ask for.
+/// A checksum of a write's operation and value, used to detect the reuse of an idempotency key. It is sent between
+/// nodes, so it must be stable across Larder versions. It excludes the ttl, because a retry may request a shorter one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct WriteFingerprint(u64);
 
@@ -50,7 +50,7 @@ impl WriteFingerprint {
     }
 
     fn checksum(op: &[u8], value: &[u8]) -> Self {
-        // Sixteen bytes a step: values may be long.
+        // Values can be large, so use the table that processes 16 bytes per step.
         static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_XZ);
         let mut digest = CRC.digest();
         digest.update(op);
@@ -58,27 +58,27 @@ impl WriteFingerprint {
         Self(digest.finalize())
     }
 
-    /// As other nodes are told.
+    /// Returns the wire representation.
     pub(super) const fn to_bits(self) -> u64 {
         self.0
     }
 
-    /// `None` for zero, which nodes tell that make no fingerprints.
+    /// Decodes the wire representation. Zero means that the sender computed no fingerprint.
     pub(super) fn from_bits(bits: u64) -> Option<Self> {
         (bits != 0).then_some(Self(bits))
     }
 }
 
-/// What is remembered of a write.
+/// The stored outcome of a write with an idempotency key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct CompletedWrite {
     pub(super) version: WrittenVersion,
-    /// `None`: it was done at another node, which did not tell.
+    /// `None` if the write ran on a peer that sent no fingerprint.
     pub(super) fingerprint: Option<WriteFingerprint>,
 }
 
 impl CompletedWrite {
-    /// Whether it may have been this very write.
+    /// Returns whether a write with this fingerprint counts as a retry of the stored one.
     pub(super) fn matches(&self, fingerprint: WriteFingerprint) -> bool {
         self.fingerprint.is_none_or(|stored| stored == fingerprint)
     }
@@ -90,19 +90,19 @@ pub(super) struct IdempotencyCache(Mutex<CompletedWrites>);
 #[derive(Default)]
 struct CompletedWrites {
     by_id: HashMap<WriteId, (CompletedWrite, Moment)>,
-    /// In the order in which they came.
+    /// The IDs in insertion order, for expiry and eviction.
     order: VecDeque<(WriteId, Moment)>,
 }
 
 impl IdempotencyCache {
-    /// What came of this write, if it was done before.
+    /// Returns the outcome of an earlier write with the same key and idempotency key.
     pub(super) fn get(&self, key: &Key, idempotency_key: &Arc<str>, now: Moment) -> Option<CompletedWrite> {
         let writes = self.0.lock();
         let (done, at) = writes.by_id.get(&(key.clone(), idempotency_key.clone()))?;
         (now.since(*at) < OUTCOME_TTL).then_some(*done)
     }
 
-    /// Remembers what came of a write at that moment.
+    /// Stores the outcome of a write that completed at time `at`.
     pub(super) fn insert(&self, key: &Key, idempotency_key: &Arc<str>, done: CompletedWrite, at: Moment) {
         let id = (key.clone(), idempotency_key.clone());
         let mut writes = self.0.lock();
@@ -115,14 +115,14 @@ impl IdempotencyCache {
             && (writes.order.len() > OUTCOMES_MAX || at.since(*first) >= OUTCOME_TTL)
         {
             let Some((id, first)) = writes.order.pop_front() else { break };
-            // It may have been remembered anew since.
+            // Keep the entry if it has been inserted again since.
             if writes.by_id.get(&id).is_some_and(|(_, at)| *at == first) {
                 writes.by_id.remove(&id);
             }
         }
     }
 
-    /// Shows those of some keys, the latest first.
+    /// Visits the outcomes whose keys match `filter`, newest first, until `visit` returns `false`.
     pub(super) fn visit(
         &self,
         filter: impl Fn(&Key) -> bool,
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(one, WriteFingerprint::from_op(&typed));
         assert_eq!(one, WriteFingerprint::from_change(&Change::Put("1".into())));
         assert_eq!(delete, WriteFingerprint::from_change(&Change::Delete));
-        // Nodes of other versions make the same.
+        // The fingerprint must be stable across Larder versions.
         assert_eq!(one.to_bits(), 0xc8ae_f905_2fd3_5c34);
         let stored = CompletedWrite { version: None, fingerprint: WriteFingerprint::from_bits(one.to_bits()) };
         assert!(stored.matches(one) && !stored.matches(delete) && completed_with(1).matches(delete));

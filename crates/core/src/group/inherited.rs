@@ -1,6 +1,7 @@
-//! [`InheritedGuards`]: keys that their former owner was writing to their origin when their slot was claimed (rule C2).
+//! Write state that moves with a slot: write guards, leases, idempotency results and uncacheable keys (C2).
 //!
-//! Until that one reports the end, or can't any more, this node guards them as if a write of its own were under way.
+//! The previous owner may still be writing a key to the origin when its slot is claimed. The new owner guards that key
+//! as it would for a local write, until the write is reported as finished or times out.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -17,22 +18,24 @@ use crate::{
     placement::{Slot, SlotSet},
 };
 
-/// The most keys of a group that are guarded for former owners: as many as four claims bring. Others end by their writers' word alone.
+/// The maximum number of inherited guards per group, enough for four claims. Further keys rely on the invalidation that
+/// their writer sends when it finishes.
 const INHERITED_MAX: usize = 4 * GUARDS_MAX;
 
-/// How much longer than the write may take its end may take to be told.
+/// Extra time beyond the write timeout for the previous owner's report to arrive.
 const REPORT_GRACE: Duration = Duration::from_secs(1);
 
-/// How many keys of which nothing is kept go with slots one by one: as many as leave room for answers to writes. If there are more, nothing of
-/// their group is kept.
+/// How many uncacheable keys a release lists individually, leaving room for idempotency results. If there are more, the
+/// whole group becomes uncacheable for a while.
 const UNCACHEABLE_MAX: usize = REMEMBERED_MAX / 2;
 
-/// Who is told that the write of a key has ended.
+/// The keys that a previous owner is still writing, each with a channel that signals the end of the write.
 #[derive(Default)]
 pub(super) struct InheritedGuards(Mutex<HashMap<Key, oneshot::Sender<()>>>);
 
 impl Group {
-    /// Adds keys of slots that are released of which nothing is kept (rule P3). They go before all else, and take half of the room at most.
+    /// Adds to a release the keys in `slots` that must not be cached after an indeterminate write (P3). They have
+    /// priority over other state, but use at most half the space.
     pub(crate) fn export_uncacheable(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
         let GroupInner { name, uncacheable: unsettled, .. } = &*self.0;
         let (keys, mut all_left) = unsettled.matching(|key| slots.contains(Slot::of(name, key.as_bytes())), self.now());
@@ -51,14 +54,14 @@ impl Group {
                 all_left = all_left.max(left);
             }
         }
-        // One key speaks for all.
+        // A single entry with a version marks the whole group as uncacheable.
         if let Some(key) = first.filter(|_| !all_left.is_zero()) {
             *room = room.saturating_sub(name.len() + key.as_bytes().len());
             carried.write_outcomes.push(in_doubt(key, Some(Version::ZERO), all_left));
         }
     }
 
-    /// Adds what goes with slots of this group that are released, as far as there are so many bytes of `room`.
+    /// Adds the leases, write guards and idempotency results of `slots` to a release, using at most `room` bytes.
     pub(crate) fn export_write_state(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
         let GroupInner { name, leases, loads, idempotency: memory, .. } = &*self.0;
         let slot_of = |key: &Key| Slot::of(name, key.as_bytes());
@@ -76,7 +79,7 @@ impl Group {
             }
         }
         memory.visit(in_slots, now, |key, idempotency_key, CompletedWrite { version: outcome, fingerprint }, age| {
-            // That would say something else, and nobody repeats a write by it.
+            // On the wire an empty idempotency key marks an uncacheable key. No client retries with one.
             if idempotency_key.is_empty() {
                 return true;
             }
@@ -98,7 +101,7 @@ impl Group {
         });
     }
 
-    /// Takes what came with slots of this group.
+    /// Imports an idempotency result or an uncacheable key from the previous owner.
     pub(crate) fn import_write_outcome(&self, report: &PastWrite) {
         let PastWrite { key, idempotency_key, version: outcome, fingerprint, age, .. } = report;
         let (GroupInner { idempotency: memory, uncacheable: unsettled, .. }, now) = (&*self.0, self.now());
@@ -113,7 +116,7 @@ impl Group {
         }
     }
 
-    /// Guards a key that its former owner is writing, until that one says that it has ended, or `hard_timeout` has passed.
+    /// Guards a key until its previous owner reports that its write has finished, or `hard_timeout` elapses.
     pub(crate) fn inherit_guard(&self, key: &Key) {
         let GroupInner { inherited_guards: inherited, loads, .. } = &*self.0;
         let mut keys = inherited.0.lock();
@@ -121,46 +124,46 @@ impl Group {
             return;
         }
         let Some(mut writer) = loads.write(key) else { return };
-        // Who claims the slot from this node guards the key in turn.
+        // If the slot moves again, the next owner must inherit the guard too.
         writer.begin_commit(|| true);
         let (done_tx, report) = oneshot::channel();
         keys.insert(key.clone(), done_tx);
         let (group, key, wait) = (self.clone(), key.clone(), self.config().hard_timeout + REPORT_GRACE);
         tokio::spawn(async move {
-            // Told or not: what was loaded meanwhile was not kept, and nothing of it can be under way at the origin any more.
+            // A timeout is as good as a report: the write can no longer be running at the origin, and no load was
+            // cached meanwhile.
             drop(timeout(wait, report).await);
             writer.turn().await;
             writer.end(|| {
                 group.0.store.remove(key.as_bytes());
-                // The former owner holds what was there before the write, and the next writer must not take that over.
+                // The previous owner still caches the old value, which the next writer must not fetch.
                 group.add_tombstone(&key, Slot::of(group.name(), key.as_bytes()));
             });
             let mut keys = group.0.inherited_guards.0.lock();
-            // Another claim may have brought the key anew.
+            // A later claim may have installed a new guard for the same key.
             if keys.get(&key).is_some_and(oneshot::Sender::is_closed) {
                 keys.remove(&key);
             }
         });
     }
 
-    /// A key need not be guarded for its former owner.
+    /// Cancels the inherited guard on `key`.
     pub(crate) fn cancel_inherited_guard(&self, key: &Key) {
-        // Who waits to be told sees that nobody will.
+        // Dropping the sender wakes the task that holds the guard.
         self.0.inherited_guards.0.lock().remove(key);
     }
 
-    /// Whether a key is guarded for its former owner.
     #[cfg(test)]
     pub(super) fn has_inherited_guard(&self, key: &Key) -> bool {
         self.0.inherited_guards.0.lock().get(key).is_some_and(|done_tx| !done_tx.is_closed())
     }
 
-    /// The former owner of a key has ended its write of it. If it knows what came of that, a repetition under this idempotency key is not done
-    /// again; else nothing of the key is kept for a while (rule P3).
+    /// Releases the guard after the previous owner has finished its write. If the outcome is known, the idempotency key
+    /// deduplicates retries. Otherwise the key is not cached for a while (P3).
     pub(super) fn finish_inherited_write(&self, key: &Key, outcome_key: Option<Arc<str>>) {
         let GroupInner { inherited_guards: inherited, idempotency: memory, uncacheable: unsettled, node, .. } =
             &*self.0;
-        // In this order: who waits for the end goes by it.
+        // Record the outcome before releasing the guard, because the waiting requests depend on it.
         match outcome_key {
             Some(outcome_key) => {
                 let done = CompletedWrite { version: Some(node.next_version()), fingerprint: None };
@@ -169,7 +172,7 @@ impl Group {
             None => unsettled.add(key, self.now(), self.config().hard_timeout),
         }
         if let Some(done_tx) = inherited.0.lock().remove(key) {
-            // If it has waited long enough already, it is gone.
+            // The guard's task may have timed out already.
             let _gone = done_tx.send(());
         }
     }

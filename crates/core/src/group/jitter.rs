@@ -1,4 +1,4 @@
-//! [`Jitter`]: chance for ttls, which are drawn for each value: without a lock.
+//! [`Jitter`]: a lock-free random number generator for per-value ttl jitter.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -7,7 +7,7 @@ use std::{
 
 use super::Group;
 
-/// Steps of this length meet every number once before one comes again, and neighbours lie far apart (SplitMix64).
+/// The SplitMix64 increment. It visits every `u64` once per cycle and keeps consecutive states far apart.
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 pub(super) struct Jitter(AtomicU64);
@@ -17,7 +17,7 @@ impl Jitter {
         Self(AtomicU64::new(seed))
     }
 
-    /// A number from 0 to 1.
+    /// Returns a random number from 0 to 1.
     pub(super) fn next_fraction(&self) -> f64 {
         let mut bits = self.0.fetch_add(STEP, Ordering::Relaxed);
         bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -27,8 +27,8 @@ impl Jitter {
 }
 
 impl Group {
-    /// A ttl of the group or of its origin, shortened at random, so that values that came together don't expire together. A ttl that a
-    /// client gave is exact, and doesn't come here.
+    /// Randomly shortens the group's or origin's ttl, so that values loaded together do not expire together. Not used
+    /// for a ttl that a client supplied.
     pub(super) fn jittered(&self, ttl: Duration) -> Duration {
         let share = self.0.settings.get().ttl_jitter;
         if share == 0.0 {

@@ -1,11 +1,10 @@
-//! [`LeaseTable`]: to whom the owner of a key has lent copies, and until when (rules L1 and L2).
+//! [`LeaseTable`]: the owner's record of which peers hold hot copies, and until when (L1, L2).
 //!
-//! They stand apart from the entries, whose eviction they survive. A write is acknowledged once every copy is gone: revoked, or
-//! run out.
+//! Leases are stored separately from entries so that they survive eviction. A write is acknowledged only after every
+//! lease on its key is revoked or has expired.
 //!
-//! A key's hash names one row of the table. Whoever grants, looks up or ends a lease locks that row and looks through its few keys:
-//! a grant drops those whose leases have ended as it passes, so that the table needs no sweep, and refusing one where a row is full costs
-//! no more than granting.
+//! Each operation locks and scans the one small bucket that the key hashes to. A grant also removes the bucket's
+//! expired leases, so the table needs no sweep, and a refusal costs no more than a grant.
 
 use std::{hash::BuildHasher, sync::Arc};
 
@@ -21,22 +20,24 @@ use crate::{
 
 const BUCKET_COUNT: usize = 1_024;
 
-/// The most keys of a row that are lent at a time: 16,384 of a group, which take 2 MB. [`HotKeySketch`](super::demand) tracks half as
-/// many, so that a row is full only while many hot keys are replaced by others, or where nearly all that are tracked are hot.
+/// The maximum number of leased keys per bucket, for a total of 16,384 keys (2 MB) per group.
+/// [`HotKeySketch`](super::demand) tracks half as many, so a bucket fills up only if the hot set changes quickly or
+/// nearly all tracked keys are hot.
 const BUCKET_LEN_MAX: usize = 16;
 
-/// The most holders of a key that are told apart. With more, all members count as holders: asking each of a large cluster costs a
-/// write no more than keeping their names does.
+/// How many holders of a key are tracked by name. Beyond this, every member counts as a holder: broadcasting the
+/// revocation then costs no more than tracking the names.
 const HOLDERS_MAX: usize = 8;
 
-/// Of a key that was lent.
+/// The outstanding hot copies of one key.
 #[derive(Clone, Debug)]
 pub(super) struct KeyLease {
-    /// Who holds copies; `None`: more than are told apart.
+    /// The peers that hold a copy, or `None` if there are too many to track.
     pub(super) holders: Option<SmallVec<[Arc<str>; 2]>>,
-    /// When the last one ends.
+    /// When the last copy expires.
     pub(super) expires_at: Moment,
-    /// How many members had left when the first was granted: if any has left since, it can't be asked any more.
+    /// The number of departed members at the first grant. If it has grown, a holder may have left and cannot confirm a
+    /// revocation.
     pub(super) departures: u64,
 }
 
@@ -61,8 +62,8 @@ impl LeaseTable {
         self.buckets[self.hasher.hash_one(key.as_bytes()) as usize % BUCKET_COUNT].lock()
     }
 
-    /// Lends a copy until `expires_at`, if `is_allowed` agrees; it is asked under the lock under which the key's lease is
-    /// [collected](Self::export) for a node that claims the slot. Returns whether it is lent.
+    /// Grants `holder` a lease if `is_allowed` agrees and there is room, and returns whether it did. The check runs
+    /// under the bucket lock, so it cannot race with the [export](Self::export) of leases to a claimer.
     pub(super) fn grant(
         &self,
         key: &Key,
@@ -98,7 +99,7 @@ impl LeaseTable {
         true
     }
 
-    /// The key's lease, if one is out.
+    /// Returns the unexpired lease on `key`, if any.
     pub(super) fn get(&self, key: &Key, now: Moment) -> Option<KeyLease> {
         self.lock_bucket(key)
             .iter()
@@ -106,17 +107,17 @@ impl LeaseTable {
             .map(|(_, lease)| lease.clone())
     }
 
-    /// Whether a copy of the key is out.
+    /// Returns whether `key` has an unexpired lease.
     pub(super) fn is_leased(&self, key: &Key, now: Moment) -> bool {
         self.lock_bucket(key).iter().any(|(leased_key, lease)| leased_key == key && now < lease.expires_at)
     }
 
-    /// All copies of a key are gone.
+    /// Removes the lease on `key`, after all its copies were revoked or have expired.
     pub(super) fn remove(&self, key: &Key) {
         self.lock_bucket(key).retain(|(leased_key, _)| leased_key != key);
     }
 
-    /// Adds the leases on keys of some slots to what goes with these.
+    /// Records in a release which of `slots` have leases, and when the last one expires.
     pub(super) fn export(
         &self,
         slots: &SlotSet,

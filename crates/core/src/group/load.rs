@@ -1,4 +1,4 @@
-//! Loads: what a flight to the origin does, as the key's owner or in its place.
+//! Loads keys from the origin, as their owner or as a stand-in.
 
 use std::{
     pin::{Pin, pin},
@@ -31,56 +31,57 @@ use crate::{
     view::KeyRoute,
 };
 
-/// How long callers may join a load at least whose key is being claimed: they come in bursts.
+/// The minimum time that a load stays open to new callers while its slot is being claimed, so that a burst shares one
+/// load.
 const JOIN_WINDOW_MIN: Duration = Duration::from_millis(50);
 
-/// In which part a node loads.
+/// The role in which a node loads a key. It determines how long the value is cached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LoadRole {
-    /// The key's owner: keeps the value as long as the group says.
+    /// The key's owner, which caches the value for the full ttl.
     Owner,
-    /// The stand-in of an owner that can't be reached: keeps it for `hot_lease` at most (rule S1).
+    /// The stand-in for an unreachable owner, which caches the value for at most `hot_lease` (S1).
     StandIn,
-    /// Asked for a key that isn't its own, over a transport whose askers can't be told so: keeps nothing.
+    /// A non-owner that received the request over a transport without redirects. It caches nothing.
     NonOwner,
 }
 
-/// A flight to the origin that is led here.
+/// A new flight to the origin whose load has yet to run.
 pub(super) struct PendingLoad {
     pub(super) leader: Leader<FlightResult>,
     pub(super) key: Key,
     pub(super) slot: Slot,
 }
 
-/// What a flight's work brings.
+/// The outcome of a load, before it is cached and delivered to the waiters.
 enum LoadOutcome {
-    /// Its end.
+    /// A final result, with nothing to cache.
     Finished(FlightResult),
-    /// What the node that had the slot before held.
+    /// An entry from the slot's previous owner.
     FromHandoff(TransferredEntry),
-    /// That this node is gone, and nobody else has the value.
+    /// The previous owner has departed and had the only copy.
     Lost,
-    /// What its owner has taken down and the origin does not have yet.
+    /// An unflushed write-behind record.
     FromRecord(LoadStart, Record),
-    /// What another node that may load the key had loaded.
+    /// A value that a peer had already loaded under the load lock.
     FromPeer(TransferredEntry),
-    /// What the origin said.
+    /// The origin's response.
     FromOrigin(LoadStart, Result<OriginValue, Error>),
 }
 
-/// When a load began, on both clocks.
+/// When a load started, on the monotonic and the hybrid clock.
 #[derive(Clone, Copy)]
 pub(super) struct LoadStart {
     pub(super) moment: Moment,
     pub(super) timestamp: HybridTime,
-    /// Until when what it brings may be answered with.
+    /// The loaded value must not be served after this time.
     valid_until: Moment,
-    /// How often [marks were raised](Group::mark_epoch) before.
+    /// The value of [`Group::mark_epoch`] when the load started.
     mark_epoch: u64,
 }
 
 impl Group {
-    /// Joins the load of a key, or leads one.
+    /// Joins the load of `key` that is in flight, or starts a new one.
     pub(super) fn join_load(
         &self,
         key: &Key,
@@ -96,10 +97,10 @@ impl Group {
         Ok(joined)
     }
 
-    /// Loads a key anew while `hit` is served, unless that is under way.
+    /// Reloads `key` in the background while `hit` is served, unless a load is already in flight.
     pub(super) fn refresh_in_background(&self, key: &[u8], hit: &Hit) {
         let Ok(key) = Key::copy_from(key) else { return };
-        // Each hit would begin another one in vain.
+        // During a backoff, every hit would otherwise start a load that is rejected.
         if self.0.origin.as_ref().is_some_and(|origin| origin.would_reject(&key)) {
             return;
         }
@@ -108,28 +109,30 @@ impl Group {
             let pending = PendingLoad { leader, key, slot: hit.meta().slot };
             let load = self.boxed_load(pending, LoadRole::Owner, Some(hit.meta().load_start));
             tokio::spawn(async move {
-                // A refresh is an ordinary flight; this is the one who waits for it.
+                // A flight without waiters is abandoned, so the refresh acts as its own waiter.
                 let _served_from_the_store = tokio::join!(load, waiter.wait());
             });
         }
     }
 
-    /// A load for a task of its own. In a box, as a task moves its future several times, and this one is several kilobytes long.
+    /// Boxes a load for spawning. The future is several kilobytes large, and spawning moves it several times.
     fn boxed_load(&self, pending: PendingLoad, role: LoadRole, replaces: Option<HybridTime>) -> BoxFuture<'static, ()> {
         Box::pin(self.clone().load(pending, role, replaces))
     }
 
-    /// A flight's work: clearance, the slot's claim, a second look, the node that had the slot before, the load's lock, the origin, the
-    /// landing.
-    /// `replaces` is the load start of the value that this load is to renew, if it is to renew one that is still fresh.
+    /// Runs a load. Waits for clearance and for the slot's claim, checks the store again, tries the previous owner,
+    /// takes the load lock, calls the origin, and completes the flight.
+    ///
+    /// For a refresh, `replaces` is the load start of the cached value.
     async fn load(self, pending: PendingLoad, role: LoadRole, replaces: Option<HybridTime>) {
         let PendingLoad { leader, key, slot } = pending;
         let (started_at, mark_epoch) = (self.now(), self.mark_epoch());
         let pause_count = self.0.node.doubt_count();
-        // Let go after the landing, so that who has it next finds what landed.
+        // Released only after the flight completes, so that the lock's next holder finds the value.
         let mut lock = None;
         let mut coverage = None;
-        // Others may write the key meanwhile: callers that come later than a lease load it anew.
+        // Unless this node is the active owner, it can miss writes. Callers that arrive more than a lease later must
+        // start a new load.
         let lease = self.0.settings.get().hot_lease;
         let seal_at = match role {
             LoadRole::Owner
@@ -140,7 +143,7 @@ impl Group {
             LoadRole::Owner => Some(Instant::now() + lease.max(JOIN_WINDOW_MIN)),
             LoadRole::StandIn | LoadRole::NonOwner => Some(Instant::now() + lease),
         };
-        // In their place from the start: this future is moved with all that it awaits, and each that takes another by value has it twice.
+        // Pin the futures in place. Passing one by value would store it twice and enlarge this future.
         let prepared = {
             let work = pin!(async {
                 let latest_deadline = leader.deadline().unwrap_or_else(Instant::now);
@@ -149,7 +152,7 @@ impl Group {
                         return Err(LoadOutcome::Finished(self.fail_flight(error)));
                     }
                     self.0.node.wait_until_claimed(slot).await;
-                    // What may be elsewhere is not "not found".
+                    // Wait for the claim instead of reporting "not found": the previous owner may have the value.
                     if !self.has_origin() && self.0.node.phase(slot, key.as_bytes()) == SlotPhase::ReadOnly {
                         self.0.node.wait_until_active(slot, key.as_bytes()).await;
                     }
@@ -165,10 +168,11 @@ impl Group {
                 if let Some(result) = self.recheck_before_load(&key, slot, role, replaces) {
                     return Err(LoadOutcome::Finished(result));
                 }
-                // Before anybody else is asked (rule B3).
+                // An unflushed record is authoritative, so check it before any peer or the origin (B3).
                 let start = self.stamp_load_start();
                 match self.read_record(&key).await {
-                    // One that was kept for another has been overtaken: whoever had it told the owner of it.
+                    // A replica that was stored for a different owner may be outdated: the current owner has taken that
+                    // record over.
                     Ok(Some(record))
                         if coverage.as_ref().is_some_and(|coverage| !coverage.is_pending_replica(&record)) =>
                     {
@@ -181,7 +185,7 @@ impl Group {
                 if role == LoadRole::Owner && replaces.is_none() {
                     match self.peek_previous_owner(&key, slot).await {
                         PeekResult::Found(transferred) => return Err(LoadOutcome::FromHandoff(transferred)),
-                        // What may be elsewhere is not "not found".
+                        // The previous owner may have the value, so "not found" could be wrong.
                         PeekResult::Unknown | PeekResult::Unreachable if !self.has_origin() => {
                             let message = "the node that had the key before does not say what it has: try again";
                             return Err(LoadOutcome::Finished(self.fail_flight(unreachable_error(message))));
@@ -195,7 +199,7 @@ impl Group {
                     }
                 }
                 if !self.has_origin() {
-                    // If something is held all the same, it did not count when this node looked, as it may have stood still: it looks anew.
+                    // A fresh entry here was skipped above because this node may have been paused. Retry the lookup.
                     let is_cached = self.peek_main(&key).is_some_and(|hit| self.now() < hit.meta().fresh_until);
                     let result =
                         if is_cached { FlightResult::Reroute } else { FlightResult::Fetched(self.not_found_value()) };
@@ -209,11 +213,11 @@ impl Group {
                     Ok(None) => {}
                     Ok(Some(locked)) => {
                         let locked = lock.insert(locked);
-                        // Whoever had it before may have brought the value here, or elsewhere.
+                        // The lock's previous holder may have loaded the value, on this node or on a peer.
                         if let Some(result) = self.recheck_before_load(&key, slot, role, replaces) {
                             return Err(LoadOutcome::Finished(result));
                         }
-                        // What another has loaded since may be older than what this node has copies of.
+                        // A peer's value may be older than this node's cached entry or replicas.
                         if replaces.is_none()
                             && coverage.is_none()
                             && let Some(found) = self.peek_recent_loaders(&key, slot, locked, started_at).await
@@ -232,12 +236,14 @@ impl Group {
         let outcome = match prepared {
             None => None,
             Some(Err(early_outcome)) => Some(early_outcome),
-            // Later callers join this load, and its value is kept, also if all have left for whom it was begun. A load under a lock ends with its callers.
+            // From here on the load stays joinable and its value is cached, even if all its callers cancel. A load
+            // under a load lock is still abandoned with its last caller.
             Some(Ok(_)) if lock.is_none() && !leader.keep_alive() => None,
             Some(Ok(permit)) => {
                 let until = coverage.as_ref().map_or(Moment::NEVER, |coverage| coverage.until);
                 let start = LoadStart { valid_until: until, ..self.stamp_load_start() };
-                // The origin goes on if everybody leaves, and so does this: else it would have more to do than it is allowed.
+                // The origin keeps working if all callers cancel, so keep waiting and hold the permit. Otherwise its
+                // concurrency limit would be exceeded.
                 let request = pin!(async {
                     let mut request = pin!(self.load_from_origin(permit, &key));
                     tokio::select! {
@@ -260,7 +266,7 @@ impl Group {
             Some(LoadOutcome::Finished(result)) => leader.complete(|attached| verify(result, attached)),
             Some(LoadOutcome::FromHandoff(transferred)) => {
                 leader.complete(|attached| {
-                    // Where there is no origin, it is known exactly how old the value is.
+                    // Without an origin the value's age is exact, so it cannot escape an invalidation mark.
                     let attached = attached && (mark_epoch == self.mark_epoch() || !self.has_origin());
                     let result = self.complete_from_handoff(&key, slot, transferred, attached);
                     verify(result, attached)
@@ -292,8 +298,9 @@ impl Group {
         }
     }
 
-    /// What a flight comes to, if this node could prove to the end that it has the key, where the group demands it (rule A2), and, as
-    /// a stand-in, had all that was written: whoever joined it did so before (rule S1).
+    /// Turns a fetched value into an error if this node may no longer serve it. The owner in a strong group still needs
+    /// its proof (A2), and a stand-in still needs a complete set of records (S1). One check covers all waiters, since
+    /// they joined earlier.
     fn verify_authority(
         &self,
         slot: Slot,
@@ -312,14 +319,14 @@ impl Group {
         }
     }
 
-    /// What a group without an origin finds where there is nothing.
+    /// Returns the "not found" result of a group without an origin.
     pub(super) fn not_found_value(&self) -> FetchedValue {
         let load_start = self.0.node.next_version().reading();
         let (value, version, fresh_until) = (None, None, Moment::NEVER);
         FetchedValue { value, version, load_start, fresh_until, source: Source::Origin, stored: false }
     }
 
-    /// What the origin has of a key. It is asked to the end, also if this is dropped.
+    /// Reads `key` from the origin, bypassing the cache. The request runs to completion even if this future is dropped.
     pub(super) async fn read_uncached(&self, key: &Key, deadline: Instant) -> Result<Option<Value>, Error> {
         let permit = self.acquire_load_permit(self.admit_load(key)?, deadline).await?;
         let (group, key) = (self.clone(), key.clone());
@@ -331,19 +338,19 @@ impl Group {
             .map_err(Error::without_origin_backoff)
     }
 
-    /// Whether the origin may be asked for a key, which it may not for a moment if that failed.
+    /// Rejects the load if the key or the origin is backing off after failures.
     fn admit_load(&self, key: &Key) -> Result<LoadAdmission, Error> {
         self.0.origin.as_ref().map_or(Ok(LoadAdmission::Load), |origin| origin.admit(key))
     }
 
-    /// Waits for its turn to load something, for callers that have time until then.
+    /// Waits for an origin permit until `deadline`, but no longer than `hard_timeout`.
     async fn acquire_load_permit(&self, admitted: LoadAdmission, deadline: Instant) -> Result<LoadPermit, Error> {
         let Some(origin) = &self.0.origin else { return Err(unreachable_error("the group has no origin")) };
         let hard_deadline = Instant::now() + self.0.settings.get().hard_timeout;
         origin.acquire_load_permit(admitted, deadline.min(hard_deadline)).await
     }
 
-    /// The same for a flight. Callers that joined it meanwhile may have more time than those before.
+    /// Waits for an origin permit for a flight, retrying if a caller with a later deadline has joined.
     async fn acquire_flight_permit(
         &self,
         admitted: LoadAdmission,
@@ -367,7 +374,7 @@ impl Group {
         origin.load(permit, key, self.value_to_revalidate(key), context).await
     }
 
-    /// Loads the keys of several flights, in batches as large as the loader takes.
+    /// Spawns the loads of several flights, in the largest batches that the loader accepts.
     pub(super) fn spawn_loads(&self, mut batch: Vec<PendingLoad>) {
         let len_max = self.0.origin.as_ref().map_or(1, |origin| origin.batch_len_max().max(1));
         while !batch.is_empty() {
@@ -381,15 +388,15 @@ impl Group {
         }
     }
 
-    /// What [`load`](Self::load) does, for several flights in one request.
+    /// Like [`load`](Self::load), but serves several flights with one origin request.
     async fn run_batch_load(self, batch: Vec<PendingLoad>) {
-        // If this node stood still, others may have acted for these keys: what it knows of them counts from here on.
+        // If this node was paused, peers may have taken over these keys. Check before relying on local state.
         self.0.node.confirm_membership().await;
         let pause_count = self.0.node.doubt_count();
-        // Where one key is admitted as a probe, the others go along: it is one request.
+        // The batch is one request, so a key that is admitted as a probe admits the rest.
         let (mut ready, mut admitted) = (Vec::with_capacity(batch.len()), LoadAdmission::Load);
         for pending in batch {
-            // One that has to wait for clearance, or to look elsewhere first, would hold up all others: it goes on its own.
+            // A key that must wait or check another source first would delay the batch, so it is loaded separately.
             let is_locked = self.0.settings.get().load_lock != LoadLock::Off;
             let is_settled = self.0.node.is_settled_at(pending.slot)
                 && self.is_proven(pending.slot)
@@ -442,7 +449,7 @@ impl Group {
         }
     }
 
-    /// What [`load_from_origin`](Self::load_from_origin) does, for several flights in one request.
+    /// Like [`load_from_origin`](Self::load_from_origin), but loads several keys in one request.
     async fn load_many_from_origin(
         &self,
         permit: LoadPermit,
@@ -458,16 +465,17 @@ impl Group {
         origin.load_many(permit, &keys, context).await
     }
 
-    /// Whether a load may have read what is being written to the origin right now. That has a version already, which the store gets with the end
-    /// of the write: a caller that was told another could not make a write depend on it. So who waits looks again, and waits for the write.
+    /// Returns whether a load may have read the value of a write-through that is still in flight. The load would report
+    /// a different version than the write, which breaks compare-and-set. Its waiters must retry and wait for the write
+    /// instead.
     fn may_have_raced_with_write(&self, key: &Key, loaded: &Result<OriginValue, Error>) -> bool {
         let found = matches!(loaded, Ok(OriginValue { value: Some(_), .. }));
         found && self.writes_through() && self.0.loads.is_committing(key)
     }
 
-    /// This node is about to answer as the owner of what it has loaded since its [`doubt_count`](crate::Node::doubt_count) were so many (rule A1).
-    /// If it has not been sure all the time that it is, others may have acted in its place, and who joined the load meanwhile has to look for
-    /// the owner again. Whether it was not: somebody else may have found that out before this load ended.
+    /// Confirms that this node is still a member before it serves a loaded value (A1). Returns whether it may have been
+    /// paused since [`doubt_count`](crate::Node::doubt_count) was sampled, even if another task noticed first. If so, a
+    /// peer may have replaced it, and waiters may have to look up the owner again.
     async fn check_for_pause(&self, pause_count: u64) -> bool {
         let node = &self.0.node;
         let is_confirmed = node.contact().is_confirmed(|| self.now());
@@ -477,11 +485,15 @@ impl Group {
         !is_confirmed || node.doubt_count() != pause_count
     }
 
-    /// Why there is nothing to load after all, if so.
+    /// Checks the ownership and the store again, and returns the flight's result if no load is needed. The second
+    /// lookup covers this race:
     ///
-    /// The second look in the store: between this caller's first look and its boarding, another flight may have landed. And
-    /// the look at the view comes after the boarding, so that a change of owner either shows here or finds this flight in
-    /// the table and detaches it.
+    /// 1. Caller A misses the store while B's load is in flight.
+    /// 2. B's load stores the value and leaves the flight table.
+    /// 3. A finds no flight and starts a new one.
+    ///
+    /// Ownership is checked after the flight is in the table, so a view change is either visible here or detaches the
+    /// flight.
     pub(super) fn recheck_before_load(
         &self,
         key: &Key,
@@ -506,7 +518,7 @@ impl Group {
         }
         let tier = match role {
             LoadRole::Owner => Tier::Main,
-            // What has been written since is in a record.
+            // The record may be newer than the stand-in's cached copy.
             LoadRole::StandIn if self.newest_record_version(key).is_some() => return None,
             LoadRole::StandIn => Tier::StandIn,
             LoadRole::NonOwner => return None,
@@ -537,14 +549,14 @@ impl Group {
         }
     }
 
-    /// What the store holds of the key, for an origin that can say that nothing changed.
+    /// Returns the cached value of `key` if it has a validator, so that the origin can reply "unchanged".
     fn value_to_revalidate(&self, key: &Key) -> Option<Value> {
         let hit = self.0.store.peek(key.as_bytes(), self.now())?;
         hit.into_value().filter(|value| value.validator().is_some())
     }
 
-    /// The end of a load: decides what is kept, keeps it, and says what the waiters get. Runs in one step with the end of the
-    /// flight: `attached` says that nothing has overtaken the key until then.
+    /// Caches the origin's response if allowed, and returns the result for the waiters. Runs atomically with the
+    /// completion of the flight. `attached` is false if a write or view change has superseded the load.
     fn complete_from_origin(
         &self,
         key: &Key,
@@ -562,17 +574,18 @@ impl Group {
         };
         self.0.stats.loads.of(source(role)).add(1);
         let cached = self.0.store.peek(key.as_bytes(), self.now()).filter(|hit| hit.meta().tier == Tier::Main);
-        // A load that brings the same bytes keeps the version (rule V3), also where the origin says more of them than a writer did.
+        // A load that returns the same bytes keeps the old version, even if the origin adds metadata (V3).
         let same = cached.filter(|hit| hit.bytes() == value.as_deref());
         let version = match same {
             Some(hit) => hit.meta().version,
             None if attached => self.0.node.next_version(),
-            // A write may have replaced what was read, and has a greater version.
+            // Use the load's start time, so that a write that superseded the load has the greater version.
             None => Version::new(start.timestamp, self.0.node.identity().incarnation()),
         };
         let ttl = self.effective_ttl(role, value.is_some(), ttl.map(|ttl| self.jittered(ttl)));
         let fresh_until = ttl.map_or(Moment::NEVER, |ttl| start.moment + ttl).min(start.valid_until);
-        // The tags of a value tell whether a mark that was raised since the load began makes it void. "Not found" has no tags.
+        // A value's tags show whether an invalidation during the load applies to it. "Not found" has no tags, so any
+        // invalidation may apply.
         let can_check_marks = value.is_some() || start.mark_epoch == self.mark_epoch();
         let keep = attached
             && can_check_marks
@@ -590,7 +603,7 @@ impl Group {
             matches!(self.0.store.insert(key.as_bytes(), value.clone(), meta), Inserted::Stored)
         };
         if attached && role == LoadRole::Owner && !stored {
-            // What this load has overtaken must not be served as stale later.
+            // The old entry is superseded and must not be served stale later.
             self.0.store.remove(key.as_bytes());
         }
         FlightResult::Fetched(FetchedValue {
@@ -603,7 +616,8 @@ impl Group {
         })
     }
 
-    /// How long what was loaded is fresh, from the start of its load; `None`: without an end. A ttl that was `explicit_ttl` for the key counts as it is.
+    /// Returns how long a value is fresh from the start of its load, or `None` if it never expires. An explicit ttl
+    /// overrides the group's and is not jittered here.
     pub(super) fn effective_ttl(
         &self,
         role: LoadRole,
@@ -630,8 +644,8 @@ pub(super) fn source(role: LoadRole) -> Source {
     }
 }
 
-/// Does a flight's work; nobody joins it later than `seal_at`. Where this node is not the key's owner, what it brings may be as old as its
-/// beginning, and this node doesn't hear of what is written meanwhile: it closes after `hot_lease` (rule S1).
+/// Runs `work`, and seals the flight if it is still running at `seal_at`. A node that is not the owner sees no writes,
+/// so this keeps late callers from getting a value older than `hot_lease` (S1).
 async fn run_and_seal_at<T>(
     seal_at: Option<Instant>,
     leader: &Leader<FlightResult>,

@@ -1,13 +1,14 @@
-//! Load locks: one load of a key in the whole cluster, also while nodes disagree on who owns it.
+//! Load locks: at most one load of a key in the cluster, even while nodes disagree about its owner.
 //!
-//! Among nodes that share a view a flight is enough. Where views differ, two nodes may take themselves for a key's owner, and each would
-//! load it. With `load_lock` the loader takes the key's lock first, and then looks whether another has loaded the key meanwhile: in its own store,
-//! and at who had the lock before, or who else may. The lock is let go once the value is in the store, so that whoever has it next finds it.
+//! Flights are enough while all nodes share a view. When views differ, two nodes may both load a key as its owner. With
+//! `load_lock`, a node first takes a cluster-wide lock on the key. It then looks for the value in its own store and on
+//! the lock's previous holder, or on other likely peers. It releases the lock after storing the value, so that the next
+//! holder finds it.
 //!
-//! What another node holds was loaded under another view, and writes that this node acknowledged may be later. So nothing is taken that
-//! is older than `hot_lease` was when the flight began: that is how old an answer may be while views differ.
+//! A peer's value was loaded under another view and may predate writes that this node acknowledged. It is accepted only
+//! if it was at most `hot_lease` old when the flight started, which is the staleness allowed while views differ.
 //!
-//! A lock service that is away costs loads and no answers, unless the group is strict about it.
+//! If the lock service is unavailable, loads proceed without the lock, unless the group uses [`LoadLock::Strict`].
 
 use std::{
     sync::{
@@ -31,28 +32,28 @@ use crate::{
     stats::{LoadLockResult, Source},
 };
 
-/// How long a load's lock lasts if its node vanishes: the shortest that Consul grants.
+/// How long a load lock outlives a crashed holder. This is Consul's minimum.
 const LOAD_LOCK_TTL: Duration = Duration::from_secs(10);
 
-/// How long the lock service may take to answer, beyond what it is to wait: it is asked for every load.
+/// How long the lock service may take to respond, on top of the requested wait. Kept short because every load calls it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// For how long a lock service that failed is not asked, where loads go on without it: else each would wait for it.
+/// How long non-strict loads skip the lock service after it fails, so that they do not each wait for a timeout.
 const BYPASS_DURATION: Duration = Duration::from_secs(1);
 
-/// How long who may have the value is waited for: it has only to look.
+/// How long to wait for a peer that may have the value. It only has to check its store.
 const PEEK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The same for who had the lock before, and has it most likely: long enough for a link to be made.
+/// How long to wait for the lock's previous holder. It probably has the value, so this allows time to connect.
 const HOLDER_PEEK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The most nodes that are asked where it is not known who had the lock before: with more members, some are not.
+/// The maximum number of peers to query when the lock's previous holder is unknown.
 const PEEKS_MAX: usize = 8;
 
-/// The longest name and address of a node that a lock is told, in bytes.
+/// The maximum size in bytes of the holder's name and address stored with a lock.
 const NOTE_LEN_MAX: usize = 1_024;
 
-/// Whether loads are made under a lock.
+/// Whether each load takes a cluster-wide lock on its key.
 ///
 /// ```
 /// use larder_core::group::LoadLock;
@@ -61,20 +62,20 @@ const NOTE_LEN_MAX: usize = 1_024;
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum LoadLock {
-    /// They are not.
+    /// Loads take no lock.
     #[default]
     Off,
-    /// They are, and go on without one where the lock service is away.
+    /// Loads take the lock, but proceed without it if the lock service is unavailable.
     On,
-    /// They are, and fail where the lock service is away.
+    /// Loads take the lock, and fail if the lock service is unavailable.
     Strict,
 }
 
-/// What a group knows of the lock service.
+/// A group's handle on the lock service.
 pub(super) struct LoadLocks {
-    /// What locks are taken by, once the node was told.
+    /// The lock client, once the node has been given one.
     locks: Arc<OnceLock<Locks>>,
-    /// It is not asked until then, in nanoseconds of the clock.
+    /// Non-strict loads skip the service until this time, in nanoseconds on the node's clock.
     bypass_until: AtomicU64,
 }
 
@@ -84,11 +85,11 @@ impl LoadLocks {
     }
 }
 
-/// A lock that a load has.
+/// An acquired load lock, released on drop.
 pub(super) struct LoadLockGuard(LockGuard);
 
 impl Group {
-    /// Takes the lock of a key for its load. `None`: it is to go on without one.
+    /// Acquires the load lock for `key`. Returns `None` if the load should proceed without one.
     pub(super) async fn acquire_load_lock(&self, key: &Key) -> Result<Option<LoadLockGuard>, Error> {
         let GroupInner { load_locks, settings, stats, .. } = &*self.0;
         let (load_lock, hard_timeout) = {
@@ -126,7 +127,8 @@ impl Group {
         Err(Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1)))
     }
 
-    /// Takes the lock, within the time that another's load may take. `Err(None)`: nobody keeps locks here.
+    /// Requests the lock, waiting as long as another node's load may take. Returns `Err(None)` if no lock service is
+    /// configured.
     async fn request_lock(&self, key: &Key, hard_timeout: Duration) -> Result<LockGuard, Option<Error>> {
         let Some(locks) = self.0.load_locks.locks.get() else { return Err(None) };
         let acquire = async |wait| {
@@ -135,7 +137,7 @@ impl Group {
             let timeout_error = |_| Error::new(ErrorKind::OwnerUnreachable, "the lock service does not answer");
             timeout(wait + RESPONSE_TIMEOUT, lock.try_acquire()).await.map_err(timeout_error)?
         };
-        // Without a wait at first: a service that can't grant any says so at once.
+        // Try without waiting first, so that an unavailable service fails fast.
         if let Some(guard) = acquire(Duration::ZERO).await.map_err(Some)? {
             return Ok(guard);
         }
@@ -143,7 +145,8 @@ impl Group {
         guard.ok_or_else(|| Some(Error::timed_out("another node loaded the key")))
     }
 
-    /// Asks who may have loaded a key meanwhile, for what it has that is no older than `hot_lease` was at `since`.
+    /// Looks up `key` on the peers that may have just loaded it. Accepts only a value that was at most `hot_lease` old
+    /// at `since`.
     pub(super) async fn peek_recent_loaders(
         &self,
         key: &Key,
@@ -151,7 +154,7 @@ impl Group {
         locked: &LoadLockGuard,
         since: Moment,
     ) -> Option<TransferredEntry> {
-        // What other nodes hold proves nothing.
+        // A peer's cached value comes with no proof of authority.
         if self.is_strong() {
             return None;
         }
@@ -172,7 +175,7 @@ impl Group {
         None
     }
 
-    /// Who may have loaded a key: who had the lock before, or, where that is not known, the first of the other members.
+    /// Returns the peers to query and the timeout: the lock's previous holder if it is known, otherwise a few members.
     async fn likely_loaders(&self, key: &Key, slot: Slot, previous_note: &Bytes) -> (Vec<Arc<Peer>>, Duration) {
         let node = &self.0.node;
         if let Some((name, address)) = parse_note(previous_note) {
@@ -183,13 +186,13 @@ impl Group {
         let view = node.view();
         let stand_in = view.stand_in(slot, key.as_bytes()).map(|member| member.name.clone());
         let mut peers: Vec<Arc<Peer>> = view.peers().filter(|peer| peer.is_admitted()).cloned().collect();
-        // Who owns the key in a view without this node stands in for it in this one.
+        // Put the stand-in first: it owns the key in a view that lacks this node.
         peers.sort_by_key(|peer| Some(&peer.member().name) != stand_in.as_ref());
         peers.truncate(PEEKS_MAX);
         (peers, PEEK_TIMEOUT)
     }
 
-    /// The end of a flight that found the value at another node that had loaded it.
+    /// Completes a flight with a value that a peer had already loaded.
     pub(super) fn complete_from_peer(
         &self,
         key: &Key,
@@ -214,8 +217,8 @@ impl Group {
     }
 }
 
-/// What the lock of a key's load is called; one that is too long is cut, and told apart by its checksum. Locks that users take have other
-/// names, unless they begin with a zero byte too.
+/// Returns the name of a key's load lock. A name that is too long is truncated and ends in a checksum. The leading zero
+/// byte separates it from ordinary user locks.
 fn lock_name(group: &str, key: &Key) -> Vec<u8> {
     const CRC: crc::Crc<u64> = crc::Crc::<u64>::new(&crc::CRC_64_XZ);
     let mut name = [b"\0load\0", group.as_bytes(), b"\0", key.as_bytes()].concat();
@@ -227,7 +230,7 @@ fn lock_name(group: &str, key: &Key) -> Vec<u8> {
     name
 }
 
-/// What a lock is told of who takes it for a load: its name, and where other nodes reach it.
+/// Encodes the holder's name and peer address, which are stored with a load lock.
 pub(crate) fn note(name: &str, address: &str) -> Bytes {
     let note = format!("{name}\n{address}");
     let is_valid = !address.is_empty() && !name.contains('\n') && note.len() <= NOTE_LEN_MAX;

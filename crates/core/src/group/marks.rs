@@ -1,12 +1,16 @@
-//! Marks: tags and whole groups are invalidated on every node, whatever the number of their entries (rules T1 and T2).
+//! Invalidation marks: invalidate a tag or a whole group on every node, at a cost independent of the number of entries
+//! (T1, T2).
 //!
-//! Any node may. It first asks every member for its clock, so that the reading that it then takes is later than every load that
-//! has begun anywhere: a member whose wall clock is ahead would keep what it has loaded otherwise. Then it raises the marks to that
-//! reading at every member. Where another invalidation has raised a mark as high or higher by then, that mark makes void all that this one
-//! has to: nothing is refused or repeated, however many nodes invalidate the same tags at once.
+//! A mark is a timestamp. Entries whose load started at or before it are invalid. Any node can invalidate:
 //!
-//! Nodes that come to know each other tell each other all their marks, so that none is missed by one that joined meanwhile, or stood on
-//! the other side of a cut.
+//! 1. It reads every member's clock and picks a later timestamp. Otherwise a member whose wall clock is ahead would
+//!    keep its entries.
+//! 2. It raises the marks to that timestamp on every member.
+//!
+//! A higher mark invalidates everything that a lower one does, so concurrent invalidations never conflict or retry.
+//!
+//! Nodes exchange all their marks when they discover each other, so that a node catches up after joining or after a
+//! partition.
 
 use std::{
     collections::BTreeSet,
@@ -32,55 +36,56 @@ use crate::{
     version::HybridTime,
 };
 
-/// The most tags of one [`Group::invalidate_tags`].
+/// The maximum number of tags in one [`Group::invalidate_tags`].
 pub const MARKS_AT_ONCE_MAX: usize = 1_000;
 
-/// How many members are told at once.
+/// The maximum number of members contacted concurrently.
 const FAN_OUT_MAX: usize = 64;
 
-/// How long a member may take to answer before it is asked again.
+/// How long to wait for a member's reply before retrying.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a member is asked for its marks before it is given up.
+/// The maximum number of attempts to exchange marks with a member.
 const EXCHANGE_TRIES_MAX: usize = 5;
 
-/// The longest pause before those are asked again that did not answer; half of it is chance.
+/// The delay before retrying members that did not reply. Jitter shortens it by up to half.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
-/// What a group has heard of marks; their readings are in its store.
+/// A group's bookkeeping for invalidation marks. The marks themselves are in the store.
 #[derive(Default)]
 pub(super) struct MarkState {
-    /// Whether it has those of the members that there were when it was opened.
+    /// Whether the group has fetched the marks of the members that existed when it was opened.
     is_synced: AtomicBool,
-    /// How often marks were raised here.
+    /// Incremented each time marks are raised on this node.
     epoch: AtomicU64,
 }
 
-/// Which members have to answer for marks to be raised. Either way, an invalidation succeeds only once all have.
+/// Which members must respond before an attempt raises the marks. In both cases the invalidation succeeds only when all
+/// have responded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MarkQuorum {
-    /// A first try: a dead member must not keep old values alive at the others.
+    /// For the first attempt: a dead member must not keep stale values alive on the others.
     Any,
-    /// A retry: if each one raised the marks, nothing would stay cached while a member is dead.
+    /// For retries: if every retry raised the marks, nothing would stay cached while a member is down.
     All,
 }
 
 /// The name of a member that did not answer in time.
 struct UnresponsiveMember(Arc<str>);
 
-/// The marks of some tags. Tags that share a mark raise it once.
+/// Returns the distinct marks that `tags` hash to.
 pub(crate) fn marks_for_tags<T: AsRef<[u8]>>(tags: &[T]) -> Vec<Mark> {
     let tags: BTreeSet<Tag> = tags.iter().map(|tag| Tag::of(tag.as_ref())).collect();
     tags.into_iter().map(Mark::Tag).collect()
 }
 
 impl Group {
-    /// Drops every cached value that bears one of these tags, on every node; their origin is left alone.
+    /// Invalidates every cached value that has one of `tags`, on all nodes. The origin is not modified.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if there are more than [`MARKS_AT_ONCE_MAX`], or the nodes speak HTTP with each other;
-    /// [`ErrorKind::Indeterminate`] if not every member could be told in time: it may be done on some and not on others.
+    /// - [`ErrorKind::Invalid`] if there are more than [`MARKS_AT_ONCE_MAX`] tags, or the peer transport is HTTP.
+    /// - [`ErrorKind::Indeterminate`] if a member did not confirm in time. Some nodes may still cache the values.
     pub async fn invalidate_tags<T: AsRef<[u8]>>(&self, tags: &[T], timeout: Duration) -> Result<(), Error> {
         if tags.len() > MARKS_AT_ONCE_MAX {
             let message = format!("{} tags in one request: {MARKS_AT_ONCE_MAX} is the most", tags.len());
@@ -89,7 +94,7 @@ impl Group {
         self.invalidate_marks(&marks_for_tags(tags), timeout).await
     }
 
-    /// Drops every cached value of the group, on every node; its origin is left alone.
+    /// Invalidates every cached value of the group, on all nodes. The origin is not modified.
     ///
     /// # Errors
     ///
@@ -102,7 +107,7 @@ impl Group {
         let (deadline, mut quorum) = (Instant::now() + timeout.min(TIMEOUT_MAX), MarkQuorum::Any);
         loop {
             match self.try_invalidate_marks(mem::replace(&mut quorum, MarkQuorum::All), marks, deadline).await {
-                // The node that did not answer may be no member any more in a moment.
+                // Retry, since the unresponsive node may soon be removed from the view.
                 Err(error) if !error.is_invalid() && Instant::now() + RETRY_BACKOFF < deadline => {
                     self.0.node.back_off_mark_retry().await;
                 }
@@ -111,7 +116,7 @@ impl Group {
         }
     }
 
-    /// One try of an invalidation of tags or of the group.
+    /// Makes one attempt to invalidate tags or the whole group.
     pub(crate) async fn try_invalidate_marks(
         &self,
         quorum: MarkQuorum,
@@ -134,7 +139,7 @@ impl Group {
         Err(Error::new(ErrorKind::Indeterminate, message))
     }
 
-    /// Raises marks at every member of the present view, this node among them.
+    /// Raises `marks` on every member of the current view, including this node.
     async fn raise_everywhere(
         &self,
         quorum: MarkQuorum,
@@ -143,11 +148,11 @@ impl Group {
     ) -> Result<(), UnresponsiveMember> {
         let node = &self.0.node;
         let is_first = quorum == MarkQuorum::Any;
-        // A joiner that has taken the marks is told with the others, once it is a member.
+        // A joiner that has already fetched the marks would miss this one. Retry once it is in the view.
         if let Some(joiner) = node.pending_joiner().filter(|_| !is_first) {
             return Err(UnresponsiveMember(joiner));
         }
-        // A silent member must leave time to tell the others.
+        // Reserve half the time for raising the marks, in case a member does not respond.
         let clock_deadline =
             if is_first { deadline - deadline.saturating_duration_since(Instant::now()) / 2 } else { deadline };
         let view = node.view();
@@ -165,18 +170,18 @@ impl Group {
         if !is_first && clocks.is_err() {
             return clocks;
         }
-        // Later than all that anybody had begun by now.
+        // This timestamp is later than the start of every load so far, on any member.
         let to = node.next_version().reading();
         self.raise_locally(marks, to);
         let call = || SlotCall::Raise { group: self.name().clone(), marks: marks.to_vec(), to };
         self.broadcast(&view, deadline, call, |reply| matches!(reply, SlotReply::Raised { .. })).await.and(clocks)?;
-        // A member that came meanwhile may have taken the marks before they were raised, and taken over entries that they make void.
+        // A member that joined meanwhile may have fetched the old marks and received entries that are now invalid.
         let is_new = |peer: &&Arc<Peer>| view.peer(&peer.member().name).is_none();
         let newcomer = node.view().peers().find(is_new).map(|peer| peer.member().name.clone());
         newcomer.or_else(|| node.pending_joiner()).map_or(Ok(()), |name| Err(UnresponsiveMember(name)))
     }
 
-    /// Says something to every other member of a view, and has `accept` judge what they reply.
+    /// Sends a call to every peer in `view`. Fails if a peer does not reply or `accept` rejects its reply.
     async fn broadcast(
         &self,
         view: &View,
@@ -198,7 +203,7 @@ impl Group {
         while let Some((member, reply)) = replies.next().await {
             let is_confirmed = match reply {
                 Ok(reply) => accept(reply),
-                // It has nothing of the group.
+                // A peer without this group has nothing to invalidate.
                 Err(PeerError::Remote(error)) => error.kind() == ErrorKind::UnknownGroup,
                 Err(_) => false,
             };
@@ -209,23 +214,24 @@ impl Group {
         unheard.map_or(Ok(()), |member| Err(UnresponsiveMember(member)))
     }
 
-    /// Raises marks at this node as another one says. Answers with the highest reading of those that were as high already: nodes of earlier
-    /// versions take a greater one then.
+    /// Raises marks at a peer's request. Returns the highest mark that was already at or above `to`, which older Larder
+    /// versions use to retry with a greater timestamp.
     pub(crate) fn handle_raise(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
-        // What is loaded from here on is later.
+        // Advance the clock first, so that new loads start after the mark.
         self.0.node.identity().observe(to)?;
         Ok(self.raise_locally(marks, to))
     }
 
-    /// Raises marks to what this node's clock has passed, in one step, whatever is cached or under way. Loads go on, and yet a caller that comes
-    /// after the acknowledgement gets nothing older:
+    /// Raises local marks to `to`, which this node's clock must have passed. Loads in flight continue, but a get that
+    /// starts after the acknowledgement never sees an older value:
     ///
-    /// 1. What bears the tag is void by the start of its load, also if it is stored after this, or as a copy at another node.
-    /// 2. Whether a load brings the tag is known only when it lands. So no caller joins it from here on; those that did came before the
+    /// 1. A tagged value is invalid if its load started before the mark, even if it is stored later or as a hot copy.
+    /// 2. A load's tags are unknown until it completes, so all loads are sealed. Their waiters all arrived before the
     ///    acknowledgement.
-    /// 3. No caller joins a question to another node that has left (rule G2), and one that leaves later is answered from what is left there.
+    /// 3. No caller joins a peer request that was already sent (G2), and a later request sees the peer's raised marks.
     ///
-    /// What a load brings without the tag is kept. "Not found" has no tags to judge it by, and is not.
+    /// A sealed load's value is still cached if it lacks the tag. "Not found" has no tags to check, so it is not
+    /// cached.
     fn raise_locally(&self, marks: &[Mark], to: HybridTime) -> HybridTime {
         let GroupInner { store, loads, mark_state: marks_seen, .. } = &*self.0;
         marks_seen.epoch.fetch_add(1, Ordering::AcqRel);
@@ -235,13 +241,13 @@ impl Group {
         known.unwrap_or_default()
     }
 
-    /// How often marks were raised here. A value from another node says only about when its load began, so that it could pass for later
-    /// than the mark: it is not kept if any mark was raised since it was asked for.
+    /// Returns how many times marks were raised on this node. A peer's value is not cached if this changed during the
+    /// request, because its load start is approximate and could appear later than the mark.
     pub(super) fn mark_epoch(&self) -> u64 {
         self.0.mark_state.epoch.load(Ordering::Acquire)
     }
 
-    /// All marks of this node that were ever raised.
+    /// Returns every mark that has been raised on this node, with its timestamp.
     pub(crate) fn marks(&self) -> Vec<(Mark, HybridTime)> {
         let store = &self.0.store;
         let tags = (0..TAG_COUNT).filter_map(Tag::new).map(Mark::Tag);
@@ -249,7 +255,7 @@ impl Group {
         marks.filter(|(_, reading)| *reading != HybridTime::default()).collect()
     }
 
-    /// Takes the marks of another node, and answers with this node's own.
+    /// Merges a peer's marks and returns this node's marks.
     pub(crate) fn exchange_marks(&self, peer_marks: Vec<(Mark, HybridTime)>) -> Result<Vec<(Mark, HybridTime)>, Error> {
         for (mark, to) in peer_marks {
             if self.0.store.mark(mark) < to {
@@ -259,17 +265,17 @@ impl Group {
         Ok(self.marks())
     }
 
-    /// Whether it has taken the marks of all members that there were when it was opened (rule T2).
+    /// Returns whether the group has fetched the other members' marks, which a joiner must do before it serves (T2).
     pub(crate) fn has_synced_marks(&self) -> bool {
         self.0.mark_state.is_synced.load(Ordering::Acquire)
     }
 
-    /// Tells a member all marks, and takes its own. Whether it did.
+    /// Exchanges all marks with `member`. Returns whether that succeeded.
     async fn exchange_marks_with(&self, member: &str) -> bool {
         let call = SlotCall::Marks { group: self.name().clone(), marks: self.marks() };
         match self.0.node.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
             Ok(SlotReply::Marks { marks }) => self.exchange_marks(marks).is_ok(),
-            // It has no such group, and no marks of it.
+            // A peer without this group has no marks for it.
             Err(PeerError::Remote(error)) => error.kind() == ErrorKind::UnknownGroup,
             Ok(_) | Err(_) => false,
         }
@@ -277,13 +283,14 @@ impl Group {
 }
 
 impl Node {
-    /// Exchanges the marks of all groups with members that came, as far as they answer: else they meet again.
+    /// Exchanges the marks of all groups with new members. An unresponsive member catches up at its next
+    /// reconciliation.
     pub(crate) async fn sync_marks_with(&self, members: Vec<Arc<str>>) {
         self.exchange_group_marks(&self.groups(), members).await;
     }
 
-    /// Takes the marks of all members, for the groups that don't know them yet. Who can't be reached for a while has nothing to tell:
-    /// when it is, it is met anew.
+    /// Fetches all members' marks for newly opened groups. A member that stays unreachable is skipped, and reconciled
+    /// when it returns.
     pub(crate) async fn fetch_initial_marks(self) {
         let groups: Vec<Group> = self.groups().into_iter().filter(|group| !group.has_synced_marks()).collect();
         let members = self.view().peers().map(|peer| peer.member().name.clone()).collect();
@@ -294,7 +301,7 @@ impl Node {
         self.ownership().work.notify_one();
     }
 
-    /// Waits before members are asked again. By chance, so that nodes that wait for the same member don't ask it together.
+    /// Sleeps before a retry, with jitter so that nodes waiting for the same member do not retry in lockstep.
     async fn back_off_mark_retry(&self) {
         sleep(RETRY_BACKOFF.mul_f64(self.with_rng(|rng| 0.5 + rng.f64() / 2.0))).await;
     }

@@ -1,10 +1,11 @@
-//! [`Group`]: keys with one origin and one set of rules, spread over all nodes.
+//! [`Group`]: a named set of keys that share one origin and one configuration, distributed over all nodes.
 //!
-//! The read path starts at [`Group::get`]: the node's own store, else a flight. The flight of a key that this node owns goes
-//! to the origin (`load.rs`), that of another node's key to its owner (`remote_get.rs`). What other nodes ask comes in through
-//! [`Group::serve`] (`serve.rs`), which never asks a third node but for one exception told there. Writes begin in
-//! `write.rs`, and the key's owner carries them out (`owner_write.rs`); those that the origin gets later, in `behind.rs`. What marks
-//! make void, tags and whole groups, is in `marks.rs`.
+//! - Reads start at [`Group::get`], which checks the local store and joins a flight on a miss. The flight goes to the
+//!   origin if this node owns the key (`load.rs`), and to the owner otherwise (`remote_get.rs`).
+//! - Requests from peers arrive at [`Group::serve`] (`serve.rs`). They are never forwarded, with one exception
+//!   described there.
+//! - Writes start in `write.rs` and run on the key's owner (`owner_write.rs`, and `behind.rs` for write-behind).
+//! - Tags and whole groups are invalidated in `marks.rs`.
 
 mod answer;
 mod behind;
@@ -81,23 +82,23 @@ use crate::{
     view::{KeyRoute, View, no_owner_error},
 };
 
-/// How long a get may take if its caller doesn't say, and the most it may say.
+/// The timeout of a get whose caller does not specify one.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-/// The longest time that a caller may allow for a request.
+/// The maximum timeout of a request.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The most keys of one [`Group::get_many`].
+/// The maximum number of keys in one [`Group::get_many`].
 pub const GET_MANY_MAX: usize = 1000;
 
-/// The most bytes of values that clients are told in one answer. The keys that come after are told to be asked for in
-/// another request: a thousand large values would take gigabytes.
+/// The maximum total size of the values in one response, in bytes. Clients must request the remaining keys again.
+/// Without this limit, a thousand large values could take gigabytes.
 pub const GET_MANY_VALUES_LEN_MAX: usize = 64 << 20;
 
-/// How often a get may find that the key went elsewhere before it gives up: it takes half a second, in which nodes that can hear of each other
-/// agree, and who let go of what is its own has it back (rule C5).
+/// How many times a get is routed to the key's owner before it fails. The attempts take about half a second: enough for
+/// connected nodes to agree on a view, and for an owner to reclaim a slot that it released (C5).
 const ROUTE_TRIES_MAX: u32 = 9;
 
-/// Keys with one origin and one set of rules. Cheap to clone.
+/// A named set of keys that share one origin and one configuration. Cheap to clone.
 #[derive(Clone)]
 pub struct Group(Arc<GroupInner>);
 
@@ -105,22 +106,22 @@ struct GroupInner {
     name: Arc<str>,
     is_strong: bool,
     settings: LiveConfig,
-    /// [Without its groups](Node::without_resources), of which this is one.
+    /// A node handle that [does not own the groups](Node::without_resources), to avoid a reference cycle.
     node: Node,
     store: MemoryStore,
     origin: Option<Origin>,
-    /// Where writes are taken down that the origin gets later.
+    /// The journal, if the group uses write-behind.
     records: Option<Arc<dyn Records>>,
-    /// Flights to the origin. Whoever misses the key here joins.
+    /// Flights to the origin, shared by all callers that miss the same key on this node.
     loads: Flights<FlightResult>,
-    /// Flights to other nodes. Callers join until the question has left (rule G2).
+    /// Flights to peers. Callers can join only until the request is sent (G2).
     remote_gets: Flights<FlightResult>,
     stats: GroupStats,
     tombstones: Tombstones,
-    /// How often other nodes ask for keys of this one, and what copies they may keep for it.
+    /// Tracks how often peers request each key, to decide which keys get hot copies.
     demand: HotKeySketch,
     leases: LeaseTable,
-    /// Keys that a former owner is still writing.
+    /// Guards for keys that a previous owner is still writing.
     inherited_guards: InheritedGuards,
     uncacheable: UncacheableKeys,
     idempotency: IdempotencyCache,
@@ -129,22 +130,22 @@ struct GroupInner {
     jitter: Jitter,
 }
 
-/// How a flight ends.
+/// The result that a flight delivers to its waiters.
 #[derive(Clone)]
 enum FlightResult {
     Fetched(FetchedValue),
     Failed(Error),
-    /// The view changed before anything was asked: whoever waits looks for the owner again.
+    /// The key's owner may have changed. Waiters must look up the owner again and retry.
     Reroute,
 }
 
-/// A place in a flight.
+/// A caller's handle on the flight that it joined or started.
 struct JoinedFlight {
     waiter: Waiter<FlightResult>,
     collapsed: bool,
 }
 
-/// How far a key of many has come without waiting.
+/// The state of a get after the steps that need no waiting.
 enum GetProgress {
     Done(Result<Answer, Error>),
     InFlight(JoinedFlight),
@@ -195,26 +196,25 @@ impl Group {
         }))
     }
 
-    /// Its name.
+    /// Returns the group's name.
     #[must_use]
     pub fn name(&self) -> &Arc<str> {
         &self.0.name
     }
 
-    /// Its present settings.
+    /// Returns the current configuration.
     #[must_use]
     pub fn config(&self) -> Arc<GroupConfig> {
         self.0.settings.to_arc()
     }
 
-    /// Changes its settings. What is loaded or put from here on is kept by the new ones, and what is kept already as it was when
-    /// it came.
+    /// Replaces the configuration. The new settings apply to later loads and puts; cached entries are not affected.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the settings can't be, or if they change one that stands as long as the group: `capacity_bytes`
-    /// and `policy`, which its store was made by, and `hard_timeout` and `hot_lease`, which other nodes may be waiting out. All
-    /// stay as they were then.
+    /// Returns [`ErrorKind::Invalid`] and changes nothing if `config` is invalid or modifies a setting that is fixed
+    /// while the group is open: `consistency`, `capacity_bytes` and `policy` (the store was built from these two), or
+    /// `hard_timeout` and `hot_lease` (peers may be waiting for these to elapse).
     pub fn set_config(&self, config: GroupConfig) -> Result<(), Error> {
         let GroupInner { settings, node, origin, .. } = &*self.0;
         settings.update(config)?;
@@ -222,73 +222,74 @@ impl Group {
         loop {
             let view = node.view();
             origin.resize_limit(&settings.get(), view.members().len());
-            // A view that came meanwhile may have been told of first.
+            // Retry if the view changed, or we could overwrite the limit that was computed for the newer view.
             if node.peek_view().number() == view.number() {
                 return Ok(());
             }
         }
     }
 
-    /// The node it is on. A clone of it keeps all of its groups open.
+    /// Returns the node that hosts this group. A clone of the node keeps all its groups open.
     #[must_use]
     pub fn node(&self) -> &Node {
         &self.0.node
     }
 
-    /// Whether it has an origin.
+    /// Returns whether the group has an origin.
     #[must_use]
     pub fn has_origin(&self) -> bool {
         self.0.origin.is_some()
     }
 
-    /// Whether what is put or deleted is written to the origin.
+    /// Returns whether puts and deletes are written to the origin before they are acknowledged.
     #[must_use]
     pub fn writes_through(&self) -> bool {
         self.0.origin.as_ref().is_some_and(Origin::is_writable)
     }
 
-    /// Whether what is put or deleted is taken down, and written to the origin later.
+    /// Returns whether puts and deletes are journaled first and flushed to the origin later.
     #[must_use]
     pub fn writes_behind(&self) -> bool {
         self.0.records.is_some()
     }
 
-    /// What it counts.
+    /// Returns the group's counters and histograms.
     #[must_use]
     pub fn stats(&self) -> &GroupStats {
         &self.0.stats
     }
 
-    /// What its store holds and has given up.
+    /// Returns the size and eviction statistics of the local store.
     #[must_use]
     pub fn store_stats(&self) -> StoreStats {
         self.0.store.stats()
     }
 
-    /// How many requests to the origin are under way.
+    /// Returns the number of origin requests in flight.
     #[must_use]
     pub fn origin_in_flight(&self) -> usize {
         self.0.origin.as_ref().map_or(0, Origin::in_flight)
     }
 
-    /// Gives back the bytes of expired entries, looking at `entries_max` of them at most; says how many went.
+    /// Scans up to `entries_max` entries and frees the expired ones. Returns how many were removed.
     pub fn sweep(&self, entries_max: usize) -> usize {
         self.0.store.sweep(self.now(), entries_max)
     }
 
-    /// The answer, if this node's own store has it: nothing is awaited and nothing allocated.
+    /// Looks up `key` in the local store only, without waiting or allocating.
     #[inline]
     #[must_use]
     pub fn get_now(&self, key: &[u8]) -> Option<Answer> {
         Some(self.count_answer(self.lookup_local(key)?))
     }
 
-    /// The value of `key`, from wherever it is. Ends within `timeout`, [`TIMEOUT_MAX`] at most.
+    /// Gets the value of `key` from the local store, the key's owner or the origin. `timeout` is capped at
+    /// [`TIMEOUT_MAX`].
     ///
     /// # Errors
     ///
-    /// [`Error`] says whether the key was malformed, the origin failed, the deadline passed, or nobody could be reached who
-    /// may answer. That there is no value is not an error.
+    /// Returns an [`Error`] if the key is malformed, the origin fails, the timeout elapses, or no node that can serve
+    /// the key is reachable. A missing value is not an error.
     pub async fn get(&self, key: impl AsRef<[u8]>, timeout: Duration) -> Result<Answer, Error> {
         let key = key.as_ref();
         match self.get_now(key) {
@@ -297,7 +298,7 @@ impl Group {
         }
     }
 
-    /// What [`get`](Self::get) does for a key that [`get_now`](Self::get_now) has no answer for.
+    /// Runs the miss path of [`get`](Self::get). Call this after [`get_now`](Self::get_now) returned `None`.
     ///
     /// # Errors
     ///
@@ -315,16 +316,17 @@ impl Group {
         {
             return Ok(answer);
         }
-        // In a box, as every caller would have to make room for its timers.
+        // Boxed so that the slow path's timers do not enlarge every caller's future.
         self.count_result(Box::pin(self.fetch_with_reroute(key, Some(joined), deadline)).await)
     }
 
-    /// The values of several keys, each in its place. Keys that this node owns and has to load go to the origin in batches
-    /// where its loader takes them, all others out at the same time.
+    /// Gets several keys concurrently and returns the results in the order of `keys`. Misses on keys that this node
+    /// owns are loaded in batches if the loader supports it.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if there are more than [`GET_MANY_MAX`]; else each key has its own result.
+    /// Returns [`ErrorKind::Invalid`] if there are more than [`GET_MANY_MAX`] keys. All other errors are reported per
+    /// key.
     pub async fn get_many<K: AsRef<[u8]>>(
         &self,
         keys: &[K],
@@ -335,7 +337,7 @@ impl Group {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        // Every key's flight is under way before the first is waited for.
+        // Start all flights before waiting for any of them.
         let mut batch = Vec::new();
         let progress: Vec<GetProgress> =
             keys.iter().map(|key| self.start_batched_get(key.as_ref(), deadline, &mut batch)).collect();
@@ -356,7 +358,8 @@ impl Group {
         Ok(answers)
     }
 
-    /// One key of many: answers it from the store, or boards its flight. Loads that are to be led go into `batch`.
+    /// Serves one key of a `get_many` from the store, or joins its flight. New loads are added to `batch` for the
+    /// caller to run.
     fn start_batched_get(&self, key: &[u8], deadline: Instant, batch: &mut Vec<PendingLoad>) -> GetProgress {
         if let Err(error) = Key::check(key) {
             return GetProgress::Done(Err(error));
@@ -383,11 +386,11 @@ impl Group {
         joined.unwrap_or_else(|error| GetProgress::Done(Err(error)))
     }
 
-    /// What the node's own store has to say, if that is enough. Nothing is awaited and nothing allocated.
+    /// Serves `key` from the local store if possible, without waiting or allocating.
     #[inline]
     fn lookup_local(&self, key: &[u8]) -> Option<Answer> {
         let store = &self.0.store;
-        // Stays at the clock's start for an entry without an end, which is fresh at any time.
+        // An entry that never expires needs no clock read, so `now` stays zero for it.
         let mut now = Moment::default();
         let hit = store.get_when(key, || {
             now = self.now();
@@ -396,16 +399,17 @@ impl Group {
         self.answer_from_hit(key, hit, now)
     }
 
-    /// What the store's `hit` of a key comes to. `now` may be left at the clock's start for an entry without an end.
+    /// Turns a store hit into an answer if this node may serve it, and starts a refresh if one is due. `now` may be
+    /// zero for an entry that never expires.
     #[inline]
     fn answer_from_hit(&self, key: &[u8], hit: Hit, now: Moment) -> Option<Answer> {
         let settings = &self.0.settings;
         let time = || if now == Moment::default() { self.now() } else { now };
         match hit.meta().tier {
             Tier::Main if self.can_serve_at(key, &hit.meta(), time) && self.is_proven(hit.meta().slot) => {}
-            // The owner has it dropped before it acknowledges a write.
+            // Safe to serve: the owner revokes hot copies before it acknowledges a write.
             Tier::Hot if now < hit.meta().fresh_until => return Some(Answer::from_store(hit, now)),
-            // A copy that was kept as the stand-in answers only for the owner that can't be reached.
+            // A stand-in's copy is only served after a request to the owner has failed.
             Tier::Main | Tier::Hot | Tier::StandIn => return None,
         }
         if now < hit.meta().fresh_until {
@@ -421,7 +425,8 @@ impl Group {
         None
     }
 
-    /// Gets what the node's own store didn't have. Follows the key if it goes elsewhere, from the `first` flight if one was boarded.
+    /// Fetches a key after a miss, retrying if its owner changes. `first` is the flight that the caller has already
+    /// joined, if any.
     async fn fetch_with_reroute(
         &self,
         key: &[u8],
@@ -444,7 +449,8 @@ impl Group {
         Err(owner_unstable_error())
     }
 
-    /// Boards the key's flight to wherever it belongs, unless there is nothing to be fetched.
+    /// Joins or starts the key's flight to the origin or the owner. Returns the answer directly if there is nothing to
+    /// fetch.
     fn join_flight(&self, key: &[u8], deadline: Instant) -> Result<GetProgress, Error> {
         let key = Key::copy_from(key)?;
         let slot = Slot::of(self.name(), key.as_bytes());
@@ -479,7 +485,7 @@ impl Group {
         }
     }
 
-    /// A value past its ttl that may be served in the place of an error or a long wait.
+    /// Returns a stale value that may be served instead of an error or a long wait.
     fn stale_fallback(&self, key: &[u8]) -> Option<Answer> {
         let GroupInner { store, settings, .. } = &*self.0;
         let now = self.now();
@@ -491,22 +497,23 @@ impl Group {
         allowed.then(|| Answer::from_store(hit, now))
     }
 
-    /// Whether what the main tier holds of a key is this node's to answer with (rules C2 and C4).
+    /// Returns whether this node may serve a main-tier entry. It may not after releasing the slot (C2), and only for
+    /// `hot_lease` while its claim is unanswered (C4).
     #[inline]
     fn can_serve(&self, key: &[u8], meta: &Meta) -> bool {
         self.can_serve_at(key, meta, || self.now())
     }
 
-    /// The same, by a clock reading that was taken after the request came.
+    /// Like [`can_serve`](Self::can_serve), with a supplied time. `now` must be read after the request arrived.
     #[inline]
     fn can_serve_at(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
-        // One that was sent away without knowing asks first (rule A1).
+        // A paused node may have been removed from the cluster, so it must check with a peer first (A1).
         if !self.0.node.contact().is_confirmed(now) {
             return false;
         }
         match self.0.node.phase(meta.slot, key) {
             SlotPhase::Active | SlotPhase::GracePeriod => true,
-            // Nobody has said yet that it stopped, and may have written since.
+            // The previous owner has not released the slot yet and may still be accepting writes.
             SlotPhase::ReadOnly => self.age_of(meta.load_start) < self.0.settings.get().hot_lease,
             SlotPhase::Claiming | SlotPhase::Inactive => false,
         }
@@ -516,7 +523,7 @@ impl Group {
         Duration::from_millis(self.0.node.clock().wall_ms().saturating_sub(load_start.wall_ms()))
     }
 
-    /// Whether so much of the ttl has passed that the value should be loaded anew while it is fresh.
+    /// Returns whether enough of the ttl has elapsed to trigger `refresh_ahead`.
     fn is_refresh_due(&self, hit: &Hit, now: Moment) -> bool {
         if hit.meta().fresh_until == Moment::NEVER {
             return false;
@@ -530,7 +537,7 @@ impl Group {
         self.0.node.clock().now()
     }
 
-    /// Ends what the change of owners overtakes: flights of keys that went elsewhere or came here (rules W3 and W4).
+    /// Detaches the flights of keys that this node lost or gained (W3, W4), and resizes its share of the origin budget.
     pub(crate) fn change_view(&self, old: &View, new: &View) {
         let GroupInner { name, loads, remote_gets: asks, origin, .. } = &*self.0;
         let moved = |key: &Key| {
@@ -561,7 +568,7 @@ fn owner_unstable_error() -> Error {
     unreachable_error("the members kept changing while the owner was looked for: try again")
 }
 
-/// An error of kind [`ErrorKind::OwnerUnreachable`], worth a try a little later.
+/// Returns an [`ErrorKind::OwnerUnreachable`] error with a retry hint.
 fn unreachable_error(message: &str) -> Error {
     Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1))
 }
@@ -571,7 +578,7 @@ fn too_many_flights() -> Error {
     Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1))
 }
 
-/// The two ways of boarding, for the flights of any table.
+/// Splits a join result into the caller's waiter and, if the flight is new, its leader.
 #[inline]
 fn split_join(outcome: JoinOutcome<FlightResult>) -> Result<(Option<Leader<FlightResult>>, JoinedFlight), Error> {
     match outcome {

@@ -1,13 +1,15 @@
-//! Slots of which there is nothing but what the store holds: those of groups without an origin, once all has come that others had.
+//! The fast path for groups without an origin: once a slot's handoff is complete, a miss in the store means "not
+//! found".
 
 use super::{Answer, Group};
 use crate::{Key, placement::Slot, store::Tier};
 
 impl Group {
-    /// The answer for a key of a slot of which there is nothing but what the store holds. `None`: it may have to be fetched.
+    /// Answers from the store alone if it is authoritative for `slot`. Returns `None` if the key may have to be
+    /// fetched.
     ///
-    /// Whoever looked before may have found the key while what is held did not count, as the slot was still being claimed or a proof was missing:
-    /// so the store is asked again, and whether that is all both before and after.
+    /// The caller's lookup may have ignored an entry because a claim or proof was pending. So this reads the store
+    /// again, and checks its authority both before and after.
     pub(super) fn authoritative_answer(&self, key: &Key, slot: Slot) -> Option<Answer> {
         if !self.is_store_authoritative(slot) {
             return None;
@@ -19,12 +21,12 @@ impl Group {
             .then(|| cached.map_or_else(|| self.not_found_answer(), |hit| Answer::from_store(hit, now)))
     }
 
-    /// What a group without an origin says of a key that nobody put.
+    /// Returns the "not found" answer of a group without an origin.
     pub(super) fn not_found_answer(&self) -> Answer {
         Answer::not_found(self.0.node.next_version().reading())
     }
 
-    /// Whether there is nothing of a slot but what the store holds.
+    /// Returns whether the local store holds every value that exists in `slot`.
     fn is_store_authoritative(&self, slot: Slot) -> bool {
         let node = &self.0.node;
         self.0.origin.is_none()

@@ -1,5 +1,5 @@
-//! [`Origin`]: a group's loader and store, with what every request to them is subject to: the limit on how many are under way,
-//! `hard_timeout`, the longest value, and that a panic is a failure.
+//! [`Origin`]: wraps a group's loader and backing store. It enforces the concurrency limit, `hard_timeout` and the
+//! maximum value size, and turns panics into errors.
 
 use std::{future::Future, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
@@ -18,25 +18,26 @@ use crate::{
     stats::{OriginStats, RequestResult},
 };
 
-/// How many requests for parts of a batch may fail in a row, beyond those that it takes to find one key that fails: then the others would too.
+/// When a failed batch is bisected, how many consecutive failures are allowed beyond those needed to isolate one bad
+/// key. More than that suggests that all keys would fail.
 const EXTRA_FAILURES_MAX: u32 = 3;
 
 pub(super) struct Origin {
     loader: Arc<dyn Loader>,
-    /// Where writes go, if they do.
+    /// The target of writes, if the group writes through.
     store: Option<Arc<dyn Store>>,
     limiter: OriginLimiter,
     breaker: CircuitBreaker,
 }
 
-/// The right to load something.
+/// A permit to load one key or one batch.
 pub(super) struct LoadPermit {
     permit: OriginPermit,
-    /// How many requests the origin had answered when it was given.
+    /// How many requests the origin had answered when the permit was granted.
     response_count: u64,
 }
 
-/// What a load is subject to.
+/// The configuration, clock and metrics that a load uses.
 #[derive(Clone, Copy)]
 pub(super) struct LoadContext<'a> {
     pub(super) config: &'a GroupConfig,
@@ -44,16 +45,16 @@ pub(super) struct LoadContext<'a> {
     pub(super) stats: &'a OriginStats,
 }
 
-/// What a load brought.
+/// The validated result of a load.
 pub(super) struct OriginValue {
-    /// `None`: there is no such key.
+    /// `None` if the key does not exist.
     pub(super) value: Option<Value>,
-    /// How long the origin says that it may be kept, if it says so.
+    /// The ttl that the origin specified, if any.
     pub(super) ttl: Option<Duration>,
 }
 
 impl Origin {
-    /// `seed` decides the jitter of its pauses.
+    /// `seed` seeds the backoff jitter.
     pub(super) fn new(
         loader: Arc<dyn Loader>,
         store: Option<Arc<dyn Store>>,
@@ -65,17 +66,16 @@ impl Origin {
         Self { loader, store, limiter: limit, breaker: CircuitBreaker::new(seed) }
     }
 
-    /// Whether it takes writes.
     pub(super) fn is_writable(&self) -> bool {
         self.store.is_some()
     }
 
-    /// Waits for its turn to make a change, for a caller that has time until then.
+    /// Waits until `deadline` for a permit to write through.
     pub(super) async fn acquire_write_permit(&self, deadline: Instant) -> Result<OriginPermit, Error> {
         self.limiter.acquire(PermitKind::Write(Some(deadline))).await
     }
 
-    /// Waits for its turn to make changes, however long that takes, which is independent of this.
+    /// Waits without a deadline for a permit to flush. The future does not borrow `self`.
     pub(super) fn acquire_flush_permit(&self) -> impl Future<Output = OriginPermit> + Send + use<> {
         let limit = self.limiter.clone();
         async move {
@@ -88,35 +88,36 @@ impl Origin {
         }
     }
 
-    /// Whether a key may be loaded now.
+    /// Decides whether `key` may be loaded now.
     ///
     /// # Errors
     ///
-    /// The last failure of the key or the origin, and when it is tried again.
+    /// During a backoff, returns the last failure of the key or the origin, with a retry hint.
     pub(super) fn admit(&self, key: &Key) -> Result<LoadAdmission, Error> {
         self.breaker.admit(key)
     }
 
-    /// Whether a load of a key would only be refused now.
+    /// Returns whether a load of `key` would be rejected now.
     pub(super) fn would_reject(&self, key: &Key) -> bool {
         self.breaker.would_reject(key)
     }
 
-    /// Waits for its turn to load what was admitted, for callers that have time until then.
+    /// Waits until `deadline` for a permit to run an admitted load.
     pub(super) async fn acquire_load_permit(
         &self,
         admitted: LoadAdmission,
         deadline: Instant,
     ) -> Result<LoadPermit, Error> {
         let permit = self.limiter.acquire(PermitKind::Load(deadline)).await?;
-        // It may have been found to be away meanwhile.
+        // An outage may have started during the wait.
         match self.breaker.outage_error() {
             Some(error) if admitted == LoadAdmission::Load => Err(error),
             _ => Ok(LoadPermit { permit: permit.for_load(), response_count: self.breaker.response_count() }),
         }
     }
 
-    /// Makes a change, within its deadline. From here on nobody can tell that nothing was done, unless the origin says so.
+    /// Writes a change to the origin within its deadline. Any failure is indeterminate, unless the origin reports that
+    /// nothing changed.
     pub(super) async fn update(
         &self,
         update: Update,
@@ -150,12 +151,12 @@ impl Origin {
         self.limiter.in_flight()
     }
 
-    /// Takes what the settings allow a node of so many.
+    /// Recomputes this node's concurrency limit from the configuration and the cluster size.
     pub(super) fn resize_limit(&self, config: &GroupConfig, member_count: usize) {
         self.limiter.resize(in_flight_max(config, member_count));
     }
 
-    /// Loads a key. Once this has begun it is not to be dropped before it ends: see [`OriginPermit`].
+    /// Loads a key. Once started, the future must run to completion: see [`OriginPermit`].
     pub(super) async fn load(
         &self,
         permit: LoadPermit,
@@ -166,8 +167,8 @@ impl Origin {
         self.load_one(&permit, key, previous, context).await
     }
 
-    /// Loads several keys in one request; answers each in its place. If it fails, for the sake of one of them maybe, they are loaded by halves.
-    /// Not to be dropped either.
+    /// Loads several keys in one request and returns the results in order. A failed batch is bisected, since a single
+    /// key may be at fault. Once started, the future must run to completion.
     pub(super) async fn load_many(
         &self,
         permit: LoadPermit,
@@ -232,7 +233,7 @@ impl Origin {
         result
     }
 
-    /// One request for several keys. An error says nothing yet of any of them.
+    /// Sends one batch request. If the whole batch fails, no failure is recorded for its keys yet.
     async fn try_load_batch(
         &self,
         permit: &LoadPermit,
@@ -256,7 +257,7 @@ impl Origin {
         Ok(answers.collect())
     }
 
-    /// Remembers whether a key could be loaded.
+    /// Reports the result of a load to the circuit breaker.
     fn record_result(&self, permit: &LoadPermit, key: &Key, result: &Result<OriginValue, Error>) {
         match result {
             Ok(_) => self.breaker.record_success(key),
@@ -264,7 +265,7 @@ impl Origin {
         }
     }
 
-    /// Makes a request. All of a turn end by the same time.
+    /// Calls the loader, catching panics and recording metrics. All calls under one permit share a deadline.
     async fn call<T, F>(
         &self,
         permit: &LoadPermit,
@@ -292,7 +293,7 @@ impl Origin {
     }
 }
 
-/// How many requests a node of so many may have under way: its share of the cluster's budget, if there is one.
+/// Returns this node's concurrency limit: `origin_concurrency`, capped at its share of `origin_budget` if that is set.
 fn in_flight_max(config: &GroupConfig, member_count: usize) -> usize {
     match config.origin_budget {
         0 => config.origin_concurrency,
@@ -304,7 +305,7 @@ fn request(key: Key, previous: Option<Value>, config: &GroupConfig, deadline: In
     LoadRequest { key, previous, value_len_max: config.value_len_max, deadline }
 }
 
-/// What a loader's answer comes to: no value that is too long, and the `previous` one where nothing changed.
+/// Validates a loader's response: rejects an oversized value and resolves "unchanged" to `previous`.
 fn validate_loaded(loaded: Loaded, previous: Option<Value>, config: &GroupConfig) -> Result<OriginValue, Error> {
     let max = config.value_len_max;
     let value = match loaded.found {

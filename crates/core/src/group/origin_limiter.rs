@@ -1,4 +1,4 @@
-//! [`OriginLimiter`]: how many requests to the origin may be under way at once, and which of the others wait. It may be changed while they are.
+//! [`OriginLimiter`]: a resizable semaphore that limits concurrent origin requests and queues or rejects the rest.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,26 +11,26 @@ use tokio::{
 use super::origin_queue::{OriginQueue, PermitDecisions, PermitKind};
 use crate::{Error, ErrorKind};
 
-/// When a refused caller should try again: by then an overload that ends is over for many.
+/// The retry hint for a rejected request, long enough for a brief overload to pass.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(super) struct OriginLimiter(Arc<Mutex<OriginQueue<PermitWaiter>>>);
 
-/// A request that waits for a place, and what it is.
+/// The channel that delivers a queued request's permit, and the kind of request.
 type PermitWaiter = (Sender<OriginPermit>, PermitKind);
 
-/// The right to one request. It ends when this is dropped, which is not to happen before the origin has answered or had its time: an origin
-/// goes on with a request that nobody waits for any more.
+/// A permit for one origin request, released on drop. Hold it until the origin responds or times out, because the
+/// origin keeps working on a request even if the caller cancels.
 pub(super) struct OriginPermit {
     limiter: OriginLimiter,
     kind: PermitKind,
     acquired_at: Instant,
-    /// How long it is held tells how long a load takes.
+    /// Whether the time that this permit is held counts towards the mean load latency.
     is_load: bool,
 }
 
-/// A request that waits for its turn.
+/// A queued request for a permit. Dropping it leaves the queue.
 struct PendingPermit<'limit> {
     limiter: &'limit OriginLimiter,
     id: u64,
@@ -52,11 +52,11 @@ impl OriginLimiter {
         self.0.lock().in_use()
     }
 
-    /// Waits for its turn.
+    /// Waits for a permit.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Overloaded`] if it does not come in time; as a rule that is known at once.
+    /// Returns [`ErrorKind::Overloaded`] if no permit will be free before the deadline, usually without waiting.
     pub(super) async fn acquire(&self, kind: PermitKind) -> Result<OriginPermit, Error> {
         let now = Instant::now();
         let mut waiting = {
@@ -85,23 +85,22 @@ impl OriginLimiter {
 
     fn notify(&self, decisions: PermitDecisions<PermitWaiter>, now: Instant) {
         for (permit_tx, kind) in decisions.granted {
-            // One that has just gone away gives its place back by that.
+            // If the waiter has just cancelled, this drops the permit and so releases it.
             drop(permit_tx.send(self.permit(kind, now)));
         }
-        // The refused requests hear it by this.
+        // Dropping their senders notifies the rejected requests.
         drop(decisions.refused);
     }
 }
 
 impl OriginPermit {
-    /// A load is about to be made with it.
+    /// Marks the permit as used for a load, so that the load's latency is measured.
     pub(super) fn for_load(self) -> Self {
         let mut permit = self;
         permit.is_load = true;
         permit
     }
 
-    /// Since when the request may be made.
     pub(super) fn acquired_at(&self) -> Instant {
         self.acquired_at
     }
@@ -133,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    /// A load with time enough.
+    /// Acquires a permit for a load with a generous deadline.
     async fn acquire(limiter: &OriginLimiter) -> OriginPermit {
         limiter.acquire(PermitKind::Load(Instant::now() + Duration::from_secs(10))).await.unwrap()
     }
@@ -175,7 +174,7 @@ mod tests {
         }
         drop(first);
         drop(held);
-        // The second one has its place by now, and has not heard of it.
+        // The second request has been granted the permit, but has not been polled since.
         drop(second);
         drop(third.await);
         assert_eq!(limiter.in_flight(), 0);

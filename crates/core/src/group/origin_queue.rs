@@ -1,89 +1,89 @@
-//! [`OriginQueue`]: the places at an origin, and which request gets the next one that is free.
+//! [`OriginQueue`]: decides which request gets the next free origin permit.
 //!
-//! As long as the origin keeps up, requests have their turns in the order in which they came. If more come than it can serve, a queue that takes
-//! them all only makes each wait until its caller has gone. So, as in Facebook's "controlled delay" and "adaptive LIFO" (Maurer, "Fail at
-//! Scale", ACM Queue 13(8), 2015):
+//! Requests are served in FIFO order while the origin keeps up. Under overload, FIFO would make every request wait
+//! until its caller has timed out. So the queue follows Facebook's "controlled delay" and "adaptive LIFO" (Maurer,
+//! "Fail at Scale", ACM Queue 13(8), 2015):
 //!
-//! - A queue that has stood for [`BURST_DURATION_MAX`] is no burst. Newcomers go before what waits since then, and only so many wait as have
-//!   their turns shortly: the others are refused at once.
-//! - If the origin becomes slower than was reckoned with, the newest go first: they still have time.
+//! - If the queue has not emptied for [`BURST_DURATION_MAX`], it is overloaded. New loads then go ahead of the backlog,
+//!   and are rejected immediately unless they can be served soon.
+//! - If the origin becomes slower than estimated, the newest loads go first, since they can still meet their deadlines.
 //!
-//! Writes have a line of their own, in the order in which they came. While both wait, a write and a load have their turns alternately. Those
-//! that were acknowledged before they go out take [three quarters](FLUSH_QUARTERS_MAX) of the places at most: if they hang, reads go on.
+//! Writes have their own FIFO queue and alternate with loads. Write-behind flushes use at most [three
+//! quarters](FLUSH_QUARTERS_MAX) of the permits, so that hung flushes cannot block reads.
 //!
-//! A state machine without I/O: it is told of the time, and says whom to tell what. There are no more loads in it than flights in a
-//! [table](crate::flight::FLIGHTS_MAX), and no more writes than callers who wait for them.
+//! This is a state machine without I/O: the caller passes in the time and delivers the decisions. Queued loads are
+//! bounded by the [flight table](crate::flight::FLIGHTS_MAX), and queued writes by the number of waiting callers.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 
-/// For how long loads may always be waiting before that is taken for an overload: a client that asks for a thousand keys at once has them all.
+/// How long the queue may stay non-empty before it counts as overloaded. This lets a burst of a thousand keys through.
 const BURST_DURATION_MAX: Duration = Duration::from_secs(1);
 
-/// Part of its caller's time that a load may wait during an overload. So the queue is gone within two seconds of its end.
+/// Under overload, a load may wait for its remaining time divided by this. The queue then drains within two seconds
+/// after the overload ends.
 const OVERLOAD_WAIT_DIVISOR: u32 = 10;
 
-/// How many times what a request takes may be waited for in any case during an overload: callers that ask again once they are answered
-/// make a queue that stands and does not grow.
+/// Under overload, a load may still wait this many mean latencies. Closed-loop clients keep the queue non-empty without
+/// growing it, and should not be rejected.
 const OVERLOAD_WAIT_LATENCIES: u32 = 4;
 
-/// Of how many loads what one takes is the mean, roughly.
+/// The approximate number of loads in the moving average of the latency.
 const LATENCY_SAMPLES: u32 = 8;
 
-/// A load that hangs counts as this many times the mean.
+/// A latency sample is capped at this multiple of the mean, so that a hung load does not skew it.
 const OUTLIER_FACTOR: u32 = 2;
 
-/// How many quarters of the places writes may have that nobody waits for. Of up to three places they may have all.
+/// How many quarters of the permits flushes may hold. Rounded up, so with three or fewer permits they may hold all.
 const FLUSH_QUARTERS_MAX: usize = 3;
 
-/// What asks for a place.
+/// The kind of request that needs an origin permit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PermitKind {
-    /// A load, whose callers have time until then.
+    /// A load, with its deadline.
     Load(Instant),
-    /// A write, whose caller has time until then; `None`: nobody waits for it.
+    /// A write, with its deadline. A write-behind flush has none.
     Write(Option<Instant>),
 }
 
-/// `W` tells a request that waits.
+/// The permits and wait queues of one origin. `W` is the handle used to notify a queued request.
 pub(super) struct OriginQueue<W> {
     size: usize,
     in_use: usize,
-    /// Those of them that writes have for which nobody waits.
+    /// The number of permits held by flushes.
     flushes: usize,
-    /// How long a load keeps its place; zero until one has ended.
+    /// The moving average of how long a load holds its permit. Zero until the first load finishes.
     mean_latency: Duration,
-    /// Loads that came before the queue was taken for an overload.
+    /// Loads queued before the overload was detected.
     burst: ArrivalQueue<W>,
-    /// Loads that came since.
+    /// Loads queued during the overload.
     newcomers: ArrivalQueue<W>,
     writes: ArrivalQueue<W>,
-    /// Since when there has always been a load that waits.
+    /// The time since which at least one load has always been queued.
     backlog_since: Option<Instant>,
-    /// Since when newcomers have been refused.
+    /// When the queue started rejecting new loads.
     shedding_since: Option<Instant>,
     next_id: u64,
     last_was_write: bool,
 }
 
-/// By the order in which they came.
+/// Queued requests in arrival order.
 type ArrivalQueue<W> = BTreeMap<u64, QueuedRequest<W>>;
 
 struct QueuedRequest<W> {
-    /// When the answer is of no more use.
     deadline: Option<Instant>,
-    /// A load should have had its turn by then.
+    /// If the oldest load is still queued at this time, the queue switches to LIFO.
     overdue_at: Option<Instant>,
     waiter: W,
 }
 
-/// Which requests are to be told what. Not to be done under the queue's lock.
+/// The requests to notify, which the caller must do after releasing the queue's lock.
 #[must_use]
 pub(super) struct PermitDecisions<W> {
-    /// They have a place each.
+    /// Requests that were granted a permit.
     pub(super) granted: Vec<W>,
-    /// They won't have their turn in time.
+    /// Requests that would not get a permit in time.
     pub(super) refused: Vec<W>,
 }
 
@@ -108,7 +108,7 @@ impl<W> OriginQueue<W> {
         self.in_use
     }
 
-    /// Takes a place if one is free.
+    /// Takes a permit if one is free, and returns whether it did.
     pub(super) fn try_acquire(&mut self, kind: PermitKind) -> bool {
         let is_flush = kind == PermitKind::Write(None);
         let is_free = self.in_use < self.size && !(is_flush && self.is_at_flush_limit());
@@ -123,8 +123,8 @@ impl<W> OriginQueue<W> {
         self.flushes >= (self.size * FLUSH_QUARTERS_MAX).div_ceil(4)
     }
 
-    /// Waits for a place, none being free. Answers with the number under which the request may [leave](Self::cancel); `None`: it would not
-    /// have its turn in time.
+    /// Queues a request when no permit is free. Returns an ID for [`cancel`](Self::cancel), or `None` if the request
+    /// would not get a permit in time.
     pub(super) fn enqueue(&mut self, kind: PermitKind, now: Instant, waiter: W) -> (Option<u64>, PermitDecisions<W>) {
         let mut decisions = PermitDecisions { granted: Vec::new(), refused: Vec::new() };
         let is_overloaded = self.is_overloaded(now);
@@ -135,13 +135,14 @@ impl<W> OriginQueue<W> {
                 let overload_budget =
                     ((deadline - now) / OVERLOAD_WAIT_DIVISOR).max(self.mean_latency * OVERLOAD_WAIT_LATENCIES);
                 let wait_max = if is_overloaded { budget.min(overload_budget) } else { budget };
-                // Writes and loads have their turns alternately.
+                // Writes alternate with loads, so count the writes that would go first.
                 let position = self.newcomers.len() + 1 + self.writes.len().min(self.newcomers.len() + 1);
                 let waits = self.mean_latency.mul_f64(position as f64 / self.size.max(1) as f64);
                 if is_overloaded && waits > wait_max {
                     decisions.refused.push(waiter);
                     let since = *self.shedding_since.get_or_insert(now);
-                    // It is no second burst either: what waits since the overload began will not have its turn.
+                    // The overload persists, so the old backlog will never be served. Reject it too, one load at a
+                    // time.
                     if now - since >= BURST_DURATION_MAX {
                         decisions.refused.extend(self.burst.pop_first().map(|(_, waiting)| waiting.waiter));
                     }
@@ -160,12 +161,12 @@ impl<W> OriginQueue<W> {
         (Some(id), decisions)
     }
 
-    /// How long a request may wait so that its caller has time for the answer, also for one that takes twice as long as usual.
+    /// Returns how long a request can wait and still meet its deadline if the load takes twice the mean latency.
     fn wait_budget(&self, deadline: Instant, now: Instant) -> Duration {
         deadline.saturating_duration_since(now).saturating_sub(self.mean_latency * 2)
     }
 
-    /// A request waits no longer.
+    /// Removes a request from the queue.
     pub(super) fn cancel(&mut self, id: u64) {
         for fifo in [&mut self.burst, &mut self.newcomers, &mut self.writes] {
             fifo.remove(&id);
@@ -173,7 +174,7 @@ impl<W> OriginQueue<W> {
         self.reset_if_drained();
     }
 
-    /// A request gives its place back. `latency`: so long, if a load was made.
+    /// Releases a permit. `latency` is the duration of the load, if the permit was used for one.
     pub(super) fn release(&mut self, kind: PermitKind, latency: Option<Duration>, now: Instant) -> PermitDecisions<W> {
         self.in_use -= 1;
         self.flushes -= usize::from(kind == PermitKind::Write(None));
@@ -185,24 +186,24 @@ impl<W> OriginQueue<W> {
         self.grant_free_permits(now)
     }
 
-    /// Has another number of places. Those in use are withdrawn as they come back.
+    /// Changes the number of permits. Excess permits in use are retired as they are released.
     pub(super) fn resize(&mut self, size: usize, now: Instant) -> PermitDecisions<W> {
         self.size = size;
         self.grant_free_permits(now)
     }
 
-    /// Whether it is no burst that waits.
+    /// Returns whether the backlog has lasted too long to be a burst.
     fn is_overloaded(&self, now: Instant) -> bool {
         self.backlog_since.is_some_and(|since| now - since >= BURST_DURATION_MAX)
     }
 
-    /// Gives free places to requests that wait.
+    /// Grants free permits to queued requests, and rejects requests that would miss their deadlines.
     fn grant_free_permits(&mut self, now: Instant) -> PermitDecisions<W> {
         let mut decisions = PermitDecisions { granted: Vec::new(), refused: Vec::new() };
         while self.in_use < self.size
             && let Some(next) = self.pop_next(now)
         {
-            // An estimate of one slow answer is no reason to turn away a burst.
+            // Ignore the latency estimate during a burst: it may be based on one slow response.
             let latency = if self.is_overloaded(now) { self.mean_latency } else { Duration::ZERO };
             let has_time = next.deadline.is_none_or(|deadline| now + latency < deadline);
             self.in_use += usize::from(has_time);
@@ -214,7 +215,7 @@ impl<W> OriginQueue<W> {
         decisions
     }
 
-    /// Whose turn it is.
+    /// Removes and returns the request to serve next.
     fn pop_next(&mut self, now: Instant) -> Option<QueuedRequest<W>> {
         let is_eligible = |first: &QueuedRequest<W>| first.deadline.is_some() || !self.is_at_flush_limit();
         let has_write = self.writes.first_key_value().is_some_and(|(_, first)| is_eligible(first));
@@ -230,7 +231,7 @@ impl<W> OriginQueue<W> {
         Some(next)
     }
 
-    /// Whether the queue still stands.
+    /// Clears the overload state as the load queues drain.
     fn reset_if_drained(&mut self) {
         if self.newcomers.is_empty() {
             self.shedding_since = None;
@@ -247,7 +248,7 @@ mod tests {
 
     const LATENCY: Duration = Duration::from_millis(100);
 
-    /// One place that is taken, at an origin of which it is known what a request takes.
+    /// Returns a queue with a known mean latency whose only permit is in use.
     fn busy_queue(now: Instant) -> OriginQueue<u32> {
         let mut queue = OriginQueue::new(1);
         let load = PermitKind::Load(now + LATENCY);
@@ -261,7 +262,7 @@ mod tests {
         queue.enqueue(kind, now, name).0.is_some()
     }
 
-    /// The requests that have the next turns, each of which takes so long.
+    /// Drains the queue at a fixed latency and returns the requests in the order they were served.
     fn drain(queue: &mut OriginQueue<u32>, latency: Duration, mut now: Instant) -> Vec<u32> {
         let mut decisions = Vec::new();
         loop {
@@ -274,7 +275,7 @@ mod tests {
         }
     }
 
-    /// However long the last answer took.
+    /// The latency estimate must not cause part of a burst to be rejected on arrival.
     #[test]
     fn burst_is_served_in_order_until_the_deadline() {
         let now = Instant::now();

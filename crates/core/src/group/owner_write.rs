@@ -1,9 +1,11 @@
-//! How the owner of a key carries a write out (rules P1 to P7).
+//! Executes a write on the key's owner (P1 to P7).
 //!
-//! Most writes take one step: nothing has to be waited for, and what is under way for the key is detached, the condition judged, the
-//! version taken and the value replaced under the key's lock in the flight table. Others have to wait: for those who came
-//! before, for the origin, for copies elsewhere to be gone. They queue, and while they do the key is guarded: no load of it begins, is
-//! kept, or gets a lease. Such a write goes on if its caller goes away, as what it has begun can't be undone.
+//! Most writes take the fast path. Under the key's lock in the flight table, they detach the key's flights, check the
+//! condition, assign a version and replace the value.
+//!
+//! A write is queued if it must wait for earlier writes, the origin or the revocation of hot copies. While writes are
+//! queued the key is guarded: no load starts, no loaded value is cached and no lease is granted. A queued write
+//! continues if its caller cancels, because it cannot be undone.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,42 +29,45 @@ use crate::{
     store::{ConditionalInsert, Hit, Meta, Tier},
 };
 
-/// How long the confirmation of a revocation is waited for before it is asked for again: it takes a busy node milliseconds.
+/// How long to wait for a holder to confirm a revocation before retrying. Even a busy node needs only milliseconds.
 const REVOKE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The pause before that.
+/// The delay between revocation attempts.
 const REVOKE_BACKOFF: Duration = Duration::from_millis(20);
 
-/// How much longer than a write may take its end is waited for: within it, a write that did nothing says so.
+/// Extra time to wait past a write's deadline, so that a write that changed nothing can report that instead of being
+/// indeterminate.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
-/// A slot, and the term under which this node had it when a write had its turn. While that is the same, nobody else had the slot.
+/// A slot and its term at the time a write acquired the key's lock. While the term is unchanged, no other node has
+/// owned the slot.
 #[derive(Clone, Copy)]
 pub(super) struct SlotTerm {
     pub(super) slot: Slot,
     term: Option<Version>,
 }
 
-/// Called with the version of a write that succeeded, before the key's next writer has its turn: that may be a repetition of this write.
+/// Called with the version of a successful write before the key's next writer runs, since that writer may be a retry of
+/// this one.
 pub(super) type OnSuccess<'a> = &'a (dyn Fn(Version) + Sync);
 
-/// What the origin said of a change.
+/// The result of writing a change to the origin.
 enum OriginOutcome {
-    /// It is made.
+    /// The origin applied the change.
     Done,
-    /// It is not.
+    /// The origin definitely did not apply the change.
     Refused(Error),
-    /// It is not, and the origin has a newer version.
+    /// The origin rejected the change because it has a newer version.
     Conflict,
-    /// Nobody knows.
+    /// The change may or may not have been applied.
     Unknown(Error),
 }
 
 impl Group {
-    /// Carries out a write of a key that this node owns, and counts it.
+    /// Executes a write to a key that this node owns, and records the result in the metrics.
     pub(super) async fn write_as_owner(&self, mut write: PeerWrite, slot: Slot) -> Result<Version, Error> {
         let has_slot = self.wait_until_writable(&write, slot).await;
-        // Not before: what the key is guarded for comes with the slot.
+        // This must follow the wait, because inherited guards arrive with the slot.
         if let WriteOp::Invalidate { ends_guard: true } = write.op {
             self.finish_inherited_write(&write.key, write.idempotency_key.take());
         }
@@ -83,7 +88,7 @@ impl Group {
         result
     }
 
-    /// Does a write that has to wait. It goes on without its caller.
+    /// Runs a queued write in its own task, so that it finishes even if the caller cancels.
     fn spawn_queued_write(&self, write: PeerWrite, slot: Slot) -> BoxFuture<'static, Result<Version, Error>> {
         let (group, deadline) = (self.clone(), write.deadline);
         Box::pin(async move {
@@ -98,7 +103,7 @@ impl Group {
         })
     }
 
-    /// Waits until this node acts for the slot, and what its earlier incarnation may have lent has run out (rule C4).
+    /// Waits until this node is active for `slot` and any leases granted by its previous incarnation have expired (C4).
     async fn wait_until_writable(&self, write: &PeerWrite, slot: Slot) -> Result<(), Error> {
         let node = &self.0.node;
         match timeout_at(write.deadline, node.wait_until_active(slot, write.key.as_bytes())).await {
@@ -120,7 +125,7 @@ impl Group {
         self.wait_for_lease_expiry(node.startup_lease_expiry(lease), write.deadline).await
     }
 
-    /// Waits for a moment after which nothing that this node did not lend itself is held any more.
+    /// Sleeps until leases that cannot be revoked expire at `until`. Fails immediately if that is past `deadline`.
     async fn wait_for_lease_expiry(&self, until: Moment, deadline: Instant) -> Result<(), Error> {
         let left = until.since(self.now());
         if left.is_zero() {
@@ -135,23 +140,25 @@ impl Group {
         Ok(())
     }
 
-    /// Whether this node has had a slot all the time since then. If it went away and came back, others may have written its keys meanwhile.
+    /// Returns whether this node has held the slot without interruption. If it lost and regained the slot, another node
+    /// may have accepted writes.
     pub(super) fn is_term_current(&self, SlotTerm { slot, term }: SlotTerm) -> bool {
         self.0.node.ownership().held_term(slot) == term
     }
 
-    /// Whether this node acts for a key whose slot it has kept.
+    /// Returns whether this node is still active for `key` under the same term.
     pub(super) fn is_still_active(&self, key: &Key, held: SlotTerm) -> bool {
         self.0.node.is_active_now(held.slot, key.as_bytes()) && self.is_term_current(held)
     }
 
-    /// Whether a write may leave this node for good, once this node is [awake](crate::Node::confirm_membership). If it stood still since the write's turn came,
-    /// others may have acted in its place: then the slot has come back under another term, and the condition is judged anew.
+    /// Returns whether a write may be sent to the origin or journal, which cannot be undone. Call this after the
+    /// [liveness check](crate::Node::confirm_membership). If this node was paused and replaced, the term has changed
+    /// and the write's condition must be checked again.
     pub(super) fn can_commit(&self, key: &Key, held: SlotTerm) -> bool {
         self.is_still_active(key, held) && self.is_proven(held.slot)
     }
 
-    /// Does a write that has to wait for nothing. `None`: this one has to.
+    /// Tries to apply a write without waiting. Returns `None` if it has to be queued.
     fn try_write_immediately(&self, write: &PeerWrite, slot: Slot) -> Option<Result<Version, Error>> {
         let Self(inner) = self;
         let reaches_origin =
@@ -173,7 +180,7 @@ impl Group {
         inner.loads.try_write(&write.key, try_apply).flatten()
     }
 
-    /// Whether others may hold copies of a key.
+    /// Returns whether any peer may hold a hot copy of `key`.
     fn is_leased(&self, key: &Key, slot: Slot) -> bool {
         if !is_enabled(Rule::P4) {
             return false;
@@ -182,10 +189,10 @@ impl Group {
         self.0.leases.is_leased(key, now) || now < self.0.node.ownership().inherited_lease_expiry(slot, now)
     }
 
-    /// Does a write that has to wait.
+    /// Waits for the key's write lock and executes the write, unless its idempotency key shows that it already ran.
     async fn write_queued(&self, write: &PeerWrite, slot: Slot) -> Result<Version, Error> {
         let Self(inner) = self;
-        // From here on the key is guarded (rule P2).
+        // Raise the write guard: from here on the key is not loaded, cached from a load or leased (P2).
         let Some(mut writer) = inner.loads.write(&write.key) else {
             let message = "too many writes of the key are waiting for their turns: try again";
             return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)));
@@ -207,22 +214,24 @@ impl Group {
         }
         let remember = |outcome: WrittenVersion| {
             let Some((id, fingerprint)) = idempotency else { return };
-            // The end of a former owner's write may be told under that write's key, which says nothing of what it wrote.
+            // A previous owner reports a finished write as an invalidation with that write's idempotency key, so the
+            // contents are unknown.
             let fingerprint = (!matches!(write.op, WriteOp::Invalidate { .. })).then_some(fingerprint);
             inner.idempotency.insert(&write.key, id, CompletedWrite { version: outcome, fingerprint }, self.now());
         };
         let result = self.write_locked(write, held, writer, &|version| remember(Some(version))).await;
         match &result {
-            // It may have ended at another owner.
+            // The write may have completed on another owner.
             Ok(version) => remember(Some(*version)),
             Err(error) if error.kind() == ErrorKind::VersionMismatch => remember(None),
-            // It may be done another time.
+            // Other errors are not remembered, so that a retry runs again.
             Err(_) => {}
         }
         result
     }
 
-    /// Does a write whose turn it is: the condition, the origin, copies elsewhere; then, in one step, its own store.
+    /// Executes a write that holds the key's write lock: checks the condition, writes to the origin, revokes hot
+    /// copies, and then updates the store atomically.
     async fn write_locked(
         &self,
         write: &PeerWrite,
@@ -255,7 +264,7 @@ impl Group {
             });
         }
         let (origin_outcome, version) = self.write_to_origin(write, held, &writer).await?;
-        // The copies elsewhere go whatever came of it, however long that takes: the origin was asked.
+        // The origin may have changed, so the hot copies must go regardless of the outcome and the deadline.
         self.end_leases(key, slot, None).await?;
         inner.node.confirm_membership().await;
         let has_slot = writer.end(|| {
@@ -294,7 +303,7 @@ impl Group {
         }
     }
 
-    /// Has the origin make the change (rule P3). The version that it is made under is the write's.
+    /// Assigns the write's version and sends the change to the origin (P3).
     async fn write_to_origin(
         &self,
         write: &PeerWrite,
@@ -314,7 +323,7 @@ impl Group {
             .await
             .map_err(|_| Error::timed_out("the clock was reserved on the disk"))??;
         inner.node.confirm_membership().await;
-        // Either this sees that the slot was claimed, or who claims it is told of the write.
+        // Either this check sees a concurrent claim, or the claimer is notified of this write.
         if !writer.begin_commit(|| self.can_commit(&write.key, held)) {
             return Err(not_owner_error());
         }
@@ -334,13 +343,13 @@ impl Group {
         Ok((origin_outcome, version))
     }
 
-    /// What an outcome at the origin means for this node's store. Called under the key's lock.
+    /// Updates the local store to match the outcome at the origin. Called under the key's lock.
     fn apply_origin_outcome(&self, write: &PeerWrite, slot: Slot, version: Version, origin_outcome: &OriginOutcome) {
         let Self(inner) = self;
         match origin_outcome {
             OriginOutcome::Refused(_) => {}
             OriginOutcome::Done => {
-                // The condition was judged when the write had its turn, and nobody else had one since.
+                // The condition was checked under the write lock, which is still held.
                 let write = PeerWrite { condition: Condition::Always, ..write.clone() };
                 if self.apply_to_store(&write, slot, version).is_err() {
                     inner.store.remove(write.key.as_bytes());
@@ -355,8 +364,8 @@ impl Group {
         }
     }
 
-    /// The slot went to another node while the origin was written: that one drops what it has loaded of the key since (rule W3). If it is known
-    /// what came of the write, it is told so [by a key](WriteOp::Invalidate).
+    /// Invalidates the key on its new owner after the slot moved during a write (W3). The
+    /// [invalidation](WriteOp::Invalidate) carries an idempotency key only if the write's outcome is known.
     pub(super) async fn notify_new_owner(&self, write: &PeerWrite, outcome_key: Option<Arc<str>>) -> Result<(), Error> {
         let hard_timeout = self.0.settings.get().hard_timeout;
         let invalidate = PeerWrite {
@@ -374,7 +383,7 @@ impl Group {
         self.route_write(invalidate).await.map(drop).map_err(indeterminate)
     }
 
-    /// Sees to it that what a condition depends on is known (rule P7), and judges it.
+    /// Evaluates a write's condition against the value that a get would return, fetching it if necessary (P7).
     async fn check_condition(&self, write: &PeerWrite, slot: Slot) -> Result<(), Error> {
         if let Some(is_met) = self.check_condition_on_record(write).await? {
             return if is_met { Ok(()) } else { Err(version_mismatch_error()) };
@@ -383,7 +392,7 @@ impl Group {
         let (held, now) = (self.peek_main(&write.key), self.now());
         let is_known = !self.has_origin() || held.as_ref().is_some_and(|hit| now < hit.meta().fresh_until);
         match write.condition {
-            // The origin has the last word on what a get would find.
+            // A key that is not cached may still exist at the origin.
             Condition::IfAbsent if !is_known => match self.read_uncached(&write.key, write.deadline).await? {
                 Some(_) => Err(version_mismatch_error()),
                 None => Ok(()),
@@ -393,26 +402,26 @@ impl Group {
         }
     }
 
-    /// What is held of a key as its owner.
+    /// Returns the main-tier entry for `key`, if any.
     pub(super) fn peek_main(&self, key: &Key) -> Option<Hit> {
         let hit = self.0.store.peek(key.as_bytes(), self.now())?;
         (hit.meta().tier == Tier::Main).then_some(hit)
     }
 
-    /// Sees to it that no copy is left elsewhere: has them dropped, or waits until they have run out (rule P4). Without a deadline
-    /// that takes as long as the longest lease.
+    /// Revokes all hot copies of `key`, or waits for their leases to expire (P4). Without a deadline this can take up
+    /// to the maximum lease.
     pub(super) async fn end_leases(&self, key: &Key, slot: Slot, deadline: Option<Instant>) -> Result<(), Error> {
         let Self(inner) = self;
         if !is_enabled(Rule::P4) {
             return Ok(());
         }
         let deadline = deadline.unwrap_or_else(|| Instant::now() + super::HOT_LEASE_MAX + DEADLINE_GRACE);
-        // Those who lent before this node had the slot did not say to whom.
+        // Leases granted by a previous owner have unknown holders, so wait for them to expire.
         self.wait_for_lease_expiry(inner.node.ownership().inherited_lease_expiry(slot, self.now()), deadline).await?;
         let Some(KeyLease { holders, expires_at, departures, .. }) = inner.leases.get(key, self.now()) else {
             return Ok(());
         };
-        // Who has left can't be asked.
+        // A departed member cannot confirm a revocation.
         if departures != inner.node.departures() || !self.revoke(key, holders.as_deref(), expires_at).await {
             self.wait_for_lease_expiry(expires_at, deadline).await?;
         }
@@ -420,7 +429,7 @@ impl Group {
         Ok(())
     }
 
-    /// Has copies dropped; whether all holders confirmed it before they `end`ed.
+    /// Sends a revocation to every holder. Returns whether all confirmed it before the lease expired.
     async fn revoke(&self, key: &Key, holders: Option<&[Arc<str>]>, expires_at: Moment) -> bool {
         let node = &self.0.node;
         let holders: Vec<Arc<str>> = match holders {
@@ -445,25 +454,25 @@ impl Group {
         join_all(holders.into_iter().map(revoke_from)).await.into_iter().all(|confirmed| confirmed)
     }
 
-    /// The owner of a key ends this node's lease on it, or one that is on its way here (rule P5). More than one is meant may go:
-    /// that costs a question.
+    /// Handles a revocation from the owner: drops the hot copy of `key`, including one still in flight (P5). This may
+    /// also drop a newer copy, which only costs an extra request.
     pub(crate) fn handle_revoke(&self, key: &Key) {
         let Self(inner) = self;
         let drop_copy = || inner.store.remove_if(key.as_bytes(), |hit| hit.meta().tier == Tier::Hot);
         if is_enabled(Rule::P5) {
-            // Whatever question is under way may bring what was lent.
+            // Detach requests in flight, since their responses may carry the revoked lease.
             inner.remote_gets.try_write(key, drop_copy);
         } else {
             drop_copy();
         }
     }
 
-    /// Replaces or drops what this node's store has, if the condition is met. Called under the key's lock in the flight table, under which
-    /// writes to a key and landings of its loads all run.
+    /// Applies a write to the local store if its condition holds. Called under the key's lock in the flight table,
+    /// which serializes the key's writes and load completions.
     pub(super) fn apply_to_store(&self, write: &PeerWrite, slot: Slot, version: Version) -> Result<Version, Error> {
         let Self(inner) = self;
         let (key, now) = (&write.key, self.now());
-        // Before the store makes room for a value: what the condition is about might be evicted for it.
+        // Check first: making room for the new value could evict the entry that the condition refers to.
         if write.condition != Condition::Always
             && !is_condition_met(write.condition, inner.store.peek(key.as_bytes(), now).as_ref(), now)
         {
@@ -476,7 +485,7 @@ impl Group {
                 let keep_until = fresh_until;
                 let load_start = version.reading();
                 let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
-                // Unlike `insert`, it keeps what there is if the value is too large.
+                // Unlike `insert`, `insert_if` keeps the old entry if the new value is too large.
                 match inner.store.insert_if(key.as_bytes(), Some(value.clone()), meta, now, |_| true) {
                     ConditionalInsert::Stored | ConditionalInsert::Refused(_) => {}
                     ConditionalInsert::TooLarge => {
@@ -495,7 +504,7 @@ impl Group {
     }
 }
 
-/// Whether what is held of a key meets a condition.
+/// Returns whether a key's cached entry satisfies `condition`.
 fn is_condition_met(condition: Condition, held: Option<&Hit>, now: Moment) -> bool {
     let held =
         held.filter(|hit| hit.meta().tier == Tier::Main && hit.bytes().is_some() && now < hit.meta().fresh_until);
@@ -506,7 +515,7 @@ fn is_condition_met(condition: Condition, held: Option<&Hit>, now: Moment) -> bo
     }
 }
 
-/// An idempotency key that nobody repeats a write by.
+/// Returns a unique idempotency key that no client will retry with.
 pub(super) fn placeholder_idempotency_key(version: Version) -> Arc<str> {
     version.to_string().into()
 }

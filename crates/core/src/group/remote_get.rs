@@ -1,4 +1,4 @@
-//! Asks: what a flight to another node does.
+//! Fetches a key from the peer that owns it, falling back to the stand-in.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,18 +22,19 @@ use crate::{
     view::KeyRoute,
 };
 
-/// How often an owner is looked for when those who are asked say that they aren't it, where a stand-in is to answer then.
+/// How many peers may reply `NotOwner` before a get falls back to the stand-in.
 const OWNER_TRIES_MAX: u32 = 4;
 
-/// The pause before the second of those tries; it doubles, and half of it is chance. Views that differ agree within
-/// milliseconds of the slower node's hearing of the change.
+/// The initial backoff between attempts to find the owner. It doubles each time, with 50% jitter. Views converge within
+/// milliseconds once the slower node learns of the change.
 const REROUTE_BACKOFF: Duration = Duration::from_millis(5);
 
-/// How much the age of a copy may lose as wall clocks are read in whole milliseconds, at its owner and here.
+/// The maximum rounding error in a hot copy's age: both the owner and this node read their wall clocks in whole
+/// milliseconds.
 const CLOCK_ROUNDING: Duration = Duration::from_millis(2);
 
 impl Group {
-    /// Joins the question for a key that has not left yet, or asks it.
+    /// Joins a request for `key` that has not been sent yet, or starts a new one.
     #[inline]
     pub(super) fn join_remote_get(&self, key: &Key, slot: Slot, deadline: Instant) -> Result<JoinedFlight, Error> {
         let (leader, joined) = split_join(self.0.remote_gets.join(key, deadline))?;
@@ -43,9 +44,10 @@ impl Group {
         Ok(joined)
     }
 
-    /// Asks the owner. It takes a task only where one question is not enough.
+    /// Sends the flight's request to the owner. Spawns a task only if the flight has to wait or retry.
     fn lead_remote_get(&self, leader: Leader<FlightResult>, slot: Slot, deadline: Instant) {
-        // After the boarding, so that a change of owner either shows here or finds this flight in the table.
+        // Look up the owner after the flight is in the table: a view change is then either visible here or detaches the
+        // flight.
         match self.locate_owner(slot, leader.key().as_bytes()) {
             KeyRoute::Remote(owner) if leader.is_cleared() => {
                 let request = self.peer_request(leader.key(), ReceiverRole::Owner, deadline);
@@ -63,7 +65,7 @@ impl Group {
         }
     }
 
-    /// Does the flight's work in a task, after the answer to the `first` question, if that was asked.
+    /// Continues the flight in a task. `first` is the result of the first request, if one was sent.
     #[cold]
     fn spawn_remote_get(&self, leader: Leader<FlightResult>, slot: Slot, first: Option<PeerGetResult>) {
         let group = self.clone();
@@ -74,7 +76,7 @@ impl Group {
         });
     }
 
-    /// Asks the owner; while that can't be reached, the stand-in.
+    /// Fetches the key from its owner, or from the stand-in if the owner is unreachable.
     async fn get_from_owner(
         &self,
         leader: &Leader<FlightResult>,
@@ -98,7 +100,7 @@ impl Group {
                     return FlightResult::Fetched(self.accept_peer_value(value, meta, self.read_clocks()));
                 }
                 Ok(PeerResponse::NotOwner { to, .. }) => {
-                    // Whom it tells of is asked at once. After that, views that differ get time to agree.
+                    // Follow the first redirect immediately. After that, back off so that the views can converge.
                     reported = to.and_then(|to| node.view().peer(&to).cloned());
                     if reported.is_none() || attempt > 0 {
                         self.back_off(attempt).await;
@@ -111,16 +113,16 @@ impl Group {
                 Err(PeerError::Unreachable { .. }) => return self.get_from_stand_in(leader, slot).await,
             }
         }
-        // The lists of the members differ, and nobody answers for the key as its owner. A stand-in may.
+        // The views still differ and no node accepts the key as its owner, so try the stand-in.
         self.get_from_stand_in(leader, slot).await
     }
 
-    /// Whether another mostly can answer in the place of an owner. One that may be without what was written can't.
+    /// Returns whether a stand-in can normally serve this group. With write-behind it may lack unflushed records.
     fn can_rely_on_stand_in(&self) -> bool {
         self.has_origin() && !self.is_strong() && !self.writes_behind()
     }
 
-    /// The owner failed to answer this very request (rule S1).
+    /// Fetches the key from the stand-in. Only allowed after the owner failed to answer this same request (S1).
     async fn get_from_stand_in(&self, leader: &Leader<FlightResult>, slot: Slot) -> FlightResult {
         if self.is_strong() {
             return self
@@ -145,23 +147,24 @@ impl Group {
                 Ok(None) | Err(PeerError::Unreachable { .. } | PeerError::Unexplained(_)) => {}
             }
         }
-        // This node is the stand-in; or owner and stand-in are both away, and each node that is asked stands in for them. The question may
-        // never have left, and who comes now finds the load, or that it has gone on for too long.
+        // Load locally: either this node is the stand-in, or both owner and stand-in are unreachable. The request may
+        // never have been sent, so seal the flight here. Later callers join the load itself, unless it has been running
+        // too long.
         leader.seal();
         self.load_as_stand_in(key, slot, latest_deadline(leader)).await
     }
 
-    /// Loads a key that its owner, a node of golang/groupcache, has failed to load, or that does not exist.
+    /// Loads a key locally after its golang/groupcache owner returned an error, which may just mean "not found".
     async fn load_after_peer_error(&self, leader: &Leader<FlightResult>, slot: Slot, error: Error) -> FlightResult {
         if !self.has_origin() {
             return FlightResult::Failed(error);
         }
-        // Who comes now finds the load.
+        // Later callers join the load instead of this flight.
         leader.seal();
         self.load_as_stand_in(leader.key(), slot, latest_deadline(leader)).await
     }
 
-    /// Loads a key in the place of its owner.
+    /// Loads a key from the origin on behalf of its owner.
     pub(super) async fn load_as_stand_in(&self, key: &Key, slot: Slot, deadline: Instant) -> FlightResult {
         match self.join_load(key, slot, LoadRole::StandIn, deadline) {
             Err(error) => FlightResult::Failed(error),
@@ -172,7 +175,7 @@ impl Group {
         }
     }
 
-    /// One question to one node.
+    /// Sends the request to `peer`, and sends it again if it times out while a waiter still has time.
     async fn get_from_peer(
         &self,
         leader: &Leader<FlightResult>,
@@ -196,7 +199,7 @@ impl Group {
         PeerGet { group: self.name().clone(), key: key.clone(), role: asked_as, value_len_max, deadline }
     }
 
-    /// What a node's answer says. `None`: that it isn't the owner.
+    /// Extracts the value from a peer's response. Returns `None` if the peer does not serve the key.
     fn value_from_response(&self, response: PeerResponse) -> Option<FetchedValue> {
         match response {
             PeerResponse::Found { value, meta, lease: _ } => {
@@ -210,7 +213,7 @@ impl Group {
         Now::read(self.0.node.clock())
     }
 
-    /// What another node's answer brings that came `now`.
+    /// Counts a value received from a peer at `now` and converts its age and ttl to local time.
     #[inline]
     fn accept_peer_value(&self, value: Option<Value>, meta: Option<PeerMeta>, now: Now) -> FetchedValue {
         self.0.stats.loads.of(Source::Peer).add(1);
@@ -224,8 +227,8 @@ impl Group {
         FetchedValue { value, version, load_start, fresh_until, source: Source::Peer, stored: false }
     }
 
-    /// Keeps a copy until its lease or its ttl ends. Only what was asked for and nothing has overtaken since is kept (rule G6): whoever
-    /// calls is about to land the question's flight, and nobody can have [revoked](Self::handle_revoke) the lease in between.
+    /// Stores a hot copy until its lease or ttl expires. Must be called while completing a flight that is still
+    /// attached, so that the lease cannot have been [revoked](Self::handle_revoke) since the request (G6).
     fn store_hot_copy(
         &self,
         key: &Key,
@@ -241,7 +244,8 @@ impl Group {
         let value = value.clone().map(|value| with_client_ttl(value, *load_start, *fresh_until, now));
         let round_trip = now.moment.since(sent);
         let fresh_until = lease_expiry.min(*fresh_until);
-        // The owner told its age at some moment while the question `took` its time. Were it any less than it is, a mark could miss it.
+        // The owner measured the age at some point during the round trip. Assume the oldest case, or the copy could
+        // escape an invalidation mark.
         let load_start =
             reported.load_start_bound(HybridTime::before(load_start.wall_ms(), round_trip + CLOCK_ROUNDING));
         let keep_until = fresh_until;
@@ -255,7 +259,7 @@ impl Group {
         FlightResult::Failed(error.without_origin_backoff())
     }
 
-    /// The key went elsewhere before anything was asked. The first time that is looked after at once.
+    /// Backs off before the owner is looked up again. The first retry is immediate.
     pub(super) async fn back_off_before_reroute(&self, attempt: u32, deadline: Instant) -> Result<(), Error> {
         let Some(retry) = attempt.checked_sub(1) else { return Ok(()) };
         timeout_at(deadline, self.back_off(retry)).await.map_err(|_| owner_unstable_error())
@@ -267,7 +271,8 @@ impl Group {
     }
 }
 
-/// A copy's value, with its ttl as what clients may keep it for: the copy itself ends with its lease, long before.
+/// Records in a hot copy how long clients may cache it. That follows the value's ttl, not the copy's much shorter
+/// lease.
 fn with_client_ttl(value: Value, load_start: HybridTime, fresh_until: Moment, now: Now) -> Value {
     if fresh_until == Moment::NEVER {
         return value;
@@ -278,15 +283,14 @@ fn with_client_ttl(value: Value, load_start: HybridTime, fresh_until: Moment, no
     value.with_reuse(Reuse { clients_keep, ..reuse })
 }
 
-/// What a question came to.
 type PeerGetResult = Result<PeerResponse, PeerError>;
 
-/// Whether the question timed out while somebody with more time had joined before it left.
+/// Returns whether the request timed out although a waiter with a later deadline had joined before it was sent.
 fn timed_out_early(result: &PeerGetResult, leader: &Leader<FlightResult>) -> bool {
     matches!(result, Err(PeerError::TimedOut)) && leader.deadline().is_some_and(|latest| Instant::now() < latest)
 }
 
-/// Until when the flight is waited for.
+/// Returns the latest deadline among the flight's waiters.
 fn latest_deadline(leader: &Leader<FlightResult>) -> Instant {
     leader.deadline().unwrap_or_else(Instant::now)
 }
@@ -298,16 +302,16 @@ fn send_decision(sealed: Sealed) -> SendDecision {
     }
 }
 
-/// Who asks a flight's first question, which is the only one mostly.
+/// Drives a flight's first request to the owner without a task. Most flights need no other request.
 struct FirstRequest {
     request: PeerGet,
     group: Group,
     slot: Slot,
-    /// When it left: a lease counts from then.
+    /// When the request was sent. A lease counts from this time.
     sent_at: Moment,
-    /// How often [marks were raised](Group::mark_epoch) before.
+    /// The value of [`Group::mark_epoch`] when the request was created.
     mark_epoch: u64,
-    /// `None` once it has landed.
+    /// `None` once the response has been handled.
     leader: Option<Leader<FlightResult>>,
 }
 
@@ -333,7 +337,8 @@ impl Requester for FirstRequest {
     fn on_response_at(&mut self, response: PeerGetResult, now: Now) {
         let Self { group, slot, sent_at: sent, mark_epoch: marks, leader, request } = self;
         let Some(leader) = leader.take() else { return };
-        // Rule L1.
+        // The holder counts the lease from when it sent the request, the owner from when it replied, so the copy
+        // expires first (L1).
         let lease_start = if is_enabled(Rule::L1) { *sent } else { now.moment };
         let result = match response {
             Ok(PeerResponse::Found { value, meta, lease }) => {

@@ -1,30 +1,30 @@
-//! For how long past its ttl a value is kept, and for what: to be served stale, as the origin or else the group allows, or only for
-//! the origin to say that it has not changed.
+//! How long a value is retained past its ttl, to be served stale or revalidated. Stale windows set by the origin
+//! override the group's.
 
 use std::time::Duration;
 
 use super::GroupConfig;
 use crate::{Moment, Value, store::Hit};
 
-/// For how long past its ttl a value is kept that its origin can [validate](Value::validator). Its next load costs the origin no transfer
-/// if nothing changed. Most values that are asked for again at all are so within minutes; until then the value counts against the group's
-/// capacity and is evicted like any other.
+/// How long past its ttl a value with a [validator](Value::validator) is retained, so that reloading it needs no
+/// transfer if it is unchanged. Most repeat requests come within minutes. The value still counts against the capacity
+/// and can be evicted.
 const REVALIDATION_WINDOW: Duration = Duration::from_secs(600);
 
 impl GroupConfig {
-    /// Whether a value may be served past its ttl while it is loaded anew.
+    /// Returns whether an expired value may be served while it is refreshed.
     pub(super) fn can_serve_while_revalidating(&self, hit: &Hit, now: Moment) -> bool {
         let window = hit.reuse().stale_while_revalidate.unwrap_or(self.stale_while_revalidate);
         now < hit.meta().fresh_until + window
     }
 
-    /// Whether a value may be served past its ttl in the place of an error or a long wait.
+    /// Returns whether an expired value may be served instead of an error or a long wait.
     pub(super) fn can_serve_on_error(&self, hit: &Hit, now: Moment) -> bool {
         let window = hit.reuse().stale_if_error.unwrap_or(self.stale_if_error);
         !window.is_zero() && now < hit.meta().fresh_until + window
     }
 
-    /// For how long past its ttl the owner keeps a value.
+    /// Returns how long the owner retains `value` past its ttl.
     pub(super) fn retention_past_ttl(&self, value: Option<&Value>) -> Duration {
         let Some(value) = value else { return Duration::ZERO };
         let reuse = value.reuse();
@@ -35,7 +35,7 @@ impl GroupConfig {
     }
 }
 
-/// Whether a value without a ttl is kept nonetheless, only to be validated each time that it is asked for: HTTP's `no-cache`.
+/// Returns whether a value with a zero ttl is still cached and revalidated on every get, like HTTP's `no-cache`.
 pub(super) fn must_revalidate(value: Option<&Value>) -> bool {
     value.is_some_and(|value| {
         let reuse = value.reuse();

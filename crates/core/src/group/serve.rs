@@ -1,4 +1,4 @@
-//! What other nodes ask of this one.
+//! Serves get requests from peers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,9 +21,10 @@ use crate::{
 };
 
 impl Group {
-    /// Answers questions of other nodes that came together, each in its place. Asks no third node (rule G3), except that a
-    /// stand-in hands a question on to an owner that it can reach. Keys that this node owns and has to load go to the origin
-    /// in batches where its loader takes them.
+    /// Serves a batch of peer requests and returns the replies in order. Misses on keys that this node owns are loaded
+    /// in batches if the loader supports it.
+    ///
+    /// Requests are never forwarded, except by a stand-in that can reach the owner (G3).
     #[must_use]
     pub fn serve_all(&self, requests: Vec<ReceivedGet>, protocol: Protocol) -> Vec<ServeResult> {
         self.0.stats.server_requests.of(protocol).add(requests.len() as u64);
@@ -31,7 +32,7 @@ impl Group {
         let (now, wall_ms) = (self.now(), self.0.node.clock().wall_ms());
         let mut found = Vec::with_capacity(keys.len());
         self.0.store.get_many(&keys, now, |index, hit| {
-            // A copy is for this node's own callers.
+            // Hot copies are only served to local callers.
             let hit = hit.filter(|hit| hit.meta().tier == Tier::Main);
             let answer = hit.and_then(|hit| self.answer_from_hit(keys[index], hit, now));
             found.push(answer.map(|answer| answer.into_peer_response(wall_ms)));
@@ -40,7 +41,7 @@ impl Group {
         let mut batch = Vec::new();
         let replies = requests.into_iter().zip(found).map(|(request, found)| match found {
             Some(mut answer) => {
-                // The asker keeps no copy, so the start of the load need not travel.
+                // Without a lease the requester caches nothing, so omit the load start to save bytes.
                 if let (ReceiverRole::Owner, PeerResponse::Found { meta: Some(meta), lease: None, .. }) =
                     (request.role, &mut answer)
                 {
@@ -55,11 +56,11 @@ impl Group {
         replies
     }
 
-    /// Answers another node's question.
+    /// Serves one get request from a peer.
     ///
     /// # Errors
     ///
-    /// [`Error`] as for [`get`](Self::get); it is the asker's answer.
+    /// Fails like [`get`](Self::get). The [`Error`] should be returned to the requester.
     pub async fn serve(&self, request: ReceivedGet, protocol: Protocol) -> Result<PeerResponse, Error> {
         match self.serve_all(vec![request], protocol).pop() {
             Some(ServeResult::Ready(answer)) => answer,
@@ -68,7 +69,7 @@ impl Group {
         }
     }
 
-    /// Lends those who ask copies of what is hot (rule L1).
+    /// Counts the requests and adds a lease to each response for a hot key (L1).
     fn lease_hot_keys(&self, requests: &[ReceivedGet], found: &mut [Option<PeerResponse>], now: Moment) {
         let GroupInner { node, settings, demand, .. } = &*self.0;
         let (hot_lease, capacity_bytes) = {
@@ -79,7 +80,8 @@ impl Group {
             return;
         }
         let peer_count = node.peek_view().members().len().saturating_sub(1);
-        // Each of the others has an eighth for copies, of what all its others own.
+        // Each peer reserves an eighth of its capacity for hot copies from all owners. By symmetry, that is also this
+        // owner's total budget.
         let window = demand.advance_window(now, hot_lease, capacity_bytes / HOT_SHARE);
         for (request, found) in requests.iter().zip(found) {
             let ReceivedGet { requester: Some(requester), key, role: ReceiverRole::Owner, .. } = request else {
@@ -95,7 +97,7 @@ impl Group {
         }
     }
 
-    /// Grants a lease on what is about to be answered, if that is still what there is.
+    /// Grants a lease on the value in a response, if that value is still current.
     fn try_grant_lease(
         &self,
         requester: &Arc<str>,
@@ -112,9 +114,9 @@ impl Group {
         }
         let slot = Slot::of(self.name(), key.as_bytes());
         let is_granted = loads.unless_guarded(key, || {
-            // A write may have been done since this was looked up.
+            // A write may have replaced the value since the lookup.
             let is_current = store.peek(key.as_bytes(), now).is_some_and(|hit| hit.meta().version == meta.version);
-            // Either this sees that the slot was claimed, or who claims it is told of the lease.
+            // Either this check sees a concurrent claim, or the claimer is notified of the lease.
             let is_active = || node.phase(slot, key.as_bytes()) == SlotPhase::Active;
             is_current && leases.grant(key, requester, (now, now + lease), node.departures(), is_active)
         });
@@ -126,9 +128,9 @@ impl Group {
         Some(lease)
     }
 
-    /// Begins to answer a question that the store had no answer for. A load that is to be led goes into `batch`.
+    /// Starts serving a request that missed the store. A new load is added to `batch` for the caller to run.
     fn begin_serving(&self, mut request: ReceivedGet, protocol: Protocol, batch: &mut Vec<PendingLoad>) -> ServeResult {
-        // What waits must not keep the whole message that the key came in.
+        // Copy the key, so that a waiting request does not keep its whole frame in memory.
         request.key = request.key.detached();
         let ReceivedGet { key, deadline, .. } = &request;
         let slot = Slot::of(self.name(), key.as_bytes());
@@ -201,7 +203,7 @@ impl Group {
         Err(owner_unstable_error())
     }
 
-    /// What is this node's to do about a question, as the view is now.
+    /// Decides how to handle a peer's request under the current view.
     fn choose_action(&self, request: &ReceivedGet, slot: Slot, protocol: Protocol) -> ServeAction {
         let node = &self.0.node;
         match (self.locate_owner(slot, request.key.as_bytes()), request.role) {
@@ -226,7 +228,8 @@ impl Group {
         self.not_found_answer().into_peer_response(self.0.node.clock().wall_ms())
     }
 
-    /// Asks the owner on behalf of a node that can't reach it. `None`: this node can't either, or is to load the key itself.
+    /// Forwards a request to the owner for a peer that cannot reach it. Returns `None` if this node should load the key
+    /// as the stand-in instead.
     async fn forward_to_owner(
         &self,
         owner: &Arc<Peer>,
@@ -246,12 +249,12 @@ impl Group {
     }
 }
 
-/// What a node does about another's question.
+/// How a node handles a peer's request that missed the store.
 enum ServeAction {
-    /// Loads the key, in this role.
+    /// Load the key in the given role.
     Load(LoadRole),
-    /// Asks the owner first, whom the asker could not reach.
+    /// Forward the request to the owner, which the requester could not reach.
     Forward(Arc<Peer>),
-    /// Says that it isn't the owner, and who the members are.
+    /// Reply `NotOwner` with this node's member list.
     Redirect(Members),
 }

@@ -1,4 +1,4 @@
-//! [`LiveConfig`]: a group's settings, of which some may change while it serves.
+//! [`LiveConfig`]: a group's configuration, which can be replaced at runtime.
 
 use std::sync::{
     Arc,
@@ -17,10 +17,11 @@ pub(super) struct LiveConfig {
     update_lock: Mutex<()>,
 }
 
-/// What each request has to know of the settings. A look at all of them would cost it more than what it asks for.
+/// Atomic copies of the settings that every request reads. Loading the whole configuration is too slow for the hot
+/// path.
 #[derive(Default)]
 struct HotPathSettings {
-    /// Whether anything is loaded anew before it ends.
+    /// Whether `refresh_ahead` is enabled.
     refreshes_ahead: AtomicBool,
     has_soft_timeout: AtomicBool,
     value_len_max: AtomicUsize,
@@ -41,12 +42,12 @@ impl LiveConfig {
         Self { current: ArcSwap::from_pointee(config), hot_path, update_lock: Mutex::new(()) }
     }
 
-    /// The present settings, for as long as nothing is awaited.
+    /// Returns the current configuration. Do not hold the guard across an `await`.
     pub(super) fn get(&self) -> Guard<Arc<GroupConfig>> {
         self.current.load()
     }
 
-    /// The present settings, to keep.
+    /// Returns an owned snapshot of the current configuration.
     pub(super) fn to_arc(&self) -> Arc<GroupConfig> {
         self.current.load_full()
     }
@@ -56,17 +57,15 @@ impl LiveConfig {
         self.hot_path.refreshes_ahead.load(Ordering::Relaxed)
     }
 
-    /// Whether callers are content with a stale value after some time.
     pub(super) fn has_soft_timeout(&self) -> bool {
         self.hot_path.has_soft_timeout.load(Ordering::Relaxed)
     }
 
-    /// The most bytes that a value may have.
     pub(super) fn value_len_max(&self) -> usize {
         self.hot_path.value_len_max.load(Ordering::Relaxed)
     }
 
-    /// Puts `config` in the place of the present settings, where it may be.
+    /// Validates `config` and makes it the current configuration.
     pub(super) fn update(&self, config: GroupConfig) -> Result<(), Error> {
         config.check()?;
         let _guard = self.update_lock.lock();

@@ -1,4 +1,4 @@
-//! Groups with strong consistency: nothing is answered without proof that this node has the key (rules A2 and C6).
+//! Strong consistency: a node serves a key only while it can prove that it owns it (A2, C6).
 
 use std::time::Duration;
 
@@ -7,39 +7,41 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::Group;
 use crate::{Error, ErrorKind, Key, Version, placement::Slot, view::KeyRoute};
 
-/// How long a node waits for a proof: those that come are a second apart.
+/// How long a request waits for a proof. Proofs normally arrive once per second.
 const AUTHORITY_WAIT: Duration = Duration::from_secs(2);
 
 impl Group {
-    /// Whether it answers with nothing that it can't prove to be the latest.
+    /// Returns whether the group uses strong consistency.
     #[must_use]
     pub fn is_strong(&self) -> bool {
         self.0.is_strong
     }
 
-    /// Detaches all that is under way.
+    /// Detaches all loads and peer requests in flight.
     pub(crate) fn detach_all_flights(&self) {
         self.0.loads.detach_all(|_| true);
         self.0.remote_gets.detach_all(|_| true);
     }
 
-    /// Drops all that is held.
+    /// Drops all cached entries.
     pub(crate) fn clear_store(&self) {
         self.0.store.clear();
     }
 
-    /// Whether this node can prove that it answers for a slot, where the group demands it. Asked after what is answered was read.
+    /// Returns whether this node has proof of authority for `slot`, or the group needs none. Must be checked after the
+    /// value is read.
     #[inline]
     pub(super) fn is_proven(&self, slot: Slot) -> bool {
         !self.0.is_strong || (self.0.node.has_authority(slot) && !self.is_in_doubt())
     }
 
-    /// Whether what it holds may have been overtaken, and nobody else could say so.
+    /// Returns whether the cached entries may be outdated, with no origin to reload them from.
     fn is_in_doubt(&self) -> bool {
         !self.has_origin() && self.0.node.is_in_doubt()
     }
 
-    /// Does a write to this node's store, in one step with what lands of the key, if this node can prove to the end of it that it has the key.
+    /// Runs a write to the local store. In a strong group, the proof must be valid both before and after it. Called
+    /// under the key's lock.
     pub(super) fn write_with_proof(
         &self,
         slot: Slot,
@@ -50,28 +52,29 @@ impl Group {
         }
         let until = self.0.node.authority_until(slot).filter(|until| self.now() < *until && !self.is_in_doubt());
         let Some(until) = until else { return Err(no_authority_error()) };
-        // Who claims the slot meanwhile gets no answer before this step is over, and then finds what was written.
+        // A concurrent claim is answered only after this step, so the claimer sees the write.
         let version = write()?;
         if self.now() < until { Ok(version) } else { Err(unproven_write_error()) }
     }
 
-    /// A write was done at the origin: whether this node had the key to its end, where the group demands a proof.
+    /// Checks that this node still has its proof after a write to the origin, if the group needs one.
     pub(super) fn check_proof_after_write(&self, key: &Key, slot: Slot) -> Result<(), Error> {
         if self.is_proven(slot) {
             return Ok(());
         }
-        // Whoever has the key now does not know of it. It is loaded anew if that is still this node.
+        // The current owner may not know of this write. Drop the entry, so that it is reloaded if this node still owns
+        // it.
         self.0.store.remove(key.as_bytes());
         Err(unproven_write_error())
     }
 
-    /// Who is to be asked for a key.
+    /// Returns where requests for `key` should be sent.
     pub(super) fn locate_owner(&self, slot: Slot, key: &[u8]) -> KeyRoute {
         let node = &self.0.node;
         if self.0.is_strong { node.route_by_view(slot, key) } else { node.route_to_owner(slot, key) }
     }
 
-    /// Waits until that can be proved. Where it can't soon, nobody is answered.
+    /// In a strong group, waits for proof of authority over `slot`. Fails after [`AUTHORITY_WAIT`] or at `deadline`.
     pub(super) async fn wait_for_proof(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
         if !self.0.is_strong {
             return Ok(());
@@ -86,7 +89,7 @@ impl Group {
                     node.request_proof();
                 }
                 let wait = if due_in.is_zero() { AUTHORITY_WAIT } else { due_in };
-                // Told or not, it is looked at again.
+                // Check again after either a new proof or the timeout.
                 drop(timeout(wait, proofs.changed()).await);
             }
         };

@@ -1,4 +1,4 @@
-//! [`Tombstones`]: which keys were written here since their slots came (rule H2).
+//! [`Tombstones`]: records the keys written during a handoff, so that it cannot restore older values (H2).
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 
 use crate::{Key, Version};
 
-/// The most tombstones of a group: more than a busy group writes keys while it takes slots over. At some 30 bytes each they take 8 MB. Beyond
-/// it, slots in which more is written take nothing more from their former owners.
+/// The maximum number of tombstones per group, about 8 MB at 30 bytes each. This exceeds what a busy group writes
+/// during a handoff. If the table is full, a write closes its slot's handoff window.
 const TOMBSTONES_MAX: usize = 262_144;
 
-/// The keys that were written here since their slots came, for as long as older values may come in. Each has the term under which its slot
-/// came: when it comes another time, those that were written before have nothing to say any more.
+/// The keys written on this node while their slots' handoff windows are open. A tombstone is tied to the term of the
+/// claim, so it does not affect a later handoff of the same slot.
 ///
-/// A key is known by its hash. Of two that share one, which happens to one key of 10^13, the other's old value is not taken.
+/// Only the key's hash is stored. A collision (about one key in 10^13) causes the other key's entry to be rejected.
 #[derive(Default)]
 pub(super) struct Tombstones {
     table: Mutex<TombstoneTable>,
@@ -27,24 +27,24 @@ pub(super) struct Tombstones {
 #[derive(Default)]
 struct TombstoneTable {
     terms: HashMap<u64, Version, RandomState>,
-    /// The terms that were open when there was no room last. While they are, there is none.
+    /// The open terms when the table was last purged. Purging again is pointless until they change.
     purged_for: BTreeSet<Version>,
 }
 
 impl Tombstones {
-    /// Whether a key was written since its slot came under this term.
+    /// Returns whether `key` was written since its slot was claimed under `term`.
     pub(super) fn contains(&self, key: &Key, term: Version) -> bool {
         let table = self.table.lock();
         !table.terms.is_empty() && table.terms.get(&self.hasher.hash_one(key.as_bytes())) == Some(&term)
     }
 
-    /// Whether there was room. Where there is none, it takes that of slots whose terms are not open any more.
+    /// Adds a tombstone and returns whether it fit. A full table first purges the tombstones of closed handoff windows.
     pub(super) fn add(&self, key: &Key, term: Version, open_terms: impl FnOnce() -> BTreeSet<Version>) -> bool {
         let hash = self.hasher.hash_one(key.as_bytes());
         if self.table.lock().add(hash, term) {
             return true;
         }
-        // When the windows end, this table is cleared under the lock of the claims. So the claims are asked before this table is locked.
+        // Lock order: claims first, then this table, because closing the windows clears it under the claims lock.
         let open_terms = open_terms();
         let mut table = self.table.lock();
         if table.purged_for != open_terms {

@@ -1,7 +1,7 @@
-//! [`UncacheableKeys`]: keys of which a write may still arrive at the origin (rule P3).
+//! [`UncacheableKeys`]: keys that must not be cached because an indeterminate write may still reach the origin (P3).
 //!
-//! A write whose outcome is unknown may be done now or a little later. Until it can't be any more, what is loaded of the key is
-//! answered and not kept. Who takes over the key's slot is told of it.
+//! Until such a write can no longer take effect, loads of its key are served but not cached. This state moves with the
+//! slot to a new owner.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -12,30 +12,30 @@ use parking_lot::Mutex;
 
 use crate::{Key, Moment, expiring_set::ExpiringSet};
 
-/// The most such keys of a group. Beyond it nothing of the group is kept for as long: an origin that leaves so many writes without an
-/// answer is in trouble.
+/// The maximum number of uncacheable keys per group. Beyond this the origin is clearly failing, and the whole group
+/// becomes uncacheable for the same period.
 const UNCACHEABLE_KEYS_MAX: usize = 16_384;
 
 #[derive(Default)]
 pub(super) struct UncacheableKeys {
     keys: Mutex<UncacheableState>,
-    /// So that a load of a group without any needs no lock.
+    /// Lets loads skip the lock when the set is empty.
     has_any: AtomicBool,
 }
 
 #[derive(Default)]
 struct UncacheableState {
     entries: ExpiringSet<Key, UNCACHEABLE_KEYS_MAX>,
-    /// Until when nothing is kept.
+    /// No key of the group is cached before this time.
     all_until: Moment,
 }
 
 impl UncacheableKeys {
-    /// Nothing of a key is kept for so long. That is the same for all keys but those that came with their slots, which end sooner and have
-    /// their place for as long as those before them.
+    /// Makes `key` uncacheable for `wait`. The period is normally the same for all keys. A key inherited with a slot
+    /// expires sooner, but occupies its entry until the keys added before it expire.
     pub(super) fn add(&self, key: &Key, now: Moment, wait: Duration) {
         let (mut keys, until) = (self.keys.lock(), now + wait);
-        // One that came with its slot must not end sooner than a write here had it.
+        // An inherited entry must not shorten the period set by a local write.
         let is_covered = keys.entries.contains(key, until);
         if !is_covered && !keys.entries.insert(key, now, until) {
             keys.all_until = keys.all_until.max(until);
@@ -43,14 +43,15 @@ impl UncacheableKeys {
         self.has_any.store(true, Ordering::Release);
     }
 
-    /// Nothing of any key is kept for so long.
+    /// Makes every key uncacheable for `wait`.
     pub(super) fn add_all(&self, now: Moment, wait: Duration) {
         let mut keys = self.keys.lock();
         keys.all_until = keys.all_until.max(now + wait);
         self.has_any.store(true, Ordering::Release);
     }
 
-    /// Those of some keys of which nothing is kept, and for how long yet; and for how long that is so of all keys.
+    /// Returns the uncacheable keys selected by `chosen` with their remaining times, and the remaining time for the
+    /// whole group.
     pub(super) fn matching(&self, chosen: impl Fn(&Key) -> bool, now: Moment) -> (Vec<(Key, Duration)>, Duration) {
         if !self.has_any.load(Ordering::Acquire) {
             return (Vec::new(), Duration::ZERO);
@@ -60,7 +61,6 @@ impl UncacheableKeys {
         (uncacheable.map(|(key, end)| (key.clone(), end.since(now))).collect(), keys.all_until.since(now))
     }
 
-    /// Whether a key may be kept.
     pub(super) fn is_cacheable(&self, key: &Key, now: impl FnOnce() -> Moment) -> bool {
         if !self.has_any.load(Ordering::Acquire) {
             return true;

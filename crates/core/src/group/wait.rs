@@ -1,4 +1,4 @@
-//! How a caller waits for its flight: until the flight lands, the deadline passes, or a stale value will do.
+//! Waits for a flight until it completes, the deadline passes, or a stale value can be served instead.
 
 use tokio::time::Instant;
 
@@ -9,8 +9,9 @@ use crate::{
 };
 
 impl Group {
-    /// Waits for a flight that brings an answer, as most do, and counts the get. `None`: the flight ended otherwise or the deadline
-    /// passed, and nothing was counted; [`wait_for_flight`](Self::wait_for_flight) then finds the same without waiting.
+    /// The fast path: waits for a flight and, if it succeeds, counts the get and returns the answer. Otherwise counts
+    /// nothing and returns `None`, and [`wait_for_flight`](Self::wait_for_flight) then gets the same result without
+    /// waiting.
     #[inline]
     pub(super) fn wait_for_success(&self, joined: &mut JoinedFlight) -> impl Future<Output = Option<Answer>> {
         let collapsed = joined.collapsed;
@@ -23,7 +24,8 @@ impl Group {
         })
     }
 
-    /// Waits for a flight, or is content with a stale value where the group allows it. `None`: the key went elsewhere.
+    /// Waits for a flight, falling back to a stale value if the group allows it. Returns `None` if the caller must look
+    /// up the owner again.
     pub(super) async fn wait_for_flight(
         &self,
         key: &[u8],
@@ -35,7 +37,7 @@ impl Group {
         let result = if !settings.has_soft_timeout() {
             waiter.wait_until(deadline).await
         } else {
-            // In a box, as every get would have to make room for it.
+            // Boxed so that this rare path does not enlarge every get's future.
             match Box::pin(self.wait_with_soft_timeout(key, waiter, deadline)).await {
                 Ok(result) => result,
                 Err(stale) => return Ok(Some(stale)),
@@ -52,11 +54,11 @@ impl Group {
             Ok(FlightResult::Failed(error)) => error,
             Err(error) => wait_error(error),
         };
-        // What overtook the key also took the stale value away, so that this can't be older than an acknowledged write.
+        // A write also removes the stale value, so this is never older than an acknowledged write.
         self.stale_fallback(key).map(Some).ok_or(error)
     }
 
-    /// Waits for a flight; answers with a stale value if there is one when `soft_timeout` has passed.
+    /// Waits for a flight. If `soft_timeout` elapses first and a stale value is available, returns that value as `Err`.
     async fn wait_with_soft_timeout(
         &self,
         key: &[u8],
@@ -69,7 +71,7 @@ impl Group {
             return Ok(first_wait);
         }
         let Some(answer) = self.stale_fallback(key) else { return Ok(waiter.wait_until(deadline).await) };
-        // The load goes on for later callers.
+        // Keep the load alive for later callers.
         let hard_deadline = Instant::now() + config.hard_timeout;
         tokio::spawn(async move { waiter.wait_until(hard_deadline).await.map(drop) });
         Err(answer)

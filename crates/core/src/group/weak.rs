@@ -1,4 +1,4 @@
-//! [`WeakGroup`]: a group as its node knows it. The node must not hold it, because each group holds its node.
+//! [`WeakGroup`]: a node's reference to a group. It is weak because each group holds its node.
 
 use std::sync::{Arc, Weak};
 
@@ -7,12 +7,12 @@ use super::{Group, GroupInner};
 pub(crate) struct WeakGroup(Weak<GroupInner>);
 
 impl WeakGroup {
-    /// `None`: the group is closed.
+    /// Returns `None` if the group has been closed.
     pub(crate) fn upgrade(&self) -> Option<Group> {
         self.0.upgrade().map(Group)
     }
 
-    /// Whether anything still holds the group.
+    /// Returns whether any handle to the group still exists.
     pub(crate) fn is_open(&self) -> bool {
         self.0.strong_count() > 0
     }

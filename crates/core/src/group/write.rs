@@ -1,4 +1,5 @@
-//! Writes: put, delete and invalidate, wherever they are asked for. The key's owner carries them out (`owner_write.rs`).
+//! Put, delete and invalidate. Any node accepts a write and routes it to the key's owner, which executes it
+//! (`owner_write.rs`).
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,29 +16,30 @@ use crate::{
     view::{KeyRoute, no_owner_error},
 };
 
-/// The pause before a write is tried again of which nobody was found who may do it; it doubles, and half of it is chance.
+/// The initial backoff when no node accepts a write as the owner. It doubles each time, with 50% jitter.
 const WRITE_BACKOFF: Duration = Duration::from_millis(20);
 
-/// How often a write is tried: in two thirds of a second nodes that can hear of each other agree.
+/// The maximum number of attempts per write. They span about two thirds of a second, enough for connected nodes to
+/// agree on a view.
 const WRITE_TRIES_MAX: u32 = 6;
 
-/// The most keys of one [`Group::invalidate_many`].
+/// The maximum number of keys in one [`Group::invalidate_many`].
 pub const INVALIDATE_MANY_MAX: usize = 1_000;
 
-/// How many of them are invalidated at once.
+/// How many keys of a batch are invalidated concurrently.
 const INVALIDATE_CONCURRENCY_MAX: usize = 256;
 
-/// Where a group's writes go.
+/// How a group's writes reach the origin.
 pub(crate) enum GroupWriteMode {
-    /// Nowhere beyond the cache.
+    /// Writes only change the cache.
     None,
-    /// To the origin, before they are acknowledged.
+    /// Writes reach the origin before they are acknowledged.
     Through(Arc<dyn Store>),
-    /// To disks, and from there to the origin.
+    /// Writes are journaled and flushed to the origin later.
     Behind(Arc<dyn Records>),
 }
 
-/// How a write is to be done.
+/// The condition, idempotency key and timeout of a write.
 ///
 /// ```
 /// use std::time::Duration;
@@ -48,31 +50,34 @@ pub(crate) enum GroupWriteMode {
 /// ```
 #[derive(Clone, Debug)]
 pub struct WriteOptions {
-    /// On which condition.
+    /// The condition that must hold for the write to be applied.
     pub condition: Condition,
-    /// A repetition under the same key is answered as the first was, for ten minutes, unless a crash of the owner makes it forget. At
-    /// most [`IDEMPOTENCY_KEY_LEN_MAX`] bytes.
+    /// Makes retries safe: for ten minutes, a retry with the same key gets the original response, unless the owner has
+    /// crashed. At most [`IDEMPOTENCY_KEY_LEN_MAX`] bytes.
     pub idempotency_key: Option<Arc<str>>,
-    /// In what time it has to be done, [`TIMEOUT_MAX`] at most.
+    /// The time limit for the write, capped at [`TIMEOUT_MAX`].
     pub timeout: Duration,
 }
 
 impl Default for WriteOptions {
-    /// On no condition, within ten seconds.
+    /// An unconditional write with a timeout of ten seconds.
     fn default() -> Self {
         Self { condition: Condition::Always, idempotency_key: None, timeout: TIMEOUT_DEFAULT }
     }
 }
 
 impl Group {
-    /// Puts a value, for `ttl` or as long as the group keeps values; into the origin, if the group writes to it. Carried out by the
-    /// key's owner; answers with the new version where the transport to the owner tells it.
+    /// Stores a value on the key's owner, and in the origin if the group writes to it. `ttl` overrides the group's ttl.
+    /// Returns the new version if the peer transport reports it.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::ReadOnly`] if the group has an origin and does not write to it, [`ErrorKind::TooLarge`],
-    /// [`ErrorKind::VersionMismatch`] if `condition` is not met, [`ErrorKind::OwnerUnreachable`] if nothing was done,
-    /// [`ErrorKind::Origin`] if the origin refused, [`ErrorKind::Indeterminate`] if that is not known.
+    /// - [`ErrorKind::ReadOnly`] if the group has an origin but does not write to it.
+    /// - [`ErrorKind::TooLarge`] if the value exceeds the size limit.
+    /// - [`ErrorKind::VersionMismatch`] if `condition` is not met.
+    /// - [`ErrorKind::OwnerUnreachable`] if no owner accepted the write. Nothing was written.
+    /// - [`ErrorKind::Origin`] if the origin rejected the write.
+    /// - [`ErrorKind::Indeterminate`] if the write may or may not have been applied.
     pub async fn put(
         &self,
         key: impl AsRef<[u8]>,
@@ -85,8 +90,8 @@ impl Group {
         self.write(key, WriteOp::Put { value, ttl }, options).await
     }
 
-    /// Deletes a value: at the origin, if the group writes to it; in a group without an origin it is gone, in one with an origin that
-    /// it does not write to it is loaded anew when it is next asked for.
+    /// Deletes a value from the cache, and from the origin if the group writes to it. If the origin is read-only, the
+    /// next get loads the value again.
     ///
     /// # Errors
     ///
@@ -100,22 +105,22 @@ impl Group {
         self.write(key, WriteOp::Delete, WriteOptions { condition, timeout, ..WriteOptions::default() }).await
     }
 
-    /// Drops what is cached of a key on every node, and leaves its origin alone.
+    /// Removes `key` from the cache on all nodes. The origin is not modified.
     ///
     /// # Errors
     ///
-    /// As for [`put`](Self::put), but that it needs nobody's leave.
+    /// Fails like [`put`](Self::put), but is also allowed in a read-only group.
     pub async fn invalidate(&self, key: impl AsRef<[u8]>, timeout: Duration) -> Result<(), Error> {
         let options = WriteOptions { timeout, ..WriteOptions::default() };
         self.write(key, WriteOp::Invalidate { ends_guard: false }, options).await.map(drop)
     }
 
-    /// Drops what is cached of several keys on every node.
+    /// Removes several keys from the cache on all nodes.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if there are more than [`INVALIDATE_MANY_MAX`], and if one can't be a key: nothing was done then. Else the
-    /// first error: some of the others may be done.
+    /// Returns [`ErrorKind::Invalid`] and changes nothing if a key is malformed or there are more than
+    /// [`INVALIDATE_MANY_MAX`]. Otherwise returns the first error, and other keys may already be invalidated.
     pub async fn invalidate_many<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Result<(), Error> {
         if keys.len() > INVALIDATE_MANY_MAX {
             let message = format!("{} keys in one request: {INVALIDATE_MANY_MAX} is the most", keys.len());
@@ -125,11 +130,11 @@ impl Group {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let invalidate = async |key: &K| self.invalidate(key, deadline.saturating_duration_since(Instant::now())).await;
         let invalidations: Vec<_> = keys.iter().map(invalidate).collect();
-        // They go to their owners in the same frames.
+        // Concurrent invalidations for the same owner share frames.
         stream::iter(invalidations).buffer_unordered(INVALIDATE_CONCURRENCY_MAX).try_collect::<()>().await
     }
 
-    /// Writes a key, in whichever way.
+    /// Performs a put, delete or invalidation with the given options.
     ///
     /// # Errors
     ///
@@ -148,13 +153,13 @@ impl Group {
         self.route_write(write).await
     }
 
-    /// Has a write carried out by whoever owns its key, now or in a moment.
+    /// Sends a write to the key's owner, retrying while ownership is changing.
     pub(super) async fn route_write(&self, write: PeerWrite) -> Result<Option<Version>, Error> {
         let slot = Slot::of(self.name(), write.key.as_bytes());
         let (mut tries, mut backoff, mut is_refused) = (1, WRITE_BACKOFF, false);
         loop {
-            // An owner that is not on all lists yet leaves the key to the node that would have it without that owner (rule C4). That node does the
-            // write only if it acts for the key.
+            // Until a new owner is on every static member list, its stand-in keeps the key (C4). Trying the stand-in is
+            // safe: it accepts the write only if it is active for the key.
             let target = if is_refused {
                 self.0.node.view().route_to_stand_in(slot, &write.key).await
             } else {
@@ -185,7 +190,7 @@ impl Group {
         }
     }
 
-    /// Carries out a write that another node passed on. It is not passed on again.
+    /// Executes a write that a peer forwarded. It is never forwarded again.
     ///
     /// # Errors
     ///
@@ -216,12 +221,12 @@ impl Group {
     }
 }
 
-/// Whether a write came to nothing because no node was found that may do it.
+/// Returns whether a write failed without effect because no owner accepted it.
 fn is_routing_error(error: &Error) -> bool {
     error.kind() == ErrorKind::OwnerUnreachable
 }
 
-/// The error of a write that another node refused, or did not answer.
+/// Converts a peer error into a write error. A write that was sent but not answered is indeterminate.
 fn into_write_error(error: PeerError) -> Error {
     match error {
         PeerError::Remote(error) | PeerError::Unexplained(error) => error,

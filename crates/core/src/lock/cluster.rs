@@ -1,11 +1,11 @@
-//! [`ClusterLocks`]: locks that the nodes themselves keep, without other software.
+//! [`ClusterLocks`]: a lock service run by the nodes themselves, with no external software.
 //!
-//! A lock belongs to one slot, and that slot's owner keeps it (`owner.rs`); this is how any node asks for it. A question goes to the owner,
-//! to the next one where that has changed, and ends within the wait: who asks makes the token, so that asking again changes nothing, and
-//! what nobody waits for any more is given up by it.
+//! Each lock maps to a slot and is managed by that slot's owner (`owner.rs`). This module is the client side: it sends
+//! a request to the owner and retries at the new owner if the slot moves. The requester generates the token, so retries
+//! are idempotent and an abandoned request can be cancelled by its token.
 //!
-//! It stands here and not beside the other services, because it lives on claims and on the link to other nodes, neither of which the
-//! core shows to anybody.
+//! Unlike the other lock services, this one lives in the core crate because it needs claims and peer links, which are
+//! private.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,32 +28,32 @@ use crate::{
     view::{KeyRoute, no_owner_error},
 };
 
-/// The most acquisitions under way at one node: each is a task here and a place at the lock's owner.
+/// Maximum number of concurrent acquisitions per node. Each uses a task here and a queue entry at the lock's owner.
 const ACQUISITIONS_MAX: usize = 1_024;
 
-/// How long it is tried to find a lock's owner, where the wait is shorter: nodes that can hear of each other agree within that. It
-/// is also how long a renewal or a release may take.
+/// Minimum time to spend trying to reach a lock's owner. Connected nodes agree on the owner within this time. Also the
+/// timeout for renewals and releases.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long one answer that is not waited for may take.
+/// Time allowed for the owner's reply, on top of any wait for the lock.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The pause before another try; it doubles, and half of it is chance.
+/// Initial retry backoff. It doubles after each attempt, with up to 50% jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 
-/// The longest such pause: how late a new owner is found.
+/// Maximum retry backoff, which bounds the delay in finding a new owner.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// Which share of a ttl may have passed since a lock was asked for when it is had, before it is renewed at once.
+/// A new lock is renewed immediately if acquiring it took longer than its TTL divided by this number.
 const FRESH_TTL_DIVISOR: u32 = 4;
 
-/// What draws tokens: 128 bits that nobody can guess.
+/// Generates 128 unpredictable bits for a lock token.
 type TokenGenerator = dyn Fn() -> Result<u128, Error> + Send + Sync;
 
-/// Locks that the nodes of a cluster keep themselves. Cheap to clone.
+/// A lock service run by the cluster's own nodes. Cheap to clone.
 ///
-/// One holder at a time, as long as nodes share a view of the members, or prove what they own by etcd or Consul. `docs/locks.md` tells
-/// what that comes to.
+/// A lock has at most one holder as long as the nodes share a view, or prove their ownership through etcd or Consul.
+/// See `docs/locks.md` for the guarantees.
 ///
 /// ```
 /// # #[cfg(feature = "testing")] {
@@ -74,23 +74,24 @@ type TokenGenerator = dyn Fn() -> Result<u128, Error> + Send + Sync;
 /// ```
 #[derive(Clone)]
 pub struct ClusterLocks {
-    /// Without its groups, which hold this where their loads take locks.
+    /// A handle that does not keep the node's groups alive. Groups with load locks hold this service, which would form
+    /// a cycle.
     node: Node,
     generate_token: Arc<TokenGenerator>,
     permits: Arc<Semaphore>,
 }
 
-/// What is waited for until when.
+/// The deadlines of one lock request.
 #[derive(Clone, Copy)]
 struct LockDeadlines {
-    /// Until then the lock is waited for.
+    /// When to stop waiting for the lock.
     wait: Instant,
-    /// Until then its owner is looked for.
+    /// When to stop trying to reach the lock's owner.
     owner: Instant,
 }
 
 impl LockDeadlines {
-    /// For what nobody waits for.
+    /// Returns the deadlines for a renewal or release, which never waits for the lock.
     fn without_wait() -> Self {
         let now = Instant::now();
         Self { wait: now, owner: now + OWNER_TIMEOUT }
@@ -98,8 +99,9 @@ impl LockDeadlines {
 }
 
 impl ClusterLocks {
-    /// The locks of this node's cluster. `generate_token` draws 128 bits that nobody can guess, of which tokens are made: whoever can guess one
-    /// can free the lock.
+    /// Creates the lock service for `node`'s cluster.
+    ///
+    /// `generate_token` must return 128 unpredictable bits, because the token alone is enough to release a lock.
     pub fn new(node: Node, generate_token: impl Fn() -> Result<u128, Error> + Send + Sync + 'static) -> Self {
         Self {
             node: node.without_resources(),
@@ -108,7 +110,8 @@ impl ClusterLocks {
         }
     }
 
-    /// Asks the lock's owner, whoever that is by now. Gives when what was answered had been asked.
+    /// Sends `call` to the lock's current owner, retrying while it is unreachable. Returns the reply and the time the
+    /// successful attempt was sent.
     async fn call_owner(&self, deadlines: LockDeadlines, call: LockCall) -> Result<(LockReply, Moment), Error> {
         let mut backoff = BACKOFF_MIN;
         loop {
@@ -159,13 +162,14 @@ impl ClusterLocks {
         match self.call_owner(deadlines, call).await? {
             (LockReply::Acquired(None), _) => Ok(Acquired::Held),
             (LockReply::Acquired(Some(Granted { fence, ttl })), sent) => {
-                // It was granted at some time since it was asked for: where that was long ago, the holder has to know better.
+                // The TTL must be counted from when the request was sent. After a long wait little of it remains, so
+                // renew now.
                 let hold = if self.node.clock().now().since(sent) <= ttl / FRESH_TTL_DIVISOR {
                     Hold { sent, ttl }
                 } else {
                     self.request_renew(&name, &token).await?.ok_or_else(expired_error)?
                 };
-                // Nodes of one view need no notes.
+                // Nodes that share a view do not need to pass notes between holders.
                 Ok(Acquired::Granted(Grant { token, fence, hold, note_before: Bytes::new() }))
             }
             _ => Err(unexpected_reply_error()),
@@ -190,8 +194,8 @@ impl ClusterLocks {
 }
 
 impl LockService for ClusterLocks {
-    /// In a task of its own: whoever drops the future must not drop what was asked and not answered yet, because the answer may be
-    /// a lock. The task ends then, and what it asked for is given up.
+    /// Runs in a separate task for cancellation safety. If the caller drops the future, the request in flight may still
+    /// be granted, so the task sends a release before it exits.
     fn acquire(&self, request: LockRequest) -> BoxFuture<'_, Result<Acquired, Error>> {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             let message = "too many locks are waited for at this node: try again later";
@@ -210,11 +214,11 @@ impl LockService for ClusterLocks {
                     () = result_tx.closed() => Err(cancelled_error()),
                 };
                 let is_granted = matches!(acquired, Ok(Acquired::Granted(_)));
-                // That another held it is an answer; after any other end there may be something to take back.
+                // After an error, the owner may still have granted or queued the request.
                 let is_indeterminate = acquired.is_err();
                 let is_delivered = result_tx.send(acquired).is_ok();
                 if is_indeterminate || (is_granted && !is_delivered) {
-                    // Where this fails, the ttl frees it.
+                    // If the release fails, the lock expires after its TTL.
                     let _freed = this.request_release(&name, &token).await;
                 }
             });

@@ -1,9 +1,9 @@
-//! [`Delivery`]: a lock that was had for somebody else, on its way there.
+//! [`Delivery`]: a lock acquired on behalf of a remote client.
 //!
-//! Who asks a node for a lock over a network may have gone when the lock is had, and then nobody would hold it until its ttl has run
-//! out. So whoever answers keeps the delivery until the answer has left; dropped before, it frees the lock.
+//! The client may disconnect before the lock is granted, leaving it unusable until its TTL expires. To prevent this,
+//! the server holds a [`Delivery`] until it has sent the response. Dropping it earlier releases the lock.
 //!
-//! It renews nothing: that is for who was given the token. What becomes of an answer that has left can't be known here.
+//! Renewal is the client's job. A response lost after it was sent cannot be detected here.
 
 use std::{fmt, sync::Arc};
 
@@ -13,12 +13,13 @@ use super::{Acquired, Grant, LockName, LockRequest, LockService, Locks};
 use crate::{Error, ErrorKind};
 
 impl Locks {
-    /// Takes a lock for somebody else, who renews and frees it with its token; `None`: another held it all the time. Where this is
-    /// dropped before it has ended, the lock is nobody's.
+    /// Acquires a lock on behalf of a client, which then renews and releases it by token.
+    ///
+    /// Returns `None` if the lock stayed held for the whole wait. Dropping the future cancels the acquisition.
     ///
     /// # Errors
     ///
-    /// As [`LockService::acquire`]; [`ErrorKind::TimedOut`] if the way back from the service took longer than the ttl.
+    /// See [`LockService::acquire`]. Returns [`ErrorKind::TimedOut`] if the TTL expired before the grant arrived.
     pub async fn take_for_another(&self, request: LockRequest) -> Result<Option<Delivery>, Error> {
         let name = request.name().clone();
         let Acquired::Granted(grant) = self.service().acquire(request).await? else { return Ok(None) };
@@ -31,7 +32,7 @@ impl Locks {
     }
 }
 
-/// A lock that was had for somebody else. It is freed unless this is said to be [delivered](Self::delivered).
+/// A lock acquired on behalf of a client. Dropping it without calling [`delivered`](Self::delivered) releases the lock.
 ///
 /// ```
 /// use std::time::Duration;
@@ -60,13 +61,13 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// What was granted.
+    /// Returns the grant to send to the client.
     #[must_use]
     pub fn grant(&self) -> &Grant {
         &self.grant
     }
 
-    /// The answer has left.
+    /// Marks the grant as sent to the client, so that the lock stays held.
     pub fn delivered(mut self) {
         self.is_delivered = true;
     }
@@ -74,7 +75,7 @@ impl Delivery {
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        // Without a runtime the process is ending; the ttl frees the lock.
+        // No runtime means the process is exiting. The lock will expire after its TTL.
         let Ok(runtime) = Handle::try_current() else { return };
         if self.is_delivered {
             return;

@@ -1,33 +1,33 @@
-//! [`FenceGenerator`]: the numbers that grants of cluster locks bear.
+//! [`FenceGenerator`]: generates fencing tokens for cluster locks.
 //!
-//! A fence is milliseconds since 2025, times 4,096, and a counter. The milliseconds are those of the node's hybrid clock, which follows the
-//! wall clock and never goes back while the node runs; a new owner goes on above what the one before says it gave. So fences of
-//! a name grow while the slots of locks are passed on, and where they are not (a crash), as long as the clocks of nodes are less apart
-//! than the time for which nobody is granted anything then.
+//! A fence is `milliseconds since 2025 * 4096 + counter`. The milliseconds come from the node's hybrid clock, which
+//! never goes back while the node runs. After a handoff, the new owner continues above the previous owner's highest
+//! fence. After a crash, fences still increase as long as the clock skew between nodes is shorter than the quiet period
+//! in which no locks are granted.
 //!
-//! The lowest bits of the counter are the node's *tag*. Two nodes that both believe to own a lock, as in a cluster that was cut in two, so
-//! give different numbers, also in the same millisecond.
+//! The low bits of the counter hold the node's *tag*. During a partition, two nodes that both consider themselves a
+//! lock's owner therefore issue different fences, even in the same millisecond.
 
 use crate::{lock::FENCE_MAX, placement::Slot};
 
-/// The wall clock at the start of 2025, in milliseconds since 1970.
+/// The start of 2025, in milliseconds since the Unix epoch.
 const EPOCH_MS: u64 = 1_735_689_600_000;
 
-/// How many values a millisecond has.
+/// Number of counter values per millisecond.
 const STEPS_PER_MS: u64 = 4_096;
 
-/// How many tags there are: as many as nodes that gossip is made for, with room. Only by gossip can a cluster be cut into parts that go on
-/// by themselves.
+/// Number of node tags, enough for the cluster sizes that gossip is designed for. Only gossip clusters can split into
+/// parts that run independently.
 pub(crate) const TAG_COUNT: u64 = 128;
 
-/// For how many slots together the last fence is kept. What slots share is how far ahead of the clock they are if they give more than 32
-/// fences in a millisecond, which takes longer than that.
+/// Number of counters that the slots are spread over. A counter runs ahead of the clock only if its slots together
+/// issue more than 32 fences per millisecond.
 const STRIPE_COUNT: usize = 256;
 
-/// The last fences that a node has given.
+/// Issues increasing fencing tokens for one node.
 pub(crate) struct FenceGenerator {
     last: Box<[u64; STRIPE_COUNT]>,
-    /// The greatest that another node was heard to have given.
+    /// The highest fence known to have been issued by another node.
     floor: u64,
     tag: u64,
 }
@@ -39,12 +39,13 @@ impl Default for FenceGenerator {
 }
 
 impl FenceGenerator {
-    /// The node's own tag from now on.
+    /// Sets the node tag embedded in future fences.
     pub(crate) fn set_tag(&mut self, tag: u64) {
         self.tag = tag % TAG_COUNT;
     }
 
-    /// The next one, at this reading of the hybrid clock. `None`: there are no more, as the clock is some 69 years off.
+    /// Returns the next fence for `slot` at hybrid time `clock_ms`, or `None` if the range is exhausted (about 69 years
+    /// after 2025).
     pub(crate) fn next(&mut self, slot: Slot, clock_ms: u64) -> Option<u64> {
         let last = &mut self.last[usize::from(slot.number()) % STRIPE_COUNT];
         let above = (*last).max(self.floor);
@@ -57,18 +58,18 @@ impl FenceGenerator {
         Some(next)
     }
 
-    /// The greatest that was given or heard of.
+    /// Returns the highest fence issued or observed.
     pub(crate) fn latest(&self) -> u64 {
         self.last.iter().copied().fold(self.floor, u64::max)
     }
 
-    /// Goes on above what another node has given.
+    /// Records a fence issued by another node, so that future fences are greater.
     pub(crate) fn observe(&mut self, fence: u64) {
         self.floor = self.floor.max(fence);
     }
 }
 
-/// What the milliseconds of a fence are on the wall clock, in milliseconds since 1970.
+/// Returns a fence's timestamp, in milliseconds since the Unix epoch.
 pub(crate) const fn wall_ms_of(fence: u64) -> u64 {
     EPOCH_MS + fence / STEPS_PER_MS
 }

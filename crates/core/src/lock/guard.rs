@@ -1,9 +1,7 @@
-//! [`LockGuard`]: a lock that is held, renewed behind its holder, and freed when the guard goes.
+//! [`LockGuard`]: holds a lock, renews it in the background and releases it on drop. Works with any [`LockService`].
 //!
-//! A guard is held until a moment on a clock that goes on while the machine sleeps, and renewals move that moment. Nothing else
-//! makes it held: not that the service has said nothing, nor that a renewal is under way. A guard that was lost stays lost.
-//!
-//! It is the same over every [`LockService`], and knows none.
+//! A guard is valid until an expiry time, measured on a clock that keeps running during system suspend. Only a
+//! successful renewal extends it. A guard that has lost its lock never regains it.
 
 use std::{fmt, future::Future, pin::pin, sync::Arc, time::Duration};
 
@@ -19,27 +17,27 @@ use super::{
 };
 use crate::{Clock, Error, ErrorKind, Moment};
 
-/// How long a lock lasts unless it is renewed, where nothing else is said.
+/// Default time after which a lock expires unless renewed.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
-/// How long a lock is waited for where nothing else is said.
+/// Default time to wait for a lock.
 pub const DEFAULT_WAIT: Duration = Duration::from_secs(5);
 
-/// How often a lock is renewed within its ttl: one renewal may be lost altogether.
+/// Number of renewals per TTL, chosen so that the lock survives one lost renewal.
 const RENEWALS_PER_TTL: u32 = 3;
 
-/// How often at most a renewal that failed is tried again within a ttl: a service that is back is found in time, and one that is
-/// away is not stormed.
+/// Maximum number of retries of a failed renewal per TTL: enough to notice a recovered service in time without flooding
+/// one that is down.
 const RETRIES_PER_TTL: u32 = 30;
 
-/// The longest sleep between two looks at the clock. Timers stand still while the machine sleeps and the clock doesn't, so that a
-/// guard that was overslept is found lost this much after waking up; [`LockGuard::is_held`] knows at once.
+/// Maximum sleep between clock checks. Timers stop during system suspend, so this bounds how late an expiry is reported
+/// after resume. [`LockGuard::is_held`] detects it immediately.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long freeing may take: who can't reach the service is not held up, and the ttl frees the lock.
+/// Timeout for a release. If the service is unreachable, the lock expires after its TTL instead.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Locks by a service: what a node has to take them with. Cheap to clone.
+/// A handle for acquiring locks from a [`LockService`]. Cheap to clone.
 ///
 /// ```
 /// use std::time::Duration;
@@ -58,30 +56,30 @@ const RELEASE_TIME_MAX: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Locks {
     metered: Arc<MeteredLockService>,
-    /// The same, as its users see it.
+    /// The metered service as a trait object.
     service: Arc<dyn LockService>,
     clock: Arc<dyn Clock>,
 }
 
 impl Locks {
-    /// Locks by this service. The clock is the one that the service counts on.
+    /// Creates a handle for `service`. `clock` must be the clock that the service uses.
     pub fn new(service: impl LockService, clock: impl Clock) -> Self {
         Self::at("", service, clock)
     }
 
-    /// The same, at the node of this name, which [`shared`](Self::shared) tells.
+    /// Like [`new`](Self::new), but sets the node name that [`shared`](Self::shared) reports as the holder.
     pub fn at(node: impl Into<Arc<str>>, service: impl LockService, clock: impl Clock) -> Self {
         let clock: Arc<dyn Clock> = Arc::new(clock);
         let metered = Arc::new(MeteredLockService::new(Arc::new(service), clock.clone(), node.into()));
         Self { service: metered.clone(), metered, clock }
     }
 
-    /// The lock of this name, to be [acquired](Acquire::acquire).
+    /// Starts a request for the named lock. Call [`Acquire::acquire`] to send it.
     pub fn lock(&self, name: impl Into<Bytes>) -> Acquire<'_> {
         Acquire { locks: self, name: name.into(), ttl: DEFAULT_TTL, wait: DEFAULT_WAIT, note: Bytes::new() }
     }
 
-    /// The service, for those who hold locks without guards. What is asked of it counts as well.
+    /// Returns the service, for managing locks by token without a guard. These calls are included in the statistics.
     #[must_use]
     pub fn service(&self) -> &Arc<dyn LockService> {
         &self.service
@@ -91,14 +89,15 @@ impl Locks {
         &*self.clock
     }
 
-    /// What is counted of the locks that are taken by this.
+    /// Returns statistics on the locks acquired through this handle.
     #[must_use]
     pub fn stats(&self) -> &LockStats {
         self.metered.stats()
     }
 
-    /// The locks that were taken by this and are held, by name, as far as it can know: one that is renewed and released by its token
-    /// at other nodes shows until its first ttl is over.
+    /// Lists the locks currently held through this handle, sorted by name.
+    ///
+    /// This is best effort: a lock renewed or released through another node stays listed until its first TTL expires.
     #[must_use]
     pub fn held(&self) -> Vec<HeldLock> {
         self.metered.held()
@@ -111,7 +110,7 @@ impl Locks {
         if guard.is_held() {
             return Ok(Some(guard));
         }
-        // The way back took longer than the ttl.
+        // The reply took longer than the TTL to arrive.
         Err(Error::new(ErrorKind::TimedOut, "the lock was granted and has run out on the way: give it a longer ttl"))
     }
 }
@@ -122,7 +121,7 @@ impl fmt::Debug for Locks {
     }
 }
 
-/// A lock that is about to be taken.
+/// A builder for a lock request, created by [`Locks::lock`].
 #[derive(Debug)]
 #[must_use = "nothing is locked until it is acquired"]
 pub struct Acquire<'a> {
@@ -134,49 +133,51 @@ pub struct Acquire<'a> {
 }
 
 impl Acquire<'_> {
-    /// How long the lock lasts if its holder vanishes: 100 ms to 60 s, 10 s unless set. Services that count more coarsely take
-    /// more.
+    /// Sets how long the lock lasts without renewal: 100 ms to 60 s, 10 s by default. Services with coarser timers
+    /// round it up.
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl, ..self }
     }
 
-    /// How long it is waited for while another has it: up to 60 s, 5 s unless set; zero: not at all.
+    /// Sets how long to wait if the lock is held: up to 60 s, 5 s by default. Zero means do not wait.
     pub fn wait(self, wait: Duration) -> Self {
         Self { wait, ..self }
     }
 
-    /// What the next holder is to be told, where the service passes that on.
+    /// Attaches a note for the next holder, if the service supports notes.
     pub fn note(self, note: impl Into<Bytes>) -> Self {
         Self { note: note.into(), ..self }
     }
 
-    /// Takes the lock. Where this is dropped before it has ended, the lock is nobody's.
+    /// Acquires the lock. Dropping the future cancels the acquisition.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::TimedOut`] if another held it all the time; [`try_acquire`](Self::try_acquire) tells that apart.
-    /// Otherwise as [`LockService::acquire`], and [`ErrorKind::Invalid`] or [`ErrorKind::TooLarge`] if name or times are out of
-    /// their limits.
+    /// - [`ErrorKind::TimedOut`] if the lock stayed held for the whole wait. Use [`try_acquire`](Self::try_acquire) to
+    ///   distinguish this from other timeouts.
+    /// - [`ErrorKind::Invalid`] or [`ErrorKind::TooLarge`] if the name, TTL or wait is out of range.
+    /// - Any error from [`LockService::acquire`].
     pub async fn acquire(self) -> Result<LockGuard, Error> {
         self.try_acquire()
             .await?
             .ok_or_else(|| Error::new(ErrorKind::TimedOut, "another holds the lock: wait longer, or try again later"))
     }
 
-    /// Takes the lock; `None`: another held it all the time.
+    /// Acquires the lock, or returns `None` if it stayed held for the whole wait.
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire), except for what is `None` here.
+    /// Otherwise fails like [`acquire`](Self::acquire).
     pub async fn try_acquire(self) -> Result<Option<LockGuard>, Error> {
         let request = LockRequest::new(LockName::new(self.name)?, self.ttl, self.wait)?.with_note(self.note);
         self.locks.acquire_guard(request).await
     }
 }
 
-/// A lock that is held. It is renewed in the background until it is [released](Self::release) or dropped, which frees it.
+/// An acquired lock, renewed in the background until it is [released](Self::release) or dropped.
 ///
-/// Work under a lock goes beside [`wait_until_lost`](Self::wait_until_lost), and what it changes is told the [`fence`](Self::fence):
+/// Race the protected work against [`wait_until_lost`](Self::wait_until_lost), and pass the [`fence`](Self::fence) to
+/// any resource it modifies:
 ///
 /// ```
 /// # use larder_core::{lock::Locks, testing::{clock::TokioClock, fake_locks::FakeLocks}};
@@ -196,12 +197,12 @@ pub struct LockGuard {
     fence: u64,
     ttl: Duration,
     note_before: Bytes,
-    /// Dropped, it has the keeper free the lock.
+    /// Dropping this sender makes the renewal task release the lock.
     release_tx: oneshot::Sender<()>,
     renewal_task: JoinHandle<Result<bool, Error>>,
 }
 
-/// What a guard and its keeper share.
+/// State shared between a guard and its renewal task.
 struct LockGuardState {
     name: LockName,
     token: LockToken,
@@ -220,54 +221,56 @@ impl LockGuard {
         Self { shared, fence, ttl: hold.ttl, note_before, release_tx, renewal_task }
     }
 
-    /// The lock's name.
+    /// Returns the lock's name.
     #[must_use]
     pub fn name(&self) -> &LockName {
         &self.shared.name
     }
 
-    /// The number of this holding, greater than that of every earlier one. What the lock protects should refuse a smaller one than it
-    /// has seen.
+    /// Returns the fencing token, which is greater than that of every earlier holder. The protected resource should
+    /// reject tokens lower than the highest it has seen.
     #[must_use]
     pub fn fence(&self) -> u64 {
         self.fence
     }
 
-    /// For how long the service granted it: that may be longer than was asked for.
+    /// Returns the granted TTL, which may be longer than requested.
     pub(crate) fn ttl(&self) -> Duration {
         self.ttl
     }
 
-    /// What the holder before had to say to this one; empty: nothing, or nobody passed it on.
+    /// Returns the previous holder's note. Empty if there was none or the service did not pass it on.
     #[must_use]
     pub fn note_before(&self) -> &Bytes {
         &self.note_before
     }
 
-    /// What other processes can renew and free the lock with.
+    /// Returns the token that other processes can use to renew or release the lock.
     #[must_use]
     pub fn token(&self) -> &LockToken {
         &self.shared.token
     }
 
-    /// Whether the lock can be relied on at this moment; it looks at the clock, which has counted while the machine slept.
+    /// Returns true if the lock is still valid. Time spent in system suspend counts towards its expiry.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.shared.expiry.until().is_some()
     }
 
-    /// Ends when the lock can no longer be relied on, and before anybody else can have it, whatever became of the service. Who is
-    /// stopped meanwhile, or whose machine sleeps, is told when it goes on.
+    /// Returns a future that completes when the lock is lost.
+    ///
+    /// It completes before another client can acquire the lock, even if the service is down. A paused or suspended
+    /// process is notified when it resumes.
     pub fn lost(&self) -> impl Future<Output = ()> + Send + use<> {
         let expiry = self.shared.expiry.clone();
         async move { expiry.wait_until_lost().await }
     }
 
-    /// Frees the lock and waits until that is done. `false`: it had been lost.
+    /// Releases the lock and waits for confirmation. Returns false if the lock was already lost.
     ///
     /// # Errors
     ///
-    /// As [`LockService::release`]: the lock is free when its ttl has run out.
+    /// See [`LockService::release`]. After an error, the lock expires at the end of its TTL.
     pub async fn release(self) -> Result<bool, Error> {
         drop(self.release_tx);
         match self.renewal_task.await {
@@ -284,24 +287,24 @@ impl fmt::Debug for LockGuard {
     }
 }
 
-/// Until when a lock is held.
+/// The expiry time of a held lock.
 ///
-/// The clock is read under the lock of `until`, by who looks and by who renews. So nobody finds the lock lost and another finds it
-/// held after that.
+/// Both checks and renewals read the clock with `until` locked, so a lock once seen as lost is never seen as held
+/// again.
 struct LockExpiry {
-    /// `None`: it is lost, for good.
+    /// `None` once the lock is permanently lost.
     until: watch::Sender<Option<Moment>>,
     clock: Arc<dyn Clock>,
 }
 
 impl LockExpiry {
-    /// Until when it is held; `None`: it isn't any more.
+    /// Returns the expiry time, or `None` if the lock is no longer held.
     fn until(&self) -> Option<Moment> {
         let until = self.until.borrow();
         until.filter(|until| self.clock.now() < *until)
     }
 
-    /// It is held until then too, unless it has been lost.
+    /// Extends the expiry to `later`, unless the lock is already lost.
     fn extend(&self, later: Moment) {
         self.until.send_modify(|until| {
             *until = until.filter(|until| self.clock.now() < *until).map(|until| until.max(later));
@@ -316,14 +319,14 @@ impl LockExpiry {
         let mut changes = self.until.subscribe();
         while let Some(until) = self.until() {
             tokio::select! {
-                // The sender is here.
+                // Cannot fail, because `self` owns the sender.
                 _ = changes.changed() => {}
                 () = self.sleep_until(until) => {}
             }
         }
     }
 
-    /// Waits until the clock has come to this moment.
+    /// Sleeps until the clock reaches `moment`, counting time spent in system suspend.
     async fn sleep_until(&self, moment: Moment) {
         loop {
             let remaining = moment.since(self.clock.now());
@@ -336,7 +339,7 @@ impl LockExpiry {
 }
 
 impl LockGuardState {
-    /// Renews until the guard is gone, and frees the lock then.
+    /// Renews the lock until the guard is dropped, then releases it.
     async fn renew_then_release(
         self: Arc<Self>,
         sent: Moment,
@@ -344,11 +347,11 @@ impl LockGuardState {
         mut release_rx: oneshot::Receiver<()>,
     ) -> Result<bool, Error> {
         tokio::select! {
-            // Nothing is ever sent.
+            // Completes when the sender is dropped.
             _ = &mut release_rx => {}
             () = self.renew_until_lost(sent, ttl) => {
                 tracing::warn!(name = ?self.name, "a lock was lost: who holds it should stop");
-                // The holder frees it when it has stopped, in case that it is held all the same.
+                // The service may still consider the lock held, so release it only after the holder has stopped.
                 let _dropped = (&mut release_rx).await;
             }
         }

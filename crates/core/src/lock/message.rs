@@ -1,44 +1,44 @@
-//! What is asked about a lock of the node that keeps it, and what that one answers.
+//! Messages between a lock's requester and the node that manages the lock.
 
 use std::time::Duration;
 
 use super::{LockName, LockToken};
 
-/// What is asked about a lock.
+/// A request to the node that manages a lock.
 ///
-/// Who asks makes the token: so a question that is asked again, there or of another owner, is known as the same, and what became of
-/// it can be given up by who never heard.
+/// The requester generates the token. A retry is therefore recognized, even by a new owner, and a request can be
+/// cancelled even if its reply was lost.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LockCall {
-    /// Takes it.
+    /// Acquires the lock.
     Acquire {
-        /// Which.
+        /// The lock to acquire.
         name: LockName,
-        /// What it will be held with.
+        /// The token that will identify the holder.
         token: LockToken,
-        /// How long it lasts unless it is renewed.
+        /// How long the lock lasts without renewal.
         ttl: Duration,
-        /// How long it is waited for.
+        /// How long to wait if the lock is held.
         wait: Duration,
     },
-    /// Has it last for its ttl once more.
+    /// Restarts the lock's TTL.
     Renew {
-        /// Which.
+        /// The lock to renew.
         name: LockName,
-        /// What it is held with.
+        /// The holder's token.
         token: LockToken,
     },
-    /// Frees it, or gives up the wait for it.
+    /// Releases the lock, or cancels a pending acquisition.
     Release {
-        /// Which.
+        /// The lock to release.
         name: LockName,
-        /// What it is held with, or was asked for.
+        /// The token of the holder or of the pending acquisition.
         token: LockToken,
     },
 }
 
 impl LockCall {
-    /// Which lock it is about.
+    /// Returns the name of the lock.
     #[must_use]
     pub fn name(&self) -> &LockName {
         let (Self::Acquire { name, .. } | Self::Renew { name, .. } | Self::Release { name, .. }) = self;
@@ -46,22 +46,22 @@ impl LockCall {
     }
 }
 
-/// What is answered about a lock.
+/// The reply to a [`LockCall`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LockReply {
-    /// To who takes it.
+    /// The grant, or `None` if the lock stayed held for the whole wait.
     Acquired(Option<Granted>),
-    /// To who renews it: for how long it lasts from now on. `None`: it is not held with this token.
+    /// The lock's new TTL, or `None` if the token does not hold the lock.
     Renewed(Option<Duration>),
-    /// To who frees it: whether it was held with this token.
+    /// Whether the token held the lock when it was released.
     Released(bool),
 }
 
-/// A lock that was granted by its owner.
+/// A successful acquisition, as reported by the lock's owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Granted {
-    /// The grant's number.
+    /// The fencing token.
     pub fence: u64,
-    /// How long it lasts from when it was asked for.
+    /// How long the lock lasts, counted from when the request was sent.
     pub ttl: Duration,
 }

@@ -1,7 +1,7 @@
-//! [`MeteredLockService`]: a lock service, and what a node counts and knows of the locks that were taken by it here.
+//! [`MeteredLockService`]: wraps any lock service to collect statistics and list the locks acquired through this node.
 //!
-//! It is the same over every service. What it knows is what passed by: a lock that somebody takes away shows until its ttl is over or
-//! it is renewed.
+//! It sees only the calls that pass through it. A lock revoked elsewhere stays listed until its TTL expires or a
+//! renewal is rejected.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -14,17 +14,17 @@ use crate::{
     stats::{Counter, Histogram, LockAcquisitions, LockResult},
 };
 
-/// The most locks that are known to be held here. Those beyond are held all the same, and do not show.
+/// Maximum number of tracked locks. Further locks work normally but are not listed.
 const TRACKED_LOCKS_MAX: usize = 65_536;
 
-/// What a node counts of the locks that are taken at it.
+/// Statistics on the locks acquired through one node.
 #[derive(Default, Debug)]
 pub struct LockStats {
-    /// How acquisitions ended.
+    /// Acquisition attempts, by result.
     pub acquisitions: LockAcquisitions,
-    /// How long they took, whatever their end.
+    /// Duration of acquisition attempts, successful or not.
     pub waits: Histogram,
-    /// Locks that were not released: their ttl ran out, or the service said that they are not held any more.
+    /// Locks lost before release, because the TTL expired or the service reported them as no longer held.
     pub lost: Counter,
 }
 
@@ -48,7 +48,7 @@ impl MeteredLockService {
     }
 
     pub(super) fn stats(&self) -> &LockStats {
-        // What ran out without a word has been lost by now.
+        // Count locks that expired silently as lost.
         self.remove_expired(&mut self.tracked.lock());
         &self.stats
     }
@@ -85,7 +85,7 @@ impl MeteredLockService {
         }
     }
 
-    /// It is held until then, or not any more.
+    /// Extends a tracked lock, or counts it as lost if `hold` is `None`.
     fn record_renewal(&self, token: &LockToken, hold: Option<&Hold>) {
         let mut tracked = self.tracked.lock();
         match (tracked.get_mut(token), hold) {
@@ -94,7 +94,7 @@ impl MeteredLockService {
                 tracked.remove(token);
                 self.stats.lost.add(1);
             }
-            // It was taken at another node, or there was no room.
+            // Not tracked: the lock was acquired through another node, or the table was full.
             (None, _) => {}
         }
     }

@@ -1,21 +1,22 @@
-//! [`LockService`]: the seam to whatever keeps locks; [`Locks`] and [`LockGuard`]: what programs hold them by.
+//! Distributed locks. Backends implement [`LockService`]; applications use [`Locks`] and [`LockGuard`].
 //!
-//! A lock is a lease on a name that comes with a number, its *fence*. The lease ends by itself, so that a holder that vanished
-//! holds nobody up for ever. It therefore may end while its holder, which was stopped or cut off, believes in it. Two things
-//! guard against that, and neither is enough alone:
+//! A lock is a lease on a name, granted with a fencing token, its *fence*. The lease expires, so a dead holder cannot
+//! block others forever. But it can also expire while a paused or partitioned holder still believes that it has the
+//! lock. Two mechanisms guard against that, and both are needed:
 //!
-//! - The holder counts the lease on a clock of its own, from when it *sent* what the lease began with, and gives the lock up before
-//!   the service can have: [`Hold::until`]. Who doesn't look can't know, however.
-//! - Fences of one name grow from holder to holder. What the lock protects refuses a fence below one that it has seen, and so the
-//!   late work of a former holder. Without that a lock saves work, and does not make it safe: see Martin Kleppmann, "How to do
-//!   distributed locking" (2016), and for leases Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed
-//!   file cache consistency" (1989).
+//! - The holder counts the lease on its own clock from when it *sent* the request, so it gives up the lock before the
+//!   service frees it ([`Hold::until`]). This helps only if the holder checks.
+//! - Fences increase with each grant of a name. The protected resource rejects a fence lower than one it has seen, and
+//!   with it a previous holder's late writes. Without this check a lock avoids duplicate work but does not guarantee
+//!   safety.
 //!
-//! Here is what services have to do and what they are asked; `guard.rs` is the one implementation of holding a lock, `delivery.rs` of
-//! granting one to somebody else, and `metered.rs` counts. One service is here too, as it lives on the core's claims: [`ClusterLocks`],
-//! locks that nodes keep themselves. How any node asks for them is `cluster.rs`; what their owner does is `owner.rs`, around the state
-//! machine `table.rs` and the numbers of `fence.rs`. Not here: services that other software keeps, and how anybody is reached over a
-//! network.
+//! See Martin Kleppmann, "How to do distributed locking" (2016), and Gray and Cheriton, "Leases: an efficient
+//! fault-tolerant mechanism for distributed file cache consistency" (1989).
+//!
+//! This file defines the service interface. `guard.rs` holds and renews a lock, `delivery.rs` hands a grant to a
+//! client, and `metered.rs` collects statistics. [`ClusterLocks`], which the nodes manage themselves, is in this crate
+//! because it builds on claims: `cluster.rs` is its client side and `owner.rs` its owner side, using the state machine
+//! in `table.rs` and the fences from `fence.rs`. External backends and networking are in other crates.
 
 mod cluster;
 mod delivery;
@@ -47,29 +48,29 @@ pub(crate) use self::{
 };
 use crate::{Error, ErrorKind, Moment};
 
-/// The longest name of a lock, in bytes: that of a key, so that a key can be locked by its name.
+/// The maximum length of a lock name in bytes. Equal to the key limit, so that any key can name a lock.
 pub const LOCK_NAME_LEN_MAX: usize = 1024;
 
-/// The shortest ttl: what is renewed thrice within it must get to a service and back meanwhile.
+/// The shortest lock TTL. It must leave time for three renewal round trips.
 pub const LOCK_TTL_MIN: Duration = Duration::from_millis(100);
 
-/// The longest ttl: who waits for a lock whose holder vanished waits this long.
+/// The longest lock TTL, which bounds how long a dead holder blocks waiters.
 pub const LOCK_TTL_MAX: Duration = Duration::from_secs(60);
 
-/// The longest wait: that of any request.
+/// The longest time to wait for a lock, the same as for any request.
 pub const LOCK_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// The greatest fence: greater integers are not exact in JSON, as most programs read it.
+/// The largest fence. Most JSON parsers cannot represent larger integers exactly.
 pub const FENCE_MAX: u64 = (1 << 53) - 1;
 
-/// The longest token, in bytes: more than any service needs, and little in a URL.
+/// The maximum length of a token in bytes. Enough for every backend, and short enough for a URL.
 pub const LOCK_TOKEN_LEN_MAX: usize = 128;
 
-/// The share of a ttl that a holder gives away: clocks may run that much apart, and who is told that its lock is lost needs a
-/// moment to stop.
+/// A holder gives up its lock early by the TTL divided by this, to allow for clock drift and for the time it needs to
+/// stop.
 const MARGIN_DIVISOR: u32 = 10;
 
-/// What is locked: any bytes, 1 to [`LOCK_NAME_LEN_MAX`] of them. Cheap to clone.
+/// A lock name of 1 to [`LOCK_NAME_LEN_MAX`] arbitrary bytes. Cheap to clone.
 ///
 /// ```
 /// use larder_core::lock::LockName;
@@ -82,11 +83,12 @@ const MARGIN_DIVISOR: u32 = 10;
 pub struct LockName(Bytes);
 
 impl LockName {
-    /// Takes `bytes` as a name.
+    /// Creates a lock name from `bytes`.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if there are none, [`ErrorKind::TooLarge`] if there are more than [`LOCK_NAME_LEN_MAX`].
+    /// [`ErrorKind::Invalid`] if `bytes` is empty, or [`ErrorKind::TooLarge`] if it is longer than
+    /// [`LOCK_NAME_LEN_MAX`].
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, Error> {
         let bytes = bytes.into();
         match bytes.len() {
@@ -99,7 +101,7 @@ impl LockName {
         }
     }
 
-    /// The name.
+    /// Returns the name's bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
@@ -112,9 +114,9 @@ impl fmt::Debug for LockName {
     }
 }
 
-/// What a holder proves with that a lock is its own: it is given by the service, and every node takes it.
+/// The secret that proves ownership of a lock. The service issues it, and every node accepts it.
 ///
-/// Whoever knows it can renew and free the lock, so that it is shown in no log: `Debug` hides it.
+/// Anyone with the token can renew or release the lock, so `Debug` hides it to keep it out of logs.
 ///
 /// ```
 /// use larder_core::lock::LockToken;
@@ -128,12 +130,12 @@ impl fmt::Debug for LockName {
 pub struct LockToken(Arc<str>);
 
 impl LockToken {
-    /// Takes `text` as a token, which says nothing of whether it holds anything.
+    /// Creates a token from `text`. Checks only the syntax, not whether the token holds a lock.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if it is not 1 to [`LOCK_TOKEN_LEN_MAX`] letters, digits, `-`, `.` and `_`: a token stands in URLs
-    /// as it is.
+    /// [`ErrorKind::Invalid`] unless `text` consists of 1 to [`LOCK_TOKEN_LEN_MAX`] letters, digits, `-`, `.` or `_`.
+    /// Tokens appear unescaped in URLs.
     pub fn new(text: impl Into<Arc<str>>) -> Result<Self, Error> {
         let text = text.into();
         let is_url_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
@@ -143,7 +145,7 @@ impl LockToken {
         Err(invalid("that is no lock's token: give the one that came with the lock, as it is".to_owned()))
     }
 
-    /// The token.
+    /// Returns the token as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -156,7 +158,7 @@ impl fmt::Debug for LockToken {
     }
 }
 
-/// What is asked of a service: a lock, how long it shall last unless it is renewed, and how long it is waited for.
+/// A request to acquire a lock, with its TTL and the maximum time to wait.
 ///
 /// ```
 /// use std::time::Duration;
@@ -177,11 +179,12 @@ pub struct LockRequest {
 }
 
 impl LockRequest {
-    /// Checks the times.
+    /// Creates a request after validating its durations.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the ttl is not [`LOCK_TTL_MIN`] to [`LOCK_TTL_MAX`], or the wait longer than [`LOCK_WAIT_MAX`].
+    /// [`ErrorKind::Invalid`] if `ttl` is outside [`LOCK_TTL_MIN`] to [`LOCK_TTL_MAX`], or `wait` exceeds
+    /// [`LOCK_WAIT_MAX`].
     pub fn new(name: LockName, ttl: Duration, wait: Duration) -> Result<Self, Error> {
         if !(LOCK_TTL_MIN..=LOCK_TTL_MAX).contains(&ttl) {
             return Err(invalid(format!("a lock can't have a ttl of {} ms: give it 100 ms to 60 s", ttl.as_millis())));
@@ -192,38 +195,38 @@ impl LockRequest {
         Ok(Self { name, ttl, wait, note: Bytes::new() })
     }
 
-    /// The same, with a word for the holder after this one: [`Grant::note_before`], where the service keeps such.
+    /// Attaches a note that the next holder receives as [`Grant::note_before`], if the service supports notes.
     #[must_use]
     pub fn with_note(self, note: Bytes) -> Self {
         Self { note, ..self }
     }
 
-    /// What is to be locked.
+    /// Returns the name of the lock.
     #[must_use]
     pub fn name(&self) -> &LockName {
         &self.name
     }
 
-    /// How long the lock shall last at least, unless it is renewed.
+    /// Returns the minimum time that the lock should last without renewal.
     #[must_use]
     pub fn ttl(&self) -> Duration {
         self.ttl
     }
 
-    /// How long it is waited for; zero: the answer is what is true at once.
+    /// Returns how long to wait for the lock. Zero means trying once without waiting.
     #[must_use]
     pub fn wait(&self) -> Duration {
         self.wait
     }
 
-    /// What the next holder is to be told; empty: nothing.
+    /// Returns the note for the next holder, which may be empty.
     #[must_use]
     pub fn note(&self) -> &Bytes {
         &self.note
     }
 }
 
-/// How long a lock is surely held.
+/// The period for which a lock is guaranteed to be held.
 ///
 /// ```
 /// use std::time::Duration;
@@ -234,95 +237,98 @@ impl LockRequest {
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hold {
-    /// When what the service counts the ttl from was *sent*, on the clock that goes on while the machine sleeps.
+    /// When the acquire or renew request was *sent*, on the monotonic clock.
     pub sent: Moment,
-    /// What the service granted: it frees the lock no sooner than this after it was asked. At least what was asked for.
+    /// The granted TTL, which is at least the requested one. The service keeps the lock for at least this long after
+    /// the request.
     pub ttl: Duration,
 }
 
 impl Hold {
-    /// From then on nobody may rely on the lock: nine tenths of the ttl after `sent`.
+    /// Returns when the holder must stop relying on the lock: `sent` plus 90% of the TTL.
     #[must_use]
     pub fn until(&self) -> Moment {
         self.sent + (self.ttl - self.ttl / MARGIN_DIVISOR)
     }
 }
 
-/// A lock that was had.
+/// An acquired lock.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Grant {
-    /// What it is renewed and freed with.
+    /// The token needed to renew or release the lock.
     pub token: LockToken,
-    /// Greater than that of every earlier grant of the name; 1 to [`FENCE_MAX`].
+    /// The fencing token, from 1 to [`FENCE_MAX`]. Greater than that of every earlier grant of this name.
     pub fence: u64,
-    /// How long it is surely held.
+    /// How long the lock is guaranteed to be held.
     pub hold: Hold,
-    /// What the holder before had to say to this one ([`LockRequest::with_note`]). Empty: nothing, or the service does not pass it on, or
-    /// not for so long.
+    /// The previous holder's note ([`LockRequest::with_note`]). Empty if there was none, it has expired, or the service
+    /// does not support notes.
     pub note_before: Bytes,
 }
 
-/// What became of a request for a lock.
+/// The outcome of a request to acquire a lock.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Acquired {
-    /// The lock was had.
+    /// The lock was acquired.
     Granted(Grant),
-    /// Another held it all the time that was to be waited.
+    /// Another holder had the lock for the entire wait.
     Held,
 }
 
-/// A lock that is held, as status pages show it.
+/// A held lock, as shown on status pages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HeldLock {
-    /// Its name.
+    /// The lock's name.
     pub name: LockName,
-    /// The node at which its holder is.
+    /// The name of the holder's node.
     pub holder: Arc<str>,
-    /// Its holder's number.
+    /// The holder's fencing token.
     pub fence: u64,
-    /// How long it lasts yet unless it is renewed.
+    /// The time until the lock expires unless it is renewed.
     pub ttl_left: Duration,
-    /// How many wait for it, where that is known: at the node that keeps it.
+    /// The number of waiters. Known only on the node that manages the lock.
     pub waiters: usize,
 }
 
-/// Whoever keeps locks.
+/// A backend that grants distributed locks.
 ///
-/// The service does not renew what it granted: that is for the holder to do, by a [`LockGuard`] or from another process that was
-/// given the token. Tokens are good at every node that has the same service behind it, so that an implementation keeps nothing of
-/// what it granted. Calls other than waiting are bounded in time by the service itself.
+/// The service does not renew locks. The holder does, through a [`LockGuard`] or from any process that has the token. A
+/// token must work on every node that uses the same backend, so implementations must not rely on local state about
+/// their grants. They must also apply their own timeouts to everything except waiting for a lock.
 ///
-/// [`lock_contract!`](crate::lock_contract) is what every implementation has to pass.
+/// Every implementation must pass [`lock_contract!`](crate::lock_contract).
 pub trait LockService: Send + Sync + 'static {
-    /// Takes a lock, and waits for it as long as the request says if another holds it. Who waits is woken when the lock is
-    /// freed, and does not ask again and again; where the service has an order, it is that of arrival.
+    /// Acquires a lock, waiting up to the request's limit if it is held. Waiters are woken on release rather than
+    /// polling. A service that queues them does so in arrival order.
     ///
-    /// Where the future is dropped, nothing stays behind that would hold others up for longer than a call takes.
+    /// Dropping the future must not block other waiters for longer than one call takes.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::OwnerUnreachable`] or [`ErrorKind::TimedOut`] if the service is away, [`ErrorKind::Overloaded`] if too many
-    /// wait already, [`ErrorKind::NoAuthority`] if it can't grant locks now, [`ErrorKind::Invalid`] if it refuses this node.
+    /// - [`ErrorKind::OwnerUnreachable`] or [`ErrorKind::TimedOut`] if the service is unavailable.
+    /// - [`ErrorKind::Overloaded`] if there are too many waiters.
+    /// - [`ErrorKind::NoAuthority`] if the service cannot grant locks right now.
+    /// - [`ErrorKind::Invalid`] if the service rejects this node.
     fn acquire(&self, request: LockRequest) -> BoxFuture<'_, Result<Acquired, Error>>;
 
-    /// Has a lock last for its ttl once more. `None`: it is not held with this token any more, or never was.
+    /// Extends a lock by its TTL. Returns `None` if `token` does not hold the lock.
     ///
-    /// The answer is a proof: it must not come of something that can say so after the service has freed the lock.
+    /// The holder treats success as proof of ownership, so it must never be based on stale state.
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire); whether the lock is held is unknown then, and a former [`Hold`] stands.
+    /// As for [`acquire`](Self::acquire). The outcome is then unknown, and the previous [`Hold`] still applies.
     fn renew<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<Option<Hold>, Error>>;
 
-    /// Frees a lock. `false`: it was not held with this token any more, or never was.
+    /// Releases a lock. Returns `false` if `token` does not hold it.
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire); the lock is free when its ttl has run out, if not before.
+    /// As for [`acquire`](Self::acquire). The lock is then freed when its TTL expires, at the latest.
     fn release<'a>(&'a self, name: &'a LockName, token: &'a LockToken) -> BoxFuture<'a, Result<bool, Error>>;
 
-    /// Ends when the service tells of itself that the lock is not held with this token any more, for example because an operator
-    /// took it away. It may be late, or never end (the default): renewals find out too.
+    /// Completes when the service reports that the token has lost the lock, for example because an operator removed it.
+    /// This is best effort, since renewals detect the loss too; the default never completes.
     fn gone<'a>(&'a self, _name: &'a LockName, _token: &'a LockToken) -> BoxFuture<'a, ()> {
         Box::pin(pending())
     }

@@ -1,10 +1,11 @@
-//! What a node does as the owner of locks: time, waiting and the right to grant, around [`LockTable`].
+//! The owner's side of cluster locks: adds timers, waiting and ownership checks to [`LockTable`].
 //!
-//! A lock belongs to a slot as a key does, of a group that nobody can open. Its owner grants while it acts for the slot, and not before
-//! the owner before said what it had granted, or all that it may have granted has run out (rule C4). Whether it may is
-//! looked at under the same lock as the table: so either who claims the slot is told of a grant, or it was not given.
+//! A lock maps to a slot like a key in a reserved group. The owner grants locks only while it is active for the slot.
+//! If the previous owner did not hand over its locks, the new owner first waits out a *quiet period* in which they
+//! expire (C4). Ownership is checked under the table's mutex, so a concurrent claim either sees a grant or prevents it.
 //!
-//! A fence goes out once the node's clock is reserved on its disk beyond it, where it has one (rule V2): a restart goes on above.
+//! A node with a disk reserves its clock past a fence before returning it, so fences keep increasing after a restart
+//! (V2).
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -31,24 +32,24 @@ use crate::{
     version::HybridTime,
 };
 
-/// The group of whose keys locks are. No group can be opened under this name.
+/// The reserved group name used to map locks to slots. Users cannot open a group with this name.
 const GROUP: &str = "!locks";
 
-/// For how long nobody is granted a lock of a slot whose owner before did not say what it had granted: the longest ttl.
+/// How long a new owner grants no locks in a slot if the previous owner did not hand over its locks.
 pub(crate) const QUIET_PERIOD: Duration = LOCK_TTL_MAX;
 
-/// How long a slot that is being claimed is waited for, by who doesn't want to wait for the lock: a claim that is answered at all takes
-/// milliseconds.
+/// Minimum time a lock request waits for a pending claim of its slot. A successful claim takes milliseconds.
 const CLAIM_WAIT_MIN: Duration = Duration::from_millis(500);
 
-/// The longest sleep of who is first in a queue. Timers stand still while the machine sleeps, and not everything that lets a node
-/// grant again tells of it.
+/// How often a waiter rechecks while the node cannot grant locks. Timers stop during system suspend, and some events
+/// that allow grants again do not wake waiters.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most locks that go with slots to another node. The slots of others are quiet there until those have run out.
+/// Maximum number of locks handed over with a release of slots. If a lock is left out, the new owner grants none in its
+/// slot until it has expired.
 pub const CARRIED_LOCKS_MAX: usize = 4_096;
 
-/// The locks that a node keeps, and who waits for them here.
+/// The locks in this node's slots, and their waiters.
 #[derive(Default)]
 pub(crate) struct LockManager(Mutex<LockManagerState>);
 
@@ -58,36 +59,37 @@ struct LockManagerState {
     waiters: HashMap<LockTicket, watch::Sender<LockWaitStatus>>,
 }
 
-/// What one who waits knows.
+/// The status sent to a task that waits for a lock.
 #[derive(Clone, Copy)]
 enum LockWaitStatus {
-    /// It is to look again.
+    /// Still queued. The waiter should check the lock again.
     Pending,
     Granted(Granted),
-    /// Not here any more.
+    /// No longer queued at this node.
     Removed,
 }
 
-/// What goes with slots that are released of their locks (rule C2).
+/// The lock state that a previous owner hands over when it releases slots (C2).
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct CarriedLocks {
-    /// The greatest fence that the releaser gave or heard of.
+    /// The highest fence that the previous owner issued or observed.
     pub floor: u64,
-    /// Slots of which the releaser could not tell who holds their locks.
+    /// Slots whose lock holders are not all known. No locks may be granted in them yet.
     pub quiet: SlotSet,
-    /// For how long yet.
+    /// Time remaining until locks may be granted in the `quiet` slots.
     pub quiet_left: Duration,
-    /// Those that are held.
+    /// The locks currently held.
     pub held: Vec<CarriedLock>,
 }
 
-/// The slot of a lock.
+/// Returns the slot that a lock belongs to.
 pub(crate) fn slot_of(name: &LockName) -> Slot {
     Slot::of(GROUP, name.as_bytes())
 }
 
 impl LockManager {
-    /// The node's rank among all members that it has known, which tells its fences from those of others.
+    /// Tags this node's fences with its rank among all members it has seen, to keep them distinct from other nodes'
+    /// fences.
     pub(crate) fn set_tag(&self, rank: u64) {
         self.0.lock().table.fences().set_tag(rank);
     }
@@ -111,7 +113,7 @@ impl LockManagerState {
 }
 
 impl Node {
-    /// Answers what is asked about a lock, as its owner.
+    /// Handles a lock request as the lock's owner.
     pub(crate) async fn handle_lock_call(&self, from: Arc<str>, call: LockCall) -> Result<LockReply, Error> {
         if !self.uses_claims() && self.view().peers().next().is_some() {
             let message = "nodes can't pass locks on over this transport: let etcd, Consul or Redis keep them";
@@ -137,20 +139,20 @@ impl Node {
         }
     }
 
-    /// Whether this node may grant locks of a slot now. To be asked under the table's lock.
+    /// Determines whether this node may grant locks in `slot` now. Call with the table's mutex held.
     fn lock_gate(&self, slot: Slot, name: &LockName, now: Moment) -> GrantGate {
         let active = self.phase(slot, name.as_bytes()) == SlotPhase::Active && self.contact().is_confirmed(|| now);
         let Some(lease) = self.lock_proof(slot).filter(|_| active) else { return GrantGate::Closed };
         match self.ownership().quiet_until(slot) {
             until if until == Moment::default() => GrantGate::Open,
-            // Whoever acted before may have had a proof for so long.
+            // The previous owner's proof of authority may have stayed valid for one more lease.
             until if now < until + lease => GrantGate::Quiet(until + lease),
             _ => GrantGate::Open,
         }
     }
 
     fn lock_time(&self) -> LockTime {
-        // Hybrid: at least the wall clock, and above all that other nodes have told of.
+        // Hybrid time is at least the wall clock and later than every timestamp received from peers.
         LockTime { now: self.clock().now(), clock_ms: self.next_version().reading().wall_ms() }
     }
 
@@ -161,7 +163,7 @@ impl Node {
         match outcome {
             AcquireOutcome::Granted { fence, ttl } => {
                 if let Err(error) = self.reserve_fence(fence).await {
-                    // Where it isn't freed here, as its owner has changed, who asked gives it up.
+                    // If this fails because the slot has moved, the requester releases the lock.
                     let _freed = self.release_lock(&name, slot, &token);
                     return Err(error);
                 }
@@ -183,7 +185,7 @@ impl Node {
             let status = *queued.status.borrow_and_update();
             match status {
                 LockWaitStatus::Granted(granted) => {
-                    // Where that fails, it is taken back.
+                    // On error, dropping the queue guard revokes the grant.
                     self.reserve_fence(granted.fence).await?;
                     queued.is_accepted = true;
                     return Ok(Some(granted));
@@ -207,25 +209,26 @@ impl Node {
                 _ = queued.status.changed() => {}
                 () = sleep(delay) => {}
             }
-            // One that slept asks before it goes on (rule A1).
+            // A node that was paused must confirm its view before it continues (A1).
             self.confirm_membership().await;
             tracing::trace!(?name, ?token, "a lock that is waited for is looked at");
         }
     }
 
-    /// Waits until no later run of this node can give a fence as small as this one, if it has a disk.
+    /// Reserves the clock on disk past `fence`, so that fences issued after a restart are greater. Does nothing without
+    /// a disk.
     async fn reserve_fence(&self, fence: u64) -> Result<(), Error> {
         let standing = self.identity();
         let at = |counter: u16| HybridTime::from_bits(wall_ms_of(fence) << 16 | u64::from(counter));
         if standing.reserve().is_covered(at(u16::MAX)) {
             return Ok(());
         }
-        // It is reserved ahead of the node's clock, which fences may be ahead of.
+        // Reservations follow the node's clock, and a fence may be ahead of it, so advance the clock first.
         standing.observe(at(0))?;
         standing.reserve().covers(at(u16::MAX)).await
     }
 
-    /// Asks for a lock, and takes a place to wait for it.
+    /// Tries to acquire a lock, and registers a waiter if the request is queued.
     fn acquire_or_enqueue(&self, request: AcquireRequest) -> (AcquireOutcome, LockQueueGuard<'_>) {
         let name = request.name.clone();
         let mut state = self.lock_manager().0.lock();
@@ -242,7 +245,7 @@ impl Node {
         (outcome, LockQueueGuard { node: self, name, ticket, status, is_accepted: false })
     }
 
-    /// Gives a lock on if it has become free; when who waits is to look again.
+    /// Grants the lock to the next waiter if it is free. Returns when the caller should check again.
     fn poll_lock(&self, name: &LockName, slot: Slot, queued: &LockQueueGuard<'_>) -> Option<Moment> {
         let mut state = self.lock_manager().0.lock();
         let (time, mut to_notify) = (self.lock_time(), Vec::new());
@@ -250,7 +253,7 @@ impl Node {
         state.table.grant_next(name, gate, time, &mut to_notify);
         let next_check = queued.ticket.and_then(|ticket| state.table.next_check_at(name, ticket, gate));
         state.notify_waiters(to_notify);
-        // Where it can't grant now, nobody may tell when it can.
+        // There may be no notification when the gate opens, so poll.
         next_check.map(|at| if gate == GrantGate::Open { at } else { at.min(time.now + RECHECK_INTERVAL) })
     }
 
@@ -281,7 +284,7 @@ impl Node {
         }
     }
 
-    /// Why a lock can't be granted, renewed or found free until then.
+    /// Returns the error for a request made during a quiet period that ends at `until`.
     fn quiet_period_error(&self, until: Moment) -> Error {
         let remaining = until.since(self.clock().now());
         let message = format!(
@@ -299,40 +302,42 @@ impl Node {
         Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
     }
 
-    /// The locks that this node keeps as their owner and that are held, by name: cluster locks only.
+    /// Lists the held cluster locks in this node's slots, sorted by name.
     #[must_use]
     pub fn kept_locks(&self) -> Vec<HeldLock> {
         self.lock_manager().0.lock().table.held(self.clock().now())
     }
 
-    /// The name of the node that keeps a lock, if it is a cluster lock.
+    /// Returns the name of the node that manages the given cluster lock.
     #[must_use]
     pub fn lock_owner(&self, name: &LockName) -> Option<Arc<str>> {
         self.view().owner(slot_of(name), name.as_bytes()).map(|member| member.name.clone())
     }
 
-    /// Says that nobody can hold a lock that an earlier run of this node or cluster granted, because there was none: locks need not wait
-    /// until such would have run out. To be called after its start, before anything is asked of it. A node that knows this of itself alone
-    /// [says so](Self::limit_earlier_locks) to the others.
+    /// Declares that this is the cluster's first start, so the node can grant locks without waiting for earlier ones to
+    /// expire.
+    ///
+    /// Call this after startup and before the first request. If only this node's history is known, use
+    /// [`limit_earlier_locks`](Self::limit_earlier_locks).
     pub fn vouch_for_locks(&self) {
         self.ownership().assume_no_locks();
     }
 
-    /// Who waits for locks of slots like these is to ask their next owner.
+    /// Dequeues the lock waiters in matching slots, so that they retry at the new owner.
     pub(crate) fn redirect_lock_waiters(&self, predicate: impl Fn(Slot) -> bool) {
         let (mut state, mut to_notify) = (self.lock_manager().0.lock(), Vec::new());
         state.table.redirect_waiters(predicate, &mut to_notify);
         state.notify_waiters(to_notify);
     }
 
-    /// What is known of the locks of slots like these is told by somebody else, or by nobody.
+    /// Discards all locks and waiters in matching slots.
     pub(crate) fn forget_locks(&self, predicate: impl Fn(Slot) -> bool) {
         let (mut state, mut to_notify) = (self.lock_manager().0.lock(), Vec::new());
         state.table.forget(predicate, &mut to_notify);
         state.notify_waiters(to_notify);
     }
 
-    /// What goes with slots that this node has stopped acting for.
+    /// Adds the lock state of released `slots` to `carried`, for the new owner.
     pub(crate) fn export_locks(&self, slots: &SlotSet, bytes_left: &mut usize, carried: &mut CarriedLocks) {
         let now = self.clock().now();
         let mut state = self.lock_manager().0.lock();
@@ -352,13 +357,14 @@ impl Node {
         carried.quiet_left = until.since(now);
     }
 
-    /// Whether what came with slots can be true: fences are ahead of the clock as readings may be (rule V2), of the clocks of two nodes.
+    /// Checks that received fences are plausible. Timestamps may be only so far ahead of the wall clock (V2), and that
+    /// limit applies twice here because two nodes' clocks are involved.
     pub(crate) fn has_plausible_fences(&self, carried: &CarriedLocks) -> bool {
         let greatest = carried.held.iter().map(|lock| lock.fence).fold(carried.floor, u64::max);
         greatest <= FENCE_MAX && wall_ms_of(greatest) <= self.clock().wall_ms() + 2 * READING_AHEAD_MS_MAX
     }
 
-    /// Takes what came with slots that this node is about to act for, of which the owner before answered itself.
+    /// Installs the lock state received from the previous owner of `slots`, before this node starts serving them.
     pub(crate) fn import_locks(&self, slots: &SlotSet, carried: &CarriedLocks, now: Moment) {
         let CarriedLocks { floor, quiet, quiet_left, held } = carried;
         let quiet_until = now + (*quiet_left).min(QUIET_PERIOD * 2);
@@ -375,7 +381,8 @@ impl Node {
     }
 }
 
-/// A place in the queue of a lock. Dropped, it is given up, and so is what was granted and not taken.
+/// A waiter's position in a lock's queue. Dropping it leaves the queue and revokes any grant that the waiter has not
+/// accepted.
 struct LockQueueGuard<'a> {
     node: &'a Node,
     name: LockName,

@@ -1,33 +1,33 @@
-//! [`EarlierLocks`]: until when locks may be held that earlier runs of the members granted.
+//! [`EarlierLocks`]: tracks when locks granted by the members' previous incarnations expire.
 //!
-//! A node that starts grants no locks for as long as one can last (rule C4): the node that had its slots before may have granted some, and
-//! be gone. In a new cluster there was no such node. So each member says until when locks of its own earlier runs may be held, as far
-//! as its disk tells, and once all have, a node that starts waits no longer than that.
+//! A starting node grants no locks for the maximum lock TTL, because a departed owner of its slots may have granted
+//! some (C4). A new cluster does not need this quiet period. So each member reports, based on its disk, how long locks
+//! from its previous incarnations may still be held. Once all have reported, the node waits only that long.
 //!
-//! That counts only where a list that does not change names every node that can have granted locks, and only until a member leaves or starts
-//! anew: what it granted in the run before is known to nobody.
+//! This is safe only with a static member list that names every node that could have granted locks. It also stops being
+//! safe once a member leaves or restarts, because that member's grants are then unknown.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use super::QUIET_PERIOD;
 use crate::{Moment, Node};
 
-/// What a node knows of locks that were granted before it started.
+/// Expiry times of locks granted before this node started.
 pub(crate) struct EarlierLocks {
-    /// When this run of the node began.
+    /// When this node started.
     started_at: Moment,
-    /// Until when locks of its own earlier runs may be held. `None`: it doesn't know.
+    /// When the last lock from this node's previous incarnations expires, or `None` if unknown.
     own_expiry: Option<Moment>,
-    /// The same of other members, as they say.
+    /// The expiry reported by each peer for its previous incarnations.
     peer_expiries: HashMap<Arc<str>, Moment>,
-    /// The run of each member that has asked this node or answered it; 0: it did not say.
+    /// The incarnation of each peer this node has heard from, or 0 if the peer reported none.
     incarnations: HashMap<Arc<str>, u32>,
-    /// A member has started anew since this node did.
+    /// Whether any peer has restarted since this node started.
     has_restarted: bool,
 }
 
 impl EarlierLocks {
-    /// A node that starts `now` and knows nothing.
+    /// Creates the empty state for a node that starts at `now`.
     pub(crate) fn new(now: Moment) -> Self {
         Self {
             started_at: now,
@@ -38,13 +38,13 @@ impl EarlierLocks {
         }
     }
 
-    /// A member is there, in this run. Lists that don't change don't tell one run from another.
+    /// Records a member's incarnation to detect restarts, which a static member list does not show.
     fn observe_incarnation(&mut self, member: &Arc<str>, incarnation: u32) {
         self.has_restarted |=
             self.incarnations.insert(member.clone(), incarnation).is_some_and(|previous| previous != incarnation);
     }
 
-    /// Until when locks may be held that earlier runs of this node and of these members granted. `None`: one of them doesn't say.
+    /// Returns the latest expiry across this node and `others`, or `None` if any of them is unknown.
     fn latest_expiry<'a>(&self, others: impl Iterator<Item = &'a Arc<str>>) -> Option<Moment> {
         let mut expiry = self.own_expiry?;
         for other in others {
@@ -55,19 +55,23 @@ impl EarlierLocks {
 }
 
 impl Node {
-    /// Says for how long a lock may still be held that an earlier run of this node granted; zero if there was none. Once all members
-    /// have said so, a cluster that starts grants locks after that time, and else after a minute. To be called before the node
-    /// [claims slots](Self::claim_slots), and only where its [members never change](crate::Membership::is_fixed).
+    /// Declares how long locks granted by this node's previous incarnations may still be held. Pass zero on the first
+    /// start.
+    ///
+    /// Once all members have declared this, a starting cluster grants locks after that time instead of after a minute.
+    /// Call this before the node [claims slots](Self::claim_slots), and only with [fixed
+    /// membership](crate::Membership::is_fixed).
     pub fn limit_earlier_locks(&self, remaining: Duration) {
         self.earlier_locks().lock().own_expiry = Some(self.clock().now() + remaining);
     }
 
-    /// Whether all members are there that were there when this node started, in the same runs.
+    /// Returns true if no member has left or restarted since this node started.
     fn has_original_members(&self, earlier: &EarlierLocks) -> bool {
         !earlier.has_restarted && self.departures() == 0
     }
 
-    /// What a member is told that asks for how long locks of this node's earlier runs may be held. `None`: it can't go by that.
+    /// Returns how long locks from this node's previous incarnations may still be held, for reporting to a peer.
+    /// Returns `None` if that is unknown or no longer reliable.
     pub(crate) fn earlier_locks_left(&self, requester: &Arc<str>, incarnation: u32) -> Option<Duration> {
         let mut earlier = self.earlier_locks().lock();
         earlier.observe_incarnation(requester, incarnation);
@@ -77,7 +81,7 @@ impl Node {
             .map(|expiry| expiry.since(self.clock().now()))
     }
 
-    /// A member has said that of itself, in this run.
+    /// Records how long locks from a peer's previous incarnations may still be held.
     pub(crate) fn record_earlier_locks(&self, from: &Arc<str>, incarnation: u32, remaining: Option<Duration>) {
         let (now, mut earlier) = (self.clock().now(), self.earlier_locks().lock());
         earlier.observe_incarnation(from, incarnation);
@@ -87,11 +91,12 @@ impl Node {
         }
     }
 
-    /// Grants locks of the slots that nobody gave this node as soon as no earlier run of a member can have granted any that is still held.
+    /// Shortens the startup quiet period so that it ends when all locks from the members' previous incarnations have
+    /// expired.
     pub(crate) fn shorten_startup_quiet_period(&self) {
         let (view, now) = (self.peek_view(), self.clock().now());
         let earlier = self.earlier_locks().lock();
-        // Later on there are other reasons to grant none.
+        // Later quiet periods have other causes and must not be shortened.
         if now.since(earlier.started_at) >= QUIET_PERIOD || !self.has_original_members(&earlier) {
             return;
         }

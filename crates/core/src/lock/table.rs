@@ -1,10 +1,10 @@
-//! [`LockTable`]: the locks that a node keeps as the owner of their slots: a state machine without I/O.
+//! [`LockTable`]: a state machine, without I/O, for the locks in a node's slots.
 //!
-//! It is told what is asked, what the time is and whether grants may be given, and says what is answered and what became of those who
-//! wait. It knows neither nodes nor messages; that a node may grant at all is the affair of the code around it (`owner.rs`).
+//! Each operation takes a request, the time and whether grants are allowed. It returns the outcome and the events to
+//! send to waiters. The caller (`owner.rs`) deals with nodes, messages and ownership.
 //!
-//! A lock that ran out is nobody's from that moment on, whoever finds it. What nobody holds and nobody waits for takes no room but until the
-//! next sweep.
+//! Expiry is lazy: every operation treats an expired lock as free, and an occasional sweep removes locks with no holder
+//! and no waiters.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -19,63 +19,65 @@ use crate::{
     placement::{Slot, SlotSet},
 };
 
-/// The most locks of one node, held or waited for. One takes some 300 bytes and its name: 90 MB with the longest.
+/// Maximum number of locks per node, held or awaited. Each takes about 300 bytes plus its name, or 90 MB in total with
+/// the longest names.
 pub(crate) const LOCKS_MAX: usize = 65_536;
 
-/// The most who wait for one lock. The last of them has its turn after a thousand others.
+/// Maximum number of waiters for one lock.
 pub(crate) const WAITERS_PER_LOCK_MAX: usize = 1_024;
 
-/// The most who wait for locks of one node.
+/// Maximum number of lock waiters per node.
 pub(crate) const WAITERS_MAX: usize = 16_384;
 
-/// For how long a token that was given up is refused: what asked for a lock with it may arrive after what gave it up.
+/// How long a cancelled token is rejected. An acquire request may arrive after the release that cancels it.
 const CANCELLED_TOKEN_TTL: Duration = Duration::from_secs(10);
 
-/// The most of those tokens. Beyond it, who gave up may be granted a lock, for one ttl.
+/// Maximum number of cancelled tokens remembered. Beyond this, a cancelled request may be granted and block its lock
+/// for one TTL.
 const CANCELLED_TOKENS_MAX: usize = 4_096;
 
-/// From how many locks on those that ran out are looked for.
+/// Minimum table size that triggers a sweep of expired locks.
 const SWEEP_LEN_MIN: usize = 256;
 
-/// How long after that they are not looked for again: in a full table that takes a millisecond.
+/// Minimum time between sweeps. Sweeping a full table takes about a millisecond.
 const SWEEP_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Whether a node may grant a lock at this moment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum GrantGate {
-    /// It may.
+    /// Grants are allowed.
     Open,
-    /// Not before then: nobody has said what the owner before granted.
+    /// No grants until the given time, because the previous owner's locks are unknown.
     Quiet(Moment),
-    /// Not now.
+    /// No grants, because the node is not active for the slot or cannot prove that it is.
     Closed,
 }
 
-/// A moment, on both clocks.
+/// The current time on the monotonic and hybrid clocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LockTime {
     pub(crate) now: Moment,
-    /// The hybrid clock's, in milliseconds since 1970.
+    /// Hybrid time, in milliseconds since the Unix epoch.
     pub(crate) clock_ms: u64,
 }
 
-/// Tells those who wait apart.
+/// Identifies a waiter in a lock's queue.
 pub(crate) type LockTicket = u64;
 
-/// Who wants a lock, and how.
+/// A request to acquire a lock.
 #[derive(Clone, Debug)]
 pub(crate) struct AcquireRequest {
     pub(crate) name: LockName,
     pub(crate) slot: Slot,
     pub(crate) token: LockToken,
     pub(crate) ttl: Duration,
-    /// Until when it is waited for.
+    /// When to stop waiting for the lock.
     pub(crate) deadline: Moment,
-    /// The node that asks.
+    /// The requesting node.
     pub(crate) from: Arc<str>,
 }
 
-/// What became of who wants a lock.
+/// The immediate outcome of an acquire request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AcquireOutcome {
     Granted {
@@ -83,21 +85,21 @@ pub(crate) enum AcquireOutcome {
         ttl: Duration,
     },
     Queued(LockTicket),
-    /// Another has it, and it is not waited for.
+    /// The lock is held, and the request has no time left to wait.
     Held,
-    /// It can't be granted in time.
+    /// The slot's quiet period lasts beyond the request's deadline.
     Quiet(Moment),
-    /// Nor now, and there is nothing to wait for.
+    /// The node cannot grant locks now, and the request has no time left to wait.
     Closed,
-    /// It has been given up already.
+    /// The token was cancelled before this request arrived.
     Cancelled,
-    /// A limit is reached.
+    /// There are too many locks or waiters.
     Full,
-    /// There are no more fences.
+    /// The range of fencing tokens is exhausted.
     FencesExhausted,
 }
 
-/// What became of one who waits.
+/// A notification for a queued waiter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LockWaiterEvent {
     Granted {
@@ -105,9 +107,9 @@ pub(crate) enum LockWaiterEvent {
         fence: u64,
         ttl: Duration,
     },
-    /// It is the first from now on, and has to look when the lock is free.
+    /// The waiter is now at the front of the queue and must watch for the lock to expire.
     AtFront(LockTicket),
-    /// The lock is not kept here any more, or was asked for anew.
+    /// The waiter was dequeued, because the lock moved or the request was retried or cancelled.
     Removed(LockTicket),
 }
 
@@ -116,24 +118,24 @@ pub(crate) enum LockWaiterEvent {
 pub(crate) enum TokenStatus {
     Held,
     NotHeld,
-    /// The owner before may have granted it.
+    /// The previous owner may have granted the lock to this token.
     Unknown,
 }
 
-/// A lock on its way to the next owner of its slot.
+/// A held lock being handed over to the new owner of its slot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CarriedLock {
-    /// Its name.
+    /// The lock's name.
     pub name: LockName,
-    /// What it is held with.
+    /// The holder's token.
     pub token: LockToken,
-    /// Its holder's.
+    /// The holder's fencing token.
     pub fence: u64,
-    /// What it is renewed for.
+    /// The TTL applied on each renewal.
     pub ttl: Duration,
-    /// How long it lasts yet.
+    /// Time remaining until the lock expires.
     pub left: Duration,
-    /// The node at which its holder is.
+    /// The node through which the lock was acquired.
     pub holder: Arc<str>,
 }
 
@@ -143,7 +145,7 @@ struct LockHolder {
     ttl: Duration,
     expires_at: Moment,
     from: Arc<str>,
-    /// Who waited for it was told of it under this ticket, and may not have heard.
+    /// Set if the lock was granted to a queued waiter, which may not have seen the grant yet.
     ticket: Option<LockTicket>,
 }
 
@@ -158,7 +160,8 @@ struct LockWaiter {
 struct LockEntry {
     slot: Slot,
     holder: Option<LockHolder>,
-    /// Until then one may rely on it who does not hold it any more: another node had granted it too.
+    /// The earliest time for a new grant. If two nodes granted this lock, the displaced holder may rely on it until
+    /// then.
     free_from: Moment,
     queue: VecDeque<LockWaiter>,
 }
@@ -189,28 +192,26 @@ impl LockEntry {
     }
 }
 
-/// The locks that one node keeps.
+/// The locks that one node manages.
 #[derive(Default)]
 pub(crate) struct LockTable {
     locks: HashMap<LockName, LockEntry>,
     fences: FenceGenerator,
     waiter_count: usize,
     last_ticket: LockTicket,
-    /// Tokens that were given up before they were known, and until when they are refused.
+    /// Tokens released before their acquire request arrived. Such requests are rejected for a while.
     cancelled: ExpiringSet<LockToken, CANCELLED_TOKENS_MAX>,
-    /// With so many locks it is swept.
+    /// The table size that triggers the next sweep.
     sweep_threshold: usize,
-    /// When it was swept last.
     last_sweep: Moment,
 }
 
 impl LockTable {
-    /// The numbers that grants bear.
     pub(crate) fn fences(&mut self) -> &mut FenceGenerator {
         &mut self.fences
     }
 
-    /// Takes a lock, or a place in its queue. Who asks again with the same token has what it has.
+    /// Grants a lock or queues the request. A retry with the same token keeps its grant or queue position.
     pub(crate) fn acquire(
         &mut self,
         request: AcquireRequest,
@@ -273,7 +274,7 @@ impl LockTable {
         AcquireOutcome::Granted { fence, ttl }
     }
 
-    /// Gives a lock that has become free to who is first, if it may be given.
+    /// Grants a free lock to the first waiter, if the gate is open.
     pub(crate) fn grant_next(
         &mut self,
         name: &LockName,
@@ -286,7 +287,7 @@ impl LockTable {
         lock.expire(now);
         let first = lock.first_ticket();
         if lock.is_free(now) && gate == GrantGate::Open {
-            // Who has waited long enough finds that out itself, and must not be given what it doesn't expect any more.
+            // Skip waiters past their deadline. They time out on their own and no longer expect a grant.
             if let Some(index) = lock.queue.iter().position(|waiter| now < waiter.deadline)
                 && let Some(fence) = self.fences.next(lock.slot, clock_ms)
                 && let Some(LockWaiter { ticket, token, ttl, from, .. }) = lock.queue.remove(index)
@@ -304,7 +305,8 @@ impl LockTable {
         }
     }
 
-    /// When one who waits has to look again: the first when the lock may be free. `None`: it does not wait any more.
+    /// Returns when a waiter should next check the lock, or `None` if it is no longer queued. The first waiter checks
+    /// when the lock may become free, the others at their deadline.
     pub(crate) fn next_check_at(&self, name: &LockName, ticket: LockTicket, gate: GrantGate) -> Option<Moment> {
         let lock = self.locks.get(name)?;
         let index = lock.queue.iter().position(|waiter| waiter.ticket == ticket)?;
@@ -315,11 +317,11 @@ impl LockTable {
         let held_until = lock.holder.as_ref().map_or(Moment::default(), |holder| holder.expires_at);
         let quiet_until = if let GrantGate::Quiet(until) = gate { until } else { Moment::default() };
         let free = held_until.max(lock.free_from).max(quiet_until);
-        // One that was free has been granted, or can't be, and nobody knows when it can.
+        // A free lock that could not be granted has no known wake-up time, so use the deadline.
         Some(if free == Moment::default() { deadline } else { free.min(deadline) })
     }
 
-    /// Whether anybody has a lock.
+    /// Returns true if any client may still be relying on the lock.
     pub(crate) fn is_held(&self, name: &LockName, now: Moment) -> bool {
         let is_held = |lock: &LockEntry| {
             now < lock.free_from || lock.holder.as_ref().is_some_and(|holder| now < holder.expires_at)
@@ -327,7 +329,7 @@ impl LockTable {
         self.locks.get(name).is_some_and(is_held)
     }
 
-    /// One does not wait any more. Whether it did.
+    /// Removes a waiter from the queue. Returns false if it was not queued.
     pub(crate) fn remove_waiter(
         &mut self,
         name: &LockName,
@@ -348,7 +350,7 @@ impl LockTable {
         true
     }
 
-    /// One who waited was granted the lock and went away before it heard.
+    /// Revokes a grant whose waiter was cancelled before it saw the grant.
     pub(crate) fn revoke_grant(
         &mut self,
         name: &LockName,
@@ -364,7 +366,7 @@ impl LockTable {
         }
     }
 
-    /// Has a lock last for its ttl once more; for how long that is.
+    /// Restarts the lock's TTL and returns it, if `token` holds the lock.
     pub(crate) fn renew(
         &mut self,
         name: &LockName,
@@ -385,7 +387,7 @@ impl LockTable {
         }
     }
 
-    /// Frees a lock, or gives up the wait for it. Whether it was held.
+    /// Releases a lock or cancels a pending request. Returns whether `token` held the lock.
     pub(crate) fn release(
         &mut self,
         name: &LockName,
@@ -404,7 +406,7 @@ impl LockTable {
                 events.extend(lock.queue.remove(index).map(|waiter| LockWaiterEvent::Removed(waiter.ticket)));
                 self.waiter_count -= 1;
             }
-            // Where it can't be granted now, who is first has to look when it can.
+            // Wake the first waiter, so that it reschedules its check if the lock cannot be granted now.
             events.extend(lock.first_ticket().map(LockWaiterEvent::AtFront));
         }
         if !held && !was_queued {
@@ -415,11 +417,11 @@ impl LockTable {
     }
 
     fn cancel_token(&mut self, token: &LockToken, now: Moment) {
-        // Without room, see `CANCELLED_TOKENS_MAX`.
+        // A full set is tolerated: see `CANCELLED_TOKENS_MAX`.
         let _has_room = self.cancelled.insert(token, now, now + CANCELLED_TOKEN_TTL);
     }
 
-    /// Who waits for locks of slots like these is to ask elsewhere.
+    /// Dequeues all waiters in matching slots, so that they retry at the new owner.
     pub(crate) fn redirect_waiters(&mut self, predicate: impl Fn(Slot) -> bool, events: &mut Vec<LockWaiterEvent>) {
         for lock in self.locks.values_mut().filter(|lock| predicate(lock.slot)) {
             self.waiter_count -= lock.queue.len();
@@ -427,14 +429,15 @@ impl LockTable {
         }
     }
 
-    /// Forgets what it knows of slots like these.
+    /// Discards all locks and waiters in matching slots.
     pub(crate) fn forget(&mut self, predicate: impl Fn(Slot) -> bool, events: &mut Vec<LockWaiterEvent>) {
         self.redirect_waiters(&predicate, events);
         self.locks.retain(|_, lock| !predicate(lock.slot));
     }
 
-    /// The locks of some slots that are held: at most `len_max` of them, of `bytes_left` bytes. The slots of those that there is no room
-    /// for, or of which that does not say all, and until when the last of them may be held, are told.
+    /// Returns the held locks in `slots`, limited to `len_max` locks and `bytes_left` bytes.
+    ///
+    /// Also returns the slots for which that list is incomplete, and when the last omitted grant expires.
     pub(crate) fn export(
         &self,
         slots: &SlotSet,
@@ -466,8 +469,8 @@ impl LockTable {
         (carried, omitted, last_expiry)
     }
 
-    /// Takes a lock that came with its slot. Where this node granted it as well, the later grant counts, and nobody else gets the lock
-    /// before the other can't be relied on any more.
+    /// Installs a lock received from its previous owner. If this node granted it too, the higher fence wins, and the
+    /// lock is not granted again until the losing grant expires.
     pub(crate) fn import(&mut self, slot: Slot, carried: &CarriedLock, now: Moment) {
         let CarriedLock { name, token, fence, ttl, left, holder } = carried.clone();
         self.fences.observe(fence);
@@ -486,7 +489,7 @@ impl LockTable {
         lock.holder = Some(later);
     }
 
-    /// What is held, by name.
+    /// Lists the held locks, sorted by name.
     pub(crate) fn held(&self, now: Moment) -> Vec<HeldLock> {
         let held = self.locks.iter().filter_map(|(name, lock)| {
             let LockHolder { fence, expires_at, from, .. } =
@@ -499,7 +502,7 @@ impl LockTable {
         held
     }
 
-    /// Lets go of what ran out, once there is twice as much as there was after the last time.
+    /// Removes expired locks if the table has doubled in size since the last sweep.
     fn sweep_if_due(&mut self, now: Moment) {
         let is_due = self.locks.len() >= self.sweep_threshold.clamp(SWEEP_LEN_MIN, LOCKS_MAX);
         if !is_due || now < self.last_sweep + SWEEP_INTERVAL_MIN {
@@ -514,7 +517,7 @@ impl LockTable {
     }
 }
 
-/// What is to be said of a token that holds nothing here.
+/// Returns the status of a token that holds no lock in this table.
 fn missing_token_status(gate: GrantGate, now: Moment) -> TokenStatus {
     match gate {
         GrantGate::Quiet(until) if now < until => TokenStatus::Unknown,

@@ -1,14 +1,13 @@
-//! The groups of a node: [`NodeResources`] keeps them open, and [`GroupRegistry`] is what timers and requests ask of all of them, kept as they are
-//! opened.
+//! A node's groups. [`NodeResources`] keeps them open, and [`GroupRegistry`] indexes them for timers and requests.
 //!
-//! Each thing is owned in one direction, so that a program that drops its handles gets everything back:
+//! Strong references point in one direction only, so dropping all handles frees everything:
 //!
 //! ```text
 //! handles of the node ──> NodeResources ──> groups, load locks ──> the node itself
 //! ```
 //!
-//! The node itself knows its groups weakly, or by their names. What a group or a lock service holds of the node is made by
-//! [`Node::without_resources`]. A loader may therefore hold other groups.
+//! The node refers to its groups only weakly or by name. Groups and lock services hold a handle from
+//! [`Node::without_resources`]. A loader can therefore hold other groups without creating a cycle.
 
 use std::{
     collections::BTreeMap,
@@ -24,14 +23,14 @@ use crate::{
     group::{Group, WeakGroup},
 };
 
-/// How long copies may be kept elsewhere where no group says.
+/// The hot lease assumed until a group is opened.
 const DEFAULT_HOT_LEASE: Duration = Duration::from_secs(1);
 
-/// What the handles of a node keep alive.
+/// The groups and lock service that a node's handles keep alive.
 #[derive(Default)]
 pub(super) struct NodeResources {
     groups: RwLock<BTreeMap<Arc<str>, Group>>,
-    /// What loads take their locks by. Each group holds it as well, as it may outlive the handles of the node.
+    /// The lock service for load locks. Each group holds it too, because a group may outlive the node's handles.
     pub(super) load_locks: Arc<OnceLock<Locks>>,
 }
 
@@ -41,22 +40,20 @@ impl NodeResources {
     }
 }
 
-/// The groups of a node, each for as long as something holds it.
+/// Weak references to a node's groups, with summary values that are updated as groups open.
 #[derive(Default)]
 pub(super) struct GroupRegistry {
     pub(super) by_name: BTreeMap<Arc<str>, WeakGroup>,
-    /// Those that write behind.
     write_behind: Vec<WeakGroup>,
-    /// The longest time for which any lets copies be kept elsewhere. It stands as long as the group.
+    /// The longest hot lease of any group. A group's lease never changes.
     hot_lease: Option<Duration>,
-    /// The shortest such time of those that write behind, but for those that have none.
+    /// The shortest non-zero hot lease of any write-behind group.
     write_behind_lease: Option<Duration>,
-    /// Those that may not know yet what is void.
+    /// Groups that may not have fetched their invalidation marks yet.
     awaiting_marks: Vec<WeakGroup>,
 }
 
 impl GroupRegistry {
-    /// Forgets those that were closed.
     pub(super) fn remove_closed(&mut self) {
         self.by_name.retain(|_, group| group.is_open());
         self.write_behind.retain(WeakGroup::is_open);
@@ -75,7 +72,7 @@ impl GroupRegistry {
     }
 }
 
-/// Keeps the groups open, also if the one that is cloned does not.
+/// A clone keeps the groups open, even if the original handle does not.
 impl Clone for Node {
     fn clone(&self) -> Self {
         Self(self.0.clone(), self.resources())
@@ -83,21 +80,22 @@ impl Clone for Node {
 }
 
 impl Node {
-    /// The same node, for what the node's handles keep alive: it keeps nothing alive itself but what all groups share.
+    /// Returns a handle that does not keep the groups open. Groups and lock services store it to avoid a reference
+    /// cycle.
     pub(crate) fn without_resources(self) -> Self {
         Self(self.0, None)
     }
 
-    /// `None`: the program has dropped all of its handles.
+    /// Returns the node's resources, or `None` if the application has dropped all its handles.
     pub(super) fn resources(&self) -> Option<Arc<NodeResources>> {
         self.1.clone().or_else(|| self.0.resources.upgrade())
     }
 
-    /// The group of this name.
+    /// Returns the group with the given name.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::UnknownGroup`].
+    /// [`ErrorKind::UnknownGroup`] if no such group is open.
     pub fn group(&self, name: &str) -> Result<Group, Error> {
         let unknown =
             || Error::new(ErrorKind::UnknownGroup, format!("there is no group {name:?}: open or configure it"));
@@ -108,43 +106,44 @@ impl Node {
         group.ok_or_else(unknown)
     }
 
-    /// All groups, by name.
+    /// Returns all open groups, sorted by name.
     #[must_use]
     pub fn groups(&self) -> Vec<Group> {
         self.0.groups.read().by_name.values().filter_map(WeakGroup::upgrade).collect()
     }
 
-    /// Those of these names that are open.
+    /// Returns the open groups among `names`.
     pub(crate) fn groups_named(&self, names: &[Arc<str>]) -> Vec<Group> {
         names.iter().filter_map(|name| self.group(name).ok()).collect()
     }
 
-    /// Whether this node may hold values that are nowhere else.
+    /// Returns whether any group has no origin, so that this node may hold the only copy of a value.
     pub(crate) fn has_group_without_origin(&self) -> bool {
         !self.groups().iter().all(Group::has_origin)
     }
 
-    /// Those that write behind.
     pub(crate) fn write_behind_groups(&self) -> Vec<Group> {
         self.0.groups.read().write_behind.iter().filter_map(WeakGroup::upgrade).collect()
     }
 
-    /// The longest time for which any of its groups lets copies be kept elsewhere.
+    /// Returns the longest hot lease of any group.
     pub(crate) fn hot_lease(&self) -> Duration {
         self.0.groups.read().hot_lease.unwrap_or(DEFAULT_HOT_LEASE)
     }
 
-    /// The shortest time for which stand-ins answer in the place of this node where writes are made behind; `None`: they don't.
+    /// Returns the shortest time for which stand-ins may serve a write-behind group, or `None` if no such group uses
+    /// them.
     pub(crate) fn write_behind_lease(&self) -> Option<Duration> {
         self.0.groups.read().write_behind_lease
     }
 
-    /// Whether some group does not know yet which marks there were when it was opened (rule T2).
+    /// Returns whether any group has yet to fetch the invalidation marks that existed when it was opened (T2).
     pub(crate) fn is_awaiting_marks(&self) -> bool {
         if self.0.groups.read().awaiting_marks.is_empty() {
             return false;
         }
-        // One that the program drops meanwhile is closed here, and not under the lock: a loader's end may ask the node something.
+        // Drop the upgraded groups only after unlocking. One may be the last reference, and its loader's destructor may
+        // call into the node.
         let mut upgraded = Vec::new();
         let mut groups = self.0.groups.write();
         groups.awaiting_marks.retain(|group| {

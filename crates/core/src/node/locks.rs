@@ -1,4 +1,4 @@
-//! What a node has to do with locks beside asking for them: it keeps some, and takes others for its loads.
+//! A node's lock state: the cluster locks that it manages, and the lock service that its loads use.
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,30 +13,31 @@ use crate::{
 };
 
 impl Node {
-    /// Has loads of groups with a [`load_lock`](crate::GroupConfig::load_lock) take their locks by this service. The first to say so is it.
+    /// Sets the lock service for groups with a [`load_lock`](crate::GroupConfig::load_lock). Only the first call has an
+    /// effect.
     ///
-    /// The node's groups hold it: one of a program's own should hold neither a node nor a group, or their memory is never freed.
-    /// [`ClusterLocks`](crate::lock::ClusterLocks) see to that themselves.
+    /// The node's groups hold the service, so a custom one must not hold a node or a group: the cycle would leak them.
+    /// [`ClusterLocks`](crate::lock::ClusterLocks) avoids this already.
     pub fn lock_loads_with(&self, service: impl LockService) {
         self.load_locks().get_or_init(|| Locks::new(service, self.0.config.clock.clone()));
     }
 
-    /// Where each group finds what its loads take their locks by, once the node was told.
+    /// Returns the shared cell that holds the lock service for loads once it is set.
     pub(crate) fn load_locks(&self) -> Arc<OnceLock<Locks>> {
         self.0.load_locks.upgrade().unwrap_or_default()
     }
 
-    /// The locks that it keeps as their owner.
+    /// Returns the manager of the cluster locks that this node owns.
     pub(crate) fn lock_manager(&self) -> &LockManager {
         &self.0.lock_manager
     }
 
-    /// What it knows of locks that were granted before it started.
+    /// Returns the tracker of locks granted before this node started.
     pub(crate) fn earlier_locks(&self) -> &Mutex<EarlierLocks> {
         &self.0.earlier_locks
     }
 
-    /// What the next holder of a load's lock is told of this node.
+    /// Returns the note that gives the next holder of a load lock this node's name and address.
     pub(crate) fn own_load_lock_note(&self) -> Bytes {
         self.peek_view().me().map_or_else(Bytes::new, |me| load_lock_note(self.name(), &me.address))
     }

@@ -1,4 +1,4 @@
-//! Who was a member, and who is about to be one: what a node remembers of others beside its view.
+//! Handles members joining and leaving, and tracks nodes outside the view: departed members and those about to join.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,22 +13,26 @@ use crate::{
     rules::{Rule, is_enabled},
 };
 
-/// For how long who left can still be claimed from: longer than it takes any node to find out that it was sent away, and as long as
-/// a lease can be.
+/// How long slots can still be claimed from a departed member. Covers the longest lease and the time a node needs to
+/// notice its removal.
 const DEPARTED_RETENTION: Duration = Duration::from_secs(60);
 
-/// The most of them. The links of those who left first go first.
+/// The maximum number of links to departed members. The oldest are dropped first.
 const DEPARTED_MAX: usize = 256;
 
-/// The most links to nodes that are no members: lists that somebody writes differ in a few.
+/// The maximum number of links to non-members. Static member lists differ in only a few entries.
 const NON_MEMBER_LINKS_MAX: usize = 64;
 
-/// How long who took this node's marks may take to become a member of its view: as long as the slowest membership takes to tell of one.
+/// How long a node that fetched the invalidation marks may take to appear in the view. Sized for the slowest membership
+/// backend.
 const JOINER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Node {
-    /// Takes down who is a member from now on. Requests wait for the word of those who may have acted for slots of this node: strangers, and if
-    /// it begins to serve those of whom it did not know that they do. Gives back who came, and whether requests wait.
+    /// Records the members of a new view, and blocks requests until those that may have served this node's slots have
+    /// reconciled.
+    ///
+    /// These are the previously unknown members or, if this node is starting to serve, all that it did not know to be
+    /// serving. Returns the newcomers and whether requests are blocked.
     pub(super) fn record_arrivals(&self, old: &View, new: &View, now: Moment) -> (Vec<Arc<str>>, bool) {
         let mut history = self.0.member_history.lock();
         let was_serving =
@@ -52,7 +56,7 @@ impl Node {
             let others = new.peers().filter(|peer| peer.member().weight > 0).map(|peer| &peer.member().name);
             unknown = others.filter(|name| !was_serving(name)).cloned().collect();
         }
-        // Nobody waits a second time for one that said nothing the first time: it is asked all the while.
+        // Do not block again for a member that already failed to respond. It is retried in the background.
         let unreconciled = self.0.unreconciled.lock().clone();
         unknown.retain(|name| is_starting || !unreconciled.contains(name));
         let must_wait = !unknown.is_empty();
@@ -60,12 +64,12 @@ impl Node {
         (all, must_wait)
     }
 
-    /// Whether a view is being put in the place of another.
+    /// Returns whether a view change is in progress.
     pub(crate) fn is_changing_view(&self) -> bool {
         self.0.view_change_lock.try_lock().is_none()
     }
 
-    /// Has requests wait for the word of these members (rule W5), and nobody join what is under way.
+    /// Blocks requests until `members` have reconciled (W5), and detaches running flights so that no caller joins them.
     pub(crate) fn block_until_reconciled(&self, members: Vec<Arc<str>>, is_starting: bool, now: Moment) {
         if members.is_empty() {
             return;
@@ -75,43 +79,43 @@ impl Node {
         self.groups().iter().for_each(|group| group.detach(&held));
     }
 
-    /// Another node has asked what this one did. `has_mine`: it had acted for what is this one's.
+    /// Records a peer's reconciliation request. `has_mine` means that the peer served some of this node's slots.
     pub(crate) fn note_reconcile_request(&self, name: &Arc<str>, incarnation: u32, has_mine: bool) {
         self.0.member_history.lock().record_request(name, incarnation, has_mine);
     }
 
-    /// As [`MemberHistory::needs_overlap_notice`](crate::claim::MemberHistory::needs_overlap_notice).
+    /// See [`MemberHistory::needs_overlap_notice`](crate::claim::MemberHistory::needs_overlap_notice).
     pub(crate) fn needs_overlap_notice(&self, name: &str) -> bool {
         self.0.member_history.lock().needs_overlap_notice(name)
     }
 
-    /// As [`MemberHistory::record_held_slots`](crate::claim::MemberHistory::record_held_slots).
+    /// See [`MemberHistory::record_held_slots`](crate::claim::MemberHistory::record_held_slots).
     pub(crate) fn note_slots_held_by(&self, name: &Arc<str>, slots: SlotSet) {
         let now = self.clock().now();
         self.0.member_history.lock().record_held_slots(name, slots, now);
     }
 
-    /// As [`MemberHistory::was_partitioned`](crate::claim::MemberHistory::was_partitioned).
+    /// See [`MemberHistory::was_partitioned`](crate::claim::MemberHistory::was_partitioned).
     pub(crate) fn was_partitioned_from(&self, name: &str) -> bool {
         self.0.member_history.lock().was_partitioned(name, self.clock().now())
     }
 
-    /// A member knows that this node acted for what is its own.
+    /// Records that member `name` knows that this node served some of its slots.
     pub(crate) fn mark_notified(&self, name: &Arc<str>) {
         self.0.member_history.lock().mark_notified(name);
     }
 
-    /// Sees to it that who came is asked for what it did before.
+    /// Queues the newcomers for reconciliation, and handles a view in which another incarnation has this node's name.
     pub(super) fn finish_view_change(&self, view: &View, newcomers: Vec<Arc<str>>) {
         self.0.newcomers.lock().extend(newcomers);
         let now = self.clock().now();
         let has_others = self.uses_claims() && view.peers().next().is_some();
         self.0.contact.set_has_peers(has_others, now);
-        // Also where no slot has moved.
+        // Notify even if no slot has moved.
         self.0.ownership.notify_all();
         if view.has_duplicate_name() {
-            // Other nodes tell the other run, and not this one, when leases end and marks are raised. The other run is to claim what this run
-            // acted for.
+            // Peers now send lease revocations and invalidation marks to the other incarnation, so drop all cached
+            // copies. Keep only the held slots, which the other incarnation will claim.
             let others = Slot::all().collect::<SlotSet>().difference(&self.0.ownership.unclaimed());
             for group in self.groups() {
                 group.detach_all_flights();
@@ -121,7 +125,7 @@ impl Node {
         }
     }
 
-    /// Begins to own slots that others did in the view before.
+    /// Starts claiming `slots`, which other nodes owned in the `old` view.
     pub(super) fn gain_slots(&self, slots: &SlotSet, old: &View) {
         let (ownership, now) = (self.ownership(), self.clock().now());
         if !self.uses_claims() {
@@ -130,7 +134,7 @@ impl Node {
         let (new, history) = (self.view(), self.0.member_history.lock());
         let owner = |slot| {
             let owner = old.owner(slot, &[]).map(|member| member.name.clone());
-            // While this node had not heard yet that the owner was gone, another may have acted in its place.
+            // Another node may have taken over before this one learned that the owner had left.
             let has_departed = owner.as_ref().is_some_and(|owner| new.members().position(owner).is_none());
             if has_departed { history.holder(slot, now).or(owner) } else { owner }
         };
@@ -150,19 +154,21 @@ impl Node {
         if inherited.is_empty() {
             return;
         }
-        // What the other run of this node lent may be out (rule C4).
+        // Peers may still hold leases that the other incarnation granted (C4).
         ownership.inherit_leases(&inherited, now + self.hot_lease());
         if self.former_address().is_some() {
-            // The other run took the name from this one and has lost it again. It may well live, and has the latest values.
+            // The other incarnation took over the name and lost it again. It may still be running and have the latest
+            // values.
             return ownership.gain(&inherited, |_| Some(self.name().clone()), self.next_version(), now, false);
         }
-        // This run has just begun, mostly because the other is dead: the stand-in may have acted since, as before any start (rule C1).
+        // This incarnation has just started, usually because the other died. As after any start, claim from the
+        // stand-in (C1).
         let stand_in = |slot| old.stand_in(slot, &[]).map(|member| member.name.clone());
         ownership.gain(&inherited, stand_in, self.next_version(), now, true);
     }
 
-    /// What a node is told that is not the member of its name, or is none yet by this node's view: it does not act for that member. `None`:
-    /// what it says has nothing to do with that.
+    /// Returns a rejection if the sender is not the incarnation that this node's view lists under its name. Returns
+    /// `None` if it is, or if the call does not depend on the incarnation.
     pub(crate) fn reject_wrong_incarnation(
         &self,
         from: &str,
@@ -181,7 +187,7 @@ impl Node {
                 Some(Ok(SlotReply::Claimed(vec![(claim.slots.clone(), refused)], ReleasedState::default())))
             }
             SlotCall::Copies { .. } => Some(Ok(SlotReply::Copies { slots: SlotSet::default() })),
-            // Copies are known by the name of whose they are.
+            // Replicas are stored by owner name, so the wrong incarnation must not modify them.
             SlotCall::Records(call) if !matches!(call.op, RecordsOp::Fetch { .. } | RecordsOp::FetchPiece { .. }) => {
                 let message =
                     format!("another run of node {from:?} is the member: its records are not taken for that one's");
@@ -191,45 +197,46 @@ impl Node {
         }
     }
 
-    /// Members that came since this was last asked, or began to serve.
+    /// Returns the members that joined or started serving since the last call.
     pub(crate) fn take_newcomers(&self) -> Vec<Arc<str>> {
         std::mem::take(&mut self.0.newcomers.lock())
     }
 
-    /// A member is still to be asked for what it acted for.
+    /// Queues member `name` to be asked which slots it served.
     pub(crate) fn reconcile_later(&self, name: Arc<str>) {
         self.0.unreconciled.lock().insert(name);
         self.0.ownership.work.notify_one();
     }
 
-    /// Whether there are such.
+    /// Returns whether any member is queued for reconciliation.
     pub(crate) fn has_unreconciled(&self) -> bool {
         !self.0.unreconciled.lock().is_empty()
     }
 
-    /// Members that are still to be asked for that. Who has left is when it comes back.
+    /// Removes and returns the members queued for reconciliation. Departed members are skipped; they are reconciled if
+    /// they return.
     pub(crate) fn take_unreconciled(&self) -> Vec<Arc<str>> {
         let (unreconciled, view) = (std::mem::take(&mut *self.0.unreconciled.lock()), self.peek_view());
         unreconciled.into_iter().filter(|name| view.members().position(name).is_some()).collect()
     }
 
-    /// As [`MemberHistory::member_for`].
+    /// See [`MemberHistory::member_for`].
     pub(crate) fn membership_duration(&self, name: &str, incarnation: u32) -> Option<Duration> {
         self.0.member_history.lock().member_for(name, incarnation, self.clock().now())
     }
 
-    /// Who was a member until lately.
+    /// Returns the names of recently departed members.
     pub(crate) fn departed(&self) -> Vec<Arc<str>> {
         let departed = self.0.departed.lock();
         departed.iter().map(|(_, peer)| peer.member().name.clone()).filter(|name| name != self.name()).collect()
     }
 
-    /// How many members have left so far, or started anew.
+    /// Returns the number of members that have left or restarted so far.
     pub(crate) fn departures(&self) -> u64 {
         self.0.departures.sum()
     }
 
-    /// Until when others may hold copies, kept for `lease` at most, that an earlier run of this node lent (rule C4).
+    /// Returns when the hot copies leased by an earlier incarnation expire, given the lease duration (C4).
     pub(crate) fn startup_lease_expiry(&self, lease: Duration) -> Moment {
         if self.0.started_at == Moment::NEVER || !is_enabled(Rule::C4) {
             Moment::default()
@@ -238,12 +245,12 @@ impl Node {
         }
     }
 
-    /// Whether marks can be told to all members.
+    /// Returns whether invalidation marks can be sent to all members.
     pub(crate) fn can_broadcast_marks(&self) -> bool {
         self.uses_claims() || self.peek_view().peers().next().is_none()
     }
 
-    /// Somebody took this node's marks, who may be no member yet.
+    /// Records that node `name` fetched the invalidation marks, if it is not a member yet.
     pub(crate) fn note_marks_fetched_by(&self, name: &Arc<str>) {
         if self.peek_view().peer(name).is_some() {
             return;
@@ -256,7 +263,8 @@ impl Node {
         }
     }
 
-    /// One who took this node's marks and is about to be a member. What it does not know yet it must be told, and can't be.
+    /// Returns a node that has fetched the invalidation marks but is not in the view yet. It needs every new mark but
+    /// cannot be sent any.
     pub(crate) fn pending_joiner(&self) -> Option<Arc<str>> {
         let (now, view) = (self.clock().now(), self.view());
         let mut joiners = self.0.pending_joiners.lock();
@@ -264,7 +272,7 @@ impl Node {
         joiners.keys().next().cloned()
     }
 
-    /// The link to a node that says that it is there, member or not.
+    /// Returns a link to the node `name` at `address`, whether or not it is a member.
     pub(crate) fn link_to_address(&self, name: &str, address: &str) -> Option<Arc<Peer>> {
         if let Some(peer) = self.peek_view().peer(name).filter(|peer| *peer.member().address == *address) {
             return Some(peer.clone());
@@ -284,12 +292,13 @@ impl Node {
         Some(peer)
     }
 
-    /// The link to who had slots before: a member, or another run of this node.
+    /// Returns the link to a previous owner, which is a member or another incarnation of this node.
     pub(crate) fn link_to_previous_owner(&self, name: &str) -> Option<Arc<Peer>> {
         if name == &**self.name() { self.link_to(name) } else { self.view().peer(name).cloned() }
     }
 
-    /// Another run of this node is reached at `address`, and by this node's name from now on, for [`DEPARTED_RETENTION`]. Whether it can be.
+    /// Makes this node's own name resolve to its other incarnation at `address`, for [`DEPARTED_RETENTION`]. Returns
+    /// `false` if no link can be created.
     pub(crate) fn link_other_incarnation(&self, address: &str) -> bool {
         let Some(peer) = self.link_to_address(self.name(), address) else { return false };
         let mut departed = self.0.departed.lock();
@@ -298,12 +307,12 @@ impl Node {
         true
     }
 
-    /// Where others reached this node before it was a member no more. `None`: that never happened to this run.
+    /// Returns the address that this incarnation had when it was removed from the member list, if it ever was.
     pub(crate) fn former_address(&self) -> Option<Arc<str>> {
         self.0.former_address.lock().clone()
     }
 
-    /// Takes down whom a change of the view took away, for [`DEPARTED_RETENTION`].
+    /// Remembers the members that a view change removed, for [`DEPARTED_RETENTION`].
     pub(super) fn record_departures(&self, old: &View, new: &View, now: Moment) {
         if let Some(me) = old.me().filter(|_| !new.contains_self()) {
             *self.0.former_address.lock() = Some(me.address.clone());

@@ -1,4 +1,4 @@
-//! A node that keeps records of writes that their origins do not have yet, and the groups that have it do so.
+//! Attaches a journal to a node and opens write-behind groups.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,20 +10,22 @@ use crate::{
 };
 
 impl Node {
-    /// Has the node keep records of writes here, before any group is opened that makes its writes behind. `is_fixed`: nobody joins or
-    /// leaves the cluster but by somebody's writing it into a list. [`keep_records`](Self::keep_records) is to be polled from then on.
+    /// Sets the node's journal. Call this before opening a write-behind group, and poll
+    /// [`keep_records`](Self::keep_records) from then on.
+    ///
+    /// `is_fixed` means that membership is a static list, which changes only when an operator edits it.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if it keeps some already.
+    /// [`ErrorKind::Invalid`] if the node already has a journal.
     pub fn set_records(&self, records: Arc<dyn Records>, is_fixed: bool) -> Result<(), Error> {
         self.0.identity.start_above(records.floor());
         let already_set = |_| Error::new(ErrorKind::Invalid, "the node has a journal already: it takes one");
         self.0.replica_tracker.set(ReplicaTracker::new(records, is_fixed)).map_err(already_set)
     }
 
-    /// Why the node takes down no more writes, if that is so: what keeps them has failed, and the node is to be started again once that
-    /// was seen to (rule B7). Nothing where it keeps none.
+    /// Returns the journal failure that stopped this node from accepting write-behind writes, if any. Fix the cause and
+    /// restart the node (B7).
     #[must_use]
     pub fn records_failure(&self) -> Option<Error> {
         self.replica_tracker()?.records().failure()
@@ -33,13 +35,13 @@ impl Node {
         self.0.replica_tracker.get()
     }
 
-    /// Opens a group whose puts and deletes are acknowledged once they are [recorded](Self::set_records), and reach `store` later: the
-    /// changes of a key are gathered for `write_delay`, and the newest is made.
+    /// Opens a write-behind group. Puts and deletes are acknowledged once they are in the [journal](Self::set_records).
+    /// Changes to a key are coalesced for `write_delay`, and then the newest is written to `store`.
     ///
     /// # Errors
     ///
-    /// As for [`open_group`](Self::open_group); [`ErrorKind::Invalid`] also if the node keeps no records, or they could not be kept
-    /// as they have to be: where consistency is strong, slots have no owners, or nodes can't pass them on.
+    /// As for [`open_group`](Self::open_group). Also [`ErrorKind::Invalid`] if the node has no journal, consistency is
+    /// strong, the ring has no slots, or the transport does not support claims.
     pub fn open_group_behind(
         &self,
         name: &str,
@@ -64,7 +66,7 @@ impl Node {
             );
         }
         let records = tracker.records().clone();
-        // Before the group can be asked for anything, and again once it is among those whose records are gathered.
+        // Reset recovery twice: before the group can receive requests, and again once recovery can see it.
         tracker.on_group_opened(name, self.ownership());
         let group = self.open_group_with(name, config, Some(loader), GroupWriteMode::Behind(records.clone()))?;
         records.open(&group, group.metered_store(store), write_delay);

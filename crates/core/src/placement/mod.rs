@@ -1,11 +1,11 @@
-//! Which node owns which key: a pure function of the members and the key, so that nodes that know the same members agree
-//! without a word.
+//! Maps keys to their owners. The mapping is a pure function of the members and the key, so nodes with the same member
+//! list agree without communicating.
 //!
-//! There are two such functions. [`SlotTable`] is Larder's own: keys fall into [`Slot`]s, slots to members.
-//! [`GroupcacheRing`] is golang/groupcache's, for clusters that Go nodes are part of. [`Placement`] is either of them.
+//! [`Placement`] selects one of two schemes. [`SlotTable`], Larder's own, maps keys to [`Slot`]s and slots to members.
+//! [`GroupcacheRing`] is golang/groupcache's hash ring, for clusters that include Go nodes.
 //!
-//! Nothing here knows who is alive, what a group is or how a node is reached: members go in as names and weights and come
-//! out as places in that list. The module can be used alone.
+//! This module knows nothing about liveness, groups or networking and can be used on its own. It takes a list of member
+//! names and weights and returns indexes into that list.
 //!
 //! # Examples
 //!
@@ -33,7 +33,7 @@ pub use slot_set::SlotSet;
 pub(crate) use slots_by::SlotsBy;
 pub use table::{SHARE_PERCENT_MAX, SlotTable};
 
-/// One of the two ways to place keys.
+/// A scheme for mapping keys to members.
 ///
 /// # Examples
 ///
@@ -47,14 +47,14 @@ pub use table::{SHARE_PERCENT_MAX, SlotTable};
 /// ```
 #[derive(Debug)]
 pub enum Placement {
-    /// By slot.
+    /// Maps keys to slots, and slots to members.
     Slots(SlotTable),
-    /// As golang/groupcache places them: by key, whatever the group.
+    /// Uses golang/groupcache's hash ring, which ignores the group.
     Groupcache(GroupcacheRing),
 }
 
 impl Placement {
-    /// The owner of a key and its slot, as a place in the list of members; `None` if nobody may own anything.
+    /// Returns the member index of the key's owner, or `None` if no member can own keys.
     #[inline]
     #[must_use]
     pub fn owner(&self, slot: Slot, key: &[u8]) -> Option<usize> {
@@ -64,8 +64,8 @@ impl Placement {
         }
     }
 
-    /// Who answers while that owner can't be reached: the owner in the placement without it. `None` if there is nobody
-    /// else.
+    /// Returns the index of the member that serves the key while its owner is unreachable: the one that would own it if
+    /// the owner left. Returns `None` if there is no other member.
     #[must_use]
     pub fn stand_in(&self, slot: Slot, key: &[u8]) -> Option<usize> {
         match self {
@@ -74,7 +74,7 @@ impl Placement {
         }
     }
 
-    /// Whether [`stand_in`](Self::stand_in) answers at once for this slot, without working out a table.
+    /// Returns true if [`stand_in`](Self::stand_in) can return for this slot without computing a table.
     #[must_use]
     pub fn knows_stand_in(&self, slot: Slot) -> bool {
         match self {

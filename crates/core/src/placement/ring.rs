@@ -1,16 +1,18 @@
-//! [`GroupcacheRing`]: the hash ring of golang/groupcache, to the letter.
+//! [`GroupcacheRing`]: an exact reimplementation of golang/groupcache's hash ring.
 //!
-//! Go's `consistenthash.Map` with 50 replicas and CRC-32 (IEEE), as `HTTPPool` uses it. Karger and others, "Consistent
-//! Hashing and Random Trees", STOC 1997. It divides the keys unevenly (the fullest of three nodes gets about 1.15 times its
-//! share, of a hundred 1.7 times): [`SlotTable`](super::SlotTable) is for clusters without Go nodes.
+//! It matches Go's `consistenthash.Map` as `HTTPPool` uses it, with 50 replicas and CRC-32 (IEEE). See Karger et al.,
+//! "Consistent Hashing and Random Trees", STOC 1997.
+//!
+//! The ring spreads keys unevenly: the busiest node gets about 1.15 times its share with three nodes, and 1.7 times
+//! with a hundred. Clusters without Go nodes should use [`SlotTable`](super::SlotTable).
 
-/// Points of each peer on the ring: groupcache's `defaultReplicas`.
+/// Number of ring points per peer (groupcache's `defaultReplicas`).
 pub const RING_POINTS: u16 = 50;
 
 /// The hash ring of golang/groupcache.
 ///
-/// A peer is its base URL, exactly as the Go nodes write it in `HTTPPool.Set`. Where points of two peers coincide, the one
-/// later in the list has them, as in Go.
+/// Peers are identified by their base URL, exactly as the Go nodes pass it to `HTTPPool.Set`. If two peers' points
+/// collide, the peer later in the list wins, as in Go.
 ///
 /// # Examples
 ///
@@ -23,7 +25,7 @@ pub const RING_POINTS: u16 = 50;
 /// ```
 #[derive(Clone, Debug)]
 pub struct GroupcacheRing {
-    /// Sorted by hash; among equals the peer that was added last is first.
+    /// Sorted by hash. On a tie, the peer added last comes first.
     points: Box<[RingPoint]>,
 }
 
@@ -34,7 +36,7 @@ struct RingPoint {
 }
 
 impl GroupcacheRing {
-    /// The ring of these peers, each URL given once.
+    /// Builds the ring from a list of unique peer URLs.
     #[must_use]
     pub fn new(urls: &[&str]) -> Self {
         let peer_points = |(peer, url): (usize, &&str)| {
@@ -46,22 +48,22 @@ impl GroupcacheRing {
         Self { points: points.into() }
     }
 
-    /// The owner of a key, as a place in the list of URLs; `None` if the list is empty.
+    /// Returns the index of the key's owner in the URL list, or `None` if the list is empty.
     #[must_use]
     pub fn owner(&self, key: &[u8]) -> Option<usize> {
         self.peers_from(key).next()
     }
 
-    /// Who owns the key in the ring without its owner; `None` if there is nobody else.
+    /// Returns the index of the peer that would own the key if its owner left, or `None` if there is no other peer.
     #[must_use]
     pub fn stand_in(&self, key: &[u8]) -> Option<usize> {
-        // Without the owner's points, the key falls to the first of another's.
+        // Without the owner, the key would map to the next point of a different peer.
         let mut peers = self.peers_from(key);
         let owner = peers.next()?;
         peers.find(|&peer| peer != owner)
     }
 
-    /// The peers of all points, once around the ring, from the first at or after the key.
+    /// Walks once around the ring from the key's hash, yielding each point's peer.
     fn peers_from(&self, key: &[u8]) -> impl Iterator<Item = usize> {
         let hash = crc32fast::hash(key);
         let first = self.points.partition_point(|point| point.hash < hash);
@@ -76,7 +78,7 @@ mod tests {
 
     const URLS: [&str; 3] = ["http://10.0.0.1:8080", "http://10.0.0.2:8080", "http://10.0.0.3:8080"];
 
-    /// What golang/groupcache's `consistenthash` answers for these peers.
+    /// Owners computed by golang/groupcache's `consistenthash` for `URLS`.
     const GOLDEN: [(&str, usize); 9] = [
         ("user:1", 1),
         ("user:2", 0),
@@ -101,7 +103,7 @@ mod tests {
     #[test]
     fn each_peer_has_the_points_0_to_49() {
         let ring = GroupcacheRing::new(&URLS);
-        // A key that is a point's text falls on that point.
+        // A key equal to a point's hash input maps to that point.
         let is_own = |i: u16| (0..3).all(|peer| ring.owner(format!("{i}{}", URLS[peer]).as_bytes()) == Some(peer));
         assert!((0..50).all(is_own));
         assert!(!is_own(50));

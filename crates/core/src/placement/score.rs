@@ -1,45 +1,44 @@
-//! How much a member wants a slot: weighted rendezvous hashing (Thaler and Ravishankar, "A Name-Based Mapping Scheme for
-//! Rendezvous", 1996; weights after Schindelhauer and Schomaker, "Weighted Distributed Hash Tables", SPAA 2005).
+//! Scores members for each slot by weighted rendezvous hashing (Thaler and Ravishankar, "A Name-Based Mapping Scheme
+//! for Rendezvous", 1996; weights from Schindelhauer and Schomaker, "Weighted Distributed Hash Tables", SPAA 2005).
 //!
-//! Each pair of a member and a slot draws a number `u` between 0 and 1 from a hash; its *cost* is `-log2(u) / weight`, and
-//! the slot would like the member of least cost best. With that, a member's chance of a slot is its share of the weights.
+//! Each (member, slot) pair hashes to a number `u` between 0 and 1. Its *cost* is `-log2(u) / weight`, and a slot
+//! prefers the member with the lowest cost. A member therefore wins a slot with probability proportional to its weight.
 //!
-//! All of it is integer arithmetic over one published checksum and one published generator: no float whose last bit might
-//! depend on a machine's library, and no hash that a new version of a crate might change. Nodes of every version must come
-//! to the same table, so that **nothing here may ever change** without a new name for the result.
+//! Nodes of all versions must compute the same table, so **these results must never change**; a different function
+//! needs a new name. The code uses only integer arithmetic and published algorithms, because floating point can vary
+//! between platforms and library hashes between releases.
 
 use crc::{CRC_64_XZ, Crc, Table};
 
 use super::Slot;
 
-/// What a slot costs a member. Less is better.
+/// The cost of assigning a slot to a member. Lower is better.
 pub(super) type Cost = u64;
 
-/// Binary digits of a logarithm after the point: the whole part is at most 64, seven bits.
+/// Fractional bits of a fixed-point logarithm. The integer part is at most 64 and needs the other seven.
 const FRACTION_BITS: u32 = 57;
 
-/// The logarithm is looked up by the first so many digits of its argument and drawn as a straight line in between, which is
-/// off by 3 millionths at most, and monotone.
+/// Number of leading bits that index the logarithm table. Linear interpolation between entries is monotonic and
+/// accurate to 3e-6.
 const INDEX_BITS: u32 = 8;
 
 /// `log2(1 + i / 256)`, in units of 2⁻⁵⁷.
 static LOG2: [u64; (1 << INDEX_BITS) + 1] = log2_table();
 
-/// A member as the scores see it.
+/// Computes one member's cost for each slot.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MemberScorer {
     seed: u64,
-    /// The least weight of all members divided by this one's, in units of 2⁻⁶⁴: a product instead of a quotient for each
-    /// score, and no difference between weights (1, 2) and (50, 100).
+    /// The smallest member weight divided by this member's, in units of 2⁻⁶⁴. This avoids a division per score and
+    /// makes weights (1, 2) equivalent to (50, 100).
     inverse_weight: u64,
 }
 
 impl MemberScorer {
-    /// `weight_min` is the least weight of all bidders; neither may be 0.
+    /// `weight_min` is the smallest weight of any member. Both weights must be nonzero.
     pub(super) fn new(name: &str, weight: u32, weight_min: u32) -> Self {
         const NAMES: Crc<u64, Table<1>> = Crc::<u64, Table<1>>::new(&CRC_64_XZ);
-        // A checksum spreads names well enough to tell them apart, but linearly: names that differ alike have checksums that
-        // differ alike. The generator's mixing undoes that.
+        // A CRC is linear, so similar names have correlated checksums. Mixing removes the correlation.
         let seed = mix(NAMES.checksum(name.as_bytes()));
         let ratio = (u128::from(weight_min) << 64) / u128::from(weight);
         Self { seed, inverse_weight: u64::try_from(ratio).unwrap_or(u64::MAX) }
@@ -51,7 +50,7 @@ impl MemberScorer {
         (product >> 64) as u64
     }
 
-    /// SplitMix64's output number `slot` from this bidder's seed.
+    /// Returns the `slot`th output of SplitMix64 for this member's seed.
     #[inline]
     fn slot_hash(self, slot: Slot) -> u64 {
         const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -68,13 +67,13 @@ const fn mix(mut z: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// `-log2(draw / 2⁶⁴)`, in units of 2⁻⁵⁷; a draw of 0 counts as 1.
+/// Returns `-log2(hash / 2⁶⁴)` in units of 2⁻⁵⁷. A hash of 0 is treated as 1.
 #[inline]
 fn minus_log2(hash: u64) -> u64 {
     const REST_BITS: u32 = 63 - INDEX_BITS;
     let hash = hash | 1;
     let zeros = hash.leading_zeros();
-    // Shifted to begin with its first 1, the draw is a number from 1 to 2 with 63 digits after the point.
+    // Normalize to a fixed-point number in [1, 2) with 63 fractional bits.
     let digits = (hash << zeros) & (u64::MAX >> 1);
     let (index, rest) = ((digits >> REST_BITS) as usize, digits & ((1 << REST_BITS) - 1));
     let (low, high) = (LOG2[index], LOG2[index + 1]);
@@ -93,8 +92,8 @@ const fn log2_table() -> [u64; (1 << INDEX_BITS) + 1] {
     table
 }
 
-/// The logarithm of a number from 1 to 2 with 63 digits after the point, digit by digit: squaring doubles it, and where that
-/// passes 2, the next digit is a 1.
+/// Computes log2 of a number in [1, 2) with 63 fractional bits, one bit at a time. Squaring the number doubles its
+/// logarithm, so the next bit is 1 if the square reaches 2.
 const fn log2_digits(number: u64) -> u64 {
     let mut number = number as u128;
     let mut digits = 0;
@@ -137,7 +136,7 @@ mod tests {
 
     #[test]
     fn the_generator_is_splitmix64() {
-        // The first outputs of the generator's published implementation from seed 1234567.
+        // The reference implementation's first outputs for seed 1234567.
         let scorer = MemberScorer { seed: 1_234_567, inverse_weight: u64::MAX };
         let hashes: Vec<u64> = Slot::all().take(3).map(|slot| scorer.slot_hash(slot)).collect();
         assert_eq!(hashes, [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423]);

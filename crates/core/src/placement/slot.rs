@@ -1,18 +1,18 @@
-//! [`Slot`]: one of the 16,384 shares that the keys are divided into.
+//! [`Slot`]: one of the 16,384 partitions of the key space.
 //!
-//! The function is Redis Cluster's ("Redis cluster specification", sections "Key distribution model" and "Hash tags"),
-//! applied to `group:key`, so that whoever can place a Redis key can place one of Larder's.
+//! Slots are computed by applying Redis Cluster's function to `group:key`, so code that routes Redis keys can route
+//! Larder's too. See "Key distribution model" and "Hash tags" in the Redis cluster specification.
 
 use std::{fmt, ops::Range};
 
 use crc::{CRC_16_XMODEM, Crc, Table};
 
-/// How many slots there are: as many as in Redis Cluster, whose slot function this is.
+/// The number of slots, the same as in Redis Cluster.
 pub const SLOT_COUNT: u16 = 16_384;
 
 static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
-/// One of [`SLOT_COUNT`] shares of the keys. Every slot has one owner.
+/// One of [`SLOT_COUNT`] partitions of the key space. Every slot has one owner.
 ///
 /// # Examples
 ///
@@ -27,9 +27,9 @@ static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 pub struct Slot(u16);
 
 impl Slot {
-    /// The slot of a group's key: CRC-16/XMODEM of `group:key`, or of its hash tag if it has one, modulo [`SLOT_COUNT`].
+    /// Returns a key's slot: the CRC-16/XMODEM of `group:key`, or of its hash tag if it has one, modulo [`SLOT_COUNT`].
     ///
-    /// The hash tag is what stands between the first `{` and the first `}` after it, unless that is nothing.
+    /// The hash tag is the text between the first `{` and the next `}`, if that text is not empty.
     #[must_use]
     pub fn of(group: &str, key: &[u8]) -> Self {
         let text = [group.as_bytes(), b":", key];
@@ -48,18 +48,18 @@ impl Slot {
         Self(digest.finalize() % SLOT_COUNT)
     }
 
-    /// The slot of this number, if there is one.
+    /// Returns the slot with this number, or `None` if it is out of range.
     #[must_use]
     pub const fn new(number: u16) -> Option<Self> {
         if number < SLOT_COUNT { Some(Self(number)) } else { None }
     }
 
-    /// Every slot, in order.
+    /// Iterates over all slots in order.
     pub fn all() -> impl ExactSizeIterator<Item = Self> + DoubleEndedIterator {
         (0..SLOT_COUNT).map(Self)
     }
 
-    /// Its number.
+    /// Returns the slot's number, which is less than [`SLOT_COUNT`].
     #[must_use]
     pub const fn number(self) -> u16 {
         self.0
@@ -72,9 +72,9 @@ impl fmt::Display for Slot {
     }
 }
 
-/// Where the hash tag stands in these parts written one after another.
+/// Returns the byte range of the hash tag in the concatenation of the parts.
 fn hash_tag(text: [&[u8]; 3]) -> Option<Range<usize>> {
-    // Nearly no key has one: one pass over each part for the first brace, which the compiler makes wide steps of.
+    // Fast path: few keys have a hash tag, and this scan checks many bytes at a time.
     if !text.iter().any(|part| part.contains(&b'{')) {
         return None;
     }
@@ -88,7 +88,7 @@ fn hash_tag(text: [&[u8]; 3]) -> Option<Range<usize>> {
 mod tests {
     use super::*;
 
-    /// What Redis's own `CLUSTER KEYSLOT` computes for a whole key.
+    /// Returns the slot of a `group:key` string, like Redis's `CLUSTER KEYSLOT`.
     fn keyslot(text: &str) -> u16 {
         let (group, key) = text.split_once(':').expect("a colon");
         Slot::of(group, key.as_bytes()).number()
@@ -115,14 +115,14 @@ mod tests {
     #[test]
     fn hash_tags_match_redis_cluster() {
         let plain_slot = |text: &str| CRC.checksum(text.as_bytes()) % SLOT_COUNT;
-        // The examples of the specification, each with a group before it.
+        // The examples from the specification, prefixed with a group.
         assert_eq!(keyslot("g:{user1000}.following"), plain_slot("user1000"));
         assert_eq!(keyslot("g:{user1000}.followers"), plain_slot("user1000"));
         assert_eq!(keyslot("g:foo{}{bar}"), plain_slot("g:foo{}{bar}"));
         assert_eq!(keyslot("g:foo{{bar}}zap"), plain_slot("{bar"));
         assert_eq!(keyslot("g:foo{bar}{zap}"), plain_slot("bar"));
         assert_eq!(keyslot("g:foo{hash_tag}"), 2_515);
-        // And the odd ones.
+        // Edge cases.
         assert_eq!(keyslot("g:foo}{bar"), plain_slot("g:foo}{bar"));
         assert_eq!(keyslot("g:}foo{bar}"), plain_slot("bar"));
         assert_eq!(keyslot("g:{"), plain_slot("g:{"));

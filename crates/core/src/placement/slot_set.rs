@@ -1,4 +1,4 @@
-//! [`SlotSet`]: some of the slots.
+//! [`SlotSet`]: a bitmap of slots.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use super::{SLOT_COUNT, Slot};
 
 const WORDS: usize = SLOT_COUNT as usize / 64;
 
-/// Some of the slots, as a bit for each: 2 KiB, whichever they are.
+/// A set of slots, stored as a 2 KiB bitmap.
 ///
 /// ```
 /// use larder_core::placement::{Slot, SlotSet};
@@ -28,45 +28,45 @@ impl Default for SlotSet {
 }
 
 impl SlotSet {
-    /// Puts a slot in.
+    /// Adds a slot to the set.
     pub fn insert(&mut self, slot: Slot) {
         let (word, bit) = bit_position(slot);
         self.len += usize::from(self.words[word] & bit == 0);
         self.words[word] |= bit;
     }
 
-    /// Takes a slot out.
+    /// Removes a slot from the set.
     pub fn remove(&mut self, slot: Slot) {
         let (word, bit) = bit_position(slot);
         self.len -= usize::from(self.words[word] & bit != 0);
         self.words[word] &= !bit;
     }
 
-    /// Whether a slot is in it.
+    /// Returns true if the set contains `slot`.
     #[must_use]
     pub fn contains(&self, slot: Slot) -> bool {
         let (word, bit) = bit_position(slot);
         self.words[word] & bit != 0
     }
 
-    /// How many there are.
+    /// Returns the number of slots in the set.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are none.
+    /// Returns true if the set is empty.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The first slot that is in it.
+    /// Returns the lowest slot in the set.
     pub(crate) fn first(&self) -> Option<Slot> {
         self.iter().next()
     }
 
-    /// Each slot that is in it, in order. Takes as long as there are slots in it.
+    /// Iterates over the slots in order, in time proportional to their number.
     pub fn iter(&self) -> impl Iterator<Item = Slot> + '_ {
         let words = self.words.iter().enumerate().filter(|(_, word)| **word != 0);
         words.flat_map(|(index, word)| {
@@ -76,7 +76,7 @@ impl SlotSet {
         })
     }
 
-    /// Calls `each` with every slot that is in it, in order. For what is done for thousands of them under a lock.
+    /// Calls `visit` for every slot in order. Intended for loops over thousands of slots while a lock is held.
     #[inline]
     pub fn for_each(&self, mut visit: impl FnMut(Slot)) {
         for (index, word) in self.words.iter().enumerate() {
@@ -90,25 +90,25 @@ impl SlotSet {
         }
     }
 
-    /// The slots that are in either.
+    /// Returns the slots that are in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         self.combined(other, |mine, theirs| mine | theirs)
     }
 
-    /// The slots that are in both.
+    /// Returns the slots that are in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         self.combined(other, |mine, theirs| mine & theirs)
     }
 
-    /// The slots that are in this set and not in the other.
+    /// Returns the slots that are in `self` but not in `other`.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
         self.combined(other, |mine, theirs| mine & !theirs)
     }
 
-    /// Whether no slot is in both.
+    /// Returns true if the sets have no slot in common.
     #[must_use]
     pub fn is_disjoint(&self, other: &Self) -> bool {
         self.words.iter().zip(&*other.words).all(|(mine, theirs)| mine & theirs == 0)
@@ -127,13 +127,13 @@ impl SlotSet {
         Self { words, len }
     }
 
-    /// As it travels: a bit a slot, the first slot in the lowest bit of the first byte.
+    /// Encodes the set for the wire: one bit per slot, with slot 0 in the lowest bit of the first byte.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         self.words.iter().flat_map(|word| word.to_le_bytes()).collect()
     }
 
-    /// What [`to_bytes`](Self::to_bytes) made; `None` for another length.
+    /// Decodes the output of [`to_bytes`](Self::to_bytes). Returns `None` if the length is wrong.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         if bytes.len() != WORDS * 8 {
@@ -148,7 +148,7 @@ impl SlotSet {
     }
 }
 
-/// The word of a slot's bit, and that bit.
+/// Returns the word index and bit mask for `slot`.
 fn bit_position(slot: Slot) -> (usize, u64) {
     let number = usize::from(slot.number());
     (number / 64, 1 << (number % 64))

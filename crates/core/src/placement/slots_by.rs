@@ -1,4 +1,4 @@
-//! [`SlotsBy`]: sets of slots that have something in common.
+//! [`SlotsBy`]: slots grouped by a key.
 
 use std::{
     borrow::Borrow,
@@ -7,8 +7,7 @@ use std::{
 
 use super::SlotSet;
 
-/// Slots by something that many of them have in common, each in one set at most: what there is to do about all of them is found out set by
-/// set. A set takes 2 KiB.
+/// Groups slots into disjoint sets by key, so that callers can process a whole set at a time. Each set takes 2 KiB.
 #[derive(Debug)]
 pub(crate) struct SlotsBy<K>(BTreeMap<K, SlotSet>);
 
@@ -19,7 +18,7 @@ impl<K> Default for SlotsBy<K> {
 }
 
 impl<K: Ord> SlotsBy<K> {
-    /// Takes slots out of the set that they are in, and puts them into another.
+    /// Moves `slots` from the set keyed `from` to the set keyed `to`. `None` stands for no set.
     pub(crate) fn move_slots(&mut self, slots: &SlotSet, from: Option<K>, to: Option<K>) {
         if from == to {
             return;
@@ -36,7 +35,7 @@ impl<K: Ord> SlotsBy<K> {
         }
     }
 
-    /// The slots that have this in common; `None`: there are none.
+    /// Returns the slots grouped under `key`, if there are any.
     pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&SlotSet>
     where
         K: Borrow<Q>,
@@ -52,12 +51,12 @@ impl<K: Ord> SlotsBy<K> {
         self.0.is_empty()
     }
 
-    /// The least key that any slots have.
+    /// Returns the smallest key.
     pub(crate) fn first(&self) -> Option<&K> {
         self.0.first_key_value().map(|(key, _)| key)
     }
 
-    /// The slots of all keys for which it is so.
+    /// Returns the union of the sets whose key matches the predicate.
     pub(crate) fn union_where(&self, predicate: impl Fn(&K) -> bool) -> SlotSet {
         let matching = self.0.iter().filter(|(key, _)| predicate(key));
         matching.fold(SlotSet::default(), |all, (_, slots)| all.union(slots))

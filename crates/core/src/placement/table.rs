@@ -1,15 +1,15 @@
-//! [`SlotTable`]: which member owns which slot.
+//! [`SlotTable`]: assigns slots to members.
 //!
-//! Every slot would like the member that it costs least ([`score`](super::score)), but no member takes more than
-//! [`SHARE_PERCENT_MAX`] percent of its fair share: all pairs of a slot and a member are taken in the order of their costs,
-//! and a pair comes about if its slot is still free and its member not full. So chance fills no member more than the others,
-//! and who joins or leaves moves few slots beyond its own. (Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with
-//! Bounded Loads", SODA 2018, argue for such a cap; they have full bins passed over in a fixed order instead.)
+//! Each slot prefers the member with the lowest cost ([`score`](super::score)), but no member gets more than
+//! [`SHARE_PERCENT_MAX`] percent of its fair share. Conceptually, all (slot, member) pairs are visited in cost order,
+//! and a pair is accepted if the slot is unassigned and the member is not full. This keeps the load even, and a member
+//! that joins or leaves moves few slots besides its own. (Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with
+//! Bounded Loads", SODA 2018, propose such a cap, but skip full bins in a fixed order.)
 //!
-//! Sorting all pairs would take long and much memory. Deferred acceptance (Gale and Shapley, "College Admissions and the
-//! Stability of Marriage", 1962) comes to the same: each slot asks the best member that would have it, and a full member
-//! gives up its costliest slot for a cheaper one. Because slots and members judge by one and the same order of the pairs,
-//! there is but one stable outcome, whatever the order of asking.
+//! Sorting all pairs would be slow and use a lot of memory, so the code uses deferred acceptance (Gale and Shapley,
+//! "College Admissions and the Stability of Marriage", 1962). Each slot proposes to the best member that would accept
+//! it, and a full member drops its costliest slot for a cheaper one. Slots and members rank pairs identically, so the
+//! stable matching is unique and equals the result of sorting.
 
 use std::{collections::BinaryHeap, sync::OnceLock};
 
@@ -19,17 +19,17 @@ use super::{
 };
 use crate::membership::MEMBERS_MAX;
 
-/// The most slots of a member, in percent of its fair share (rounded up to whole slots). Less would move more slots when
-/// members come and go, more would load members less evenly.
+/// Cap on a member's slots, as a percentage of its fair share (rounded up to whole slots). A lower cap moves more slots
+/// on membership changes; a higher one spreads load less evenly.
 pub const SHARE_PERCENT_MAX: u64 = 102;
 
-/// In the owner table: nobody.
+/// Marks an unowned slot in the owner table.
 const NO_OWNER: u16 = u16::MAX;
 const _: () = assert!(MEMBERS_MAX < NO_OWNER as usize);
 
-/// Which member owns which slot, and who stands in for it.
+/// Maps each slot to its owner and its stand-in.
 ///
-/// A pure function of the members' names and weights: the same on every machine, whatever the order of the list.
+/// The table depends only on the members' names and weights, not on the machine or the order of the list.
 ///
 /// # Examples
 ///
@@ -37,8 +37,8 @@ const _: () = assert!(MEMBERS_MAX < NO_OWNER as usize);
 /// use larder_core::placement::{Slot, SlotTable};
 ///
 /// let table = SlotTable::new(&[("big", 2), ("small", 1), ("idle", 0)]);
-/// let turned = SlotTable::new(&[("idle", 0), ("small", 1), ("big", 2)]);
-/// assert!(Slot::all().all(|slot| table.owner(slot) == turned.owner(slot).map(|place| 2 - place)));
+/// let reversed = SlotTable::new(&[("idle", 0), ("small", 1), ("big", 2)]);
+/// assert!(Slot::all().all(|slot| table.owner(slot) == reversed.owner(slot).map(|i| 2 - i)));
 /// assert!(table.slots_of(0).len() > table.slots_of(1).len());
 /// assert!(table.slots_of(2).is_empty());
 /// ```
@@ -46,16 +46,16 @@ const _: () = assert!(MEMBERS_MAX < NO_OWNER as usize);
 pub struct SlotTable {
     owners: Box<[u16]>,
     shares: Box<[MemberSlots]>,
-    /// Who has a weight, by name.
+    /// Members with a nonzero weight, sorted by name.
     candidates: Box<[Candidate]>,
 }
 
-/// What a member owns.
+/// The slots owned by one member.
 #[derive(Debug, Default)]
 struct MemberSlots {
-    /// In order.
+    /// Sorted in ascending order.
     slots: Box<[Slot]>,
-    /// Who stands in for it, slot by slot; worked out when first asked for.
+    /// The stand-in for each entry of `slots`, computed on first use.
     stand_ins: OnceLock<Box<[u16]>>,
 }
 
@@ -63,13 +63,13 @@ struct MemberSlots {
 struct Candidate {
     name: Box<str>,
     weight: u32,
-    /// Its place in the list of members.
+    /// Index in the member list.
     member_index: u16,
 }
 
 impl SlotTable {
-    /// Works the table out for members of these (unique) names and weights. For ten of them it takes two or three
-    /// milliseconds, for a hundred 15, for a thousand 150.
+    /// Computes the table from the members' unique names and their weights. Takes 2 to 3 ms for 10 members, 15 ms for
+    /// 100 and 150 ms for 1,000.
     ///
     /// # Panics
     ///
@@ -94,18 +94,17 @@ impl SlotTable {
         Self { owners, shares: slots.into_iter().map(share).collect(), candidates: candidates.into() }
     }
 
-    /// A slot's owner, as a place in the list of members; `None` if nobody has any weight. One array look-up.
+    /// Returns the member index of the slot's owner, or `None` if all weights are zero. Costs one array lookup.
     #[inline]
     #[must_use]
     pub fn owner(&self, slot: Slot) -> Option<usize> {
         decode_owner(self.owners[usize::from(slot.number())])
     }
 
-    /// Who answers for a slot while its owner can't be reached: the owner in the table of the other members. `None` if no
-    /// other has any weight.
+    /// Returns the index of the member that serves `slot` while its owner is unreachable: the one that would own it if
+    /// the owner left. Returns `None` if all other weights are zero.
     ///
-    /// That table is worked out when a slot of this owner is first asked for, which takes as long as [`SlotTable::new`], and
-    /// kept.
+    /// The first call for each owner computes and caches a table, which takes as long as [`SlotTable::new`].
     #[must_use]
     pub fn stand_in(&self, slot: Slot) -> Option<usize> {
         let owner = self.owner(slot)?;
@@ -120,13 +119,13 @@ impl SlotTable {
         decode_owner(stand_ins[index])
     }
 
-    /// Whether [`stand_in`](Self::stand_in) has the table for this slot.
+    /// Returns true if the [`stand_in`](Self::stand_in) table for this slot is already computed.
     #[must_use]
     pub fn knows_stand_in(&self, slot: Slot) -> bool {
         self.owner(slot).is_none_or(|owner| self.shares[owner].stand_ins.get().is_some())
     }
 
-    /// The slots of the member at this place, in order.
+    /// Returns the slots owned by the member at the given index, in order.
     ///
     /// # Panics
     ///
@@ -142,13 +141,13 @@ fn decode_owner(owner: u16) -> Option<usize> {
     (owner != NO_OWNER).then_some(usize::from(owner))
 }
 
-/// A member while slots are assigned.
+/// A member's state during slot assignment.
 struct MemberBin {
     scorer: MemberScorer,
     slots_max: usize,
-    /// Its slots so far, the costliest first.
+    /// The slots assigned so far, costliest first.
     slots: BinaryHeap<(Cost, Slot)>,
-    /// The costliest, once it is full: then it takes only what is before that.
+    /// The costliest slot, once the bin is full. A full bin accepts only cheaper slots.
     limit: Option<(Cost, Slot)>,
 }
 
@@ -157,7 +156,7 @@ impl MemberBin {
         self.limit.is_none_or(|limit| (cost, slot) < limit)
     }
 
-    /// Takes a slot that it would take, and gives up another if it was full.
+    /// Adds a slot. If the bin was full, evicts and returns its costliest slot.
     fn accept(&mut self, cost: Cost, slot: Slot) -> Option<Slot> {
         self.slots.push((cost, slot));
         let evicted = if self.slots.len() > self.slots_max { self.slots.pop() } else { None };
@@ -168,7 +167,7 @@ impl MemberBin {
     }
 }
 
-/// The owner of each slot. The candidates are sorted by name, which decides between equal costs.
+/// Computes the owner of each slot. `candidates` must be sorted by name, which breaks ties in cost.
 fn assign(candidates: &[Candidate]) -> Box<[u16]> {
     let mut owners = vec![NO_OWNER; usize::from(SLOT_COUNT)].into_boxed_slice();
     let mut bins = empty_bins(candidates);
@@ -178,7 +177,7 @@ fn assign(candidates: &[Candidate]) -> Box<[u16]> {
     for slot in Slot::all() {
         let mut free = Some(slot);
         while let Some(slot) = free {
-            // Together the members have room for more than all slots, so that one that isn't full is always there.
+            // Total capacity exceeds the number of slots, so some bin always has room.
             let Some((best, cost)) = cheapest_bin(&bins, slot) else { break };
             free = bins[best].accept(cost, slot);
         }
@@ -204,14 +203,14 @@ fn empty_bins(candidates: &[Candidate]) -> Vec<MemberBin> {
     candidates.iter().map(bin).collect()
 }
 
-/// The most slots of a member. It fits: 14 bits of slots, 7 of percent and 32 of weight make 53, and the sum has 44 of
-/// weight and 7 of percent.
+/// Returns the cap on a member's slots. This cannot overflow: the numerator needs 14 + 7 + 32 bits and the denominator
+/// 7 + 44.
 fn slots_max(weight: u32, weight_sum: u64) -> usize {
     let slots = (u64::from(SLOT_COUNT) * SHARE_PERCENT_MAX * u64::from(weight)).div_ceil(100 * weight_sum);
     slots.min(u64::from(SLOT_COUNT)) as usize
 }
 
-/// The member of least cost among those that would take the slot.
+/// Returns the cheapest bin that would accept `slot`, and its cost.
 fn cheapest_bin(bins: &[MemberBin], slot: Slot) -> Option<(usize, Cost)> {
     let mut best = None;
     let mut cost_min = Cost::MAX;
@@ -237,7 +236,7 @@ mod tests {
         SlotTable::new(&names.iter().map(|name| (name.as_str(), 1)).collect::<Vec<_>>())
     }
 
-    /// How many slots have another owner, the lists of members being the same as far as the shorter one goes.
+    /// Counts the slots whose owner differs. One member list must be a prefix of the other.
     fn count_moved(one: &SlotTable, other: &SlotTable) -> f64 {
         Slot::all().filter(|&slot| one.owner(slot) != other.owner(slot)).count() as f64
     }
@@ -246,7 +245,7 @@ mod tests {
     fn shares_are_even_and_few_slots_move_when_a_node_joins_or_leaves() {
         let names = names(101);
         let mut before = equal_weight_table(&names[..1]);
-        // Seen from one side a node joins, from the other it leaves.
+        // Each step covers both a join and, in reverse, a departure.
         for count in 2..=101_usize {
             let table = equal_weight_table(&names[..count]);
             let mean = f64::from(SLOT_COUNT) / count as f64;
@@ -291,7 +290,7 @@ mod tests {
 
     #[test]
     fn cost_ties_are_broken_by_name() {
-        // So unlike are these weights that costs are coarse, and two of them are equal.
+        // Extreme weight ratios make costs coarse enough to produce a tie.
         let slot = Slot::new(11_378).unwrap();
         let (one, other) = (MemberScorer::new("n61", u32::MAX, 1), MemberScorer::new("n94", u32::MAX, 1));
         assert_eq!(one.cost(slot), other.cost(slot));
@@ -300,8 +299,8 @@ mod tests {
         assert_eq!(SlotTable::new(&[members[2], members[1], members[0]]).owner(slot), Some(2));
     }
 
-    /// Nodes of all versions must agree: a change that fails here splits every running cluster while it is upgraded. The
-    /// digests come from another implementation, which sorts all pairs.
+    /// All versions must compute the same table, or a rolling upgrade would split the cluster. The expected digests
+    /// come from a separate implementation that sorts all pairs.
     #[test]
     fn table_matches_golden_digests() {
         let digest = |members: &[(&str, u32)]| {

@@ -1,18 +1,18 @@
-//! [`Histogram`]: durations in fixed buckets, in Prometheus' shape.
+//! [`Histogram`]: a Prometheus-style histogram of durations.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
-/// Upper bounds of the buckets in seconds: 10 µs to 10 s, some three a decade. What is longer counts in none of them but
-/// in the sum and the count.
+/// Upper bounds of the buckets in seconds, from 10 µs to 10 s. Longer durations contribute only to the sum and the
+/// count.
 pub const BOUNDS_SECONDS: [f64; 19] = [
     0.000_01, 0.000_025, 0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25,
     0.5, 1.0, 2.5, 5.0, 10.0,
 ];
 
-/// The same in nanoseconds, as durations are compared.
+/// The bucket bounds in nanoseconds, for integer comparison.
 const BOUNDS_NANOS: [u64; BOUNDS_SECONDS.len()] = {
     let (mut nanos, mut place) = ([0; BOUNDS_SECONDS.len()], 0);
     while place < nanos.len() {
@@ -22,7 +22,7 @@ const BOUNDS_NANOS: [u64; BOUNDS_SECONDS.len()] = {
     nanos
 };
 
-/// How often durations fell between which bounds.
+/// A histogram of durations with fixed buckets.
 ///
 /// ```
 /// use std::time::Duration;
@@ -38,19 +38,19 @@ pub struct Histogram {
     sum_nanos: AtomicU64,
 }
 
-/// A histogram as it was at one moment.
+/// A point-in-time copy of a [`Histogram`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct HistogramSnapshot {
-    /// For each bound, how many durations were at most that.
+    /// The number of observations at or below each bucket bound.
     pub cumulative: [u64; BOUNDS_SECONDS.len()],
-    /// How many there were.
+    /// The total number of observations.
     pub count: u64,
-    /// Their sum in seconds.
+    /// The sum of all observations, in seconds.
     pub sum_seconds: f64,
 }
 
 impl Histogram {
-    /// Counts a duration.
+    /// Records a duration.
     pub fn observe(&self, duration: Duration) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let bucket = BOUNDS_NANOS.partition_point(|bound| *bound < nanos);
@@ -58,7 +58,7 @@ impl Histogram {
         self.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    /// As it is now.
+    /// Returns a copy of the current counts.
     #[must_use]
     pub fn snapshot(&self) -> HistogramSnapshot {
         let mut count = 0;

@@ -1,4 +1,4 @@
-//! What is counted, where it happens. The daemon shows these numbers as metrics; core knows no metrics library.
+//! Counters and histograms. The daemon exports them as metrics, so the core needs no metrics library.
 
 mod histogram;
 mod sizes;
@@ -12,7 +12,7 @@ pub use striped::Striped;
 
 use crate::{Answer, Error, ErrorKind, Outcome, store::Tier};
 
-/// A counter off the hit's path.
+/// A simple atomic counter. The cache hit path uses [`Striped`] instead.
 #[derive(Default, Debug)]
 pub struct Counter(AtomicU64);
 
@@ -22,14 +22,14 @@ impl Counter {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// The sum.
+    /// Returns the current total.
     #[must_use]
     pub fn sum(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// A fixed set of labels with a counter, or a histogram, for each.
+/// Defines a label enum and a struct with one counter or histogram per label.
 macro_rules! labelled {
     ($(#[$doc:meta])* $name:ident of $cell:ident, $label:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal),* $(,)? }) => {
         $(#[$doc])*
@@ -37,10 +37,10 @@ macro_rules! labelled {
         pub enum $label { $($(#[$variant_doc])* $variant),* }
 
         impl $label {
-            /// Every one.
+            /// All labels, in declaration order.
             pub const ALL: &'static [Self] = &[$(Self::$variant),*];
 
-            /// As metrics have it.
+            /// Returns the label value used in metrics.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $text),* }
@@ -52,7 +52,7 @@ macro_rules! labelled {
         pub struct $name([$cell; $label::ALL.len()]);
 
         impl $name {
-            /// That of this label.
+            /// Returns the counter or histogram for `label`.
             #[must_use]
             pub fn of(&self, label: $label) -> &$cell {
                 &self.0[label as usize]
@@ -64,13 +64,13 @@ macro_rules! labelled {
 labelled! {
     /// Where a value was loaded from.
     Loads of Counter, Source {
-        /// The origin, as the owner.
+        /// Loaded from the origin by this node as the key's owner.
         Origin = "origin",
-        /// The owner.
+        /// Fetched from the key's owner.
         Peer = "peer",
-        /// The stand-in, or the origin as the stand-in.
+        /// Fetched from the stand-in, or loaded from the origin by this node as the stand-in.
         StandIn = "stand_in",
-        /// The slot's previous owner.
+        /// Fetched from the slot's previous owner.
         Handoff = "handoff",
     }
 }
@@ -84,7 +84,7 @@ labelled! {
         Timeout = "timeout",
         /// A limit was reached.
         Overload = "overload",
-        /// No node could be reached that may answer.
+        /// No node that may serve the key was reachable.
         Peer = "peer",
     }
 }
@@ -92,17 +92,17 @@ labelled! {
 labelled! {
     /// How a request to an origin or a peer ended.
     Results of Counter, RequestResult {
-        /// With an answer, "not found" included.
+        /// The request succeeded. This includes "not found".
         Ok = "ok",
-        /// With an error.
+        /// The request failed.
         Error = "error",
-        /// At its deadline.
+        /// The request timed out.
         Timeout = "timeout",
     }
 }
 
 labelled! {
-    /// What another node spoke when it asked.
+    /// The protocol over which a peer's request arrived.
     ServerRequests of Counter, Protocol {
         /// Frames on a gRPC stream.
         Grpc = "grpc",
@@ -112,11 +112,11 @@ labelled! {
 }
 
 labelled! {
-    /// Entries that changed their owner.
+    /// The direction in which entries were handed off.
     Handoffs of Counter, Direction {
-        /// Taken from who had them before.
+        /// Received from the previous owner.
         In = "in",
-        /// Given to who has them now.
+        /// Sent to the new owner.
         Out = "out",
     }
 }
@@ -124,39 +124,39 @@ labelled! {
 labelled! {
     /// How a write ended.
     Writes of Counter, WriteResult {
-        /// Done.
+        /// The write succeeded.
         Ok = "ok",
-        /// Its condition was not met.
+        /// The write's condition was not met.
         Conflict = "conflict",
-        /// Refused or failed; nothing changed.
+        /// The write was rejected or failed, and changed nothing.
         Error = "error",
-        /// Its outcome is unknown.
+        /// The write may or may not have been applied.
         Indeterminate = "indeterminate",
     }
 }
 
 labelled! {
-    /// What became of loads that were to be made under a lock.
+    /// The outcome of acquiring the lock that guards a load.
     LoadLocks of Counter, LoadLockResult {
-        /// It was had.
+        /// The lock was acquired.
         Taken = "taken",
-        /// It was had, and another node had loaded the value meanwhile.
+        /// The lock was acquired, but another node had already loaded the value.
         Found = "found",
-        /// It was not had, and the load was made all the same.
+        /// The lock was not acquired, and the load ran without it.
         Bypassed = "bypassed",
-        /// It was not had, and the load was not made.
+        /// The lock was not acquired, so the load did not run.
         Refused = "refused",
     }
 }
 
 labelled! {
-    /// How it ended that somebody wanted a lock.
+    /// The outcome of an attempt to acquire a lock.
     LockAcquisitions of Counter, LockResult {
-        /// It was had.
+        /// The lock was acquired.
         Granted = "granted",
-        /// Another held it all the time.
+        /// Another client held the lock for the whole wait.
         Held = "held",
-        /// The service was away, refused or had too much to do.
+        /// The lock service was unavailable, overloaded or rejected the request.
         Error = "error",
     }
 }
@@ -164,21 +164,21 @@ labelled! {
 labelled! {
     /// How a client's get ended.
     GetDurations of Histogram, GetOutcome {
-        /// The node had the value, or knew that there is none.
+        /// Served from a cached value or a cached "not found".
         Hit = "hit",
-        /// It had a copy of another node's value.
+        /// Served from a copy of another node's value.
         Hot = "hot",
-        /// It had it past its ttl.
+        /// Served from a value past its TTL.
         Stale = "stale",
-        /// It fetched it.
+        /// The value had to be fetched.
         Miss = "miss",
-        /// In an error.
+        /// The get failed.
         Error = "error",
     }
 }
 
 impl GetOutcome {
-    /// The label under which a get counts.
+    /// Returns the label for the result of a get.
     #[must_use]
     pub const fn of(answer: &Result<Answer, Error>) -> Self {
         match answer {
@@ -194,7 +194,7 @@ impl GetOutcome {
 }
 
 impl LoadErrorKind {
-    /// The label under which an error counts.
+    /// Returns the label for an error kind.
     #[must_use]
     pub const fn of(kind: ErrorKind) -> Self {
         match kind {
@@ -207,7 +207,8 @@ impl LoadErrorKind {
 }
 
 impl RequestResult {
-    /// The label under which another node's answer counts that is an error of this kind. The origin's errors and the client's are not the node's.
+    /// Returns the label for a peer's error response. Origin and client errors count as `Ok`, because the peer itself
+    /// worked.
     #[must_use]
     pub const fn of_answer(kind: ErrorKind) -> Self {
         match LoadErrorKind::of(kind) {
@@ -219,24 +220,26 @@ impl RequestResult {
 }
 
 impl Protocol {
-    /// Whether an asker can be told that it asked the wrong node. Where it can't, that node answers all the same, passes nothing
-    /// on and keeps nothing: golang/groupcache's protocol has no way to say no.
+    /// Returns true if the protocol can tell a requester that it reached the wrong node.
+    ///
+    /// golang/groupcache's protocol cannot, so the node serves such a request itself, without forwarding it or caching
+    /// the result.
     #[must_use]
     pub const fn can_redirect(self) -> bool {
         matches!(self, Self::Grpc)
     }
 }
 
-/// Requests to the origin of one kind.
+/// Statistics for one kind of origin request.
 #[derive(Default, Debug)]
 pub struct OriginStats {
-    /// How they ended.
+    /// Request counts by result.
     pub results: Results,
-    /// How long they took.
+    /// Request latency.
     pub duration: Histogram,
 }
 
-/// What one group counts at one node. Nothing but counters: what can be asked of the store is asked there.
+/// The counters of one group on one node. The store reports its own statistics separately.
 #[derive(Default, Debug)]
 pub struct GroupStats {
     /// Gets answered from the main tier.
@@ -245,40 +248,40 @@ pub struct GroupStats {
     pub hits_hot: Striped,
     /// Gets that the node's own store could not answer.
     pub misses: Striped,
-    /// Gets answered with a value past its ttl, within the windows that allow it.
+    /// Gets answered with an expired value, within the configured stale windows.
     pub stale_hits: Counter,
     /// Keys loaded.
     pub loads: Loads,
-    /// Gets that shared another's flight.
+    /// Gets that joined a load already in flight.
     pub loads_deduped: Counter,
     /// Loads that failed.
     pub load_errors: LoadErrors,
-    /// How long clients' gets of single keys took. Counted by who serves clients.
+    /// Latency of single-key client gets, recorded by the client-facing server.
     pub get_durations: GetDurations,
-    /// Requests that other nodes made of this one.
+    /// Requests received from peers.
     pub server_requests: ServerRequests,
-    /// Deletes and invalidations of keys carried out here.
+    /// Key deletes and invalidations executed on this node.
     pub invalidations: Counter,
-    /// Writes carried out here as the owner.
+    /// Writes executed on this node as the owner.
     pub writes: Writes,
-    /// Entries that came with slots from other nodes, or went with slots to them.
+    /// Entries sent or received in slot handoffs.
     pub handoffs: Handoffs,
-    /// Loads of single keys at the origin.
+    /// Single-key loads from the origin.
     pub origin_load: OriginStats,
-    /// Loads of several keys at once at the origin.
+    /// Batch loads from the origin.
     pub origin_load_many: OriginStats,
     /// Writes to the origin.
     pub origin_write: OriginStats,
-    /// Loads that were to be made under a lock.
+    /// Load lock acquisitions, by result.
     pub load_locks: LoadLocks,
-    /// Leases that were granted to other nodes, on copies of what this node owns.
+    /// Leases on hot copies granted to peers.
     pub leases: Counter,
-    /// Writes that were acknowledged before the origin had them, and that it refuses for good.
+    /// Acknowledged write-behind writes that the origin permanently rejected.
     pub dead_letters: Counter,
 }
 
 impl GroupStats {
-    /// The counter of hits in `tier`.
+    /// Returns the hit counter for `tier`.
     pub(crate) fn hits(&self, tier: Tier) -> &Striped {
         match tier {
             Tier::Main => &self.hits_main,
@@ -286,7 +289,7 @@ impl GroupStats {
         }
     }
 
-    /// Gets that callers asked of this node.
+    /// Returns the total number of gets by this node's clients.
     #[must_use]
     pub fn gets(&self) -> u64 {
         self.hits_main.sum() + self.hits_hot.sum() + self.stale_hits.sum() + self.misses.sum()

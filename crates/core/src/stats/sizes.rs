@@ -1,11 +1,11 @@
-//! [`Sizes`]: how many there were at a time, in Prometheus' shape.
+//! [`Sizes`]: a Prometheus-style histogram of batch sizes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Upper bounds of the buckets: powers of two. What is larger counts in none of them but in the sum and the count.
+/// Upper bounds of the buckets. Larger sizes contribute only to the sum and the count.
 pub const BOUNDS: [u64; 11] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024];
 
-/// How often sizes fell between which bounds.
+/// A histogram of sizes with power-of-two buckets.
 ///
 /// ```
 /// use larder_core::stats::Sizes;
@@ -23,19 +23,19 @@ pub struct Sizes {
     sum: AtomicU64,
 }
 
-/// A histogram of sizes as it was at one moment.
+/// A point-in-time copy of a [`Sizes`] histogram.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SizesSnapshot {
-    /// For each bound, how many sizes were at most that.
+    /// The number of observations at or below each bucket bound.
     pub cumulative: [u64; BOUNDS.len()],
-    /// How many there were.
+    /// The total number of observations.
     pub count: u64,
-    /// Their sum.
+    /// The sum of all observations.
     pub sum: u64,
 }
 
 impl Sizes {
-    /// Counts a size.
+    /// Records a size.
     pub fn observe(&self, size: usize) {
         let size = size as u64;
         let bucket = BOUNDS.partition_point(|bound| *bound < size);
@@ -43,7 +43,7 @@ impl Sizes {
         self.sum.fetch_add(size, Ordering::Relaxed);
     }
 
-    /// As it is now.
+    /// Returns a copy of the current counts.
     #[must_use]
     pub fn snapshot(&self) -> SizesSnapshot {
         let mut count = 0;

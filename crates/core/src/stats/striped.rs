@@ -1,4 +1,4 @@
-//! [`Striped`]: a counter that threads seldom meet at.
+//! [`Striped`]: a counter split into stripes to reduce contention between threads.
 
 use std::{
     cell::Cell,
@@ -7,12 +7,12 @@ use std::{
 
 const STRIPE_COUNT: usize = 16;
 
-/// A cache line each, so that two threads that count don't wait for each other's.
+/// Aligned to a cache line to avoid false sharing.
 #[repr(align(64))]
 #[derive(Default, Debug)]
 struct CounterStripe(AtomicU64);
 
-/// A counter that is cheap to add to from many threads, and read seldom.
+/// A counter optimized for frequent updates from many threads and rare reads.
 ///
 /// ```
 /// use larder_core::stats::Striped;
@@ -45,7 +45,7 @@ impl Striped {
         self.0[thread_stripe()].0.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// The sum.
+    /// Returns the total across all stripes.
     #[must_use]
     pub fn sum(&self) -> u64 {
         self.0.iter().map(|stripe| stripe.0.load(Ordering::Relaxed)).sum()

@@ -1,27 +1,28 @@
-//! Look-ups of many keys at once.
+//! Batched lookups.
 //!
-//! A look-up waits for memory most of its time: for the bucket, then for the entry. For a batch, the buckets of all keys
-//! are asked for first, then the entries that those name, and only then is each key looked up: the waits overlap.
+//! A lookup spends most of its time on two CPU cache misses, one for the bucket and one for the entry. A batch overlaps
+//! these by prefetching all buckets, then all entries, before it compares any key.
 
 use super::{Entry, Hit, MemoryStore, hash::KeyHash};
 use crate::Moment;
 
-/// Keys whose look-ups overlap: more than the memory requests that a core has under way at once, and few enough to keep
-/// their entries on the stack.
+/// Keys per prefetch batch: enough to saturate a core's outstanding memory requests, and few enough to keep the results
+/// on the stack.
 const BATCH_LEN: usize = 16;
 
-/// What one key of a batch came to.
+/// The result for one key of a batch.
 enum BatchLookup {
     Miss,
     Hit(Entry),
-    /// Its entry has to go, or readers need the lock: it is looked up alone.
+    /// The key needs an individual lookup, because its entry must be removed or reads need the lock.
     Deferred,
 }
 
 impl MemoryStore {
-    /// What is kept for each of `keys` beyond `now`, shown with the key's index. Counts as a use of each, as
-    /// [`get`](Self::get) does, but takes a third to two thirds of its time: the less of the store lies in the processor's
-    /// caches, the less. `visit` is called in the order of the keys and may call the store.
+    /// Looks up several keys and calls `visit` with each index and result, in order. `visit` may call the store.
+    ///
+    /// Equivalent to calling [`get`](Self::get) for each key, but takes one to two thirds of the time. The gain is
+    /// greatest when the store is much larger than the CPU caches.
     pub fn get_many(&self, keys: &[&[u8]], now: Moment, mut visit: impl FnMut(usize, Option<Hit>)) {
         for (batch, keys) in keys.chunks(BATCH_LEN).enumerate() {
             let mut found = [const { BatchLookup::Deferred }; BATCH_LEN];

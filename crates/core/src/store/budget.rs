@@ -1,11 +1,10 @@
-//! How the shards share the store's capacity.
+//! Distributes the store's capacity among its shards.
 //!
-//! Each may hold the same share at first. A shard that has no room for a value takes some from the pool, which is what no
-//! shard may hold; only then does it evict. For a value that would fill much of one shard, what other shards don't use comes
-//! next, and then values are evicted, a little in every shard instead of much in one. Whole values leave, often more than is
-//! needed: the rest goes to the pool.
+//! All shards start with an equal share. A full shard takes from a pool of unassigned capacity before it evicts. For a
+//! value that would fill much of a shard, it next takes other shards' unused capacity, and then evicts a little from
+//! every shard. Eviction often frees more than needed, and the excess goes to the pool.
 //!
-//! What all shards may hold, the pool, and room that is on its way from one to another come to the capacity, always.
+//! Invariant: shard limits + pool + bytes in transit between shards = capacity.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,17 +16,18 @@ use super::{
     shard::{BULKY_COST, LockedShard},
 };
 
-/// A value that takes more than this part of a shard's share is made room for in all shards.
+/// If a value exceeds a shard's share divided by this number, all shards help to make room for it.
 const LARGE_VALUE_DIVISOR: u64 = 8;
 
-/// The part of its share that a shard takes from the pool at a time, and may leave unused once there was no room in it.
+/// A shard's share divided by this number is how much it takes from the pool at a time, and how much it may keep
+/// unused.
 const SPARE_DIVISOR: u64 = 32;
 
 pub(super) struct CapacityBudget {
     capacity: AtomicU64,
-    /// What no shard may hold at present.
+    /// Bytes not assigned to any shard.
     pool: AtomicU64,
-    /// Held while room is gathered from several shards, so that two large values don't wait for each other's.
+    /// Serializes reservations across shards, so that two large inserts cannot each hold capacity that the other needs.
     reservation_lock: Mutex<()>,
 }
 
@@ -45,8 +45,7 @@ impl CapacityBudget {
         self.capacity() / shards as u64
     }
 
-    /// Sees to it that a shard leaves little unused while others may have no room. One that has its share, and `had_room`, is
-    /// left alone.
+    /// Returns a shard's spare capacity to the pool, unless the shard `had_room` and is at its default share.
     #[inline]
     pub(super) fn rebalance(&self, shard: &mut LockedShard<'_>, shards: usize, had_room: bool) {
         let share = self.share(shards);
@@ -73,7 +72,7 @@ impl CapacityBudget {
         self.pool.load(Ordering::Relaxed)
     }
 
-    /// Takes so many bytes out of the pool, or as many as there are.
+    /// Takes up to `bytes` from the pool and returns the amount taken.
     fn take_from_pool(&self, bytes: u64) -> u64 {
         let subtract = |pool: u64| (pool > 0).then(|| pool - pool.min(bytes));
         let pool = self.pool.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
@@ -81,7 +80,7 @@ impl CapacityBudget {
     }
 }
 
-/// Room on its way to the shard that needs it. What is left of it goes to the pool.
+/// Capacity collected for one shard. Any remainder returns to the pool on drop.
 struct CapacityReservation<'a> {
     budget: &'a CapacityBudget,
     bytes: u64,
@@ -95,8 +94,8 @@ impl Drop for CapacityReservation<'_> {
 }
 
 impl MemoryStore {
-    /// Finds room in a full shard for an entry of this key and cost, letting others in between. For one that is smaller than
-    /// [`BULKY_COST`], the shard may be left to evict some itself.
+    /// Makes room for an entry in a full shard, possibly releasing the lock in between. For entries below
+    /// [`BULKY_COST`], eviction may be left to the insert itself.
     #[inline(never)]
     pub(super) fn find_room<'a>(
         &'a self,
@@ -114,7 +113,7 @@ impl MemoryStore {
         if !is_large && cost < BULKY_COST && cost <= shard.limit() {
             return shard;
         }
-        // Others may come in between, and the present entry of the key may go.
+        // Recompute each time: other threads may use the space, and the key's old entry may be evicted.
         loop {
             let shortfall = shard.shortfall(hash.locator(), key, cost);
             if shortfall == 0 {
@@ -131,17 +130,17 @@ impl MemoryStore {
         }
     }
 
-    /// Finds room for an entry that one shard has none for, or would have to evict much of what it holds.
+    /// Makes room for a large entry by taking capacity from all shards.
     #[cold]
     fn reserve_across_shards(&self, hash: KeyHash, key: &[u8], cost: u64) -> LockedShard<'_> {
         let mut reserved = self.budget.begin_reservation();
         loop {
             let mut shard = self.lock_for(hash);
             if cost > self.budget.capacity() {
-                // It was made smaller since the caller looked.
+                // The capacity was reduced after the caller checked it.
                 return shard;
             }
-            // While the shard was left to others, they may have filled it, or given back what it had too much.
+            // While the shard was unlocked, other threads may have filled it or returned its spare capacity.
             let shortfall = shard.shortfall(hash.locator(), key, cost);
             if shortfall <= reserved.bytes {
                 shard.set_limit(shard.limit() + shortfall);
@@ -155,7 +154,7 @@ impl MemoryStore {
 
     fn reserve_up_to(&self, bytes: u64, reserved: &mut CapacityReservation<'_>, shard_index: usize) {
         reserved.bytes += self.budget.take_from_pool(bytes - reserved.bytes);
-        // All give in proportion, so that none has to evict soon while others have room.
+        // Take proportionally, so that no shard has to evict while others still have room.
         self.take_from_shards(
             bytes,
             reserved,
@@ -170,14 +169,15 @@ impl MemoryStore {
             |shard| shard.limit(),
             |shard, part| {
                 make_room(shard, part);
-                // Whole values went: what is too much is for the next value that needs room, and the other shards may keep theirs.
+                // Eviction may free more than requested. Take it all, to spare other shards and later inserts from
+                // evicting.
                 shard.unused()
             },
         );
     }
 
-    /// Goes through the shards, this one last, until so many bytes are gathered. Each shard's part is by its `weight`; `give`
-    /// says what it can do without.
+    /// Takes capacity from each shard, visiting shard `shard_index` last, until `bytes` are reserved. Each shard is
+    /// asked for an amount proportional to its `weight`, and `give` returns how much it gives up.
     fn take_from_shards(
         &self,
         bytes: u64,
@@ -204,7 +204,7 @@ impl MemoryStore {
         }
     }
 
-    /// Changes the bound on bytes. Evicts in bounded steps what no longer fits, and lets others in between.
+    /// Changes the capacity. Entries that no longer fit are evicted in bounded steps, so other operations can continue.
     pub fn set_capacity(&self, capacity_bytes: u64) {
         let mut reserved = self.budget.begin_reservation();
         let before = self.budget.capacity();
@@ -217,7 +217,7 @@ impl MemoryStore {
     }
 }
 
-/// Evicts until so many bytes more fit, letting others in between.
+/// Evicts until `bytes` more bytes fit, yielding the lock between steps.
 fn make_room(shard: &mut LockedShard<'_>, bytes: u64) {
     while !shard.make_room(bytes) {
         shard.bump();

@@ -1,11 +1,10 @@
-//! [`Entry`]: what is known of a key, the key and the value, in one allocation that is counted by reference.
+//! [`Entry`]: a key, its value and its metadata in one reference-counted allocation.
 //!
-//! One allocation instead of three saves 30 to 60 bytes an entry, and a look-up one or two cache misses: the header, the
-//! key and the start of the value lie side by side. A reader shares the allocation, so that an evicted value lives on in
-//! its readers' hands and no byte is copied on the way out.
+//! Using one allocation instead of three saves 30 to 60 bytes per entry and one or two CPU cache misses per lookup.
+//! Readers share the allocation, so reads copy nothing and an evicted value stays valid while it is in use.
 //!
-//! Times and versions are exact. What seldom differs takes space only where it does: a `keep_until` after `fresh_until`,
-//! a `load_start` that isn't shortly before the version, tags, and what is known about the value.
+//! Times and versions are stored at full precision. Rarely needed fields take space only when present: value metadata,
+//! a `keep_until` later than `fresh_until`, a `load_start` far from the version's timestamp, and tags.
 //!
 //! ```text
 //! header (40) | Arc<About>? (8) | keep_until? (8) | load_start? (8) | tags? (32) | key | value
@@ -38,21 +37,21 @@ use crate::{
     version::HybridTime,
 };
 
-/// The lowest bits of `refs` are the entry's heat.
+/// The low bits of `refs` hold the entry's *heat*, a saturating access count.
 const HEAT_MASK: u32 = (1 << 2) - 1;
 const ONE_REF: u32 = HEAT_MASK + 1;
 
-/// How hot an entry may be.
+/// The value at which an entry's access count saturates.
 pub(super) const HEAT_MAX: u32 = HEAT_MASK;
 
-/// More references than this can only be a leak; to count on would end in a value freed while it is read.
+/// A higher reference count can only come from a leak. Letting it overflow would cause a use after free.
 const REFS_MAX: u32 = u32::MAX / 2;
 
-/// What an entry costs beside its own allocation, in bytes: its share of the index (a pointer and a tag, at 72 to 90%
-/// load), its place in a queue, and a ghost.
+/// Per-entry overhead outside its allocation, in bytes: index (a pointer and a tag at 72 to 90% load), eviction queue
+/// and ghost table.
 const TABLES_COST: u64 = 12 + 6 + 5;
 
-/// The least that any entry costs.
+/// The cost of the smallest possible entry, in bytes.
 pub(super) const COST_MIN: usize = size_of::<EntryHeader>() + TABLES_COST as usize;
 
 const KEY_LEN_MASK: u16 = (1 << 11) - 1;
@@ -66,22 +65,21 @@ const SLOT_MASK: u16 = SLOT_COUNT - 1;
 const HOT: u16 = 1 << 15;
 const STAND_IN: u16 = 1 << 14;
 
-/// The size of an optional word; tags take several.
+/// Size of one optional field in bytes. Tags take four words.
 const WORD: usize = 8;
 
 pub(super) struct EntryHeader {
-    /// How many references there are, above how hot the entry is: who reads it changes both at once.
+    /// The reference count and heat, packed so that a reader updates both with one atomic operation.
     refs: AtomicU32,
-    /// The policy's: where in its queues the entry is. Used under the shard's lock only.
+    /// The entry's queue position and policy flags. Accessed only under the shard lock.
     policy_bits: AtomicU32,
     version_time: u64,
     fresh_until: u64,
     incarnation: u32,
-    /// How long before the version's reading the load began, unless `HAS_LOAD_START`.
+    /// The version's timestamp minus the load start. Unused if `HAS_LOAD_START` is set.
     load_start_delta: u32,
     value_len: u32,
     slot: u16,
-    /// The key's length and the flags.
     key_len_and_flags: u16,
 }
 
@@ -100,7 +98,8 @@ impl EntryHeader {
         (self.key_len_and_flags & KEY_LEN_MASK) as usize
     }
 
-    /// Where the part of this flag begins, counted from behind the header, if it is there; with `0` where the key does.
+    /// Returns the offset of the optional field for `flag` from the end of the header. Pass `0` for the offset of the
+    /// key.
     #[inline]
     const fn offset(&self, flag: u16) -> usize {
         if self.has(OPTIONAL_PARTS) { self.offset_among_parts(flag) } else { 0 }
@@ -128,30 +127,30 @@ impl EntryHeader {
         size_of::<Self>() + self.offset(0) + self.key_len() + self.value_len as usize
     }
 
-    /// `None` if no machine of this width has the memory.
+    /// Returns the allocation's layout, or `None` if it exceeds the address space.
     fn layout(&self) -> Option<Layout> {
         Layout::from_size_align(self.len(), WORD).ok()
     }
 }
 
-/// A counted reference to an entry.
+/// A reference-counted pointer to a cache entry.
 #[repr(transparent)]
 pub(crate) struct Entry(NonNull<EntryHeader>);
 
-/// An entry that someone else's reference keeps for as long as `'a`.
+/// A borrowed entry, kept alive for `'a` by another reference.
 pub(super) struct EntryRef<'a>(NonNull<EntryHeader>, PhantomData<&'a Entry>);
 
 impl<'a> EntryRef<'a> {
     /// # Safety
     ///
-    /// `header` came from [`Entry::into_raw`], and that reference isn't dropped before the end of `'a`.
+    /// `header` must come from [`Entry::into_raw`], and that reference must outlive `'a`.
     pub(super) const unsafe fn new(header: NonNull<EntryHeader>) -> Self {
         Self(header, PhantomData)
     }
 
     /// # Safety
     ///
-    /// The caller takes that reference for his own; nobody else drops it.
+    /// The caller takes over the underlying reference, so its previous owner must not drop it.
     pub(super) const unsafe fn assume_owned(self) -> Entry {
         Entry(self.0)
     }
@@ -162,21 +161,21 @@ impl Deref for EntryRef<'_> {
 
     #[inline]
     fn deref(&self) -> &Entry {
-        // SAFETY: An entry is nothing but this pointer, and the reference that it stands for is there for `'a`.
+        // SAFETY: `Entry` is a transparent wrapper around this pointer, and the allocation is alive for `'a`.
         unsafe { &*ptr::from_ref(&self.0).cast::<Entry>() }
     }
 }
 
-// SAFETY: What is shared never changes after `new`, but for two atomic fields; `Arc<About>` is Send and Sync itself.
+// SAFETY: The allocation is immutable after `new` except for two atomics, and the `Arc` in it is `Send` and `Sync`.
 unsafe impl Send for Entry {}
-// SAFETY: As above.
+// SAFETY: Same as for `Send`.
 unsafe impl Sync for Entry {}
 
 impl Entry {
-    /// An entry with one reference; `None` if the key or the value is longer than any store takes.
+    /// Allocates an entry, or returns `None` if the key or value is too long.
     pub(super) fn new(key: &[u8], value: Option<&Value>, meta: &Meta) -> Option<Self> {
         let (bytes, tags) = (value.map_or(&[][..], |value| value), value.map_or(Tags::NONE, Value::tags));
-        // Tags have a place of their own.
+        // Tags are stored inline, so keep the value metadata only if it holds more than tags.
         let value_metadata =
             value.and_then(Value::metadata).filter(|value_metadata| value_metadata.has_more_than_tags());
         let value_len = u32::try_from(bytes.len()).ok()?;
@@ -209,9 +208,9 @@ impl Entry {
                 | flag(!tags.is_empty(), HAS_TAGS),
         };
         let layout = header.layout()?;
-        // SAFETY: The layout holds a header, so that it isn't empty. Every part is written within it: `EntryHeader::len`
-        // sums up the same parts, `EntryHeader::offset` keeps them apart, and all before the key are multiples of the
-        // alignment.
+        // SAFETY: The layout includes the header, so its size is nonzero. All writes are in bounds because
+        // `EntryHeader::len` sums the same fields, and `EntryHeader::offset` keeps them disjoint. They are aligned
+        // because every field before the key is a whole number of words.
         unsafe {
             let Some(at) = NonNull::new(alloc(layout).cast::<EntryHeader>()) else { handle_alloc_error(layout) };
             let parts = at.as_ptr().add(1).cast::<u8>();
@@ -246,22 +245,24 @@ impl Entry {
 
     /// # Safety
     ///
-    /// `header` came from [`into_raw`](Self::into_raw), and its reference was not taken back yet.
+    /// `header` must come from [`into_raw`](Self::into_raw) and must be converted back only once.
     pub(super) const unsafe fn from_raw(header: NonNull<EntryHeader>) -> Self {
         Self(header)
     }
 
     #[inline]
     fn header(&self) -> &EntryHeader {
-        // SAFETY: `new` wrote it, and as this reference is counted it still stands.
+        // SAFETY: `new` initialized the header, and this reference keeps it alive.
         unsafe { self.0.as_ref() }
     }
 
-    /// The part of this flag, if it is there. Most entries have none, and who asks on a fast path looks first.
+    /// Returns the optional field for `flag`, if present. Most entries have none, so hot paths check the flag before
+    /// calling this.
     #[inline(never)]
     fn optional_field<T>(&self, flag: u16) -> Option<&T> {
         let header = self.header();
-        // SAFETY: If the flag is set, `new` wrote a value there, never changed since; each caller names its type.
+        // SAFETY: If the flag is set, `new` initialized the field and it is immutable. Every caller passes the matching
+        // `T`.
         header.has(flag).then(|| unsafe { &*self.payload_ptr().add(header.offset(flag)).cast::<T>() })
     }
 
@@ -274,12 +275,12 @@ impl Entry {
     #[inline]
     pub(super) fn key(&self) -> &[u8] {
         let header = self.header();
-        // SAFETY: `new` wrote this many bytes there, and nothing changes them.
+        // SAFETY: `new` initialized the key bytes, and they are immutable.
         unsafe { slice::from_raw_parts(self.payload_ptr().add(header.offset(0)), header.key_len()) }
     }
 
-    /// Whether this is the entry's key. Keys are short and mostly equal if this is asked at all: a call of `memcmp` takes
-    /// longer than the comparison.
+    /// Returns true if the entry's key equals `key`. Compares inline, because for short keys calling `memcmp` costs
+    /// more than the comparison.
     #[inline]
     pub(super) fn has_key(&self, key: &[u8]) -> bool {
         let own = self.key();
@@ -288,7 +289,7 @@ impl Entry {
             return false;
         }
         let differ = |at: usize| {
-            // SAFETY: Both are of this length, and a word from here on is in it.
+            // SAFETY: The slices have equal length, and the offset is at least one word before their end.
             unsafe {
                 own.as_ptr().add(at).cast::<u64>().read_unaligned()
                     != key.as_ptr().add(at).cast::<u64>().read_unaligned()
@@ -305,17 +306,17 @@ impl Entry {
         !differ(last)
     }
 
-    /// Whether there is a value; if not, it is remembered that there is none.
+    /// Returns false if this entry caches "not found".
     #[inline]
     pub(super) fn has_value(&self) -> bool {
         !self.header().has(NO_VALUE)
     }
 
-    /// The value's bytes; none where it is remembered that there is no value.
+    /// Returns the value's bytes, which are empty for a cached "not found".
     #[inline]
     pub(crate) fn value(&self) -> &[u8] {
         let header = self.header();
-        // SAFETY: `new` wrote this many bytes behind the key, and nothing changes them.
+        // SAFETY: `new` initialized `value_len` bytes after the key, and they are immutable.
         unsafe {
             let start = self.payload_ptr().add(header.offset(0) + header.key_len());
             slice::from_raw_parts(start, header.value_len as usize)
@@ -333,7 +334,7 @@ impl Entry {
     }
 
     pub(super) fn slot(&self) -> Slot {
-        // The mask leaves only numbers of slots.
+        // The masked value is always a valid slot number.
         Slot::new(self.header().slot & SLOT_MASK).unwrap_or(const { Slot::new(0).unwrap() })
     }
 
@@ -378,7 +379,7 @@ impl Entry {
         }
     }
 
-    /// Another reference, for a use of the entry, which makes it hotter. Two uses at once may count as one.
+    /// Clones the reference and increments the entry's heat. Concurrent accesses may be counted as one.
     #[inline]
     pub(super) fn clone_and_touch(&self) -> Self {
         let refs = &self.header().refs;
@@ -397,13 +398,13 @@ impl Entry {
         self.header().refs.load(Ordering::Relaxed) & HEAT_MASK
     }
 
-    /// Sets the heat of an entry that nobody else has yet.
+    /// Sets the heat of an entry that is not shared yet.
     pub(super) fn init_heat(&self, heat: u32) {
         debug_assert!(self.header().refs.load(Ordering::Relaxed) == ONE_REF);
         self.header().refs.store(ONE_REF | heat, Ordering::Relaxed);
     }
 
-    /// Sets the heat, up to [`HEAT_MAX`].
+    /// Sets the heat, which must not exceed [`HEAT_MAX`].
     pub(super) fn set_heat(&self, heat: u32) {
         if self.heat() != heat {
             let set = |refs: u32| Some(refs & !HEAT_MASK | heat);
@@ -411,7 +412,7 @@ impl Entry {
         }
     }
 
-    /// What it costs in memory, in bytes, with its share of the tables.
+    /// Returns the entry's memory cost in bytes, including index and queue overhead.
     pub(super) fn cost(&self) -> u64 {
         let value_metadata = self.value_metadata().map_or(0, |value_metadata| value_metadata.cost());
         size_class(self.header().len()) + TABLES_COST + value_metadata as u64
@@ -427,20 +428,20 @@ impl Entry {
         self.header().policy_bits.store(bits, Ordering::Relaxed);
     }
 
-    /// Which entry this is, among those that are there.
+    /// Returns the entry's address, which is unique among live entries.
     #[inline]
     pub(super) fn id(&self) -> *const () {
         self.0.as_ptr().cast_const().cast()
     }
 
-    /// Has the processor fetch the lines of what may be an entry.
+    /// Prefetches an entry's first three cache lines. The pointer need not be valid.
     #[inline]
     pub(super) fn prefetch_at(header: *const EntryHeader) {
         super::prefetch::read(header);
         Self::prefetch_next_lines(header);
     }
 
-    /// Has it fetch the next two, where the key may end and the value of most entries is, while the first is waited for.
+    /// Prefetches the second and third cache lines, which usually hold the rest of the key and the value.
     #[inline]
     pub(super) fn prefetch_rest(&self) {
         Self::prefetch_next_lines(self.0.as_ptr());
@@ -456,8 +457,8 @@ impl Entry {
 impl Clone for Entry {
     #[inline]
     fn clone(&self) -> Self {
-        // Relaxed: who clones holds a reference, so that the count can't reach zero meanwhile; as in `Arc`.
-        // Those who panic leave theirs counted, and there is room for another half a billion of them.
+        // As in `Arc`, Relaxed is enough because the caller's reference keeps the count above zero. A panicking clone
+        // leaks its increment, but there is headroom for half a billion of those.
         assert!(self.header().refs.fetch_add(ONE_REF, Ordering::Relaxed) < REFS_MAX, "a value's references leak");
         Self(self.0)
     }
@@ -466,7 +467,7 @@ impl Clone for Entry {
 impl Drop for Entry {
     #[inline]
     fn drop(&mut self) {
-        // Release, and acquire by whoever frees: all uses through other references happen before it; as in `Arc`.
+        // As in `Arc`, Release here and Acquire below make all uses of the entry happen before it is freed.
         if self.header().refs.fetch_sub(ONE_REF, Ordering::Release) < 2 * ONE_REF {
             fence(Ordering::Acquire);
             self.free();
@@ -480,8 +481,8 @@ impl Entry {
     fn free(&mut self) {
         let header = self.header();
         let Some(layout) = header.layout() else { return };
-        // SAFETY: This was the last reference. `new` allocated with the same layout, which depends on fields that never
-        // change (so that there is one); the `Arc` was written if the flag is set, and is dropped only here.
+        // SAFETY: This was the last reference. The layout depends only on immutable fields, so it matches the one used
+        // in `new`. If the flag is set, the `Arc` is initialized and is dropped only here.
         unsafe {
             if header.has(HAS_VALUE_METADATA) {
                 ptr::drop_in_place(self.0.as_ptr().add(1).cast::<Arc<ValueMetadata>>());
@@ -491,8 +492,7 @@ impl Entry {
     }
 }
 
-/// What an allocator takes for an allocation: jemalloc's classes, four to a doubling. Others' are finer, or coarser by
-/// a few bytes.
+/// Rounds `len` up to a jemalloc size class (four per doubling). Other allocators use about the same or less.
 const fn size_class(len: usize) -> u64 {
     let len = len as u64;
     if len <= 128 {

@@ -1,10 +1,10 @@
-//! [`KeyHasher`]: a key's hash, of which every part has one use.
+//! [`KeyHasher`]: hashes a key once. Different bits of the hash select the shard, table and bucket.
 
 use std::hash::{BuildHasher, Hasher};
 
 use foldhash::fast::FixedState;
 
-/// Hashes keys, depending on a seed.
+/// A seeded hasher for keys.
 #[derive(Clone)]
 pub(super) struct KeyHasher(FixedState);
 
@@ -21,12 +21,12 @@ impl KeyHasher {
     }
 }
 
-/// 64 bits: the lower half chooses the shard, the upper is the [`Locator`].
+/// A key's hash. The lower 32 bits select the shard, and the upper 32 are the [`Locator`].
 #[derive(Clone, Copy, Default)]
 pub(super) struct KeyHash(u64);
 
 impl KeyHash {
-    /// Which of `count` shards, a power of two.
+    /// Returns the shard index. `count` must be a power of two.
     #[inline]
     pub(super) const fn shard(self, count: usize) -> usize {
         self.0 as u32 as usize & (count - 1)
@@ -39,13 +39,14 @@ impl KeyHash {
     }
 }
 
-/// 32 bits of a key's hash, never zero: all that a shard's tables know of a key. The upper bits choose table and bucket,
-/// the lowest eight are kept in the bucket, the lowest twelve in a ghost.
+/// The 32 hash bits that locate a key within its shard. Never zero.
+///
+/// The upper bits select the table and bucket. Buckets store the low 8 bits as a fingerprint, and ghosts the low 12.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Locator(pub(super) u32);
 
 impl Locator {
-    /// What a bucket keeps; zero marks an empty place there.
+    /// Returns the one-byte fingerprint stored in a bucket. Zero is reserved for empty cells.
     #[inline]
     pub(super) const fn tag(self) -> u8 {
         let tag = self.0 as u8;

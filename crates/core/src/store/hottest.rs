@@ -1,9 +1,9 @@
-//! Going through a store from its hottest entries to its coldest, as a handover of slots does.
+//! Iterates over a store from its hottest entries to its coldest, for slot handoff.
 
 use super::{Hit, MemoryStore, entry::HEAT_MAX, index::IndexCursor, shard::TOUCHED_MAX};
 use crate::{Moment, placement::Slot};
 
-/// Where [`MemoryStore::hottest`] goes on.
+/// A cursor for [`MemoryStore::hottest`].
 #[derive(Clone, Debug)]
 pub struct Hottest {
     passes_done: u32,
@@ -12,7 +12,7 @@ pub struct Hottest {
 }
 
 impl Hottest {
-    /// From the hottest on.
+    /// Returns a cursor positioned at the hottest entries.
     #[must_use]
     pub fn start() -> Self {
         Self { passes_done: 0, shard: 0, cursor: IndexCursor::default() }
@@ -20,12 +20,15 @@ impl Hottest {
 }
 
 impl MemoryStore {
-    /// Shows the next entries of the slots that `slot_filter` names, hottest first by their policy's four degrees, and what is
-    /// kept beyond `now` only. Looks at up to `entries_max` entries, or some hundreds if those are fewer, without a lock
-    /// between calls nor while it shows them; false when it is through. `slot_filter` must not call the store.
+    /// Calls `visit` for the next batch of live entries in the slots selected by `slot_filter`, hottest first. Returns
+    /// false when the iteration is complete.
     ///
-    /// It goes through the store once for each degree. An entry whose degree changes meanwhile may be shown twice or not
-    /// at all; one that has to move as others come may be shown twice; all others are shown once.
+    /// Each call examines up to `entries_max` entries, capped at a few hundred. No lock is held between calls or while
+    /// `visit` runs. `slot_filter` must not call the store.
+    ///
+    /// The iteration makes one pass for each of the four heat levels. An entry whose heat changes meanwhile may be
+    /// visited twice or missed, and one moved by concurrent inserts may be visited twice. All others are visited
+    /// exactly once.
     pub fn hottest(
         &self,
         position: &mut Hottest,

@@ -1,13 +1,13 @@
-//! [`ShardIndex`]: a shard's entries, found by locator and key. Readers need no lock.
+//! [`ShardIndex`]: a shard's hash index, with lock-free reads.
 //!
-//! It is a directory of tables of some hundreds of entries (extendible hashing: Fagin and others, TODS 1979). A table that
-//! is 90% full gets the next larger buckets, and at the largest is divided into two, whose halves of the directory name
-//! them from then on; the directory doubles when a table of one slot has to be divided. So the index never holds many
-//! empty buckets, and no insert waits for more than one table to be built anew, however large the shard grows.
+//! It uses extendible hashing (Fagin et al., TODS 1979): a directory points to tables of a few hundred entries each. A
+//! table grows when it is 90% full, and splits in two once it has reached the maximum size. If only one directory slot
+//! points to it, the directory doubles first. So few buckets are empty, and an insert rebuilds at most one table
+//! however large the shard is.
 //!
-//! What readers find is kept for them by their seat (`readers.rs`); what was replaced goes to the shard's limbo.
+//! Removed entries and replaced tables are freed only when no reader can still see them (`readers.rs`).
 //!
-//! It knows nothing of what entries are worth and of when they go.
+//! The index knows nothing about eviction or expiry.
 
 #![allow(unsafe_code, reason = "the directory names tables by pointers that are swapped while they are read")]
 
@@ -21,17 +21,18 @@ use super::{
     table::{self, Bucket, BucketTable, TablePosition},
 };
 
-/// Entries a slot of the directory, below which it doesn't double: only keys chosen for their hashes could make it.
+/// The directory doubles only if it averages this many entries per slot. This stops deliberately colliding keys from
+/// inflating it.
 const ITEMS_PER_SLOT_MIN: usize = 16;
 
-/// Slots of a cache line.
+/// Directory slots per cache line.
 const LINE_LEN: usize = 8;
 
-/// The low bits of a pointer to something that begins with a cache line.
+/// The low bits of a cache-line-aligned pointer, which are free to hold a length.
 const LOW_BITS: usize = 63;
 
-/// Some slots of the directory. Each names a table: its first bucket, and in the low bits how many more there are. Null is
-/// a table without buckets; neighbours may name the same.
+/// One cache line of directory slots. Each slot points to a table's first bucket and holds the bucket count minus one
+/// in its low bits. Null means an empty table. Adjacent slots may share a table.
 #[repr(align(64))]
 struct DirectoryLine(
     #[expect(dead_code, reason = "lines are read as slots, one after the other")] [AtomicPtr<Bucket>; LINE_LEN],
@@ -47,13 +48,13 @@ impl DirectoryLine {
     }
 }
 
-/// The pointer without its low bits, and these.
+/// Splits a packed pointer into its address and its low bits.
 #[inline]
 fn unpack<T>(packed: *mut T) -> (*mut T, usize) {
     (packed.map_addr(|address| address & !LOW_BITS), packed.addr() & LOW_BITS)
 }
 
-/// The directory: two to some power of slots.
+/// An array of table pointers whose length is a power of two.
 #[derive(Clone, Copy)]
 struct Directory<'a>(&'a [AtomicPtr<Bucket>]);
 
@@ -62,27 +63,28 @@ impl Directory<'_> {
         self.0.len()
     }
 
-    /// The number of the locator's slot.
+    /// Returns the directory slot for `locator`.
     #[inline]
     const fn slot_index(self, locator: Locator) -> usize {
         ((locator.0 as u64 * self.len() as u64) >> 32) as usize
     }
 
-    /// What the slot of this number names.
+    /// Returns the packed table pointer in a slot.
     #[inline]
     fn table_ptr(self, slot_index: usize) -> *mut Bucket {
-        // Sequentially consistent: see `readers.rs`.
+        // SeqCst is required for safe reclamation: see `readers.rs`.
         self.0.get(slot_index).map_or(std::ptr::null_mut(), |slot| slot.load(Ordering::SeqCst))
     }
 
-    /// What the locator's slot names.
+    /// Returns the packed table pointer for `locator`.
     #[inline]
     fn table_ptr_for(self, locator: Locator) -> *mut Bucket {
-        // SAFETY: A locator is less than 2^32.
+        // SAFETY: A locator is less than 2^32, so the scaled index is in bounds.
         unsafe { self.0.get_unchecked(self.slot_index(locator)) }.load(Ordering::SeqCst)
     }
 
-    /// The slots that name the same table as this one: always a power of two of them, and a multiple of that.
+    /// Returns the range of slots that share this slot's table. Its length is a power of two, and its start is a
+    /// multiple of its length.
     fn slots_sharing_table(self, slot_index: usize) -> Range<usize> {
         let table_ptr = self.table_ptr(slot_index);
         let (mut start, mut len) = (slot_index, 1);
@@ -104,25 +106,26 @@ impl Directory<'_> {
     }
 }
 
-/// The table that a slot names; one without buckets for null.
+/// Converts a packed pointer to a table. Null becomes an empty table.
 ///
 /// # Safety
 ///
-/// As long as `'a`, the table isn't freed.
+/// The table must not be freed during `'a`.
 #[inline]
 unsafe fn unpack_table<'a>(table_ptr: *mut Bucket) -> BucketTable<'a> {
     let (first, last_bucket) = unpack(table_ptr);
     if first.is_null() {
         return BucketTable::new(&[]);
     }
-    // SAFETY: `OwnedBuckets::into_packed` made it of a slice of this length, and the caller has the rest.
+    // SAFETY: `OwnedBuckets::into_packed` packed a slice of this length, and the caller guarantees that it is still
+    // alive.
     BucketTable::new(unsafe { slice::from_raw_parts(first, last_bucket + 1) })
 }
 
-/// Buckets that nobody names any more.
+/// A bucket array that was unlinked from the directory. Freed on drop.
 pub(super) struct OwnedBuckets(NonNull<[Bucket]>);
 
-// SAFETY: It owns them.
+// SAFETY: This type is the sole owner of the allocation.
 unsafe impl Send for OwnedBuckets {}
 
 impl OwnedBuckets {
@@ -133,7 +136,7 @@ impl OwnedBuckets {
 
     /// # Safety
     ///
-    /// The caller hands over what [`into_packed`](Self::into_packed) made.
+    /// `packed` must be null or come from [`into_packed`](Self::into_packed), and the caller must own it.
     unsafe fn from_packed(packed: *mut Bucket) -> Option<Self> {
         let (first, last_bucket) = unpack(packed);
         Some(Self(NonNull::slice_from_raw_parts(NonNull::new(first)?, last_bucket + 1)))
@@ -146,18 +149,18 @@ impl OwnedBuckets {
 
 impl Drop for OwnedBuckets {
     fn drop(&mut self) {
-        // SAFETY: They came out of a box, and are handed over once.
+        // SAFETY: The pointer came from a `Box`, and this is its only owner.
         drop(unsafe { Box::from_raw(self.0.as_ptr()) });
     }
 }
 
-/// What readers see of the entries of a shard.
+/// The read side of a shard's hash index.
 pub(super) struct ShardIndex {
-    /// The directory's first line; in the low bits the logarithm of how many there are.
+    /// Points to the directory's first line. The low bits hold log2 of the line count.
     directory: AtomicPtr<DirectoryLine>,
 }
 
-/// The index as somebody sees it for whom nothing that he finds there is freed.
+/// Read access to the index. Tables and entries found through it are not freed during `'a`.
 #[derive(Clone, Copy)]
 pub(super) struct PinnedIndex<'a>(&'a ShardIndex);
 
@@ -165,30 +168,30 @@ impl ShardIndex {
     #[inline]
     fn directory(&self) -> Directory<'_> {
         let (lines, log) = unpack(self.directory.load(Ordering::SeqCst));
-        // SAFETY: `IndexWriter` made it of so many lines, and frees it with the shard only.
+        // SAFETY: `IndexWriter` allocated this many lines and frees them only when the shard is dropped.
         Directory(unsafe { slice::from_raw_parts(lines.cast(), LINE_LEN << log) })
     }
 
-    /// Where the locator's buckets are.
+    /// Returns the packed pointer to the table for `locator`.
     #[cfg(test)]
     pub(super) fn buckets_at(&self, locator: Locator) -> *const Bucket {
         self.directory().table_ptr_for(locator)
     }
 
-    /// Has the processor fetch the bucket. Needs no seat: nothing is read but the directory.
+    /// Prefetches the bucket for `locator`. Needs no read guard, because it reads only the directory.
     #[inline]
     pub(super) fn prefetch_bucket(&self, locator: Locator) {
         let (first, last_bucket) = unpack(self.directory().table_ptr_for(locator));
         super::prefetch::read(first.wrapping_add(table::home_bucket(locator, last_bucket + 1)));
     }
 
-    /// As a reader sees it that is seated for this index's shard.
+    /// Pins the index for a lock-free reader. The guard must cover this index's shard.
     #[inline]
     pub(super) const fn pin<'a>(&'a self, _: &'a ShardReadGuard<'_>) -> PinnedIndex<'a> {
         PinnedIndex(self)
     }
 
-    /// As the holder of the shard's lock sees it: to take anything out, it has to change the tables.
+    /// Pins the index for the holder of the shard lock. Borrowing the writer prevents removals.
     pub(super) const fn pin_locked<'a>(&'a self, _: &'a IndexWriter) -> PinnedIndex<'a> {
         PinnedIndex(self)
     }
@@ -197,7 +200,7 @@ impl ShardIndex {
 impl<'a> PinnedIndex<'a> {
     #[inline]
     fn table(self, locator: Locator) -> BucketTable<'a> {
-        // SAFETY: For whom this is, nothing is freed.
+        // SAFETY: The index is pinned, so the table is not freed during `'a`.
         unsafe { unpack_table(self.0.directory().table_ptr_for(locator)) }
     }
 
@@ -211,32 +214,33 @@ impl<'a> PinnedIndex<'a> {
         self.find_at(locator, is_match).map(|(_, entry)| entry)
     }
 
-    /// Finds an entry and where in its table it is.
+    /// Finds an entry and its position in its table.
     #[inline]
     pub(super) fn find_at(
         self,
         locator: Locator,
         is_match: impl Fn(&Entry) -> bool,
     ) -> Option<(TablePosition, EntryRef<'a>)> {
-        // SAFETY: For whom this is, nothing is freed.
+        // SAFETY: The index is pinned, so entries are not freed during `'a`.
         unsafe { self.table(locator).find(locator, is_match) }
     }
 
-    /// What is at this place of the locator's table.
+    /// Returns the entry at a position in the table for `locator`.
     pub(super) fn entry_at(self, locator: Locator, position: TablePosition) -> Option<EntryRef<'a>> {
-        // SAFETY: For whom this is, nothing is freed.
+        // SAFETY: The index is pinned, so entries are not freed during `'a`.
         unsafe { self.table(locator).entry_at(position) }
     }
 
-    /// Has the processor fetch the entries that the locator's bucket names.
+    /// Prefetches the entries that may match `locator`.
     #[inline]
     pub(super) fn prefetch_entries(self, locator: Locator) {
         self.table(locator).prefetch_entries(locator);
     }
 
-    /// Shows the entries of the next tables: one, and more as long as they come to no more than `touched_max` entries;
-    /// returns how many it looked at, and where to go on, unless that was the last table. An entry that is there all along
-    /// is shown, and twice if its table is divided meanwhile.
+    /// Visits whole tables starting at `from`: at least one, and more while they fit within `touched_max` entries.
+    /// Returns the work done and where to resume, or `None` after the last table.
+    ///
+    /// An entry present throughout the walk is always visited, and may be visited twice if its table splits.
     pub(super) fn walk(
         self,
         from: IndexCursor,
@@ -246,17 +250,18 @@ impl<'a> PinnedIndex<'a> {
         let directory = self.0.directory();
         let first = directory.slot_index(Locator(from.0));
         let (mut slot_index, mut visited) = (first, 0);
-        // To look at slots is work, too, even if there is nothing.
+        // Scanning empty directory slots counts as work too.
         let touched = |slot_index: usize, visited: usize| visited + (slot_index - first).div_ceil(LINE_LEN);
         while slot_index < directory.len() {
-            // Before its slots are counted: they become fewer if it is divided meanwhile, and none must be left out.
-            // SAFETY: For whom this is, nothing is freed.
+            // Load the table before computing its slot range. In the other order, a concurrent split could make the
+            // walk skip one half.
+            // SAFETY: The index is pinned, so the table is not freed during `'a`.
             let table = unsafe { unpack_table(directory.table_ptr(slot_index)) };
             if slot_index > first && touched(slot_index, visited) + table.capacity() > touched_max {
                 let position = ((slot_index as u64) << 32) / directory.len() as u64;
                 return (touched(slot_index, visited), Some(IndexCursor(position as u32)));
             }
-            // SAFETY: As above.
+            // SAFETY: The pin keeps the entries alive too.
             visited += unsafe { table.entries() }.map(&mut visit).count();
             slot_index = directory.slots_sharing_table(slot_index).end;
         }
@@ -264,35 +269,36 @@ impl<'a> PinnedIndex<'a> {
     }
 }
 
-/// Where a walk over the index goes on: at the tables of the locators from this one on.
+/// The locator at which a walk over the index resumes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct IndexCursor(u32);
 
-/// What changes an index, and owns what it names. It is kept under the shard's lock.
+/// The write side of a shard's index. Owns the tables and is protected by the shard lock.
 pub(super) struct IndexWriter {
     hasher: KeyHasher,
-    /// How many entries each table has, by the first of its slots.
+    /// Entry count of each table, indexed by the table's first directory slot.
     items: Vec<u32>,
     total_items: usize,
-    /// The present directory, behind those that were outgrown: without a seat, readers may still look for a bucket there.
+    /// All directories, with the current one last. Old ones are retained because prefetching reads them without a
+    /// guard.
     directories: Vec<OwnedDirectory>,
 }
 
-/// Lines of a directory.
+/// The allocation behind a directory.
 struct OwnedDirectory(NonNull<[DirectoryLine]>);
 
-// SAFETY: It owns them.
+// SAFETY: This type is the sole owner of the allocation.
 unsafe impl Send for OwnedDirectory {}
 
 impl OwnedDirectory {
-    /// Two to this power of empty lines.
+    /// Allocates `2^log` empty lines.
     fn new(log: u32) -> Self {
         let lines: Box<[DirectoryLine]> = std::iter::repeat_with(DirectoryLine::empty).take(1 << log).collect();
         Self(NonNull::from(Box::leak(lines)))
     }
 
     const fn directory(&self) -> Directory<'_> {
-        // SAFETY: It owns them.
+        // SAFETY: `self` owns the lines, and each is an array of `LINE_LEN` slots.
         Directory(unsafe { slice::from_raw_parts(self.0.as_ptr().cast(), self.0.len() * LINE_LEN) })
     }
 
@@ -304,13 +310,12 @@ impl OwnedDirectory {
 
 impl Drop for OwnedDirectory {
     fn drop(&mut self) {
-        // SAFETY: They came out of a box.
+        // SAFETY: The pointer came from a `Box`, and this is its only owner.
         drop(unsafe { Box::from_raw(self.0.as_ptr()) });
     }
 }
 
-/// An index with at least so many slots, and what changes it. The two belong together: each method of the tables takes
-/// this index.
+/// Creates an index with about `slots` directory slots, and its writer. The writer must be used only with this index.
 pub(super) fn new_index(slots: usize, hasher: KeyHasher) -> (ShardIndex, IndexWriter) {
     let lines = OwnedDirectory::new((slots / LINE_LEN).max(1).next_power_of_two().ilog2());
     let index = ShardIndex { directory: AtomicPtr::new(lines.packed()) };
@@ -318,16 +323,16 @@ pub(super) fn new_index(slots: usize, hasher: KeyHasher) -> (ShardIndex, IndexWr
     (index, IndexWriter { hasher, items, total_items: 0, directories: vec![lines] })
 }
 
-/// What it took to change a table.
+/// The result of resizing or splitting a table.
 #[derive(Default)]
 pub(super) struct TableRebuild {
     /// How many entries moved.
     pub(super) moved: usize,
-    /// What they moved out of; readers may still be there.
+    /// The replaced buckets, which readers may still be using.
     pub(super) old_buckets: Option<OwnedBuckets>,
 }
 
-/// A table, and the slots that name it.
+/// A table and the directory slots that point to it.
 struct TableLocation<'a> {
     slots: Range<usize>,
     table: BucketTable<'a>,
@@ -341,15 +346,15 @@ impl IndexWriter {
     fn find_table<'a>(&'a self, index: &'a ShardIndex, locator: Locator) -> TableLocation<'a> {
         let directory = index.directory();
         let slots = directory.slots_sharing_table(directory.slot_index(locator));
-        // SAFETY: What replaces a table has the tables for itself.
+        // SAFETY: Replacing a table requires `&mut self`, which this borrow rules out.
         let table = unsafe { unpack_table(directory.table_ptr(slots.start)) };
         TableLocation { slots, table }
     }
 
-    /// Adds an entry whose key isn't there; gives it back if there is no room, as too many have much the same hash.
+    /// Adds an entry whose key is not in the index. Returns it as an error if hash collisions have filled its table.
     ///
-    /// A table is built anew after the entry that filled it came in, not before the next one: so nothing can fail any more
-    /// once there are buckets that readers may still be in, and that the caller has to see to.
+    /// A table is rebuilt after the insert that fills it rather than before the next one. That way no error path can
+    /// drop old buckets that readers may still be using.
     pub(super) fn insert(&mut self, index: &ShardIndex, locator: Locator, entry: Entry) -> Result<TableRebuild, Entry> {
         let TableLocation { slots, mut table } = self.find_table(index, locator);
         let first = slots.start;
@@ -366,7 +371,7 @@ impl IndexWriter {
         Ok(if is_full { self.grow_or_split(index, locator) } else { TableRebuild::default() })
     }
 
-    /// Gives the locator's table larger buckets, or divides it.
+    /// Grows the table for `locator`, or splits it if it has reached the maximum size.
     fn grow_or_split(&mut self, index: &ShardIndex, locator: Locator) -> TableRebuild {
         let TableLocation { slots, table } = self.find_table(index, locator);
         if let Some(buckets) = table::next_bucket_count(table.bucket_count()) {
@@ -389,11 +394,11 @@ impl IndexWriter {
         let entries = self.take_entries(table_ptr);
         let moved = entries.len();
         directory.set_table(slots, build_table(entries, buckets));
-        // SAFETY: No slot names them any more.
+        // SAFETY: The directory no longer points to the old buckets.
         TableRebuild { moved, old_buckets: unsafe { OwnedBuckets::from_packed(table_ptr) } }
     }
 
-    /// Makes two tables of one.
+    /// Splits a table in two, giving each half of its directory slots.
     fn split(&mut self, index: &ShardIndex, slots: Range<usize>) -> TableRebuild {
         let directory = index.directory();
         let table_ptr = directory.table_ptr(slots.start);
@@ -407,19 +412,18 @@ impl IndexWriter {
             let buckets = table::bucket_count_for(entries.len());
             directory.set_table(slots, build_table(entries, buckets));
         }
-        // SAFETY: No slot names them any more.
+        // SAFETY: The directory no longer points to the old buckets.
         TableRebuild { moved, old_buckets: unsafe { OwnedBuckets::from_packed(table_ptr) } }
     }
 
-    /// The entries of a table whose buckets are about to be replaced. They now own what the buckets owned.
+    /// Takes ownership of the entries in a table that the caller is about to replace.
     fn take_entries(&self, table_ptr: *mut Bucket) -> Vec<(Locator, Entry)> {
-        // SAFETY: The caller replaces the buckets and has the tables for itself; buckets that nobody names own no entries.
+        // SAFETY: The caller has exclusive write access, so the table and its entries stay alive.
         let entries = unsafe { unpack_table(table_ptr).entries() };
-        // SAFETY: As above.
+        // SAFETY: The caller unlinks the buckets, and unlinked buckets do not drop their entries.
         entries.map(|entry| (self.locate(&entry), unsafe { entry.assume_owned() })).collect()
     }
 
-    /// Replaces the directory by one of twice as many slots.
     fn double_directory(&mut self, index: &ShardIndex) {
         let old = index.directory();
         let lines = OwnedDirectory::new((old.len() * 2 / LINE_LEN).ilog2());
@@ -431,7 +435,7 @@ impl IndexWriter {
         self.directories.push(lines);
     }
 
-    /// Puts an entry where another of its key is, and returns that one.
+    /// Replaces an entry with a new one for the same key, and returns the old entry.
     pub(super) fn swap(
         &mut self,
         index: &ShardIndex,
@@ -442,7 +446,7 @@ impl IndexWriter {
         self.find_table(index, locator).table.swap(position, entry)
     }
 
-    /// Takes an entry out. If few are left in its table, that gets smaller buckets, if it may.
+    /// Removes the matching entry. If `may_rebuild` is set and the table has become sparse, shrinks it.
     pub(super) fn remove_by(
         &mut self,
         index: &ShardIndex,
@@ -451,7 +455,7 @@ impl IndexWriter {
         is_match: impl Fn(&Entry) -> bool,
     ) -> Option<(Entry, TableRebuild)> {
         let TableLocation { slots, table } = self.find_table(index, locator);
-        // SAFETY: Nothing else is taken out meanwhile.
+        // SAFETY: `&mut self` prevents concurrent removals.
         let (position, _) = unsafe { table.find(locator, is_match) }?;
         let entry = table.remove(locator, position)?;
         let items = self.items[slots.start] as usize - 1;
@@ -466,11 +470,11 @@ impl IndexWriter {
     }
 }
 
-/// Buckets with these entries, packed.
+/// Builds a table of `count` buckets from `entries` and returns its packed pointer.
 fn build_table(entries: Vec<(Locator, Entry)>, count: usize) -> *mut Bucket {
     let buckets = table::empty_buckets(count);
     for (locator, entry) in entries {
-        // They came out of no more places than these are.
+        // Cannot fail: the new table has room for all the entries.
         let _ = BucketTable::new(&buckets).insert(locator, entry);
     }
     OwnedBuckets::into_packed(buckets)
@@ -485,7 +489,7 @@ impl Drop for IndexWriter {
             let slots = directory.slots_sharing_table(slot_index);
             let table_ptr = directory.table_ptr(slot_index);
             drop(self.take_entries(table_ptr));
-            // SAFETY: Nobody looks at a store that is dropped.
+            // SAFETY: The store is being dropped, so there are no readers.
             drop(unsafe { OwnedBuckets::from_packed(table_ptr) });
             slot_index = slots.end;
         }

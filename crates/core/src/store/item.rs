@@ -1,38 +1,38 @@
-//! What is stored, as callers see it: [`Meta`], [`Hit`], and the outcomes of an insert.
+//! The store's public entry types: [`Meta`], [`Hit`] and the outcomes of an insert.
 
 use super::Entry;
 use crate::{Moment, Reuse, Value, Version, placement::Slot, version::HybridTime};
 
-/// What a node is to an entry. All share one budget of bytes; statistics count what it doesn't own together.
+/// The role in which a node caches an entry. All tiers share one capacity, and statistics count `StandIn` as `Hot`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Tier {
     /// This node owns the key.
     Main,
-    /// A copy of what another node owns, kept for as long as that one allows because the key is in demand here.
+    /// A copy of a popular key that another node owns, valid until its lease expires.
     Hot,
-    /// What it loaded in the place of an owner that could not be reached, for those who can't reach it either.
+    /// Loaded while the owner was unreachable, and served only to requesters that cannot reach the owner either.
     StandIn,
 }
 
-/// What is known of an entry beside its value.
+/// The metadata of a cache entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Meta {
-    /// The slot of its key, so that a hit checks ownership without hashing.
+    /// The key's slot, stored so that a hit can check ownership without hashing.
     pub slot: Slot,
-    /// Owned or copied.
+    /// Whether this node owns the entry or holds a copy.
     pub tier: Tier,
-    /// Its place in the order of the key's values.
+    /// Orders this value relative to other values of the same key.
     pub version: Version,
-    /// The clock's reading when its load began; its age counts from there, in every copy.
+    /// When the load started. Every copy measures the value's age from this timestamp.
     pub load_start: HybridTime,
-    /// Until when it is an answer like any other.
+    /// When the entry becomes stale.
     pub fresh_until: Moment,
-    /// Until when it is kept: at or after `fresh_until`. In between it may be answered as stale, or only serve to have the origin say that it
-    /// has not changed.
+    /// When the entry is removed, at or after `fresh_until`. Between the two, it can only be served as stale or
+    /// revalidated with the origin.
     pub keep_until: Moment,
 }
 
-/// What a look-up found. It shares the entry with the store, and keeps it from being freed.
+/// An entry found by a lookup. It shares the store's allocation and keeps it alive.
 ///
 /// # Examples
 ///
@@ -53,26 +53,26 @@ impl Hit {
         Self(entry)
     }
 
-    /// What is known beside the value.
+    /// Returns the entry's metadata.
     #[inline]
     #[must_use]
     pub fn meta(&self) -> Meta {
         self.0.meta()
     }
 
-    /// The value's bytes; `None` where it is remembered that there is no value.
+    /// Returns the value's bytes, or `None` for a cached "not found".
     #[inline]
     #[must_use]
     pub fn bytes(&self) -> Option<&[u8]> {
         self.0.has_value().then(|| self.0.value())
     }
 
-    /// What the origin allows of the value beside the ttl.
+    /// Returns the origin's caching directives other than the TTL.
     pub(crate) fn reuse(&self) -> Reuse {
         self.0.value_metadata().map(|about| about.reuse()).unwrap_or_default()
     }
 
-    /// The value, where it lies; `None` where it is remembered that there is none.
+    /// Returns the value without copying it, or `None` for a cached "not found".
     #[inline]
     #[must_use]
     pub fn into_value(self) -> Option<Value> {
@@ -88,32 +88,32 @@ impl PartialEq for Hit {
 
 impl Eq for Hit {}
 
-/// As that of a [`Value`], it shows no bytes.
+/// Omits the value's bytes, as [`Value`] does.
 impl std::fmt::Debug for Hit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Hit").field("value", &self.clone().into_value()).field("meta", &self.meta()).finish()
     }
 }
 
-/// What became of an [`insert`](super::Store::insert).
+/// The outcome of [`insert`](super::Store::insert).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum Inserted {
-    /// It is stored.
+    /// The value was stored.
     Stored,
-    /// It is too large for the store. What was there for the key is gone; nothing else was evicted.
+    /// The value is too large. The key's old entry was removed, and nothing else was evicted.
     TooLarge,
 }
 
-/// What became of an [`insert_if`](super::Store::insert_if).
+/// The outcome of a conditional insert such as [`insert_if`](super::Store::insert_if).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum ConditionalInsert {
-    /// The judge agreed, and it is stored.
+    /// The condition held, and the value was stored.
     Stored,
-    /// The judge refused; this is what is there.
+    /// The condition failed. Contains the key's current entry, if any.
     Refused(Option<Hit>),
-    /// The judge agreed, but it is too large for the store. What was there for the key is there still, and nothing was
-    /// evicted; only [`insert_newer`](super::Store::insert_newer) removes an earlier version.
+    /// The condition held, but the value is too large. Nothing was evicted. The key's old entry remains, except after
+    /// [`insert_newer`](super::Store::insert_newer), which removes it.
     TooLarge,
 }

@@ -1,6 +1,7 @@
-//! [`StoreMarks`]: what makes entries void whose load began at or before a reading of the clock: all, or those of a tag.
+//! [`StoreMarks`]: timestamps that invalidate entries in bulk, by tag or for the whole store.
 //!
-//! To raise a mark takes one step, whatever the number of entries; they are reclaimed when a look-up or a sweep comes by.
+//! An entry is invalid if its load started at or before a mark that covers it. Raising a mark takes constant time.
+//! Lookups and sweeps remove the entries later.
 
 use std::sync::{
     OnceLock,
@@ -10,20 +11,20 @@ use std::sync::{
 use super::{TAG_COUNT, Tag, Tags, entry::Entry};
 use crate::version::HybridTime;
 
-/// Which entries a mark is for.
+/// The scope of an invalidation mark.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Mark {
-    /// All of the store.
+    /// All entries in the store.
     All,
-    /// Those that bear the tag.
+    /// All entries with this tag.
     Tag(Tag),
 }
 
-/// The marks of a store; zero is none.
+/// A store's invalidation timestamps. Zero means never invalidated.
 #[derive(Default)]
 pub(super) struct StoreMarks {
     all: AtomicU64,
-    /// Made when the first tag is marked.
+    /// Allocated when the first tag is invalidated.
     tags: OnceLock<Box<[AtomicU64]>>,
 }
 
@@ -38,7 +39,7 @@ impl StoreMarks {
         }
     }
 
-    /// Raises a mark; refused with the present one if that is as high.
+    /// Raises a mark to `to`. Fails with the current timestamp if that is at least as high.
     pub(super) fn raise(&self, mark: Mark, to: HybridTime) -> Result<(), HybridTime> {
         let Some(mark) = self.mark(mark) else { return Ok(()) };
         let before = mark.fetch_max(to.to_bits(), Ordering::AcqRel);
@@ -53,7 +54,7 @@ impl StoreMarks {
         })
     }
 
-    /// Whether a mark makes the entry void.
+    /// Returns true if any mark invalidates `entry`.
     #[inline]
     pub(super) fn is_invalidated(&self, entry: &Entry) -> bool {
         let all = self.all.load(Ordering::Acquire);

@@ -1,17 +1,16 @@
-//! The store: entries in memory, bounded in bytes.
+//! The in-memory cache, bounded in bytes.
 //!
-//! A [`MemoryStore`] maps keys to values with their [`Meta`]: slot, tier, version, when the load began, and until when the
-//! value is fresh and kept. It is divided into shards, each with a lock of its own. It has no thread and no clock:
-//! whoever calls hands in `now`, and calls [`MemoryStore::sweep`] from time to time, so that expired bytes come back without a
-//! look-up.
+//! A [`MemoryStore`] maps keys to values and their [`Meta`]: slot, tier, version, load start and expiry times. It is
+//! split into shards, each with its own lock. It has no background thread and no clock. Callers pass in `now`, and call
+//! [`MemoryStore::sweep`] periodically to reclaim expired entries.
 //!
-//! Its bound counts what an entry truly costs: key, value, the value's [overhead](crate::Value::overhead) and the store's
-//! own bookkeeping.
+//! The capacity covers the full cost of an entry: key, value, the value's [overhead](crate::Value::overhead) and the
+//! store's bookkeeping.
 //!
-//! A look-up allocates nothing, hashes once, and hands out the value where it lies. Under the default policy it takes no
-//! lock: readers wait neither for each other nor for writers.
+//! A lookup hashes the key once and neither allocates nor copies the value. With the default policy it takes no lock,
+//! so readers wait neither for each other nor for writers.
 //!
-//! It does not load, does not know who owns a slot, and gives out no versions: it keeps what it is told to.
+//! The store does not load values, track slot ownership or assign versions.
 //!
 //! # Examples
 //!
@@ -79,86 +78,85 @@ pub use tag::{TAG_COUNT, TAGS_MAX, Tag, Tags};
 
 use crate::{Moment, Value, Version, placement::Slot, version::HybridTime};
 
-/// Shards a core: enough that two cores seldom want the same one.
+/// Enough shards per core that two cores rarely contend for the same one.
 const SHARDS_PER_CORE: usize = 16;
 
-/// The fewest bytes of a shard, unless the number of shards was given: below some thousands of entries a policy sees too
-/// little to choose well.
+/// Minimum shard size when the shard count is chosen automatically. An eviction policy needs a few thousand entries to
+/// work well.
 const SHARD_BYTES_MIN: u64 = 1 << 20;
 
-/// Copies of what other nodes own get one part of so many of the capacity. Few keys are worth one, and those are asked for so often
-/// that there is no doubt.
+/// Hot copies may use at most `1 / HOT_SHARE` of the capacity. Only a few very popular keys are worth copying.
 pub const HOT_SHARE: u64 = 8;
 
-/// Which entries leave when room is needed.
+/// The eviction policy.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub enum Policy {
-    /// The least recently used of the shard.
+    /// Evicts the shard's least recently used entry.
     Lru,
-    /// An adaptive S3-FIFO: those read once leave soon, those read often stay. Mostly better, and its readers wait for
-    /// nobody.
+    /// Adaptive S3-FIFO, which quickly evicts entries read only once. It usually has a better hit rate than LRU, and
+    /// reads take no lock.
     #[default]
     S3Fifo,
 }
 
-/// How a [`MemoryStore`] is set up.
+/// Configuration for a [`MemoryStore`].
 #[derive(Clone, Copy, Debug)]
 pub struct StoreConfig {
-    /// The bound on keys, values and bookkeeping together, in bytes.
+    /// Maximum total size of keys, values and bookkeeping, in bytes.
     pub capacity_bytes: u64,
-    /// Which entries leave when room is needed.
+    /// The eviction policy.
     pub policy: Policy,
-    /// How many shards; rounded up to a power of two. `None`: from the cores and the capacity.
+    /// Number of shards, rounded up to a power of two. If `None`, it is derived from the core count and the capacity.
     pub shards: Option<usize>,
-    /// Hashing depends on it. Where others choose the keys, take a random number, so that they can't fill one shard.
+    /// Seed for key hashing. Use a random seed if keys are untrusted, so that an attacker cannot target one shard.
     pub hash_seed: u64,
 }
 
 impl Default for StoreConfig {
-    /// 256 MiB under the default policy.
+    /// Uses 256 MiB and the default policy.
     fn default() -> Self {
         Self { capacity_bytes: 256 << 20, policy: Policy::default(), shards: None, hash_seed: 0 }
     }
 }
 
-/// A sharded map of keys to values, bounded in bytes; see the [module](self).
+/// A sharded in-memory cache, bounded in bytes. See the [module documentation](self).
 pub struct MemoryStore {
     shards: Box<[StoreShard]>,
     readers: Readers<Garbage>,
     hasher: KeyHasher,
     budget: CapacityBudget,
     marks: StoreMarks,
-    /// The policy moves entries when they are read, so that readers need a shard's lock.
+    /// True if the policy reorders entries on every read, so that readers must lock the shard.
     reads_need_lock: bool,
     sweep_position: Mutex<SweepPosition>,
-    /// The most entries that one step of a walk looked at.
+    /// The largest number of entries visited in one step of a walk so far.
     walked_max: AtomicUsize,
 }
 
-/// Where the next sweep goes on.
+/// Where the next sweep resumes.
 #[derive(Clone, Copy, Default)]
 struct SweepPosition {
     shard: usize,
     cursor: IndexCursor,
 }
 
-/// What becomes of a key's present entry if the new one is too large.
+/// Decides the fate of a key's existing entry when its replacement is too large to store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OnTooLarge {
     RemoveOld,
     KeepOld,
 }
 
-/// What a step through a shard came to.
+/// The result of one bounded step through a shard.
 struct RemovalStep {
     touched: usize,
     removed: usize,
-    /// Where to go on, if it isn't through.
+    /// Where to resume, or `None` at the end of the shard.
     next: Option<IndexCursor>,
 }
 
 impl MemoryStore {
-    /// An empty store.
+    /// Creates an empty store.
     #[must_use]
     pub fn new(config: StoreConfig) -> Self {
         let StoreConfig { capacity_bytes, policy, shards, hash_seed } = config;
@@ -197,15 +195,15 @@ impl MemoryStore {
         self.lock(self.shard_index(hash))
     }
 
-    /// What is kept for `key` beyond `now`. Counts as a use; an entry that is past its `keep_until`, or void by a mark,
-    /// is reclaimed.
+    /// Looks up `key` and records the access for the eviction policy. An expired or invalidated entry is removed and
+    /// reported as a miss.
     #[inline]
     #[must_use]
     pub fn get(&self, key: &[u8], now: Moment) -> Option<Hit> {
         self.get_when(key, || now)
     }
 
-    /// As [`get`](Self::get), for a caller that has to read a clock first: it is read only for an entry that has an end.
+    /// Like [`get`](Self::get), but reads the clock lazily, which can save the call for entries that never expire.
     /// `now` must not call the store.
     #[inline]
     #[must_use]
@@ -240,7 +238,7 @@ impl MemoryStore {
         Some(Hit::new(entry))
     }
 
-    /// As [`get`](Self::get), but does not count as a use.
+    /// Like [`get`](Self::get), but does not affect the eviction order.
     #[must_use]
     pub fn peek(&self, key: &[u8], now: Moment) -> Option<Hit> {
         let hash = self.hasher.hash(key);
@@ -255,7 +253,7 @@ impl MemoryStore {
         None
     }
 
-    /// Why the entry may not be handed out any more, if so.
+    /// Returns why `entry` must no longer be served, or `None` if it is still live.
     #[inline]
     fn removal_reason(&self, entry: &Entry, now: Moment) -> Option<EvictionReason> {
         if entry.keep_until() <= now {
@@ -267,7 +265,8 @@ impl MemoryStore {
         }
     }
 
-    /// Removes the key's entry, unless another took its place since.
+    /// Removes the key's entry if it is expired or invalidated. Checks again under the lock, because it may have been
+    /// replaced.
     #[cold]
     fn reclaim(&self, hash: KeyHash, key: &[u8], now: Moment) {
         let mut shard = self.lock_for(hash);
@@ -277,9 +276,10 @@ impl MemoryStore {
         }
     }
 
-    /// Stores a value, or that there is none (`None`), in place of whatever is there for the key. Once the
-    /// [mark](Self::raise_mark) of one of the value's tags is raised, the entry is void if its load began at or before it. A copy of what another node owns
-    /// ([`Tier::Hot`]) only where copies leave room: they take an eighth of the capacity at most.
+    /// Stores a value, replacing any existing entry. A `value` of `None` caches "not found".
+    ///
+    /// The entry is invalidated once the [mark](Self::raise_mark) of any of its tags reaches its load start. A hot copy
+    /// ([`Tier::Hot`]) is rejected if hot copies would exceed an eighth of the capacity.
     #[expect(clippy::needless_pass_by_value, reason = "a caller hands its value over, whatever the store makes of it")]
     pub fn insert(&self, key: &[u8], value: Option<Value>, meta: Meta) -> Inserted {
         match self.insert_checked(key, value.as_ref(), &meta, None, |_| true, OnTooLarge::RemoveOld) {
@@ -288,8 +288,9 @@ impl MemoryStore {
         }
     }
 
-    /// Stores as [`insert`](Self::insert) does if `predicate` agrees, who is shown what is kept for the key beyond `now`.
-    /// Nothing can come in between: the judge is called under the lock of the key's shard, and must not call the store.
+    /// Like [`insert`](Self::insert), but only if `predicate` returns true for the key's current live entry.
+    ///
+    /// The check and the insert are atomic. `predicate` runs under the shard lock and must not call the store.
     #[expect(clippy::needless_pass_by_value, reason = "a caller hands its value over, whatever the store makes of it")]
     pub fn insert_if(
         &self,
@@ -302,12 +303,12 @@ impl MemoryStore {
         self.insert_checked(key, value.as_ref(), &meta, Some(now), predicate, OnTooLarge::KeepOld)
     }
 
-    /// Stores unless a version as late or later is kept for the key beyond `now`. An earlier one is gone even if the value is
-    /// too large.
+    /// Stores a value unless the key has a live entry with the same or a newer version. An older entry is removed even
+    /// if the new value is too large.
     #[expect(clippy::needless_pass_by_value, reason = "a caller hands its value over, whatever the store makes of it")]
     pub fn insert_newer(&self, key: &[u8], value: Option<Value>, meta: Meta, now: Moment) -> ConditionalInsert {
         let is_newer = |current: Option<&Hit>| current.is_none_or(|hit| hit.meta().version < meta.version);
-        // Nothing is to be evicted for a value that is refused then.
+        // Check early, to avoid evicting entries for a large value that is then rejected.
         if value.as_ref().is_some_and(|value| value.len() as u64 >= BULKY_COST / 2) {
             let current = self.peek(key, now);
             if !is_newer(current.as_ref()) {
@@ -329,9 +330,9 @@ impl MemoryStore {
         let hash = self.hasher.hash(key);
         let locator = hash.locator();
         self.shard(hash).prefetch_bucket(locator);
-        // The key's old entry, if there is one, is fetched while the new one is made.
+        // Prefetch the old entry, if any, while the new one is built.
         self.shard(hash).pin(&self.readers.enter(self.shard_index(hash))).prefetch_entries(locator);
-        // Allocated and copied before the lock is taken.
+        // Allocate and copy before taking the lock.
         let entry = Entry::new(key, value, meta).map(|entry| (entry.cost(), entry));
         let entry = entry.filter(|&(cost, _)| cost <= self.budget.capacity());
         let cost = entry.as_ref().map_or(0, |&(cost, _)| cost);
@@ -346,7 +347,7 @@ impl MemoryStore {
             meta.tier == Tier::Hot && shard.stats().hot.bytes + cost > self.budget.share(self.shards.len()) / HOT_SHARE
         };
         let had_room = shard.fits(cost);
-        // Before anything is evicted for it, and again as others came in between.
+        // Check the hot share before evicting, and again afterwards because `find_room` may release the lock.
         let mut is_rejected = exceeds_hot_share(&shard);
         if !is_rejected && !had_room {
             shard = self.find_room(shard, hash, key, cost);
@@ -369,15 +370,15 @@ impl MemoryStore {
         if stored { ConditionalInsert::Stored } else { too_large(shard) }
     }
 
-    /// Removes what is there for the key, and returns it.
+    /// Removes and returns the key's entry.
     pub fn remove(&self, key: &[u8]) -> Option<Hit> {
         let hash = self.hasher.hash(key);
         let entry = self.lock_for(hash).remove(hash.locator(), key, Some(EvictionReason::Invalidated))?;
         Some(Hit::new(entry))
     }
 
-    /// Removes what is there for the key if `predicate` agrees, and says whether it did. The judge is called under the lock
-    /// of the key's shard, and must not call the store.
+    /// Removes the key's entry if `predicate` returns true for it, and returns whether it was removed. `predicate` runs
+    /// under the shard lock and must not call the store.
     pub fn remove_if(&self, key: &[u8], predicate: impl FnOnce(&Hit) -> bool) -> bool {
         let hash = self.hasher.hash(key);
         let mut shard = self.lock_for(hash);
@@ -386,34 +387,36 @@ impl MemoryStore {
         is_match && shard.remove(hash.locator(), key, Some(EvictionReason::Invalidated)).is_some()
     }
 
-    /// Removes what is there for the key if its version is at most this one, and says whether it did.
+    /// Removes the key's entry unless it is newer than `version`. Returns whether it was removed.
     pub fn remove_up_to(&self, key: &[u8], version: Version) -> bool {
         self.remove_if(key, |hit| hit.meta().version <= version)
     }
 
-    /// Makes all entries void that the mark is for and whose load began at or before `to`, those still to be inserted
-    /// too. Takes one step; the bytes come back when a look-up or a [sweep](Self::sweep) meets them.
+    /// Invalidates all entries covered by `mark` whose load started at or before `to`, including any inserted later.
+    ///
+    /// Runs in constant time. The memory is reclaimed by later lookups and [sweeps](Self::sweep).
     ///
     /// # Errors
     ///
-    /// The present reading of the mark, if it is as high already.
+    /// Returns the mark's current timestamp if it is already at or above `to`.
     pub fn raise_mark(&self, mark: Mark, to: HybridTime) -> Result<(), HybridTime> {
         self.marks.raise(mark, to)
     }
 
-    /// To what the mark was raised; zero if it never was.
+    /// Returns the mark's timestamp, or zero if it was never raised.
     #[must_use]
     pub fn mark(&self, mark: Mark) -> HybridTime {
         self.marks.get(mark)
     }
 
-    /// Removes all entries of the slots that `to_remove` names, and returns how many. Works in bounded steps and lets others
-    /// in between; what is inserted meanwhile may stay.
+    /// Removes all entries in the slots that match the predicate, and returns how many.
+    ///
+    /// Works in bounded steps and releases the lock between them, so entries inserted concurrently may survive.
     pub fn drop_slots(&self, to_remove: impl Fn(Slot) -> bool) -> usize {
         self.remove_matching(|entry| to_remove(entry.slot()).then_some(EvictionReason::Moved))
     }
 
-    /// Removes all entries, in steps as [`drop_slots`](Self::drop_slots) does.
+    /// Removes all entries, in bounded steps like [`drop_slots`](Self::drop_slots).
     pub fn clear(&self) {
         self.remove_matching(|_| Some(EvictionReason::Invalidated));
     }
@@ -431,8 +434,8 @@ impl MemoryStore {
         total_removed
     }
 
-    /// Looks at some entries of a shard and removes those for which there is a reason. It looks without the lock, and takes
-    /// it for a few entries at a time.
+    /// Scans part of a shard and removes the entries for which `reason` returns `Some`. The scan is lock-free, and
+    /// removals take the lock in small batches.
     fn remove_matching_step(
         &self,
         shard_index: usize,
@@ -458,7 +461,7 @@ impl MemoryStore {
             to_remove = &to_remove[processed..];
             total_removed += removed;
             self.budget.rebalance(&mut shard, self.shards.len(), true);
-            // Whoever waits comes first, however fast the next few follow.
+            // Unlock fairly so that this loop cannot starve other threads.
             shard.unlock_fair();
         }
         self.readers.reclaim();
@@ -469,14 +472,15 @@ impl MemoryStore {
         self.walked_max.fetch_max(touched, Ordering::Relaxed);
     }
 
-    /// Looks at up to about `entries_max` entries, at least some hundreds, going on where the last call stopped, and
-    /// removes those that are past their `keep_until` or void by a mark. Returns how many it removed. Others get in
-    /// between; of two sweeps at once the second waits.
+    /// Removes expired and invalidated entries, resuming where the last call stopped. Returns how many it removed.
+    ///
+    /// Examines about `entries_max` entries, rounded up to a table of a few hundred. Other operations can run during a
+    /// sweep, but concurrent sweeps are serialized.
     pub fn sweep(&self, now: Moment, entries_max: usize) -> usize {
         let mut position = self.sweep_position.lock();
         let mut total_removed = 0;
         let mut remaining = entries_max;
-        // Back to where it began, if that isn't a shard's beginning.
+        // A sweep that starts mid-shard must visit that shard again to cover its first part.
         let shards_max = self.shards.len() + usize::from(position.cursor != IndexCursor::default());
         let mut shards_done = 0;
         while remaining > 0 && shards_done < shards_max {
@@ -495,7 +499,7 @@ impl MemoryStore {
         total_removed
     }
 
-    /// What the store holds and what left it.
+    /// Returns the store's current size and eviction counts.
     #[must_use]
     pub fn stats(&self) -> StoreStats {
         let touched_max = self.walked_max.load(Ordering::Relaxed) as u64;
@@ -516,7 +520,7 @@ impl std::fmt::Debug for MemoryStore {
 fn shard_count(capacity_bytes: u64) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let shards_max = usize::try_from(capacity_bytes / SHARD_BYTES_MIN).unwrap_or(usize::MAX);
-    // Rounded down, so that no shard is smaller than the least.
+    // Round down so that no shard is smaller than `SHARD_BYTES_MIN`.
     let fit = if shards_max == 0 { 1 } else { 1 << shards_max.ilog2() };
     fit.min((cores * SHARDS_PER_CORE).next_power_of_two())
 }

@@ -1,4 +1,4 @@
-//! [`read`]: a hint to the processor that memory will be read soon. It changes nothing, whatever the address.
+//! [`read`]: hints to the CPU that memory will be read soon. Safe to call with any address.
 
 #![allow(
     unsafe_code,
@@ -7,8 +7,7 @@
 
 #[inline(always)]
 pub(super) fn read<T>(address: *const T) {
-    // SAFETY: A prefetch does not access memory as far as the program can tell and takes any address; the instruction
-    // is part of every x86-64.
+    // SAFETY: A prefetch has no observable effect and accepts any address. Every x86-64 CPU supports it.
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     unsafe {
         std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(address.cast());

@@ -1,46 +1,46 @@
-//! [`ChunkPool`]: a shard's queues of entries, at four bytes an entry.
+//! [`ChunkPool`]: a shard's eviction queues, using four bytes per entry.
 //!
-//! A queue holds locators, not pointers, in chunks of 124, which are chained (an unrolled linked list). An entry knows
-//! its [`QueuePosition`], so that it can leave from the middle: its place becomes a hole. Neighbouring chunks with many holes
-//! become one; the order stays.
+//! A queue is an unrolled linked list of chunks, each holding 124 locators. An entry stores its [`QueuePosition`], so
+//! it can be removed from the middle of a queue, leaving a hole. Adjacent chunks with many holes are merged, preserving
+//! order.
 
 use super::{entry::Entry, hash::Locator, index::PinnedIndex};
 
-/// So many that a chunk fills 512 bytes.
+/// Locators per chunk, chosen so that a chunk is 512 bytes.
 const CHUNK_LEN: usize = 124;
 
-/// Neighbours that hold no more than this together become one. What is left free makes up for entries that have to be
-/// told their new place.
+/// Adjacent chunks are merged when together they hold at most this many entries. The slack amortizes the cost of
+/// updating the entries' positions.
 pub(super) const MERGED_LEN_MAX: usize = CHUNK_LEN * 3 / 4;
 
-/// No chunk.
+/// The null chunk ID.
 const NIL: u32 = u32::MAX;
 
-/// A hole: no locator is zero.
+/// Marks a removed entry. Real locators are never zero.
 const HOLE: u32 = 0;
 
-/// Where an entry stands in the queues of its shard: chunk and index.
+/// An entry's position in its shard's queues: a chunk ID and an offset in that chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct QueuePosition(u32);
 
 impl QueuePosition {
-    /// How many bits it takes: enough for 65 million entries a shard.
+    /// Width of a position in bits, enough for 65 million entries per shard.
     pub(super) const BITS: u32 = 26;
 
-    /// No entry's: the index within a chunk is too high.
+    /// A sentinel for entries in no queue. Its offset is out of range.
     const NONE: Self = Self(127);
 
     const fn new(chunk: u32, offset: usize) -> Self {
         Self(chunk << 7 | offset as u32)
     }
 
-    /// The place in the lowest bits of an entry's [`policy_bits`](Entry::policy_bits).
+    /// Reads the position from the low bits of [`Entry::policy_bits`].
     #[inline]
     pub(super) fn from_entry(entry: &Entry) -> Self {
         Self(entry.policy_bits() & ((1 << Self::BITS) - 1))
     }
 
-    /// Tells the entry, leaving the other bits as they are.
+    /// Stores this position in `entry`, preserving the policy's other bits.
     #[inline]
     pub(super) fn write_to(self, entry: &Entry) {
         entry.set_policy_bits(entry.policy_bits() >> Self::BITS << Self::BITS | self.0);
@@ -59,12 +59,12 @@ struct QueueChunk {
     locators: [u32; CHUNK_LEN],
     newer: u32,
     older: u32,
-    /// Before it there are only holes.
+    /// All offsets below this one are holes.
     first: u8,
-    /// Behind it there is nothing yet.
+    /// The offset for the next push.
     end: u8,
     live_count: u8,
-    /// How many chunks had been opened before it, in all queues.
+    /// The order in which this chunk was opened, across all queues of the shard.
     sequence: u32,
 }
 
@@ -75,17 +75,16 @@ impl QueueChunk {
         Self { locators: [HOLE; CHUNK_LEN], newer: NIL, older: NIL, first: 0, end: 0, live_count: 0, sequence: 0 };
 }
 
-/// The chunks of all queues of a shard.
+/// Storage for all eviction queues of a shard.
 #[derive(Default)]
 pub(super) struct ChunkPool {
-    // A box each: a growing array of them would double.
     #[expect(clippy::vec_box, reason = "a growing array of chunks would double")]
     chunks: Vec<Box<QueueChunk>>,
     free: Vec<u32>,
     last_sequence: u32,
 }
 
-/// The ends of one queue.
+/// The first and last chunk of one queue.
 pub(super) struct EvictionQueue {
     oldest: u32,
     newest: u32,
@@ -100,7 +99,7 @@ impl ChunkPool {
         &mut self.chunks[id as usize]
     }
 
-    /// Puts the entry at the newest end, and tells it.
+    /// Appends an entry to `queue` and stores its position in the entry.
     pub(super) fn push(&mut self, queue: &mut EvictionQueue, locator: Locator, entry: &Entry) {
         if queue.newest == NIL || self.chunk(queue.newest).end as usize == CHUNK_LEN {
             self.append_chunk(queue);
@@ -142,7 +141,7 @@ impl ChunkPool {
         self.free.push(id);
     }
 
-    /// The oldest entry's locator and place.
+    /// Returns the locator and position of the oldest entry in `queue`.
     pub(super) fn oldest(&mut self, queue: &EvictionQueue) -> Option<(Locator, QueuePosition)> {
         if queue.oldest == NIL {
             return None;
@@ -158,7 +157,7 @@ impl ChunkPool {
         None
     }
 
-    /// How many chunks were opened since the entry's, and how many there are.
+    /// Returns the number of chunks opened after the entry's chunk, and the number in use.
     pub(super) fn age(&self, entry: &Entry) -> (usize, usize) {
         let sequence = self
             .chunks
@@ -167,16 +166,16 @@ impl ChunkPool {
         (self.last_sequence.wrapping_sub(sequence) as usize, self.chunks.len() - self.free.len())
     }
 
-    /// Whether the entry at this place is the queue's newest.
+    /// Returns true if the given position holds the newest entry in `queue`.
     pub(super) fn is_newest(&mut self, queue: &EvictionQueue, position: QueuePosition) -> bool {
         position.chunk() == queue.newest && position.offset() + 1 == self.chunk(queue.newest).end as usize
     }
 
-    /// Makes a hole where the entry is; says how many other entries were told a new place, as neighbouring chunks that
-    /// became sparse become one. `index` is where they are found.
+    /// Removes `entry` from `queue` and merges chunks that have become sparse. Returns how many entries the merge
+    /// moved.
     pub(super) fn remove(&mut self, queue: &mut EvictionQueue, entry: &Entry, index: PinnedIndex<'_>) -> usize {
         let position = QueuePosition::from_entry(entry);
-        // While it has no place, no other entry can be taken for it.
+        // Clear the position so that this entry is not mistaken for one that moves there.
         QueuePosition::NONE.write_to(entry);
         let id = position.chunk();
         let chunk = self.chunk(id);
@@ -187,7 +186,7 @@ impl ChunkPool {
             return 0;
         }
         let QueueChunk { newer, older, .. } = *chunk;
-        // The newest is still being filled, and the oldest drains anyway.
+        // Do not merge at the ends: the newest chunk is still filling, and the oldest will drain anyway.
         if older == NIL || newer == NIL {
             return 0;
         }
@@ -204,7 +203,7 @@ impl ChunkPool {
         usize::from(self.chunk(one).live_count) + usize::from(self.chunk(other).live_count) <= MERGED_LEN_MAX
     }
 
-    /// Moves what the older chunk holds to the newer one, in front of what that holds.
+    /// Merges the older chunk into the newer one, preserving order. Returns the number of entries moved.
     fn merge(&mut self, queue: &mut EvictionQueue, older: u32, newer: u32, index: PinnedIndex<'_>) -> usize {
         let mut to = CHUNK_LEN;
         for from in [newer, older] {

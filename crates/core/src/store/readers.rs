@@ -1,17 +1,19 @@
-//! [`Readers`]: who reads which shard, so that nothing is freed under a reader that holds no lock.
+//! [`Readers`]: deferred memory reclamation for lock-free reads.
 //!
-//! Every thread has a seat of its own. Before it looks at a shard it notes the shard there, and afterwards that it left.
-//! Whoever takes an entry out of the shard frees it only once no seat names the shard: who comes later can't find the
-//! entry any more. So readers write to a line that no other reader writes to, and never wait.
+//! Each thread publishes which shard it is reading. An object removed from a shard is *retired*, and freed only when no
+//! thread is reading that shard. Readers write only to their own cache line and never wait.
 //!
-//! Why that holds: a reader notes its shard, then loads pointers from the shard's index; a writer takes a pointer out of
-//! the index, then looks at the seats. The note and the loads are sequentially consistent, and a fence that is stands
-//! between the writer's two steps, so that both can't miss each other: either the reader doesn't see the pointer, or the
-//! writer sees the note. This is the idea of epochs (Fraser, "Practical lock-freedom", 2004) without a count of them: a
-//! reader is in a shard for less than a microsecond, so that a writer that meets one there just tries again later.
+//! Safety depends on this ordering:
 //!
-//! What a thread took out waits at its seat until a few things have gathered, as to look at the others' seats costs as
-//! much as to free something; few enough that the memory is still in the processor's cache when it is used again.
+//! 1. A reader publishes its shard, then loads pointers from the index. Both steps are `SeqCst`.
+//! 2. A writer removes a pointer from the index, issues a `SeqCst` fence, then checks the published shards.
+//!
+//! So either the reader misses the pointer or the writer sees the reader. This is epoch-based reclamation (Fraser,
+//! "Practical lock-freedom", 2004) without the epoch counter: a read takes under a microsecond, so a writer that sees
+//! one just retries later.
+//!
+//! Checking the other threads costs as much as a free, so each thread frees its retired objects in batches. The batches
+//! are small enough that the memory is still in the CPU cache when it is reused.
 
 #![allow(unsafe_code, reason = "a seat is shared, but what waits there is its thread's alone")]
 
@@ -19,38 +21,38 @@ use std::{cell::UnsafeCell, marker::PhantomData};
 
 use super::sync::{AtomicUsize, Ordering, ThreadLocal, announce, fence, yield_now};
 
-/// How many bytes a thread gathers before it looks whether they can be freed.
+/// Bytes a thread retires before it tries to free them.
 const RECLAIM_BATCH_BYTES: usize = 16 << 10;
 
-/// What a thing counts for at least, so that 32 small ones are due as well.
+/// Minimum size charged per retired object, so that a batch has at most 32 objects.
 const OBJECT_BYTES_MIN: usize = 1 << 9;
 
-/// How many bytes of one thread may be held up by a reader that doesn't get on, as the system put its thread to sleep;
-/// beyond that, it is waited for.
+/// Maximum retired bytes per thread. If a descheduled reader holds up more than this, the writer waits for it.
 const RETIRED_BYTES_MAX: usize = 1 << 20;
 
 const NO_SHARD: usize = 0;
 const ALL_SHARDS: usize = usize::MAX;
 
-/// The seats of all threads that ever came by. There are as many as there were threads at once: a thread's seat, with what
-/// waits there, goes to a later one. `T` is what is taken out of shards.
+/// Tracks active readers and frees retired objects of type `T` when that is safe.
+///
+/// When a thread exits, a later thread reuses its state and inherits its retired objects.
 pub(super) struct Readers<T: Send>(ThreadLocal<ReaderState<T>>);
 
 #[repr(align(128))]
 struct ReaderState<T> {
-    /// What the thread reads: [`NO_SHARD`], [`ALL_SHARDS`], or a shard's number plus one.
+    /// The shard being read: [`NO_SHARD`], [`ALL_SHARDS`], or the shard index plus one.
     active_shard: AtomicUsize,
     retired: UnsafeCell<RetiredList<T>>,
 }
 
-// SAFETY: Other threads only look at `active_shard`.
+// SAFETY: Other threads access only the atomic `active_shard` field.
 unsafe impl<T: Send> Sync for ReaderState<T> {}
 
-/// What a thread took out and didn't free yet.
+/// Objects that one thread has removed but not yet freed.
 struct RetiredList<T> {
     objects: Vec<RetiredObject<T>>,
     bytes: usize,
-    /// How many bytes there have to be for the next attempt.
+    /// The value of `bytes` that triggers the next attempt to free.
     reclaim_threshold: usize,
 }
 
@@ -61,10 +63,10 @@ struct RetiredObject<T> {
     bytes: usize,
 }
 
-/// While it stands, nothing is freed that is found in the shards that it is for. It stays on its thread.
+/// Prevents objects in the guarded shards from being freed. Cannot be sent to another thread.
 pub(super) struct ShardReadGuard<'readers> {
     active_shard: &'readers AtomicUsize,
-    /// What the thread was reading already: a reader may be called within another.
+    /// The value to restore on drop, because guards can nest.
     previous: usize,
     not_send: PhantomData<*const ()>,
 }
@@ -83,13 +85,13 @@ impl<T> Default for ReaderState<T> {
 }
 
 impl<T: Send> Readers<T> {
-    /// Begins to read the shard of this number.
+    /// Marks this thread as reading `shard` until the guard is dropped.
     #[inline]
     pub(super) fn enter(&self, shard: usize) -> ShardReadGuard<'_> {
         self.begin_read(shard + 1)
     }
 
-    /// Begins to read any shard.
+    /// Marks this thread as reading all shards until the guard is dropped.
     #[inline]
     pub(super) fn enter_all(&self) -> ShardReadGuard<'_> {
         self.begin_read(ALL_SHARDS)
@@ -111,16 +113,17 @@ impl<T: Send> Readers<T> {
     #[cold]
     fn register_thread(&self) -> &ReaderState<T> {
         let state = self.0.get_or_default();
-        // Whoever frees sees that the seat is there before it can miss what is noted on it.
+        // Make the new state visible to writers before this thread publishes a read in it.
         fence(Ordering::SeqCst);
         state
     }
 
-    /// Frees what was taken out of the shard of this number, once nobody reads there who may have found it.
+    /// Schedules an object removed from `shard` to be freed once no reader can still see it.
     pub(super) fn retire(&self, object: T, bytes: usize, shard: usize) {
         let state = self.local_state();
         let bytes = bytes.max(OBJECT_BYTES_MIN);
-        // SAFETY: Only the seat's thread comes here, and not from within: to drop a thing doesn't call the store.
+        // SAFETY: Only this thread accesses its retired list, and never reentrantly, because dropping an object does
+        // not call the store.
         let retired = unsafe { &mut *state.retired.get() };
         retired.objects.push(RetiredObject { object, shard, bytes });
         retired.bytes += bytes;
@@ -129,7 +132,7 @@ impl<T: Send> Readers<T> {
         }
         let is_reading = state.active_shard.load(Ordering::Relaxed) != NO_SHARD;
         self.reclaim_list(retired);
-        // Who reads itself would wait for itself.
+        // A thread that holds a read guard must not wait, or it would deadlock on itself.
         while retired.bytes >= RETIRED_BYTES_MAX && !is_reading {
             yield_now();
             self.reclaim_list(retired);
@@ -137,9 +140,9 @@ impl<T: Send> Readers<T> {
         retired.reclaim_threshold = retired.bytes + RECLAIM_BATCH_BYTES;
     }
 
-    /// Frees what the caller's thread took out, but for what others may be reading.
+    /// Frees this thread's retired objects, except those that a reader may still see.
     pub(super) fn reclaim(&self) {
-        // SAFETY: As in `retire`.
+        // SAFETY: Only this thread accesses its retired list, and never reentrantly.
         self.reclaim_list(unsafe { &mut *self.local_state().retired.get() });
     }
 
@@ -151,7 +154,7 @@ impl<T: Send> Readers<T> {
         let mut kept = 0;
         fence(Ordering::SeqCst);
         for state in self.0.iter() {
-            // Acquire: what a reader did with what it found happens before that is freed.
+            // Acquire makes a finished reader's accesses happen before the free.
             let marker = state.active_shard.load(Ordering::Acquire);
             let candidates = &mut objects[kept..];
             let mut in_use = 0;

@@ -1,5 +1,5 @@
-//! [`StoreShard`]: an index, which readers see without a lock, and under a lock what changes it: its tables, a policy, and how
-//! much it may hold.
+//! [`StoreShard`]: one partition of the store. Its index is read without locking. A mutex protects index updates, the
+//! eviction policy and the byte limit.
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -15,52 +15,56 @@ use super::{
     table::{self, TablePosition},
 };
 
-/// The entries that one holding of a shard's lock looks at, before it lets others in: some tens of microseconds, so that
-/// nobody waits noticeably longer for the lock.
+/// Number of entries a long operation examines before it yields the shard lock. This takes tens of microseconds.
 pub(super) const TOUCHED_MAX: usize = 256;
 
-/// How many bytes of capacity share a slot of the index's directory: an eighth to a third of what the largest table holds
-/// of entries of 100 bytes, so that few tables have to be divided, and few are all but empty.
+/// Bytes of capacity per initial directory slot. With 100-byte entries this fills a table only partly, so few tables
+/// need splitting and few are nearly empty.
 const SLOT_BYTES: u64 = 48 << 10;
 
-/// The most entries that are removed in one holding of the lock, when many are: to remove takes longer than to look.
+/// Maximum entries removed per lock acquisition in a bulk removal. Removing an entry is slower than examining it.
 const REMOVED_MAX: usize = 32;
 
-/// The cost of an entry for which room is made beforehand, in steps: one below displaces so few that one step does.
+/// For entries of at least this cost, room is made in steps before the insert. Smaller entries evict so little that one
+/// step is enough.
 pub(super) const BULKY_COST: u64 = 8 << 10;
 
-/// The most entries that one holding of a shard's lock touches, or one step of a walk without it. No operation of a
-/// [`Store`](super::Store) keeps others from a shard for longer; those that have to touch more let others in between.
+/// Upper bound on the entries touched while a shard is locked, or in one step of a lock-free walk.
+/// [`Store`](super::Store) operations that touch more release the lock in between.
 ///
-/// It is what such a holding may touch before it looks whether that is enough; then one more entry, which may make two
-/// chunks of a queue one and a table smaller; the victims of an entry for which no room was made beforehand, and those
-/// looked at that were better than they; and a table that grows.
+/// The terms are, in order:
+///
+/// - the work allowed before an operation checks whether to yield,
+/// - one more removal, which may merge two queue chunks and shrink a table,
+/// - the entries evicted by an insert that did not make room in advance,
+/// - the eviction candidates examined and spared,
+/// - the growth of one table.
 pub const TOUCHED_BOUND: usize = TOUCHED_MAX
     + (queue::MERGED_LEN_MAX + table::ITEMS_MAX)
     + (BULKY_COST as usize).div_ceil(entry::COST_MIN)
     + CANDIDATES_MAX
     + table::ITEMS_MAX;
 
-/// Lines of its own, in pairs, as processors fetch them.
+/// Aligns a value to two cache lines to avoid false sharing, because CPUs fetch lines in pairs.
 #[repr(align(128))]
 struct CachePadded<T>(T);
 
 pub(super) struct StoreShard {
-    /// Apart from the lock: it seldom changes, and the lock often.
+    /// Kept off the mutex's cache line, which is written far more often.
     index: CachePadded<ShardIndex>,
     state: CachePadded<Mutex<StoreShardState>>,
 }
 
-/// What the lock is for.
+/// The part of a shard that its mutex protects.
 struct StoreShardState {
     stats: StoreStats,
-    /// How many bytes it may hold.
+    /// The shard's current capacity in bytes.
     limit: u64,
     eviction: ShardPolicy,
     writer: IndexWriter,
 }
 
-/// What was taken out and waits to be freed.
+/// An object removed from a shard, to be freed once no reader can see it.
 pub(super) enum Garbage {
     #[expect(dead_code, reason = "kept to be dropped")]
     Entry(Entry),
@@ -83,19 +87,18 @@ impl StoreShard {
         Self { index: CachePadded(index), state: CachePadded(Mutex::new(state)) }
     }
 
-    /// Has the processor fetch what a look-up needs first.
+    /// Prefetches the first bucket that a lookup of `locator` will read.
     #[inline]
     pub(super) fn prefetch_bucket(&self, locator: Locator) {
         self.index.0.prefetch_bucket(locator);
     }
 
-    /// The index, for who sits down to read this shard or all.
+    /// Pins the index for lock-free reads. The guard must cover this shard.
     #[inline]
     pub(super) const fn pin<'a>(&'a self, guard: &'a ShardReadGuard<'_>) -> PinnedIndex<'a> {
         self.index.0.pin(guard)
     }
 
-    /// Waits for the lock.
     #[inline]
     pub(super) fn lock<'a>(&'a self, shard_index: usize, readers: &'a Readers<Garbage>) -> LockedShard<'a> {
         LockedShard { shard_index, readers, index: &self.index.0, state: self.state.0.lock() }
@@ -109,7 +112,7 @@ impl StoreShardState {
 }
 
 impl LockedShard<'_> {
-    /// What is in the shard.
+    /// Returns read access to the shard's index.
     #[inline]
     pub(super) fn pinned_index(&self) -> PinnedIndex<'_> {
         self.index.pin_locked(&self.state.writer)
@@ -119,7 +122,7 @@ impl LockedShard<'_> {
         self.state.stats
     }
 
-    /// How many bytes it may hold.
+    /// Returns the shard's current capacity in bytes.
     pub(super) fn limit(&self) -> u64 {
         self.state.limit
     }
@@ -128,47 +131,46 @@ impl LockedShard<'_> {
         self.state.limit = limit;
     }
 
-    /// How many bytes more it may hold than it does.
+    /// Returns the shard's unused capacity in bytes.
     pub(super) fn unused(&self) -> u64 {
         self.state.limit.saturating_sub(self.state.stats.bytes())
     }
 
-    /// Whether so many bytes more fit.
+    /// Returns true if `bytes` more bytes fit without eviction.
     #[inline]
     pub(super) fn fits(&self, bytes: u64) -> bool {
         self.state.fits(bytes)
     }
 
-    /// How many bytes are missing for an entry of this key and cost, in place of the present one if there is one.
+    /// Returns how many more bytes are needed to store an entry of `cost`, allowing for the entry it would replace.
     pub(super) fn shortfall(&self, locator: Locator, key: &[u8], cost: u64) -> u64 {
         let old_cost = self.position_and_cost(locator, key).map_or(0, |(_, cost)| cost);
         (self.state.stats.bytes() + cost).saturating_sub(self.state.limit + old_cost)
     }
 
-    /// Lets those in who wait for the lock.
+    /// Temporarily yields the lock to a waiting thread, if there is one.
     pub(super) fn bump(&mut self) {
         MutexGuard::bump(&mut self.state);
     }
 
-    /// Hands the lock to whoever waits for it, however fast the caller comes back.
+    /// Hands the lock directly to a waiting thread, so that the caller cannot immediately retake it.
     pub(super) fn unlock_fair(self) {
         MutexGuard::unlock_fair(self.state);
     }
 
-    /// Notes a use of an entry that the lock's holder found.
+    /// Reports a read of `entry` to the eviction policy.
     pub(super) fn record_access(&mut self, locator: Locator, entry: &Entry) {
         let StoreShardState { eviction, writer, .. } = &mut *self.state;
         let moved = eviction.policy().record_access(locator, entry, self.index.pin_locked(writer));
         self.count_touched(1 + moved);
     }
 
-    /// How hot an entry is, up to [`HEAT_MAX`](super::entry::HEAT_MAX).
+    /// Returns the entry's heat, from 0 to [`HEAT_MAX`](super::entry::HEAT_MAX).
     pub(super) fn heat(&self, entry: &Entry) -> u32 {
         self.state.eviction.heat(entry)
     }
 
-    /// Evicts until so many bytes more fit, or enough was done for one holding of the lock; says whether they fit, or
-    /// nothing is left to evict.
+    /// Evicts until `bytes` more bytes fit or the shard is empty. Returns false if it stopped early at the work limit.
     pub(super) fn make_room(&mut self, bytes: u64) -> bool {
         let mut touched = 0;
         let done = self.evict(bytes, &mut touched, TOUCHED_MAX);
@@ -191,8 +193,9 @@ impl LockedShard<'_> {
         true
     }
 
-    /// Stores the entry in place of another of its key, evicting what it takes; false if it doesn't fit. For one of
-    /// [`BULKY_COST`] or more, room should have been made.
+    /// Inserts or replaces an entry, evicting as needed. Returns false if it cannot fit.
+    ///
+    /// If `cost` is [`BULKY_COST`] or more, the caller should make room first.
     pub(super) fn insert(&mut self, locator: Locator, entry: Entry, cost: u64) -> bool {
         let tier = entry.tier();
         if cost > self.state.limit {
@@ -201,12 +204,12 @@ impl LockedShard<'_> {
         let mut touched = 1;
         let mut position = None;
         if let Some((old_position, old_cost)) = self.position_and_cost(locator, entry.key()) {
-            // Most replace one of the same size.
+            // A replacement usually has the same size and needs no eviction.
             let extra_bytes = cost.saturating_sub(old_cost);
             position = Some(old_position);
             if !self.state.fits(extra_bytes) {
                 self.evict(extra_bytes, &mut touched, usize::MAX);
-                // It may be among the evicted.
+                // The old entry may have been evicted.
                 position = self.position_and_cost(locator, entry.key()).map(|(position, _)| position);
             }
         }
@@ -226,14 +229,14 @@ impl LockedShard<'_> {
         true
     }
 
-    /// Where the key's entry is, and what it costs.
+    /// Returns the table position and cost of the key's entry.
     fn position_and_cost(&self, locator: Locator, key: &[u8]) -> Option<(TablePosition, u64)> {
         self.pinned_index()
             .find_at(locator, |entry| entry.has_key(key))
             .map(|(position, entry)| (position, entry.cost()))
     }
 
-    /// Puts the entry where another of its key is; says how many entries had to be told a new place.
+    /// Replaces the key's existing entry. Returns how many other entries moved in the queues.
     fn replace(&mut self, locator: Locator, position: TablePosition, entry: Entry) -> usize {
         let StoreShardState { eviction, writer, .. } = &mut *self.state;
         let index = self.index.pin_locked(writer);
@@ -245,7 +248,7 @@ impl LockedShard<'_> {
         moved
     }
 
-    /// Adds an entry of a new key; says how many others had to move, or `None` if it can't be added.
+    /// Adds an entry for a new key. Returns how many entries moved, or `None` if its table is full.
     fn add(&mut self, locator: Locator, entry: &Entry, fits: bool) -> Option<usize> {
         let StoreShardState { eviction, writer, limit, .. } = &mut *self.state;
         let rebuilt = writer.insert(self.index, locator, entry.clone()).ok()?;
@@ -253,7 +256,7 @@ impl LockedShard<'_> {
         Some(self.retire_buckets(rebuilt))
     }
 
-    /// Removes the key's entry, counting it as gone for this reason.
+    /// Removes the key's entry, and counts an eviction if `reason` is given.
     pub(super) fn remove(&mut self, locator: Locator, key: &[u8], reason: Option<EvictionReason>) -> Option<Entry> {
         let entry = self.pinned_index().find(locator, key)?.clone();
         self.remove_entry(locator, &entry, reason);
@@ -266,7 +269,8 @@ impl LockedShard<'_> {
         self.count_touched(touched.unwrap_or(1));
     }
 
-    /// Removes the entry; says how many entries that touched, or `None` if it isn't there.
+    /// Removes `entry` from the index and the policy. Returns the number of entries touched, or `None` if it was not
+    /// present.
     fn unlink(&mut self, locator: Locator, entry: &Entry, reason: Option<EvictionReason>) -> Option<usize> {
         let StoreShardState { eviction, writer, .. } = &mut *self.state;
         let removed = writer.remove_by(self.index, locator, true, |other| other.id() == entry.id())?;
@@ -274,8 +278,8 @@ impl LockedShard<'_> {
         Some(1 + moved + self.finish_removal(Some(removed), reason))
     }
 
-    /// Removes those of the entries that are still there, as many as one holding of the lock is for; how many of them it
-    /// came to, and how many were there.
+    /// Removes entries from the front of the list until the work limit is reached. Returns how many it processed and
+    /// how many of those were still present.
     pub(super) fn remove_batch(&mut self, entries: &[(Entry, EvictionReason)]) -> (usize, usize) {
         let (mut processed, mut removed, mut touched) = (0, 0, 0);
         for (entry, reason) in entries.iter().take(REMOVED_MAX) {
@@ -292,7 +296,7 @@ impl LockedShard<'_> {
         (processed, removed)
     }
 
-    /// Sees to what the tables gave up; says how many entries moved.
+    /// Retires a removed entry and any replaced buckets. Returns how many entries moved.
     fn finish_removal(&mut self, removed: Option<(Entry, TableRebuild)>, reason: Option<EvictionReason>) -> usize {
         let Some((entry, rebuilt)) = removed else { return 0 };
         self.retire_entry(entry, reason);

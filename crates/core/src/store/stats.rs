@@ -1,49 +1,48 @@
-//! [`StoreStats`]: what a store holds and what left it.
+//! [`StoreStats`]: a store's size and eviction counts.
 
 use std::ops::{Add, AddAssign, Index, IndexMut};
 
 use super::Tier;
 
-/// What a store holds and what left it, summed over its shards.
+/// A store's size and eviction counts, summed over its shards.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct StoreStats {
-    /// The bound on [`bytes`](Self::bytes).
+    /// The limit on [`bytes`](Self::bytes).
     pub capacity_bytes: u64,
-    /// Of the main tier.
+    /// Statistics for entries that this node owns.
     pub main: TierStats,
-    /// Of the hot tier.
+    /// Statistics for hot copies and stand-in entries.
     pub hot: TierStats,
-    /// The most entries that one holding of a shard's lock touched since the store was made, or one step of a walk
-    /// without it.
+    /// The largest number of entries touched so far while a shard was locked, or in one step of a lock-free walk.
     pub touched_max: u64,
 }
 
 impl StoreStats {
-    /// Bytes of both tiers.
+    /// Returns the bytes used by both tiers.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
         self.main.bytes + self.hot.bytes
     }
 
-    /// Entries of both tiers.
+    /// Returns the number of entries in both tiers.
     #[must_use]
     pub const fn items(&self) -> u64 {
         self.main.items + self.hot.items
     }
 }
 
-/// The share of one tier.
+/// The size and eviction counts of one tier.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct TierStats {
     /// Bytes of keys, values and bookkeeping.
     pub bytes: u64,
-    /// Entries.
+    /// Number of entries.
     pub items: u64,
-    /// Entries that left, by reason.
+    /// Evicted entries, by reason.
     pub evictions: Evictions,
 }
 
-/// Why an entry left the store. An entry replaced by a newer one of its key did not leave.
+/// Why an entry was evicted. Overwriting a key does not count as an eviction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EvictionReason {
     Capacity,
@@ -52,16 +51,16 @@ pub(super) enum EvictionReason {
     Moved,
 }
 
-/// How many entries left the store, by reason.
+/// Eviction counts by reason.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Evictions {
-    /// To make room.
+    /// Entries evicted to make room.
     pub capacity: u64,
-    /// Past their `keep_until`.
+    /// Entries removed after their `keep_until` time.
     pub expired: u64,
-    /// Removed by name, by a newer write, or with all others.
+    /// Entries invalidated by key, by a newer write or in bulk.
     pub invalidated: u64,
-    /// Their slot has another owner.
+    /// Entries dropped because their slot moved to another node.
     pub moved: u64,
 }
 

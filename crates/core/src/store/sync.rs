@@ -1,5 +1,5 @@
-//! What the lock-free parts take from outside, in one place, so that their model (`tests/store_model.rs`) can put a model checker's
-//! in its stead.
+//! Synchronization primitives for the lock-free code, collected here so that `tests/store_model.rs` can substitute
+//! loom's.
 
 pub(super) use std::{
     sync::atomic::{AtomicPtr, AtomicU64, AtomicUsize, Ordering, fence},
@@ -8,8 +8,8 @@ pub(super) use std::{
 
 pub(super) use thread_local::ThreadLocal;
 
-/// Stores a value that others see before anything that the caller loads later, in the order of all that is sequentially
-/// consistent. An exchange does that faster than a store and a fence.
+/// Stores `value`, ordered before any later `SeqCst` load by this thread. A swap is faster than a store followed by a
+/// fence.
 #[inline]
 pub(super) fn announce(at: &AtomicUsize, value: usize) {
     at.swap(value, Ordering::SeqCst);

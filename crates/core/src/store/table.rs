@@ -1,12 +1,11 @@
-//! [`BucketTable`]: some hundreds of entries, found by locator and key; the index is made of tables.
+//! [`BucketTable`]: a hash table of up to a few hundred entries, the building block of the index.
 //!
-//! A bucket fills one cache line: seven pointers, and a byte of each one's locator, so that a look-up that finds its key
-//! costs two cache misses, the bucket's and the entry's, and one that doesn't usually costs one. An entry that finds its
-//! bucket full goes to the next; the bucket counts how many passed it by, so that a look-up knows where to stop (as in
-//! Facebook's F14 tables).
+//! A bucket is one cache line with seven cells, each a pointer and a one-byte hash tag. A successful lookup costs two
+//! CPU cache misses (bucket and entry), and an unsuccessful one usually costs one. When a bucket is full, entries
+//! overflow into the next. As in Facebook's F14, each bucket counts its overflows so that a lookup knows when to stop.
 //!
-//! Readers search it while it is written to. So a pointer is there before its tag, an entry never moves within a table,
-//! and the tags of a bucket change in one step. Only one at a time writes: whoever holds the shard's lock.
+//! Readers run concurrently with one writer, which holds the shard lock. To allow that, a pointer is stored before its
+//! tag, entries never move within a table, and a bucket's tags are updated atomically.
 
 #![allow(
     unsafe_code,
@@ -24,18 +23,18 @@ use super::{
 
 const CELLS_PER_BUCKET: usize = 7;
 
-/// The most buckets of a table, and entries: all that is touched when one is built anew.
+/// Maximum table size, which bounds the work of one rebuild.
 pub(super) const BUCKETS_MAX: usize = 64;
 pub(super) const ITEMS_MAX: usize = BUCKETS_MAX * CELLS_PER_BUCKET;
 
-/// How many buckets a table has: as many as fill what allocators hand out, four sizes to a doubling.
+/// Allowed bucket counts, matching allocator size classes (four per doubling).
 const BUCKET_COUNTS: [usize; 20] = [1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16, 20, 24, 28, 32, 40, 48, 56, BUCKETS_MAX];
 
-/// The byte behind the tags: how many entries passed the bucket by. At its highest value it no longer counts.
+/// The top byte of `tags` counts the entries that overflowed past the bucket. Once saturated, it never changes.
 const OVERFLOW_SHIFT: u32 = 8 * CELLS_PER_BUCKET as u32;
 const OVERFLOW_MAX: u64 = 0xff;
 
-/// A byte in each of a bucket's seven tags.
+/// The lowest bit of each of the seven tag bytes.
 const LOW_BITS: u64 = 0x0001_0101_0101_0101;
 
 #[repr(align(64))]
@@ -51,23 +50,23 @@ impl Bucket {
         Self { tags: AtomicU64::new(0), entries: std::array::from_fn(|_| AtomicPtr::new(std::ptr::null_mut())) }
     }
 
-    /// The entry at this place.
+    /// Returns the entry in a cell, if any.
     ///
     /// # Safety
     ///
-    /// `index` is below [`CELLS_PER_BUCKET`], and as long as `'a`, nothing is freed that is found.
+    /// `index` must be less than [`CELLS_PER_BUCKET`], and the entry must not be freed during `'a`.
     #[inline]
     unsafe fn entry<'a>(&self, index: usize) -> Option<EntryRef<'a>> {
-        // SAFETY: The caller has it.
+        // SAFETY: The caller guarantees that the index is in bounds.
         let cell = unsafe { self.entries.get_unchecked(index) };
-        // Sequentially consistent: see `readers.rs`.
+        // SeqCst is required for safe reclamation: see `readers.rs`.
         let entry = cell.load(Ordering::SeqCst);
-        // SAFETY: What is not null points to an entry, and the caller has the rest.
+        // SAFETY: A non-null cell points to an entry, which the caller keeps alive for `'a`.
         NonNull::new(entry).map(|entry| unsafe { EntryRef::new(entry) })
     }
 
     fn set_tags(&self, change: impl FnOnce(u64) -> u64) {
-        // Release: who finds the tag finds the pointer.
+        // Release ensures that a reader that sees a tag also sees its pointer.
         self.tags.store(change(self.tags.load(Ordering::Relaxed)), Ordering::Release);
     }
 
@@ -80,7 +79,7 @@ impl Bucket {
         self.set_tags(|tags| tags & !(0xff << (8 * index)));
         let entry = self.entries[index].load(Ordering::Relaxed);
         self.entries[index].store(std::ptr::null_mut(), Ordering::Release);
-        // SAFETY: `put` or `swap` left the bucket's reference there, and it is taken only here and there.
+        // SAFETY: The cell owned a reference from `put` or `swap`, and has just been cleared.
         NonNull::new(entry).map(|entry| unsafe { Entry::from_raw(entry) })
     }
 
@@ -90,19 +89,19 @@ impl Bucket {
     }
 }
 
-/// The places of a bucket whose tag may be this one, as the highest bit of each byte. A place above a match may be named
-/// falsely; whoever asks compares keys anyway.
+/// Returns a mask with the top bit set in each byte of `tags` that may equal `tag`. Bytes above a match can be false
+/// positives, which is harmless because callers compare keys.
 #[inline]
 const fn match_mask(tags: u64, tag: u8) -> u64 {
     let differing = tags ^ (tag as u64 * LOW_BITS);
     differing.wrapping_sub(LOW_BITS) & !differing & (LOW_BITS << 7)
 }
 
-/// Some buckets.
+/// A hash table over a borrowed slice of buckets.
 #[derive(Clone, Copy)]
 pub(super) struct BucketTable<'a>(&'a [Bucket]);
 
-/// Where an entry of a table is.
+/// The position of an entry in its table.
 #[derive(Clone, Copy)]
 pub(super) struct TablePosition {
     bucket: usize,
@@ -118,7 +117,7 @@ impl<'a> BucketTable<'a> {
         self.0.len()
     }
 
-    /// How many entries it could have.
+    /// Returns the maximum number of entries.
     pub(super) const fn capacity(self) -> usize {
         self.0.len() * CELLS_PER_BUCKET
     }
@@ -135,7 +134,7 @@ impl<'a> BucketTable<'a> {
 
     /// # Safety
     ///
-    /// As long as `'a`, nothing is freed that is found.
+    /// The table's entries must not be freed during `'a`.
     #[inline]
     pub(super) unsafe fn find(
         self,
@@ -145,14 +144,14 @@ impl<'a> BucketTable<'a> {
         let mut bucket = self.home_bucket(locator);
         let mut remaining = self.0.len();
         while remaining > 0 {
-            // SAFETY: `home_bucket` and `next` are below the number of buckets, if there are any.
+            // SAFETY: The table is not empty here, so `home_bucket` and `next` return valid indexes.
             let current = unsafe { self.0.get_unchecked(bucket) };
-            // Acquire: with the tag comes its pointer.
+            // Acquire makes each tag's pointer visible.
             let tags = current.tags.load(Ordering::Acquire);
             let mut matches = match_mask(tags, locator.tag());
             while matches != 0 {
                 let cell = (matches.trailing_zeros() / 8) as usize;
-                // SAFETY: There is no match in the highest byte; the caller has the rest.
+                // SAFETY: The top byte never matches, so the cell index is in bounds. The caller keeps entries alive.
                 if let Some(entry) = unsafe { current.entry(cell) } {
                     entry.prefetch_rest();
                     if is_match(&entry) {
@@ -170,27 +169,27 @@ impl<'a> BucketTable<'a> {
         None
     }
 
-    /// What is at this place.
+    /// Returns the entry at a position, if any.
     ///
     /// # Safety
     ///
-    /// As long as `'a`, nothing is freed that is found.
+    /// The table's entries must not be freed during `'a`.
     pub(super) unsafe fn entry_at(self, TablePosition { bucket, cell }: TablePosition) -> Option<EntryRef<'a>> {
-        // SAFETY: An `TablePosition` is made of a place; the caller has the rest.
+        // SAFETY: A position always holds a valid cell index. The caller keeps entries alive.
         unsafe { self.0.get(bucket)?.entry(cell) }
     }
 
-    /// All entries.
+    /// Iterates over all entries.
     ///
     /// # Safety
     ///
-    /// As long as `'a`, nothing is freed that is found.
+    /// The table's entries must not be freed during `'a`.
     pub(super) unsafe fn entries(self) -> impl Iterator<Item = EntryRef<'a>> {
-        // SAFETY: The caller has it.
+        // SAFETY: The cell index is in bounds. The caller keeps entries alive.
         self.0.iter().flat_map(|bucket| (0..CELLS_PER_BUCKET).filter_map(|index| unsafe { bucket.entry(index) }))
     }
 
-    /// Has the processor fetch the entries that the home bucket names for the locator.
+    /// Prefetches the entries in the home bucket whose tag matches `locator`.
     #[inline]
     pub(super) fn prefetch_entries(self, locator: Locator) {
         let Some(bucket) = self.0.get(self.home_bucket(locator)) else { return };
@@ -203,7 +202,7 @@ impl<'a> BucketTable<'a> {
         }
     }
 
-    /// Adds an entry; gives it back if there is no room in any bucket.
+    /// Adds an entry, or returns it as an error if every bucket is full.
     pub(super) fn insert(self, locator: Locator, entry: Entry) -> Result<(), Entry> {
         let home = self.home_bucket(locator);
         let mut bucket = home;
@@ -223,7 +222,7 @@ impl<'a> BucketTable<'a> {
         Ok(())
     }
 
-    /// Counts anew how many entries passed the buckets from this one up to that.
+    /// Updates the overflow count of each bucket in `from..to`, wrapping around the table.
     fn update_overflow(self, mut from: usize, to: usize, count: impl Fn(u64) -> u64) {
         while from != to {
             self.0[from].set_tags(|tags| match tags >> OVERFLOW_SHIFT {
@@ -240,44 +239,43 @@ impl<'a> BucketTable<'a> {
         entry
     }
 
-    /// Puts an entry of the same locator where another is.
+    /// Replaces an entry with one that has the same locator, and returns the old entry.
     pub(super) fn swap(self, TablePosition { bucket, cell }: TablePosition, entry: Entry) -> Option<Entry> {
         let cell = &self.0[bucket].entries[cell];
         let old = cell.load(Ordering::Relaxed);
         cell.store(entry.into_raw().as_ptr(), Ordering::Release);
-        // SAFETY: As in `take`.
+        // SAFETY: The cell owned this reference, and has just been overwritten.
         NonNull::new(old).map(|old| unsafe { Entry::from_raw(old) })
     }
 
-    /// Whether one more entry than these would make look-ups slow.
+    /// Returns true at 90% load, beyond which lookups slow down.
     pub(super) const fn is_full(self, items: usize) -> bool {
         items * 10 >= self.0.len() * CELLS_PER_BUCKET * 9
     }
 
-    /// Whether so few entries are worth smaller buckets.
+    /// Returns true if a table with `items` entries is empty enough to shrink.
     pub(super) const fn is_sparse(self, items: usize) -> bool {
         self.0.len() > 4 && items * 5 < self.0.len() * CELLS_PER_BUCKET * 2
     }
 }
 
-/// Where the search for an entry begins in so many buckets. The table was chosen by the locator's upper bits, and tags are
-/// the lowest: a multiplication lets all of them have a say.
+/// Returns the first bucket to probe. The locator's upper bits already select the table and its lowest bits the tag, so
+/// a multiplication mixes all of them.
 #[inline]
 pub(super) const fn home_bucket(locator: Locator, buckets: usize) -> usize {
     ((locator.0.wrapping_mul(0x9e37_79b1) as u64 * buckets as u64) >> 32) as usize
 }
 
-/// Buckets for more entries than these of `empty_buckets` buckets; `None` if there are no larger ones.
+/// Returns the next larger bucket count, or `None` at the maximum.
 pub(super) fn next_bucket_count(buckets: usize) -> Option<usize> {
     BUCKET_COUNTS.into_iter().find(|&size| size > buckets)
 }
 
-/// How many buckets hold so many entries with some room to spare.
+/// Returns the smallest bucket count that holds `items` entries with room to spare.
 pub(super) fn bucket_count_for(items: usize) -> usize {
     BUCKET_COUNTS.into_iter().find(|&size| items * 10 <= size * CELLS_PER_BUCKET * 8).unwrap_or(BUCKETS_MAX)
 }
 
-/// Empty buckets.
 pub(super) fn empty_buckets(count: usize) -> Box<[Bucket]> {
     std::iter::repeat_with(Bucket::empty).take(count).collect()
 }

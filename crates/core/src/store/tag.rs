@@ -1,13 +1,13 @@
-//! [`Tag`] and [`Tags`]: what groups of entries are invalidated by.
+//! [`Tag`] and [`Tags`]: labels for invalidating related entries together.
 
-/// How many different tags are told apart: 32 KiB of marks a store.
+/// Number of distinct tag hashes. Their invalidation marks take 32 KiB per store.
 pub const TAG_COUNT: u16 = 4_096;
 
-/// The most tags an entry bears: with their number they fill four words beside the entry.
+/// Maximum tags per entry, chosen so that the tags and their count fit in four words.
 pub const TAGS_MAX: usize = 15;
 
-/// A tag, hashed to one of [`TAG_COUNT`]. Two tags may share a number: what bears one then goes with the other, which
-/// costs a load and breaks no promise.
+/// A tag name hashed to one of [`TAG_COUNT`] values. Tags that collide are invalidated together, which causes extra
+/// loads but never stale reads.
 ///
 /// # Examples
 ///
@@ -21,19 +21,19 @@ pub const TAGS_MAX: usize = 15;
 pub struct Tag(u16);
 
 impl Tag {
-    /// The tag of this name, the same on every node: the lowest bits of its CRC-32 (IEEE).
+    /// Hashes a tag name using the low bits of its CRC-32 (IEEE). The result is the same on every node.
     #[must_use]
     pub fn of(name: &[u8]) -> Self {
         Self((crc32fast::hash(name) % u32::from(TAG_COUNT)) as u16)
     }
 
-    /// The tag of this number, if there is one.
+    /// Returns the tag with this number, or `None` if it is out of range.
     #[must_use]
     pub const fn new(number: u16) -> Option<Self> {
         if number < TAG_COUNT { Some(Self(number)) } else { None }
     }
 
-    /// Its number.
+    /// Returns the tag's number, which is less than [`TAG_COUNT`].
     #[must_use]
     pub const fn number(self) -> u16 {
         self.0
@@ -62,7 +62,7 @@ impl Tags {
     /// No tags.
     pub const NONE: Self = Self { len: 0, tags: [Tag(0); TAGS_MAX] };
 
-    /// Adds one; false, and nothing changed, if there are [`TAGS_MAX`] already.
+    /// Adds a tag. Returns false without adding it if there are already [`TAGS_MAX`].
     pub fn push(&mut self, tag: Tag) -> bool {
         let Some(free) = self.tags.get_mut(usize::from(self.len)) else { return false };
         *free = tag;
@@ -70,19 +70,19 @@ impl Tags {
         true
     }
 
-    /// Whether there are none.
+    /// Returns true if there are no tags.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The tags.
+    /// Iterates over the tags in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = Tag> + '_ {
         self.tags[..usize::from(self.len)].iter().copied()
     }
 }
 
-/// Takes the first [`TAGS_MAX`] of them.
+/// Collects the first [`TAGS_MAX`] tags and ignores the rest.
 impl FromIterator<Tag> for Tags {
     fn from_iter<I: IntoIterator<Item = Tag>>(tags: I) -> Self {
         let mut all = Self::NONE;

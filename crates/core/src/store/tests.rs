@@ -1,4 +1,4 @@
-//! The store's promises one by one; against a naive model it is held in `reference.rs`.
+//! Unit tests for the store. `reference.rs` also checks it against a naive model.
 
 mod capacity;
 mod index;
@@ -8,10 +8,10 @@ use std::{collections::HashMap, sync::atomic::AtomicU64, sync::atomic::Ordering}
 
 use super::*;
 
-/// Entries of the same sizes cost the same.
+/// A fixed key length, so that equal-sized values have equal cost.
 const KEY_LEN: usize = 8;
 
-/// Miri takes a thousand times longer.
+/// Shrinks the tests under Miri, which is about a thousand times slower.
 const SCALE: u64 = if cfg!(miri) { 20 } else { 1 };
 
 fn slot(number: u16) -> Slot {
@@ -49,19 +49,19 @@ fn store(capacity_bytes: u64, policy: Policy) -> MemoryStore {
     MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: Some(1), hash_seed: 3 })
 }
 
-/// What the shards may hold, and what is left for them to take. Always the capacity: no room is lost, and none made up.
+/// Returns the sum of the shard limits and the pool, which must equal the capacity.
 fn accounted_capacity(store: &MemoryStore) -> u64 {
     (0..store.shards.len()).map(|number| store.lock(number).limit()).sum::<u64>() + store.budget.pool()
 }
 
-/// What an entry of this value's length costs, alone in a store.
+/// Returns the cost of one entry with a value of `value_len` bytes.
 fn cost(value_len: usize) -> u64 {
     let store = store(1 << 20, Policy::Lru);
     let _ = store.insert(&key(0), value(value_len), meta());
     store.stats().bytes()
 }
 
-/// What a look-up should find.
+/// The contents of a hit, in a form that tests can construct and compare.
 #[derive(Clone, PartialEq, Debug)]
 struct HitContents {
     value: Option<Value>,
@@ -84,7 +84,7 @@ fn oversized_value_removes_only_its_own_keys_entry() {
         assert!(store.peek(&key(3), at(0)).is_none());
         assert_eq!(store.insert_newer(&key(4), value(64 << 10), newer, at(0)), ConditionalInsert::TooLarge);
         assert!(store.peek(&key(4), at(0)).is_none());
-        // Whoever puts it is told, and keeps what there is.
+        // `insert_if` reports the failure and keeps the old entry.
         assert_eq!(store.insert_if(&key(5), value(64 << 10), meta(), at(0), |_| true), ConditionalInsert::TooLarge);
         assert_eq!(store.stats().items(), 18);
         assert_eq!(store.stats().main.evictions.capacity, 0);
@@ -168,7 +168,7 @@ fn drop_slots_works_in_bounded_steps() {
     assert!(store.stats().touched_max <= TOUCHED_BOUND as u64);
 }
 
-/// The shard is made for a small capacity, so that its index has to grow all the way, and shrink again.
+/// Starts with a small capacity, so that the index must grow fully and then shrink again.
 #[test]
 fn no_operation_exceeds_touched_bound() {
     const ITEMS: u64 = 100_000 / SCALE;
@@ -306,7 +306,7 @@ fn value_larger_than_a_shard_evicts_a_little_from_every_shard() {
         assert!(store.peek(b"large", at(0)).is_some());
         assert!(after.bytes() <= CAPACITY && after.bytes() > CAPACITY * 9 / 10, "{after:?}");
         assert!(after.items() > before.items() / 2, "most of the small ones stay");
-        // Once it is gone, the others get their shares back.
+        // Removing the large value returns its capacity to the other shards.
         assert!(store.remove(b"large").is_some());
         fill(20_000);
         assert!(store.stats().bytes() > CAPACITY * 9 / 10, "{:?}", store.stats());
@@ -347,7 +347,7 @@ fn hottest_visits_each_matching_entry_once_in_heat_order() {
         while store.hottest(&mut from, 100, at(0), |slot| slot.number() == 0, |key, _| visited.push(key.to_vec())) {}
         let numbers: Vec<u64> = visited.iter().map(|key| u64::from_be_bytes(key[..].try_into().unwrap())).collect();
         let last_hot = numbers.iter().rposition(|number| number % 20 == 0).unwrap();
-        // Under LRU, degrees are quarters of the queue.
+        // Under LRU, each heat level covers a quarter of the queue.
         assert!(
             last_hot < if policy == Policy::Lru { ITEMS / 5 } else { ITEMS / 20 } as usize,
             "{policy:?}: {last_hot}"
@@ -361,7 +361,7 @@ fn hottest_visits_each_matching_entry_once_in_heat_order() {
 #[test]
 fn an_entry_read_twice_stays_while_others_pass_through_the_small_queue() {
     let store = store(200 * cost(100), Policy::S3Fifo);
-    // Full, so that newcomers push others out.
+    // Fill the store so that further inserts evict.
     (1_000..1_200).for_each(|number| _ = store.insert(&key(number), value(100), meta()));
     let _ = store.insert(&key(1), value(100), meta());
     for _ in 0..2 {
@@ -372,7 +372,7 @@ fn an_entry_read_twice_stays_while_others_pass_through_the_small_queue() {
     assert!(store.peek(&key(2_000), at(0)).is_none());
 }
 
-/// More entries than many chunks of a queue hold, so that chunks become sparse and are merged.
+/// Uses enough entries to span many queue chunks, so that sparse chunks get merged.
 #[test]
 fn lru_order_survives_chunk_merges() {
     const HELD: u64 = 2_000 / SCALE;
@@ -380,7 +380,7 @@ fn lru_order_survives_chunk_merges() {
     let mut random = fastrand::Rng::with_seed(11);
     let mut used_at: HashMap<u64, u64> = HashMap::new();
     for step in 0..40_000 / SCALE {
-        // Most uses are of a few, which leave holes all over the queue.
+        // Most accesses go to a few keys, which leaves holes throughout the queue.
         let number = if random.u8(0..4) == 0 { random.u64(0..2 * HELD) } else { random.u64(0..HELD / 4) };
         if store.get(&key(number), at(0)).is_none() {
             let _ = store.insert(&key(number), value(100), meta());
@@ -402,7 +402,7 @@ fn default_policy_resists_scans_better_than_lru() {
         let mut random = fastrand::Rng::with_seed(12);
         let mut hits = 0;
         for step in 0..60_000 / SCALE {
-            // Every other half a thousand keys are a scan; the rest favours the low ones.
+            // Alternate between a scan and accesses skewed towards low keys.
             let scanned = (step / (HELD / 2)).is_multiple_of(2);
             let number = if scanned { 1_000_000 + step } else { random.u64(0..HELD * 2).min(random.u64(0..HELD * 2)) };
             if store.get(&key(number), at(0)).is_some() {

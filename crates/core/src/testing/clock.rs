@@ -1,4 +1,4 @@
-//! [`TokioClock`]: clocks that follow tokio's time, which a test can pause and advance.
+//! [`TokioClock`]: a clock driven by tokio's time, which tests can pause and advance.
 
 use std::time::Duration;
 
@@ -6,17 +6,17 @@ use tokio::time::Instant;
 
 use crate::{Clock, Moment};
 
-/// Where a [`TokioClock`] begins: some time in 2025, so that versions look like versions.
+/// The initial wall time of a [`TokioClock`]. It is in 2025 so that versions have realistic values.
 const WALL_START_MS: u64 = 1_750_000_000_000;
 
-/// Both clocks, from tokio's time.
+/// A [`Clock`] whose monotonic time and wall time both follow tokio's time.
 #[derive(Clone, Copy, Debug)]
 pub struct TokioClock {
     start: Instant,
 }
 
 impl TokioClock {
-    /// A clock that starts now.
+    /// Creates a clock that starts at tokio's current time.
     #[must_use]
     pub fn new() -> Self {
         Self { start: Instant::now() }
@@ -35,7 +35,7 @@ impl Default for TokioClock {
 
 impl Clock for TokioClock {
     fn now(&self) -> Moment {
-        // An hour after the clock's start, so that tests can look back.
+        // Start at one hour so that tests can express times in the past.
         Moment::from_nanos(0) + Duration::from_secs(3600) + self.elapsed()
     }
 

@@ -1,4 +1,4 @@
-//! [`FakeLocks`]: locks in memory, that tests can take away.
+//! [`FakeLocks`]: an in-memory lock service with fault injection.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -19,19 +19,19 @@ use crate::{
     lock::{Acquired, Grant, Hold, LockName, LockRequest, LockService, LockToken},
 };
 
-/// What is the matter with a [`FakeLocks`].
+/// A fault that [`FakeLocks`] can simulate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum LockServiceFault {
-    /// It answers at once.
+    /// The service works normally.
     #[default]
     None,
-    /// It answers that it is away.
+    /// Every request fails immediately.
     Unavailable,
-    /// It gives no answer, and does nothing.
+    /// Every request hangs until the fault is cleared.
     Unresponsive,
 }
 
-/// A lock service in memory. Clones are the same service; waiters are served in order of arrival.
+/// An in-memory lock service that serves waiters in FIFO order. Clones share state.
 ///
 /// ```
 /// use larder_core::{lock::Locks, testing::{clock::TokioClock, fake_locks::FakeLocks}};
@@ -49,7 +49,7 @@ pub struct FakeLocks(Arc<FakeLockServer>);
 struct FakeLockServer {
     clock: Arc<dyn Clock>,
     fault: watch::Sender<LockServiceFault>,
-    /// Counts what may let a waiter go on.
+    /// Incremented on every change that may unblock a waiter.
     changes: watch::Sender<u64>,
     table: Mutex<FakeLockTable>,
 }
@@ -65,7 +65,7 @@ struct FakeLockTable {
 #[derive(Default)]
 struct FakeLock {
     holder: Option<FakeLockHolder>,
-    /// Tickets of who waits, the first first.
+    /// The waiters' tickets, in arrival order.
     queue: VecDeque<u64>,
     note: Bytes,
 }
@@ -77,7 +77,7 @@ struct FakeLockHolder {
 }
 
 impl FakeLocks {
-    /// A service that counts on this clock.
+    /// Creates a service that measures TTLs with `clock`.
     pub fn new(clock: impl Clock) -> Self {
         Self(Arc::new(FakeLockServer {
             clock: Arc::new(clock),
@@ -87,12 +87,12 @@ impl FakeLocks {
         }))
     }
 
-    /// What is the matter from now on.
+    /// Sets the fault to simulate from now on.
     pub fn set_fault(&self, fault: LockServiceFault) {
         self.0.fault.send_replace(fault);
     }
 
-    /// Frees a lock as an operator would, without its holder.
+    /// Forcibly releases a lock, as an operator might.
     pub fn revoke(&self, name: &LockName) {
         if let Some(lock) = self.0.table.lock().locks.get_mut(name) {
             lock.holder = None;
@@ -100,20 +100,20 @@ impl FakeLocks {
         self.0.notify_change();
     }
 
-    /// How many renewals there were.
+    /// Returns the number of renewal requests handled.
     #[must_use]
     pub fn renewals(&self) -> u64 {
         self.0.table.lock().renewals
     }
 
-    /// Waits until so many wait for locks, or more.
+    /// Waits until at least `count` waiters are queued across all locks.
     pub async fn wait_for_waiters(&self, count: usize) {
         let mut changes = self.0.changes.subscribe();
         let waiting = || self.0.table.lock().locks.values().map(|lock| lock.queue.len()).sum::<usize>();
         while waiting() < count && changes.changed().await.is_ok() {}
     }
 
-    /// How many locks are held, or waited for.
+    /// Returns the number of locks that are held or have waiters.
     #[must_use]
     pub fn in_use(&self) -> usize {
         let now = self.0.clock.now();
@@ -140,7 +140,7 @@ impl FakeLockServer {
 
     async fn apply_fault(&self) -> Result<(), Error> {
         let mut fault = self.fault.subscribe();
-        // The sender is here.
+        // Cannot fail, because `self` owns the sender.
         let _cleared = fault.wait_for(|fault| *fault != LockServiceFault::Unresponsive).await;
         match *self.fault.borrow() {
             LockServiceFault::Unavailable => {
@@ -172,7 +172,8 @@ impl FakeLockServer {
         }
     }
 
-    /// Takes the lock if it is this one's turn, or tells when to look again if nothing changes.
+    /// Grants the lock if it is free and `ticket` is first in the queue. Otherwise returns how long to wait before
+    /// retrying.
     fn try_grant(&self, request: &LockRequest, ticket: u64) -> Result<Grant, Duration> {
         let now = self.clock.now();
         let mut table = self.table.lock();
@@ -196,7 +197,7 @@ impl FakeLockServer {
     }
 }
 
-/// A place in a queue, given up when this is dropped.
+/// A waiter's position in a lock's queue. Leaves the queue on drop.
 struct FakeQueueGuard<'a> {
     shared: &'a FakeLockServer,
     name: &'a LockName,
@@ -268,7 +269,7 @@ impl LockService for FakeLocks {
                 self.0.table.lock().locks.get(name).is_some_and(|lock| lock.is_held_with(token, now))
             };
             while is_held() {
-                // The sender is here.
+                // Cannot fail, because `self` owns the sender.
                 let _changed = changes.changed().await;
             }
         })

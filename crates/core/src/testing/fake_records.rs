@@ -1,4 +1,4 @@
-//! [`FakeRecords`]: records of writes in memory, which tests hold up, fail and flush by hand.
+//! [`FakeRecords`]: an in-memory write-behind journal that tests can stall, fail and flush manually.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,16 +21,16 @@ use crate::{
     version::HybridTime,
 };
 
-/// Records and marks of one answer: few, so that tests see several.
+/// Records or flush marks per page. Kept small so that tests exercise paging.
 const PAGE_LEN: usize = 3;
 
-/// What a record counts beside its value, in bytes.
+/// Bytes charged per record in addition to its value.
 const OVERHEAD: u64 = 100;
 
-/// How long the origin may take for a change.
+/// Timeout for one write to the origin.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A disk in memory that keeps records, and who flushes them, which is the test. Clones are the same.
+/// An in-memory journal that flushes only when asked to. Clones share state.
 ///
 /// ```
 /// use larder_core::{Change, Key, Version, behind::{Place, Record, Records}, testing::fake_records::FakeRecords};
@@ -57,10 +57,10 @@ struct FakeJournalDisk {
     members: Option<Vec<Arc<str>>>,
 }
 
-/// A group, and where its records go.
+/// A group and the origin that its records are flushed to.
 type FlushTarget = (Group, Arc<dyn Store>);
 
-/// What ends with the process.
+/// State that is lost on restart.
 #[derive(Default)]
 struct VolatileState {
     groups: Mutex<BTreeMap<Arc<str>, FlushTarget>>,
@@ -73,34 +73,35 @@ struct VolatileState {
 }
 
 impl FakeRecords {
-    /// An empty disk.
+    /// Creates an empty journal.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The same disk, for the next run of its node.
+    /// Simulates a restart: returns a journal with the same disk and fresh in-memory state.
     #[must_use]
     pub fn restarted(&self) -> Self {
         Self { disk: self.disk.clone(), volatile: Arc::default() }
     }
 
-    /// What is appended from now on is refused like this, until it is `None` again.
+    /// Makes appends fail with the given error, or succeed again if it is `None`.
     pub fn reject_appends(&self, error: Option<Error>) {
         *self.volatile.append_error.lock() = error;
     }
 
-    /// The disk fails for good.
+    /// Makes all disk operations fail until the next restart.
     pub fn fail(&self, error: Error) {
         *self.volatile.failure.lock() = Some(error);
     }
 
-    /// What is appended from now on waits, until this is called with `false`.
+    /// Blocks appends until this is called again with `false`.
     pub fn hold_appends(&self, held: bool) {
         self.volatile.held.send_replace(held);
     }
 
-    /// The next discard is done, but its answer waits until the sender is dropped. An error that is sent becomes the answer.
+    /// Lets the next discard take effect but delays its result until the returned sender is dropped. Sending an error
+    /// makes the discard return that error.
     #[must_use]
     pub fn hold_next_discard(&self) -> oneshot::Sender<Error> {
         let (sender, receiver) = oneshot::channel();
@@ -108,33 +109,33 @@ impl FakeRecords {
         sender
     }
 
-    /// How many appends have begun.
+    /// Returns the number of appends started.
     #[must_use]
     pub fn appends(&self) -> usize {
         *self.volatile.appends.borrow()
     }
 
-    /// Waits until so many appends have begun.
+    /// Waits until `count` appends have started.
     pub async fn wait_for_appends(&self, count: usize) {
         let mut started = self.volatile.appends.subscribe();
-        // The sender lives as long as this does.
+        // Cannot fail, because `self` owns the sender.
         let _seen = started.wait_for(|started| *started >= count).await;
     }
 
-    /// All records, by place and version.
+    /// Returns all records, sorted by ID.
     #[must_use]
     pub fn all_records(&self) -> Vec<Record> {
         self.disk.lock().records.values().cloned().collect()
     }
 
-    /// The mark of a key.
+    /// Returns the version of a key's flush mark.
     #[must_use]
     pub fn flush_mark(&self, group: &str, key: &str) -> Option<Version> {
         let record_key = RecordKey::new(group, Key::new(key.to_owned()).ok()?);
         self.disk.lock().marks.get(&record_key).map(|mark| mark.version)
     }
 
-    /// All marks are forgotten, as after a long time.
+    /// Expires all flush marks and raises the horizon past them.
     pub fn forget_marks(&self) {
         let mut disk = self.disk.lock();
         for (record_key, mark) in std::mem::take(&mut disk.marks) {
@@ -142,23 +143,23 @@ impl FakeRecords {
         }
     }
 
-    /// What was given up, and why.
+    /// Returns the dead letters and the reason for each.
     #[must_use]
     pub fn dead_letters(&self) -> Vec<(Record, Arc<str>)> {
         self.disk.lock().dead_letters.clone()
     }
 
-    /// Nothing that was recorded so far is flushed by this run.
+    /// Clears the flush queue. The records stay on disk.
     pub fn clear_flush_queue(&self) {
         self.volatile.to_flush.lock().clear();
     }
 
-    /// Brings the newest record of each key that is to be flushed to its origin, one after the other, and takes down what became of it.
-    /// Gives back how many the origin took.
+    /// Writes the newest record of each queued key to its origin, one at a time, and persists the outcomes. Returns how
+    /// many the origin accepted.
     ///
     /// # Errors
     ///
-    /// If what became of one could not be taken down.
+    /// Fails if an outcome cannot be persisted.
     pub async fn flush(&self) -> Result<usize, Error> {
         let record_keys: Vec<RecordKey> = self.volatile.to_flush.lock().iter().cloned().collect();
         let mut flushed = 0;
@@ -204,7 +205,7 @@ impl FakeRecords {
     fn append_all(&self, records: Vec<Record>, may_be_old: bool) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
         Box::pin(async move {
             self.volatile.appends.send_modify(|started| *started += 1);
-            // The sender is this one's.
+            // Cannot fail, because `self` owns the sender.
             drop(self.volatile.held.subscribe().wait_for(|held| !held).await);
             let error = self.volatile.append_error.lock().clone();
             if let Some(error) = error {

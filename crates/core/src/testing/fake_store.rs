@@ -1,4 +1,4 @@
-//! [`FakeStore`]: an origin in memory that takes writes, and that tests can make refuse, break off or hang.
+//! [`FakeStore`]: a writable in-memory origin with per-key fault injection.
 
 use std::{collections::HashMap, future::pending, sync::Arc};
 
@@ -9,20 +9,20 @@ use crate::{
     Change, Error, ErrorKind, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value, Version,
 };
 
-/// What the origin does with those who put a key.
+/// A fault that [`FakeStore`] can simulate for puts of one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PutFault {
-    /// Refuses.
+    /// Rejects the put permanently.
     Reject,
-    /// Makes the change, and breaks off before it says so.
+    /// Applies the put, then disconnects before responding.
     Disconnect,
-    /// Never answers, and changes nothing.
+    /// Never responds and changes nothing.
     Hang,
-    /// It takes nothing for now, and nothing changes.
+    /// Fails with a temporary error and changes nothing.
     Full,
 }
 
-/// An origin in memory that fences if it is told to. Clones are the same origin.
+/// A writable in-memory origin with optional fencing. Clones share state.
 ///
 /// ```
 /// use larder_core::{Store, testing::{fake_store::FakeStore, store::put}};
@@ -42,21 +42,21 @@ pub struct FakeStore(Arc<FakeStoreState>);
 struct FakeStoreState {
     batch_len_max: usize,
     fences: bool,
-    /// The last change of each key; nothing where it was a deletion.
+    /// The latest version and value of each key. A deleted key has the value `None`.
     rows: Mutex<HashMap<Key, (Version, Option<Value>)>>,
     faults: Mutex<HashMap<Key, PutFault>>,
-    /// All changes that were made, in their order.
+    /// All applied updates, in order.
     applied: Mutex<Vec<(Key, Version)>>,
 }
 
 impl FakeStore {
-    /// An origin that takes batches of up to this many changes, in whatever order they come.
+    /// Creates an origin that accepts batches of up to `batch_len_max` updates and ignores their versions.
     #[must_use]
     pub fn new(batch_len_max: usize) -> Self {
         Self::build(batch_len_max, false)
     }
 
-    /// The same, for one that takes nothing older than what it has.
+    /// Like [`new`](Self::new), but the origin rejects updates older than the stored version.
     #[must_use]
     pub fn fencing(batch_len_max: usize) -> Self {
         Self::build(batch_len_max, true)
@@ -67,7 +67,7 @@ impl FakeStore {
         Self(Arc::new(FakeStoreState { batch_len_max, fences, rows, faults, applied }))
     }
 
-    /// Changes what becomes of those who put `key` from now on; `None`: what they ask for.
+    /// Sets or clears the fault for puts of `key`.
     pub fn set_fault(&self, key: &Key, fault: Option<PutFault>) {
         let mut faults = self.0.faults.lock();
         match fault {
@@ -76,13 +76,13 @@ impl FakeStore {
         };
     }
 
-    /// What it holds under `key`.
+    /// Returns the value stored under `key`.
     #[must_use]
     pub fn value(&self, key: &Key) -> Option<Value> {
         self.0.rows.lock().get(key).and_then(|(_, value)| value.clone())
     }
 
-    /// The versions of the changes of `key` that were made, in the order in which they were.
+    /// Returns the versions of the updates applied to `key`, in the order they were applied.
     #[must_use]
     pub fn applied_versions(&self, key: &Key) -> Vec<Version> {
         self.0.applied.lock().iter().filter(|(applied, _)| applied == key).map(|(_, version)| *version).collect()

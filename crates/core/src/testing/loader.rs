@@ -1,8 +1,7 @@
-//! What every [`Loader`] of an origin must do, as one suite.
+//! Contract tests that every origin's [`Loader`] must pass.
 //!
-//! [`loader_contract!`](crate::loader_contract) turns each behaviour below into a test of its own. The suite knows an
-//! origin only through its [`LoaderFixture`], and asks nothing that only some origins can do: those behaviours are tested
-//! beside the origin.
+//! [`loader_contract!`](crate::loader_contract) generates one test per function. The tests control the origin only
+//! through [`LoaderFixture`]. Behaviour specific to one origin is tested with that origin.
 
 use std::{pin::pin, time::Duration};
 
@@ -11,40 +10,41 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{Error, Found, KEY_LEN_MAX, Key, LoadError, LoadRequest, Loaded, Loader, Value};
 
-/// The limit that the suite's requests set, in bytes: above every buffer that an origin may read at once.
+/// The value size limit in test requests, in bytes. Larger than any origin's read buffer.
 pub const VALUE_LEN_MAX: usize = 256 * 1024;
 
-/// How long a load may take that should be answered; long, because a busy machine must not fail a test.
+/// Timeout for requests that should complete. Generous, so that tests pass on a busy machine.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// After how long a load of a key that hangs is given up, as a flight does at its deadline.
+/// How long a hanging request runs before the test cancels it.
 pub(super) const CANCEL_AFTER: Duration = Duration::from_millis(50);
 
-/// Hanging loads that run beside one that is answered; fewer than any origin's threads or connections.
+/// Number of hanging requests run alongside a normal one. Smaller than any origin's thread or connection pool.
 pub(super) const HANGING_COUNT: usize = 4;
 
-/// Hanging loads that are given up one after another's start; more than any origin's threads or connections.
+/// Number of hanging requests to cancel. Larger than any origin's thread or connection pool.
 pub(super) const CANCELLED_COUNT: usize = 100;
 
-/// How the suite arranges what an origin holds, from outside of its [`Loader`].
+/// Lets the tests set up an origin's data and faults without going through its [`Loader`].
 pub trait LoaderFixture {
-    /// The loader under test.
+    /// Returns the loader under test.
     fn loader(&self) -> &dyn Loader;
 
-    /// Makes the origin hold this value; `false` if it has no way to hold such a key.
+    /// Stores a value at the origin. Returns false if the origin cannot represent this key.
     fn put(&self, key: &Key, value: &[u8]) -> bool;
 
-    /// Makes the origin never answer for `key`; `false` if it has no way to.
+    /// Makes loads of `key` hang. Returns false if unsupported.
     fn hang(&self, key: &Key) -> bool;
 
-    /// Makes the origin fail for `key`, with [`SECRET`] in what it says if it says anything; `false` if it has no way to.
+    /// Makes loads of `key` fail, with [`SECRET`] in the origin's error text if it has one. Returns false if
+    /// unsupported.
     fn fail(&self, key: &Key) -> bool;
 }
 
-/// What must not get into an error's text: it stands for what an origin's own error page may hold.
+/// Represents sensitive text in an origin's error response. It must never appear in Larder's errors.
 pub const SECRET: &str = "hunter2";
 
-/// Keys that something on their way may take apart, change or take for each other.
+/// Returns keys that URL, path or SQL handling could split, alter or confuse with each other.
 #[must_use]
 pub fn edge_case_keys() -> Vec<Key> {
     const TEXTS: &[&str] = &[
@@ -146,12 +146,12 @@ pub fn edge_case_keys() -> Vec<Key> {
         .collect()
 }
 
-/// A key that never hides what is wrong with it.
+/// Creates a key, panicking if it is invalid.
 pub(super) fn key(bytes: impl AsRef<[u8]>) -> Key {
     Key::copy_from(bytes.as_ref()).expect("the suite's keys are keys")
 }
 
-/// A request as a flight makes it.
+/// Returns a load request for `key` with the suite's default limits.
 #[must_use]
 pub fn request(key: &Key) -> LoadRequest {
     LoadRequest {
@@ -167,7 +167,7 @@ async fn load(origin: &impl LoaderFixture, request: LoadRequest) -> Result<Loade
     timeout_at(deadline, origin.loader().load(request)).await.expect("the load was not answered")
 }
 
-/// Loads `key` and expects no failure.
+/// Loads `key`, panicking on error.
 async fn must_load(origin: &impl LoaderFixture, key: &Key) -> Found {
     load(origin, request(key)).await.unwrap_or_else(|error| panic!("{key:?}: {error}")).found
 }
@@ -183,12 +183,12 @@ fn is_too_large(error: &LoadError) -> bool {
     error.downcast_ref::<Error>().is_some_and(Error::is_too_large)
 }
 
-/// A key that the origin doesn't hold is an answer and no failure.
+/// A missing key is reported as not found rather than as an error.
 pub async fn missing_key_is_not_found(origin: &impl LoaderFixture) {
     assert_eq!(must_load(origin, &key("missing")).await, Found::Nothing);
 }
 
-/// Values of all sizes come back byte for byte, the empty one too.
+/// Values of all sizes, including empty ones, are loaded byte for byte.
 pub async fn values_are_loaded_unchanged(origin: &impl LoaderFixture) {
     for len in [0, 1, 255, 4096, 70_000, VALUE_LEN_MAX] {
         let value: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
@@ -198,7 +198,7 @@ pub async fn values_are_loaded_unchanged(origin: &impl LoaderFixture) {
     }
 }
 
-/// A value that shared its buffer with others would keep all of it in memory for as long as it is cached.
+/// A value must not be a slice of a larger buffer, because caching it would keep the whole buffer alive.
 pub async fn value_owns_an_exactly_sized_buffer(origin: &impl LoaderFixture) {
     for len in [10, 1_000, 100_000] {
         let key = key(format!("own-{len}"));
@@ -209,7 +209,7 @@ pub async fn value_owns_an_exactly_sized_buffer(origin: &impl LoaderFixture) {
     }
 }
 
-/// What the origin holds now counts, not what it held before.
+/// A load returns the origin's current value.
 pub async fn a_changed_value_is_seen(origin: &impl LoaderFixture) {
     let key = key("changed");
     for value in ["first", "second", "third"] {
@@ -218,7 +218,7 @@ pub async fn a_changed_value_is_seen(origin: &impl LoaderFixture) {
     }
 }
 
-/// One byte over the limit is too large, and harms no later load.
+/// A value even one byte over the limit is rejected, and later loads still work.
 pub async fn a_value_over_the_limit_is_too_large(origin: &impl LoaderFixture) {
     let (huge, small) = (key("huge"), key("small"));
     for len in [VALUE_LEN_MAX + 1, VALUE_LEN_MAX * 20] {
@@ -230,8 +230,7 @@ pub async fn a_value_over_the_limit_is_too_large(origin: &impl LoaderFixture) {
     assert_eq!(bytes(&must_load(origin, &small).await), Some(&b"small"[..]));
 }
 
-/// Whatever its bytes, a key finds what is held under it, and never what is held under another. One that the origin
-/// can't hold is nothing.
+/// Keys with unusual bytes never alias each other. A key that the origin cannot represent is not found.
 pub async fn edge_case_keys_stay_distinct(origin: &impl LoaderFixture) {
     let keys = edge_case_keys();
     let stored: Vec<bool> = keys.iter().map(|key| origin.put(key, key.as_bytes())).collect();
@@ -242,7 +241,7 @@ pub async fn edge_case_keys_stay_distinct(origin: &impl LoaderFixture) {
     }
 }
 
-/// A failure is told without the origin's own words, and harms no other key.
+/// A load error omits the origin's error text and does not affect other keys.
 pub async fn errors_do_not_leak_origin_secrets(origin: &impl LoaderFixture) {
     let (failing, working) = (key("failing"), key("working"));
     if !origin.fail(&failing) {
@@ -257,7 +256,7 @@ pub async fn errors_do_not_leak_origin_secrets(origin: &impl LoaderFixture) {
     }
 }
 
-/// A key that hangs keeps no other key waiting.
+/// Other keys can be loaded while loads of one key hang.
 pub async fn hanging_load_does_not_block_other_keys(origin: &impl LoaderFixture) {
     let (hanging, working) = (key("hanging"), key("working"));
     if !origin.hang(&hanging) {
@@ -273,7 +272,7 @@ pub async fn hanging_load_does_not_block_other_keys(origin: &impl LoaderFixture)
     assert_eq!(bytes(&result), Some(&b"works"[..]));
 }
 
-/// A load that is given up holds no thread and no connection: however many were, the next one is answered.
+/// Cancelled loads release their threads and connections, so they cannot exhaust a pool.
 pub async fn cancelled_loads_release_their_resources(origin: &impl LoaderFixture) {
     let (hanging, working) = (key("hanging"), key("working"));
     if !origin.hang(&hanging) {
@@ -287,7 +286,7 @@ pub async fn cancelled_loads_release_their_resources(origin: &impl LoaderFixture
     assert_eq!(bytes(&must_load(origin, &working).await), Some(&b"works"[..]));
 }
 
-/// A load that knows what an earlier one brought may hear that nothing changed, but only if nothing did.
+/// Revalidation may report "unchanged" only if the previous value is still current.
 pub async fn revalidation_detects_changed_values(origin: &impl LoaderFixture) {
     let key = key("revalidated");
     let revalidate = async |previous: &Value| {
@@ -307,7 +306,7 @@ pub async fn revalidation_detects_changed_values(origin: &impl LoaderFixture) {
     assert_eq!(bytes(&revalidate(&first).await), Some(&b"other"[..]));
 }
 
-/// A batch answers each key as a load of its own would, in its place.
+/// A batch returns the same results as individual loads, in request order.
 pub async fn batch_matches_individual_loads(origin: &impl LoaderFixture) {
     let huge = key("huge");
     assert!(origin.put(&huge, &vec![b'h'; VALUE_LEN_MAX + 1]));
@@ -332,10 +331,13 @@ pub async fn batch_matches_individual_loads(origin: &impl LoaderFixture) {
     }
 }
 
-/// Makes a module of tests, one for each behaviour of [`testing::loader`](crate::testing::loader); `$arrange` makes the
-/// [`LoaderFixture`](crate::testing::loader::LoaderFixture) of one test. It needs `tokio` with `macros` and `rt`.
+/// Generates a module that runs the [loader contract tests](crate::testing::loader).
 ///
-/// With `needs $program` before the rest, only where [`needs`](crate::testing::needs::needs) says that the program is there.
+/// `$arrange` creates each test's [`LoaderFixture`](crate::testing::loader::LoaderFixture). Requires tokio's `macros`
+/// and `rt` features.
+///
+/// With a leading `needs $program`, the tests are skipped if [`needs`](crate::testing::needs::needs) reports that
+/// program as missing.
 #[macro_export]
 macro_rules! loader_contract {
     ($name:ident, $arrange:expr) => {

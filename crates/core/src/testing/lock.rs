@@ -1,8 +1,7 @@
-//! What every [`LockService`] must do, as one suite.
+//! Contract tests that every [`LockService`] must pass.
 //!
-//! [`lock_contract!`](crate::lock_contract) turns each behaviour below into a test of its own. Time passes as the implementation
-//! has it, for real with real servers: a behaviour waits for a ttl where that is what it is about, and otherwise takes ttls that
-//! are longer than it runs, so that nothing comes of their end.
+//! [`lock_contract!`](crate::lock_contract) generates one test per function. Against real servers the tests run in real
+//! time. Only tests of expiry wait for a TTL; the rest use TTLs longer than the test.
 
 use std::{
     future::Future,
@@ -27,33 +26,33 @@ use crate::{
     },
 };
 
-/// How long anything may take that takes milliseconds; long, because a busy machine must not fail a test, and shorter than
-/// [`LOCK_TTL_MAX`], so that what waits for the end of such a ttl fails.
+/// Timeout for operations that should take milliseconds. Generous for busy machines, but shorter than [`LOCK_TTL_MAX`]
+/// so that waiting for a lock to expire fails the test.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How many take turns in the test of turns, and how many each has.
+/// Number of clients in the contention test, and acquisitions per client.
 const CONTENDER_COUNT: u64 = 5;
 const ROUND_COUNT: u64 = 6;
 
-/// How often a machine may stand still for longer than a ttl in the test of renewals.
+/// Maximum attempts of the renewal test, which restarts if the machine stalls for longer than a TTL.
 const STALLS_MAX: usize = 5;
 
-/// After how long waiters give up, in milliseconds: at each step of what a service does.
+/// Delays before cancelling a waiter, in milliseconds, spread out to hit each phase of an acquisition.
 const CANCEL_DELAYS_MS: [u64; 8] = [0, 1, 2, 4, 8, 16, 50, 150];
 
-/// What the suite is run over: the lock service of a cluster that nobody else uses.
+/// A lock service under test. It must not be shared with other tests.
 pub trait LockBackend {
-    /// The service, as one more node has it.
+    /// Returns a new client of the service, acting as another node.
     fn service(&self) -> Arc<dyn LockService>;
 
-    /// The clock that it counts on.
+    /// Returns the clock that the service uses.
     fn clock(&self) -> Arc<dyn Clock>;
 
-    /// A ttl that is granted as it is asked for, and as short as a busy machine allows.
+    /// Returns the shortest TTL that the service grants without rounding and that is reliable on a busy machine.
     fn ttl(&self) -> Duration;
 
-    /// The longest from the last renewal of a holder that vanished until another has its lock of [`ttl`](Self::ttl), with room for
-    /// a busy machine.
+    /// Returns the maximum time from a crashed holder's last renewal until a lock with [`ttl`](Self::ttl) is granted
+    /// again, including slack for a busy machine.
     fn expiry_time_max(&self) -> Duration;
 }
 
@@ -69,7 +68,7 @@ async fn with_timeout<F: Future>(operation: &str, future: F) -> F::Output {
     timeout(OPERATION_TIMEOUT, future).await.unwrap_or_else(|_| panic!("{operation} does not end in time"))
 }
 
-/// Asks without waiting, until the service has said what is true: one that has just been started may be away.
+/// Tries to acquire a lock without waiting. Retries temporary errors, because the service may still be starting.
 async fn try_acquire(service: &Arc<dyn LockService>, name: &LockName, ttl: Duration) -> Option<Grant> {
     acquire_with_retries(service, lock_request(name, ttl, Duration::ZERO)).await
 }
@@ -93,7 +92,7 @@ async fn acquire_with_retries(service: &Arc<dyn LockService>, request: LockReque
     }
 }
 
-/// A lock that is held for longer than a test runs.
+/// Acquires a free lock with a TTL longer than the test.
 async fn must_acquire(service: &Arc<dyn LockService>, name: &LockName) -> Grant {
     try_acquire(service, name, LOCK_TTL_MAX).await.expect("nobody else has it")
 }
@@ -106,7 +105,7 @@ async fn renew(service: &Arc<dyn LockService>, name: &LockName, token: &LockToke
     with_timeout("a renewal", service.renew(name, token)).await.expect("the service is there").is_some()
 }
 
-/// Never two holders, and each has a greater fence than the one before. Everybody gets all its turns.
+/// Under contention there is at most one holder, fences increase, and no client starves.
 pub async fn holders_exclude_each_other_and_fences_grow(backend: &impl LockBackend) {
     let (is_held, last_fence) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let mut contenders = JoinSet::new();
@@ -131,7 +130,7 @@ pub async fn holders_exclude_each_other_and_fences_grow(backend: &impl LockBacke
     }
 }
 
-/// Who doesn't want to wait doesn't, and leaves nothing behind.
+/// A request with a zero wait returns immediately and leaves no waiter queued.
 pub async fn zero_wait_returns_immediately(backend: &impl LockBackend) {
     let (holder, other) = (backend.service(), backend.service());
     let name = lock_name(b"held");
@@ -143,7 +142,7 @@ pub async fn zero_wait_returns_immediately(backend: &impl LockBackend) {
     assert!(with_timeout("an attempt", try_acquire(&other, &name, LOCK_TTL_MAX)).await.is_some());
 }
 
-/// Who waits gets the lock when it is released, long before its ttl is over.
+/// A waiter acquires the lock as soon as it is released, without waiting for the TTL.
 pub async fn release_wakes_a_waiter(backend: &impl LockBackend) {
     let (holder, other) = (backend.service(), backend.service());
     let name = lock_name(b"handed over");
@@ -152,7 +151,7 @@ pub async fn release_wakes_a_waiter(backend: &impl LockBackend) {
         let waiter = acquire_with_retries(&other, lock_request(&name, LOCK_TTL_MAX, LOCK_WAIT_MAX));
         let (token, holder) = (last.token.clone(), holder.clone());
         let releaser = async {
-            // Whatever the waiter has done by then, it must not miss the release.
+            // Vary the timing: the waiter must not miss the release at any stage.
             sleep(Duration::from_millis(pause_ms)).await;
             assert!(release(&holder, &name, &token).await);
         };
@@ -163,7 +162,7 @@ pub async fn release_wakes_a_waiter(backend: &impl LockBackend) {
     }
 }
 
-/// A wait is neither shorter than asked for, nor does who has waited stand in anybody's way.
+/// A waiter waits for the full time requested, and does not block others after it times out.
 pub async fn waiter_times_out_and_leaves_the_queue(backend: &impl LockBackend) {
     let (holder, other, third) = (backend.service(), backend.service(), backend.service());
     let name = lock_name(b"waited for");
@@ -175,7 +174,7 @@ pub async fn waiter_times_out_and_leaves_the_queue(backend: &impl LockBackend) {
     assert!(with_timeout("an attempt", try_acquire(&third, &name, LOCK_TTL_MAX)).await.is_some());
 }
 
-/// Neither another lock's token, nor a former one, nor one made up does anything, whoever shows it.
+/// Stale tokens, forged tokens and other locks' tokens can neither renew nor release a lock.
 pub async fn a_wrong_token_changes_nothing(backend: &impl LockBackend) {
     let service = backend.service();
     let (name, other_name) = (lock_name(b"guarded"), lock_name(b"guarded too"));
@@ -195,7 +194,7 @@ pub async fn a_wrong_token_changes_nothing(backend: &impl LockBackend) {
     assert_eq!(try_acquire(&service, &name, LOCK_TTL_MAX).await, None);
 }
 
-/// A token is all that a node needs to know of a lock.
+/// Any node can renew or release a lock given only its name and token.
 pub async fn token_is_valid_on_every_node(backend: &impl LockBackend) {
     let (holder, other) = (backend.service(), backend.service());
     let name = lock_name(b"passed on");
@@ -207,11 +206,11 @@ pub async fn token_is_valid_on_every_node(backend: &impl LockBackend) {
     assert!(!release(&other, &name, &grant.token).await, "it is free already");
 }
 
-/// A lock that is renewed is held beyond its ttl, and nobody else gets it meanwhile.
+/// A renewed lock stays exclusively held beyond its original TTL.
 pub async fn renewal_extends_the_lock(backend: &impl LockBackend) {
     let (holder, other) = (backend.service(), backend.service());
     let (ttl, clock) = (backend.ttl(), backend.clock());
-    // Where the machine stood still for longer than a ttl, that says nothing, and is tried anew.
+    // If the machine stalls for longer than a TTL, the run is inconclusive, so retry.
     for number in 0..STALLS_MAX {
         let name = lock_name(format!("renewed {number}").as_bytes());
         let grant = try_acquire(&holder, &name, ttl).await.expect("nobody else has it");
@@ -237,7 +236,7 @@ pub async fn renewal_extends_the_lock(backend: &impl LockBackend) {
     panic!("the machine stands still all the time");
 }
 
-/// A holder that vanishes holds nobody up for ever, and has its lock for all its ttl.
+/// A crashed holder's lock is freed, but only after its full TTL.
 pub async fn abandoned_lock_expires_after_its_full_ttl(backend: &impl LockBackend) {
     let (holder, other) = (backend.service(), backend.service());
     let (name, ttl, clock) = (lock_name(b"left behind"), backend.ttl(), backend.clock());
@@ -253,7 +252,7 @@ pub async fn abandoned_lock_expires_after_its_full_ttl(backend: &impl LockBacken
     assert!(renew(&other, &name, &next.token).await);
 }
 
-/// Locks of different names have nothing to do with each other, whatever the names are made of.
+/// Locks with different names are independent, whatever bytes the names contain.
 pub async fn names_are_any_bytes(backend: &impl LockBackend) {
     let service = backend.service();
     let longest = [0xff; LOCK_NAME_LEN_MAX];
@@ -292,7 +291,7 @@ pub async fn names_are_any_bytes(backend: &impl LockBackend) {
     }
 }
 
-/// A waiter that gives up, at whichever step, is no longer waited for.
+/// A waiter cancelled at any stage does not block later waiters.
 pub async fn cancelled_waiter_does_not_block_others(backend: &impl LockBackend) {
     let (holder, canceller, other) = (backend.service(), backend.service(), backend.service());
     let name = lock_name(b"given up");
@@ -305,7 +304,7 @@ pub async fn cancelled_waiter_does_not_block_others(backend: &impl LockBackend) 
     let (next, freed) =
         with_timeout("a hand-over", futures_util::future::join(waiter, release(&holder, &name, &grant.token))).await;
     assert!(freed);
-    // Now where the lock is free, or becomes free, while it is given up.
+    // Now race the cancellation against a release.
     grant = next.expect("it was released");
     for after_ms in CANCEL_DELAYS_MS {
         let (cancel_tx, cancel_rx) = watch::channel(());
@@ -336,7 +335,7 @@ pub async fn cancelled_waiter_does_not_block_others(backend: &impl LockBackend) 
     }
 }
 
-/// A holder is told where somebody else frees its lock, if the service tells at all.
+/// [`LockService::gone`] must not complete while the lock is still held.
 pub async fn held_lock_is_not_reported_as_lost(backend: &impl LockBackend) {
     let (service, other) = (backend.service(), backend.service());
     let name = lock_name(b"watched");
@@ -355,8 +354,10 @@ pub async fn held_lock_is_not_reported_as_lost(backend: &impl LockBackend) {
     assert!(release(&service, &name, &grant.token).await);
 }
 
-/// Makes a module of tests, one for each behaviour of [`testing::lock`](crate::testing::lock); `$backend` makes the
-/// [`LockBackend`](crate::testing::lock::LockBackend) of one test, in an async context. It needs `tokio` with `macros` and `rt`.
+/// Generates a module that runs the [lock contract tests](crate::testing::lock).
+///
+/// `$backend` creates each test's [`LockBackend`](crate::testing::lock::LockBackend) and may use `.await`. Requires
+/// tokio's `macros` and `rt` features.
 #[macro_export]
 macro_rules! lock_contract {
     ($name:ident, $backend:expr) => {

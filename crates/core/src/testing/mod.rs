@@ -1,6 +1,6 @@
-//! What tests share: fakes, and a contract suite for each seam that every implementation of it has to pass.
+//! Test support: fakes, and a contract test suite for each trait that every implementation must pass.
 //!
-//! Behind the feature `testing`; no part of a running node.
+//! Available only with the `testing` feature.
 
 #![expect(clippy::expect_used, reason = "a fake or a suite that can't go on fails its test")]
 

@@ -1,12 +1,12 @@
-//! [`needs`]: programs that some tests need and some machines lack.
+//! [`needs`]: skips tests that require a program this machine does not have.
 
-/// The variable that names, separated by commas, what this machine lacks. `cargo xtask test` sets it and reports what
-/// was left out.
+/// The environment variable that lists missing programs, separated by commas. `cargo xtask test` sets it and reports
+/// what was skipped.
 pub const WITHOUT: &str = "LARDER_WITHOUT";
 
-/// Whether a test that needs `program` should run; if not, says so on stdout.
+/// Returns true if a test that requires `program` should run, and otherwise prints a notice.
 ///
-/// It should, and then fails without the program, unless [`WITHOUT`] names it. Under `CI=true` nothing is left out.
+/// A test is skipped only if [`WITHOUT`] lists the program, and never when `CI=true`.
 ///
 /// # Examples
 ///

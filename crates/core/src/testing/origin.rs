@@ -1,4 +1,4 @@
-//! [`FakeOrigin`]: an origin in memory that tests can hold up, break and count.
+//! [`FakeOrigin`]: a read-only in-memory origin that counts loads and can stall or fail them.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -8,43 +8,43 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::{Found, Key, LoadError, LoadRequest, Loaded, Loader, Value};
 
-/// What the origin does with a load.
+/// How a [`FakeOrigin`] responds to loads.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum FakeOriginMode {
-    /// Answers: `"{key}={n}"` for the n-th state of the key, nothing for keys that begin with `missing`.
+    /// Returns `"{key}={n}"`, where `n` counts the key's changes. Keys starting with `missing` are not found.
     #[default]
     Healthy,
-    /// Answers with a validator, and that nothing changed where it is told of it.
+    /// Attaches a validator to each value, and returns "unchanged" if the request's validator matches.
     Validating,
-    /// Has no keys any more.
+    /// Reports every key as not found.
     Empty,
-    /// Fails.
+    /// Fails every load.
     Failing,
-    /// Panics.
+    /// Panics on every load.
     Panicking,
 }
 
-/// An origin in memory. Clones are the same origin.
+/// A read-only in-memory origin. Clones share state.
 #[derive(Clone)]
 pub struct FakeOrigin(Arc<FakeOriginState>);
 
 struct FakeOriginState {
     mode: Mutex<FakeOriginMode>,
     batch_len_max: usize,
-    /// Loads of each key, begun.
+    /// Number of loads started, by key.
     load_counts: Mutex<HashMap<Vec<u8>, usize>>,
     /// How often each key was changed.
     change_counts: Mutex<HashMap<Vec<u8>, usize>>,
     requests: watch::Sender<usize>,
     in_flight: Mutex<HashMap<Vec<u8>, usize>>,
     in_flight_max: Mutex<usize>,
-    /// Closed gates let a load through for each permit; open ones let all through.
+    /// While `gated` is set, each request waits for one permit.
     gate: Semaphore,
     gated: Mutex<bool>,
 }
 
 impl FakeOrigin {
-    /// An origin that takes batches of up to this many keys.
+    /// Creates an origin that accepts batches of up to `batch_len_max` keys.
     #[must_use]
     pub fn new(batch_len_max: usize) -> Self {
         Self(Arc::new(FakeOriginState {
@@ -60,7 +60,7 @@ impl FakeOrigin {
         }))
     }
 
-    /// Changes what loads do from now on.
+    /// Sets how the origin responds from now on.
     pub fn set_mode(&self, mode: FakeOriginMode) {
         *self.0.mode.lock() = mode;
     }
@@ -70,36 +70,36 @@ impl FakeOrigin {
         *self.0.change_counts.lock().entry(key.into()).or_default() += 1;
     }
 
-    /// Loads that begin from now on read their value and then wait.
+    /// Makes new loads read their value and then block until [`let_through`](Self::let_through) is called.
     pub fn close_gate(&self) {
         *self.0.gated.lock() = true;
     }
 
-    /// Lets `count` of the waiting loads go on.
+    /// Lets `count` requests pass the closed gate.
     pub fn let_through(&self, count: usize) {
         self.0.gate.add_permits(count);
     }
 
-    /// How many requests were made of it, whatever the number of keys.
+    /// Returns the number of requests received. A batch counts as one.
     #[must_use]
     pub fn requests(&self) -> usize {
         *self.0.requests.borrow()
     }
 
-    /// Waits until so many requests were made of it.
+    /// Waits until the origin has received `count` requests.
     pub async fn wait_for_requests(&self, count: usize) {
         let mut requests = self.0.requests.subscribe();
-        // The sender lives as long as this origin does.
+        // Cannot fail, because `self` owns the sender.
         let _seen = requests.wait_for(|requests| *requests >= count).await;
     }
 
-    /// How many loads of `key` have begun.
+    /// Returns the number of loads started for `key`.
     #[must_use]
     pub fn loads(&self, key: &str) -> usize {
         self.0.load_counts.lock().get(key.as_bytes()).copied().unwrap_or_default()
     }
 
-    /// The most loads of one key that were under way at the same time.
+    /// Returns the peak number of concurrent loads of any one key.
     #[must_use]
     pub fn in_flight_max(&self) -> usize {
         *self.0.in_flight_max.lock()
@@ -126,7 +126,7 @@ impl FakeOrigin {
         Loaded { found: Found::Value(Value::new(value)), ttl: None }
     }
 
-    /// As [`find`](Self::find), for an asker that holds `previous`.
+    /// Like [`find`](Self::find), but returns "unchanged" if `previous` is still current.
     fn validate(&self, key: &Key, previous: Option<&Value>) -> Loaded {
         let mut loaded = self.find(key);
         if let Found::Value(value) = &mut loaded.found {
@@ -185,7 +185,7 @@ impl Loader for FakeOrigin {
     }
 }
 
-/// A load that is under way.
+/// Counts a load as in flight until dropped.
 struct FakeLoadGuard {
     origin: FakeOrigin,
     key: Key,

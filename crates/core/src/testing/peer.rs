@@ -1,6 +1,7 @@
-//! What every transport between nodes must do: one suite that [`Transport`]s pass, the fake one too.
+//! Contract tests that every [`Transport`] must pass, including the fake one.
 //!
-//! A transport's tests implement [`TransportFixture`] and name it to [`peer_transport_contract!`](crate::peer_transport_contract).
+//! To run them, implement [`TransportFixture`] and pass it to
+//! [`peer_transport_contract!`](crate::peer_transport_contract).
 
 use std::{
     sync::{
@@ -26,38 +27,38 @@ use crate::{
     },
 };
 
-/// How long a test waits for what ought to happen at once.
+/// Timeout for operations that should complete immediately.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// A deadline that is meant to pass.
+/// Timeout for requests that are expected to time out.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
-/// The longest value in the suite, in bytes: more than a socket's buffers hold.
+/// The largest value tested, in bytes. Larger than a socket's buffers.
 const VALUE_LEN_MAX: usize = 1 << 20;
 
-/// What the suite needs to try a transport.
+/// Provides the transport under test and starts servers for it.
 pub trait TransportFixture: Sync {
-    /// A node that it started.
+    /// A handle to a running server.
     type Node: RunningNode;
 
-    /// The transport.
+    /// Returns the transport under test.
     fn transport(&self) -> Arc<dyn Transport>;
 
-    /// Starts a node that has its questions and writes answered by `service`.
+    /// Starts a server that passes all requests to `service`.
     fn start(&self, service: Arc<dyn PeerService>) -> impl Future<Output = Self::Node> + Send;
 }
 
 /// A node that can be reached over the transport.
 pub trait RunningNode: Send + Sync {
-    /// Where.
+    /// Returns the address that the node listens on.
     fn address(&self) -> String;
 
-    /// Breaks all its connections. It still accepts new ones.
+    /// Breaks all open connections. The node still accepts new ones.
     fn break_connections(&self) -> impl Future<Output = ()> + Send;
 
-    /// Breaks all its connections and accepts no more.
+    /// Breaks all open connections and stops listening.
     fn stop(self) -> impl Future<Output = ()> + Send;
 }
 
-/// Makes a test of each behaviour, for the [`TransportFixture`] that the expression makes.
+/// Generates the transport contract tests. `$bench` creates each test's [`TransportFixture`].
 #[macro_export]
 macro_rules! peer_transport_contract {
     ($bench:expr) => {
@@ -88,23 +89,23 @@ macro_rules! peer_transport_contract {
     )*};
 }
 
-/// A deadline that no test reaches.
+/// Returns a deadline that a passing test never reaches.
 #[must_use]
 pub fn deadline() -> Instant {
     Instant::now() + TEST_TIMEOUT
 }
 
-/// A question for a key of group `g`, to its owner.
+/// Returns a get request for `key` in group `g`, addressed to its owner.
 ///
 /// # Panics
 ///
-/// If `key` can't be one.
+/// Panics if `key` is empty or too long.
 pub fn get_request(key: impl Into<Bytes>) -> PeerGet {
     let key = Key::new(key).expect("1 to 1024 bytes");
     PeerGet { group: "g".into(), key, role: ReceiverRole::Owner, value_len_max: VALUE_LEN_MAX, deadline: deadline() }
 }
 
-/// Asks for a key; `on_send` is told when the question is about to leave, and what its deadline is.
+/// Sends a get, calling `on_send` with its deadline just before the transport writes it.
 pub fn get_with_send_hook<L>(
     link: &Arc<dyn PeerClient>,
     request: PeerGet,
@@ -119,22 +120,22 @@ where
     response
 }
 
-/// A write to a key of group `g`.
+/// Returns an unconditional write request for `key` in group `g`.
 ///
 /// # Panics
 ///
-/// If `key` can't be one.
+/// Panics if `key` is empty or too long.
 pub fn write(key: &'static str, op: WriteOp) -> PeerWrite {
     let key = Key::new(key).expect("1 to 1024 bytes");
     PeerWrite { group: "g".into(), key, op, condition: Condition::Always, idempotency_key: None, deadline: deadline() }
 }
 
-/// An answer of which nothing is known.
+/// Returns a response with `value` and no metadata or lease.
 pub fn found(value: impl Into<Value>) -> PeerResponse {
     PeerResponse::Found { value: Some(value.into()), meta: None, lease: None }
 }
 
-/// A node for which every key is its own value, and every write fails.
+/// A peer service that returns each key as its value and rejects all writes.
 pub struct EchoNode;
 
 impl PeerService for EchoNode {
@@ -147,7 +148,7 @@ impl PeerService for EchoNode {
     }
 }
 
-/// A node that answers as a closure says.
+/// A peer service that handles gets with a closure.
 pub(super) struct GetHandler<F>(pub(super) F);
 
 impl<F, Fut> PeerService for GetHandler<F>
@@ -164,7 +165,7 @@ where
     }
 }
 
-/// A node that takes writes as a closure says.
+/// A peer service that handles writes with a closure.
 pub(super) struct WriteHandler<F>(pub(super) F);
 
 impl<F, Fut> PeerService for WriteHandler<F>
@@ -208,7 +209,7 @@ pub(super) fn expect_remote_error<T: std::fmt::Debug>(outcome: Result<T, PeerErr
     }
 }
 
-/// Bytes that wires tend to change.
+/// Keys arrive unchanged, even with bytes that protocols tend to escape or normalize.
 pub async fn keys_arrive_unchanged(fixture: &impl TransportFixture) {
     let (_node, link) = start_and_connect(fixture, EchoNode).await;
     let every_byte: Vec<u8> = (0..=255).collect();
@@ -241,7 +242,7 @@ pub async fn keys_arrive_unchanged(fixture: &impl TransportFixture) {
     }
 }
 
-/// Its media type, version, age, and what is left of its ttl.
+/// A response preserves the value's content type, version, age and remaining TTL.
 pub async fn value_metadata_is_preserved(fixture: &impl TransportFixture) {
     let metas = [
         None,
@@ -275,7 +276,7 @@ pub async fn value_metadata_is_preserved(fixture: &impl TransportFixture) {
     }
 }
 
-/// And no error; what is known of it comes along too.
+/// "Not found" is a successful response and keeps its metadata.
 pub async fn not_found_is_not_an_error(fixture: &impl TransportFixture) {
     let meta = PeerMeta {
         version: sample_version(),
@@ -292,7 +293,7 @@ pub async fn not_found_is_not_an_error(fixture: &impl TransportFixture) {
     }
 }
 
-/// Whatever the kind.
+/// Errors of every kind keep their kind, message and retry delay.
 pub async fn an_error_keeps_its_kind_and_message(fixture: &impl TransportFixture) {
     for kind in ErrorKind::ALL {
         for retry_after in [None, Some(Duration::from_secs(3))] {
@@ -308,7 +309,7 @@ pub async fn an_error_keeps_its_kind_and_message(fixture: &impl TransportFixture
     }
 }
 
-/// One of exactly the limit is not.
+/// A value exactly at the size limit is accepted, and one byte more is rejected.
 pub async fn a_value_over_the_limit_is_refused(fixture: &impl TransportFixture) {
     let long = |len: usize| Value::new(vec![b'v'; len]);
     let handler = GetHandler(move |request: ReceivedGet| {
@@ -321,7 +322,7 @@ pub async fn a_value_over_the_limit_is_refused(fixture: &impl TransportFixture) 
     assert_eq!(expect_value(link.get(get_request("fits")).await), long(VALUE_LEN_MAX));
 }
 
-/// As they were given; the deadline as far as it can.
+/// The receiver sees the role it was addressed in and, to within the round-trip time, the deadline.
 pub async fn role_and_deadline_are_preserved(fixture: &impl TransportFixture) {
     let seen: Arc<Mutex<Option<ReceivedGet>>> = Arc::default();
     let server_seen = seen.clone();
@@ -346,7 +347,8 @@ pub async fn role_and_deadline_are_preserved(fixture: &impl TransportFixture) {
     }
 }
 
-/// Rule G2 hangs on it.
+/// The transport reports each send once, before the request arrives. Callers may join a flight only until that moment
+/// (G2).
 pub async fn send_is_reported_once_before_the_request_arrives(fixture: &impl TransportFixture) {
     let send_count = Arc::new(AtomicUsize::new(0));
     let server_count = send_count.clone();
@@ -369,7 +371,7 @@ pub async fn send_is_reported_once_before_the_request_arrives(fixture: &impl Tra
     }
 }
 
-/// For a get, a write and whoever asks after it.
+/// Gets and writes to an unresponsive node time out at their deadline.
 pub async fn requests_to_an_unresponsive_node_time_out(fixture: &impl TransportFixture) {
     let (_node, silent) = start_and_connect(fixture, GetHandler(|_| pending())).await;
     let asked = Instant::now();
@@ -386,7 +388,7 @@ pub async fn requests_to_an_unresponsive_node_time_out(fixture: &impl TransportF
     assert!(matches!(outcome, Err(PeerError::TimedOut)), "{outcome:?}");
 }
 
-/// So that a write can be tried elsewhere.
+/// Requests to a stopped node fail as "not sent", so a write can safely be retried elsewhere.
 pub async fn requests_to_a_stopped_node_fail_as_not_sent(fixture: &impl TransportFixture) {
     fn assert_not_sent<T: std::fmt::Debug>(outcome: &Result<T, PeerError>) {
         assert!(matches!(outcome, Err(PeerError::Unreachable { sent: false, .. })), "{outcome:?}");
@@ -399,7 +401,7 @@ pub async fn requests_to_a_stopped_node_fail_as_not_sent(fixture: &impl Transpor
     assert_not_sent(&link.probe(deadline()).await);
 }
 
-/// The question may have been repeated, and answered then.
+/// If the connection breaks during a get, the transport either retries or reports the node as unreachable.
 pub async fn interrupted_get_is_retried_or_fails_as_unreachable(fixture: &impl TransportFixture) {
     let arrived = Arc::new(Notify::new());
     let server_arrived = arrived.clone();
@@ -429,7 +431,7 @@ pub async fn interrupted_get_is_retried_or_fails_as_unreachable(fixture: &impl T
     }
 }
 
-/// Without a word to whoever asks next.
+/// If an idle connection breaks, the next request reconnects transparently.
 pub async fn broken_idle_connection_is_replaced(fixture: &impl TransportFixture) {
     let (node, link) = start_and_connect(fixture, EchoNode).await;
     for _ in 0..20 {
@@ -439,7 +441,7 @@ pub async fn broken_idle_connection_is_replaced(fixture: &impl TransportFixture)
     expect_value(link.get(get_request("k")).await);
 }
 
-/// Nor does one go missing, when a thousand are under way.
+/// Each of a thousand concurrent requests receives its own response.
 pub async fn responses_are_matched_to_their_requests(fixture: &impl TransportFixture) {
     let (_node, link) = start_and_connect(
         fixture,
@@ -462,7 +464,7 @@ pub async fn responses_are_matched_to_their_requests(fixture: &impl TransportFix
     join_all((0..1_000).map(check_get)).await;
 }
 
-/// Others get their own answers, before and after.
+/// Later requests still receive the right response after one is cancelled.
 pub async fn cancelled_request_does_not_affect_others(fixture: &impl TransportFixture) {
     let arrived = Arc::new(Notify::new());
     let server_arrived = arrived.clone();
@@ -490,7 +492,7 @@ pub async fn cancelled_request_does_not_affect_others(fixture: &impl TransportFi
     }
 }
 
-/// With its condition, ttl and media type; and its version comes back.
+/// A write keeps its condition, TTL and content type, and the reply carries its version.
 pub async fn writes_arrive_unchanged(fixture: &impl TransportFixture) {
     let seen: Arc<Mutex<Option<PeerWrite>>> = Arc::default();
     let server_seen = seen.clone();
@@ -522,7 +524,7 @@ pub async fn writes_arrive_unchanged(fixture: &impl TransportFixture) {
     }
 }
 
-/// As a get that fails.
+/// A write error keeps its kind, message and retry delay.
 pub async fn write_errors_are_preserved(fixture: &impl TransportFixture) {
     for kind in ErrorKind::ALL {
         let (_node, link) = start_and_connect(
@@ -538,7 +540,7 @@ pub async fn write_errors_are_preserved(fixture: &impl TransportFixture) {
     }
 }
 
-/// Not when the connection breaks while it is done, and not on one that had broken before.
+/// A write is never delivered twice, whether the connection breaks before or during it.
 pub async fn writes_are_delivered_at_most_once(fixture: &impl TransportFixture) {
     let arrived = Arc::new(Notify::new());
     let server_arrived = arrived.clone();

@@ -1,4 +1,4 @@
-//! [`Registry`]: a cluster in one process whose nodes register themselves, for tests of what a node does about it.
+//! [`Registry`]: an in-process membership registry for tests.
 
 use std::{collections::BTreeMap, future::ready, sync::Arc};
 
@@ -8,8 +8,9 @@ use tokio::sync::watch;
 
 use crate::{Error, ErrorKind, Member, MemberState, Members, Membership};
 
-/// Where nodes register. Everybody learns of everything at once, also of a crash: a [`FakeMembership`] that is dropped is off.
-/// Cheap to clone; the clones are one registry.
+/// An in-memory registry in which nodes register themselves. Clones share state.
+///
+/// All nodes see each change immediately. Dropping a [`FakeMembership`] simulates a crash and removes its node.
 ///
 /// ```
 /// use larder_core::{Member, MemberState, Membership, testing::registry::Registry};
@@ -31,9 +32,9 @@ pub struct Registry(Arc<Mutex<FakeRegistryState>>);
 struct FakeRegistryState {
     revision: u64,
     last_session: u64,
-    /// Who is registered, by name, and with which run.
+    /// Registered members and their session IDs, by name.
     members: BTreeMap<Arc<str>, (u64, Member)>,
-    /// Whom to tell, by run.
+    /// Subscribers to the member list, by session ID.
     watchers: BTreeMap<u64, watch::Sender<Members>>,
 }
 
@@ -60,7 +61,7 @@ impl FakeRegistryState {
 }
 
 impl Registry {
-    /// A node's membership. It is on the list from its first announcement on.
+    /// Creates a node's membership. The node appears in the list after its first announcement.
     #[must_use]
     pub fn join(&self, member: Member) -> FakeMembership {
         let mut inner = self.0.lock();

@@ -1,7 +1,7 @@
-//! What every transport must do over which slots are passed on: a suite beside [`peer`](super::peer)'s.
+//! Contract tests for transports that carry slot claims, in addition to those in [`peer`](super::peer).
 //!
-//! A transport's tests name their [`TransportFixture`] to [`slots_transport_contract!`](crate::slots_transport_contract) too. Its
-//! transport is introduced as that of a node `a` of incarnation 1.
+//! To run them, pass a [`TransportFixture`] to [`slots_transport_contract!`](crate::slots_transport_contract). Its
+//! transport must identify itself as node `a` with incarnation 1.
 
 use std::{
     sync::{
@@ -39,7 +39,7 @@ use crate::{
     version::HybridTime,
 };
 
-/// Makes a test of each behaviour, for the [`TransportFixture`] that the expression makes.
+/// Generates the slot transport contract tests. `$bench` creates each test's [`TransportFixture`].
 #[macro_export]
 macro_rules! slots_transport_contract {
     ($bench:expr) => {
@@ -64,7 +64,7 @@ macro_rules! slots_transport_contract {
     )*};
 }
 
-/// A node that takes what is said about slots as a closure says.
+/// A peer service that handles slot calls with a closure.
 struct SlotCallHandler<F>(F);
 
 impl<F, Fut> PeerService for SlotCallHandler<F>
@@ -85,7 +85,7 @@ where
     }
 }
 
-/// Takes down what is said to it, and answers in kind.
+/// Records each slot call and returns a reply of the matching type.
 #[derive(Default)]
 struct SlotCallRecorder(Mutex<Vec<SlotRequest>>);
 
@@ -162,7 +162,7 @@ fn sample_token() -> LockToken {
     LockToken::new("0f3a-._").expect("it is a token")
 }
 
-/// One of each kind.
+/// Returns one slot call of each kind.
 fn sample_calls() -> [SlotCall; 16] {
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
@@ -219,7 +219,7 @@ fn sample_flush_marks() -> Vec<RecordMark> {
     vec![RecordMark { written_ms: 9, ..RecordMark::new(sample_record_key(), sample_version()) }]
 }
 
-/// Of records, one of each kind.
+/// Returns write-behind calls of every kind.
 fn sample_records_calls() -> Vec<SlotCall> {
     let (id, many) = (sample_record_key().at(sample_version()), vec![sample_flush_marks()[0].clone(); RECORDS_MAX]);
     let piece = vec![b'x'; PIECE_LEN];
@@ -251,7 +251,7 @@ fn entry(key: &str, value: Option<Value>, ttl_left: Option<Duration>) -> PushedE
     }
 }
 
-/// Who says it, and every word of it.
+/// Every slot call arrives with all its fields and its sender's identity.
 pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
     assert!(fixture.transport().supports_claims());
     let recorder = Arc::new(SlotCallRecorder::default());
@@ -305,7 +305,7 @@ pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
     }
 }
 
-/// As a whole: it is no value that travels in pieces.
+/// A push of the maximum size fits in one message. Unlike large values, pushes are not chunked.
 pub async fn largest_push_arrives_intact(fixture: &impl TransportFixture) {
     let recorder = Arc::new(SlotCallRecorder::default());
     let (_node, link) = start_and_connect(fixture, recorder.service()).await;
@@ -322,7 +322,7 @@ pub async fn largest_push_arrives_intact(fixture: &impl TransportFixture) {
     }
 }
 
-/// To each kind of call, and what says the most.
+/// Replies to every kind of slot call arrive with all their fields.
 pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
     let expected = Arc::new(Mutex::new(SlotReply::Confirmed));
     let tells = expected.clone();
@@ -444,7 +444,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
     }
 }
 
-/// As that of a get.
+/// An error from a slot call keeps its kind, message and retry delay.
 pub async fn slot_call_errors_are_preserved(fixture: &impl TransportFixture) {
     let fails = |_| ready(Err(Error::new(ErrorKind::Overloaded, "later").with_retry_after(Duration::from_secs(1))));
     let (_node, link) = start_and_connect(fixture, SlotCallHandler(fails)).await;
@@ -455,7 +455,7 @@ pub async fn slot_call_errors_are_preserved(fixture: &impl TransportFixture) {
     }
 }
 
-/// And no more.
+/// A slot call to an unresponsive node times out at its deadline.
 pub async fn slot_calls_to_an_unresponsive_node_time_out(fixture: &impl TransportFixture) {
     let (_node, link) = start_and_connect(fixture, SlotCallHandler(|_| pending())).await;
     for call in sample_calls() {
@@ -468,7 +468,7 @@ pub async fn slot_calls_to_an_unresponsive_node_time_out(fixture: &impl Transpor
     }
 }
 
-/// The caller says it again when the connection breaks, if it still means it.
+/// The transport never retries a slot call after a disconnect. Only the caller knows whether it is still valid.
 pub async fn slot_calls_are_delivered_at_most_once(fixture: &impl TransportFixture) {
     for call in sample_calls() {
         let (arrived, call_count) = (Arc::new(Notify::new()), Arc::new(AtomicUsize::new(0)));
@@ -491,7 +491,7 @@ pub async fn slot_calls_are_delivered_at_most_once(fixture: &impl TransportFixtu
     }
 }
 
-/// Which the caller hears.
+/// A slot call to a stopped node fails with an error that says it was not sent.
 pub async fn slot_calls_to_a_stopped_node_fail_as_not_sent(fixture: &impl TransportFixture) {
     let (node, link) = start_and_connect(fixture, Arc::new(SlotCallRecorder::default()).service()).await;
     link.probe(deadline()).await.expect("it is there");
@@ -502,7 +502,7 @@ pub async fn slot_calls_to_a_stopped_node_fail_as_not_sent(fixture: &impl Transp
     }
 }
 
-/// Rule H1 hangs on it.
+/// A peek at the previous owner carries the claim's term, which identifies the handoff (H1).
 pub async fn a_peek_arrives_with_its_term(fixture: &impl TransportFixture) {
     let seen: Arc<Mutex<Option<ReceivedGet>>> = Arc::default();
     let server_seen = seen.clone();
@@ -518,7 +518,7 @@ pub async fn a_peek_arrives_with_its_term(fixture: &impl TransportFixture) {
     }
 }
 
-/// That nothing is held, or who may answer.
+/// "Not held" and "not owner" responses arrive with all their fields.
 pub async fn not_held_and_not_owner_responses_arrive_unchanged(fixture: &impl TransportFixture) {
     let members =
         Members::new(["a", "b", "c d/ü"].map(|name| Member::new(name, "10.0.0.1:1"))).expect("they are valid");
@@ -530,7 +530,8 @@ pub async fn not_held_and_not_owner_responses_arrive_unchanged(fixture: &impl Tr
     }
 }
 
-/// Rule P3 hangs on it.
+/// An invalidation keeps its `ends_guard` flag and idempotency key. The owner needs them to handle a write whose
+/// outcome is unknown (P3).
 pub async fn invalidation_keeps_its_guard_flag_and_idempotency_key(fixture: &impl TransportFixture) {
     let seen: Arc<Mutex<Option<PeerWrite>>> = Arc::default();
     let server_seen = seen.clone();

@@ -1,8 +1,8 @@
-//! What every [`Store`] of an origin must do, as one suite.
+//! Contract tests that every writable origin's [`Store`] must pass.
 //!
-//! [`store_contract!`](crate::store_contract) turns each behaviour below into a test of its own. What a change has made of the
-//! origin the suite sees through the origin's own [`Loader`], which passes [its suite](super::loader) first. What only some
-//! origins can do is asked of those that say so: see [`StoreFixture`].
+//! [`store_contract!`](crate::store_contract) generates one test per function. The tests read back through the origin's
+//! [`Loader`], which must pass [its own suite](super::loader). Tests of faults that the [`StoreFixture`] cannot inject
+//! are skipped.
 
 use std::pin::pin;
 
@@ -15,56 +15,55 @@ use super::loader::{
 };
 use crate::{Change, Key, Loader, Store, Update, UpdateError, Value, Version, version::HybridTime};
 
-/// How the suite arranges what becomes of changes, from outside of the [`Store`].
+/// Lets the tests inject write faults from outside the [`Store`].
 pub trait StoreFixture {
-    /// The store under test.
+    /// Returns the store under test.
     fn store(&self) -> &dyn Store;
 
-    /// The same origin, to be read.
+    /// Returns a loader for the same origin.
     fn loader(&self) -> &dyn Loader;
 
-    /// Makes the origin refuse to put `key`, with [`SECRET`] in what it says if it says anything; `false` if it has no way to.
+    /// Makes the origin reject puts of `key` permanently, with [`SECRET`] in its error text if it has one. Returns
+    /// false if unsupported.
     fn reject(&self, key: &Key) -> bool;
 
-    /// Makes the origin not take what is put under `key` for a reason that is none of the change's, such as that it is full or busy, with
-    /// [`SECRET`] in what it says if it says anything; `false` if it has no way to. Other keys may fare as this one does.
+    /// Makes puts of `key` fail temporarily, as if the origin were full or busy, with [`SECRET`] in its error text if
+    /// it has one. Other keys may fail too. Returns false if unsupported.
     fn fail_temporarily(&self, key: &Key) -> bool;
 
-    /// Makes the origin break off in the middle of putting `key`, so that nobody knows what became of it; `false` if it has
-    /// no way to.
+    /// Makes the origin disconnect during puts of `key`, leaving their outcome unknown. Returns false if unsupported.
     fn disconnect_on_put(&self, key: &Key) -> bool;
 
-    /// Makes the origin never answer whoever puts `key`; `false` if it has no way to.
+    /// Makes puts of `key` hang. Returns false if unsupported.
     fn hang(&self, key: &Key) -> bool;
 
-    /// Whether the origin by its nature makes one change after another, so that one that hangs keeps the others waiting until
-    /// it is given up.
+    /// Returns true if the origin serializes writes, so that a hanging write blocks the others until it is cancelled.
     fn is_serial(&self) -> bool {
         false
     }
 }
 
-/// The version that is the `ordinal`-th of all.
+/// Returns a version that increases with `ordinal`.
 #[must_use]
 pub fn version(ordinal: u64) -> Version {
-    // Of the size that versions have in this century.
+    // Use a realistic timestamp.
     Version::new(HybridTime::from_bits((1_750_000_000_000 + ordinal) << 16), 7)
 }
 
-/// An update as a group makes it.
+/// Returns an update of `key` with the suite's default deadline.
 #[must_use]
 pub fn update(key: &Key, change: Change, ordinal: u64) -> Update {
     let (version, deadline) = (version(ordinal), Instant::now() + RESPONSE_TIMEOUT);
     Update { key: key.clone(), change, version, idempotency_key: None, deadline }
 }
 
-/// An update that puts these bytes.
+/// Returns an update that sets `key` to `value`.
 #[must_use]
 pub fn put(key: &Key, value: impl AsRef<[u8]>, ordinal: u64) -> Update {
     update(key, Change::Put(Value::new(value.as_ref().to_vec())), ordinal)
 }
 
-/// An update that deletes.
+/// Returns an update that deletes `key`.
 #[must_use]
 pub fn delete(key: &Key, ordinal: u64) -> Update {
     update(key, Change::Delete, ordinal)
@@ -75,7 +74,7 @@ async fn apply(origin: &impl StoreFixture, update: Update) -> Result<(), UpdateE
     timeout_at(deadline, origin.store().update(update)).await.expect("the change was not answered")
 }
 
-/// Makes a change and expects no failure.
+/// Applies an update, panicking on error.
 async fn must_apply(origin: &impl StoreFixture, update: Update) {
     let key = update.key.clone();
     apply(origin, update).await.unwrap_or_else(|error| panic!("{}: {error}", key.as_bytes().escape_ascii()));
@@ -88,7 +87,7 @@ async fn apply_batch(origin: &impl StoreFixture, updates: Vec<Update>) -> Vec<Re
     results
 }
 
-/// What the origin holds under `key`.
+/// Reads `key` back from the origin.
 async fn read_back(origin: &impl StoreFixture, key: &Key) -> Option<Vec<u8>> {
     let loaded = timeout_at(Instant::now() + RESPONSE_TIMEOUT, origin.loader().load(request(key))).await;
     let loaded = loaded.expect("the load was not answered").unwrap_or_else(|error| panic!("{key:?}: {error}"));
@@ -108,14 +107,14 @@ fn assert_no_secret(result: &Result<(), UpdateError>) {
     assert!(!error.to_string().contains(SECRET) && !format!("{error:?}").contains(SECRET), "{error}");
 }
 
-/// What was put is what a load finds.
+/// A load returns the value that was put.
 pub async fn put_value_can_be_loaded(origin: &impl StoreFixture) {
     let key = key("put");
     must_apply(origin, put(&key, "value", 1)).await;
     assert_eq!(read_back(origin, &key).await.as_deref(), Some(&b"value"[..]));
 }
 
-/// Of several puts the last one counts.
+/// Each put overwrites the previous value.
 pub async fn last_put_wins(origin: &impl StoreFixture) {
     let key = key("put-over");
     for (value, ordinal) in [("first, and longer", 1), ("second", 2), ("third", 3)] {
@@ -124,7 +123,7 @@ pub async fn last_put_wins(origin: &impl StoreFixture) {
     }
 }
 
-/// What was deleted is nothing, and can be put again.
+/// A deleted key is not found and can be written again.
 pub async fn deleted_key_is_not_found(origin: &impl StoreFixture) {
     let (deleted, other) = (key("deleted"), key("not-deleted"));
     must_apply(origin, put(&deleted, "value", 1)).await;
@@ -136,7 +135,7 @@ pub async fn deleted_key_is_not_found(origin: &impl StoreFixture) {
     assert_eq!(read_back(origin, &deleted).await.as_deref(), Some(&b"again"[..]));
 }
 
-/// That there is nothing to delete is no failure, whether or not there ever was.
+/// Deleting a missing key succeeds, whether or not it ever existed.
 pub async fn deleting_a_missing_key_succeeds(origin: &impl StoreFixture) {
     let key = key("never-there");
     must_apply(origin, delete(&key, 1)).await;
@@ -147,7 +146,7 @@ pub async fn deleting_a_missing_key_succeeds(origin: &impl StoreFixture) {
     }
 }
 
-/// Values of all sizes and of all bytes are taken as they are, the empty one too.
+/// Values of any size and content, including empty ones, are stored byte for byte.
 pub async fn values_are_stored_unchanged(origin: &impl StoreFixture) {
     let mut values: Vec<Vec<u8>> =
         [0, 1, 255, 4096, 70_000, VALUE_LEN_MAX].map(|len| (0..len).map(|index| (index % 251) as u8).collect()).into();
@@ -160,7 +159,7 @@ pub async fn values_are_stored_unchanged(origin: &impl StoreFixture) {
     }
 }
 
-/// Whatever its bytes, a key is taken for no other. One that the origin can't hold is refused.
+/// Keys with unusual bytes never alias each other. A key that the origin cannot represent is rejected.
 pub async fn edge_case_keys_stay_distinct(origin: &impl StoreFixture) {
     let keys = edge_case_keys();
     let mut accepted = Vec::new();
@@ -186,7 +185,7 @@ pub async fn edge_case_keys_stay_distinct(origin: &impl StoreFixture) {
     }
 }
 
-/// A refusal changes nothing, is told without the origin's own words, and harms no other key.
+/// A rejected put changes nothing, does not leak the origin's error text, and does not affect other keys.
 pub async fn rejected_put_changes_nothing(origin: &impl StoreFixture) {
     let (rejected, working) = (key("refused"), key("working"));
     must_apply(origin, put(&rejected, "before", 1)).await;
@@ -203,7 +202,8 @@ pub async fn rejected_put_changes_nothing(origin: &impl StoreFixture) {
     }
 }
 
-/// What an origin can't take for now, whatever it is, is no refusal: it may be made later, and write-behind does not give it up.
+/// A temporary failure must not be reported as a rejection, or write-behind would dead-letter the write instead of
+/// retrying it.
 pub async fn temporary_failure_is_not_a_rejection(origin: &impl StoreFixture) {
     let (failing, before) = (key("kept-out"), key("before"));
     must_apply(origin, put(&before, "before", 1)).await;
@@ -223,7 +223,7 @@ pub async fn temporary_failure_is_not_a_rejection(origin: &impl StoreFixture) {
     assert_eq!(read_back(origin, &before).await.as_deref(), Some(&b"before"[..]));
 }
 
-/// Of a change that the origin breaks off nobody knows what became, and that is what is said of it.
+/// If the origin disconnects during an update, the outcome is reported as unknown.
 pub async fn interrupted_update_has_an_unknown_outcome(origin: &impl StoreFixture) {
     let (broken, working) = (key("broken"), key("working"));
     if !origin.disconnect_on_put(&broken) {
@@ -238,7 +238,7 @@ pub async fn interrupted_update_has_an_unknown_outcome(origin: &impl StoreFixtur
     }
 }
 
-/// A change that hangs keeps no other waiting.
+/// Other keys can be written while updates of one key hang.
 pub async fn hanging_update_does_not_block_other_keys(origin: &impl StoreFixture) {
     let (hanging, working) = (key("hanging"), key("working"));
     if origin.is_serial() || !origin.hang(&hanging) {
@@ -254,7 +254,7 @@ pub async fn hanging_update_does_not_block_other_keys(origin: &impl StoreFixture
     assert_eq!(read_back(origin, &working).await.as_deref(), Some(&b"works"[..]));
 }
 
-/// A change that is given up holds no thread, no connection and no lock: however many were, the next one is made.
+/// Cancelled updates release their threads, connections and locks, so later updates succeed.
 pub async fn cancelled_updates_release_their_resources(origin: &impl StoreFixture) {
     let (hanging, working) = (key("hanging"), key("working"));
     if !origin.hang(&hanging) {
@@ -268,11 +268,11 @@ pub async fn cancelled_updates_release_their_resources(origin: &impl StoreFixtur
     assert_eq!(read_back(origin, &working).await.as_deref(), Some(&b"works"[..]));
 }
 
-/// A batch answers each change as if it were made alone, in its place.
+/// A batch returns the same results as individual updates, in request order.
 pub async fn batch_matches_individual_updates(origin: &impl StoreFixture) {
     let keys = edge_case_keys();
     for key in keys.iter().step_by(3) {
-        // Whether it can be put is for another behaviour to say.
+        // Ignore rejections here. Another test covers them.
         let _result = apply(origin, put(key, "before", 1)).await;
     }
     let is_deleted = |index: usize| index.is_multiple_of(3);
@@ -304,7 +304,7 @@ pub async fn batch_matches_individual_updates(origin: &impl StoreFixture) {
     }
 }
 
-/// A change that is refused keeps back no other of its batch.
+/// The rest of a batch is applied even if one update is rejected.
 pub async fn rejected_update_does_not_fail_its_batch(origin: &impl StoreFixture) {
     let rejected = key("refused");
     must_apply(origin, put(&rejected, "before", 1)).await;
@@ -330,7 +330,7 @@ pub async fn rejected_update_does_not_fail_its_batch(origin: &impl StoreFixture)
     }
 }
 
-/// Where the origin fences: a change that is older than what is there is a conflict, and changes nothing.
+/// At a fencing origin, an update older than the stored version is a conflict and changes nothing.
 pub async fn fencing_origin_rejects_older_updates(origin: &impl StoreFixture) {
     if !origin.store().fences() {
         return;
@@ -347,7 +347,7 @@ pub async fn fencing_origin_rejects_older_updates(origin: &impl StoreFixture) {
     assert_eq!(read_back(origin, &key).await, None);
 }
 
-/// A change that is made again, of the version that is there, is done: whoever heard no answer may repeat it.
+/// Repeating an update with the same version succeeds, so a writer can retry after a lost response.
 pub async fn updates_are_idempotent(origin: &impl StoreFixture) {
     let key = key("repeated");
     for _ in 0..3 {
@@ -360,7 +360,7 @@ pub async fn updates_are_idempotent(origin: &impl StoreFixture) {
     }
 }
 
-/// Where the origin fences: an older change in a batch is a conflict in its place, and keeps back no other.
+/// At a fencing origin, only the outdated updates in a batch conflict. The rest are applied.
 pub async fn conflicting_update_does_not_fail_its_batch(origin: &impl StoreFixture) {
     let batch_len = origin.store().update_batch_len_max();
     if !origin.store().fences() || batch_len < 2 {
@@ -383,10 +383,13 @@ pub async fn conflicting_update_does_not_fail_its_batch(origin: &impl StoreFixtu
     }
 }
 
-/// Makes a module of tests, one for each behaviour of [`testing::store`](crate::testing::store); `$arrange` makes the
-/// [`StoreFixture`](crate::testing::store::StoreFixture) of one test. It needs `tokio` with `macros` and `rt`.
+/// Generates a module that runs the [store contract tests](crate::testing::store).
 ///
-/// With `needs $program` before the rest, only where [`needs`](crate::testing::needs::needs) says that the program is there.
+/// `$arrange` creates each test's [`StoreFixture`](crate::testing::store::StoreFixture). Requires tokio's `macros` and
+/// `rt` features.
+///
+/// With a leading `needs $program`, the tests are skipped if [`needs`](crate::testing::needs::needs) reports that
+/// program as missing.
 #[macro_export]
 macro_rules! store_contract {
     ($name:ident, $arrange:expr) => {

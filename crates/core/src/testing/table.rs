@@ -1,4 +1,4 @@
-//! [`FakeTable`]: an origin in memory that is read and written, and that tests hold up at every step.
+//! [`FakeTable`]: a readable and writable in-memory origin whose loads and writes tests can pause.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -11,24 +11,25 @@ use crate::{
     version::HybridTime,
 };
 
-/// What becomes of a write.
+/// How a [`FakeTable`] handles writes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum FakeWriteMode {
-    /// It is done.
+    /// Applies the write and reports success.
     #[default]
     Apply,
-    /// It is refused, and nothing changes.
+    /// Rejects the write and changes nothing.
     Reject,
-    /// It is done, and the answer gets lost.
+    /// Applies the write but reports an unknown outcome.
     LoseResponse,
-    /// It is not done yet, and the answer gets lost: [`FakeTable::apply_deferred`] does it.
+    /// Reports an unknown outcome, and applies the write only when [`FakeTable::apply_deferred`] is called.
     Defer,
-    /// It never ends.
+    /// Never responds.
     Hang,
 }
 
-/// An origin in memory. Clones are the same origin. A load reads its row when it begins, and a write changes it when it has passed
-/// its gate.
+/// An in-memory origin. Clones share state.
+///
+/// A paused load has already read its row. A paused write has not yet changed it.
 ///
 /// ```
 /// use larder_core::testing::table::FakeTable;
@@ -55,7 +56,7 @@ struct FakeRow {
     version: Version,
 }
 
-/// What passes here is counted, and waits where it is closed.
+/// Counts requests, and blocks them while closed.
 struct RequestGate {
     started: watch::Sender<usize>,
     closed: Mutex<bool>,
@@ -79,7 +80,7 @@ impl RequestGate {
 
     async fn wait_for_count(&self, count: usize) {
         let mut started = self.started.subscribe();
-        // The sender lives as long as this gate does.
+        // Cannot fail, because `self` owns the sender.
         let _seen = started.wait_for(|started| *started >= count).await;
     }
 }
@@ -91,7 +92,7 @@ impl Default for FakeTable {
 }
 
 impl FakeTable {
-    /// A table without rows.
+    /// Creates an empty table.
     #[must_use]
     pub fn new() -> Self {
         Self(Arc::new(FakeTableState {
@@ -104,20 +105,20 @@ impl FakeTable {
         }))
     }
 
-    /// Changes a row behind everybody's back.
+    /// Sets a row directly, bypassing the cache.
     pub fn set(&self, key: &str, value: &str) {
         let value = Some(Value::from(value.to_owned()));
         self.0.rows.lock().insert(key.into(), FakeRow { value, version: Version::ZERO });
     }
 
-    /// Changes a row behind everybody's back, to what is newer than all that there is.
+    /// Sets a row directly, with a version newer than that of any write.
     pub fn set_newer(&self, key: &str, value: &str) {
         let value = Some(Value::from(value.to_owned()));
         let version = Version::new(HybridTime::from_bits(u64::MAX), 0);
         self.0.rows.lock().insert(key.into(), FakeRow { value, version });
     }
 
-    /// What a row holds.
+    /// Returns a row's value.
     #[must_use]
     pub fn row(&self, key: &str) -> Option<String> {
         let rows = self.0.rows.lock();
@@ -125,56 +126,56 @@ impl FakeTable {
         Some(String::from_utf8_lossy(&value).into_owned())
     }
 
-    /// Changes what becomes of writes from now on.
+    /// Sets how writes are handled from now on.
     pub fn set_write_mode(&self, mode: FakeWriteMode) {
         *self.0.write_mode.lock() = mode;
     }
 
-    /// Takes nothing older than what it has from now on.
+    /// Makes the table reject writes older than the stored version.
     pub fn enable_fencing(&self) {
         *self.0.fences.lock() = true;
     }
 
-    /// Does what writes left undone.
+    /// Applies all deferred writes.
     pub fn apply_deferred(&self) {
         for update in std::mem::take(&mut *self.0.deferred.lock()) {
-            // Nobody is there any more to be told.
+            // The writer has already received its response.
             let _ignored = self.apply(&update);
         }
     }
 
-    /// Loads that begin from now on read their row and wait.
+    /// Makes new loads block after reading their row.
     pub fn pause_loads(&self) {
         *self.0.loads.closed.lock() = true;
     }
 
-    /// Lets `count` loads go on.
+    /// Lets `count` paused loads continue.
     pub fn allow_loads(&self, count: usize) {
         self.0.loads.permits.add_permits(count);
     }
 
-    /// Waits until so many loads have begun.
+    /// Waits until `count` loads have started.
     pub async fn wait_for_loads(&self, count: usize) {
         self.0.loads.wait_for_count(count).await;
     }
 
-    /// How many loads have begun.
+    /// Returns the number of loads started.
     #[must_use]
     pub fn loads(&self) -> usize {
         *self.0.loads.started.borrow()
     }
 
-    /// Writes that begin from now on wait before they change anything.
+    /// Makes new writes block before changing their row.
     pub fn pause_writes(&self) {
         *self.0.writes.closed.lock() = true;
     }
 
-    /// Lets `count` writes go on.
+    /// Lets `count` paused writes continue.
     pub fn allow_writes(&self, count: usize) {
         self.0.writes.permits.add_permits(count);
     }
 
-    /// Waits until so many writes have begun.
+    /// Waits until `count` writes have started.
     pub async fn wait_for_writes(&self, count: usize) {
         self.0.writes.wait_for_count(count).await;
     }

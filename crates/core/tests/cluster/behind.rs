@@ -1,4 +1,5 @@
-//! Write-behind at one node: what is acknowledged is on disk, is what is answered, and reaches the origin later (rules B1 to B3).
+//! Write-behind on a single node: acknowledged writes are on disk, visible to reads, and flushed to the origin later
+//! (B1 to B3).
 
 use larder_core::{
     Change, Clock, ErrorKind, Key, Value, Version,
@@ -14,7 +15,7 @@ use super::*;
 
 const TTL: Duration = Duration::from_secs(1);
 
-/// A cluster whose groups write behind, and the disk of each node.
+/// A cluster with a write-behind group and a fake disk per node.
 pub(crate) struct WriteBehindCluster {
     pub(crate) cluster: Cluster,
     pub(crate) table: FakeTable,
@@ -22,12 +23,12 @@ pub(crate) struct WriteBehindCluster {
 }
 
 impl WriteBehindCluster {
-    /// Nodes with these disks, over a network that carries claims.
+    /// Starts one node per disk on `network`.
     pub(crate) fn new(network: &FakeNetwork, disks: Vec<FakeRecords>, config: &GroupConfig, table: &FakeTable) -> Self {
         Self::with_membership(network, disks, config, table, false)
     }
 
-    /// The same, where the list of members may be one that somebody writes.
+    /// Starts one node per disk, with static membership if `is_fixed` is set.
     pub(crate) fn with_membership(
         network: &FakeNetwork,
         disks: Vec<FakeRecords>,
@@ -47,7 +48,7 @@ impl WriteBehindCluster {
         Self { cluster, table: table.clone(), disks }
     }
 
-    /// One node, whose values expire.
+    /// Starts a single node whose values expire after `TTL`.
     fn single_node() -> Self {
         let config = GroupConfig { ttl: Some(TTL), ttl_jitter: 0.0, ..GroupConfig::default() };
         Self::new(&FakeNetwork::default(), vec![FakeRecords::new()], &config, &FakeTable::new())
@@ -108,7 +109,7 @@ async fn write_rejected_by_the_disk_has_no_effect() {
     assert_eq!(fixture.get(0, "k").await, some("new"));
 }
 
-/// Rule B3.
+/// An unflushed record is authoritative for its key, even after expiry or invalidation (B3).
 #[tokio::test(start_paused = true)]
 async fn reads_return_the_record_until_it_is_flushed() {
     let fixture = WriteBehindCluster::single_node();
@@ -134,7 +135,7 @@ async fn reads_return_the_record_until_it_is_flushed() {
     assert_eq!(fixture.table.loads(), 1);
 }
 
-/// Rule B3, where the origin is asked for several keys at once.
+/// An unflushed record takes precedence over the origin in batch loads too (B3).
 #[tokio::test(start_paused = true)]
 async fn batch_load_skips_keys_with_unflushed_records() {
     let (origin, table) = (FakeOrigin::new(10), FakeTable::new());
@@ -152,7 +153,7 @@ async fn batch_load_skips_keys_with_unflushed_records() {
     assert_eq!((origin.loads("k"), origin.requests()), (0, 1));
 }
 
-/// Rule B3: what does not fit into the store is answered from its record.
+/// An unflushed write stays readable after it is evicted from the store (B3).
 #[tokio::test(start_paused = true)]
 async fn evicted_value_is_served_from_its_record() {
     let config = GroupConfig { capacity_bytes: 64 << 10, ..GroupConfig::default() };
@@ -172,7 +173,7 @@ async fn evicted_value_is_served_from_its_record() {
     assert_eq!(fixture.table.loads(), loads);
 }
 
-/// Rules B3 and G6.
+/// A write detaches the load in flight, so the load's older result is not cached (B3, G6).
 #[tokio::test(start_paused = true)]
 async fn earlier_load_does_not_overwrite_a_record() {
     let fixture = WriteBehindCluster::single_node();
@@ -188,7 +189,7 @@ async fn earlier_load_does_not_overwrite_a_record() {
     assert_eq!(fixture.get(0, "k").await, some("new"));
 }
 
-/// Rule B3.
+/// Unflushed records may use at most a quarter of the group's capacity (B3).
 #[tokio::test(start_paused = true)]
 async fn writes_are_rejected_when_the_backlog_is_full() {
     let config = GroupConfig { capacity_bytes: 400_000, ..GroupConfig::default() };
@@ -206,7 +207,7 @@ async fn writes_are_rejected_when_the_backlog_is_full() {
     fixture.put(0, "d", &large).await.unwrap();
 }
 
-/// Rule B2.
+/// If the origin permanently rejects a record, it becomes a dead letter and its cached value is dropped (B2).
 #[tokio::test(start_paused = true)]
 async fn permanently_rejected_write_becomes_a_dead_letter() {
     let fixture = WriteBehindCluster::single_node();
@@ -221,7 +222,7 @@ async fn permanently_rejected_write_becomes_a_dead_letter() {
     assert_eq!(fixture.get(0, "k").await, some("old"));
 }
 
-/// Rule B2, at an origin that fences.
+/// If a fencing origin has a newer version, the record is dropped without a dead letter (B2).
 #[tokio::test(start_paused = true)]
 async fn key_is_reloaded_if_the_origin_has_a_newer_version() {
     let fixture = WriteBehindCluster::single_node();
@@ -233,7 +234,7 @@ async fn key_is_reloaded_if_the_origin_has_a_newer_version() {
     assert!(fixture.disks[0].dead_letters().is_empty());
 }
 
-/// Rules P7 and B3.
+/// A conditional write sees the same value as a get would, including unflushed records (P7, B3).
 #[tokio::test(start_paused = true)]
 async fn conditions_are_checked_against_the_unflushed_record() {
     let fixture = WriteBehindCluster::single_node();
@@ -284,7 +285,7 @@ async fn restarted_node_serves_and_flushes_its_records() {
     assert_eq!(restarted.disks[0].newest_version(&index), None);
 }
 
-/// Rule V2: what the disk has was given by a clock that this run's may be behind.
+/// Versions must keep increasing after a restart, even if the clock is now behind the journal (V2).
 #[tokio::test(start_paused = true)]
 async fn new_versions_are_greater_than_those_on_disk() {
     let disk = FakeRecords::new();
@@ -296,7 +297,7 @@ async fn new_versions_are_greater_than_those_on_disk() {
     assert!(fixture.put(0, "k", "new").await.unwrap() > id.version);
 }
 
-/// What waits for the disk holds up its own key and no other.
+/// A write that is waiting for the disk blocks neither cache hits nor other keys.
 #[tokio::test(start_paused = true)]
 async fn slow_disk_does_not_block_reads() {
     let fixture = WriteBehindCluster::single_node();

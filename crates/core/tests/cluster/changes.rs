@@ -1,4 +1,4 @@
-//! Changes that others make at an origin, and the nodes that hear them.
+//! Tests of change feeds, which invalidate keys that are modified directly at the origin.
 
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use larder_core::{
@@ -17,13 +17,13 @@ use tokio::{
 
 use super::{handoff::start_with_joiner, *};
 
-/// Longer than a place lasts whose node is gone.
+/// Long enough for a dead listener's lock to expire.
 const LOCK_EXPIRY_WAIT: Duration = Duration::from_secs(6);
 
-/// Longer than the standby has to have listened before it misses nothing.
+/// Long enough for the standby to be able to take over without missing a change.
 const STANDBY_WARMUP: Duration = Duration::from_secs(15);
 
-/// A table that tells of its changes, and counts who listens.
+/// A table that publishes its changes and counts its subscriptions.
 #[derive(Clone)]
 struct FakeFeed {
     table: FakeTable,
@@ -44,7 +44,7 @@ impl ChangeFeed for FakeFeed {
 }
 
 impl FakeFeed {
-    /// Somebody changes a row, behind the cache's back.
+    /// Updates a row without going through the cache, and publishes the change.
     fn change(&self, key: &str, value: &str) {
         self.table.set(key, value);
         self.changes.send(Some(Changed::Key(Key::copy_from(key.as_bytes()).unwrap()))).unwrap();
@@ -63,7 +63,7 @@ struct FeedCluster {
 }
 
 impl FeedCluster {
-    /// Three nodes that are to hear what changes.
+    /// Starts a cluster in which three nodes follow the change feed.
     async fn start() -> Self {
         let (feed, locks) = (
             FakeFeed { table: FakeTable::new(), changes: broadcast::channel(64).0, subscriptions: Arc::default() },
@@ -111,7 +111,7 @@ async fn external_change_invalidates_only_that_key_on_every_node() {
     assert_eq!(fixture.feed.listeners(), 2, "one that tells, and one that stands by");
 }
 
-/// Nothing else is loaded anew either: the standby knows what it has to tell.
+/// The standby knows which keys changed, so other keys stay cached.
 #[tokio::test(start_paused = true)]
 async fn standby_replays_changes_made_after_the_active_listener_died() {
     let fixture = FeedCluster::start().await;
@@ -120,7 +120,7 @@ async fn standby_replays_changes_made_after_the_active_listener_died() {
     run_ready_tasks().await;
     fixture.get_on_all_nodes("k").await;
     fixture.get_on_all_nodes("other").await;
-    // It vanishes with its lock, and hears nothing.
+    // Kill the active listener while it cannot release its lock.
     fixture.locks.set_fault(LockServiceFault::Unresponsive);
     fixture.followers[0].abort();
     run_ready_tasks().await;
@@ -196,7 +196,7 @@ async fn standby_delivers_an_invalidation_that_never_reached_the_owner() {
     let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 2).unwrap();
     feed.table.set(&key, "old");
     fixture.get_on_all_nodes(&key).await;
-    // The others can't reach it, and it goes on with what it has cached.
+    // The owner becomes unreachable but keeps its cached value.
     cluster.kill(2);
     feed.change(&key, "new");
     sleep(4 * STANDBY_WARMUP).await;

@@ -1,4 +1,5 @@
-//! Two live nodes with one name: the first stood still or was cut off, another took its name, and the first comes back.
+//! Two live nodes with the same name: the first is paused or partitioned, a second takes its name, and then the first
+//! returns.
 
 use larder_core::{
     Value,
@@ -17,13 +18,13 @@ use super::{
 /// The incarnation of the node that takes the name of the first.
 const SECOND_INCARNATION: u32 = 9;
 
-/// Until the others act in the place of who is gone, and until who came acts.
+/// Long enough for slots to move after a node leaves or joins.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// More questions than make a key hot.
+/// More gets than it takes to make a key hot.
 const HOT_KEY_GETS: usize = 40;
 
-/// All members, the first of them as this run of it.
+/// Returns the member list in which `n0` has the incarnation `first`.
 fn member_list(first: u32) -> Members {
     let address = if first == SECOND_INCARNATION { "elsewhere" } else { "n0" };
     let others = [("n1", 2), ("n2", 3)].map(|(name, incarnation)| Member { incarnation, ..Member::new(name, name) });
@@ -35,7 +36,7 @@ fn without_first() -> Members {
     Members::new(member_list(1).iter().filter(|member| &*member.name != "n0").cloned()).unwrap()
 }
 
-/// Three nodes, and a key of the first.
+/// Returns a three-node cluster and a key owned by `n0`.
 async fn three_nodes(config: &GroupConfig) -> (Cluster, String) {
     prepare_cluster(cluster_with_joiner(3, false, config).await).await
 }
@@ -58,7 +59,7 @@ async fn put(cluster: &Cluster, index: usize, key: &str, value: &str) {
     cluster.groups[index].put(key, value, None, Condition::Always, TIMEOUT).await.unwrap();
 }
 
-/// The first stands still until it is out.
+/// Pauses the first node and removes it from the other nodes' views.
 async fn pause_first(cluster: &Cluster) {
     cluster.network.hold("n0");
     cluster.claim_tasks[0].abort();
@@ -66,13 +67,12 @@ async fn pause_first(cluster: &Cluster) {
     sleep(SETTLE_TIME).await;
 }
 
-/// The first goes on.
 fn resume_first(cluster: &mut Cluster) {
     cluster.network.release("n0");
     cluster.claim_tasks[0] = tokio::spawn(cluster.nodes[0].clone().claim_slots()).abort_handle();
 }
 
-/// A node of the first one's name that begins with this list.
+/// Starts a second node named `n0`.
 fn start_second(cluster: &Cluster, first_view: Members, config: &GroupConfig) -> (Node, Group) {
     start_second_with(cluster, first_view, |node| node.open_group("g", config.clone(), None))
 }
@@ -98,7 +98,7 @@ fn start_second_with(
     (node, group)
 }
 
-/// The first is out, and the second has its name and keys.
+/// Pauses the first node and starts a second one that takes over its name and slots.
 async fn replace_first(cluster: &Cluster, config: &GroupConfig) -> Group {
     pause_first(cluster).await;
     let (_, group) = start_second(cluster, member_list(SECOND_INCARNATION), config);
@@ -107,7 +107,7 @@ async fn replace_first(cluster: &Cluster, config: &GroupConfig) -> Group {
     group
 }
 
-/// The first goes on and has its name again. `saw_replacement`: it has heard that the second had it.
+/// Resumes the first node and gives it its name back. Optionally shows it the view that contains its replacement first.
 async fn restore_first(cluster: &mut Cluster, second: &Node, saw_replacement: bool) {
     resume_first(cluster);
     if saw_replacement {
@@ -142,7 +142,7 @@ async fn returning_node_whose_name_was_taken_is_not_a_member() {
     assert_all_nodes_read(&cluster, &second, &key, "newer").await;
 }
 
-/// Its own list is the last to change.
+/// The replaced node is the last to receive the new member list.
 #[tokio::test(start_paused = true)]
 async fn replaced_node_serves_nothing_until_it_receives_the_new_view() {
     let config = GroupConfig::default();
@@ -192,13 +192,13 @@ async fn old_incarnation_is_not_mistaken_for_its_successor() {
     assert_eq!((member_for(1).await, member_for(SECOND_INCARNATION).await.is_some()), (None, true));
 }
 
-/// The ends of leases, and marks that are raised, are told to who has the name.
+/// Lease revocations and invalidation marks only reach the node that currently has the name.
 #[tokio::test(start_paused = true)]
 async fn replaced_node_caches_no_hot_copies() {
     let config = GroupConfig::default();
     let (mut cluster, _) = three_nodes(&config).await;
     let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 1).unwrap();
-    // What was lent before they started has run out by then.
+    // Wait until any lease from before the nodes started would have expired.
     sleep(config.hot_lease).await;
     put(&cluster, 1, &key, "old").await;
     make_hot(&cluster, &key, &[0]).await;
@@ -216,7 +216,7 @@ async fn replaced_node_caches_no_hot_copies() {
     assert_all_nodes_read(&cluster, &second, &key, "newer").await;
 }
 
-/// The list that a node begins with may still have its former run.
+/// A node's initial member list may still contain its previous incarnation.
 #[tokio::test(start_paused = true)]
 async fn new_incarnation_receives_writes_made_while_the_old_one_was_down() {
     let config = GroupConfig::default();
@@ -243,7 +243,7 @@ async fn node_that_regains_its_name_sees_writes_of_the_other_incarnation() {
         let (node, second) = start_second(&cluster, member_list(SECOND_INCARNATION), &config);
         change_views(&cluster, &[1, 2], &member_list(SECOND_INCARNATION));
         sleep(SETTLE_TIME).await;
-        // One that is too long to be pushed is asked for.
+        // A value too large to be pushed in the handoff is fetched on demand.
         let long_value = "x".repeat(PUSH_VALUE_LEN_MAX + 1);
         put(&cluster, 1, &key, "new").await;
         put(&cluster, 1, &long, &long_value).await;

@@ -1,4 +1,4 @@
-//! What fails harms nobody else.
+//! Tests that a failing caller, loader or node does not affect other requests.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ async fn loader_panic_is_an_origin_error_and_the_key_recovers() {
     assert_eq!(text(&cluster.get(cluster.third_node("k"), "k").await.unwrap()), "k=0");
 }
 
-/// Rule G4.
+/// An origin error is returned to the callers and never retried on another node (G4).
 #[tokio::test(start_paused = true)]
 async fn origin_error_costs_one_request_per_flight() {
     let cluster = Cluster::new(3);
@@ -51,7 +51,7 @@ async fn origin_error_costs_one_request_per_flight() {
     let gets: Vec<_> = (0..300).map(|caller| cluster.spawn_get(caller % 3, "k")).collect();
     cluster.origin.wait_for_requests(1).await;
     run_ready_tasks().await;
-    // Questions that gathered behind the first two of each node are asked after these have failed.
+    // Requests queued behind each node's first two flights are sent after those fail.
     cluster.origin.let_through(100);
     for get in gets {
         let error = get.await.unwrap().unwrap_err();
@@ -76,7 +76,7 @@ async fn not_found_is_cached_for_negative_ttl() {
     assert_eq!(cluster.origin.loads("missing"), 2);
 }
 
-/// Rule S1: every caller gets an answer, and the origin sees the load of the dead owner and one of the stand-in.
+/// The stand-in serves all callers, so the origin sees one load from the dead owner and one from the stand-in (S1).
 #[tokio::test(start_paused = true)]
 async fn owner_crash_during_a_load_costs_one_extra_load() {
     let cluster = Cluster::new(3);
@@ -111,7 +111,7 @@ async fn stand_in_caches_for_hot_lease_and_only_for_stand_in_requests() {
     cluster.get(third, "k").await.unwrap();
     assert_eq!(cluster.origin.loads("k"), 2);
 
-    // The owner is back, and its answer counts again.
+    // Once the owner is back, it serves the key again.
     cluster.origin.change("k");
     cluster
         .network
@@ -120,13 +120,13 @@ async fn stand_in_caches_for_hot_lease_and_only_for_stand_in_requests() {
     assert_eq!(text(&cluster.get(stand_in, "k").await.unwrap()), "k=1");
 }
 
-/// Rule S1: what a load brings may be as old as its beginning, and a stand-in hears of no write.
+/// A stand-in is not notified of writes, so it must not serve a load that started more than `hot_lease` ago (S1).
 #[tokio::test(start_paused = true)]
 async fn stand_in_load_older_than_hot_lease_cannot_be_joined() {
     let cluster = Cluster::new(3);
     let (stand_in, third) = (cluster.stand_in("k"), cluster.third_node("k"));
     cluster.kill(cluster.owner("k"));
-    // Who stands in is worked out beside all this, and would come late.
+    // Compute the stand-in tables now. In the background they would not be ready in time.
     cluster.nodes.iter().for_each(|node| drop(node.place("g", b"k")));
     cluster.origin.close_gate();
     let first = cluster.spawn_get(third, "k");
@@ -152,7 +152,7 @@ async fn node_loads_locally_if_owner_and_stand_in_are_unreachable() {
     assert_eq!(text(&cluster.get(cluster.third_node("k"), "k").await.unwrap()), "k=0");
 }
 
-/// Rule G3's one exception: the link between two nodes is cut, and the stand-in reaches the owner.
+/// A stand-in that can reach the owner is the only node allowed to forward a peer's request (G3).
 #[tokio::test(start_paused = true)]
 async fn stand_in_forwards_the_request_if_it_can_reach_the_owner() {
     let cluster = Cluster::new(3);
@@ -176,14 +176,14 @@ async fn stand_in_forwards_the_request_if_it_can_reach_the_owner() {
 async fn unresponsive_owner_times_out_within_three_seconds_and_is_then_skipped() {
     let cluster = Cluster::new(3);
     let (owner, third) = (cluster.owner("k"), cluster.third_node("k"));
-    // It accepts and never answers, probes neither.
+    // The owner accepts requests and probes but never responds.
     cluster.network.hold(cluster.nodes[owner].name());
     for _ in 0..3 {
         let start = tokio::time::Instant::now();
         assert_eq!(text(&cluster.get(third, "k").await.unwrap()), "k=0");
         assert!(start.elapsed() <= Duration::from_secs(3), "{:?}", start.elapsed());
     }
-    // From now on one caller at a time finds out whether it is back.
+    // From now on, only one caller at a time probes the owner.
     let keys: Vec<String> = (0..100).map(|n| format!("k{n}")).filter(|key| cluster.owner(key) == owner).collect();
     let start = tokio::time::Instant::now();
     let mut gets: FuturesUnordered<_> = keys.iter().map(|key| cluster.get(third, key)).collect();

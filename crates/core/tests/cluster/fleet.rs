@@ -1,4 +1,5 @@
-//! [`Fleet`]: nodes that start and stop, and hear of each other's changes late and in any order, as by gossip.
+//! [`Fleet`]: a test cluster whose nodes start and stop. As with gossip, membership updates arrive late and out of
+//! order.
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,7 +14,7 @@ use tokio::{
 
 use super::*;
 
-/// How much later than another a node may hear of a change, in milliseconds.
+/// Maximum delay of a membership update, in milliseconds.
 pub(crate) const GOSSIP_DELAY_MS_MAX: u64 = 150;
 
 /// The group without an origin.
@@ -22,12 +23,12 @@ pub(crate) const NO_ORIGIN_GROUP: &str = "g";
 /// The group that writes through to a table.
 pub(crate) const WRITE_THROUGH_GROUP: &str = "t";
 
-/// What a member has announced of itself.
+/// A membership update for one member.
 #[derive(Clone, Copy)]
 struct Announcement {
-    /// Later announcements have greater ones.
+    /// Increases with each announcement by the member.
     sequence: u32,
-    /// `None`: it has left.
+    /// `None` if the member has left.
     state: Option<MemberState>,
     incarnation: u32,
 }
@@ -35,11 +36,11 @@ struct Announcement {
 struct RunningNode {
     node: Node,
     driver: AbortHandle,
-    /// The latest announcement of each member that this node has heard.
+    /// The latest announcement this node has received from each member.
     received: Rc<RefCell<Vec<Announcement>>>,
 }
 
-/// To be used within a `LocalSet`.
+/// A cluster with simulated gossip. Must be used inside a `LocalSet`.
 pub(crate) struct Fleet {
     seed: u64,
     network: FakeNetwork,
@@ -53,7 +54,7 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
-    /// Nodes in these states, once their first claims are done.
+    /// Starts one node in each of `states` and waits for their initial claims.
     pub(crate) async fn new(seed: u64, states: &[MemberState]) -> Rc<Self> {
         let first =
             |(state, incarnation): (&MemberState, u32)| Announcement { sequence: 0, state: Some(*state), incarnation };
@@ -73,24 +74,24 @@ impl Fleet {
         fleet
     }
 
-    /// A number below `bound`, by chance.
+    /// Returns a random number below `bound`.
     pub(crate) fn random_below(&self, bound: usize) -> usize {
         self.rng.borrow_mut().usize(..bound)
     }
 
-    /// Less than so many milliseconds, by chance.
+    /// Returns a random duration below `bound` milliseconds.
     pub(crate) fn random_delay(&self, bound: u64) -> Duration {
         Duration::from_millis(self.rng.borrow_mut().u64(..bound))
     }
 
-    /// The group of this name at any node that runs.
+    /// Returns the named group on a random running node.
     pub(crate) fn group_on_random_node(&self, group: &str) -> Group {
         let running = self.running.borrow();
         let nodes: Vec<&RunningNode> = running.iter().flatten().collect();
         nodes[self.random_below(nodes.len())].node.group(group).unwrap()
     }
 
-    /// Starts a node anew, as a joiner.
+    /// Starts a new incarnation of a node in the joining state.
     pub(crate) fn start(&self, index: usize) {
         self.starts.update(|starts| starts + 1);
         self.announced.borrow_mut()[index].incarnation = self.starts.get();
@@ -98,11 +99,11 @@ impl Fleet {
         self.spawn_node(index);
     }
 
-    /// A node hands its slots over, leaves and ends.
+    /// Shuts a node down gracefully: it hands off its slots, leaves and stops.
     pub(crate) async fn drain(&self, index: usize) {
         self.announce(index, Some(MemberState::Draining));
         let node = self.running.borrow()[index].as_ref().unwrap().node.clone();
-        // Pushes to a dead node are repeated for longer than a node drains.
+        // After a crash, retries of pushes to the dead node can outlast the drain timeout.
         assert!(
             timeout(TIMEOUT, node.handed_over()).await.is_ok() || self.has_crashed(),
             "seed {}: n{index} can't hand over",
@@ -113,7 +114,7 @@ impl Fleet {
         self.kill(index);
     }
 
-    /// A node ends without a word, and the others notice it some time later.
+    /// Kills a node without notice. Its peers detect the failure after a random delay.
     pub(crate) async fn crash(&self, index: usize) {
         self.has_crashed.set(true);
         self.kill(index);
@@ -121,7 +122,7 @@ impl Fleet {
         self.announce(index, None);
     }
 
-    /// Whether a node has taken values along that no origin has.
+    /// Returns true if any node has crashed, in which case values without an origin may be lost.
     pub(crate) fn has_crashed(&self) -> bool {
         self.has_crashed.get()
     }
@@ -131,7 +132,7 @@ impl Fleet {
         self.network.remove(&name(index));
     }
 
-    /// Announces a member's new state, or that it has left. The member itself hears it first.
+    /// Broadcasts a member's new state, or `None` if it left. The member itself receives the update first.
     pub(crate) fn announce(&self, index: usize, state: Option<MemberState>) {
         let last = self.announced.borrow()[index];
         let update = Announcement { sequence: last.sequence + 1, state, ..last };

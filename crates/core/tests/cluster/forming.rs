@@ -1,4 +1,5 @@
-//! Nodes that start together, or meet others that have acted without their knowing (rule W5).
+//! Tests of cluster formation and merging. A node must reconcile with every peer that may have served its slots before
+//! it serves them (W5).
 
 use larder_core::{MemberState, Value, peer::Condition};
 use tokio::time::sleep;
@@ -8,7 +9,7 @@ use super::{
     *,
 };
 
-/// How long a message is on its way.
+/// Simulated network latency.
 const LATENCY: Duration = Duration::from_millis(1);
 
 const NODE_COUNT: usize = 3;
@@ -21,7 +22,7 @@ fn view(serving: impl Fn(usize) -> bool) -> Members {
     Members::new(names(NODE_COUNT).iter().enumerate().map(member)).unwrap()
 }
 
-/// Nodes that are all joining.
+/// Starts a cluster in which every node is still joining.
 fn joining_cluster(open: impl Fn(&Node) -> Result<Group, Error>) -> Cluster {
     let network = FakeNetwork::with_claims().with_latency(LATENCY);
     let mut cluster = Cluster::with_views(&network, &names(NODE_COUNT), FakeOrigin::new(1), |_| view(|_| false), open);
@@ -46,7 +47,7 @@ async fn assert_value_everywhere(cluster: &Cluster, key: &str, value: &str, when
     }
 }
 
-/// Each sees itself serve first, and of the others only that they join.
+/// Each node initially sees itself as serving and the others as joining.
 #[tokio::test(start_paused = true)]
 async fn nodes_starting_together_agree_on_one_owner_until_views_converge() {
     for has_origin in [true, false] {
@@ -56,7 +57,7 @@ async fn nodes_starting_together_agree_on_one_owner_until_views_converge() {
             false => node.open_group("g", GroupConfig::default(), None),
         });
         sleep(Duration::from_secs(1)).await;
-        // The one of the least name comes last, and first.
+        // The node whose name sorts first starts serving last.
         for index in [1, 2, 0] {
             cluster.nodes[index].change_view(view(|other| other == index)).unwrap();
         }
@@ -82,7 +83,7 @@ async fn nodes_starting_together_agree_on_one_owner_until_views_converge() {
     }
 }
 
-/// Of what both parts wrote, the origin knows the last.
+/// After a partition, the origin holds the latest write from any side.
 #[tokio::test(start_paused = true)]
 async fn writes_during_a_partition_are_visible_as_soon_as_it_heals() {
     let table = Arc::new(FakeTable::new());
@@ -98,7 +99,7 @@ async fn writes_during_a_partition_are_visible_as_soon_as_it_heals() {
     for (index, node) in cluster.nodes.iter().enumerate() {
         node.change_view(members(&names(NODE_COUNT)[index..=index])).unwrap();
     }
-    // None hears from the others that it was sent away, as if they were cut from each other.
+    // As in a partition, no node learns that the others removed it from their views.
     sleep(Duration::from_secs(5)).await;
     for key in keys(60) {
         for index in 0..NODE_COUNT {
@@ -121,7 +122,7 @@ async fn writes_during_a_partition_are_visible_as_soon_as_it_heals() {
     }
 }
 
-/// Requests need not wait for one that everybody has met.
+/// Requests need not wait for reconciliation with a member that all nodes already know.
 #[tokio::test(start_paused = true)]
 async fn known_joiner_does_not_delay_requests() {
     let cluster = joining_cluster(|node| node.open_group("g", GroupConfig::default(), None));
@@ -138,7 +139,8 @@ async fn known_joiner_does_not_delay_requests() {
     assert!(!kept.is_empty() && kept.iter().all(|key| cluster.groups[0].get_now(key.as_bytes()).is_some()));
 }
 
-/// A list of members that somebody writes comes to one node after the other (rule C4).
+/// A static member list is updated one node at a time. A new node whose claims are rejected must forward requests to
+/// the old owners (C4).
 #[tokio::test(start_paused = true)]
 async fn new_node_defers_to_old_owners_until_their_lists_include_it() {
     for (has_origin, order) in [(true, [0, 1]), (false, [0, 1]), (true, [1, 0]), (false, [1, 0])] {
@@ -168,7 +170,7 @@ async fn new_node_defers_to_old_owners_until_their_lists_include_it() {
             cluster.nodes[index].change_view(members(&all)).unwrap();
             sleep(Duration::from_secs(2)).await;
             for key in keys(60) {
-                // The owner by this node's list may have left the key to the node that does not know it yet.
+                // The owner in this node's list may be forwarding the key to a node that still has the old list.
                 put(&cluster, index, &key, "newest").await;
             }
         }
@@ -182,7 +184,7 @@ async fn new_node_defers_to_old_owners_until_their_lists_include_it() {
     }
 }
 
-/// Nobody but who had them before has them.
+/// Without an origin, the previous owner holds the only copy of each value.
 #[tokio::test(start_paused = true)]
 async fn values_survive_if_their_new_owner_dies_before_the_handoff() {
     for wait in [Duration::ZERO, Duration::from_secs(60)] {

@@ -1,4 +1,5 @@
-//! Hot copies: what is lent, and that no write is acknowledged before every copy is gone (rules L1, L2, P2, P4, P5, G6).
+//! Tests of hot copies: when leases are granted, and that a write is acknowledged only after every copy is revoked or
+//! expired (L1, L2, P2, P4, P5, G6).
 
 use larder_core::{MemberState, Outcome, Value, peer::Condition, store::Tier};
 use tokio::time::{Instant, sleep};
@@ -6,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use super::*;
 use crate::handoff::{cluster_with_joiner, members_with_states, wait_until_settled};
 
-/// More often than any key has to be asked for to be hot.
+/// Enough gets to make any key hot.
 const GETS_UNTIL_HOT: usize = 40;
 
 const LEASE: Duration = Duration::from_secs(1);
@@ -16,7 +17,7 @@ async fn put(cluster: &Cluster, index: usize, key: &str, value: &str) {
     put.await.unwrap();
 }
 
-/// A key of this node.
+/// Returns a key owned by the given node.
 fn key_owned_by(cluster: &Cluster, owner: usize) -> String {
     (0..1_000).map(|n| format!("k{n}")).find(|key| cluster.owner(key) == owner).unwrap()
 }
@@ -29,7 +30,7 @@ fn leases_granted(cluster: &Cluster, index: usize) -> u64 {
     cluster.groups[index].stats().leases.sum()
 }
 
-/// Has the nodes at these places ask for a key until each has a copy.
+/// Gets `key` through each of the given nodes until it holds a hot copy.
 pub(super) async fn make_hot(cluster: &Cluster, key: &str, indexes: &[usize]) {
     for index in indexes {
         for _ in 0..GETS_UNTIL_HOT {
@@ -39,7 +40,7 @@ pub(super) async fn make_hot(cluster: &Cluster, key: &str, indexes: &[usize]) {
     }
 }
 
-/// Three serving nodes without an origin; what was lent before they started has run out.
+/// Starts three serving nodes without an origin, and waits out any leases from before the start.
 async fn cluster_without_origin() -> Cluster {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     sleep(LEASE).await;
@@ -101,7 +102,7 @@ async fn client_cache_lifetime_of_a_hot_copy_is_the_ttl_not_the_lease() {
     assert!(clients_keep.abs_diff(ttl) <= Duration::from_millis(5), "from the start of its load: {clients_keep:?}");
 }
 
-/// Rule P4: no time passes between the acknowledgement and the reads.
+/// Hot copies are revoked before a write is acknowledged, so even an immediate read sees it (P4).
 #[tokio::test(start_paused = true)]
 async fn acknowledged_write_is_visible_on_every_node() {
     let cluster = cluster_without_origin().await;
@@ -123,7 +124,7 @@ async fn acknowledged_write_is_visible_on_every_node() {
     }
 }
 
-/// Rule L2: who can't be asked has its time.
+/// If a lease cannot be revoked, the owner waits until it expires (L2).
 #[tokio::test(start_paused = true)]
 async fn write_waits_out_the_lease_of_an_unreachable_holder() {
     let cluster = cluster_without_origin().await;
@@ -135,7 +136,7 @@ async fn write_waits_out_the_lease_of_an_unreachable_holder() {
     put(&cluster, 2, &key, "new").await;
     let waited = start.elapsed();
     assert!(waited > LEASE / 2 && waited <= LEASE + Duration::from_millis(5), "{waited:?}");
-    // What it still has has ended.
+    // The holder's copy has expired by now.
     cluster.network.release("n1");
     assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "new");
 }
@@ -158,13 +159,13 @@ async fn write_waits_out_the_lease_of_a_departed_holder() {
     assert!(waited > LEASE / 2 && waited <= LEASE, "{waited:?}");
 }
 
-/// Rules P5 and G6: what was lent before the write must not be kept after it.
+/// Revocation detaches the pending request, so a copy leased before a write is not cached after it (P5, G6).
 #[tokio::test(start_paused = true)]
 async fn hot_copy_revoked_in_transit_is_not_cached() {
     let cluster = cluster_without_origin().await;
     let key = key_owned_by(&cluster, 0);
     put(&cluster, 0, &key, "old").await;
-    // Hot by the demand of another node, so that this one's first answer brings a lease.
+    // Make the key hot through node 2, so that the first response to node 1 carries a lease.
     make_hot(&cluster, &key, &[2]).await;
     let leases_before = leases_granted(&cluster, 0);
     cluster.network.hold_responses("n0");
@@ -182,7 +183,7 @@ async fn hot_copy_revoked_in_transit_is_not_cached() {
     assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "new");
 }
 
-/// Rule L1: the owner counts from when it answered, so that the holder counts from when it asked.
+/// The holder counts a lease from its request and the owner from its response, so the copy always expires first (L1).
 #[tokio::test(start_paused = true)]
 async fn holder_counts_its_lease_from_when_it_sent_the_request() {
     let cluster = cluster_without_origin().await;
@@ -200,7 +201,7 @@ async fn holder_counts_its_lease_from_when_it_sent_the_request() {
     assert!(!is_hot(&cluster.get(1, &key).await.unwrap()), "the owner may have written the key since");
 }
 
-/// Rule C2: the new owner knows of copies that the old one lent, and waits for them.
+/// The previous owner reports its outstanding leases with the release, and the new owner waits them out (C2).
 #[tokio::test(start_paused = true)]
 async fn new_owner_waits_out_the_previous_owners_leases() {
     let cluster = cluster_without_origin().await;
@@ -221,7 +222,7 @@ async fn new_owner_waits_out_the_previous_owners_leases() {
     }
 }
 
-/// Rule C4: what an earlier run of the owner lent may be out.
+/// After a start, writes wait for one `hot_lease` because the previous incarnation may have granted leases (C4).
 #[tokio::test(start_paused = true)]
 async fn first_write_after_startup_waits_for_one_lease() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
@@ -234,7 +235,8 @@ async fn first_write_after_startup_waits_for_one_lease() {
     assert_eq!(start.elapsed(), Duration::ZERO, "once");
 }
 
-/// Rule C4: the owner is killed and restarted, and its slot moves on, before or after the new run has acted for it.
+/// The owner restarts and its slot then moves. Its old leases must be waited out whether or not it served the slot
+/// after the restart (C4).
 #[tokio::test(start_paused = true)]
 async fn new_owner_waits_out_leases_from_before_the_previous_owners_restart() {
     for has_served in [true, false] {
@@ -253,7 +255,7 @@ async fn new_owner_waits_out_leases_from_before_the_previous_owners_restart() {
     }
 }
 
-/// Copies take an eighth of the capacity at most.
+/// Hot copies use at most an eighth of the capacity.
 #[tokio::test(start_paused = true)]
 async fn hot_copies_leave_room_for_owned_entries() {
     let config = GroupConfig { capacity_bytes: 1 << 20, ..GroupConfig::default() };
@@ -272,7 +274,7 @@ async fn hot_copies_leave_room_for_owned_entries() {
     assert!(hot.items > 10 && hot.bytes <= config.capacity_bytes / 8, "{hot:?}");
 }
 
-/// Nobody else has the value, and the write may come to nothing.
+/// The old value must be handed off even while a write is pending, because it is the only copy and the write may fail.
 #[tokio::test(start_paused = true)]
 async fn key_with_a_pending_write_stays_readable_while_its_owner_drains() {
     let cluster = cluster_without_origin().await;
@@ -287,7 +289,7 @@ async fn key_with_a_pending_write_stays_readable_while_its_owner_drains() {
         .iter()
         .for_each(|node| node.change_view(members_with_states(&cluster, &[(0, MemberState::Draining)])).unwrap());
     let owner = |key: &str| cluster.owner(key);
-    // They wait until what the former owner lent has run out.
+    // These writes block until the previous owner's leases expire.
     let writes = keys.iter().map(|key| (key.clone(), cluster.groups[cluster.owner(key)].clone()));
     let writes: Vec<_> = writes
         .map(|(key, group)| {

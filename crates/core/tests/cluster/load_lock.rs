@@ -1,4 +1,4 @@
-//! One load of a key while nodes disagree on who owns it, by a lock service that both of them reach.
+//! Tests of load locks, which keep a key to one load even when nodes disagree about its owner.
 
 use larder_core::{
     ErrorKind,
@@ -12,7 +12,7 @@ use super::*;
 
 const CALLERS: usize = 200;
 
-/// Two nodes, each of which knows of nobody but itself, and the locks that both take.
+/// Starts two nodes that share a lock service but are not in each other's view.
 fn isolated_nodes(load_lock: LoadLock) -> (Cluster, FakeLocks) {
     let config = GroupConfig { load_lock, ..GroupConfig::default() };
     let cluster = Cluster::with_origin(2, &config, FakeOrigin::new(1));
@@ -48,7 +48,7 @@ async fn concurrent_gets_on_isolated_nodes_cause_one_load() {
     assert_eq!(counts.map(|result| count(&cluster, result)), [2, 1, 0]);
     run_ready_tasks().await;
     assert_eq!(locks.in_use(), 0, "they are let go");
-    // It is kept by both: each answers by itself from here on.
+    // Both nodes cached the value, so further gets take no lock.
     for index in [0, 1] {
         cluster.get(index, "cold").await.unwrap();
     }
@@ -85,12 +85,12 @@ async fn a_strict_group_loads_under_a_lock_or_not_at_all() {
     assert_eq!((cluster.origin.loads("cold"), count(&cluster, LoadLockResult::Refused)), (0, 1));
     locks.set_fault(LockServiceFault::None);
     assert!(cluster.get(0, "cold").await.is_ok());
-    // What is there is answered with, whoever is away.
+    // Cache hits do not need the lock service.
     locks.set_fault(LockServiceFault::Unavailable);
     assert!(cluster.get(0, "cold").await.is_ok());
 }
 
-/// What another loaded under another view may be older than what was written here since.
+/// A value loaded under another view may miss later writes, so it is reused only within `hot_lease`.
 #[tokio::test(start_paused = true)]
 async fn peers_load_older_than_hot_lease_is_not_reused() {
     let (cluster, _) = isolated_nodes(LoadLock::On);
@@ -104,7 +104,6 @@ async fn peers_load_older_than_hot_lease_is_not_reused() {
     assert_eq!((cluster.origin.loads("fresh"), count(&cluster, LoadLockResult::Found)), (1, 1));
 }
 
-/// Who loads may fail, vanish, or find nothing.
 #[tokio::test(start_paused = true)]
 async fn cancelled_load_releases_its_lock() {
     let (cluster, locks) = isolated_nodes(LoadLock::On);

@@ -1,4 +1,4 @@
-//! Locks that nodes keep themselves: one node and three, contention, and owners that change, vanish or are cut off.
+//! Tests of cluster locks under contention, ownership changes, crashes and partitions.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
@@ -23,19 +23,19 @@ use super::{
     *,
 };
 
-/// For how long nobody is granted a lock whose owner before said nothing.
+/// How long a new owner grants no locks if the previous owner did not hand its locks over.
 const QUIET_PERIOD: Duration = LOCK_TTL_MAX;
 
 struct LockCluster {
     cluster: Cluster,
     services: Vec<ClusterLocks>,
     clock: TokioClock,
-    /// Which node the suite takes next.
+    /// Round-robin counter that picks the node for the contract suite's next client.
     next: AtomicUsize,
 }
 
 impl LockCluster {
-    /// A cluster that has never been before, so that it grants at once. With one more node that is joining, if that is wanted.
+    /// Starts a brand-new cluster, which grants locks immediately, with `count` serving and `joiners` joining nodes.
     async fn fresh(count: usize, joiners: usize) -> Self {
         Self::start(count, joiners, true).await
     }
@@ -49,7 +49,7 @@ impl LockCluster {
         .await
     }
 
-    /// The same, where each node is told something at its start.
+    /// Starts a cluster, calling `configure` on each node before it claims its slots.
     async fn start_with(count: usize, joiners: usize, configure: impl Fn(usize, &Node)) -> Self {
         let network = FakeNetwork::with_claims();
         let clock = TokioClock::new();
@@ -70,13 +70,13 @@ impl LockCluster {
         Self { services: services.collect(), cluster, clock, next: AtomicUsize::new(0) }
     }
 
-    /// The place of the node that owns a lock.
+    /// Returns the index of the node that manages a lock.
     fn owner(&self, name: &str) -> usize {
         let owner = self.cluster.nodes[0].lock_owner(&lock_name(name)).unwrap();
         self.cluster.nodes.iter().position(|node| *node.name() == owner).unwrap()
     }
 
-    /// A lock that this node keeps.
+    /// Returns the name of a lock managed by the given node.
     fn lock_owned_by(&self, index: usize) -> String {
         (0..).map(|number| format!("lock {number}")).find(|name| self.owner(name) == index).unwrap()
     }
@@ -97,7 +97,7 @@ impl LockCluster {
         self.services[index].release(&lock_name(name), &grant.token).await
     }
 
-    /// These nodes see each other, and no others, from now on.
+    /// Gives each node in `indexes` a view that contains exactly the nodes in `all`.
     fn set_views(&self, indexes: &[usize], all: &[usize]) {
         let names: Vec<String> = all.iter().map(|index| self.cluster.nodes[*index].name().to_string()).collect();
         for index in indexes {
@@ -178,7 +178,7 @@ async fn dead_owners_locks_are_granted_only_after_the_quiet_period() {
     let error = locks.acquire(2, &name, 10, 5).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NoAuthority, "{error}");
     assert!(error.retry_after().is_some_and(|after| after > Duration::from_secs(40)), "{error:?}");
-    // The holder is told neither that it has it nor that it hasn't.
+    // The new owner can neither confirm nor deny that the token holds the lock.
     assert_eq!(locks.renew(1, &name, &first).await.unwrap_err().kind(), ErrorKind::NoAuthority);
     assert_eq!(locks.release(1, &name, &first).await.unwrap_err().kind(), ErrorKind::NoAuthority);
     sleep(Duration::from_secs(20)).await;
@@ -191,7 +191,7 @@ async fn dead_owners_locks_are_granted_only_after_the_quiet_period() {
     assert!(locks.acquire(1, &name, 10, 0).await.unwrap().is_some());
 }
 
-/// A lock that this node keeps once all nodes serve.
+/// Returns the name of a lock that the last node will manage once it has joined.
 fn lock_of_joiner(locks: &LockCluster) -> String {
     let target = Cluster::without_origin(locks.cluster.nodes.len());
     let joiner = target.nodes.last().unwrap();
@@ -271,7 +271,8 @@ async fn no_locks_are_granted_during_the_startup_quiet_period() {
     }
 }
 
-/// When a cluster grants the first lock of each node, of which each node knows for how long (seconds) one of before may be held.
+/// Returns the time from startup until every node has granted a lock. `declared_secs` gives the seconds that each node
+/// declares for its earlier locks.
 async fn time_to_first_grants(declared_secs: [Option<u64>; 3], then: impl AsyncFnOnce(&LockCluster)) -> Duration {
     let start = Instant::now();
     let configure = |index: usize, node: &Node| {
@@ -294,7 +295,7 @@ async fn startup_quiet_period_is_the_longest_that_any_node_declares() {
     assert!(time_to_first_grants([Some(0), None, Some(0)], no_op).await >= QUIET_PERIOD, "one doesn't know");
 }
 
-/// Nobody else gets a lock that was granted then, for as long as it may be held.
+/// Asserts that the lock is not granted again while the `fresh` grant may still be valid.
 async fn assert_no_second_holder(locks: &LockCluster, name: &str, first: &Grant, granted: Instant) {
     let next = loop {
         match locks.acquire(0, name, 10, 60).await {
@@ -305,7 +306,7 @@ async fn assert_no_second_holder(locks: &LockCluster, name: &str, first: &Grant,
     assert!(granted.elapsed() >= QUIET_PERIOD && next.fence > first.fence, "{:?}", granted.elapsed());
 }
 
-/// What a node granted since it started is known to nobody else.
+/// Peers do not know which locks a departed node granted, so the shortened startup wait does not apply.
 #[tokio::test(start_paused = true)]
 async fn new_cluster_waits_out_a_departed_members_locks() {
     let locks = LockCluster::start_with(3, 0, |_, node| node.limit_earlier_locks(Duration::ZERO)).await;
@@ -320,7 +321,7 @@ async fn new_cluster_waits_out_a_departed_members_locks() {
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
-/// By a list that does not change it is the same member, and its disk may be a new one.
+/// A static member list does not show the restart, and the node may have come back with an empty disk.
 #[tokio::test(start_paused = true)]
 async fn restarted_member_waits_out_its_locks_even_if_it_declares_none() {
     let locks = LockCluster::start_with(3, 0, |_, node| node.limit_earlier_locks(Duration::ZERO)).await;
@@ -335,7 +336,8 @@ fn is_confirmation(call: &SlotCall) -> bool {
     matches!(call, SlotCall::Confirm { .. })
 }
 
-/// The former owner must not tell the new run of the locks that it released to the old one, as if those were all.
+/// The previous owner must not replay its release to the new incarnation, because the old incarnation may have granted
+/// more locks since.
 #[tokio::test(start_paused = true)]
 async fn a_claimer_that_restarts_after_a_lost_confirmation_waits_for_its_locks() {
     let locks = LockCluster::fresh(1, 1).await;
@@ -376,7 +378,7 @@ async fn a_slot_that_is_claimed_back_from_a_restarted_node_waits_for_its_locks()
     assert_no_second_holder(&locks, "lock", &first, granted).await;
 }
 
-/// What the releaser did not know, the claimer does not know either.
+/// If the previous owner did not know a slot's lock holders, the new owner inherits the rest of its quiet period.
 #[tokio::test(start_paused = true)]
 async fn quiet_period_moves_with_its_slot() {
     let locks = LockCluster::start(3, 1, false).await;
@@ -392,7 +394,7 @@ async fn quiet_period_moves_with_its_slot() {
     assert!(after < Duration::from_secs(42), "the rest of it, not all of it anew: {after:?}");
 }
 
-/// Each side of a cut is a cluster. Both grant, after a while, and no fence twice.
+/// Each side of a partition eventually grants locks on its own, but the two never issue the same fence.
 #[tokio::test(start_paused = true)]
 async fn both_sides_of_a_partition_grant_locks_with_distinct_fences() {
     let locks = LockCluster::fresh(2, 0).await;
@@ -403,7 +405,7 @@ async fn both_sides_of_a_partition_grant_locks_with_distinct_fences() {
         locks.set_views(&[index], &[index]);
     }
     let partitioned_at = Instant::now();
-    // The side of the owner goes on at once.
+    // The owner's side continues without interruption.
     assert!(locks.renew(0, &name, &first).await.unwrap());
     sleep(Duration::from_secs(10)).await;
     assert!(locks.renew(0, &name, &first).await.unwrap());
@@ -411,14 +413,14 @@ async fn both_sides_of_a_partition_grant_locks_with_distinct_fences() {
     let second = locks.acquire(1, &name, 60, 60).await.unwrap().unwrap();
     assert!(partitioned_at.elapsed() >= QUIET_PERIOD && second.fence > first.fence);
     assert!(locks.renew(0, &name, &first).await.unwrap(), "it holds on its side");
-    // At the same moment.
+    // Fences differ even when issued in the same millisecond.
     for number in 0..20 {
         let name = format!("same {number}");
         let (one, other) = tokio::join!(locks.acquire(0, &name, 10, 5), locks.acquire(1, &name, 10, 5));
         let [one, other] = [one, other].map(|grant| grant.unwrap().unwrap().fence);
         assert!(one != other && one / 4_096 == other / 4_096, "{one} {other}");
     }
-    // They meet again: the later holder keeps it, and the other hears that it doesn't.
+    // After the partition heals, the later grant wins and the earlier holder's renewal fails.
     for node in &locks.cluster.nodes {
         locks.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
     }
@@ -428,7 +430,7 @@ async fn both_sides_of_a_partition_grant_locks_with_distinct_fences() {
     assert!(!locks.renew(0, &name, &first).await.unwrap());
     assert!(locks.renew(1, &name, &second).await.unwrap());
     assert!(locks.release(1, &name, &second).await.unwrap());
-    // Who lost it may believe in it until its ttl is over.
+    // The displaced holder may still rely on the lock until its TTL expires.
     assert_eq!(locks.acquire(0, &name, 10, 0).await.unwrap(), None);
     let third = locks.acquire(0, &name, 10, 60).await.unwrap().unwrap();
     assert!(third.fence > second.fence);
@@ -471,7 +473,8 @@ async fn guard_survives_a_handoff_and_is_lost_in_time_if_the_owner_dies() {
     drop(guard);
 }
 
-/// Rule V2: a run that comes after it starts at what is reserved, and its first fence is that of the next millisecond or later.
+/// A restarted node resumes from the clock reservation on its disk, so a fence must be reserved before it is issued
+/// (V2).
 #[tokio::test(start_paused = true)]
 async fn fence_is_not_issued_until_it_is_reserved_on_disk() {
     let locks = Arc::new(LockCluster::fresh(1, 0).await);
@@ -496,7 +499,7 @@ async fn fence_is_not_issued_until_it_is_reserved_on_disk() {
         if let Some(held) = held {
             assert!(locks.release(0, name, &held).await.unwrap());
         }
-        // Its own millisecond is not enough: a later run may begin in it.
+        // Reserving up to the fence's own millisecond is not enough, because a restart could begin in it.
         reserve.extend(HybridTime::from_bits(standing.wall_ms() << 16));
         run_ready_tasks().await;
         assert!(!acquisition.is_finished(), "{name}");
@@ -504,7 +507,7 @@ async fn fence_is_not_issued_until_it_is_reserved_on_disk() {
         let grant = acquisition.await.unwrap().unwrap().unwrap();
         assert!(locks.release(0, name, &grant).await.unwrap());
 
-        // The disk gives no more: nobody gets it, and nobody has it.
+        // If the reservation fails, the request fails and the lock stays free.
         sleep(Duration::from_secs(1)).await;
         reserve.delay(Error::new(ErrorKind::Overloaded, "the disk is full"));
         assert_eq!(spawn().await.unwrap().unwrap_err().kind(), ErrorKind::Overloaded);

@@ -1,4 +1,5 @@
-//! Nodes of a cluster in one process, over a network and an origin in memory that tests hold up and cut.
+//! Tests of whole clusters in one process. The network and the origin are in-memory fakes that tests can delay and
+//! partition.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a helper that can't go on fails its test")]
 
@@ -40,7 +41,7 @@ use larder_core::{
 };
 use tokio::task::AbortHandle;
 
-/// Longer than anything here takes; time is paused, so that it costs nothing.
+/// Longer than any operation in these tests. Time is paused, so waiting costs nothing.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Cluster {
@@ -48,7 +49,7 @@ struct Cluster {
     origin: FakeOrigin,
     nodes: Vec<Node>,
     groups: Vec<Group>,
-    /// What sends the nodes' claims, where there are any.
+    /// The nodes' claim tasks. Empty if the test does not use claims.
     claim_tasks: Vec<AbortHandle>,
 }
 
@@ -70,7 +71,6 @@ impl Cluster {
         Self::start(count, config, origin, Some(&loader))
     }
 
-    /// Without an origin.
     fn without_origin(count: usize) -> Self {
         Self::start(count, &GroupConfig::default(), FakeOrigin::new(1), None)
     }
@@ -89,7 +89,7 @@ impl Cluster {
         Self::with_groups(network, count, origin, |node| node.open_group("g", config.clone(), loader.cloned()))
     }
 
-    /// Whose groups write to a table.
+    /// Starts a cluster whose group writes through to `table`.
     fn write_through(network: &FakeNetwork, count: usize, config: &GroupConfig, table: &FakeTable) -> Self {
         let table = Arc::new(table.clone());
         Self::with_groups(network, count, FakeOrigin::new(1), |node| {
@@ -107,7 +107,7 @@ impl Cluster {
         Self::with_views(network, &names, origin, |_| members(&names), open)
     }
 
-    /// Whose nodes begin with views of their own.
+    /// Starts a cluster in which each node has its own initial view.
     fn with_views(
         network: &FakeNetwork,
         names: &[String],
@@ -119,7 +119,7 @@ impl Cluster {
         Self::with_clocks(network, names, origin, first_view, open, |_| clock.clone())
     }
 
-    /// The same, and with clocks of their own.
+    /// Starts a cluster in which each node has its own initial view and clock.
     fn with_clocks(
         network: &FakeNetwork,
         names: &[String],
@@ -148,7 +148,7 @@ impl Cluster {
         cluster
     }
 
-    /// The place of the node that owns `key`.
+    /// Returns the index of the node that owns `key`.
     fn owner(&self, key: &str) -> usize {
         let owner = self.nodes[0].place("g", key.as_bytes()).owner.unwrap();
         self.nodes.iter().position(|node| *node.name() == owner).unwrap()
@@ -159,7 +159,7 @@ impl Cluster {
         self.nodes.iter().position(|node| *node.name() == stand_in).unwrap()
     }
 
-    /// The place of a node that is neither owner nor stand-in.
+    /// Returns the index of a node that is neither the owner nor the stand-in of `key`.
     fn third_node(&self, key: &str) -> usize {
         let (owner, stand_in) = (self.owner(key), self.stand_in(key));
         (0..self.nodes.len()).find(|index| ![owner, stand_in].contains(index)).unwrap()
@@ -170,7 +170,7 @@ impl Cluster {
         self.network.remove(self.nodes[index].name());
     }
 
-    /// Puts a new run of a node in the place of the present one. It has no groups yet.
+    /// Replaces a node with a new incarnation that has no groups yet.
     fn restart(&self, index: usize, members: Members) -> Node {
         self.claim_tasks[index].abort();
         let name = self.nodes[index].name();
@@ -194,7 +194,7 @@ impl Cluster {
         self.groups[index].get(key, TIMEOUT).await
     }
 
-    /// A get in a task of its own.
+    /// Runs a get in a separate task.
     fn spawn_get(&self, index: usize, key: &str) -> tokio::task::JoinHandle<Result<Answer, Error>> {
         let (group, key) = (self.groups[index].clone(), key.to_owned());
         tokio::spawn(async move { group.get(key, TIMEOUT).await })
@@ -205,7 +205,7 @@ fn text(answer: &Answer) -> &str {
     std::str::from_utf8(answer.value.as_ref().expect("found")).unwrap()
 }
 
-/// Lets every task that can go on do so; time stands still meanwhile.
+/// Yields so that all runnable tasks make progress, without advancing time.
 async fn run_ready_tasks() {
     for _ in 0..50 {
         tokio::task::yield_now().await;

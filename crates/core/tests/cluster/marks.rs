@@ -1,4 +1,4 @@
-//! Tags and whole groups: what is void is void on every node (rules T1 and T2).
+//! Invalidating a tag or a whole group takes effect on every node, including nodes that join later (T1, T2).
 
 use std::{
     collections::BTreeSet,
@@ -74,7 +74,7 @@ async fn tag_invalidation_drops_hot_copies() {
     assert!(!has_value(&cluster, requester, "k").await);
 }
 
-/// What a load brings may bear the tag.
+/// The load may have read its value before the invalidation.
 #[tokio::test(start_paused = true)]
 async fn in_flight_load_is_neither_cached_nor_joined_after_invalidation() {
     let cluster = cluster_with_joiner(3, true, &GroupConfig::default()).await;
@@ -107,7 +107,7 @@ async fn in_flight_load_is_cached_if_none_of_its_tags_was_invalidated() {
     assert_eq!(cluster.get(owner, "k").await.unwrap().outcome, Outcome::Hit(Tier::Main));
 }
 
-/// The key may have come to be since the origin was asked, and with the tag.
+/// The key may have been created, with that tag, after the origin looked it up.
 #[tokio::test(start_paused = true)]
 async fn not_found_is_not_cached_if_any_tag_was_invalidated_during_the_load() {
     let cluster = cluster_with_joiner(3, true, &GroupConfig::default()).await;
@@ -122,7 +122,7 @@ async fn not_found_is_not_cached_if_any_tag_was_invalidated_during_the_load() {
     assert_eq!(cluster.origin.requests(), 2);
 }
 
-/// Answers the second request before the first.
+/// A loader that completes the second request before the first.
 #[derive(Default)]
 struct ReorderingLoader {
     requests: AtomicUsize,
@@ -158,7 +158,7 @@ async fn slow_load_does_not_overwrite_the_result_of_a_later_load() {
     assert_eq!(origin.requests.load(Ordering::Relaxed), 2);
 }
 
-/// Says of a value that it knows already that nothing has changed, once it may.
+/// A loader that blocks each revalidation until notified, then reports the value as unchanged.
 #[derive(Default)]
 struct UnchangedLoader {
     requests: AtomicUsize,
@@ -199,7 +199,7 @@ async fn revalidated_value_is_cached_unless_its_tag_was_invalidated_meanwhile() 
     }
 }
 
-/// A load at a node whose clock is ahead began before the invalidation, whatever its reading says.
+/// An entry created before the invalidation must be dropped, even if a fast clock gave it a later timestamp.
 #[tokio::test(start_paused = true)]
 async fn entry_stamped_by_a_fast_clock_is_still_invalidated() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
@@ -215,7 +215,7 @@ async fn entry_stamped_by_a_fast_clock_is_still_invalidated() {
     }
 }
 
-/// A wall clock that is ahead.
+/// A clock whose wall time is [`CLOCK_SKEW`] in the future.
 struct SkewedClock(TokioClock);
 
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
@@ -230,7 +230,7 @@ impl Clock for SkewedClock {
     }
 }
 
-/// Four serving nodes, of which the second has such a clock, with a key of the first that is in demand.
+/// Starts four serving nodes. The wall clock of node 1 runs ahead.
 async fn cluster_with_skewed_clock() -> Cluster {
     let (names, clock) = (names(5), TokioClock::new());
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
@@ -246,7 +246,7 @@ fn key_owned_by_first_node(cluster: &Cluster) -> String {
     (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 0).unwrap()
 }
 
-/// A copy is dated by the clock of who holds it, which nobody has heard of since it was last asked for anything.
+/// A hot copy is stamped by its holder's clock, which may have advanced since other nodes last saw a timestamp from it.
 #[tokio::test(start_paused = true)]
 async fn hot_copy_stamped_by_a_fast_clock_is_still_invalidated() {
     let cluster = cluster_with_skewed_clock().await;
@@ -259,12 +259,13 @@ async fn hot_copy_stamped_by_a_fast_clock_is_still_invalidated() {
     }
 }
 
-/// By its age and the holder's wall clock, the copy is later than the mark. Its owner has not heard of the mark yet when it lends it.
+/// The owner grants the lease before it receives the invalidation mark. Judged by its age and the holder's wall clock,
+/// the hot copy would look newer than the mark.
 #[tokio::test(start_paused = true)]
 async fn hot_copy_leased_during_invalidation_is_dropped_despite_clock_skew() {
     let cluster = cluster_with_skewed_clock().await;
     let key = key_owned_by_first_node(&cluster);
-    // Now the owner's readings are ahead of its wall clock, so that its entries seem to have no age.
+    // This moves the owner's hybrid clock ahead of its wall clock, so its entries appear to have age zero.
     cluster.groups[2].invalidate_tags(&["other"], TIMEOUT).await.unwrap();
     put(&cluster, &key, &["t"]).await;
     make_hot(&cluster, &key, &[3]).await;
@@ -283,18 +284,18 @@ async fn hot_copy_leased_during_invalidation_is_dropped_despite_clock_skew() {
     }
 }
 
-/// Its clock was asked before the copy came, and the mark is raised after.
+/// The holder reports its clock before the hot copy arrives, and receives the invalidation mark afterwards.
 #[tokio::test(start_paused = true)]
 async fn hot_copy_in_flight_while_clocks_are_collected_is_invalidated() {
     let cluster = cluster_with_skewed_clock().await;
     let (key, names) = (key_owned_by_first_node(&cluster), names(4));
     put(&cluster, &key, &["t"]).await;
-    // Hot by the demand of another node, so that this one's first answer brings a lease.
+    // Make the key hot through node 3, so that the first response to node 1 carries a lease.
     make_hot(&cluster, &key, &[3]).await;
     cluster.network.hold_responses(&names[0]);
     let get = cluster.spawn_get(1, &key);
     run_ready_tasks().await;
-    // One of the others takes its time to tell its clock.
+    // Delay node 3's reply to the clock request.
     cluster.network.hold(&names[3]);
     let group = cluster.groups[2].clone();
     let invalidation = tokio::spawn(async move { group.invalidate_tags(&["t"], TIMEOUT).await });
@@ -333,7 +334,7 @@ async fn duplicate_tags_are_accepted() {
     assert!(!has_value(&cluster, 0, "k").await);
 }
 
-/// Where there are so many tags, some share a mark.
+/// With this many tags, some hash to the same invalidation mark.
 #[tokio::test(start_paused = true)]
 async fn concurrent_invalidations_of_the_same_tags_do_not_block_each_other() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
@@ -360,7 +361,7 @@ async fn concurrent_invalidations_of_the_same_tags_do_not_block_each_other() {
     }
 }
 
-/// Takes [`LOAD_TIME`] to say in which state it was when it was asked. What it has bears the tag "own".
+/// A loader that reads `state`, sleeps for [`LOAD_TIME`] and returns the state it read, tagged "own".
 #[derive(Default)]
 struct SlowLoader {
     state: AtomicUsize,
@@ -409,11 +410,11 @@ async fn frequent_invalidation_of_another_tag_does_not_prevent_caching() {
     invalidations.abort();
 }
 
-/// Callers come all the time: an invalidation finds loads, questions, answers and copies under way.
+/// Gets arrive continuously, so invalidations race with loads, peer requests, responses and hot copies.
 #[tokio::test(start_paused = true)]
 async fn get_after_invalidation_never_returns_an_older_value() {
     let (cluster, slow) = with_slow_origin().await;
-    // The state of the origin whose invalidation was acknowledged last.
+    // The origin's state as of the last acknowledged invalidation.
     let acknowledged = Arc::new(AtomicUsize::new(0));
     let (groups, last_acknowledged) = (cluster.groups.clone(), acknowledged.clone());
     let invalidations = tokio::spawn(async move {
@@ -456,7 +457,7 @@ async fn invalidation_is_indeterminate_if_a_member_is_unreachable() {
     cluster.groups[0].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
 }
 
-/// Rule T2: whoever comes to be known again learns what is void, before it acts and before it answers from what it kept.
+/// A rejoining node fetches the invalidation marks before it serves a slot or a cached entry (T2).
 #[tokio::test(start_paused = true)]
 async fn rejoining_node_applies_the_invalidations_it_missed() {
     let network = FakeNetwork::with_claims();
@@ -468,7 +469,7 @@ async fn rejoining_node_applies_the_invalidations_it_missed() {
         cluster.get(2, "k").await.unwrap();
     }
     assert_eq!(cluster.get(2, "k").await.unwrap().outcome, Outcome::Hit(Tier::Hot));
-    // It is cut off, and no member of the others' view while they invalidate.
+    // Partition node 2 and remove it from the other nodes' view during the invalidation.
     network.hold("n2");
     let rest = [0, 1].map(|index| cluster.nodes[index].name().to_string());
     for index in [0, 1] {
@@ -489,14 +490,14 @@ async fn rejoining_node_applies_the_invalidations_it_missed() {
     }
 }
 
-/// Rule T1: who took the marks before they were raised, and is about to be a member, is told as well.
+/// An invalidation must also reach a joining node that fetched the marks before they were raised (T1).
 #[tokio::test(start_paused = true)]
 async fn invalidation_waits_for_a_joining_node() {
     let network = FakeNetwork::with_claims();
     let cluster =
         start_with_joiner(Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None)).await;
     let rest = [0, 1].map(|index| cluster.nodes[index].name().to_string());
-    // Node 0 has not heard of the joiner yet, which has taken its marks.
+    // The joining node fetches node 0's marks before it appears in node 0's view.
     cluster.nodes[0].change_view(members(&rest)).unwrap();
     let service = cluster.nodes[0].service(Protocol::Grpc);
     let call = larder_core::claim::SlotCall::Marks { group: "g".into(), marks: Vec::new() };

@@ -1,4 +1,4 @@
-//! [`MessageFilter`]: a node at which some messages do not arrive.
+//! A test proxy that withholds selected messages from a node.
 
 use std::{
     future::pending,
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::*;
 
-/// Stands before a node, and withholds gets and the chosen calls from it. Their senders get no answer.
+/// Wraps a node's service and withholds all gets and selected slot calls. Their senders never get a response.
 pub(crate) struct MessageFilter {
     service: Arc<dyn PeerService>,
     should_withhold: fn(&SlotCall) -> bool,
@@ -38,17 +38,17 @@ impl MessageFilter {
         this
     }
 
-    /// From now on everything arrives.
+    /// Lets all further messages through.
     pub(crate) fn disable(&self) {
         self.is_disabled.store(true, Ordering::Relaxed);
     }
 
-    /// How many calls were sent to the node, withheld or not.
+    /// Returns the number of slot calls sent to the node, including withheld ones.
     pub(crate) fn call_count(&self) -> usize {
         self.call_count.load(Ordering::Relaxed)
     }
 
-    /// The calls that were withheld arrive after all.
+    /// Delivers the withheld slot calls to the node.
     pub(crate) async fn deliver(&self) {
         let withheld = std::mem::take(&mut *self.withheld.lock());
         assert!(!withheld.is_empty());

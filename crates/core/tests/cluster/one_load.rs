@@ -1,4 +1,4 @@
-//! However many ask on however many nodes, the origin is asked once.
+//! Concurrent misses for a key cause a single origin load, regardless of the number of callers and nodes.
 
 use larder_core::{ErrorKind, GroupConfig, Outcome, stats::Source, testing::origin::FakeOrigin};
 use tokio::task::JoinSet;
@@ -52,7 +52,8 @@ async fn only_the_owner_caches_a_key() {
     );
 }
 
-/// Rule G2: whoever comes after the question has left asks again, or it could get an answer older than a write it knows of.
+/// A caller must not join a request that was already sent: the response could predate a write that the caller knows
+/// about (G2).
 #[tokio::test(start_paused = true)]
 async fn sent_request_is_not_joined_and_at_most_two_are_in_flight() {
     let cluster = Cluster::new(3);
@@ -135,7 +136,7 @@ async fn get_many_joins_in_flight_loads_and_reports_invalid_keys() {
     assert_eq!((cluster.origin.loads("a"), cluster.origin.loads("b")), (1, 1));
 }
 
-/// Its callers have less time than the origin takes.
+/// Simulates callers whose timeouts are shorter than the origin's latency.
 #[tokio::test(start_paused = true)]
 async fn abandoned_load_is_joined_by_the_next_caller_and_cached() {
     let cluster = Cluster::new(1);

@@ -1,4 +1,4 @@
-//! More misses than the origin can serve, and an origin that is away.
+//! Behaviour when the origin is overloaded or unavailable.
 
 use std::{
     sync::{
@@ -22,16 +22,17 @@ use tokio::{
 
 use crate::Cluster;
 
-/// The origin takes so long for an answer.
+/// The time the origin needs to process one request.
 const ORIGIN_LATENCY: Duration = Duration::from_millis(200);
 
-/// It works on so many requests at once; others wait there.
+/// The number of requests the origin processes concurrently. Further requests queue at the origin.
 const ORIGIN_WORKERS: usize = 63;
 
-/// What it can do in a second.
+/// The origin's throughput, in requests per second.
 const CAPACITY: usize = 315;
 
-/// An origin with a given number of places and a given time an answer. It goes on with a request whose asker has gone, as most do.
+/// An origin with a fixed number of workers and a fixed latency. Like most real origins, it finishes a request even if
+/// the client has given up.
 struct BusyOrigin {
     workers: Arc<Semaphore>,
     in_flight: Arc<AtomicUsize>,
@@ -91,13 +92,14 @@ fn cluster(nodes: usize, config: &GroupConfig, origin: &Arc<BusyOrigin>) -> Clus
     Cluster::start(nodes, config, FakeOrigin::new(1), Some(&loader))
 }
 
-/// How a request ended, and how long that took.
+/// The result and latency of one request.
 struct TimedResult {
     result: Result<(), Error>,
     latency: Duration,
 }
 
-/// Has so many requests begin in each second for some seconds, evenly, and says how those of each second ended.
+/// Sends `per_second` evenly spaced requests per second. Returns the results, grouped by the second in which each
+/// request started.
 async fn send_at_rate<F>(per_second: usize, seconds: usize, request: impl Fn(usize) -> F) -> Vec<Vec<TimedResult>>
 where
     F: Future<Output = Result<(), Error>> + Send + 'static,
@@ -125,7 +127,7 @@ where
     results
 }
 
-/// Asks for keys that nobody asked for before, at all nodes in turn.
+/// Gets a new key with every request, round-robin across the nodes.
 async fn generate_misses(
     cluster: &Cluster,
     per_second: usize,
@@ -144,7 +146,8 @@ fn count_successes(results: &[TimedResult]) -> usize {
     results.iter().filter(|results| results.result.is_ok()).count()
 }
 
-/// That enough succeed in each second from `from` on, and that the others are told at once to come back later.
+/// Asserts that, from second `from` on, goodput is at least 85% of the origin's capacity and all other requests are
+/// rejected immediately with a retry hint.
 fn assert_goodput(results: &[Vec<TimedResult>], from: usize, context: &str) {
     for (second, results) in results.iter().enumerate().skip(from) {
         let successes = count_successes(results);
@@ -158,17 +161,17 @@ fn assert_goodput(results: &[Vec<TimedResult>], from: usize, context: &str) {
     }
 }
 
-/// Three nodes, with a budget that they share.
+/// Limits origin requests with a budget shared by all nodes.
 fn shared_budget() -> GroupConfig {
     GroupConfig { origin_budget: ORIGIN_WORKERS, ..GroupConfig::default() }
 }
 
-/// A single node, with a limit of its own.
+/// Limits origin requests per node, for single-node tests.
 fn per_node_limit() -> GroupConfig {
     GroupConfig { origin_concurrency: ORIGIN_WORKERS, ..GroupConfig::default() }
 }
 
-/// That as many misses succeed as the origin can serve, and that it never has more to do than is allowed.
+/// Asserts that goodput stays near the origin's capacity and that the concurrency limit is never exceeded.
 async fn assert_steady(nodes: usize, config: &GroupConfig, per_second: usize, seconds: usize, timeout: Duration) {
     let origin = BusyOrigin::new();
     let cluster = cluster(nodes, config, &origin);
@@ -221,7 +224,7 @@ async fn burst_that_fits_the_deadline_is_not_shed() {
     assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), keys.len());
 }
 
-/// More callers than places, each of which asks again once it is answered.
+/// There are more callers than origin workers, and each caller sends its next request when the previous one completes.
 #[tokio::test(start_paused = true)]
 async fn closed_loop_callers_are_all_served() {
     let origin = BusyOrigin::new();
@@ -241,7 +244,7 @@ async fn closed_loop_callers_are_all_served() {
     }
 }
 
-/// Writes get their share while far more is loaded than the origin can serve, and those of a key keep their order.
+/// Writes succeed while loads far exceed the origin's capacity, and writes to one key stay in order.
 #[tokio::test(start_paused = true)]
 async fn writes_are_neither_starved_nor_reordered_under_overload() {
     let origin = BusyOrigin::new();
@@ -273,7 +276,7 @@ async fn writes_are_neither_starved_nor_reordered_under_overload() {
     }
 }
 
-/// Gets of 300 keys, in turn.
+/// Gets the same 300 keys round-robin.
 async fn get_working_set(cluster: &Cluster, per_second: usize, seconds: usize) -> Vec<Vec<TimedResult>> {
     let get = |place: usize| {
         let (group, key) = (cluster.groups[0].clone(), format!("known{}", place % 300));
@@ -301,7 +304,7 @@ async fn loads_back_off_during_an_origin_outage_and_resume_afterwards() {
             assert_eq!(result.is_ok(), !stale_if_error.is_zero());
             assert!(*latency <= Duration::from_millis(10));
             let Err(error) = result else { continue };
-            // The one that found it away has the origin's own words.
+            // The error includes the origin's own message.
             let has_cause = error.message().contains("the origin can't be reached");
             assert!(error.is_origin() && has_cause, "{error:?}");
         }
@@ -322,7 +325,6 @@ async fn loads_back_off_during_an_origin_outage_and_resume_afterwards() {
     }
 }
 
-/// What goes wrong with a key says nothing of others.
 #[tokio::test(start_paused = true)]
 async fn an_error_of_one_key_does_not_make_others_fail() {
     struct OneBadKeyLoader;
@@ -343,7 +345,7 @@ async fn an_error_of_one_key_does_not_make_others_fail() {
     }
 }
 
-/// An origin has more to do than it is allowed if it is asked anew as soon as nobody waits for its answer.
+/// The origin keeps working on an abandoned load, so releasing its permit early would exceed the concurrency limit.
 #[tokio::test(start_paused = true)]
 async fn abandoned_load_holds_its_permit_until_the_origin_responds() {
     let origin = BusyOrigin::new();

@@ -1,4 +1,5 @@
-//! Nodes that stand still while others act in their place (rules A1 and W5).
+//! Other nodes may take over the slots of a paused node. On resuming, it must reconcile with them before it serves
+//! again (A1, W5).
 
 use larder_core::{MemberState, Value, peer::Condition};
 use tokio::{
@@ -11,16 +12,16 @@ use super::{
     *,
 };
 
-/// Who stands still.
+/// The index of the node that gets paused.
 const PAUSED_NODE: usize = 0;
 
-/// How long, for others to take its place.
+/// Long enough for the other nodes to take over.
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// More turns than a node takes to find out that it was sent away, and what of its own is elsewhere.
+/// More scheduler yields than a resumed node needs to learn that it was removed and which of its slots have moved.
 const RESUME_STEPS_MAX: usize = 6;
 
-/// A cluster of three whose groups write through, and a key of the one that is to stand still.
+/// Returns a three-node write-through cluster and a key owned by [`PAUSED_NODE`].
 async fn write_through_cluster(table: &FakeTable) -> (Cluster, String) {
     let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 4, &GroupConfig::default(), table);
     let cluster = start_with_joiner(cluster).await;
@@ -32,7 +33,7 @@ fn key_of_paused_node(cluster: &Cluster) -> String {
     (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == PAUSED_NODE).unwrap()
 }
 
-/// Has the node stand still, and the others act in its place.
+/// Pauses the node and lets the other nodes take over its slots.
 async fn pause_node(cluster: &Cluster) {
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.name().to_string()).collect();
     cluster.network.hold(&names[PAUSED_NODE]);
@@ -43,7 +44,7 @@ async fn pause_node(cluster: &Cluster) {
     sleep(PAUSE).await;
 }
 
-/// The others take it in again, and it goes on.
+/// Adds the paused node back to the other nodes' views and resumes it.
 fn resume_node(cluster: &mut Cluster) {
     for index in [1, 2] {
         cluster.nodes[index].change_view(members_with_states(cluster, &[(3, MemberState::Joining)])).unwrap();
@@ -80,13 +81,13 @@ async fn resumed_node_returns_writes_made_during_its_pause() {
     assert_all_nodes_read(&cluster, &key, "new").await;
 }
 
-/// Its own list goes on naming it, as where somebody writes the lists.
+/// The node stays in its own member list, as it would with static membership.
 #[tokio::test(start_paused = true)]
 async fn resumed_node_that_was_removed_forwards_requests_to_the_members() {
     let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
     let key = key_of_paused_node(&cluster);
     put(&cluster, 1, &key, "old").await;
-    // It would still take the sleeper for a member.
+    // Node 3 would still consider the paused node a member.
     cluster.kill(3);
     pause_node(&cluster).await;
     put(&cluster, 1, &key, "new").await;
@@ -99,7 +100,7 @@ async fn resumed_node_that_was_removed_forwards_requests_to_the_members() {
     }
 }
 
-/// When the node asks what the others did, it has not heard yet that the member is gone.
+/// The resumed node reconciles with its peers before it learns that a member has left.
 #[tokio::test(start_paused = true)]
 async fn resumed_node_sees_writes_to_the_slots_of_a_departed_member() {
     let mut cluster = cluster_with_joiner(4, false, &GroupConfig::default()).await;
@@ -129,7 +130,7 @@ async fn resumed_node_sees_writes_to_the_slots_of_a_departed_member() {
     }
 }
 
-/// The slowest answer must not take longer than the others count.
+/// The node must stop waiting for the slowest peer before the other peers' replies expire.
 #[tokio::test(start_paused = true)]
 async fn resumed_node_serves_even_if_one_peer_does_not_reply() {
     let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
@@ -142,7 +143,7 @@ async fn resumed_node_serves_even_if_one_peer_does_not_reply() {
     assert_eq!(text(&cluster.get(PAUSED_NODE, &key).await.unwrap()), "v");
 }
 
-/// Whoever is the first to ask may go away again at any step of what a node does that was sent away.
+/// The get that triggers reconciliation may be cancelled at any step.
 #[tokio::test(start_paused = true)]
 async fn resumed_node_reclaims_its_slots_even_if_the_first_get_is_cancelled() {
     let mut cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
@@ -165,7 +166,7 @@ async fn resumed_node_reclaims_its_slots_even_if_the_first_get_is_cancelled() {
     }
 }
 
-/// What it has written is done, and what the others had before is older.
+/// The write succeeded, so the value that other nodes loaded during the pause is stale.
 #[tokio::test(start_paused = true)]
 async fn write_spanning_a_pause_is_not_hidden_by_values_cached_meanwhile() {
     let table = FakeTable::new();
@@ -184,7 +185,7 @@ async fn write_spanning_a_pause_is_not_hidden_by_values_cached_meanwhile() {
     assert_all_nodes_read(&cluster, &key, "new").await;
 }
 
-/// Others may have written the key since: the condition is judged by what they wrote.
+/// Other nodes may have written the key during the pause, and the condition must see their write.
 #[tokio::test(start_paused = true)]
 async fn write_condition_is_re_evaluated_after_a_pause() {
     let table = FakeTable::new();
@@ -198,14 +199,14 @@ async fn write_condition_is_re_evaluated_after_a_pause() {
     table.wait_for_loads(1).await;
     pause_node(&cluster).await;
     put(&cluster, 1, &key, "late").await;
-    // All that it waited for comes at once.
+    // Complete the load at the moment the node resumes.
     table.allow_loads(1_000);
     resume_node(&mut cluster);
     assert_eq!(early.await.unwrap().unwrap_err().kind(), larder_core::ErrorKind::VersionMismatch);
     assert_all_nodes_read(&cluster, &key, "late").await;
 }
 
-/// Who comes before the node has found out must not be told what was so before it slept.
+/// A get that arrives before the node has noticed the pause must not receive a value read before the pause.
 #[tokio::test(start_paused = true)]
 async fn get_joining_a_load_that_spans_a_pause_sees_newer_writes() {
     let table = FakeTable::new();
@@ -222,14 +223,14 @@ async fn get_joining_a_load_that_spans_a_pause_sees_newer_writes() {
     let late = cluster.spawn_get(PAUSED_NODE, &key);
     run_ready_tasks().await;
     resume_node(&mut cluster);
-    // Who joined may have to begin anew.
+    // The waiters may have to start new loads.
     table.allow_loads(9);
     assert_eq!(text(&late.await.unwrap().unwrap()), "new");
     timeout(TIMEOUT, early).await.unwrap().unwrap().unwrap();
     assert_all_nodes_read(&cluster, &key, "new").await;
 }
 
-/// One whose view was the same all the time does not know that it should ask.
+/// An owner whose view never changed has no reason to start reconciliation itself.
 #[tokio::test(start_paused = true)]
 async fn node_that_took_over_slots_notifies_the_unaware_owner() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;

@@ -1,4 +1,4 @@
-//! Keys of different clients share a batch: one that fails harms none of the others.
+//! A batch mixes keys from different clients, so one failing key must not fail the others.
 
 use std::{
     sync::{
@@ -13,7 +13,8 @@ use larder_core::{GroupConfig, LoadError, LoadRequest, Loaded, Loader, testing::
 
 use crate::{Cluster, TIMEOUT};
 
-/// Fails for every batch that has a key which begins with `bad`, without saying which; and for all if it is away.
+/// A loader that fails a whole batch if any key starts with `bad`, without identifying the key. Fails every batch if
+/// `is_unavailable` is set.
 #[derive(Default)]
 struct BatchFailingLoader {
     requests: AtomicUsize,
@@ -79,7 +80,7 @@ async fn batch_is_not_retried_per_key_if_all_keys_fail() {
     assert!(requests <= 10, "{requests} requests");
 }
 
-/// What the origin was asked for ends when one request would have had to.
+/// Retries of the halves of a failed batch share the deadline of the original request.
 #[tokio::test(start_paused = true)]
 async fn batch_bisection_ends_within_one_hard_timeout() {
     struct SlowFailingLoader;

@@ -1,4 +1,4 @@
-//! Fresh, stale and renewed: what the owner's store answers with as time goes by.
+//! Expiry, stale reads and refreshes at the owner.
 
 use std::{
     future::ready,
@@ -41,7 +41,7 @@ async fn a_value_is_served_until_its_ttl_and_not_beyond() {
     assert_eq!(cluster.origin.loads("k"), 2);
 }
 
-/// Rule V3.
+/// A load that returns the same bytes keeps the version, as long as the old entry is still in the store (V3).
 #[tokio::test(start_paused = true)]
 async fn reloading_identical_bytes_keeps_the_version() {
     let cluster = single_node(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
@@ -89,7 +89,7 @@ async fn stale_if_error_serves_the_old_value_when_the_origin_fails() {
     assert_eq!(cluster.get(0, "k").await.unwrap_err().kind(), ErrorKind::Origin);
 }
 
-/// Rule P6.
+/// A value that was overwritten, deleted or invalidated must not be used as a stale fallback (P6).
 #[tokio::test(start_paused = true)]
 async fn deleted_value_is_never_served_stale() {
     let cluster = single_node(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
@@ -150,7 +150,7 @@ async fn jitter_only_shortens_the_ttl() {
     assert!(shortest < Duration::from_secs(7));
 }
 
-/// An origin that says for how long its values count.
+/// A loader that sets its own TTL on every value.
 struct TtlLoader;
 
 impl Loader for TtlLoader {
@@ -179,7 +179,7 @@ async fn jitter_applies_to_group_and_origin_ttls_but_not_to_client_ttls() {
     assert!(spread.contains(&by_origin) && spread.contains(&by_group), "{by_origin:?}, {by_group:?}");
 }
 
-/// A load may be told that nothing changed while the value is being evicted.
+/// The entry may be removed from the store while the origin is revalidating it.
 #[tokio::test(start_paused = true)]
 async fn revalidation_returns_the_value_even_if_it_was_dropped_meanwhile() {
     let cluster = single_node(&GroupConfig { stale_if_error: Duration::from_secs(60), ..config() });
@@ -208,7 +208,8 @@ async fn value_removed_at_the_origin_is_not_served_stale() {
     assert_eq!(cluster.get(0, "k").await.unwrap_err().kind(), ErrorKind::Origin);
 }
 
-/// Brings a value once, and then either finds it unchanged or fails.
+/// A loader that returns a value with the given reuse policy. Revalidations either fail or report the value as
+/// unchanged.
 struct RevalidatingLoader {
     reuse: Reuse,
     ttl: Option<Duration>,

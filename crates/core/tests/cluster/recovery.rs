@@ -1,4 +1,5 @@
-//! Write-behind records while slots move on, members leave and owners stand still in the middle of a step (rules B4 and B5).
+//! Tests of write-behind recovery when slots move, members leave or owners pause mid-step. No acknowledged record may
+//! be lost or flushed over a newer one (B4, B5).
 
 use larder_core::{
     ErrorKind, MemberState,
@@ -16,13 +17,14 @@ use super::{
     *,
 };
 
-/// Paused time in which nodes that reach each other pass slots and records on.
+/// Enough simulated time for connected nodes to hand off slots and records.
 const HANDOFF_WAIT: Duration = Duration::from_millis(300);
 
-/// Paused time in which nodes replace a member that does not answer.
+/// Enough simulated time for nodes to replace an unresponsive member.
 const FAILOVER_WAIT: Duration = Duration::from_secs(10);
 
-/// Three nodes with the pending write `k = old`, and the key's owner, stand-in and third node.
+/// Starts three nodes with the unflushed write `k = old`. Also returns the indexes of the key's owner, its stand-in and
+/// the third node.
 async fn with_pending_write() -> (WriteBehindCluster, [usize; 3]) {
     let fixture = three_nodes().await;
     let roles = [fixture.cluster.owner("k"), fixture.cluster.stand_in("k"), fixture.cluster.third_node("k")];
@@ -31,7 +33,7 @@ async fn with_pending_write() -> (WriteBehindCluster, [usize; 3]) {
     (fixture, roles)
 }
 
-/// Gives all nodes a view of all, in which one drains or none.
+/// Gives every node a view in which the given node, if any, is draining.
 async fn drain(fixture: &WriteBehindCluster, index: Option<usize>) {
     let draining = index.map(|index| (index, MemberState::Draining));
     for node in &fixture.cluster.nodes {
@@ -56,7 +58,7 @@ fn resume(fixture: &mut WriteBehindCluster, index: usize) {
         tokio::spawn(fixture.cluster.nodes[index].clone().claim_slots()).abort_handle();
 }
 
-/// The owner stands still with `k = old`; the others replace it and flush `k = new`.
+/// Pauses the owner with `k = old` unflushed. The other nodes replace it and flush `k = new`.
 async fn with_replaced_owner() -> (WriteBehindCluster, [usize; 3]) {
     let (fixture, [owner, stand_in, third]) = with_pending_write().await;
     fixture.kill(owner);
@@ -188,7 +190,7 @@ async fn replaced_owner_does_not_confirm_its_old_records_as_pending() {
 async fn previous_owner_dead_letters_records_older_than_its_own_horizon() {
     let (fixture, [owner, stand_in, third]) = with_replaced_owner().await;
     fixture.disks[stand_in].forget_marks();
-    // The successor has passed its horizon on to the former owner, and the two others are gone for good.
+    // The previous owner has received its successor's horizon, and the other two nodes never return.
     fixture.disks[owner].raise_horizon("g".into(), fixture.disks[stand_in].horizon("g")).await.unwrap();
     [stand_in, third].into_iter().for_each(|index| fixture.kill(index));
     let restarted = start_nodes(fixture.disks.iter().map(FakeRecords::restarted).collect(), &fixture.table, 0).await;
@@ -206,7 +208,7 @@ async fn static_cluster_restart_keeps_pending_writes_older_than_the_horizon() {
     let (fixture, [owner, ..]) = with_pending_write().await;
     fixture.disks[owner].clear_flush_queue();
     fixture.advance_horizon(&[0, 1, 2]).await;
-    // In the place of the clock reading that a node reserves in its journal.
+    // This write substitutes for the clock reservation that a real node stores in its journal.
     let is_on_owner = |key: &String| fixture.cluster.owner(key) == owner;
     let last = (0..).map(|number| format!("last{number}")).find(is_on_owner).unwrap();
     fixture.put(owner, &last, "x").await.unwrap();
@@ -250,7 +252,7 @@ async fn paused_owner_recovers_writes_acknowledged_by_its_dead_successor() {
 async fn paused_owner_does_not_flush_over_its_dead_successors_writes() {
     let (fixture, [owner, stand_in, third]) = with_replaced_owner().await;
     fixture.kill(stand_in);
-    // The mark of the newer write is late.
+    // Delay the flush mark of the newer write.
     MessageFilter::install(&fixture.cluster, third, |call| matches!(call, SlotCall::Records(_)));
     drop(fixture.cluster.groups[owner].origin_turn().await);
     fixture.flush_all(&[owner]).await;

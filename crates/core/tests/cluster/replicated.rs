@@ -1,5 +1,5 @@
-//! Write-behind among several nodes: second copies, marks, and what becomes of records when nodes come, go and start again (rules B1
-//! and B4 to B6).
+//! Write-behind across several nodes: replicas, flush marks, and recovery of records when nodes join, leave and restart
+//! (B1, B4 to B6).
 
 use larder_core::{
     ErrorKind, MemberState, Value, Version,
@@ -21,7 +21,7 @@ pub(super) fn disks(count: usize) -> Vec<FakeRecords> {
     (0..count).map(|_| FakeRecords::new()).collect()
 }
 
-/// Nodes with these disks, of which the first `up` are there.
+/// Creates one node per disk and runs the first `up` of them.
 pub(super) async fn start_nodes(disks: Vec<FakeRecords>, table: &FakeTable, up: usize) -> WriteBehindCluster {
     let mut behind = WriteBehindCluster::new(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), table);
     for index in up..behind.disks.len() {
@@ -36,7 +36,7 @@ pub(super) async fn start_nodes(disks: Vec<FakeRecords>, table: &FakeTable, up: 
     behind
 }
 
-/// Nodes with these disks, whose list somebody writes.
+/// Starts one node per disk, with static membership.
 pub(super) async fn start_static_nodes(disks: Vec<FakeRecords>, table: &FakeTable) -> WriteBehindCluster {
     let mut behind =
         WriteBehindCluster::with_membership(&FakeNetwork::with_claims(), disks, &GroupConfig::default(), table, true);
@@ -58,13 +58,13 @@ impl WriteBehindCluster {
         records.filter(|record| record.id.place.key.as_bytes() == key.as_bytes()).collect()
     }
 
-    /// Who holds a key's records, and for whom.
+    /// Returns the node index and the role (owner or replica) for each record of `key`.
     pub(super) fn holders(&self, key: &str) -> Vec<(usize, Holder)> {
         let records_at = |index| self.records(index, key).into_iter().map(move |record| (index, record.holder));
         (0..self.disks.len()).flat_map(records_at).collect()
     }
 
-    /// A node goes, and does nothing any more.
+    /// Removes a node from the network and stops its claim task.
     pub(super) fn kill(&self, index: usize) {
         self.cluster.kill(index);
         if let Some(driver) = self.cluster.claim_tasks.get(index) {
@@ -72,7 +72,7 @@ impl WriteBehindCluster {
         }
     }
 
-    /// The nodes that are left have a view without the others.
+    /// Gives the listed nodes a view that contains only them.
     pub(super) fn shrink_view_to(&self, remaining: &[usize]) {
         let names: Vec<String> = remaining.iter().map(|index| self.cluster.nodes[*index].name().to_string()).collect();
         for index in remaining {
@@ -86,7 +86,7 @@ impl WriteBehindCluster {
         }
     }
 
-    /// Waits until a key has a value at a node, for as long as members may take that don't answer.
+    /// Polls a node until it returns `value` for `key`. The timeout allows for unresponsive members.
     pub(super) async fn wait_for_value(&self, index: usize, key: &str, value: Option<&str>) {
         let has = async {
             loop {
@@ -101,7 +101,7 @@ impl WriteBehindCluster {
         timeout(Duration::from_secs(60), has).await.unwrap();
     }
 
-    /// Waits until these nodes have all records: before that they may still have to ask members that have left.
+    /// Waits until the listed nodes have recovered all records and no longer depend on departed members.
     pub(super) async fn wait_until_recovered(&self, remaining: &[usize]) {
         let names: Vec<Arc<str>> = remaining.iter().map(|index| self.cluster.nodes[*index].name().clone()).collect();
         let is_recovering = || remaining.iter().any(|index| self.disks[*index].members().as_ref() != Some(&names));
@@ -118,7 +118,7 @@ impl WriteBehindCluster {
     }
 }
 
-/// Rule B1.
+/// Both the owner and the stand-in persist a record before the write is acknowledged (B1).
 #[tokio::test(start_paused = true)]
 async fn a_write_is_on_two_disks_before_it_is_acknowledged() {
     let behind = three_nodes().await;
@@ -142,7 +142,7 @@ async fn a_write_is_on_two_disks_before_it_is_acknowledged() {
 }
 
 impl WriteBehindCluster {
-    /// A put whose owner's disk is held up, and whose copy is kept already.
+    /// Starts a put and returns once its replica is persisted. The owner's disk stays blocked.
     async fn put_blocked_at_owner(
         &self,
         key: &'static str,
@@ -160,7 +160,7 @@ impl WriteBehindCluster {
     }
 }
 
-/// Rule B1: neither disk waits for the other.
+/// The replica is written without waiting for the owner's disk (B1).
 #[tokio::test(start_paused = true)]
 async fn a_write_goes_to_both_disks_at_the_same_time() {
     let behind = three_nodes().await;
@@ -190,7 +190,7 @@ async fn write_is_indeterminate_if_its_replica_cannot_be_rolled_back() {
     assert_eq!(put.await.unwrap().unwrap_err().kind(), ErrorKind::Indeterminate);
 }
 
-/// Rule H2: who had the slot does not know that its copy was brought to the origin.
+/// The previous owner does not know that the replica was flushed, so the handoff must reject its older entry (H2).
 #[tokio::test(start_paused = true)]
 async fn handoff_does_not_hide_a_record_that_the_new_owner_flushed() {
     let behind = three_nodes().await;
@@ -215,7 +215,7 @@ async fn handoff_does_not_hide_a_record_that_the_new_owner_flushed() {
     put.abort();
 }
 
-/// Rule B1.
+/// If the stand-in is unreachable, the next member stores the replica. If no member can, the write fails (B1).
 #[tokio::test(start_paused = true)]
 async fn replication_falls_back_to_the_next_member_or_fails_the_write() {
     let behind = three_nodes().await;
@@ -230,7 +230,7 @@ async fn replication_falls_back_to_the_next_member_or_fails_the_write() {
     assert_eq!((behind.records(owner, "k").len(), behind.get(owner, "k").await), (1, some("old")));
 }
 
-/// Rule B1: whether the copy is there is not known.
+/// The owner cannot tell whether the replica was persisted, so it can neither acknowledge nor reject the write (B1).
 #[tokio::test(start_paused = true)]
 async fn unconfirmed_replica_makes_the_write_indeterminate_but_readable() {
     let behind = three_nodes().await;
@@ -243,7 +243,7 @@ async fn unconfirmed_replica_makes_the_write_indeterminate_but_readable() {
     assert_eq!(behind.get(owner, "k").await, some("new"));
 }
 
-/// Rule B5.
+/// Without a replicated flush mark, a leftover replica could be flushed a second time (B5).
 #[tokio::test(start_paused = true)]
 async fn flush_mark_is_on_two_disks_before_the_next_flush_of_the_key() {
     let behind = three_nodes().await;
@@ -263,7 +263,7 @@ async fn flush_mark_is_on_two_disks_before_the_next_flush_of_the_key() {
     assert_eq!(behind.records(owner, "k").len(), 1);
 }
 
-/// Rule P4, where the origin is written later.
+/// Leases are revoked before the acknowledgement in write-behind groups too (P4).
 #[tokio::test(start_paused = true)]
 async fn hot_copies_are_dropped_before_a_write_is_acknowledged() {
     let behind = three_nodes().await;
@@ -274,7 +274,7 @@ async fn hot_copies_are_dropped_before_a_write_is_acknowledged() {
     assert_eq!(behind.get(third, "k").await, some("new"));
 }
 
-/// Rule B5: marks are on two disks as records are.
+/// Like records, flush marks are stored on two disks (B5).
 #[tokio::test(start_paused = true)]
 async fn flush_mark_is_re_replicated_after_a_view_change() {
     let behind = three_nodes().await;
@@ -293,7 +293,7 @@ async fn flush_mark_is_re_replicated_after_a_view_change() {
     timeout(TIMEOUT, marked).await.unwrap();
 }
 
-/// Rule B4.
+/// A new owner recovers unflushed records from the other members before it serves the slot (B4).
 #[tokio::test(start_paused = true)]
 async fn new_owner_serves_and_flushes_the_records_of_a_killed_owner() {
     let behind = three_nodes().await;
@@ -323,8 +323,8 @@ async fn new_owner_serves_and_flushes_the_records_of_a_killed_owner() {
     assert_eq!((behind.table.row("k"), behind.disks[third].flush_mark("g", "k")), (some("new"), Some(version)));
 }
 
-/// Three of which the owner and the stand-in of `k` died at once, with all there was of a write that the origin doesn't have; their places,
-/// and that of the third, which is asked and doesn't answer.
+/// Starts three nodes, then kills the owner and the stand-in of `k`, which hold both copies of an unflushed write.
+/// Returns the indexes of the owner, the stand-in and the survivor, which rejects gets for `k`.
 async fn lose_owner_and_stand_in() -> (WriteBehindCluster, usize, usize, usize) {
     let behind = three_nodes().await;
     behind.table.set("k", "old");
@@ -339,19 +339,19 @@ async fn lose_owner_and_stand_in() -> (WriteBehindCluster, usize, usize, usize) 
     (behind, owner, stand_in, third)
 }
 
-/// Rule B4: who was a member may have what was written, and only one may be done without.
+/// Any former member may hold a record, so recovery needs replies from all but one of them (B4).
 #[tokio::test(start_paused = true)]
 async fn slot_is_unavailable_until_the_owner_or_the_stand_in_returns() {
     let (behind, _, stand_in, third) = lose_owner_and_stand_in().await;
     assert_eq!(behind.put(third, "k", "x").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
-    // It is heard, and is a member no more.
+    // The stand-in becomes reachable again but does not rejoin the view.
     let node = &behind.cluster.nodes[stand_in];
     node.change_view(members(&[behind.cluster.nodes[third].name().to_string()])).unwrap();
     behind.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
     behind.wait_for_value(third, "k", Some("new")).await;
 }
 
-/// Rules B4 and C2: nothing is flushed by two, and who has let go forgets.
+/// The previous owner gives up its records with the slot, so no record is flushed by two nodes (B4, C2).
 #[tokio::test(start_paused = true)]
 async fn records_follow_their_slot_to_a_joiner() {
     let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
@@ -391,8 +391,8 @@ async fn records_follow_their_slot_to_a_joiner() {
     assert_eq!(behind.table.loads(), 0);
 }
 
-/// Three nodes, of which the owner of a key wrote it and is gone; the others wrote it since, and have that at the origin. With the places of
-/// owner, stand-in and third.
+/// Starts three nodes and kills the owner of `k` while it holds an unflushed write. The other nodes then write and
+/// flush a newer value. Returns the indexes of the owner, the stand-in and the third node.
 async fn dead_owner_with_stale_record() -> (WriteBehindCluster, usize, usize, usize) {
     let behind = three_nodes().await;
     let (owner, stand_in, third) =
@@ -406,12 +406,12 @@ async fn dead_owner_with_stale_record() -> (WriteBehindCluster, usize, usize, us
     (behind, owner, stand_in, third)
 }
 
-/// Rules B4 and B5: what a node has that was away while others went on is not made again.
+/// A returning node must not flush a record that a newer flush has superseded (B4, B5).
 #[tokio::test(start_paused = true)]
 async fn returning_node_does_not_overwrite_a_newer_flush() {
     let (behind, owner, stand_in, third) = dead_owner_with_stale_record().await;
     assert_eq!(behind.table.row("k"), some("new"));
-    // It starts again, with what it had on its disk.
+    // Restart the nodes with their existing disks.
     let mut restarted = behind.disks.clone();
     restarted[owner] = restarted[owner].restarted();
     restarted[stand_in] = restarted[stand_in].restarted();
@@ -422,7 +422,7 @@ async fn returning_node_does_not_overwrite_a_newer_flush() {
     assert_eq!((restarted.table.row("k"), restarted.holders("k")), (some("new"), Vec::new()));
 }
 
-/// Rule B6: a list that somebody writes may have been without the node for a while, and be now as it was.
+/// A static member list that looks unchanged after a restart may have omitted the node in the meantime (B6).
 #[tokio::test(start_paused = true)]
 async fn re_added_static_member_does_not_overwrite_a_newer_flush() {
     let (behind, owner, ..) = dead_owner_with_stale_record().await;
@@ -433,7 +433,7 @@ async fn re_added_static_member_does_not_overwrite_a_newer_flush() {
     assert_eq!(restarted.table.row("k"), some("new"));
 }
 
-/// The others have even forgotten that.
+/// The node was absent for so long that the other nodes have discarded their flush marks.
 #[tokio::test(start_paused = true)]
 async fn long_absent_static_member_moves_old_records_to_dead_letters() {
     let (behind, owner, stand_in, third) = dead_owner_with_stale_record().await;
@@ -447,14 +447,14 @@ async fn long_absent_static_member_moves_old_records_to_dead_letters() {
     assert_eq!((restarted.table.row("k"), restarted.disks[owner].dead_letters().len()), (some("new"), 1));
 }
 
-/// Rule B5: the letter is on the owner's disk before the copy elsewhere goes.
+/// The owner persists the dead letter before the replica is deleted (B5).
 #[tokio::test(start_paused = true)]
 async fn rejected_write_becomes_a_dead_letter_before_its_replica_is_deleted() {
     let behind = three_nodes().await;
     let owner = behind.cluster.owner("k");
     behind.put(owner, "k", "v").await.unwrap();
     behind.table.set_write_mode(FakeWriteMode::Reject);
-    // Nobody can be told.
+    // Block all messages to the other nodes.
     for index in (0..3).filter(|index| *index != owner) {
         behind.cluster.network.hold(behind.cluster.nodes[index].name());
     }
@@ -465,7 +465,7 @@ async fn rejected_write_becomes_a_dead_letter_before_its_replica_is_deleted() {
     flush.abort();
 }
 
-/// Rule B6.
+/// After a restart, a node neither serves nor flushes until every member of its last view has replied (B6).
 #[tokio::test(start_paused = true)]
 async fn restarted_node_waits_for_all_members_before_serving_or_flushing() {
     let before = three_nodes().await;
@@ -489,7 +489,7 @@ async fn restarted_node_waits_for_all_members_before_serving_or_flushing() {
     assert_eq!(restarted.cluster.get(owner, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
     assert_eq!(restarted.put(owner, "k", "x").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
     assert_eq!(restarted.disks[owner].flush().await.unwrap(), 0);
-    // Others come back. One of them may have flushed it, and something since.
+    // The other nodes return one by one. Either may have flushed this record, or a newer one.
     let names = names(3);
     for index in [third, stand_in] {
         assert_eq!(restarted.cluster.get(owner, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
@@ -505,7 +505,7 @@ async fn restarted_node_waits_for_all_members_before_serving_or_flushing() {
     assert_eq!(restarted.table.row("k"), some("new"));
 }
 
-/// Rule B6: where somebody writes the list of members, a node's own journal is enough, but not one that was just made.
+/// With static membership a node can rely on its own journal, unless that journal was just created (B6).
 #[tokio::test(start_paused = true)]
 async fn node_that_lost_its_disk_recovers_records_from_its_peers() {
     let before = three_nodes().await;
@@ -534,7 +534,7 @@ async fn node_that_lost_its_disk_recovers_records_from_its_peers() {
     assert_eq!(text(&timeout(Duration::from_secs(60), first).await.unwrap()), "new");
 }
 
-/// Rules B4 and B6.
+/// A takeover forces recovery to finish without the members that have not replied (B4, B6).
 #[tokio::test(start_paused = true)]
 async fn takeover_skips_missing_members_and_reports_them() {
     let before = three_nodes().await;
@@ -556,7 +556,7 @@ async fn takeover_skips_missing_members_and_reports_them() {
     assert_eq!(restarted.cluster.nodes[owner].take_over_records().slots, 0);
 }
 
-/// Rule B4: a write is on two disks, and both are away.
+/// Both disks that hold the record are unavailable, so only a takeover can finish recovery (B4).
 #[tokio::test(start_paused = true)]
 async fn slot_is_unavailable_after_a_double_failure_until_takeover() {
     let (behind, owner, stand_in, third) = lose_owner_and_stand_in().await;
@@ -565,12 +565,12 @@ async fn slot_is_unavailable_after_a_double_failure_until_takeover() {
     let mut without: Vec<_> = [owner, stand_in].map(|index| behind.cluster.nodes[index].name().clone()).to_vec();
     without.sort();
     assert_eq!(takeover.without, without);
-    // That was given up.
+    // The takeover abandoned the unflushed write.
     behind.wait_for_value(third, "k", Some("old")).await;
     behind.put(third, "k", "newer").await.unwrap();
 }
 
-/// Rule B4: nothing can be written, but what there is can be read.
+/// Without a peer to store replicas, a takeover restores reads but writes still fail (B4).
 #[tokio::test(start_paused = true)]
 async fn takeover_restores_reads_even_if_no_peer_can_store_replicas() {
     let behind = three_nodes().await;
@@ -583,7 +583,7 @@ async fn takeover_restores_reads_even_if_no_peer_can_store_replicas() {
     behind.put(third, &own, "own").await.unwrap();
     behind.kill(owner);
     behind.kill(third);
-    // Its stand-in's view has another who is away, so that there is none who keeps what the owner had copies of.
+    // The only other member in the stand-in's view is dead, so the replicas that the owner held cannot be restored.
     let remaining = [stand_in, third].map(|index| behind.cluster.nodes[index].name().to_string());
     behind.cluster.nodes[stand_in].change_view(members(&remaining)).unwrap();
     sleep(Duration::from_secs(10)).await;
@@ -594,7 +594,7 @@ async fn takeover_restores_reads_even_if_no_peer_can_store_replicas() {
     assert_eq!(behind.put(stand_in, "k", "newer").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
 
-/// Values that do not go in one message.
+/// The value does not fit in one message.
 #[tokio::test(start_paused = true)]
 async fn large_value_is_replicated_and_recovered_intact() {
     let behind = three_nodes().await;
@@ -607,13 +607,14 @@ async fn large_value_is_replicated_and_recovered_intact() {
     behind.wait_for_value(third, "k", Some(&long)).await;
 }
 
-/// Rule B1: a copy that was on its way while its keeper left is made anew, before the write is acknowledged.
+/// If a node leaves while a replica is in flight to it, the owner replicates again before it acknowledges the write
+/// (B1).
 #[tokio::test(start_paused = true)]
 async fn write_is_replicated_in_the_final_view_after_two_view_changes() {
     let behind = start_nodes(disks(5), &FakeTable::new(), 5).await;
     let owner = behind.cluster.owner("k");
     let (mut remaining, mut replica_holders): (Vec<usize>, Vec<usize>) = ((0..5).collect(), Vec::new());
-    // In its view as it is then.
+    // Looks up the stand-in in the owner's current view.
     let stand_in = || {
         let stand_in = behind.cluster.nodes[owner].place("g", b"k").stand_in.unwrap();
         behind.cluster.nodes.iter().position(|node| *node.name() == stand_in).unwrap()
@@ -624,7 +625,7 @@ async fn write_is_replicated_in_the_final_view_after_two_view_changes() {
     for _ in 0..2 {
         let replica_holder = stand_in();
         behind.disks[replica_holder].wait_for_appends(1).await;
-        // It is no member any more by the time that it has the copy.
+        // The node leaves the view before it has persisted the replica.
         remaining.retain(|index| *index != replica_holder);
         replica_holders.push(replica_holder);
         behind.shrink_view_to(&remaining);
@@ -646,7 +647,7 @@ async fn write_is_replicated_in_the_final_view_after_two_view_changes() {
     behind.wait_for_value(remaining[0], "k", Some("new")).await;
 }
 
-/// Rule B1: under a new view what there is has two copies before anything comes to it.
+/// After a view change, the owner restores two copies of its existing records before it accepts new writes (B1).
 #[tokio::test(start_paused = true)]
 async fn writes_wait_until_lost_replicas_are_restored() {
     let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
@@ -658,7 +659,7 @@ async fn writes_wait_until_lost_replicas_are_restored() {
     let replica_holder = behind.cluster.nodes[owner].place("g", b"k").stand_in.unwrap();
     let replica_holder = behind.cluster.nodes.iter().position(|node| *node.name() == replica_holder).unwrap();
     behind.disks[replica_holder].hold_appends(true);
-    // One that has its copy elsewhere.
+    // Find a key with the same owner whose replica goes to a different node.
     let place_of = |key: &str| behind.cluster.nodes[owner].place("g", key.as_bytes());
     let is_replicated_elsewhere = |key: &String| {
         let index = place_of(key);
@@ -677,7 +678,7 @@ async fn writes_wait_until_lost_replicas_are_restored() {
     assert_eq!(behind.records(replica_holder, "k").len(), 1);
 }
 
-/// Rules B1 and B4, while copies are made anew.
+/// Every record must stay recoverable if the view changes again during re-replication (B1, B4).
 #[tokio::test(start_paused = true)]
 async fn view_change_during_re_replication_loses_no_records() {
     let behind = start_nodes(disks(5), &FakeTable::new(), 5).await;
@@ -690,7 +691,7 @@ async fn view_change_during_re_replication_loses_no_records() {
     behind.disks[3].hold_appends(true);
     let appends = behind.disks[3].appends();
     behind.shrink_view_to(&[0, 1, 2, 3]);
-    // Copies are on their way to one that leaves as well.
+    // Node 3 also leaves, while replicas are in flight to it.
     behind.disks[3].wait_for_appends(appends + 1).await;
     behind.shrink_view_to(&[0, 1, 2]);
     run_ready_tasks().await;
@@ -713,7 +714,7 @@ async fn view_change_during_re_replication_loses_no_records() {
     }
 }
 
-/// Many records cost few messages, each of which is a sync at who keeps them.
+/// Each message costs the receiver a disk sync, so records must share messages.
 #[tokio::test(start_paused = true)]
 async fn re_replication_is_batched() {
     let behind = three_nodes().await;
@@ -736,7 +737,7 @@ async fn re_replication_is_batched() {
     assert!(messages <= keys.len() / 2, "{messages} messages");
 }
 
-/// What a node that stood still makes at the origin when it goes on does not undo what its successor made, where the origin fences.
+/// With a fencing origin, the delayed flush of a paused owner cannot overwrite its successor's write.
 #[tokio::test(start_paused = true)]
 async fn fencing_origin_rejects_a_late_flush_from_the_previous_owner() {
     let behind = three_nodes().await;
@@ -744,7 +745,7 @@ async fn fencing_origin_rejects_a_late_flush_from_the_previous_owner() {
     let (owner, stand_in, third) =
         (behind.cluster.owner("k"), behind.cluster.stand_in("k"), behind.cluster.third_node("k"));
     behind.put(owner, "k", "old").await.unwrap();
-    // It stands still, and has asked the origin already.
+    // The owner is paused after it has sent its flush to the origin.
     behind.table.pause_writes();
     let disk = behind.disks[owner].clone();
     let late = tokio::spawn(async move { disk.flush().await });
@@ -760,7 +761,7 @@ async fn fencing_origin_rejects_a_late_flush_from_the_previous_owner() {
         }
     });
     behind.table.wait_for_writes(2).await;
-    // The later one is there first.
+    // The newer write reaches the origin first.
     behind.table.set_newer("k", "new");
     behind.table.allow_writes(2);
     flushed.await.unwrap();
@@ -768,7 +769,7 @@ async fn fencing_origin_rejects_a_late_flush_from_the_previous_owner() {
     assert_eq!((behind.table.row("k"), behind.get(third, "k").await), (some("new"), some("new")));
 }
 
-/// Rule H3.
+/// A draining node hands off the records that it could not flush (H3).
 #[tokio::test(start_paused = true)]
 async fn draining_node_hands_off_its_unflushed_records() {
     let behind = three_nodes().await;
@@ -790,7 +791,7 @@ async fn draining_node_hands_off_its_unflushed_records() {
 }
 
 impl WriteBehindCluster {
-    /// What is flushed from now on is newer than what waits, and is known nowhere any more.
+    /// Writes and flushes other keys, then discards all flush marks. This moves the horizon past any pending record.
     pub(super) async fn advance_horizon(&self, indexes: &[usize]) {
         for number in 0..20 {
             self.put(indexes[0], &format!("later{number}"), "x").await.unwrap();
@@ -799,7 +800,7 @@ impl WriteBehindCluster {
         self.disks.iter().for_each(FakeRecords::forget_marks);
     }
 
-    /// What was given up, by the node that did.
+    /// Returns the node index and key of every dead letter.
     pub(super) fn dead_letters(&self) -> Vec<(usize, String)> {
         let records_at =
             |index: usize| self.disks[index].dead_letters().into_iter().map(move |(record, _)| (index, record));
@@ -808,7 +809,7 @@ impl WriteBehindCluster {
     }
 }
 
-/// Rule B5: who acted for a slot until it let go of it knows what still waits.
+/// A record older than the horizon survives if the slot's active owner reports it as pending (B5).
 #[tokio::test(start_paused = true)]
 async fn pending_record_moves_to_the_next_owner_regardless_of_age() {
     let behind = three_nodes().await;
@@ -826,7 +827,7 @@ async fn pending_record_moves_to_the_next_owner_regardless_of_age() {
     assert_eq!(behind.table.row("k"), some("waits"));
 }
 
-/// Rule B5: after so long a time nobody has a mark any more that would tell.
+/// Once the flush marks are discarded, no node can tell whether an old record was superseded (B5).
 #[tokio::test(start_paused = true)]
 async fn returning_record_older_than_the_horizon_becomes_a_dead_letter() {
     let behind = three_nodes().await;
@@ -847,7 +848,7 @@ async fn returning_record_older_than_the_horizon_becomes_a_dead_letter() {
     assert_eq!(restarted.dead_letters(), [(owner, "k".to_owned())]);
 }
 
-/// Rule B5: a copy whose keeper was away when it was flushed is as old as what its owner might bring back.
+/// The horizon also applies to a replica whose holder was unreachable during the flush (B5).
 #[tokio::test(start_paused = true)]
 async fn replica_that_missed_its_flush_mark_is_not_flushed_after_failover() {
     let behind = three_nodes().await;
@@ -861,7 +862,7 @@ async fn replica_that_missed_its_flush_mark_is_not_flushed_after_failover() {
     behind.disks.iter().for_each(FakeRecords::forget_marks);
     let node = &behind.cluster.nodes[stand_in];
     behind.cluster.network.add(node.name().clone(), node.service(Protocol::Grpc));
-    // The owner sees that the copies there are not complete, and brings what is missing.
+    // The owner notices that the stand-in's replicas are incomplete and resynchronizes them.
     let horizon_received = async {
         while behind.disks[stand_in].horizon("g") == Version::ZERO {
             sleep(Duration::from_millis(10)).await;
@@ -879,7 +880,7 @@ async fn replica_that_missed_its_flush_mark_is_not_flushed_after_failover() {
     assert_eq!(behind.dead_letters(), [(stand_in, "k".to_owned())]);
 }
 
-/// Rule B6: that a node acts says nothing of a group that it did not have yet.
+/// Recovery is per group: a node that already serves its slots must still recover a newly opened group (B6).
 #[tokio::test(start_paused = true)]
 async fn group_opened_on_an_active_node_waits_for_all_members() {
     let before = three_nodes().await;
@@ -912,7 +913,7 @@ async fn group_opened_on_an_active_node_waits_for_all_members() {
     assert_eq!(text(&group.get("k", TIMEOUT).await.unwrap()), "new");
 }
 
-/// Rule B6: each group has a start of its own.
+/// Each group recovers independently after a restart (B6).
 #[tokio::test(start_paused = true)]
 async fn recovery_of_a_new_group_does_not_block_other_groups() {
     let before = three_nodes().await;

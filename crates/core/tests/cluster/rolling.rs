@@ -1,7 +1,7 @@
-//! Nodes restart, join and drain while clients read and write, each way drawn from a seed. No get finds less than what was acknowledged
-//! before it began, with or without an origin.
+//! Seeded random tests in which nodes restart, join and drain while clients read and write. With or without an origin,
+//! a get must never return a value older than the last write acknowledged before it started.
 //!
-//! `LARDER_ROLLS=500` tries more seeds, `LARDER_ROLLS=41..42` a certain one.
+//! Set `LARDER_ROLLS=500` to run more seeds, or `LARDER_ROLLS=41..42` to run a specific one.
 
 use std::{
     cell::{Cell, RefCell},
@@ -30,10 +30,10 @@ const KEY_COUNT: usize = 240;
 
 const READERS: usize = 8;
 
-/// Each has keys of its own, so that the values of a key are written in ascending order.
+/// Writers use disjoint keys, so the values of each key are written in ascending order.
 const WRITERS: usize = 3;
 
-/// The seeds that are tried unless `LARDER_ROLLS` names others.
+/// The default seeds. `LARDER_ROLLS` overrides them.
 const SEEDS: Range<u64> = 0..3;
 
 /// Clients that write ascending numbers, and check what they read.
@@ -72,7 +72,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Reads and writes until the tasks are dropped. A request may fail where its node ends meanwhile.
+    /// Spawns readers and writers that run until the returned set is dropped. Errors are ignored, because a node may
+    /// shut down during a request.
     fn spawn(self: &Rc<Self>) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         for clients in vec![self.clone(); READERS] {
@@ -95,7 +96,7 @@ impl Clients {
     }
 }
 
-/// What clients saw against the promise while `change` happened to a fleet, and afterwards.
+/// Returns the consistency violations that clients observe during and after `change`.
 async fn find_violations(fleet: Rc<Fleet>, change: impl AsyncFn(&Fleet)) -> Vec<String> {
     let acknowledged = RefCell::new([0; KEY_COUNT]);
     let clients = Rc::new(Clients { fleet, last_sent: Cell::new(0), acknowledged, violations: RefCell::default() });
@@ -124,7 +125,7 @@ async fn assert_no_stale_reads(states: &[MemberState], change: impl AsyncFn(&Fle
     assert!(failed.is_empty(), "{failed:#?}");
 }
 
-/// Within a moment, these nodes begin to drain, and those to serve.
+/// Drains the `draining` nodes and starts serving on the `joining` nodes, at nearly the same time.
 async fn drain_and_join(fleet: &Fleet, draining: Range<usize>, joining: Range<usize>) {
     let change = async |index| {
         sleep(fleet.random_delay(GOSSIP_DELAY_MS_MAX)).await;

@@ -1,4 +1,4 @@
-//! Settings that change while the group serves.
+//! Changing the configuration of a running group.
 
 use std::time::Duration;
 

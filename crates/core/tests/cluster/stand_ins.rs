@@ -1,4 +1,5 @@
-//! Stand-ins of groups that write behind: what they answer while an owner has just died, and when they don't (rule S1).
+//! Stand-ins in write-behind groups. When the owner dies, the stand-in serves reads only if it knows that its replicas
+//! are complete (S1).
 
 use larder_core::{
     ErrorKind, MemberState, PeerService,
@@ -14,16 +15,16 @@ use super::{
     *,
 };
 
-/// As it comes.
+/// The default `hot_lease`.
 const HOT_LEASE: Duration = Duration::from_secs(1);
 
-/// Longer than it takes until stand-ins have all copies and know it.
+/// Long enough for stand-ins to receive all replicas and confirm that they are complete.
 const SYNC_WAIT: Duration = Duration::from_secs(3);
 
-/// Longer than between two questions of a stand-in.
+/// Longer than the interval at which a stand-in polls the owner.
 const POLL_WAIT: Duration = Duration::from_millis(300);
 
-/// Of a key.
+/// The index of the node that has each role for a key.
 struct KeyRoles {
     owner: usize,
     stand_in: usize,
@@ -44,7 +45,8 @@ impl WriteBehindCluster {
         self.cluster.network.add(self.cluster.nodes[index].name().clone(), self.service(index));
     }
 
-    /// A node took the owner's slots, while it could not reach that, and does not need what another has of a key's slot.
+    /// Makes a node drop its replicas for the slot of `key`, as if the sender had taken the slot over from an
+    /// unreachable owner.
     async fn drop_replicas(&self, index: usize, sender: usize, key: &str) {
         let about = RecordsOp::Forget { slots: std::iter::once(slot(key)).collect() };
         let call = SlotCall::Records(RecordsCall { group: "g".into(), op: about });
@@ -52,14 +54,15 @@ impl WriteBehindCluster {
         self.service(index).slots(SlotRequest { from, incarnation: 1, call }).await.unwrap();
     }
 
-    /// Who stands in does not know whether it has all that was written.
+    /// Asserts that a get fails with a retryable error, because the stand-in cannot tell whether its replicas are
+    /// complete.
     async fn assert_unavailable(&self, index: usize, key: &str) {
         let error = self.cluster.get(index, key).await.unwrap_err();
         assert_eq!((error.kind(), error.retry_after().is_some()), (ErrorKind::OwnerUnreachable, true));
     }
 }
 
-/// Three nodes that had the time to ask each other, and an origin that has an old value of the key.
+/// Starts three nodes and waits until the stand-ins are in sync. The origin holds "old" for `k`.
 async fn synced_cluster() -> (WriteBehindCluster, KeyRoles) {
     let behind = three_nodes().await;
     behind.table.set("k", "old");
@@ -118,7 +121,7 @@ async fn stand_in_stops_serving_one_lease_after_the_last_owner_reply() {
     }
 }
 
-/// A write that is acknowledged meanwhile may have a copy elsewhere.
+/// A write acknowledged in the meantime may have been replicated to another node.
 #[tokio::test(start_paused = true)]
 async fn stand_in_serves_neither_cached_nor_loaded_values_after_the_lease() {
     let (behind, KeyRoles { owner, third, .. }) = synced_cluster().await;
@@ -137,13 +140,13 @@ async fn stand_in_serves_neither_cached_nor_loaded_values_after_the_lease() {
     assert_eq!(slow.await.unwrap().unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
 
-/// As who is lent a copy counts (rule L1).
+/// Like the holder of a hot copy, the stand-in counts the lease from when it sent the request (L1).
 #[tokio::test(start_paused = true)]
 async fn slow_reply_does_not_extend_the_stand_in_lease() {
     let start = Instant::now();
     let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
     let (early, late) = (Duration::from_millis(10), Duration::from_millis(200));
-    // All have asked from the start on, each time after a quarter of a lease.
+    // Stand-ins poll every quarter of a lease, counted from the start.
     let poll_time = start + 4 * HOT_LEASE;
     sleep_until(poll_time - early).await;
     behind.cluster.network.hold(behind.cluster.nodes[owner].name());
@@ -169,7 +172,7 @@ async fn stand_in_prefers_a_newer_replica_to_a_value_it_loaded() {
     assert_eq!(behind.table.loads(), 1);
 }
 
-/// Who is in another view may know of others that have written.
+/// A different view may contain other nodes that have accepted writes.
 #[tokio::test(start_paused = true)]
 async fn replica_confirmation_is_valid_only_within_one_view() {
     let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
@@ -191,12 +194,12 @@ async fn replica_confirmation_is_valid_only_within_one_view() {
     assert_eq!(behind.get(stand_in, "k").await, some("old"));
 }
 
-/// The record of the key may be among them.
+/// The dropped replicas may include a record of the key being loaded.
 #[tokio::test(start_paused = true)]
 async fn stand_in_load_fails_if_replicas_are_dropped_meanwhile() {
     let behind = three_nodes().await;
     sleep(SYNC_WAIT).await;
-    // Of one slot.
+    // The hash tag puts both keys in the same slot.
     let (key, other) = ("{k}1", "{k}2");
     let KeyRoles { owner, stand_in, third } = behind.roles(key);
     behind.put(owner, other, "new").await.unwrap();
@@ -229,7 +232,7 @@ async fn stand_in_that_missed_a_replica_does_not_serve_until_resynced() {
     assert_eq!(behind.table.loads(), 0);
 }
 
-/// What is in doubt was not acknowledged, and may have been answered by its owner.
+/// An indeterminate write was not acknowledged, but the owner may already have served its value.
 #[tokio::test(start_paused = true)]
 async fn stand_in_does_not_serve_while_a_replica_is_unconfirmed() {
     let (behind, KeyRoles { owner, stand_in, third }) = synced_cluster().await;
@@ -241,7 +244,7 @@ async fn stand_in_does_not_serve_while_a_replica_is_unconfirmed() {
     behind.assert_unavailable(stand_in, "k").await;
 }
 
-/// The origin may have been changed since, and the key invalidated.
+/// After the flush, the key may have been changed at the origin and invalidated.
 #[tokio::test(start_paused = true)]
 async fn replica_that_missed_its_flush_mark_is_not_served() {
     let (behind, KeyRoles { owner, stand_in, .. }) = synced_cluster().await;
@@ -273,7 +276,7 @@ async fn stand_in_that_dropped_replicas_does_not_serve_until_resynced() {
     assert_eq!(behind.table.loads(), 0);
 }
 
-/// Nobody's view changes while it is away.
+/// No view changes while the stand-in is down.
 #[tokio::test(start_paused = true)]
 async fn stand_in_restarted_with_an_empty_disk_receives_all_replicas() {
     let table = FakeTable::new();

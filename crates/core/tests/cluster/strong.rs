@@ -1,4 +1,4 @@
-//! Groups with strong consistency: no answer without proof (rules A2 and C6).
+//! Strongly consistent groups: a node serves requests only while it holds a proof of authority (A2, C6).
 
 use std::{
     future::ready,
@@ -26,17 +26,17 @@ use crate::handoff::members_with_states;
 /// The registry's lease.
 const LEASE_TTL: Duration = Duration::from_secs(5);
 
-/// What a node hears from its registry, as the test has it.
+/// One node's connection to the registry, controlled by the test.
 struct FakeRegistry {
     node: Node,
     members: watch::Sender<Members>,
     proofs: watch::Sender<Option<Proof>>,
-    /// The registry is read when the node wants it, too, and not only when the test says so.
+    /// Whether a refresh by the node also produces a proof. Otherwise only the test issues proofs.
     proves_on_refresh: AtomicBool,
 }
 
 impl FakeRegistry {
-    /// A read of all members is answered.
+    /// Issues a proof, as a successful read of all members would.
     fn prove(&self) {
         let (members, sent) = (self.members.borrow().clone(), self.node.clock().now());
         let until = sent + LEASE_TTL * 9 / 10;
@@ -68,12 +68,12 @@ struct StrongCluster {
 }
 
 impl StrongCluster {
-    /// Two serving nodes and one that is joining, with what proofs they need.
+    /// Starts a write-through cluster of two serving nodes with valid proofs and one joining node.
     async fn start(table: &FakeTable) -> Self {
         Self::from_cluster(Cluster::write_through(&FakeNetwork::with_claims(), 3, &config(), table)).await
     }
 
-    /// The same without an origin.
+    /// Like [`Self::start`], but the group has no origin.
     async fn without_origin() -> Self {
         Self::from_cluster(Cluster::on_network(&FakeNetwork::with_claims(), 3, &config(), FakeOrigin::new(1), None))
             .await
@@ -103,12 +103,12 @@ impl StrongCluster {
         self.memberships[index].prove();
     }
 
-    /// The registry answers from now on whenever a node looks.
+    /// From now on, issues a proof whenever a node refreshes its membership.
     fn prove_on_refresh(&self) {
         self.memberships.iter().for_each(|memberships| memberships.proves_on_refresh.store(true, Ordering::Relaxed));
     }
 
-    /// These nodes have a proof each second for so long.
+    /// Issues a proof to the listed nodes once per second until `time` has passed.
     async fn prove_for(&self, time: Duration, indexes: &[usize]) {
         let end = Instant::now() + time;
         loop {
@@ -123,7 +123,7 @@ impl StrongCluster {
         }
     }
 
-    /// These nodes hear of the list.
+    /// Sends a new member list to the listed nodes.
     async fn publish_members(&mut self, list: Members, indexes: &[usize]) {
         self.rank += 1;
         for index in indexes {
@@ -146,7 +146,7 @@ fn config() -> GroupConfig {
     GroupConfig { consistency: Consistency::Strong, ..GroupConfig::default() }
 }
 
-/// A key of the first node that is the third one's once that serves.
+/// Returns a key that moves from node 0 to node 2 when node 2 starts serving.
 fn moving_key(cluster: &Cluster) -> String {
     let all = Cluster::on_network(&FakeNetwork::default(), 3, &GroupConfig::default(), FakeOrigin::new(1), None);
     (0..1_000).map(|n| format!("k{n}")).find(|key| cluster.owner(key) == 0 && all.owner(key) == 2).unwrap()
@@ -170,7 +170,7 @@ async fn nodes_with_a_proof_serve_reads_but_grant_no_leases() {
     assert_eq!(strong.cluster.get(0, &key).await.unwrap().outcome, Outcome::Hit(Tier::Main));
 }
 
-/// Rule A2: a proof counts for 0.9 times the lease, and a value that was cached while it did is none without it.
+/// A proof is valid for 0.9 times the registry's lease. After that, not even cached values are served (A2).
 #[tokio::test(start_paused = true)]
 async fn reads_and_writes_fail_without_a_proof() {
     let table = FakeTable::new();
@@ -221,11 +221,11 @@ async fn load_spanning_a_gap_in_proofs_is_not_returned_to_waiters() {
     let _early = get();
     table.wait_for_loads(1).await;
     sleep(LEASE_TTL * 91 / 100).await;
-    // Another node acts, and acknowledges this.
+    // Simulate another node that takes over and acknowledges a write.
     table.set(&key, "new");
     let late = get();
     run_ready_tasks().await;
-    // It has the key again for sure after a lease, while the load is still under way.
+    // The node regains authority after one lease, while the load is still in flight.
     for wait in [LEASE_TTL / 2, LEASE_TTL / 2 + Duration::from_millis(50)] {
         strong.prove(0);
         sleep(wait).await;
@@ -236,7 +236,7 @@ async fn load_spanning_a_gap_in_proofs_is_not_returned_to_waiters() {
     assert_eq!(text(&late.await.unwrap().unwrap()), "new");
 }
 
-/// Somebody else may have acted meanwhile.
+/// Another node may have served the slot during the gap.
 #[tokio::test(start_paused = true)]
 async fn gap_in_proofs_drops_cached_values_and_blocks_reads_for_one_lease() {
     let table = FakeTable::new();
@@ -252,7 +252,7 @@ async fn gap_in_proofs_drops_cached_values_and_blocks_reads_for_one_lease() {
     assert_eq!(text(&strong.cluster.get(0, &key).await.unwrap()), "new");
 }
 
-/// Rule C6: who could prove that it had a slot hands it over at once.
+/// If the previous owner releases a slot with a valid proof, the claimer need not wait for a lease (C6).
 #[tokio::test(start_paused = true)]
 async fn slot_released_with_a_proof_is_served_after_the_next_proof() {
     let table = FakeTable::new();
@@ -268,15 +268,15 @@ async fn slot_released_with_a_proof_is_served_after_the_next_proof() {
     let start = Instant::now();
     strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
     let since_start = start.elapsed();
-    // Its first proof, though: what it had before may have run out.
+    // This is the node's first proof of the view, and its earlier proof may have expired.
     strong.prove_for(LEASE_TTL, &[0, 1, 2]).await;
     for index in 0..3 {
         assert_eq!(text(&strong.cluster.get(index, &key).await.unwrap()), "v", "at {index} after {since_start:?}");
     }
 }
 
-/// Rule C6: who releases a slot has most often heard of the view that takes it away, and has no proof of that one yet. Its last proof before
-/// counts, as long as it does; proofs of the view in which the slot is another's say nothing of it.
+/// A node that releases a slot has usually received the new view, but no proof of it yet. Its last proof of the old
+/// view counts until it expires. Proofs of a view in which another node owns the slot do not count (C6).
 #[tokio::test(start_paused = true)]
 async fn last_proof_of_the_previous_owner_counts_until_it_expires() {
     let table = FakeTable::new();
@@ -298,7 +298,7 @@ async fn last_proof_of_the_previous_owner_counts_until_it_expires() {
     }
 }
 
-/// Rule C6: an owner that is cut off may act for as long as its proof counts, and nobody else does meanwhile.
+/// A partitioned owner may serve until its proof expires, so no other node may serve before then (C6).
 #[tokio::test(start_paused = true)]
 async fn new_owner_waits_for_the_proof_of_a_partitioned_owner_to_expire() {
     let table = FakeTable::new();
@@ -328,7 +328,8 @@ async fn new_owner_waits_for_the_proof_of_a_partitioned_owner_to_expire() {
     assert_eq!(table.row(&key).as_deref(), Some("new"));
 }
 
-/// Rule C4: a node that heard neither of the view without it nor of the claim knows nothing of what was granted in its place.
+/// A node that missed both its removal and the claim does not know which locks other nodes granted, so it must wait
+/// (C4).
 #[tokio::test(start_paused = true)]
 async fn node_delays_granting_locks_after_a_long_gap_in_proofs() {
     let table = FakeTable::new();
@@ -350,7 +351,6 @@ async fn node_delays_granting_locks_after_a_long_gap_in_proofs() {
     }
 }
 
-/// No stand-in answers for a strong group.
 #[tokio::test(start_paused = true)]
 async fn strong_group_does_not_fall_back_to_a_stand_in() {
     let table = FakeTable::new();
@@ -362,7 +362,8 @@ async fn strong_group_does_not_fall_back_to_a_stand_in() {
     assert_eq!(table.loads(), 0);
 }
 
-/// Where nobody else has the value, it is not "not found" as long as the node that had it may come back with it.
+/// Without an origin, a key must not be reported as missing while the previous owner may still hand it off. Once
+/// reported as missing, it must stay missing.
 #[tokio::test(start_paused = true)]
 async fn key_not_handed_off_is_missing_only_after_the_previous_owner_departs() {
     for has_departed in [false, true] {
@@ -371,7 +372,7 @@ async fn key_not_handed_off_is_missing_only_after_the_previous_owner_departs() {
         strong.put(0, &key, "v").await.unwrap();
         strong.prove_on_refresh();
         strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
-        // What is pushed to the new owner does not arrive.
+        // Block the handoff to the new owner.
         strong.cluster.network.hold("n2");
         let all = members_with_states(&strong.cluster, &[]);
         strong.publish_members(all.clone(), &[0, 2]).await;
@@ -393,7 +394,7 @@ async fn key_not_handed_off_is_missing_only_after_the_previous_owner_departs() {
     }
 }
 
-/// A table that says more of its rows than who writes them does.
+/// A loader that adds a validator and a content type, so loaded values differ from written ones in their metadata.
 struct MetadataLoader(FakeTable);
 
 impl Loader for MetadataLoader {
@@ -406,7 +407,8 @@ impl Loader for MetadataLoader {
     }
 }
 
-/// A load may read what a write that is under way has brought to the origin: the answer has the write's version, whichever of them ends first.
+/// A load may read the row that an in-flight write has just stored. The get must return the write's version, whichever
+/// finishes first.
 #[tokio::test(start_paused = true)]
 async fn get_concurrent_with_a_put_returns_the_version_of_the_put() {
     for is_load_first in [true, false] {
@@ -441,7 +443,7 @@ async fn get_concurrent_with_a_put_returns_the_version_of_the_put() {
     }
 }
 
-/// A put that has begun when the view changes is done, or nothing is.
+/// A put that is in flight during a view change must either complete or have no effect.
 #[tokio::test(start_paused = true)]
 async fn put_spanning_a_view_change_completes_without_losing_the_value() {
     let mut strong = StrongCluster::without_origin().await;
@@ -450,7 +452,7 @@ async fn put_spanning_a_view_change_completes_without_losing_the_value() {
     strong.prove_on_refresh();
     strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
     let version = strong.cluster.get(0, &key).await.unwrap().version.unwrap();
-    // The new owner gets the value when it asks for it.
+    // Block the handoff, so that the new owner has to fetch the value.
     strong.cluster.network.hold("n2");
     let all = members_with_states(&strong.cluster, &[]);
     strong.publish_members(all.clone(), &[0, 1, 2]).await;
@@ -464,7 +466,7 @@ async fn put_spanning_a_view_change_completes_without_losing_the_value() {
         )
     };
     run_ready_tasks().await;
-    // Nothing of it moves, and there is no proof of this view yet.
+    // Publish a view that moves no slots and has no proof yet.
     let with_new_zone = |member: &Member| Member { zone: "west".into(), ..member.clone() };
     strong.publish_members(Members::new(all.iter().map(with_new_zone)).unwrap(), &[0, 1, 2]).await;
     strong.cluster.network.release_responses("n0");
@@ -475,7 +477,7 @@ async fn put_spanning_a_view_change_completes_without_losing_the_value() {
     }
 }
 
-/// Of two puts on the condition that there is nothing, one is done, also where the key goes to another node in between.
+/// Only one of two put-if-absent writes succeeds, even if the key moves to another node between them.
 #[tokio::test(start_paused = true)]
 async fn condition_at_the_new_owner_sees_values_of_the_previous_owner() {
     let mut strong = StrongCluster::without_origin().await;
@@ -485,7 +487,7 @@ async fn condition_at_the_new_owner_sees_values_of_the_previous_owner() {
     let put =
         |index: usize| strong.cluster.groups[index].put(&key, Value::from("v"), None, Condition::IfAbsent, TIMEOUT);
     put(0).await.unwrap();
-    // What is pushed does not arrive.
+    // Block the handoff.
     strong.cluster.network.hold("n2");
     let all = members_with_states(&strong.cluster, &[]);
     strong.publish_members(all, &[0, 1, 2]).await;
@@ -494,8 +496,8 @@ async fn condition_at_the_new_owner_sees_values_of_the_previous_owner() {
     assert_eq!(text(&strong.cluster.get(2, &key).await.unwrap()), "v");
 }
 
-/// A slot that a living node lets go is answered for as soon as there is a proof that was sent since, also by a node that has just come; and it
-/// goes on from there as it came, however soon.
+/// After a live node releases a slot, even a newly joined node can serve it with the first proof requested after the
+/// release. The slot can then move on again immediately.
 #[tokio::test(start_paused = true)]
 async fn slot_moved_to_a_new_node_is_served_immediately() {
     let mut strong = StrongCluster::without_origin().await;
@@ -522,7 +524,7 @@ async fn slot_moved_to_a_new_node_is_served_immediately() {
     assert!(start.elapsed() < Duration::from_millis(400), "{:?}", start.elapsed());
 }
 
-/// The node in between has had no proof of its own before the slot goes on.
+/// The intermediate owner passes the slot on before it has obtained a proof for it.
 #[tokio::test(start_paused = true)]
 async fn value_survives_two_moves_without_a_proof_in_between() {
     let mut strong = StrongCluster::without_origin().await;
@@ -540,7 +542,8 @@ async fn value_survives_two_moves_without_a_proof_in_between() {
     assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "v");
 }
 
-/// Until a node can prove what it owns it is not ready. That the registry is away later does not take it away from other groups.
+/// A node is not ready until it has a proof for its slots. It stays ready during a later registry outage, so that it
+/// can serve other groups.
 #[tokio::test(start_paused = true)]
 async fn node_is_ready_after_its_first_proof_for_all_its_slots() {
     let cluster = Cluster::on_network(&FakeNetwork::with_claims(), 3, &config(), FakeOrigin::new(1), None);
@@ -556,7 +559,7 @@ async fn node_is_ready_after_its_first_proof_for_all_its_slots() {
     assert!(eventual.nodes[0].has_established_authority());
 }
 
-/// While the registry is away for all nobody acts in anybody's place, and no value is lost for it.
+/// If no node can reach the registry, no node takes over any slot, so cached values stay valid.
 #[tokio::test(start_paused = true)]
 async fn values_without_an_origin_survive_a_registry_outage() {
     let strong = StrongCluster::without_origin().await;
@@ -575,7 +578,7 @@ async fn values_without_an_origin_survive_a_registry_outage() {
     }
 }
 
-/// A node that was cut off while another acted in its place, and noticed nothing of it, does not answer with what it had.
+/// A partitioned node must not serve its old value, even if it never noticed that another node took over.
 #[tokio::test(start_paused = true)]
 async fn value_overwritten_during_a_gap_in_proofs_is_never_served() {
     for dies in [false, true] {
@@ -609,7 +612,7 @@ async fn value_overwritten_during_a_gap_in_proofs_is_never_served() {
     }
 }
 
-/// Who claims the slots may stand still when they are handed over.
+/// The claimer may be paused during the handoff.
 #[tokio::test(start_paused = true)]
 async fn draining_node_retries_the_handoff_until_it_succeeds() {
     let mut strong = StrongCluster::without_origin().await;
@@ -630,7 +633,7 @@ async fn draining_node_retries_the_handoff_until_it_succeeds() {
     assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "v");
 }
 
-/// A node whose first answer to a claim gets lost.
+/// Wraps a node's service and drops its first reply to a claim.
 struct DropFirstClaimReply {
     service: Arc<dyn PeerService>,
     has_dropped: AtomicBool,
@@ -655,7 +658,7 @@ impl PeerService for DropFirstClaimReply {
     }
 }
 
-/// Rule C3: a claim that comes twice gets the same answer, and so what the releaser could prove.
+/// A repeated claim gets the same reply, including the previous owner's proof (C3).
 #[tokio::test(start_paused = true)]
 async fn release_counts_even_if_the_first_reply_is_lost() {
     let mut strong = StrongCluster::without_origin().await;
@@ -665,13 +668,13 @@ async fn release_counts_even_if_the_first_reply_is_lost() {
     strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
     let service = strong.cluster.nodes[0].service(Protocol::Grpc);
     strong.cluster.network.add("n0", Arc::new(DropFirstClaimReply { service, has_dropped: AtomicBool::new(false) }));
-    // The former owner hears of the view later than of the claim.
+    // The previous owner receives the claim before the new view.
     let all = members_with_states(&strong.cluster, &[]);
     strong.publish_members(all, &[2]).await;
     assert_eq!(text(&strong.cluster.get(2, &key).await.unwrap()), "v");
 }
 
-/// A node that was leaving stood still, and others waited until it could prove nothing any more: what it still holds says nothing then.
+/// A draining node was paused, and the others took over after its proof expired. Its entries are stale when it resumes.
 #[tokio::test(start_paused = true)]
 async fn late_handoff_from_a_draining_node_does_not_overwrite_newer_writes() {
     let mut strong = StrongCluster::without_origin().await;

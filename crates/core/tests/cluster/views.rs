@@ -1,4 +1,5 @@
-//! Lists that differ and lists that change: no loop, no second hop, and nothing kept that a change has overtaken.
+//! When views differ or change, requests must not loop or be forwarded twice, and nodes must not cache keys that have
+//! moved.
 
 use std::{
     sync::{Arc, Mutex, mpsc},
@@ -39,7 +40,7 @@ async fn views_of_equal_members_are_equal_whatever_their_order() {
 #[tokio::test(start_paused = true)]
 async fn nodes_with_different_views_act_as_stand_ins_and_do_not_loop() {
     let cluster = Cluster::new(2);
-    // Each takes the other for the owner of everything.
+    // Each node believes that the other owns every slot.
     set_view(&cluster, 0, &[1]);
     set_view(&cluster, 1, &[0]);
     let started = Instant::now();
@@ -62,7 +63,7 @@ async fn get_fails_if_views_differ_and_there_is_no_origin() {
     assert_eq!(cluster.get(0, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
 
-/// Rule W2.
+/// A `NotOwner` response is retried with backoff, within the deadline (W2).
 #[tokio::test(start_paused = true)]
 async fn get_without_a_stand_in_waits_for_views_to_converge() {
     let cluster = Cluster::without_origin(2);
@@ -89,7 +90,7 @@ async fn groupcache_peers_with_different_views_respond_without_caching() {
     }
 }
 
-/// Rules W3 and W4.
+/// A node detaches the flights of slots that change owner (W3, W4).
 #[tokio::test(start_paused = true)]
 async fn load_spanning_an_owner_change_is_returned_but_not_cached() {
     let cluster = Cluster::new(3);
@@ -170,7 +171,7 @@ async fn get_fails_with_a_retryable_error_in_an_empty_view() {
     assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::OwnerUnreachable, true));
 }
 
-/// Members that a test lists.
+/// A member list controlled by the test.
 struct ManualMembership(watch::Sender<Members>);
 
 impl Membership for ManualMembership {
@@ -179,7 +180,7 @@ impl Membership for ManualMembership {
     }
 }
 
-/// A network on which the link to one member is not made before somebody says so.
+/// A transport that blocks the thread when it links to one given member, until the test resumes it.
 struct BlockingTransport {
     network: FakeNetwork,
     blocked_member: &'static str,
@@ -199,7 +200,7 @@ impl Transport for BlockingTransport {
     }
 }
 
-/// All on one thread: a view that were worked out there would have nobody served meanwhile.
+/// The runtime has a single thread, so computing the view on it would block all gets.
 #[tokio::test]
 async fn gets_are_served_while_a_large_view_is_computed() {
     let thousand = names(1_000);

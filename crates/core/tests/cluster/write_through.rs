@@ -1,4 +1,4 @@
-//! Write-through: the origin first, then copies elsewhere, then the acknowledgement (rules P1 to P7).
+//! Write-through: the owner updates the origin, revokes hot copies and then acknowledges the write (P1 to P7).
 
 use larder_core::{
     ErrorKind, Outcome, Value, Version,
@@ -15,7 +15,7 @@ use super::*;
 
 const HARD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Three nodes without claims, so that nothing has to be waited for at the start.
+/// Starts three nodes without claims, so that tests need not wait at startup.
 fn three_nodes(table: &FakeTable) -> Cluster {
     let config = GroupConfig { hard_timeout: HARD_TIMEOUT, hot_lease: Duration::ZERO, ..GroupConfig::default() };
     Cluster::write_through(&FakeNetwork::default(), 3, &config, table)
@@ -57,7 +57,7 @@ async fn put_is_visible_at_the_origin_and_on_every_node() {
     }
 }
 
-/// Rules P2 and G6.
+/// A write detaches the key's flight, and the result of a detached flight is not cached (P2, G6).
 #[tokio::test(start_paused = true)]
 async fn load_racing_with_a_write_is_neither_cached_nor_joined() {
     let table = FakeTable::new();
@@ -79,7 +79,7 @@ async fn load_racing_with_a_write_is_neither_cached_nor_joined() {
     assert_eq!(text(&cluster.get(owner, "k").await.unwrap()), "new");
 }
 
-/// Rule P2: what is cached is served meanwhile, and a get that misses waits.
+/// During a write, the cached value is still served, but a get that misses waits (P2).
 #[tokio::test(start_paused = true)]
 async fn no_load_starts_while_the_key_is_being_written() {
     let table = FakeTable::new();
@@ -105,7 +105,7 @@ async fn no_load_starts_while_the_key_is_being_written() {
     write.await.unwrap().unwrap();
 }
 
-/// Rule P1: two concurrent writes are two writes.
+/// Concurrent writes to one key are queued, never merged (P1).
 #[tokio::test(start_paused = true)]
 async fn writes_to_one_key_are_serialized_without_blocking_other_keys() {
     let table = FakeTable::new();
@@ -135,7 +135,7 @@ async fn writes_to_one_key_are_serialized_without_blocking_other_keys() {
     }
 }
 
-/// Rule P3: a refusal that proves that nothing changed leaves everything as it was.
+/// A definite rejection proves that the origin is unchanged, so the cached value stays (P3).
 #[tokio::test(start_paused = true)]
 async fn rejected_write_keeps_the_cached_value() {
     let table = FakeTable::new();
@@ -150,7 +150,7 @@ async fn rejected_write_keeps_the_cached_value() {
     assert_eq!(table.loads(), 0, "the copy stays");
 }
 
-/// Rule P3: it may be done now, or a little later.
+/// The origin may already have applied an indeterminate write, or may apply it later (P3).
 #[tokio::test(start_paused = true)]
 async fn key_is_served_uncached_for_a_while_after_an_indeterminate_write() {
     for (writing, seen) in [(FakeWriteMode::LoseResponse, "new"), (FakeWriteMode::Defer, "old")] {
@@ -188,7 +188,8 @@ async fn write_to_a_hanging_origin_times_out_and_drops_the_cached_value() {
     assert_eq!(text(&cluster.get(owner, "k").await.unwrap()), "newer", "the copy is gone");
 }
 
-/// A later write that reached the origin by another way: this node's is refused there, and its copy is old.
+/// A newer write reached the origin by another path. The origin rejects this node's write, which shows that the cached
+/// value is stale.
 #[tokio::test(start_paused = true)]
 async fn fencing_conflict_drops_the_cached_value() {
     let table = FakeTable::new();
@@ -208,7 +209,7 @@ async fn fencing_conflict_drops_the_cached_value() {
     assert_eq!(text(&cluster.get(1, "k").await.unwrap()), "from elsewhere");
 }
 
-/// What has begun can't be undone, and is ended.
+/// A write that was sent to the origin cannot be undone, so it must run to completion.
 #[tokio::test(start_paused = true)]
 async fn write_completes_after_its_caller_is_cancelled() {
     let table = FakeTable::new();
@@ -240,7 +241,7 @@ async fn write_that_times_out_in_the_queue_has_no_effect() {
     assert_eq!(table.row("k").as_deref(), Some("first"));
 }
 
-/// Rule P7.
+/// Conditions are evaluated after the whole read path, including a load from the origin (P7).
 #[tokio::test(start_paused = true)]
 async fn conditions_see_the_same_value_as_a_get() {
     let table = FakeTable::new();
@@ -258,7 +259,7 @@ async fn conditions_see_the_same_value_as_a_get() {
     assert_eq!(table.row("k").as_deref(), Some("x"));
 }
 
-/// Rule P7. It is kept for when the origin fails.
+/// An expired entry that is retained for `stale_if_error` must not make the key count as absent (P7).
 #[tokio::test(start_paused = true)]
 async fn put_if_absent_fails_for_an_expired_key_that_the_origin_has() {
     let (table, ttl) = (FakeTable::new(), Duration::from_secs(1));
@@ -348,7 +349,7 @@ async fn invalidation_detaches_in_flight_loads_and_leaves_the_origin_unchanged()
     assert_eq!(table.row("k").as_deref(), Some("new"));
 }
 
-/// Rule V2.
+/// Versions are reserved on disk before use, so that a restarted node continues above them (V2).
 #[tokio::test(start_paused = true)]
 async fn write_waits_until_its_version_is_reserved_on_disk() {
     let table = FakeTable::new();
@@ -361,7 +362,7 @@ async fn write_waits_until_its_version_is_reserved_on_disk() {
     reserve.extend(owner.identity().reading());
     let version = write.await.unwrap().unwrap().unwrap();
     assert_eq!(table.row("k").as_deref(), Some("new"));
-    // The next one is beyond, and the disk gives no more.
+    // The next version is beyond the reservation, and extending the reservation fails.
     reserve.delay(Error::new(ErrorKind::Overloaded, "the disk is full"));
     assert_eq!(put(&cluster, 0, "newer").await.unwrap_err().kind(), ErrorKind::Overloaded);
     assert_eq!(table.row("k").as_deref(), Some("new"));

@@ -75,7 +75,7 @@ async fn rejected_put_evicts_nothing() {
     for key in &keys {
         assert_eq!(cluster.get(0, key).await.unwrap().value.map(|value| value.len()), Some(LEN), "{key}");
     }
-    // Nor is a condition judged by what is left once there is room for the value.
+    // The condition is evaluated before entries are evicted to make room for the value.
     let version = cluster.get(0, "k0").await.unwrap().version.unwrap();
     put("k0", CAPACITY * 3 / 4, Condition::IfVersion(version)).await.unwrap();
 }
@@ -118,7 +118,7 @@ async fn read_only_group_rejects_puts_and_delete_drops_cached_copies() {
     }
 }
 
-/// A load that is under way when its key is deleted must not put the old value back.
+/// A load that is in flight when its key is deleted must not cache the old value again.
 #[tokio::test(start_paused = true)]
 async fn load_racing_with_a_delete_is_neither_cached_nor_joined() {
     let cluster = Cluster::new(3);
@@ -139,7 +139,7 @@ async fn load_racing_with_a_delete_is_neither_cached_nor_joined() {
     assert_eq!((cluster.origin.loads("k"), cluster.origin.in_flight_max()), (2, 2));
 }
 
-/// Rule I1: a key that is deleted again and again does not pile loads up.
+/// Each delete detaches the key's load, but the owner never runs more than two loads of a key at a time (I1).
 #[tokio::test(start_paused = true)]
 async fn at_most_two_loads_per_key_are_in_flight() {
     let cluster = Cluster::new(1);
@@ -158,7 +158,8 @@ async fn at_most_two_loads_per_key_are_in_flight() {
     assert_eq!(cluster.origin.in_flight_max(), 2);
 }
 
-/// Its owner was not sure that it is when it looked what it holds, and is by the time that it would load the key.
+/// The first lookup misses because the owner is unsure whether it still owns the slot. Ownership is confirmed before
+/// the load, so the owner must check the store again.
 #[tokio::test(start_paused = true)]
 async fn store_is_checked_again_after_ownership_is_confirmed() {
     let cluster = handoff::cluster_with_joiner(3, false, &GroupConfig::default()).await;
@@ -168,13 +169,13 @@ async fn store_is_checked_again_after_ownership_is_confirmed() {
     sleep(Duration::from_secs(1)).await;
     let group = &cluster.groups[owner];
     assert!(group.get_now(b"k").is_none(), "others may have taken its place");
-    // Another caller has it find out.
+    // A get of another key makes the node confirm its ownership.
     let other = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == owner).unwrap();
     assert_eq!(cluster.get(owner, &other).await.unwrap().value, None);
     assert_eq!(text(&group.fetch(b"k", TIMEOUT).await.unwrap()), "v");
 }
 
-/// A clock that jumps ahead when it is read for the last of so many times.
+/// A clock that jumps ahead after a set number of reads, to simulate a process pause.
 struct JumpingClock {
     clock: TokioClock,
     ahead_ms: AtomicU64,
@@ -182,7 +183,7 @@ struct JumpingClock {
 }
 
 impl JumpingClock {
-    /// Longer than a node is sure that others have not taken its place.
+    /// Long enough that the node must assume another node may have taken over.
     const JUMP_MS: u64 = 1_000;
 
     fn jump(&self) {
@@ -203,7 +204,7 @@ impl Clock for JumpingClock {
     }
 }
 
-/// The process is stopped for a while before it begins, and again wherever it is then.
+/// Simulates one pause before the get and a second pause at each clock read in turn.
 #[tokio::test(start_paused = true)]
 async fn get_finds_the_value_wherever_the_node_is_paused() {
     let clock = Arc::new(JumpingClock {
@@ -228,7 +229,7 @@ async fn get_finds_the_value_wherever_the_node_is_paused() {
     }
 }
 
-/// A clock whose readings take a while, so that another thread gets between any two steps that read it.
+/// A clock that yields the thread on every read, to provoke more interleavings.
 struct YieldingClock(TokioClock);
 
 impl Clock for YieldingClock {
@@ -242,7 +243,7 @@ impl Clock for YieldingClock {
     }
 }
 
-/// The repetition waits behind the first write, and has its turn on another thread as soon as the first ends.
+/// A retry queues behind the original write and runs on another thread as soon as that write ends.
 #[test]
 fn idempotent_write_from_several_threads_is_applied_once() {
     let clock = Arc::new(YieldingClock(TokioClock::new()));

@@ -1,4 +1,4 @@
-//! Writes that a change of the view straddles (rules W3 and C2).
+//! Writes that are in flight when their slot moves to a new owner (W3, C2).
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -25,7 +25,7 @@ use crate::{
 
 const HARD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Two nodes that write to a table, and a third that may join; with a key that it will own.
+/// Returns a write-through cluster of two serving nodes and one joining node, and a key that the joining node will own.
 async fn cluster_before_join(table: &FakeTable) -> (Cluster, String) {
     let config = GroupConfig { hard_timeout: HARD_TIMEOUT, ..GroupConfig::default() };
     let cluster = start_with_joiner(Cluster::write_through(&FakeNetwork::with_claims(), 3, &config, table)).await;
@@ -35,7 +35,7 @@ async fn cluster_before_join(table: &FakeTable) -> (Cluster, String) {
     (cluster, key)
 }
 
-/// The third node joins: its own view changes first.
+/// Makes the third node serve. Only its own view changes.
 async fn join(cluster: &Cluster) {
     cluster.nodes[2].change_view(members_with_states(cluster, &[])).unwrap();
     wait_until_settled(cluster).await;
@@ -52,7 +52,7 @@ async fn assert_all_nodes_read(cluster: &Cluster, key: &str, value: &str) {
     }
 }
 
-/// Rule W3: the present owner has loaded the old row, and must not keep it.
+/// The previous owner invalidates the key at the new owner before it acknowledges the write (W3).
 #[tokio::test(start_paused = true)]
 async fn new_owner_does_not_cache_a_row_that_the_previous_owner_is_writing() {
     let table = FakeTable::new();
@@ -66,20 +66,20 @@ async fn new_owner_does_not_cache_a_row_that_the_previous_owner_is_writing() {
     for node in &cluster.nodes {
         node.change_view(members_with_states(&cluster, &[])).unwrap();
     }
-    // Rule C2: the new owner guards the key, so that it does not even load the row that is about to change.
+    // The new owner inherits the write guard, so it does not load the row that is about to change (C2).
     let get = cluster.spawn_get(2, &key);
     run_ready_tasks().await;
     assert_eq!(table.loads(), 0);
     table.allow_writes(1);
     write.await.unwrap().unwrap();
-    // Rule W3: it was told, and does not wait for the longest write.
+    // The new owner is notified when the write ends, so it does not wait for `hard_timeout` (W3).
     let acknowledged = Instant::now();
     assert_all_nodes_read(&cluster, &key, "new").await;
     assert_eq!(text(&get.await.unwrap().unwrap()), "new");
     assert!(acknowledged.elapsed() < HARD_TIMEOUT / 2, "{:?}", acknowledged.elapsed());
 }
 
-/// The former owner still holds the version that its write has replaced.
+/// The previous owner still caches the version that its write replaces.
 #[tokio::test(start_paused = true)]
 async fn conditional_write_sees_the_in_flight_write_of_the_previous_owner() {
     let table = FakeTable::new();
@@ -104,7 +104,7 @@ async fn conditional_write_sees_the_in_flight_write_of_the_previous_owner() {
     assert_all_nodes_read(&cluster, &key, "new").await;
 }
 
-/// The write ends when nobody can be told of it any more.
+/// The previous owner dies before it can report the end of its write.
 #[tokio::test(start_paused = true)]
 async fn inherited_write_guard_expires_after_hard_timeout() {
     let table = FakeTable::new();
@@ -145,7 +145,7 @@ async fn queued_write_moves_to_the_new_owner() {
     assert_eq!(table.row(&key).as_deref(), Some("second"));
 }
 
-/// Rule C2: idempotency answers travel with their slots.
+/// The results of idempotent writes are handed over with their slot (C2).
 #[tokio::test(start_paused = true)]
 async fn idempotent_retry_at_the_new_owner_returns_the_original_result() {
     let table = FakeTable::new();
@@ -163,12 +163,12 @@ async fn idempotent_retry_at_the_new_owner_returns_the_original_result() {
     cluster.groups[2].put(&key, Value::from("two"), None, Condition::Always, TIMEOUT).await.unwrap();
     assert_eq!(write(2, "one", Condition::Always).await.unwrap(), first);
     assert_eq!(table.row(&key).as_deref(), Some("two"), "it was not done again");
-    // What tells it from other writes came along.
+    // The write's fingerprint was handed over too.
     let other = write(2, "three", Condition::Always).await.unwrap_err();
     assert_eq!(other.kind(), ErrorKind::IdempotencyKeyReused);
 }
 
-/// Rule V1: the new owner's versions are greater.
+/// Messages carry the sender's clock, so the new owner assigns greater versions than the previous owner did (V1).
 #[tokio::test(start_paused = true)]
 async fn versions_keep_increasing_at_a_new_owner() {
     let table = FakeTable::new();
@@ -185,7 +185,7 @@ async fn versions_keep_increasing_at_a_new_owner() {
     assert_eq!(stale.await.unwrap_err().kind(), ErrorKind::VersionMismatch);
 }
 
-/// Rule W3, where the origin is written later: the record comes too late for who gathers those of the slot.
+/// The record is persisted too late for the new owner's recovery, so the write must be repeated there (W3).
 #[tokio::test(start_paused = true)]
 async fn write_whose_slot_moves_during_the_append_is_redone_at_the_new_owner() {
     let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
@@ -216,7 +216,7 @@ async fn write_whose_slot_moves_during_the_append_is_redone_at_the_new_owner() {
     assert!(behind.records(old_owner, &key).iter().all(|record| record.holder != Holder::Owner));
 }
 
-/// A key's owner is another for a while and takes a later write: the first one is done anew, and not under the version that it had.
+/// An interim owner accepts a later write. When the slot returns, the first write must be redone with a new version.
 #[tokio::test(start_paused = true)]
 async fn write_whose_slot_left_and_returned_gets_a_new_version() {
     let behind = start_nodes(disks(4), &FakeTable::new(), 4).await;
@@ -229,7 +229,7 @@ async fn write_whose_slot_left_and_returned_gets_a_new_version() {
     };
     let put = |index: usize, value: &'static str| {
         let (group, key) = (cluster.groups[index].clone(), key.clone());
-        // Who takes over guards the key for as long as the first write may take.
+        // The interim owner guards the key for as long as the first write may take.
         let long = Duration::from_secs(30);
         tokio::spawn(async move { group.put(key, Value::from(value), None, Condition::Always, long).await })
     };
@@ -242,7 +242,7 @@ async fn write_whose_slot_left_and_returned_gets_a_new_version() {
     wait_until_settled(cluster).await;
     let interim_owner = cluster.owner(&key);
     let second = put(interim_owner, "second").await.unwrap().unwrap();
-    // So that the first write still waits for a copy to run out when the slot is back with all its records.
+    // Create a lease, so that the first write is still waiting for it to expire when the slot and its records return.
     make_hot(cluster, &key, &[(0..3).find(|index| *index != interim_owner).unwrap()]).await;
     change(&[]);
     wait_until_settled(cluster).await;
@@ -256,7 +256,7 @@ async fn write_whose_slot_left_and_returned_gets_a_new_version() {
     }
 }
 
-/// A table that does what it is asked for at once, and does not say so of the first write until it may.
+/// A store that applies writes immediately, but delays the response to the first write until notified.
 struct DelayedAckStore {
     table: FakeTable,
     writes: AtomicUsize,
@@ -276,7 +276,7 @@ impl Store for DelayedAckStore {
     }
 }
 
-/// Those who act in the place of a node that stands still don't know what it was writing.
+/// The nodes that take over from a paused node do not know about its in-flight writes.
 #[tokio::test(start_paused = true)]
 async fn write_confirmed_after_its_slot_returns_does_not_hide_newer_writes() {
     let (table, network) = (FakeTable::new(), FakeNetwork::with_claims());
@@ -305,7 +305,7 @@ async fn write_confirmed_after_its_slot_returns_does_not_hide_newer_writes() {
     sleep(Duration::from_millis(500)).await;
     wait_until_settled(&cluster).await;
     store.release_ack.notify_one();
-    // Its caller has gone by now.
+    // The caller has given up by now.
     drop(first.await.unwrap());
     run_ready_tasks().await;
     assert_eq!(table.row(&key).as_deref(), Some("second"));
@@ -314,12 +314,13 @@ async fn write_confirmed_after_its_slot_returns_does_not_hide_newer_writes() {
     }
 }
 
-/// Whether the node keeps what it has just loaded.
+/// Returns whether the node cached the value that it just loaded.
 fn was_cached(answer: &Answer) -> bool {
     matches!(answer.outcome, Outcome::Miss { stored: true, .. })
 }
 
-/// Rule P3: what may still arrive at the origin may do so after the key's slot has gone on.
+/// An indeterminate write may still reach the origin after the slot has moved, so the new owner must not cache the key
+/// yet (P3).
 #[tokio::test(start_paused = true)]
 async fn new_owner_does_not_cache_a_key_after_an_indeterminate_write() {
     for is_in_flight in [false, true] {
@@ -348,7 +349,7 @@ async fn new_owner_does_not_cache_a_key_after_an_indeterminate_write() {
     }
 }
 
-/// Rules C2 and W3: the new owner hears what came of a write that its former owner did.
+/// The previous owner reports the outcome of its write to the new owner (C2, W3).
 #[tokio::test(start_paused = true)]
 async fn write_completed_after_its_slot_moved_is_not_repeated() {
     let table = FakeTable::new();
@@ -365,7 +366,7 @@ async fn write_completed_after_its_slot_moved_is_not_repeated() {
     table.wait_for_writes(1).await;
     join(&cluster).await;
     cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, &[])).unwrap());
-    // One comes while it is under way, and one after.
+    // One retry arrives during the write and one after it.
     let retry = write(2, "again");
     run_ready_tasks().await;
     table.allow_writes(3);

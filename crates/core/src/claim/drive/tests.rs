@@ -1,4 +1,4 @@
-//! Claims of whole nodes, in paused time.
+//! Tests of claims between full nodes, under paused time.
 
 use super::*;
 use crate::{
@@ -28,10 +28,10 @@ fn node(network: &FakeNetwork, clock: &Arc<TokioClock>, name: &str, names: &[&st
     node
 }
 
-/// Rule C2: what came with a slot goes on with it, also if that is claimed before its new owner answers for it.
+/// State received with a slot is passed to the next claimer, even if its claim arrives before the slot is served (C2).
 #[test]
 fn state_received_with_a_slot_is_passed_to_the_next_claimer() {
-    // While its one thread for such work is held up, a node can't rid its stores of anything.
+    // Occupy the only blocking thread so that the node cannot purge its stores.
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).max_blocking_threads(1).build();
     let (unblock, blocker) = std::sync::mpsc::channel::<()>();
@@ -44,9 +44,9 @@ fn state_received_with_a_slot_is_passed_to_the_next_claimer() {
 
 async fn claim_newly_acquired_slots(unblock: std::sync::mpsc::Sender<()>) {
     let b = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "b", &["a", "b"]);
-    // The leases of an earlier run have ended.
+    // Let the leases of any earlier incarnation expire.
     tokio::time::advance(b.hot_lease()).await;
-    // Reads have begun, so that the stores have to be rid of what they hold before anything is answered.
+    // Allow early reads, which forces a purge of the stores when the claim is answered.
     b.ownership().mark_late_claims(|_| true, b.clock().now());
     let (a, claim) = b.ownership().claims_to_send().pop().expect("it claims its slots");
     let mut keys = (0..).filter_map(|number: u32| Key::new(number.to_string()).ok());
@@ -93,7 +93,7 @@ async fn joining_node_gets_its_slots_as_soon_as_peers_list_it() {
     let (a, b) = (start("a", &["a", "b"]), start("b", &["a", "b"]));
     sleep(Duration::from_secs(1)).await;
     let c = start("c", &["a", "b", "c"]);
-    // Some time after it was refused last, and some time before it would ask again.
+    // Stop between a refusal and the next retry.
     sleep(Duration::from_secs(1) + CLAIM_BACK_INTERVAL / 4).await;
     assert!(c.is_settled() && !c.has_all_its_slots(), "the others don't know it");
     for node in [&a, &b] {

@@ -1,8 +1,11 @@
-//! States of one slot that three nodes reach which start together, each taking the others for joiners at first: every one if two of them
-//! serve in the end, in none of which two answer for the slot; and those on many chance ways if all do.
+//! Explores the states of one slot when three nodes start together, each initially seeing the others as joining.
 //!
-//! Each begins to serve when it likes, and hears of the others doing so later. The nodes run the very [`Reconciliation`] and
-//! [`SlotState`]. Messages come in any order, and each once: who waits for an answer asks again, which is no other state.
+//! With two nodes that end up serving, the search is exhaustive and checks that they never serve the slot at the same
+//! time. With three it uses random walks.
+//!
+//! A node may start serving at any time, and its peers learn of it later. The model runs the real [`Reconciliation`]
+//! and [`SlotState`]. Each message is delivered once, in any order; loss is not modelled, because a retry leads to no
+//! new state.
 
 use std::{
     collections::{BTreeSet, HashSet, VecDeque},
@@ -20,36 +23,36 @@ use crate::{
 
 const NODES: usize = 3;
 
-/// In how many rounds a cluster in which everybody knows everybody has to settle.
+/// The number of rounds within which the cluster must settle once all nodes know each other.
 const ROUNDS_MAX: usize = 100;
 
-/// The fresh terms that all nodes take together where every state is followed.
+/// The total number of fresh terms available in the exhaustive search.
 const TERMS: u8 = 5;
 
-/// How many chance ways are followed, and how far.
+/// The number of random walks, and the number of steps in each.
 const WALKS: u64 = 20_000;
 const WALK_LEN: usize = 50;
 
-/// A rule that is taken out, to see that it is needed.
+/// A rule to disable, to show that it is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum DisabledStartRule {
     Nothing,
-    /// W5: who begins hears the others before it answers.
+    /// A starting node reconciles with its peers before it serves (W5).
     Reconcile,
-    /// W5: who has heard one that begins later, and comes first, hears it again.
+    /// A node reconciles again with a peer that starts later and has a smaller name (W5).
     ReconcileAgain,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 enum StartMessage {
-    /// Asks what the other acts for.
+    /// Asks which slots the receiver is active for.
     Reconcile {
         from: usize,
         to: usize,
         is_starting: bool,
         round: Option<u32>,
     },
-    /// `has_slot`: it acts for the slot, or did.
+    /// Reports whether the sender is or was active for the slot.
     ReconcileReply {
         from: usize,
         to: usize,
@@ -69,7 +72,7 @@ enum StartMessage {
     },
 }
 
-/// Which nodes serve, as one of them knows.
+/// One node's view of which nodes are serving.
 type ServingView = [bool; NODES];
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -89,9 +92,9 @@ struct StartingCluster {
 
 #[derive(Clone, Copy)]
 struct StartModel {
-    /// Of several that serve, the first of these owns the slot.
+    /// The ownership ranking: the first serving node in this list owns the slot.
     order: [usize; NODES],
-    /// So many of the nodes serve in the end. The others go on to join.
+    /// How many nodes end up serving. The rest stay in the joining state.
     serving: usize,
     disabled: DisabledStartRule,
 }
@@ -115,7 +118,7 @@ fn initial_state(terms: u8) -> StartingCluster {
 }
 
 impl StartingCluster {
-    /// Lets go of the messages that change nothing any more, whenever they come.
+    /// Drops messages that can no longer have any effect.
     fn drop_obsolete_messages(&mut self) {
         let members = &self.members;
         self.sent.retain(|message| match *message {
@@ -144,7 +147,7 @@ impl StartModel {
         Some(version(&mut world.members[node].clock, node, 0))
     }
 
-    /// A node learns that one serves: itself or another.
+    /// Lets `node` learn that a node, possibly itself, has started serving.
     fn learn(&self, world: &mut StartingCluster, node: usize, serving_node: usize) -> Option<()> {
         let before = world.members[node].view;
         let is_known = node == serving_node || world.members[serving_node].view[serving_node];
@@ -169,7 +172,7 @@ impl StartModel {
         Some(())
     }
 
-    /// Sends what the state of a node has it ask.
+    /// Sends the requests that the state of `node` calls for.
     fn send(&self, world: &mut StartingCluster, node: usize) {
         for peer in world.members[node].reconciliation.take_unsent() {
             Self::send_reconcile(world, node, self::node(&peer));
@@ -237,7 +240,7 @@ impl StartModel {
             }
             StartMessage::Claim { from, to, request } => {
                 if world.members[to].reconciliation.is_starting() {
-                    // It is refused, and comes again.
+                    // A starting node refuses the claim, and the claimer retries.
                     return None;
                 }
                 let is_owner = self.is_owner(world, to);
@@ -270,7 +273,7 @@ impl StartModel {
                         world.members[to].reconciliation.await_members(others, false, Moment::default());
                     }
                 }
-                // What is left to another is claimed again when something has changed.
+                // A slot that was left to a peer is claimed again only after something changes.
                 if !(is_left && outcome == ClaimStep::RetryLater) {
                     self.send(world, to);
                 }
@@ -306,8 +309,8 @@ impl StartModel {
         if count > 1 { Err(format!("{count} answer for the slot at once")) } else { Ok(()) }
     }
 
-    /// The same, of nodes that know the same of each other. Of three that don't, two may answer until they hear of each other, and ask what was
-    /// done: that is not followed here.
+    /// Checks that no two nodes with the same view serve the slot. Among three nodes with different views, two may
+    /// serve it until they discover each other and reconcile; that case is not modelled.
     fn check_single_owner_per_view(&self, world: &StartingCluster) -> Result<(), String> {
         let is_serving = |member: &&StartingNode| {
             matches!(member.slot.role(), SlotRole::Active { .. }) && !member.reconciliation.is_pending()
@@ -317,7 +320,7 @@ impl StartModel {
         if agree { Err("two that agree answer for the slot at once".into()) } else { Ok(()) }
     }
 
-    /// What is wrong with a world once all know that all serve.
+    /// Checks that the slot reaches its owner once all nodes have the final view.
     fn check_converges(&self, world: &StartingCluster) -> Result<(), String> {
         let mut world = StartingCluster { terms: u8::MAX, ..world.clone() };
         for (node, serving_node) in (0..NODES).map(|node| (node, node)).chain(pairs()) {
@@ -357,7 +360,7 @@ fn pairs() -> impl Iterator<Item = (usize, usize)> {
     (0..NODES).flat_map(|node| (0..NODES).map(move |serving_node| (node, serving_node)))
 }
 
-/// Goes through all worlds; says how many there are, or what is wrong with the first that is.
+/// Visits every reachable state. Returns the number of states, or the first violation.
 fn explore(rules: StartModel) -> Result<usize, String> {
     let initial = initial_state(TERMS);
     let (mut seen, mut queue) = (HashSet::from([fingerprint(&initial)]), VecDeque::from([initial]));
@@ -373,7 +376,7 @@ fn explore(rules: StartModel) -> Result<usize, String> {
     Ok(seen.len())
 }
 
-/// Goes some way by chance from the beginning.
+/// Checks one random path from the initial state.
 fn random_walk(rules: StartModel, seed: u64) -> Result<(), String> {
     let (mut rng, mut world) = (fastrand::Rng::with_seed(seed), initial_state(u8::MAX));
     for _ in 0..WALK_LEN {

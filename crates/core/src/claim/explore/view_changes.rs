@@ -1,8 +1,9 @@
-//! Every order in which whole nodes can hear of changes of the members, in a group without an origin.
+//! Explores every order in which full nodes can learn of membership changes, using a group without an origin.
 //!
-//! Each node hears each announcement by itself, a member its own first. After each step a client writes some keys and reads all, at the node
-//! that has just heard; then the nodes have a short or a long time. No get may find less than what was acknowledged, and in the end every get
-//! is answered. Messages between nodes keep their order here: the other explorations reorder them.
+//! Each node receives each announcement separately, and a member receives its own first. After each step a client
+//! writes some keys and reads all keys at that node; then a short or long interval passes. No get may return a value
+//! older than an acknowledged write, and at the end every get must succeed. Messages between nodes stay in order here;
+//! the other explorations reorder them.
 
 use std::{
     cell::RefCell,
@@ -30,33 +31,33 @@ use crate::{
 
 const NODES: usize = 3;
 
-/// Enough for each ranking of the nodes to have several.
+/// Enough keys for every ranking of the nodes to get several.
 const KEYS_LEN: usize = 48;
 
-/// Key `k` is written after step `k % WRITE_CYCLE`: once at most, and some keys never.
+/// Key `k` is written after step `k % WRITE_CYCLE`, so each key is overwritten at most once and some never are.
 const WRITE_CYCLE: usize = 8;
 
 const LATENCY: Duration = Duration::from_millis(2);
 
-/// The time between two steps: less than a message takes, enough for a claim, and for its handoff too.
+/// The intervals between steps: shorter than one message, long enough for a claim, and long enough for its handoff too.
 const GAPS: [Duration; 3] = [Duration::from_millis(1), Duration::from_millis(3), Duration::from_millis(50)];
 
-/// Longer than a lease, and than a cluster takes to settle.
+/// Long enough for leases to expire and the cluster to settle.
 const SETTLE_TIME: Duration = Duration::from_millis(1_500);
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state of each member on a node's list; `None`: it is not listed.
+/// The state of each member in one node's list, or `None` if it is not listed.
 type MemberList = [Option<MemberState>; NODES];
 
-/// A node, and the announcement that it hears.
+/// The index of a node and the index of the announcement that it receives.
 type AnnouncementStep = (usize, usize);
 
 struct ViewChangeScenario {
     name: &'static str,
     /// The list that each node starts with.
     lists: [MemberList; NODES],
-    /// Members and their new states. Those of one member are heard in this order.
+    /// Members and their new states. Announcements about the same member arrive in this order.
     announcements: &'static [(usize, MemberState)],
 }
 
@@ -87,7 +88,7 @@ const LISTS_DIFFER: ViewChangeScenario = ViewChangeScenario {
 };
 
 impl ViewChangeScenario {
-    /// All orders that begin with these steps.
+    /// Returns all valid step orders that start with the given prefix.
     fn orders(&self, prefix: &[AnnouncementStep]) -> Vec<Vec<AnnouncementStep>> {
         let may_follow = |&(node, announcement): &AnnouncementStep| {
             let (member, _) = self.announcements[announcement];
@@ -104,7 +105,7 @@ impl ViewChangeScenario {
         if orders.is_empty() { vec![prefix.to_vec()] } else { orders }
     }
 
-    /// How many runs there were, or what broke the promise.
+    /// Runs every order. Returns the number of runs, or the first consistency violation.
     fn explore(&self) -> Result<usize, String> {
         let orders = self.orders(&[]);
         for (order, gap) in orders.iter().flat_map(|order| GAPS.map(|gap| (order, gap))) {
@@ -112,7 +113,7 @@ impl ViewChangeScenario {
                 tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
             let network = FakeNetwork::with_claims().with_latency(LATENCY);
             let result = LocalSet::new().block_on(&runtime, self.run(&network, order, gap));
-            // The network and its nodes hold each other.
+            // Break the reference cycle between the network and its nodes.
             (0..NODES).for_each(|node| network.remove(&node.to_string()));
             result.map_err(|broken| format!("{}: {broken}, after {order:?} every {gap:?}", self.name))?;
         }
@@ -160,7 +161,7 @@ impl CheckingClient {
         join_all(keys.map(write)).await;
     }
 
-    /// How many keys were answered, or which with less than what was acknowledged.
+    /// Reads all keys and returns how many gets succeeded. Fails if a value is older than an acknowledged write.
     async fn read(&self, group: &Group) -> Result<usize, String> {
         let read = async |key: usize| {
             let least = self.acknowledged.borrow()[key];
@@ -191,7 +192,7 @@ fn start(network: &FakeNetwork, number: usize, list: &MemberList) -> Group {
     let node = Node::new(config, members(list)).unwrap();
     network.add(node.name().clone(), node.service(Protocol::Grpc));
     tokio::spawn(node.clone().claim_slots());
-    // Without copies, views that differ excuse nothing.
+    // Disable hot copies, so that differing views cannot justify a stale read.
     node.open_group("g", GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() }, None).unwrap()
 }
 

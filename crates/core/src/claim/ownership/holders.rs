@@ -1,4 +1,4 @@
-//! The search for a slot's holder (rule W5), under the lock of the claims.
+//! Locking wrappers for the search for the node that holds a slot (W5).
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ impl SlotOwnership {
         self.claims.lock().held_and_in_transit(now)
     }
 
-    /// The term under which this node got a slot last, since it started.
+    /// Returns the term under which this incarnation last acquired `slot`.
     pub(crate) fn acquired_term(&self, slot: Slot) -> Version {
         self.claims.lock().slots.get(slot).acquired_term()
     }
@@ -22,7 +22,7 @@ impl SlotOwnership {
         self.claims.lock().distrust(slots);
     }
 
-    /// Gains slots and distrusts their holders in one step, before a claim can be answered.
+    /// Gains `slots` and marks their holders as distrusted atomically, so that no claim is answered in between.
     pub(crate) fn gain_distrusted(
         &self,
         slots: &SlotSet,
@@ -48,7 +48,7 @@ impl SlotOwnership {
         self.claims.lock().overdue(wait, lease, now)
     }
 
-    /// Acts for these claimed slots without an answer.
+    /// Stops waiting for a response to the claims for `slots` and makes them active.
     pub(crate) fn activate_unanswered(&self, slots: &SlotSet) {
         let mut claims = self.claims.lock();
         let activated = claims.give_up(slots);

@@ -1,4 +1,5 @@
-//! From when on this node grants locks of its slots (rule C4).
+//! Quiet periods: after gaining a slot, a node grants no locks in it until earlier locks are known or have expired
+//! (C4).
 
 use super::SlotOwnership;
 use crate::{
@@ -7,32 +8,33 @@ use crate::{
 };
 
 impl SlotOwnership {
-    /// Until when no locks of a slot are granted; the clock's start: there is nothing to wait for (rule C4).
+    /// Returns the end of the slot's quiet period, during which no locks are granted (C4). `Moment::default()` means
+    /// that there is none.
     pub(crate) fn quiet_until(&self, slot: Slot) -> Moment {
         self.claims.lock().quiet_until(slot)
     }
 
-    /// Those of some slots of which no locks are granted yet, and until when of the last.
+    /// Returns the subset of `slots` that cannot grant locks yet, and when the last quiet period ends.
     pub(crate) fn quiet_slots(&self, slots: &SlotSet, now: Moment) -> (SlotSet, Moment) {
         self.claims.lock().quiet_slots(slots, now)
     }
 
-    /// The node that had these slots before has said which locks there are.
+    /// Cancels the quiet period that the claim started, because the previous owner has reported its locks.
     pub(crate) fn cancel_quiet(&self, slots: &SlotSet) {
         self.claims.lock().cancel_quiet(slots);
     }
 
-    /// As [`ClaimTable::shorten_quiet`].
+    /// Caps the quiet period of slots taken without a release. See [`ClaimTable::shorten_quiet`].
     pub(crate) fn shorten_quiet(&self, until: Moment, now: Moment) {
         self.claims.lock().shorten_quiet(until, now);
     }
 
-    /// No locks of these slots are granted until then.
+    /// Prevents locks in `slots` from being granted before `until`.
     pub(crate) fn extend_quiet(&self, slots: &SlotSet, until: Moment) {
         self.claims.lock().extend_quiet(slots, until);
     }
 
-    /// Nobody has granted any locks until now.
+    /// Declares that no lock has been granted so far, which ends all quiet periods.
     pub(crate) fn assume_no_locks(&self) {
         self.claims.lock().assume_no_locks();
     }

@@ -1,4 +1,5 @@
-//! Requests that wait for the word of members which may have acted unknown to this node (rule W5).
+//! Blocks requests until this node has reconciled with members that may have served its slots without its knowledge
+//! (W5).
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -9,7 +10,7 @@ use crate::{
 };
 
 impl SlotOwnership {
-    /// Changes for whose word requests wait.
+    /// Applies `change` to the reconciliation state, then blocks or unblocks the active slots to match.
     fn update_reconciliation<T>(&self, change: impl FnOnce(&mut Reconciliation) -> T) -> T {
         let mut claims = self.claims.lock();
         let was_blocking = claims.reconciliation.is_pending();
@@ -30,7 +31,8 @@ impl SlotOwnership {
         result
     }
 
-    /// Requests wait until these members have said what they did, for a moment at most. `is_starting`: nobody gave this node its slots.
+    /// Blocks requests until `members` report which slots they served, or a short timeout passes. `is_starting` means
+    /// that this node took its slots without a release.
     pub(crate) fn start_reconciliation(
         &self,
         members: impl IntoIterator<Item = Arc<str>>,
@@ -40,43 +42,45 @@ impl SlotOwnership {
         self.update_reconciliation(|reconciliation| reconciliation.await_members(members, is_starting, now));
     }
 
-    /// The members whom requests have come to wait for since this was last asked.
+    /// Returns the members added to the reconciliation since the last call.
     pub(crate) fn take_members_to_reconcile(&self) -> Vec<Arc<str>> {
         self.claims.lock().reconciliation.take_unsent()
     }
 
-    /// A member that was asked by this call has said what it did, or can't be asked.
+    /// Stops waiting for `member` in the given round, because it has responded or is unreachable.
     pub(crate) fn mark_reconciled(&self, member: &str, round: u32) {
         self.update_reconciliation(|reconciliation| reconciliation.record_reply(member, round));
     }
 
-    /// Ends the wait for those who take too long.
+    /// Stops waiting for members whose deadline has passed.
     pub(crate) fn expire_reconciliation(&self, now: Moment) {
         self.update_reconciliation(|reconciliation| reconciliation.expire(now));
     }
 
-    /// Those who took too long, and are to be asked all the same.
+    /// Removes and returns the members that missed the deadline. They must still be asked.
     pub(crate) fn take_late_members(&self) -> Vec<Arc<str>> {
         self.claims.lock().reconciliation.take_late()
     }
 
-    /// By which call requests wait for a member's word; `None`: they don't.
+    /// Returns the round in which requests are waiting for `member`, if they are.
     pub(crate) fn pending_round(&self, member: &str) -> Option<u32> {
         self.claims.lock().reconciliation.pending_round(member)
     }
 
-    /// Whether requests wait for some member's word.
+    /// Returns whether requests are waiting for any member to reconcile.
     pub(crate) fn is_reconciling(&self) -> bool {
         self.claims.lock().reconciliation.is_pending()
     }
 
-    /// Whether nobody gave this node its slots, and it has answered for none yet.
+    /// Returns whether this node took its slots without a release and has not served any of them yet.
     pub(crate) fn is_starting(&self) -> bool {
         self.claims.lock().reconciliation.is_starting()
     }
 
-    /// What `from` is told that asks which slots this node acts for or acted for. One that begins is told of those, too, that this node is about
-    /// to have: it asks no more. The second set has those alone.
+    /// Answers a reconciliation request with the slots that this node is or was active for.
+    ///
+    /// A starting requester will not ask again, so it also gets the slots that this node is still claiming. The second
+    /// set contains only those.
     pub(crate) fn report_slots(
         &self,
         me: &str,
@@ -94,17 +98,17 @@ impl SlotOwnership {
         (claims.held().union(&claimed), claimed)
     }
 
-    /// Those of some slots that this node holds because their former owner released them to it.
+    /// Returns the subset of `slots` that this node holds because their previous owner released them.
     pub(crate) fn acquired_by_release(&self, slots: &SlotSet) -> SlotSet {
         self.claims.lock().acquired_by_release(slots)
     }
 
-    /// Whether what who had the slot before holds may be older than what was written here (rule H2).
+    /// Returns whether the previous owner's entries for `slot` may be older than writes made on this node (H2).
     pub(crate) fn is_split(&self, slot: Slot) -> bool {
         self.claims.lock().is_split(slot)
     }
 
-    /// The claims or what they go by changed: has those look again who wait for a change, and who sends claims.
+    /// Wakes all tasks waiting for a change of the claim state, and the task that sends claims.
     pub(crate) fn notify_all(&self) {
         self.changed.send_replace(());
         self.work.notify_one();

@@ -1,4 +1,4 @@
-//! What a slot's former owner still hands over, as all that the node serves asks it. See [`ClaimTable`](super::ClaimTable).
+//! Locking wrappers for the handoff window methods of [`ClaimTable`](super::ClaimTable).
 
 use std::{collections::BTreeSet, sync::Arc};
 

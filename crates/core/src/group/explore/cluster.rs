@@ -1,4 +1,4 @@
-//! [`WriteSimCluster`]: two nodes and their clients, in one of the states that they can be in.
+//! [`WriteSimCluster`]: the two simulated nodes and their clients, with the invariant checks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,43 +18,42 @@ use crate::{
     testing::clock::TokioClock,
 };
 
-/// The one group.
 const GROUP: &str = "g";
 
-/// The row before anybody wrote it.
+/// The origin's value before any write.
 const INITIAL_VALUE: &str = "first";
 
-/// How long a copy may be kept.
+/// The group's `hot_lease`.
 pub(super) const LEASE: Duration = Duration::from_secs(1);
 
-/// Longer than all that a sequence takes.
+/// The request timeout, which is longer than any sequence.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// More often than any key has to be asked for to be lent.
+/// Enough requests to make a key hot.
 const HOT_REQUEST_COUNT: usize = 100;
 
-/// Long enough for whatever can run to do so; nothing waits for so short a time.
+/// Sleeping this long lets all runnable tasks run. It is shorter than any timer in the code under test.
 const TICK: Duration = Duration::from_millis(1);
 
-/// What can happen next.
+/// An event that the explorer can schedule.
 #[derive(Clone, Debug)]
 pub(super) enum WriteSimEvent {
-    /// A client begins.
+    /// A client starts its operation.
     StartOp(usize),
-    /// What waits on the wire goes on, or doesn't.
+    /// A pending step is delivered, dropped or duplicated.
     Wire(u64, WireStep, WireAction),
-    /// A node hears of the next view.
+    /// A node receives the next view.
     View(usize),
-    /// A node crashes, and is there again.
+    /// A node crashes and restarts.
     Restart(usize),
-    /// Time passes.
+    /// The clock advances by one of the scenario's time steps.
     AdvanceTime(usize),
 }
 
-/// How far a client is.
 enum ClientOpState {
     NotStarted,
-    /// It goes on, and must see the row as it was then, or as it was later. `None`: it may see anything, as its link broke.
+    /// `floor` is the history index of the oldest value that the client may see. It is `None` if the link broke, which
+    /// allows any value.
     Running {
         task: JoinHandle<Result<String, Error>>,
         floor: Option<usize>,
@@ -71,10 +70,10 @@ pub(super) struct WriteSimCluster {
     nodes: Vec<Node>,
     groups: Vec<Group>,
     drivers: Vec<AbortHandle>,
-    /// How many keys were used up.
+    /// How many keys have been used. Each sequence gets a fresh one.
     keys_used: usize,
     progress: Vec<ClientOpState>,
-    /// What nobody may miss any more: the row as it was when the last write that is acknowledged changed it.
+    /// The history index of the newest acknowledged write. Later gets must not see an older value.
     floor: usize,
     /// Which view each node has.
     views: [usize; NODES],
@@ -85,8 +84,8 @@ pub(super) struct WriteSimCluster {
 }
 
 impl WriteSimCluster {
-    /// The state that everything begins with: the first node owns the key and has loaded it, and where the scope has it so
-    /// the other has a copy.
+    /// Builds the initial state. Node 0 owns the key. The scenario decides whether it is cached and whether node 1 has
+    /// a hot copy.
     pub(super) async fn new(scenario: WriteScenario) -> Self {
         let clock = Arc::new(TokioClock::new());
         let wire = SimWire::new(scenario.view_changes > 0);
@@ -118,8 +117,8 @@ impl WriteSimCluster {
         world
     }
 
-    /// The same state again, with a key that nothing was done with, once all has ended that goes on. A world in which slots
-    /// moved is not of use again.
+    /// Lets pending work finish and returns to the initial state with a fresh key. Returns `None` if the scenario moves
+    /// slots, which requires a new cluster.
     pub(super) async fn reset(mut self) -> Option<Self> {
         for progress in &self.progress {
             if let ClientOpState::Running { task, .. } = progress {
@@ -132,7 +131,7 @@ impl WriteSimCluster {
             self.wire.close();
             return None;
         }
-        // Whatever is tried again has been by then.
+        // Let pending retries finish.
         sleep(RETRY_INTERVAL).await;
         for group in &self.groups {
             group.0.store.remove(self.key.as_bytes());
@@ -142,7 +141,7 @@ impl WriteSimCluster {
     }
 
     async fn prepare(&mut self) {
-        // Which of two serving nodes owns a key is the hash's to say.
+        // Find a key that hashes to node 0.
         loop {
             let key = Key::new(format!("k{}", self.keys_used)).expect("a key");
             self.keys_used += 1;
@@ -157,7 +156,7 @@ impl WriteSimCluster {
         self.time_steps_taken = vec![0; scenario.time_steps.len()];
         self.wire.clear_history();
         self.wire.change_row(INITIAL_VALUE);
-        // What an earlier run may have lent has run out.
+        // Wait out any leases from an earlier incarnation.
         sleep(LEASE).await;
         if scenario.is_cached || scenario.is_leased {
             self.get(0).await.expect("loaded");
@@ -170,7 +169,7 @@ impl WriteSimCluster {
         self.wire.intercept(scenario.intercepts);
     }
 
-    /// The key is in demand.
+    /// Records enough requests for the node to consider the key hot.
     fn make_hot(&self, index: usize) {
         let demand = &self.groups[index].0.demand;
         let window = demand.advance_window(self.clock.now(), LEASE, u64::MAX);
@@ -211,7 +210,7 @@ impl WriteSimCluster {
         }
     }
 
-    /// Who there is in a view. Where views change, one of the two has everything and then the other.
+    /// Returns the members of a view. In scenarios with view changes, the two nodes alternate in owning all slots.
     fn members(&self, view: usize) -> Members {
         let member = |index: usize| {
             let has_all = self.scenario.view_changes == 0 || index == view % 2;
@@ -221,12 +220,11 @@ impl WriteSimCluster {
         Members::new((0..NODES).map(member)).expect("members")
     }
 
-    /// Lets everything that can run do so.
     pub(super) async fn run_until_idle(&mut self) {
         sleep(TICK).await;
     }
 
-    /// What can happen next.
+    /// Returns the events that are possible in this state.
     pub(super) fn enabled_events(&self) -> Vec<WriteSimEvent> {
         let mut events = Vec::new();
         for (number, step) in self.wire.pending_steps() {
@@ -242,7 +240,7 @@ impl WriteSimCluster {
         }
         let ops = self.scenario.ops;
         let waits = |at: &usize| matches!(self.progress[*at], ClientOpState::NotStarted);
-        // Of those that do the same, the first begins first.
+        // Identical operations are interchangeable, so only start them in order.
         let is_first = |at: &usize| !(0..*at).any(|before| ops[before] == ops[*at] && waits(&before));
         events.extend((0..ops.len()).filter(waits).filter(is_first).map(WriteSimEvent::StartOp));
         events.extend(
@@ -256,7 +254,7 @@ impl WriteSimCluster {
         events
     }
 
-    /// Has something happen, and whatever follows from it.
+    /// Applies an event and runs the nodes until they are idle.
     pub(super) async fn apply(&mut self, event: &WriteSimEvent) {
         match event {
             WriteSimEvent::StartOp(at) => self.start_op(*at),
@@ -310,7 +308,7 @@ impl WriteSimCluster {
         self.progress[at] = ClientOpState::Running { task, floor: Some(floor) };
     }
 
-    /// The gets of a node whose link to the other broke: they may be answered by who stands in for it.
+    /// Exempts a node's running gets from the freshness check after its link broke, since a stand-in may serve them.
     fn allow_stale_gets(&mut self, index: usize) {
         for (op, progress) in self.scenario.ops.iter().zip(&mut self.progress) {
             if let (ClientOp::Get(at), ClientOpState::Running { floor, .. }) = (op, progress)
@@ -338,17 +336,17 @@ impl WriteSimCluster {
         self.make_hot(index);
     }
 
-    /// What a node would answer at once.
+    /// Returns the value that a node would serve from its local store.
     fn cached_value(&self, index: usize) -> Option<String> {
         self.groups[index].lookup_local(self.key.as_bytes()).map(|answer| text(answer.value.as_ref()))
     }
 
-    /// Whether all nodes have the same view. While they differ, less is promised.
+    /// Returns whether all nodes have the same view. The guarantees are weaker while views differ.
     fn has_common_view(&self) -> bool {
         self.views.iter().all(|view| *view == self.views[0])
     }
 
-    /// What is wrong with this state.
+    /// Collects the finished operations and checks the invariants.
     pub(super) fn check_invariants(&mut self) -> Result<(), String> {
         for at in 0..self.progress.len() {
             let ClientOpState::Running { task, floor } = &mut self.progress[at] else { continue };
@@ -358,7 +356,7 @@ impl WriteSimCluster {
             let op = self.scenario.ops[at];
             let value = match ended.map_err(|panicked| format!("{op:?} panicked: {panicked}"))? {
                 Ok(value) => value,
-                // It was told that it failed.
+                // A failed operation guarantees nothing.
                 Err(_) => continue,
             };
             let seen = self.wire.history_index(&value).ok_or_else(|| format!("{op:?} saw {value}, which never was"))?;
@@ -389,7 +387,7 @@ impl WriteSimCluster {
         self.check_lease()
     }
 
-    /// Invariant I4: a copy is not kept for longer than its owner counts.
+    /// Checks that a hot copy expires no later than the owner's record of its lease (I4).
     fn check_lease(&self) -> Result<(), String> {
         if self.scenario.view_changes > 0 || self.restarts > 0 {
             return Ok(());
@@ -409,7 +407,7 @@ impl WriteSimCluster {
         }
     }
 
-    /// Tells states apart that may go on differently.
+    /// Encodes everything that can affect future behaviour, so that equivalent states compare equal.
     pub(super) fn state_key(&self) -> String {
         use std::fmt::Write as _;
         let (mut state, now) = (String::new(), self.clock.now());
@@ -455,7 +453,7 @@ impl WriteSimCluster {
     }
 }
 
-/// With each version's rank in the place of the version: which moment it was made at makes no difference.
+/// Replaces each version with its rank, since only the order of versions matters.
 fn normalize_versions(state: &str) -> String {
     const MARK: &str = "Version(";
     let version = |part: &str| part.split(')').next().unwrap_or_default().to_owned();

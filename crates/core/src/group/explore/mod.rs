@@ -1,13 +1,22 @@
-//! Every state that small scopes of writes can reach, in the code that runs everywhere.
+//! A model checker that runs the production write path through every state of small scenarios.
 //!
-//! Two nodes, one key, and a handful of clients that put, invalidate and get run on one thread and on a clock that stands still.
-//! Whatever goes between the nodes and to the origin waits on a [wire](wire) until the explorer lets it go on, loses it or has it
-//! come twice; so do views, a crash and time that passes. A sequence of such choices is run from the start, and all sequences are,
-//! depth first; where two lead to the same state, one is followed. What tells states apart is all that the nodes know of the key
-//! and all that waits ([`WriteSimCluster::state_key`]); times count by the tenth of a second, versions by their order.
+//! Two nodes, one key and a few clients run on one thread with a paused clock. Every message to a peer or the origin
+//! waits on the [wire](wire) until the explorer delivers, drops or duplicates it. The explorer also schedules view
+//! changes, a crash and the passage of time.
 //!
-//! In each state nobody has or gets anything older than what was acknowledged before it asked while all share a view, and
-//! invariants I1, I2 and I4 hold. A get whose link breaks may be answered by a stand-in and is let off. What a write that comes twice to its owner would do is not tried: links don't repeat writes.
+//! The search is depth-first, replays each sequence of choices from the start, and prunes states that it has seen. A
+//! state consists of the nodes' data for the key and the pending messages ([`WriteSimCluster::state_key`]). Times are
+//! rounded to 100 ms, and versions are replaced by their rank.
+//!
+//! Every state must satisfy these invariants:
+//!
+//! - A node has at most one attached load of the key (I1).
+//! - While the nodes share a view, none serves a value older than an acknowledged write (I2).
+//! - A get sees every write that was acknowledged before it started (I3), unless its link broke and a stand-in served
+//!   it.
+//! - No hot copy outlives its lease (I4).
+//!
+//! Writes are never duplicated, because links do not resend them.
 
 mod cluster;
 mod wire;
@@ -21,18 +30,18 @@ use crate::rules::{Rule, without_rule};
 
 const NODES: usize = 2;
 
-/// The longest sequence. None is as long, as everything happens a limited number of times.
+/// A safety limit on the length of a sequence. Every event has a budget, so it should never be reached.
 const STEPS_MAX: usize = 200;
 
-/// The most sequences of a scope: some half a minute of those in which nothing starts anew.
+/// The maximum number of sequences per scenario: about 30 seconds of work if the nodes can be reused.
 const SEQUENCES_MAX: usize = 300_000;
 
-/// What a client does, and at which node.
+/// A client operation and the index of the node that receives it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ClientOp {
     Get(usize),
     Put(usize, &'static str),
-    /// Changes the row behind everybody's back, and invalidates the key.
+    /// Changes the row directly at the origin, then invalidates the key.
     Change(usize, &'static str),
 }
 
@@ -44,24 +53,24 @@ impl ClientOp {
     }
 }
 
-/// What may happen.
+/// The operations and faults whose interleavings are explored.
 #[derive(Clone, Copy, Debug)]
 struct WriteScenario {
     name: &'static str,
     ops: &'static [ClientOp],
-    /// The owner has the value.
+    /// Whether the owner starts with the value cached.
     is_cached: bool,
-    /// And the other node a copy.
+    /// Whether the other node starts with a hot copy.
     is_leased: bool,
-    /// How often the key passes to the other node; each hears of it when it likes.
+    /// How many times the key changes owner. The nodes learn of each change independently.
     view_changes: usize,
-    /// Which nodes may crash and start again; one does, once.
+    /// The nodes that may crash and restart. A sequence has at most one restart.
     restarts: &'static [usize],
-    /// How many messages get lost.
+    /// How many messages may be dropped.
     losses: usize,
-    /// How many come twice.
+    /// How many messages may be duplicated.
     duplicates: usize,
-    /// Times that may pass, and how often.
+    /// The steps by which the clock may advance, each with a maximum count.
     time_steps: &'static [(Duration, usize)],
     intercepts: WireIntercepts,
 }
@@ -79,13 +88,12 @@ const BASELINE: WriteScenario = WriteScenario {
     intercepts: WireIntercepts { sends: false, claims: false },
 };
 
-/// Long enough for whatever is tried again to be so.
+/// Long enough for every pending retry to fire.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Long enough for a claim that was lost to be made again. Two nodes that claim have a hundred things to do a second.
+/// Just long enough for a lost claim to be retried. Claiming nodes produce about a hundred events per second.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How far a scope was gone through.
 #[derive(Clone, Copy, Default, Debug)]
 struct WriteSearchStats {
     states: usize,
@@ -93,7 +101,7 @@ struct WriteSearchStats {
     steps_max: usize,
 }
 
-/// Goes through all states of a scope; says how many there are, or how the first that is wrong comes about.
+/// Visits every state of a scenario. Returns statistics, or the trace that leads to the first violation.
 fn explore(scenario: WriteScenario) -> Result<WriteSearchStats, String> {
     let mut search =
         WriteSearch { scenario, stats: WriteSearchStats::default(), seen: HashSet::new(), path: Vec::new() };
@@ -106,18 +114,18 @@ fn explore(scenario: WriteScenario) -> Result<WriteSearchStats, String> {
     }
 }
 
-/// How far a scope has been gone through.
+/// The state of the depth-first search through one scenario.
 struct WriteSearch {
     scenario: WriteScenario,
     stats: WriteSearchStats,
-    /// The fingerprints of all states.
+    /// The fingerprints of all visited states.
     seen: HashSet<u64>,
-    /// Which of how many choices is taken at each step.
+    /// For each step, the index of the chosen event and the number of alternatives.
     path: Vec<(usize, usize)>,
 }
 
 impl WriteSearch {
-    /// Runs sequences for as long as the world is of use. Whether there are no more.
+    /// Runs sequences until the cluster has to be rebuilt. Returns whether the search is complete.
     async fn run_sequences(&mut self) -> Result<bool, String> {
         let mut world = WriteSimCluster::new(self.scenario).await;
         loop {
@@ -141,7 +149,7 @@ impl WriteSearch {
         }
     }
 
-    /// Takes the choices of the path, and goes on with the first ones until nothing new comes.
+    /// Replays the current path, then extends it with first choices until it reaches a visited or final state.
     async fn replay_and_extend(&mut self, world: &mut WriteSimCluster) -> Result<(), String> {
         let mut trace: Vec<WriteSimEvent> = Vec::new();
         for at in 0..STEPS_MAX {
@@ -170,19 +178,19 @@ impl WriteSearch {
     }
 }
 
-/// Two of a million with one fingerprint of 64 bits would be a marvel.
+/// Hashes a state. With 64 bits, a collision among a million states is very unlikely.
 fn fingerprint(state: &str) -> u64 {
     use std::hash::BuildHasher;
     foldhash::fast::FixedState::with_seed(7).hash_one(state)
 }
 
-/// Tells whoever runs this how far it has come.
+/// Prints a progress line, bypassing the test harness's output capture.
 fn print_progress(line: &str) {
-    // Where nobody reads, nobody is told.
+    // Ignore a closed stdout.
     let _ignored = writeln!(std::io::stdout(), "{line}");
 }
 
-/// Explores a scope and tells of it.
+/// Explores a scenario and prints its statistics.
 fn explore_and_report(scenario: WriteScenario) -> Result<WriteSearchStats, String> {
     let start = tokio::time::Instant::now();
     let explored = explore(scenario);
@@ -270,11 +278,11 @@ const CRASHED: WriteScenario = WriteScenario {
     ..BASELINE
 };
 
-/// Those that take seconds where everything is optimized. [`LOAD`] takes no longer elsewhere.
+/// The scenarios that need a release build. [`LOAD`] is fast enough for a debug build.
 const SCENARIOS: [WriteScenario; 8] =
     [REMOTE_GETS, LEASED, LOSSY_LINK, LATE_LEASE, MOVED, LOST_CLAIM, MOVED_BACK, CRASHED];
 
-/// Rules without which something goes wrong in these scopes.
+/// Pairs each rule with a scenario that must fail when the rule is disabled.
 const REQUIRED_RULES: [(Rule, WriteScenario); 10] = [
     (Rule::G2, REMOTE_GETS),
     (Rule::G6, LOAD),

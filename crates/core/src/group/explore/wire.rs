@@ -1,5 +1,5 @@
-//! [`SimWire`]: everything that goes between nodes and to their origin waits here until the explorer lets it go on, loses it or
-//! doubles it.
+//! [`SimWire`]: a simulated network and origin. Each message waits here until the explorer delivers, drops or
+//! duplicates it.
 
 use std::sync::{
     Arc,
@@ -21,37 +21,37 @@ use crate::{
     peer::{PeerError, PeerResponse, PeerWrite, ReceivedGet, Requester, SendDecision, WriteOp},
 };
 
-/// What waits to go on.
+/// A message or origin operation that the explorer can schedule.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct WireStep {
     pub(super) kind: WireStepKind,
-    /// Where it came from.
+    /// The index of the sending node.
     pub(super) from: usize,
-    /// Where it goes on.
+    /// The index of the receiving node.
     pub(super) to: usize,
-    /// What it says.
+    /// A description of the contents, used in traces and to compare states.
     pub(super) text: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum WireStepKind {
-    /// A question is written to the link.
+    /// A get request is written to the link.
     Send,
     /// A request reaches its node.
     Request,
-    /// The same one, which reaches it once more if it comes twice.
+    /// A request that may be duplicated reaches its node.
     Repeatable,
-    /// Once more.
+    /// The second copy of a duplicated request reaches its node.
     Duplicate,
-    /// An answer comes back.
+    /// A response reaches the requester.
     Response,
-    /// A load that has read its row ends.
+    /// A load returns the row that it read earlier.
     Load,
-    /// A write changes its row.
+    /// A write is applied at the origin.
     Write,
 }
 
-/// What becomes of it.
+/// The explorer's decision for a pending step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum WireAction {
     Deliver,
@@ -65,7 +65,7 @@ struct PendingWireStep {
     action_tx: oneshot::Sender<WireAction>,
 }
 
-/// What a scope holds up. The rest goes on by itself.
+/// The optional kinds of step that the explorer schedules. If disabled, they proceed immediately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct WireIntercepts {
     pub(super) sends: bool,
@@ -76,11 +76,11 @@ pub(super) struct SimWire {
     pending: Mutex<Vec<PendingWireStep>>,
     next_id: AtomicU64,
     services: Mutex<[Option<Arc<dyn PeerService>>; NODES]>,
-    /// How often each node has started.
+    /// How many times each node has restarted.
     incarnations: Mutex<[u64; NODES]>,
-    /// `None`: everything goes on by itself.
+    /// With `None`, every step proceeds immediately.
     intercepts: Mutex<Option<WireIntercepts>>,
-    /// What the row was, one after the other; the last is what it is.
+    /// Every value that the origin's row has had. The last is the current one.
     history: Mutex<Vec<String>>,
     carries_claims: bool,
 }
@@ -106,7 +106,7 @@ impl SimWire {
         self.services.lock()[index] = Some(service);
     }
 
-    /// Everything goes on by itself again.
+    /// Stops intercepting and delivers all pending steps.
     pub(super) fn release(&self) {
         *self.intercepts.lock() = None;
         for pending in std::mem::take(&mut *self.pending.lock()) {
@@ -114,24 +114,23 @@ impl SimWire {
         }
     }
 
-    /// Nobody is there any more.
+    /// Disconnects all nodes.
     pub(super) fn close(&self) {
         *self.services.lock() = Default::default();
     }
 
-    /// The row is as if nobody had ever written it.
     pub(super) fn clear_history(&self) {
         self.history.lock().clear();
     }
 
-    /// The row changes; answers with its place in its history.
+    /// Sets the origin's row and returns the new value's index in the history.
     pub(super) fn change_row(&self, value: &str) -> usize {
         let mut rows = self.history.lock();
         rows.push(value.to_owned());
         rows.len() - 1
     }
 
-    /// When the row had this value.
+    /// Returns the index of `value` in the row's history.
     pub(super) fn history_index(&self, value: &str) -> Option<usize> {
         self.history.lock().iter().position(|row| row == value)
     }
@@ -144,7 +143,8 @@ impl SimWire {
         self.incarnations.lock()[index]
     }
 
-    /// A node is gone at once, and what it waited for, was answering or was loading with it. What it has sent is still under way.
+    /// Crashes a node, dropping its loads, its unsent requests and all responses to or from it. Requests that it
+    /// already sent stay in flight.
     pub(super) fn crash(&self, index: usize) {
         self.incarnations.lock()[index] += 1;
         self.services.lock()[index] = None;
@@ -159,7 +159,7 @@ impl SimWire {
         }
     }
 
-    /// What waits, in one order whatever came first.
+    /// Returns the pending steps in an order that does not depend on their arrival.
     pub(super) fn pending_steps(&self) -> Vec<(u64, WireStep)> {
         let mut pending = self.pending.lock();
         pending.retain(|pending| !pending.action_tx.is_closed());
@@ -191,7 +191,7 @@ impl SimWire {
         let (tx, rx) = oneshot::channel();
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         self.pending.lock().push(PendingWireStep { step, id, action_tx: tx });
-        // The explorer holds the other end for as long as there is anything to decide.
+        // The sender is only dropped once the explorer is done with this sequence.
         rx.await.unwrap_or(WireAction::Drop)
     }
 }
@@ -200,7 +200,7 @@ fn is_about_claims(text: &str) -> bool {
     text.starts_with("claim") || text.starts_with("confirm")
 }
 
-/// What one run of a node reaches others and its origin by.
+/// Connects one incarnation of a node to its peers and the origin.
 #[derive(Clone)]
 pub(super) struct WirePort {
     pub(super) wire: Arc<SimWire>,
@@ -246,7 +246,7 @@ struct WireLink {
 type ServiceFuture<T> = BoxFuture<'static, Result<T, Error>>;
 
 impl WireLink {
-    /// Makes a request, which goes on though its asker may not wait for it any more.
+    /// Sends a request in its own task, so that it is still served if the requester cancels.
     async fn exchange<T: Send + 'static>(
         &self,
         deadline: Instant,
@@ -272,7 +272,7 @@ impl WireLink {
                             let action = port.submit(WireStepKind::Duplicate, to, text).await;
                             let service = port.wire.services.lock()[to].clone();
                             if let Some(service) = service.filter(|_| action == WireAction::Deliver) {
-                                // Nobody waits for a second answer.
+                                // The response to a duplicate is discarded.
                                 drop(serve(service).await);
                             }
                         });
@@ -341,7 +341,7 @@ impl PeerClient for WireLink {
             SlotCall::Claim(claim) => Some(format!("claim {:?} {}", claim.term, claim.is_polite)),
             SlotCall::Confirm { term, .. } => Some(format!("confirm {term:?}")),
             SlotCall::Revoke { .. } => Some("revoke".to_owned()),
-            // Nothing that is promised of a key hangs on when these come.
+            // The timing of other calls does not affect the invariants, so they are not intercepted.
             _ => None,
         };
         let serve = move |service: Arc<dyn PeerService>| -> ServiceFuture<SlotReply> {

@@ -1,4 +1,4 @@
-//! Guards over the fake, time paused.
+//! Tests of lock guards against the fake lock service, with paused time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,7 +12,7 @@ use crate::testing::{
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// tokio's time, and what the machine slept on top.
+/// Tokio's clock plus simulated time in system suspend.
 #[derive(Clone)]
 struct SuspendableClock {
     awake: TokioClock,
@@ -103,7 +103,7 @@ async fn guard_is_lost_before_the_ttl_expires_during_an_outage() {
             assert!(!guard.is_held());
             assert_eq!(fixture.service.in_use(), 1, "it has not run out");
             assert!(start.elapsed() >= TTL / 2, "it gave up after {:?}", start.elapsed());
-            // What has been lost stays lost.
+            // A lost guard stays lost after the service recovers.
             fixture.service.set_fault(LockServiceFault::None);
             sleep(TTL).await;
             assert!(!guard.is_held());
@@ -140,7 +140,7 @@ async fn guard_is_lost_after_a_suspend_longer_than_the_ttl() {
     assert!(next.fence() > guard.fence() && next.is_held() && !guard.is_held());
 }
 
-/// Timers of a process that was stopped are late, and what comes first then must not be a renewal that makes it held again.
+/// Timers fire late after a process pause. An overdue renewal must not revive an expired guard.
 #[tokio::test(start_paused = true)]
 async fn renewal_after_a_pause_does_not_revive_an_expired_guard() {
     let fixture = GuardFixture::new();

@@ -23,7 +23,7 @@ fn slot() -> Slot {
     Slot::new(7).unwrap()
 }
 
-/// Wants lock `a` until a second of the clock.
+/// Returns a request for lock `a` that waits until second `until_secs`.
 fn request_by(client: &str, until_secs: u64) -> AcquireRequest {
     AcquireRequest {
         name: lock_name("a"),
@@ -35,7 +35,7 @@ fn request_by(client: &str, until_secs: u64) -> AcquireRequest {
     }
 }
 
-/// A table, and what it told.
+/// A lock table and the events it has emitted.
 #[derive(Default)]
 struct LockTableFixture {
     table: LockTable,
@@ -59,7 +59,7 @@ impl LockTableFixture {
         self.table.renew(&lock_name("a"), &token(client), GrantGate::Open, at(secs)).0
     }
 
-    /// Who was granted it, since this was last asked.
+    /// Returns the waiters granted the lock since the last call.
     fn take_granted(&mut self) -> Vec<LockTicket> {
         let granted = |event: LockWaiterEvent| {
             if let LockWaiterEvent::Granted { ticket, .. } = event { Some(ticket) } else { None }
@@ -129,7 +129,7 @@ fn retry_with_the_same_token_keeps_its_grant_or_queue_position() {
     assert_eq!(std::mem::take(&mut fixture.events), [LockWaiterEvent::Removed(y)]);
     fixture.release("x", 3);
     assert_eq!(fixture.take_granted(), [again], "it kept its place before {z}");
-    // The first call is dropped only now, and takes nothing back from who asked again and heard.
+    // Dropping the earlier call must not revoke a grant that the retry has received.
     fixture.acquire(request_by("y", 60), 4);
     fixture.table.revoke_grant(&lock_name("a"), again, GrantGate::Open, time_at(4), &mut fixture.events);
     assert_eq!(fixture.renew("y", 4), TokenStatus::Held);
@@ -147,7 +147,7 @@ fn cancelled_waiter_is_skipped() {
     assert!(!fixture.table.remove_waiter(&lock_name("a"), y, at(1), &mut fixture.events));
     fixture.release("x", 2);
     assert_eq!(fixture.take_granted(), [z]);
-    // It went away before it heard.
+    // The waiter is cancelled before it sees the grant.
     let w = ticket(fixture.acquire(request_by("w", 60), 3));
     fixture.table.revoke_grant(&lock_name("a"), z, GrantGate::Open, time_at(3), &mut fixture.events);
     assert_eq!(fixture.take_granted(), [w]);
@@ -159,7 +159,7 @@ fn acquire_arriving_after_its_release_is_rejected() {
     assert_eq!(fixture.release("x", 0), TokenStatus::NotHeld);
     assert_eq!(fixture.acquire(request_by("x", 60), 1), AcquireOutcome::Cancelled);
     assert!(matches!(fixture.acquire(request_by("y", 60), 1), AcquireOutcome::Granted { .. }));
-    // A wait that is given up is no token to be refused.
+    // Cancelling a queued request does not block its token.
     fixture.acquire(request_by("z", 60), 2);
     fixture.release("z", 2);
     assert!(matches!(fixture.acquire(request_by("z", 60), 2), AcquireOutcome::Queued(_)));
@@ -192,7 +192,7 @@ fn no_locks_are_granted_during_the_quiet_period() {
     assert_eq!(fixture.table.next_check_at(&lock_name("a"), waiter, quiet), Some(at(60)));
     fixture.table.grant_next(&lock_name("a"), quiet, time_at(59), &mut fixture.events);
     assert_eq!(fixture.take_granted(), []);
-    // A token that is not known may hold a lock that is not known.
+    // An unknown token may hold a lock granted by the previous owner.
     assert_eq!(fixture.table.renew(&lock_name("b"), &token("b"), quiet, at(2)), (TokenStatus::Unknown, None));
     assert_eq!(
         fixture.table.release(&lock_name("b"), &token("b"), quiet, time_at(2), &mut fixture.events),

@@ -1,50 +1,49 @@
-//! [`GhostTable`]: who left lately, at five bytes an entry of the shard.
+//! [`GhostTable`]: a record of recently evicted keys, using five bytes per cached entry.
 //!
-//! A table of sets of four; each ghost is 12 bits of its locator, when it left, which queue it left, and how often it had
-//! come back before. It may take one key for another (once in a thousand look-ups), which costs a better or worse place
-//! in the queues and nothing else.
+//! The table is four-way set associative. Each *ghost* holds 12 bits of the key's locator, its eviction time, its queue
+//! and its readmission count. About one lookup in a thousand is a false positive, which affects only eviction order.
 
 use crate::store::hash::Locator;
 
-/// Ghosts a set.
+/// Ghosts per set.
 const WAYS: usize = 4;
 
-/// An empty place. No ghost is zero: see [`GhostTable::remember`].
+/// Marks an unused way. A real ghost always has its lowest bit set.
 const EMPTY: u32 = 0;
 
-/// The queue that an entry left.
+/// The queue that an entry was evicted from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EvictedFrom {
     Small,
     Main,
 }
 
-/// What is remembered of an entry that left.
+/// The history retained for an evicted entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Ghost {
     pub(super) evicted_from: EvictedFrom,
-    /// How often it had come back; 3 at most.
+    /// How often the key was readmitted after eviction, capped at 3.
     pub(super) readmissions: u32,
 }
 
-/// From the highest bit: 12 of the locator, 16 of time, 1 the queue, 2 the returns, and one that is always set.
+/// Ghost layout, high to low bits: locator (12), time (16), queue (1), readmissions (2), always set (1).
 const TIME_SHIFT: u32 = 4;
 const TIME_BITS: u32 = 16;
 
 #[derive(Default)]
 pub(super) struct GhostTable {
     sets: Box<[[u32; WAYS]]>,
-    /// For how many entries the sets were made.
+    /// The entry count that the table was sized for.
     sized_for: usize,
-    /// How many left, by queue.
+    /// Evictions so far from each queue. These counts serve as the ghosts' clock.
     evictions: [u64; 2],
-    /// A unit of ghosts' time is 2 to this power of departures.
+    /// One unit of ghost time is `2^unit_log` evictions.
     unit_log: u32,
 }
 
 impl GhostTable {
-    /// Makes the table anew if it has become far too small or too large for a shard of this many entries. What it
-    /// remembered is lost: that happens when the mean size of the values changes, or the capacity does.
+    /// Reallocates the table, discarding all ghosts, if it is far too small or large for `items` entries. This happens
+    /// when the capacity or the mean value size changes.
     pub(super) fn resize_if_needed(&mut self, items: usize) {
         if items <= self.sized_for * 3 / 2 && items + 64 >= self.sized_for / 3 {
             return;
@@ -53,7 +52,7 @@ impl GhostTable {
             sets: vec![[EMPTY; WAYS]; items.div_ceil(WAYS) * 5 / 4 + 1].into_boxed_slice(),
             sized_for: items,
             evictions: self.evictions,
-            // A window is then some thousands of units, and 16 bits of time are several windows.
+            // Scale time so that a window is a few thousand units and 16 bits cover several windows.
             unit_log: (items / 8_192 + 1).ilog2(),
         };
     }
@@ -67,13 +66,13 @@ impl GhostTable {
         (self.evictions[queue as usize] >> self.unit_log) as u32 & ((1 << TIME_BITS) - 1)
     }
 
-    /// The ghost's age in units.
+    /// Returns the ghost's age in units of ghost time.
     fn age(&self, ghost: u32) -> u32 {
         let time = ghost >> TIME_SHIFT & ((1 << TIME_BITS) - 1);
         self.now(decode_queue(ghost)).wrapping_sub(time) & ((1 << TIME_BITS) - 1)
     }
 
-    /// Remembers that the entry left.
+    /// Records an eviction.
     pub(super) fn remember(&mut self, locator: Locator, ghost: Ghost) {
         let new = locator.0 << (32 - 12)
             | self.now(ghost.evicted_from) << TIME_SHIFT
@@ -82,14 +81,14 @@ impl GhostTable {
             | 1;
         self.evictions[ghost.evicted_from as usize] += 1;
         let Some(&mut set) = self.set(locator) else { return };
-        // The oldest makes room; an empty place is older than all.
+        // Use an empty way if there is one, otherwise replace the oldest ghost.
         let oldest = (0..WAYS).max_by_key(|&way| if set[way] == EMPTY { u32::MAX } else { self.age(set[way]) });
         if let (Some(way), Some(set)) = (oldest, self.set(locator)) {
             set[way] = new;
         }
     }
 
-    /// Takes the entry's ghost, if at most `window` entries left its queue since.
+    /// Removes the key's ghost, and returns it if its queue has had at most `window` evictions since.
     pub(super) fn take(&mut self, locator: Locator, window: impl Fn(EvictedFrom) -> usize) -> Option<Ghost> {
         let &mut set = self.set(locator)?;
         let way = set.iter().position(|&ghost| ghost != EMPTY && ghost >> (32 - 12) == locator.0 & 0xfff)?;

@@ -1,6 +1,6 @@
-//! [`Lru`]: the least recently used entry leaves. Exact within a shard.
+//! [`Lru`]: evicts the least recently used entry. The order is exact within a shard.
 //!
-//! A used entry leaves its place in the one queue for the newest, so that reads need the shard's exclusive lock.
+//! Every read moves its entry to the back of the queue, so reads must take the shard lock.
 
 use super::EvictionPolicy;
 use crate::store::{
@@ -53,8 +53,8 @@ impl EvictionPolicy for Lru {
     }
 
     fn heat(&self, entry: &Entry) -> u32 {
-        // By when it was used last, in quarters of what the queue holds; used entries leave holes, so that a queue's
-        // chunks are more than its entries need.
+        // Heat is the quarter of the queue that the entry is in. This is approximate, because it is measured in chunks,
+        // which contain holes.
         let (age, chunk_count) = self.chunks.age(entry);
         HEAT_MAX.saturating_sub((age * 4 / chunk_count.max(1)) as u32)
     }

@@ -1,4 +1,4 @@
-//! [`EvictionPolicy`]: which entry leaves when room is needed. A file each.
+//! Eviction policies: the [`EvictionPolicy`] trait, and one file per implementation.
 
 mod ghosts;
 mod lru;
@@ -11,34 +11,37 @@ use super::{
     index::PinnedIndex,
 };
 
-/// What a shard asks of its policy. All calls come under the shard's lock, so that a policy needs none of its own; what
-/// readers do without it is to make an entry hotter.
+/// Chooses which entries a shard evicts.
 ///
-/// A policy is shown the index to find entries in, but adds and removes none. Where a method returns a number, that is how
-/// many other entries it had to tell their place.
+/// All methods run under the shard lock. Lock-free readers only increment an entry's heat.
+///
+/// A policy can look up entries in the index but never changes it. Methods that return a `usize` return the number of
+/// other entries they moved in the queues.
 pub(super) trait EvictionPolicy {
-    /// A new entry came; `fits` says that nothing has to leave for it, `limit` how many bytes the shard may hold.
+    /// Starts tracking a new entry. `fits` is true if it needed no eviction, and `limit` is the shard's capacity in
+    /// bytes.
     fn admit(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, limit: u64, fits: bool);
 
-    /// A new entry is about to take the place of an older one of its key.
+    /// Called just before `new` replaces `old`, an entry with the same key.
     fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>) -> usize;
 
-    /// The entry was read by the lock's holder.
+    /// Records a read made under the shard lock.
     fn record_access(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>) -> usize;
 
-    /// The entry goes, and not for want of room.
+    /// Stops tracking an entry that is being removed.
     fn forget(&mut self, entry: &Entry, index: PinnedIndex<'_>) -> usize;
 
-    /// Chooses who leaves, and forgets it; adds how many entries it looked at to `touched`, and is not to look far any
-    /// more once that is [`CANDIDATES_MAX`]. `None` if there is no entry.
+    /// Chooses a victim and stops tracking it, or returns `None` if the shard is empty.
+    ///
+    /// Adds the number of entries examined to `touched`, and must stop searching once that reaches [`CANDIDATES_MAX`].
     fn evict<'a>(&mut self, index: PinnedIndex<'a>, limit: u64, touched: &mut usize)
     -> Option<(Locator, EntryRef<'a>)>;
 
-    /// How hot an entry is: from 0, the coldest, to [`HEAT_MAX`](super::entry::HEAT_MAX).
+    /// Returns the entry's heat, from 0 (coldest) to [`HEAT_MAX`](super::entry::HEAT_MAX).
     fn heat(&self, entry: &Entry) -> u32;
 }
 
-/// A shard's policy.
+/// The state of a shard's configured eviction policy.
 pub(super) enum ShardPolicy {
     Lru(lru::Lru),
     S3Fifo(s3_fifo::S3Fifo),
@@ -67,5 +70,5 @@ impl ShardPolicy {
     }
 }
 
-/// How many entries are looked at for better ones to leave, in one holding of the lock.
+/// Maximum number of eviction candidates examined per lock acquisition.
 pub(super) const CANDIDATES_MAX: usize = super::shard::TOUCHED_MAX / 2;

@@ -1,20 +1,19 @@
-//! [`S3Fifo`]: an adaptive S3-FIFO, the default.
+//! [`S3Fifo`]: the default eviction policy, an adaptive S3-FIFO.
 //!
-//! S3-FIFO (Yang and others, "FIFO queues are all you need for cache eviction", SOSP 2023) keeps newcomers in a small
-//! queue, so that those read only once leave soon and push nothing out of the main queue, which gives whoever was read
-//! another round. A hit raises two bits of the entry and moves nothing, so that readers share the shard's lock.
+//! S3-FIFO (Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023) puts new entries in a small
+//! queue, so those read only once are evicted without disturbing the main queue. The main queue reinserts entries that
+//! were read since their last pass. A hit only increments a two-bit counter, so readers need no lock.
 //!
-//! As published it loses to LRU where recency rules, and finds nothing at all in a loop that is longer than the small
-//! queue. What is different here:
+//! The published algorithm loses to LRU on workloads dominated by recency, and gets no hits on loops longer than the
+//! small queue. This version differs as follows:
 //!
-//! - The small queue's share adapts, as ARC's does (Megiddo and Modha, "ARC: a self-tuning, low overhead replacement
-//!   cache", FAST 2003): whoever comes back soon after it left the small queue should have stayed longer, so that queue
-//!   grows; whoever comes back after it left the main queue should have, so the small one shrinks. For that, ghosts
-//!   remember which queue an entry left.
-//! - While the shard isn't full, the small queue's overflow goes to the main queue and not out.
-//! - An entry has to be read twice in the small queue to be promoted, but the queue is smaller.
-//! - Ghosts remember how often an entry came back; it then starts as if read so often.
-//! - Shares are of bytes, so that a large value takes its turn with the newcomers of its weight.
+//! - The small queue's size adapts, as in ARC (Megiddo and Modha, "ARC: a self-tuning, low overhead replacement cache",
+//!   FAST 2003). It grows when a key returns soon after eviction from the small queue, and shrinks when one returns
+//!   after eviction from the main queue.
+//! - Until the shard is full, the small queue overflows into the main queue.
+//! - Promotion takes two reads, and the small queue starts smaller.
+//! - Ghosts count readmissions, and a returning entry starts with that count as its heat.
+//! - Queue sizes are measured in bytes, so large values count in proportion to their size.
 
 use super::{
     CANDIDATES_MAX, EvictionPolicy,
@@ -27,21 +26,21 @@ use crate::store::{
     queue::{ChunkPool, EvictionQueue, QueuePosition},
 };
 
-/// Shares are counted in so many parts of the shard.
+/// Fixed-point scale for queue shares. This value represents the whole shard.
 const SHARE_SCALE: u64 = 1 << 16;
 
-/// The small queue's share at first, at least and at most.
+/// The initial, minimum and maximum share of the small queue.
 const SMALL_INITIAL: u64 = SHARE_SCALE / 20;
 const SMALL_MIN: u64 = SHARE_SCALE / 50;
 const SMALL_MAX: u64 = SHARE_SCALE * 9 / 10;
 
-/// By how many entries' shares a ghost of the small queue makes it grow, and one of the main queue shrink, in percent.
-/// If both moved it as far, it would stay too large: ghosts of the small queue come back for the main queue's sake, too.
+/// How much a ghost hit grows or shrinks the small queue, in percent of an average entry. Equal steps would leave it
+/// too large, because some hits on its ghosts are for keys that belong in the main queue.
 const GROW_STEP_PERCENT: u64 = 100;
 const SHRINK_STEP_PERCENT: u64 = 150;
 
-/// How many departures a ghost outlasts, in percent of the entries. Who comes back later than that to the small queue
-/// would not have been met in any share of it; with longer windows loops and scans make it grow for nothing.
+/// How many evictions a ghost survives, in percent of the entry count. A key that returns later would have missed the
+/// small queue at any size, so longer windows would let loops and scans grow it for no benefit.
 const SMALL_WINDOW: usize = 70;
 const MAIN_WINDOW: usize = 100;
 
@@ -59,7 +58,7 @@ pub(in crate::store) struct S3Fifo {
     small_bytes: u64,
     main_bytes: u64,
     items: usize,
-    /// The small queue's share.
+    /// The small queue's target size, as a fraction of [`SHARE_SCALE`].
     small_share: u64,
     ghosts: GhostTable,
 }
@@ -87,7 +86,7 @@ impl S3Fifo {
     }
 
     const fn small_target(&self, limit: u64) -> u64 {
-        // Shares of limits beyond 2^48 don't overflow.
+        // Multiply in two parts to avoid overflow for limits above 2^48.
         (limit >> 16) * self.small_share + (((limit & 0xffff) * self.small_share) >> 16)
     }
 
@@ -112,7 +111,8 @@ impl S3Fifo {
         self.main_bytes += entry.cost();
     }
 
-    /// The small queue's oldest goes to the main queue. To leave a queue's oldest end tells nobody a new place.
+    /// Moves the small queue's oldest entry to the main queue. Removing from the head of a queue never moves other
+    /// entries.
     fn promote(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, heat: u32) {
         self.chunks.remove(&mut self.small, entry, index);
         self.small_bytes -= entry.cost();

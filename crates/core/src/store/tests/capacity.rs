@@ -1,4 +1,4 @@
-//! How values of all sizes share the capacity.
+//! Tests of how values of different sizes share the capacity.
 
 use super::*;
 
@@ -9,12 +9,12 @@ fn sharded(policy: Policy, shards: usize) -> MemoryStore {
     MemoryStore::new(StoreConfig { capacity_bytes: CAPACITY, policy, shards: Some(shards), hash_seed: 1 })
 }
 
-/// How long values are.
+/// A distribution of value sizes.
 #[derive(Clone, Copy, Debug)]
 enum SizeDistribution {
-    /// Any length is as likely as any other.
+    /// All sizes in the range are equally likely.
     Uniform(u64, u64),
-    /// As many of each order of magnitude: most are small, and most bytes are in large ones.
+    /// All orders of magnitude are equally likely, so most values are small but most bytes are in large values.
     LogUniform(u64, u64),
 }
 
@@ -30,13 +30,13 @@ impl SizeDistribution {
     }
 }
 
-/// Stores values until they come to so many times the capacity; says how full the store was after each, once they had filled it.
+/// Inserts values totalling `times` the capacity. Returns the store's utilization after each insert, excluding warm-up.
 fn put_many(store: &MemoryStore, sizes: SizeDistribution, times: u64, random: &mut fastrand::Rng) -> Vec<f64> {
     let mut put = 0;
     let mut utilization = Vec::new();
     while put < times * CAPACITY {
         let len = sizes.sample(random);
-        // Some take the place of others.
+        // Keys repeat, so some inserts are replacements.
         assert_eq!(store.insert(&key(random.u64(0..1 << 14)), value(len), meta()), Inserted::Stored, "{len} bytes");
         put += len as u64;
         if put > 2 * CAPACITY {
@@ -50,10 +50,10 @@ fn mean(utilization: &[f64]) -> f64 {
     utilization.iter().sum::<f64>() / utilization.len() as f64
 }
 
-/// Whole values leave, so that the store is less full by one of the largest at times, until others have come.
+/// Evicting a large value briefly lowers utilization by that value's size.
 #[test]
 fn store_stays_full_and_accepts_values_of_any_size() {
-    // An entry costs more than its value, up to the next size of memory.
+    // Leave a margin, because an entry's cost is rounded up to a size class.
     let quarter = CAPACITY / 4 - CAPACITY / 64;
     for (sizes, minimum) in [
         (SizeDistribution::LogUniform(100, quarter), 0.7),
@@ -114,7 +114,7 @@ fn rejected_insert_evicts_nothing() {
         assert!(matches!(store.insert_newer(b"k", value(large), meta(), at(0)), ConditionalInsert::Refused(Some(_))));
         assert_eq!(store.stats(), before);
         assert_eq!(store.peek(b"k", at(0)).unwrap().bytes().map(<[u8]>::len), Some(large));
-        // What takes the place of as much needs no room.
+        // Replacing a value with one of equal size evicts nothing.
         assert_eq!(store.insert(b"k", value(large), meta()), Inserted::Stored);
         assert_eq!(store.stats().main, before.main);
     }

@@ -1,9 +1,9 @@
-//! The index where hashes are much alike.
+//! Tests of the index under hash collisions.
 
 use super::*;
 use crate::store::{hash::Locator, index, table::ITEMS_MAX};
 
-/// So many upper bits of the locators are alike that no directory of these few entries tells them apart.
+/// Number of leading locator bits that the keys share, more than a directory of this size can distinguish.
 const SHARED_PREFIX_BITS: u32 = 6;
 
 #[test]
@@ -15,13 +15,13 @@ fn insert_rejected_for_collisions_does_not_replace_the_table() {
     let mut insert = |number: u64| {
         let entry = Entry::new(&key(number), value(1).as_ref(), &meta()).unwrap();
         let rebuilt = writer.insert(&index, locator(number), entry);
-        // Nobody reads here, so that what was replaced can go at once.
+        // There are no readers, so replaced buckets can be freed immediately.
         rebuilt.map(drop)
     };
     let mut colliding = (0..).filter(|&number| collides(locator(number)));
     let stored: Vec<u64> = colliding.by_ref().take(ITEMS_MAX).collect();
     assert!(stored.iter().all(|&number| insert(number).is_ok()), "they fill a table of the largest size");
-    // Enough others that the directory may double for the table's sake.
+    // Add enough other keys to allow the directory to double.
     let others = (0..).filter(|&number| locator(number).0 >> 31 == 1).take(ITEMS_MAX);
     assert!(others.into_iter().all(|number| insert(number).is_ok()));
     let buckets = index.buckets_at(locator(stored[0]));

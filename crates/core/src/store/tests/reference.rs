@@ -1,4 +1,4 @@
-//! The store against a naive reference: whatever is done to both, they agree.
+//! Property tests that apply random operations to the store and to a naive model, and compare the results.
 
 use std::collections::HashMap;
 
@@ -6,10 +6,10 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Miri takes a thousand times longer.
+/// Fewer cases under Miri, which is about a thousand times slower.
 const CASES: u32 = if cfg!(miri) { 2 } else { 256 };
 
-/// What all keys together fit in, in any shard.
+/// Large enough that all test keys fit in any one shard.
 const CAPACITY_MIN: u64 = 1 << 18;
 
 #[derive(Clone, Debug)]
@@ -83,7 +83,7 @@ fn ops() -> impl Strategy<Value = StoreOp> {
     ]
 }
 
-/// What the store has to agree with while nothing needs to be evicted.
+/// A naive model of a store that never needs to evict.
 #[derive(Default)]
 struct ReferenceStore {
     entries: HashMap<u64, (HitContents, Tags)>,
@@ -107,7 +107,7 @@ impl ReferenceStore {
         self.entries.insert(key, (HitContents { value, meta }, tags));
     }
 
-    /// Removes all but what is kept.
+    /// Removes expired and invalidated entries.
     fn sweep(&mut self) {
         let live: Vec<u64> = self.entries.keys().copied().filter(|&key| self.live_entry(key).is_some()).collect();
         self.entries.retain(|key, _| live.contains(key));
@@ -173,7 +173,7 @@ fn apply_and_compare(op: &StoreOp, store: &MemoryStore, reference: &mut Referenc
             let live = reference.live_entry(number).is_some();
             let removed = contents(store.remove(&key(number)));
             let expected = reference.entries.remove(&number).map(|(hit, _)| hit);
-            // What is no longer kept may have been reclaimed already.
+            // An expired or invalidated entry may already have been reclaimed.
             if live || removed.is_some() {
                 assert_eq!(removed, expected);
             }

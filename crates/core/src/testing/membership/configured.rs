@@ -1,8 +1,7 @@
-//! What every [`Membership`] whose list somebody writes must do, as one suite.
+//! Contract tests for a [`Membership`] whose member list is supplied externally.
 //!
-//! [`membership_contract!`](crate::membership_contract) turns each behaviour below into a test of its own. The suite steers
-//! a cluster through its [`MemberListFixture`] and looks at it through its [`Membership`]; how the one gets to the other, and how long
-//! that takes, it doesn't ask.
+//! [`membership_contract!`](crate::membership_contract) generates one test per function. The tests set the list through
+//! [`MemberListFixture`] and observe it through [`Membership`], without assuming how updates propagate.
 
 use std::future::Future;
 
@@ -11,15 +10,15 @@ use tokio::{sync::watch, time::timeout};
 use super::{PROPAGATION_TIMEOUT, sorted, wait_for_members};
 use crate::{Member, MemberState, Members, Membership};
 
-/// Changes made without waiting for any of them to arrive.
+/// Number of back-to-back changes in the burst test.
 const CHANGE_COUNT: usize = 50;
 
-/// How the suite arranges who is in a cluster, from outside of the [`Membership`].
+/// Lets the tests set the member list from outside the [`Membership`].
 pub trait MemberListFixture {
-    /// The membership under test, as the node `self` has it.
+    /// Returns the membership under test, as seen by the node named `self`.
     fn membership(&self) -> &dyn Membership;
 
-    /// Makes the cluster consist of just these members. One of them is always `self`, and always the same.
+    /// Replaces the member list. It always includes the same member named `self`.
     fn set_members(&self, members: Vec<Member>) -> impl Future<Output = ()>;
 }
 
@@ -35,7 +34,7 @@ fn list(others: impl IntoIterator<Item = Member>) -> Vec<Member> {
     std::iter::once(local_member()).chain(others).collect()
 }
 
-/// Waits until the receiver is woken by this list, which must not be the one that it knows.
+/// Waits until `receiver` is notified of `expected`, which must differ from its current list.
 async fn wait_for_change(receiver: &mut watch::Receiver<Members>, expected: &[Member]) {
     let expected = sorted(expected);
     let woken = timeout(PROPAGATION_TIMEOUT, async {
@@ -47,7 +46,7 @@ async fn wait_for_change(receiver: &mut watch::Receiver<Members>, expected: &[Me
     assert!(woken.await.is_ok(), "{expected:?} wakes nobody, and {:?} is there", *receiver.borrow());
 }
 
-/// A receiver that was taken earlier and one that is taken later have the same list.
+/// Receivers created before and after a change see the same list.
 pub async fn all_receivers_see_the_same_list(cluster: &impl MemberListFixture) {
     let mut early = cluster.membership().members();
     let members = list([peer(1), peer(2)]);
@@ -57,7 +56,7 @@ pub async fn all_receivers_see_the_same_list(cluster: &impl MemberListFixture) {
     assert_eq!(*late.borrow(), *early.borrow());
 }
 
-/// Nothing of what a member says about itself is lost.
+/// Every field of a member is propagated.
 pub async fn all_member_fields_are_preserved(cluster: &impl MemberListFixture) {
     let member = Member {
         incarnation: 42,
@@ -73,7 +72,7 @@ pub async fn all_member_fields_are_preserved(cluster: &impl MemberListFixture) {
     wait_for_members(&mut cluster.membership().members(), &members).await;
 }
 
-/// Whoever waits is woken when a member joins, leaves or changes.
+/// Receivers are notified when a member joins, leaves or changes.
 pub async fn changes_notify_all_receivers(cluster: &impl MemberListFixture) {
     let mut receivers = [cluster.membership().members(), cluster.membership().members()];
     cluster.set_members(list([])).await;
@@ -97,7 +96,7 @@ pub async fn changes_notify_all_receivers(cluster: &impl MemberListFixture) {
     }
 }
 
-/// However fast lists follow one another, the last is the one that stays.
+/// After a burst of changes, receivers end up with the last list.
 pub async fn last_of_many_changes_wins(cluster: &impl MemberListFixture) {
     let mut receiver = cluster.membership().members();
     for number in 0..CHANGE_COUNT {
@@ -110,7 +109,7 @@ pub async fn last_of_many_changes_wins(cluster: &impl MemberListFixture) {
     assert_eq!(*receiver.borrow(), sorted(&last));
 }
 
-/// The same members in another order are no change: each change costs every node a new view.
+/// Reordering the list sends no notification, because each change makes every node compute a new view.
 pub async fn unchanged_list_sends_no_notification(cluster: &impl MemberListFixture) {
     let mut receiver = cluster.membership().members();
     let mut members = list([peer(1), peer(2), peer(3)]);
@@ -124,7 +123,7 @@ pub async fn unchanged_list_sends_no_notification(cluster: &impl MemberListFixtu
     assert!(!receiver.has_changed().expect("the membership has not ended"));
 }
 
-/// Lists go on arriving whoever has stopped to look.
+/// Updates continue after some or all receivers are dropped.
 pub async fn dropping_a_receiver_does_not_stop_updates(cluster: &impl MemberListFixture) {
     let mut receiver = cluster.membership().members();
     drop(cluster.membership().members());
@@ -137,8 +136,11 @@ pub async fn dropping_a_receiver_does_not_stop_updates(cluster: &impl MemberList
     wait_for_members(&mut cluster.membership().members(), &members).await;
 }
 
-/// Makes a module of tests, one for each behaviour of [`testing::membership`](crate::testing::membership::written); `$arrange` makes
-/// the [`MemberListFixture`](crate::testing::membership::written::MemberListFixture) of one test. It needs `tokio` with `macros` and `rt`.
+/// Generates a module that runs the [contract tests](crate::testing::membership::written) for an externally supplied
+/// member list.
+///
+/// `$arrange` creates each test's [`MemberListFixture`](crate::testing::membership::written::MemberListFixture).
+/// Requires tokio's `macros` and `rt` features.
 #[macro_export]
 macro_rules! membership_contract {
     ($name:ident, $arrange:expr) => {

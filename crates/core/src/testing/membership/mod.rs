@@ -1,5 +1,5 @@
-//! What every [`Membership`](crate::Membership) must do: one suite for those whose list somebody [writes](configured), one for
-//! those in which nodes [register](registered) themselves.
+//! Contract tests for [`Membership`](crate::Membership): one suite for [externally supplied](configured) member lists,
+//! and one for backends where nodes [register](registered) themselves.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use crate::{Member, Members};
 pub mod configured;
 pub mod registered;
 
-/// How long a list may take to arrive; long, because a busy machine must not fail a test.
+/// Timeout for a member list to propagate. Generous, so that tests pass on a busy machine.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Waits until the receiver has this list.
+/// Waits until `receiver` holds the `expected` members.
 async fn wait_for_members(receiver: &mut watch::Receiver<Members>, expected: &[Member]) {
     let expected = sorted(expected);
     let arrived = timeout(PROPAGATION_TIMEOUT, receiver.wait_for(|members| *members == expected)).await;

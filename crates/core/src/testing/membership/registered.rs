@@ -1,8 +1,8 @@
-//! What every [`Membership`] in which nodes register themselves must do, as one suite.
+//! Contract tests for a [`Membership`] in which nodes register themselves.
 //!
-//! [`registered_membership_contract!`](crate::registered_membership_contract) turns each behaviour below into a test of its
-//! own. A node is on the list from its first [`announce`](Membership::announce) on. One whose membership is dropped without
-//! [`leave`](Membership::leave) is a node that crashed: nothing of it may go on, and the others have to find out.
+//! [`registered_membership_contract!`](crate::registered_membership_contract) generates one test per function. A node
+//! is listed from its first [`announce`](Membership::announce). Dropping a membership without calling
+//! [`leave`](Membership::leave) simulates a crash: its tasks must stop, and its peers must detect the failure.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -14,21 +14,21 @@ use tokio::{
 use super::{PROPAGATION_TIMEOUT, sorted, wait_for_members};
 use crate::{Error, Member, MemberState, Members, Membership, membership::LOOK_TIME_MAX};
 
-/// How much longer than [`LOOK_TIME_MAX`] a look may seem to take, because a busy machine must not fail a test.
+/// Time allowed for a refresh beyond [`LOOK_TIME_MAX`], so that tests pass on a busy machine.
 const REFRESH_SLACK: Duration = Duration::from_secs(5);
 
-/// How long everybody may take to notice that a node has left: it said so, and nobody has to find out.
+/// Maximum time for all nodes to see a graceful leave, which needs no failure detection.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How often nodes do something in the test in which they do many things.
+/// Number of random operations in the churn test.
 const CHURN_STEPS: usize = 40;
 
-/// A cluster that the suite has nodes join.
+/// A membership backend that the tests can add nodes to.
 pub trait RegistryFixture {
-    /// The membership of one more node with these facts, whatever their state: it has not announced any yet.
+    /// Creates the membership for a new node. The member's state is ignored, because the node announces it later.
     fn join(&self, member: Member) -> impl Future<Output = Result<Arc<dyn Membership>, Error>>;
 
-    /// The longest until everybody has noticed that a node ended without a word, with room for a busy machine.
+    /// Returns the maximum time for all nodes to detect a crash, including slack for a busy machine.
     fn crash_time_max(&self) -> Duration;
 }
 
@@ -42,7 +42,7 @@ fn with_state(member: &Member, state: MemberState) -> Member {
     Member { state, ..member.clone() }
 }
 
-/// A node, and what it is to the others.
+/// A test node's membership, and the member entry that its peers should see.
 struct RegisteredNode {
     member: Member,
     membership: Arc<dyn Membership>,
@@ -50,7 +50,7 @@ struct RegisteredNode {
 }
 
 impl RegisteredNode {
-    /// Joins, and announces the state that stands in the facts.
+    /// Joins the cluster and announces the member's state.
     async fn join(cluster: &impl RegistryFixture, member: Member) -> Self {
         let joining = async {
             let membership = cluster.join(member.clone()).await?;
@@ -74,7 +74,7 @@ impl RegisteredNode {
     }
 }
 
-/// Nodes that are serving, of whom each knows all.
+/// Starts serving nodes with these names and waits until they all see each other.
 async fn start_nodes(cluster: &impl RegistryFixture, names: &[&str]) -> Vec<RegisteredNode> {
     let mut nodes = Vec::with_capacity(names.len());
     for name in names {
@@ -84,7 +84,7 @@ async fn start_nodes(cluster: &impl RegistryFixture, names: &[&str]) -> Vec<Regi
     nodes
 }
 
-/// Waits until each of these nodes has the list of all of them.
+/// Waits until every node lists exactly these nodes.
 async fn wait_for_agreement(nodes: &mut [RegisteredNode]) {
     let members: Vec<Member> = nodes.iter().map(|node| node.member.clone()).collect();
     for node in nodes {
@@ -92,7 +92,7 @@ async fn wait_for_agreement(nodes: &mut [RegisteredNode]) {
     }
 }
 
-/// A list that arrives says everything that the joiner said of itself.
+/// Every field of a new member reaches all nodes.
 pub async fn joiner_appears_on_all_nodes_with_all_fields(cluster: &impl RegistryFixture) {
     let mut nodes = start_nodes(cluster, &["a", "b"]).await;
     let joiner = Member {
@@ -109,7 +109,7 @@ pub async fn joiner_appears_on_all_nodes_with_all_fields(cluster: &impl Registry
     wait_for_agreement(&mut nodes).await;
 }
 
-/// Also the node itself sees what it announced.
+/// A state change reaches all nodes, including the one that announced it.
 pub async fn announced_states_reach_all_nodes(cluster: &impl RegistryFixture) {
     let mut nodes = start_nodes(cluster, &["a", "b"]).await;
     nodes.push(RegisteredNode::join(cluster, with_state(&member("c"), MemberState::Joining)).await);
@@ -120,7 +120,7 @@ pub async fn announced_states_reach_all_nodes(cluster: &impl RegistryFixture) {
     }
 }
 
-/// What was announced last counts, however fast it followed what was announced before.
+/// After a burst of announcements, all nodes see the last state.
 pub async fn last_announced_state_wins(cluster: &impl RegistryFixture) {
     let mut nodes = start_nodes(cluster, &["a", "b"]).await;
     for state in [MemberState::Draining, MemberState::Serving, MemberState::Joining, MemberState::Draining] {
@@ -129,7 +129,7 @@ pub async fn last_announced_state_wins(cluster: &impl RegistryFixture) {
     wait_for_agreement(&mut nodes).await;
 }
 
-/// Nobody has to find out that a node is gone which said so.
+/// A node that leaves gracefully is removed without waiting for failure detection.
 pub async fn leaving_node_is_removed_promptly(cluster: &impl RegistryFixture) {
     let mut nodes = start_nodes(cluster, &["a", "b", "c"]).await;
     let leaver = nodes.remove(1);
@@ -143,7 +143,7 @@ pub async fn leaving_node_is_removed_promptly(cluster: &impl RegistryFixture) {
     wait_for_agreement(&mut nodes).await;
 }
 
-/// A node that ended without a word is found out, and nobody else is taken for it.
+/// A crashed node is detected and removed, and live nodes stay listed.
 pub async fn crashed_node_is_removed_in_time(cluster: &impl RegistryFixture) {
     let mut nodes = start_nodes(cluster, &["a", "b", "c"]).await;
     drop(nodes.remove(0));
@@ -153,7 +153,7 @@ pub async fn crashed_node_is_removed_in_time(cluster: &impl RegistryFixture) {
     assert!(elapsed <= cluster.crash_time_max(), "it took {elapsed:?}");
 }
 
-/// A run of a node that has ended doesn't keep the next one from joining, and what the others had of it goes.
+/// A node can rejoin under the same name after a crash or a leave, and its old entry is replaced.
 pub async fn restarted_node_replaces_its_previous_incarnation(cluster: &impl RegistryFixture) {
     let mut nodes = start_nodes(cluster, &["a", "b", "c"]).await;
     drop(nodes.remove(1));
@@ -174,7 +174,7 @@ pub async fn restarted_node_replaces_its_previous_incarnation(cluster: &impl Reg
     wait_for_agreement(&mut nodes).await;
 }
 
-/// Two nodes of one name would answer for each other's keys: the later one is refused, and nothing becomes of it.
+/// Two nodes with the same name would serve the same keys, so the second is rejected and the first is unaffected.
 pub async fn duplicate_name_is_rejected(cluster: &impl RegistryFixture) {
     let mut nodes = start_nodes(cluster, &["a", "b"]).await;
     let duplicate = Member { incarnation: 99, address: "10.0.3.1:5274".into(), weight: 5, ..member("b") };
@@ -190,7 +190,7 @@ pub async fn duplicate_name_is_rejected(cluster: &impl RegistryFixture) {
     wait_for_agreement(&mut nodes).await;
 }
 
-/// Equal lists make equal views: whatever nodes did at once, all end with the same list.
+/// After random joins, leaves, crashes and state changes, all nodes end up with the same list.
 pub async fn member_lists_converge_after_churn(cluster: &impl RegistryFixture) {
     let mut nodes = start_nodes(cluster, &["a", "b", "c"]).await;
     let mut rng = fastrand::Rng::with_seed(5);
@@ -213,8 +213,7 @@ pub async fn member_lists_converge_after_churn(cluster: &impl RegistryFixture) {
     wait_for_agreement(&mut nodes).await;
 }
 
-/// Each list costs every node a new view, so that the same one must not come twice in a row; nor may an older one come after
-/// a later one.
+/// Lists are published in order and never twice in a row, because each one makes every node compute a new view.
 pub async fn repeated_announcement_sends_no_notification(cluster: &impl RegistryFixture) {
     let mut nodes = start_nodes(cluster, &["a", "b"]).await;
     let mut watched = nodes[0].list.clone();
@@ -229,7 +228,7 @@ pub async fn repeated_announcement_sends_no_notification(cluster: &impl Registry
         nodes[0].announce(MemberState::Serving).await;
         nodes[1].announce(MemberState::Serving).await;
         nodes[0].membership.look().await;
-        // So that the recorder sees each list, also where nothing of this takes time.
+        // Yield so that the recorder sees every list, even if the calls above never block.
         tokio::task::yield_now().await;
     }
     nodes[1].announce(MemberState::Draining).await;
@@ -243,7 +242,7 @@ pub async fn repeated_announcement_sends_no_notification(cluster: &impl Registry
     }
 }
 
-/// A question waits for the look, so that it ends soon whatever there is to be seen.
+/// A refresh must finish quickly whatever the cluster's state, because requests wait for it.
 pub async fn refresh_completes_within_its_time_limit(cluster: &impl RegistryFixture) {
     let check_refresh = async |node: &RegisteredNode| {
         let refreshed = timeout(LOOK_TIME_MAX + REFRESH_SLACK, node.membership.look()).await;
@@ -260,7 +259,7 @@ pub async fn refresh_completes_within_its_time_limit(cluster: &impl RegistryFixt
     check_refresh(&nodes[0]).await;
 }
 
-/// Where there is authority, what is proved is the list that everybody has, and the proof goes on being renewed.
+/// If the backend provides proofs of authority, they contain the current member list and are renewed continually.
 pub async fn proofs_contain_the_member_list_and_are_renewed(cluster: &impl RegistryFixture) {
     let mut nodes = start_nodes(cluster, &["a", "b"]).await;
     let Some(mut proofs) = nodes[1].membership.authority() else { return };
@@ -279,7 +278,7 @@ pub async fn proofs_contain_the_member_list_and_are_renewed(cluster: &impl Regis
     }
 }
 
-/// Nothing of a membership stays behind: who watches its lists is told of the end.
+/// Dropping a membership stops its tasks and closes its watch channel.
 pub async fn dropping_a_membership_closes_its_channel(cluster: &impl RegistryFixture) {
     let RegisteredNode { membership, mut list, .. } = RegisteredNode::join(cluster, member("a")).await;
     drop(membership);
@@ -287,10 +286,11 @@ pub async fn dropping_a_membership_closes_its_channel(cluster: &impl RegistryFix
     assert!(ended.await.is_ok(), "lists still come");
 }
 
-/// Makes a module of tests, one for each behaviour of
-/// [`testing::membership::registered`](crate::testing::membership::registered); `$cluster` makes the
-/// [`RegistryFixture`](crate::testing::membership::registered::RegistryFixture) of one test, in an async context. It needs `tokio` with
-/// `macros` and `rt`.
+/// Generates a module that runs the [contract tests](crate::testing::membership::registered) for self-registering
+/// memberships.
+///
+/// `$cluster` creates each test's [`RegistryFixture`](crate::testing::membership::registered::RegistryFixture) and may
+/// use `.await`. Requires tokio's `macros` and `rt` features.
 #[macro_export]
 macro_rules! registered_membership_contract {
     ($name:ident, $cluster:expr) => {
