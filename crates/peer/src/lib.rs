@@ -1,11 +1,11 @@
-//! How Larder nodes talk to each other: the transports behind [`larder_core::peer`].
+//! Transports between Larder nodes, implementing the traits in [`larder_core::peer`].
 //!
-//! [`grpc`] gathers requests and answers into the frames of one stream, and is the faster by far. [`http`] speaks
-//! golang/groupcache's protocol, among Larder nodes and with Go programs. What a node asks and answers is the core's
-//! affair; here is only how it travels.
+//! [`grpc`] batches requests and responses on a long-lived stream and is by far the faster transport. [`http`]
+//! implements the golang/groupcache protocol, so it also works with Go nodes. This crate only moves messages. The core
+//! crate decides what to send and how to respond.
 
 #![forbid(unsafe_code)]
-// Both panic when their reader has gone or their disk is full, and take a part of the node along: log with `tracing`.
+// Printing panics on a closed pipe or a full disk, which would take down part of the node. Use `tracing` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod grpc;

@@ -1,5 +1,5 @@
-//! `larder.v1.Cache`: what clients ask of a node over gRPC, as `proto/larder/v1/cache.proto` has it. Each call means what the
-//! request of the HTTP API means that has its name.
+//! The `larder.v1.Cache` service (`proto/larder/v1/cache.proto`). Each call behaves like the HTTP API request of the
+//! same name.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use super::{
     status,
 };
 
-/// The media type of a value whose origin or writer gave none.
+/// The media type used if neither the origin nor the writer set one.
 const DEFAULT_CONTENT_TYPE: &str = "application/octet-stream";
 
 pub(super) struct CacheService(pub(super) Node);
@@ -70,7 +70,7 @@ impl Cache for CacheService {
         let (call, request) = split_request(request)?;
         let PutRequest { group, key, value, content_type, ttl_ms, condition, tags, idempotency_key } = request;
         let group = self.group(&group)?;
-        // With an origin the value lives on there, and a ttl of 0 only keeps it out of the cache.
+        // With an origin, a TTL of 0 writes the value without caching it. Without an origin, the value would be lost.
         if ttl_ms == Some(0) && !group.has_origin() {
             return Err(invalid(
                 "with a ttl of 0 there would be no value: call Delete if that is meant, else give a ttl_ms of at least 1, or none",
@@ -110,16 +110,16 @@ impl Cache for CacheService {
 }
 
 impl CacheService {
-    /// A name that no group could have is a mistake of another kind than one that none has.
+    /// Looks up a group. A malformed name fails as `bad-request` rather than `unknown-group`.
     fn group(&self, name: &str) -> Result<Group, Status> {
         let unknown = |unknown| check_group_name(name).err().unwrap_or(unknown);
         self.0.group(name).map_err(|error| status::from_error(unknown(error)))
     }
 }
 
-/// A request's call and message.
+/// Splits a request into its call state and its message.
 pub(super) fn split_request<M>(mut request: Request<M>) -> Result<(Arc<ClientCall>, M), Status> {
-    // The listener puts one into every request.
+    // The listener attaches the call state to every request.
     let call = request
         .extensions_mut()
         .remove::<Arc<ClientCall>>()
@@ -127,7 +127,7 @@ pub(super) fn split_request<M>(mut request: Request<M>) -> Result<(Arc<ClientCal
     Ok((call, request.into_inner()))
 }
 
-/// The value, or how it is known that there is none.
+/// Converts a get result to its API message. If the key was not found, returns the cache status as the error.
 fn to_api_value(answer: Answer, clock: &dyn Clock) -> Result<api::Value, String> {
     let (cache_status, age) = (answer.cache_status().into_owned(), answer.age(clock));
     let Answer { value: Some(value), version, ttl_left, .. } = answer else { return Err(cache_status) };
@@ -141,12 +141,14 @@ fn to_api_value(answer: Answer, clock: &dyn Clock) -> Result<api::Value, String>
     })
 }
 
-/// How many bytes of room an answer needs. What goes beside its values, such as media types and errors, counts where it is long as well.
+/// Returns the number of bytes to reserve for a response. Metadata, such as media types and errors, counts only if it
+/// is large.
 fn reservation_len(values_len: usize, metadata_len: usize) -> usize {
     if metadata_len > LONG_MESSAGE_LEN { values_len + metadata_len } else { values_len }
 }
 
-/// What became of one key of several. `bytes_left` is how many bytes of values the answer still has room for.
+/// Converts the result for one key of a `GetMany` call, and deducts the value's size from the space left in the
+/// response.
 fn key_answer(answer: Result<Answer, Error>, bytes_left: &mut usize, clock: &dyn Clock) -> KeyAnswer {
     let outcome = match answer.map(|answer| to_api_value(answer, clock)) {
         Err(error) => key_answer::Outcome::Failed(to_api_error(&error)),
@@ -177,7 +179,7 @@ fn format_version(version: Option<Version>) -> String {
     version.map_or(String::new(), |version| version.to_string())
 }
 
-/// A condition that only newer nodes know is refused: the write must not be done as if it had none.
+/// Rejects unknown conditions, because ignoring one would make the write unconditional.
 fn parse_condition(condition: Option<api::Condition>) -> Result<Condition, Status> {
     let Some(condition) = condition else { return Ok(Condition::Always) };
     match condition.when {
@@ -191,7 +193,7 @@ fn parse_condition(condition: Option<api::Condition>) -> Result<Condition, Statu
     }
 }
 
-/// The value with the media type that its writer gives; clients of the HTTP API are told it in a header.
+/// Sets the value's media type. It must be a valid header value, because the HTTP API returns it as `Content-Type`.
 fn with_content_type(value: Value, content_type: String) -> Result<Value, Status> {
     if content_type.is_empty() {
         return Ok(value);
@@ -211,7 +213,7 @@ fn write_options(
     Ok(WriteOptions { condition: parse_condition(condition)?, idempotency_key, timeout: call.time_left() })
 }
 
-/// The name of a tag, which may have white space around it, as in a list of the HTTP API.
+/// Strips whitespace around a tag name, as the HTTP API does.
 fn trim_tag(tag: &str) -> &[u8] {
     tag.as_bytes().trim_ascii()
 }

@@ -1,7 +1,7 @@
-//! [`ClientCall`]: a client's call while it is under way, and the bodies of its request and its answer.
+//! Deadlines and memory limits for client calls.
 //!
-//! gRPC's library gathers a message whole before it says that there is one. So what a call may cost is seen to here, while
-//! the bytes come and go: how long they may take, how many there may be, and how many of all calls at once.
+//! tonic buffers a whole message before it hands it to the service. The body wrappers in this module therefore enforce
+//! the deadline, the message size and the shared memory budget while the bytes are being transferred.
 
 use std::{
     mem,
@@ -29,23 +29,23 @@ use tonic::{Status, body::Body};
 
 use super::{client_services::PutLimit, limits, status, streams::StreamGuard};
 
-/// How many bytes of a message tell its length: a flag, and four of them.
+/// The size of a gRPC message prefix: a compression flag and a four-byte length.
 const PREFIX_LEN: usize = 5;
 
-/// The header that tells how long a call may take.
+/// The header in which the client sets the call's timeout.
 const TIMEOUT_HEADER: &str = "grpc-timeout";
 
-/// Room for the long messages of calls: of one connection's, within that of all.
+/// Limits the memory that large messages use, both per connection and across the listener.
 pub(super) struct MessageBudget {
     connection: Arc<Semaphore>,
     global: Arc<Semaphore>,
 }
 
-/// Room that a message takes.
+/// A message's share of the connection budget and of the global budget.
 type BudgetPermits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 impl MessageBudget {
-    /// The room of all calls.
+    /// Creates the budget that all connections share.
     pub(super) fn new_global() -> Arc<Semaphore> {
         Arc::new(Semaphore::new(limits::MESSAGES_LEN_MAX / limits::MESSAGES_LEN_UNIT))
     }
@@ -55,16 +55,16 @@ impl MessageBudget {
         Arc::new(Self { connection: Arc::new(connection), global })
     }
 
-    /// Waits for room for a message of so many bytes. `None`: it needs none.
+    /// Waits until `len` bytes are available and reserves them. Returns `None` for small messages, which are exempt.
     async fn reserve(self: Arc<Self>, len: usize, deadline: Instant) -> Result<Option<BudgetPermits>, Error> {
         if len <= limits::LONG_MESSAGE_LEN {
             return Ok(None);
         }
         let units = len.min(limits::CONNECTION_MESSAGES_LEN_MAX).div_ceil(limits::MESSAGES_LEN_UNIT);
-        // It fits: there are far fewer units than the type holds.
+        // The unit count is capped far below `u32::MAX`.
         let units = u32::try_from(units).unwrap_or(u32::MAX);
         let permits = async {
-            // In this order, so that who waits for its own room takes none of the others'.
+            // Acquire the connection's permits first, so that a blocked connection holds none of the global budget.
             let connection = self.connection.clone().acquire_many_owned(units).await.ok()?;
             let global = self.global.clone().acquire_many_owned(units).await.ok()?;
             Some((connection, global))
@@ -75,15 +75,15 @@ impl MessageBudget {
     }
 }
 
-/// A client's call while it is under way.
+/// The state of a client call that is in progress.
 pub(super) struct ClientCall {
     deadline: Instant,
-    /// Whether its client said how long it may take.
+    /// Whether the client sent a `grpc-timeout` header.
     has_explicit_timeout: bool,
-    /// What takes back what its client was granted, if the answer is not handed over.
+    /// Releases a granted lock if the response is never sent.
     delivery: Mutex<Option<Delivery>>,
     budget: Arc<MessageBudget>,
-    /// For the request, and then for the answer.
+    /// The budget held for the request, and later for the response.
     permits: Mutex<Option<BudgetPermits>>,
     _stream: StreamGuard,
 }
@@ -91,7 +91,7 @@ pub(super) struct ClientCall {
 impl ClientCall {
     /// # Errors
     ///
-    /// If its headers tell no time that it may take.
+    /// Fails if the `grpc-timeout` header is malformed.
     pub(super) fn new(
         headers: &HeaderMap,
         budget: Arc<MessageBudget>,
@@ -103,24 +103,22 @@ impl ClientCall {
         Ok(Arc::new(Self { deadline, has_explicit_timeout, delivery, budget, permits, _stream: stream }))
     }
 
-    /// How much time is left.
     pub(super) fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// How much time is left for a call that waits so long for others: who says how long all may take means it, else the wait comes on
-    /// top.
+    /// Returns the time left for a call that waits up to `wait` for a lock. The wait extends the default timeout, but
+    /// not an explicit one.
     pub(super) fn time_left_with_wait(&self, wait: Duration) -> Duration {
         if self.has_explicit_timeout { self.time_left() } else { self.time_left() + wait }
     }
 
-    /// The answer brings this to the client.
+    /// Attaches a granted lock to the call. The lock is released unless the response is sent.
     pub(super) fn set_delivery(&self, delivery: Delivery) {
         *self.delivery.lock() = Some(delivery);
     }
 
-    /// Waits for room for an answer of so many bytes, now that the request has been dealt with. It is kept until the answer was
-    /// handed over.
+    /// Releases the request's budget and reserves `len` bytes until the response has been sent.
     pub(super) async fn reserve_response(&self, len: usize) -> Result<(), Error> {
         drop(self.permits.lock().take());
         let permits = self.budget.clone().reserve(len, self.deadline).await?;
@@ -129,7 +127,7 @@ impl ClientCall {
     }
 }
 
-/// How long a call may take, as `grpc-timeout` tells it: up to eight digits and a unit.
+/// Returns the call's timeout from the `grpc-timeout` header, which holds up to eight digits and a unit.
 fn timeout(headers: &HeaderMap) -> Result<Duration, Error> {
     let Some(value) = headers.get(TIMEOUT_HEADER) else { return Ok(TIMEOUT_DEFAULT) };
     parse_timeout(value.as_bytes()).map(|timeout| timeout.min(TIMEOUT_MAX)).ok_or_else(|| {
@@ -154,8 +152,8 @@ fn parse_timeout(value: &[u8]) -> Option<Duration> {
     })
 }
 
-/// The body of a call's request. It ends in an error at the deadline, and before a message is read that is too long or
-/// for which there is no room.
+/// A request body that enforces the call's limits. It fails at the deadline, and rejects a message that is too large or
+/// over budget before reading it.
 pub(super) struct LimitedRequestBody {
     body: Incoming,
     call: Arc<ClientCall>,
@@ -164,17 +162,17 @@ pub(super) struct LimitedRequestBody {
     deadline_timer: Pin<Box<Sleep>>,
 }
 
-/// How long the message of a request may be.
+/// The size limit for a request message.
 pub(super) enum MessageLimit {
     Fixed(usize),
-    /// As long as the groups allow.
+    /// Derived from the groups' `max_value` settings.
     Put(Arc<PutLimit>),
 }
 
 enum ReadStage {
-    /// The length is still to come. What has come until now.
+    /// Reading the length prefix. Holds the bytes received so far.
     Prefix(BytesMut),
-    /// There must be room first. What has come until now.
+    /// Waiting for memory budget. Holds the bytes received so far.
     Reserving(Bytes, BoxFuture<'static, Result<Option<BudgetPermits>, Error>>),
     Streaming,
 }
@@ -185,7 +183,7 @@ impl LimitedRequestBody {
         Self { body, call, len_max, stage: ReadStage::Prefix(BytesMut::new()), deadline_timer }
     }
 
-    /// The next piece of the body, once the message may be read.
+    /// Returns the next part of the body, once the message has passed the size and budget checks.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
             match &mut self.stage {
@@ -204,7 +202,7 @@ impl LimitedRequestBody {
                     let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
                     let data = match frame.transpose().map_err(|error| interrupted(&error))?.map(Frame::into_data) {
                         Some(Ok(data)) => data,
-                        // The message is missing, or most of it: that is found out by who reads it.
+                        // The body ended within the prefix. Pass the bytes on and let the decoder report the error.
                         _ => {
                             let buffered = mem::take(buffered).freeze();
                             self.stage = ReadStage::Streaming;
@@ -253,7 +251,7 @@ fn too_large(len_max: usize) -> Error {
     Error::new(ErrorKind::TooLarge, format!("the request is longer than the {len_max} bytes that are allowed here"))
 }
 
-/// The body of a call's answer, in pieces. The call is under way until the last of it was handed over.
+/// A response body that yields bounded chunks and keeps the call alive until HTTP/2 has taken the last one.
 pub(super) struct ChunkedResponseBody {
     body: Body,
     rest: Bytes,
@@ -265,7 +263,7 @@ impl ChunkedResponseBody {
         Self { body, rest: Bytes::new(), call }
     }
 
-    /// The connection has all of it.
+    /// Records that the connection has taken the whole response, so a granted lock stays held.
     fn mark_delivered(&self) {
         if let Some(delivery) = self.call.delivery.lock().take() {
             delivery.delivered();

@@ -1,4 +1,4 @@
-//! Long values in pieces: [`ChunkSender`] cuts them up, [`ChunkAssembler`] puts them together.
+//! Splits large values into chunks and reassembles them.
 
 use std::collections::VecDeque;
 
@@ -9,16 +9,16 @@ use super::{
     proto::Chunk,
 };
 
-/// Whether a value of `len` bytes travels in pieces.
+/// Returns whether a value of `len` bytes is sent in chunks.
 pub(super) const fn needs_chunking(len: usize) -> bool {
     len > CHUNK_LEN
 }
 
-/// Values that are being sent, a piece of each in turn.
+/// The large values being sent. Their chunks are interleaved round-robin.
 #[derive(Default)]
 pub(super) struct ChunkSender {
     values: VecDeque<OutgoingValue>,
-    /// The lengths of these values, with what has left of them.
+    /// The total size of the values, including chunks already sent.
     len: usize,
 }
 
@@ -29,19 +29,20 @@ struct OutgoingValue {
 }
 
 impl ChunkSender {
-    /// Takes a value that was announced, or is about to be.
+    /// Queues a value. It must be announced no later than the frame with its first chunk.
     pub(super) fn send(&mut self, id: u64, value: Bytes) {
         self.len += value.len();
         self.values.push_back(OutgoingValue { id, len: value.len(), rest: value });
     }
 
-    /// Whether a node that is written to takes one more value of so many bytes now. One that it never takes it refuses itself.
+    /// Returns whether the peer has space for another chunked write of `len` bytes. A single oversized value is
+    /// allowed, so that the peer can reject it.
     pub(super) fn can_announce(&self, len: usize) -> bool {
         let has_space = self.values.len() < PARTIAL_COUNT_MAX && self.len + len <= PARTIAL_LEN_MAX;
         has_space || self.values.is_empty()
     }
 
-    /// The next piece of those values that are still `wanted`. The ids of the others go into `cancelled`.
+    /// Returns the next chunk. Drops values that are no longer `wanted` and reports their IDs as cancelled.
     pub(super) fn next_chunk(&mut self, wanted: impl Fn(u64) -> bool, cancelled: &mut Vec<u64>) -> Option<Chunk> {
         loop {
             let OutgoingValue { id, len, mut rest } = self.values.pop_front()?;
@@ -65,7 +66,7 @@ impl ChunkSender {
     }
 }
 
-/// A value of which pieces arrive. It takes memory as they come, whatever was announced.
+/// Reassembles a value from its chunks. Allocates as chunks arrive instead of trusting the announced size.
 pub(super) struct ChunkAssembler {
     len: usize,
     bytes: BytesMut,
@@ -76,16 +77,16 @@ impl ChunkAssembler {
         Self { len, bytes: BytesMut::new() }
     }
 
-    /// The length that was announced.
+    /// Returns the announced size of the value.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Adds a piece; gives the value once it is whole.
+    /// Appends a chunk and returns the value once it is complete.
     ///
     /// # Errors
     ///
-    /// What is wrong with the piece.
+    /// Fails if the chunk is empty, is larger than [`CHUNK_LEN`] or overruns the announced size.
     pub(super) fn add(&mut self, chunk: &[u8]) -> Result<Option<Bytes>, &'static str> {
         if chunk.is_empty() || chunk.len() > CHUNK_LEN || chunk.len() > self.len - self.bytes.len() {
             return Err("a chunk is empty, too long, or more than was announced");

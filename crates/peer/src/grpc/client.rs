@@ -1,4 +1,4 @@
-//! The client's side: [`GrpcTransport`] and its links.
+//! The requesting side of the peer protocol: [`GrpcTransport`] and its links.
 
 use std::{
     future::ready,
@@ -33,10 +33,10 @@ use super::{
     slot_messages, split,
 };
 
-/// Links to other nodes over gRPC. A [`Member::address`] is `host:port`.
+/// Creates gRPC links to other nodes. Each [`Member::address`] must have the form `host:port`.
 ///
-/// A node tells a transport whose links it makes; one that belongs to no node has to be told by
-/// [`set_identity`](Transport::set_identity).
+/// A node registers its identity with its transport automatically. To use a transport without a node, call
+/// [`set_identity`](Transport::set_identity) first.
 ///
 /// # Examples
 ///
@@ -61,7 +61,7 @@ pub struct GrpcTransport {
 }
 
 impl GrpcTransport {
-    /// A transport that has not been told yet whose links it makes.
+    /// Creates a transport that is not attached to a node yet.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -73,7 +73,7 @@ impl Transport for GrpcTransport {
         "grpc"
     }
 
-    /// The first to say so is it.
+    /// Only the first call has an effect.
     fn set_identity(&self, node: Arc<NodeIdentity>) {
         self.standing.get_or_init(|| node);
     }
@@ -121,13 +121,13 @@ fn parse_address(address: &str) -> Result<Uri, Error> {
 
 struct GrpcLink {
     lanes: [Arc<Lane>; LANES_MAX],
-    /// How many of them are in use, from the first.
+    /// The number of lanes in use, counted from the start of `lanes`.
     active_lanes: AtomicUsize,
     batch_sizes: Arc<Sizes>,
 }
 
 impl GrpcLink {
-    /// The lane with the least to do. Opens another when all have much.
+    /// Returns the first lane unless it is busy, otherwise the least loaded one. Opens another lane if all are busy.
     fn pick_lane(&self) -> &Arc<Lane> {
         let active_lanes = self.active_lanes.load(Ordering::Relaxed);
         let mut least_loaded = (&self.lanes[0], self.lanes[0].load());
@@ -147,7 +147,7 @@ impl GrpcLink {
         &self.lanes[active_lanes]
     }
 
-    /// Has a request answered, and forgets it if nobody waits any more.
+    /// Queues a request and waits for the response. Dropping the future cancels the request.
     async fn send_request<T>(
         &self,
         deadline: Instant,
@@ -170,7 +170,7 @@ impl Drop for GrpcLink {
     }
 }
 
-/// A request whose caller still waits.
+/// Removes a request from its lane if the caller stops waiting.
 struct CancelGuard<'a> {
     lane: &'a Arc<Lane>,
     id: Option<u64>,
@@ -200,7 +200,7 @@ impl PeerClient for GrpcLink {
         Box::pin(self.send_request(deadline, |sender| RequestKind::Write(Some(Box::new(request)), sender)))
     }
 
-    /// Who says it has said so when the connection was made.
+    /// The sender's name and incarnation are not transmitted, because the peer knows them from the handshake.
     fn slots(&self, request: SlotRequest, deadline: Instant) -> BoxFuture<'_, Result<SlotReply, PeerError>> {
         Box::pin(async move {
             let SlotRequest { from, incarnation, call } = request;

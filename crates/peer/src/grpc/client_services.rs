@@ -1,4 +1,4 @@
-//! [`ClientServices`]: the services that a listener has for clients, and what their calls may cost.
+//! Routes client calls to their services and applies connection and message limits.
 
 use std::{
     convert::Infallible,
@@ -28,7 +28,7 @@ use super::{
     streams::StreamTracker,
 };
 
-/// The descriptors of all that is in the folder `proto`, with its comments.
+/// Descriptors of all files in `proto/`, including comments, for server reflection.
 const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 
 const PUT: &str = "/larder.v1.Cache/Put";
@@ -36,10 +36,10 @@ const GET_MANY: &str = "/larder.v1.Cache/GetMany";
 const INVALIDATE: &str = "/larder.v1.Cache/Invalidate";
 const WATCH: &str = "/grpc.health.v1.Health/Watch";
 
-/// A service, once its types are forgotten.
+/// A type-erased gRPC service.
 type BoxedService = Box<dyn Fn(Request<LimitedRequestBody>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
-/// The services that a listener has for clients.
+/// The gRPC services that a listener offers to clients.
 pub(super) struct ClientServices {
     put_limit: Arc<PutLimit>,
     services: Vec<(&'static str, BoxedService)>,
@@ -47,7 +47,7 @@ pub(super) struct ClientServices {
     connections: Arc<Semaphore>,
 }
 
-/// The right to call on one connection.
+/// Allows client calls on one connection, and holds that connection's message budget.
 pub(super) struct ConnectionPermit {
     budget: Arc<MessageBudget>,
     _permit: OwnedSemaphorePermit,
@@ -60,7 +60,7 @@ impl ClientServices {
         is_ready: ReadinessCheck,
         shutting_down: watch::Receiver<bool>,
     ) -> Self {
-        // How long requests may be is seen to before.
+        // The request body wrapper enforces message sizes, so tonic's limit is disabled.
         let cache = CacheServer::new(CacheService(node.clone())).max_decoding_message_size(usize::MAX);
         let lock = LockServer::new(GrpcLockService { locks, shutting_down: shutting_down.clone() })
             .max_decoding_message_size(usize::MAX);
@@ -72,7 +72,7 @@ impl ClientServices {
         };
         let len_max = limits::MESSAGE_LEN_MAX;
         let mut services = vec![box_service(cache), box_service(lock), box_service(health)];
-        // Both fail only if the descriptors are none, which then the tests tell.
+        // Building fails only if the descriptors are invalid, which the tests would catch.
         services
             .extend(reflection().build_v1().ok().map(|server| box_service(server.max_decoding_message_size(len_max))));
         services.extend(
@@ -88,13 +88,13 @@ impl ClientServices {
         }
     }
 
-    /// The right to call on one more connection.
+    /// Returns a permit for another client connection, or `None` at the connection limit.
     pub(super) fn admit(&self) -> Option<ConnectionPermit> {
         let permit = self.connections.clone().try_acquire_owned().ok()?;
         Some(ConnectionPermit { budget: MessageBudget::for_connection(self.message_budget.clone()), _permit: permit })
     }
 
-    /// Answers a call.
+    /// Dispatches a call to its service.
     pub(super) async fn handle(
         &self,
         request: Request<Incoming>,
@@ -123,11 +123,11 @@ impl ClientServices {
     }
 }
 
-/// The longest message that puts a value into any group.
+/// The size limit for put messages, derived from the largest `max_value` of any group.
 ///
-/// Which group it is for shows only once a message is read, and there may be a thousand groups. So their limits are looked at
-/// only for a message that is longer than any was allowed to be before: it is refused, or a limit was raised. Where a limit was
-/// lowered, the group itself refuses the value.
+/// The target group is unknown until the message is decoded, and scanning up to a thousand groups per put would be
+/// slow. The limit is therefore cached, and recomputed only when a message exceeds it. If `max_value` was lowered, the
+/// group itself rejects the value.
 pub(super) struct PutLimit {
     value_len_max: Box<dyn Fn() -> usize + Send + Sync>,
     cached: AtomicUsize,
@@ -138,7 +138,7 @@ impl PutLimit {
         Self { value_len_max: Box::new(value_len_max), cached: AtomicUsize::new(0) }
     }
 
-    /// The limit by which a message of `len` bytes is judged.
+    /// Returns the size limit, recomputing it if `len` exceeds the cached one.
     pub(super) fn len_max(&self, len: usize) -> usize {
         let cached = self.cached.load(Ordering::Relaxed);
         if len <= cached {
@@ -166,12 +166,12 @@ where
     (S::NAME, handler)
 }
 
-/// There is no such service.
+/// Returns the response for an unknown service.
 pub(super) fn unimplemented() -> Response<Body> {
     Status::unimplemented("there is no such service: list them by reflection").into_http()
 }
 
-/// There are too many connections of clients.
+/// Returns the response for a connection beyond the client connection limit.
 pub(super) fn too_many_connections() -> Response<Body> {
     let message = "this node has all the connections it takes: ask another one, or try again";
     error_response(Error::new(ErrorKind::Overloaded, message))

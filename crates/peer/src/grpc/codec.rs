@@ -1,8 +1,7 @@
-//! [`CountedCodec`]: messages as prost has them, of which none is read that would take many times its length; and what
-//! reads and writes the frames of an exchange.
+//! Codecs for client messages and peer frames, with protection against memory amplification.
 //!
-//! An empty element of a list takes two bytes on the wire and a hundred in memory. Lists stand at the top of messages here, so
-//! that a look at what a message carries, one level deep, tells what it would take.
+//! An empty list element takes two bytes on the wire but about a hundred in memory. Lists appear at the top level of
+//! these messages, so counting the top-level fields before decoding bounds the decoded size.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
@@ -14,7 +13,7 @@ use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 use super::{limits::FIELDS_MAX, proto::Frame, wire};
 
-/// What the generated code reads and writes clients' messages with.
+/// The codec for client messages in the generated code. Rejects messages with too many fields.
 #[derive(Default, Debug)]
 pub(super) struct CountedCodec<T, U>(ProstCodec<T, U>);
 
@@ -37,7 +36,7 @@ where
     }
 }
 
-/// What the generated code reads and writes frames with.
+/// The codec for peer frames in the generated code.
 #[derive(Default, Debug)]
 pub(super) struct FrameCodec(ProstCodec<Frame, Frame>);
 
@@ -56,7 +55,7 @@ impl Codec for FrameCodec {
     }
 }
 
-/// The asker's codec: it sends frames that are written already, and hands over those that come unread.
+/// The requester's codec, which passes frames through as encoded bytes in both directions.
 #[derive(Debug)]
 pub(super) struct RawCodec;
 
@@ -89,13 +88,13 @@ impl Encoder for RawEncoder {
     }
 }
 
-/// A frame that has come and was not read yet.
+/// A received frame that has not been decoded yet.
 pub(super) struct RawFrame {
     pub(super) message: Bytes,
 }
 
 impl RawFrame {
-    /// Reads all of it.
+    /// Decodes the whole frame.
     pub(super) fn decode(self) -> Result<Frame, Status> {
         let Self { message } = self;
         let fields = checked_count(&message)?;
@@ -145,7 +144,7 @@ impl<U: Message + Default> Decoder for CountedDecoder<U> {
     }
 }
 
-/// How many fields a message has, unless it has too many.
+/// Returns the number of top-level fields, or an error if there are more than [`FIELDS_MAX`].
 fn checked_count(bytes: &[u8]) -> Result<usize, Status> {
     let count = count_fields(bytes);
     if count > FIELDS_MAX {
@@ -154,7 +153,7 @@ fn checked_count(bytes: &[u8]) -> Result<usize, Status> {
     Ok(count)
 }
 
-/// How many fields a message has, as far as it can be read: prost says what is wrong with the rest.
+/// Counts the top-level fields of a message. Stops at malformed data, which prost reports later.
 pub(super) fn count_fields(mut bytes: &[u8]) -> usize {
     let mut count = 0;
     while let Some(key) = read_varint(&mut bytes) {
@@ -204,7 +203,7 @@ mod tests {
         };
         let bytes = frame.encode_to_vec();
         assert_eq!(count_fields(&bytes), 2 + 3 + 200 + 5 + 1);
-        // A varint and four fixed bytes, as a newer node may add.
+        // Unknown varint and fixed32 fields, as a newer node might send.
         assert_eq!(count_fields(&[0x98, 0x06, 0xff, 0x01, 0x9d, 0x06, 1, 2, 3, 4]), 2);
     }
 

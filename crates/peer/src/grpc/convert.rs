@@ -1,4 +1,4 @@
-//! What the core says, as the peer protocol has it, and back.
+//! Conversions between core types and peer protocol messages.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,12 +15,12 @@ use super::{
     proto::{self, Frame, answer::Outcome, condition::When},
 };
 
-/// A frame that says nothing yet but what every frame does.
+/// Returns a frame that contains only this node's timestamp and view digest.
 pub(super) fn empty_frame(standing: &NodeIdentity) -> Frame {
     Frame { clock: standing.reading().to_bits(), view: standing.view_digest(), ..Frame::default() }
 }
 
-/// The first frame.
+/// Returns the handshake frame that opens an exchange.
 pub(super) fn hello_frame(standing: &NodeIdentity) -> Frame {
     let hello = proto::Hello {
         name: standing.name().to_string(),
@@ -32,13 +32,14 @@ pub(super) fn hello_frame(standing: &NodeIdentity) -> Frame {
     Frame { hello: Some(hello), ..empty_frame(standing) }
 }
 
-/// Judges the other's first frame (rule V2), and takes down what it says of itself.
+/// Validates the peer's handshake and records its HTTP address. Rejects a different cluster name or excessive clock
+/// skew (V2).
 pub(super) fn check_hello<'a>(standing: &NodeIdentity, first: &'a Frame) -> Result<&'a proto::Hello, Error> {
     let Some(hello) = &first.hello else {
         return Err(Error::new(ErrorKind::Invalid, "the first frame of an exchange must carry a hello"));
     };
     let (theirs, ours) = (hello.cluster.as_str(), standing.cluster());
-    // Nodes without a name pass, so that a running cluster can be named node by node.
+    // An empty cluster name is accepted, so that a running cluster can be given a name one node at a time.
     if theirs != ours && !theirs.is_empty() && !ours.is_empty() {
         let message = format!(
             "one node is of cluster \"{theirs:.256}\", the other of {ours:?}: check cluster.name and the members' addresses"
@@ -51,15 +52,16 @@ pub(super) fn check_hello<'a>(standing: &NodeIdentity, first: &'a Frame) -> Resu
     Ok(hello)
 }
 
-/// Judges whether the other is who should be there: an address may have gone to another node, of another cluster even.
+/// Checks that the peer is the expected member. Its address may have been reassigned to another node, possibly in
+/// another cluster.
 pub(super) fn check_member(first: &Frame, member: &Member) -> Result<(), String> {
     let Some(hello) = &first.hello else { return Ok(()) };
     let (name, Member { name: expected, address, incarnation, .. }) = (&hello.name, member);
-    // Where members are named by their addresses, nobody knows who should be there.
+    // If members are named after their addresses, the expected node name is unknown.
     if **name != **expected && expected != address {
         return Err(format!("node {name:?} is there, and not {expected:?}: is the address of {expected:?} right?"));
     }
-    // Not every list of members knows incarnations.
+    // Some membership sources do not track incarnations.
     if *incarnation != 0 && hello.incarnation != *incarnation {
         return Err(format!(
             "a node {name:?} is there, but not the one that is a member: it has just started, or is of another cluster"
@@ -68,12 +70,13 @@ pub(super) fn check_member(first: &Frame, member: &Member) -> Result<(), String>
     Ok(())
 }
 
-/// Judges what every frame says. Whether what it asks can be judged: else the sender's view is to be met first (rule W1).
+/// Validates a frame's timestamp and advances the local clock. Returns `false` if the node must refresh its membership
+/// before it handles the frame's requests (W1).
 pub(super) fn check_frame(standing: &NodeIdentity, frame: &Frame) -> Result<bool, Error> {
     check_frame_header(standing, frame.clock, frame.view)
 }
 
-/// The same, of a frame's clock reading and view.
+/// Like [`check_frame`], but takes the frame's timestamp and view digest directly.
 pub(super) fn check_frame_header(standing: &NodeIdentity, clock: u64, view: u64) -> Result<bool, Error> {
     standing.observe(HybridTime::from_bits(clock))?;
     Ok(standing.observe_view(view))
@@ -94,12 +97,12 @@ pub(super) fn encode_get(role: ReceiverRole, value_len_max: usize) -> proto::Get
     proto::Get { asked_as: asked_as.into(), value_len_max: value_len_max as u64, term }
 }
 
-/// What is left of a ttl, rounded up: only of a stale value nothing is.
+/// Converts a remaining TTL to milliseconds. Rounds up, because zero would mark the value as stale.
 pub(super) fn millis_ceil(left: Duration) -> u64 {
     u64::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-/// `None`: a part that only a newer node knows, or one without what goes with it.
+/// Returns `None` if the role is unknown to this version or lacks the required term.
 pub(super) fn parse_role(get: &proto::Get) -> Option<ReceiverRole> {
     Some(match proto::AskedAs::try_from(get.asked_as).ok()? {
         proto::AskedAs::Owner => ReceiverRole::Owner,
@@ -127,7 +130,7 @@ pub(super) fn encode_condition(condition: Condition) -> Option<proto::Condition>
     Some(proto::Condition { when: Some(when) })
 }
 
-/// `None`: a condition that only a newer node knows. A write must not be done as if it had none.
+/// Returns `None` for an unknown condition. The caller must reject the write rather than apply it unconditionally.
 pub(super) fn parse_condition(condition: Option<proto::Condition>) -> Option<Condition> {
     Some(match condition {
         None => Condition::Always,
@@ -139,7 +142,7 @@ pub(super) fn parse_condition(condition: Option<proto::Condition>) -> Option<Con
     })
 }
 
-/// What an answer to a get says. Its value must be whole.
+/// Converts the response to a get. A chunked value must already be reassembled.
 pub(super) fn parse_found(found: proto::Found) -> PeerResponse {
     let meta = found.version.map(|version| PeerMeta {
         version: parse_version(version),
@@ -155,13 +158,13 @@ pub(super) fn parse_found(found: proto::Found) -> PeerResponse {
     PeerResponse::Found { value, meta, lease }
 }
 
-/// A value with the media type that came with it, if one did.
+/// Builds a value, setting the media type unless it is empty.
 pub(super) fn parse_value(bytes: Bytes, content_type: String) -> Value {
     let value = Value::new(bytes);
     if content_type.is_empty() { value } else { value.with_content_type(content_type) }
 }
 
-/// What an origin allows of a value; `None`: nothing of its own.
+/// Encodes the origin's caching directives, or returns `None` if the value has none.
 pub(super) fn encode_reuse(value: &Value) -> Option<proto::Reuse> {
     let reuse = value.reuse();
     (reuse != Reuse::default()).then(|| proto::Reuse {
@@ -182,17 +185,16 @@ pub(super) fn parse_reuse(reuse: Option<proto::Reuse>) -> Reuse {
     }
 }
 
-/// The numbers of tags.
 pub(super) fn encode_tags(tags: Tags) -> Vec<u32> {
     tags.iter().map(|tag| u32::from(tag.number())).collect()
 }
 
-/// The tags of these numbers. Those that none has are passed over, and those beyond the most that a value bears.
+/// Converts tag numbers to tags. Ignores invalid numbers and tags beyond the limit per value.
 pub(super) fn parse_tags(numbers: &[u32]) -> Tags {
     numbers.iter().filter_map(|number| Tag::new(u16::try_from(*number).ok()?)).collect()
 }
 
-/// The error of a value that is longer than the asker takes.
+/// Returns the error for a value that exceeds the requester's size limit.
 pub(super) fn too_large(value_len_max: usize) -> Error {
     let message = format!("the value is longer than the {value_len_max} bytes that the group allows");
     Error::new(ErrorKind::TooLarge, message)
@@ -206,7 +208,7 @@ pub(super) fn encode_error(error: &Error) -> Outcome {
     })
 }
 
-/// A text of an error, which an origin may have written, and of [`ERROR_TEXT_LEN_MAX`] bytes at most.
+/// Truncates an error message, which may come from an origin, to [`ERROR_TEXT_LEN_MAX`] bytes.
 fn truncate_message(text: &str) -> String {
     if text.len() <= ERROR_TEXT_LEN_MAX {
         return text.to_owned();
@@ -214,7 +216,7 @@ fn truncate_message(text: &str) -> String {
     format!("{}…", &text[..text.floor_char_boundary(ERROR_TEXT_LEN_MAX - '…'.len_utf8())])
 }
 
-/// An error of a kind that only a newer node knows counts as the origin's.
+/// Converts an error response. Unknown error kinds are treated as origin errors.
 pub(super) fn parse_error(failed: proto::Failed) -> Error {
     let kind = ErrorKind::from_slug(&failed.slug).unwrap_or(ErrorKind::Origin);
     let error = Error::new(kind, failed.message);
@@ -255,7 +257,7 @@ pub(super) fn not_owner(members: &Members, to: Option<Arc<str>>) -> Outcome {
     Outcome::NotOwner(proto::NotOwner { members: members.collect(), to })
 }
 
-/// The members as the other node sees them, and who may answer.
+/// Converts a `NotOwner` response, which carries the peer's view and an optional redirect.
 pub(super) fn parse_not_owner(not_owner: proto::NotOwner) -> Result<PeerResponse, Error> {
     let members = not_owner.members.into_iter().map(|member| Member {
         state: match member.state() {

@@ -1,4 +1,4 @@
-//! Makes connections to other nodes.
+//! Opens connections to peers.
 
 use std::{
     sync::Arc,
@@ -23,18 +23,18 @@ use super::{
     serve::EXCHANGE_PATH,
 };
 
-/// An open exchange. Dropped, it closes the connection, whatever state that is in.
+/// A connection with an open exchange. Dropping it closes the connection immediately.
 pub(super) struct PeerConnection {
     pub(super) frames: Streaming<RawFrame>,
     _tasks: ConnectionTasks,
 }
 
 impl PeerConnection {
-    /// Hears who the other is, which should be `member`. Comes before all else.
+    /// Receives the peer's handshake and checks that the peer is `member`. Must be called before reading other frames.
     ///
     /// # Errors
     ///
-    /// Why it can't be talked to, in one sentence.
+    /// Returns the reason why the handshake failed.
     pub(super) async fn receive_hello(&mut self, standing: &NodeIdentity, member: &Member) -> Result<(), String> {
         let first = self.frames.message().await.and_then(|first| first.map(RawFrame::decode).transpose());
         let first = first.map_err(|status| format!("it refused: {}", status.message()))?;
@@ -44,23 +44,23 @@ impl PeerConnection {
     }
 }
 
-/// Connects to a member, says and hears hello, and goes.
+/// Connects to a member, exchanges handshakes and disconnects.
 ///
 /// # Errors
 ///
-/// What happened, in one sentence.
+/// Returns the reason why the connection or the handshake failed.
 pub(super) async fn handshake(member: &Member, uri: &Uri, standing: &NodeIdentity) -> Result<(), String> {
-    // The exchange must not end before the other has said something.
+    // Keep the request stream open until the peer has replied.
     let hello = convert::hello_frame(standing).encode_to_vec().into();
     let hello = stream::once(ready(hello)).chain(stream::pending());
     dial(&member.address, uri, hello).await?.receive_hello(standing, member).await
 }
 
-/// Connects to `address` and opens an exchange that sends the frames of `outgoing`, each written already.
+/// Connects to `address` and opens an exchange that sends the encoded frames from `outgoing`.
 ///
 /// # Errors
 ///
-/// What happened, in one sentence.
+/// Returns the reason why the exchange could not be opened.
 pub(super) async fn dial<S>(address: &str, uri: &Uri, outgoing: S) -> Result<PeerConnection, String>
 where
     S: stream::Stream<Item = Bytes> + Send + 'static,
@@ -86,13 +86,13 @@ where
     Ok(PeerConnection { frames: response.into_inner(), _tasks: tasks })
 }
 
-/// The tasks of a connection.
+/// The background tasks of a connection, aborted on drop.
 #[derive(Default)]
 struct ConnectionTasks(Arc<Mutex<JoinSet<()>>>);
 
 impl Drop for ConnectionTasks {
     fn drop(&mut self) {
-        // They hold the set themselves, through their executor.
+        // The tasks keep the set alive through their executor, so they must be aborted explicitly.
         self.0.lock().abort_all();
     }
 }
@@ -111,7 +111,7 @@ where
     }
 }
 
-/// The connection, as tonic's client takes it.
+/// Adapts a hyper connection to the `Service` trait that tonic's client requires.
 struct Http2Service(http2::SendRequest<Body>);
 
 impl Service<Request<Body>> for Http2Service {

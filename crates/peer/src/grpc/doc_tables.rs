@@ -1,5 +1,5 @@
-//! The tables of `docs/grpc.md`, from what the code itself uses. Each stands below a line such as `<!-- errors -->`; the rest of
-//! the page is written there.
+//! Generates the tables in `docs/grpc.md` from the code. Each table follows a marker such as `<!-- errors -->`. The
+//! rest of the page is edited directly.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -8,7 +8,7 @@ use tonic::Code;
 
 use super::{limits, status};
 
-/// The page with its tables as they should be.
+/// Returns the page with its tables regenerated.
 fn with_tables(page: &str) -> String {
     let mut text = String::new();
     let mut lines = page.lines().peekable();
@@ -37,7 +37,7 @@ fn write_errors_table(text: &mut String) {
     write_table(text, ["code", "kind"], kinds.into_iter().map(|(code, kind)| [format_code(code), format!("`{kind}`")]));
 }
 
-/// As gRPC's documents write it.
+/// Formats a status code as the gRPC documentation does, in upper snake case with its number.
 fn format_code(code: Code) -> String {
     let mut name = String::new();
     for letter in format!("{code:?}").chars() {
@@ -86,7 +86,7 @@ fn write_table<const N: usize>(text: &mut String, headings: [&str; N], rows: imp
     }
 }
 
-/// `cargo xtask docs` writes them anew.
+/// Run `cargo xtask docs` to regenerate the tables.
 #[test]
 fn committed_docs_tables_are_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/grpc.md");

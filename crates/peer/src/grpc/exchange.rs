@@ -1,8 +1,8 @@
-//! [`Exchange`]: one asker's questions, and the answers to them.
+//! The responding side of the peer protocol.
 //!
-//! It is the body that HTTP/2 draws the answers' frames from, and reads the questions when it is drawn from: whoever
-//! does not read the answers is not read from either. What the node can answer at once goes back in the same turn; what it
-//! has to load is a task of its own.
+//! An [`Exchange`] is the HTTP/2 response body, and it reads requests only while it is being polled. This provides
+//! backpressure: if a peer stops reading responses, the node stops reading its requests. Requests that can be served
+//! immediately are answered in the same poll. Requests that must wait run in separate tasks.
 
 use std::{
     collections::VecDeque,
@@ -42,51 +42,51 @@ use super::{
     wire::{self, GetFrame},
 };
 
-/// How many groups' names are kept, so that not every frame makes them anew. Most askers ask for a few.
+/// The number of group names cached to avoid allocating them for every frame. Most peers use only a few groups.
 const CACHED_GROUP_NAMES_MAX: usize = 16;
 
-/// Up to this length, in bytes, a key is copied out of its frame. Longer ones share its memory until they are answered.
+/// Keys up to this many bytes are copied out of their frame. Longer keys share the frame's buffer.
 const COPIED_KEY_LEN_MAX: usize = 39;
 
-/// The answers to one asker.
+/// Reads the requests of one peer connection and produces the stream of responses.
 pub(super) struct Exchange {
     service: Arc<dyn PeerService>,
     standing: Arc<NodeIdentity>,
-    /// The name and the incarnation of who asks.
+    /// The peer's name and incarnation.
     requester: (Arc<str>, u32),
     frames: Streaming<RawFrame>,
-    /// A frame of a view that this node looks for, and when it came. What comes after it waits as well.
+    /// A frame with an unknown view, its arrival time, and the membership refresh that it waits for. Later frames wait
+    /// behind it.
     blocked_frame: Option<(Frame, Instant, BoxFuture<'static, ()>)>,
-    /// The hello, and later the end of a frame.
+    /// Bytes to send before the next frame: first the handshake, later the tail of the previous frame.
     tail: Bytes,
     group_names: Vec<Arc<str>>,
     tasks: JoinSet<TaskOutput>,
     task_budget: ResponseBudget,
     partial: PartialWrites,
     responses: ResponseBuffer,
-    /// Questions for whose answers there was no room, and the lengths of the values. The values are let go of: those that are kept are
-    /// bounded, and a frame may ask for a thousand. The node is asked again when there is room.
+    /// Gets whose responses did not fit in the buffer, with the size of each value. The values are dropped to bound
+    /// memory, because one frame can request a thousand of them. The gets run again when there is space.
     postponed: VecDeque<(IncomingGet, usize)>,
-    /// This node goes: what was asked is answered, and nothing more is read.
+    /// Completes when the node shuts down. The exchange then stops reading and finishes the pending requests.
     shutdown: BoxFuture<'static, ()>,
     is_shutting_down: bool,
     is_finished: bool,
     _stream: StreamGuard,
 }
 
-/// What a task brings.
+/// The output of a task that handled one request.
 struct TaskOutput {
     id: u64,
-    /// `None`: nobody waits for it any more.
+    /// `None` if the request timed out, so the peer no longer expects a response.
     result: Option<RequestResult>,
 }
 
 enum RequestResult {
     Get(Result<PeerResponse, Error>, IncomingGet, ResponseReservation),
-    /// An answer whose value has so many bytes was let go of.
+    /// The response did not fit in the budget and was dropped. Holds the size of its value.
     OverBudget(IncomingGet, usize),
     Write(Result<Option<Version>, Error>),
-    /// To what was said about slots.
     SlotCall(Result<(Outcome, ResponseReservation), Error>),
 }
 
@@ -119,8 +119,8 @@ impl Exchange {
         }
     }
 
-    /// Takes a frame, unless its sender's view is to be looked for first (rule W1). What it says about slots does not wait for
-    /// that.
+    /// Handles an incoming frame. If the sender's view is unknown, the frame waits for a membership refresh (W1), but
+    /// its slot requests run immediately.
     fn receive_frame(&mut self, frame: RawFrame) -> Result<(), Status> {
         if let Some(incoming) = self.decode_gets(&frame.message)? {
             self.handle_gets(incoming);
@@ -148,7 +148,7 @@ impl Exchange {
         Ok(())
     }
 
-    /// Reads a frame of plain questions that can be judged. `None`: it is another one.
+    /// Fast path for a frame that contains only valid gets and has a known view. Returns `None` for any other frame.
     fn decode_gets(&mut self, message: &Bytes) -> Result<Option<GetBatch>, Status> {
         let Some(requests) = GetFrame::parse(message) else { return Ok(None) };
         let is_view_known = convert::check_frame_header(&self.standing, requests.clock, requests.view);
@@ -173,7 +173,7 @@ impl Exchange {
         Ok(read.map(|()| incoming))
     }
 
-    /// Takes one frame's questions together.
+    /// Handles the requests and chunks of a decoded frame. Its gets are looked up as one batch.
     fn handle_frame(&mut self, frame: Frame, now: Instant) -> Result<(), Status> {
         let groups =
             frame.groups.iter().map(|name| self.intern_group_name(name)).collect::<Result<Vec<Arc<str>>, Status>>()?;
@@ -185,7 +185,7 @@ impl Exchange {
         for chunk in frame.chunks {
             self.handle_chunk(&chunk)?;
         }
-        // After the requests: a write may lose its caller while the frame that announces it is put together.
+        // Handle cancellations last, because a write can be announced and cancelled in the same frame.
         frame.given_up.into_iter().for_each(|id| self.partial.cancel(id));
         Ok(())
     }
@@ -205,7 +205,7 @@ impl Exchange {
         Ok(name)
     }
 
-    /// Does what is asked, but for the questions of the frame: those are answered together.
+    /// Handles one request. Gets are only added to the batch, which the caller runs afterwards.
     fn handle_request(
         &mut self,
         request: Request,
@@ -241,7 +241,7 @@ impl Exchange {
         let Some(group) = group else {
             return Err(protocol_error("a request is of a group that its frame does not name"));
         };
-        // A write waits, and must not keep the whole frame that it came in.
+        // Copy the key of a write, so that a slow write does not keep the whole frame in memory.
         let key = match op {
             Op::Get(_) => Key::new(key),
             _ => Key::copy_from(&key),
@@ -284,13 +284,13 @@ impl Exchange {
                 let op = WriteOp::Invalidate { ends_guard: invalidate.ends_guard };
                 self.start_write(id, write(key, op, Condition::Always));
             }
-            // All others were answered above.
+            // All other operations were handled above.
             _ => self.reject(id, ErrorKind::Invalid, "this node does not know what to do with the operation"),
         }
         Ok(())
     }
 
-    /// Answers a frame's questions: at once, as far as that can be.
+    /// Runs a batch of gets, queueing the responses that are available immediately and spawning tasks for the rest.
     fn handle_gets(&mut self, GetBatch { requests, incoming: retained }: GetBatch) {
         if requests.is_empty() {
             return;
@@ -304,7 +304,7 @@ impl Exchange {
         }
     }
 
-    /// Waits for an answer in a task of its own, for which room may have been taken before.
+    /// Spawns a task that waits for the result of a get. Uses the given reservation if it is large enough.
     fn spawn_get(
         &mut self,
         mut incoming: IncomingGet,
@@ -315,7 +315,7 @@ impl Exchange {
             return;
         }
         let budget = self.task_budget.clone();
-        // What waits must not keep the whole frame that the key came in.
+        // Copy the key so that the task does not keep the whole frame in memory.
         incoming.request.key = incoming.request.key.detached();
         self.tasks.spawn(async move {
             let (id, deadline) = (incoming.id, incoming.request.deadline);
@@ -334,10 +334,11 @@ impl Exchange {
         });
     }
 
-    /// Asks again for answers that found no room, until one has come. `false`: there is still too little room for the first of them.
+    /// Retries postponed gets until one completes immediately. Returns `false` if the oldest one still does not fit in
+    /// the response buffer.
     fn retry_postponed(&mut self) -> bool {
         while let Some((incoming, len)) = self.postponed.front() {
-            // The asker has given it up.
+            // The requester has already timed out.
             if incoming.request.deadline <= Instant::now() {
                 self.postponed.pop_front();
                 continue;
@@ -345,7 +346,8 @@ impl Exchange {
             if !self.responses.has_room(*len) {
                 return false;
             }
-            // It may have to be loaded once more, and must not be let go of again then. Tasks that hold room wake this when they end.
+            // Reserve first, so that a value that has to be reloaded is not dropped again. If the budget is exhausted,
+            // the tasks that hold it wake the exchange when they finish.
             let Some(reservation) = self.task_budget.try_reserve(*len) else { return true };
             let Some((incoming, _)) = self.postponed.pop_front() else { return true };
             match self.service.clone().serve_batch(vec![incoming.request.clone()]).pop() {
@@ -383,7 +385,7 @@ impl Exchange {
         Ok(())
     }
 
-    /// Takes a piece of a value that is written.
+    /// Adds a chunk to its put, and starts the write once the value is complete.
     fn handle_chunk(&mut self, chunk: &Chunk) -> Result<(), Status> {
         if let Some(write) = self.partial.add(chunk.id, &chunk.data).map_err(protocol_error)? {
             self.start_write(chunk.id, write);
@@ -397,7 +399,7 @@ impl Exchange {
         }
         let (service, deadline) = (self.service.clone(), write.deadline);
         let mut writing = Box::pin(async move { service.write(write).await });
-        // Most writes wait for nothing, and are spared a task and a timer.
+        // Most writes complete without waiting, so poll once before paying for a task and a timer.
         if let Some(written) = writing.as_mut().now_or_never() {
             return self.complete_request(TaskOutput { id, result: Some(RequestResult::Write(written)) });
         }
@@ -456,7 +458,7 @@ impl Exchange {
 
     fn postpone(&mut self, mut incoming: IncomingGet, len: usize) {
         if self.admit_task(incoming.id) {
-            // It must not keep the whole frame that it came in.
+            // Copy the key so that the queue does not keep the whole frame in memory.
             incoming.request.key = incoming.request.key.detached();
             self.postponed.push_back((incoming, len));
         }
@@ -474,7 +476,7 @@ impl Exchange {
         self.respond(id, convert::encode_error(&overloaded()));
     }
 
-    /// Reads what has come: one frame, and others as far as there is room for the answers.
+    /// Reads one incoming frame, and further frames while the response buffer has space.
     fn read_frames(&mut self, cx: &mut Context<'_>) -> Result<ReadProgress, Status> {
         for number in 0..limits::FRAMES_PER_POLL_MAX {
             if self.is_shutting_down || number > 0 && self.is_backlogged() {
@@ -498,12 +500,12 @@ impl Exchange {
         Ok(ReadProgress::Paused)
     }
 
-    /// Whether so much waits to be sent that nothing more is read.
+    /// Returns whether so many responses are queued that reading should pause.
     fn is_backlogged(&self) -> bool {
         self.responses.count() >= limits::READY_COUNT || self.responses.len() >= limits::READY_LEN
     }
 
-    /// Takes up the answers that tasks have brought, as far as there is room for them.
+    /// Moves the results of finished tasks into the response buffer while it has space.
     fn collect_finished_tasks(&mut self, cx: &mut Context<'_>) {
         while self.responses.len() < limits::READY_LEN
             && let Poll::Ready(Some(completion)) = self.tasks.poll_join_next(cx)
@@ -515,15 +517,15 @@ impl Exchange {
         }
     }
 
-    /// The next piece of what is sent. `None`: nothing more is.
+    /// Returns the next bytes to send, or `None` when the exchange has ended.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         if !self.tail.is_empty() {
             return Poll::Ready(Some(Ok(mem::take(&mut self.tail))));
         }
         self.is_shutting_down = self.is_shutting_down || self.shutdown.as_mut().poll(cx).is_ready();
         let mut read = Ok(ReadProgress::Paused);
-        // Whenever there is room, all have a turn: answers that tasks have brought, one that was postponed, and what is asked next.
-        // Else those for which there always is something would keep the others waiting.
+        // Give finished tasks, postponed gets and new requests a share of every poll, so that a busy source cannot
+        // starve the others.
         if !self.is_backlogged() {
             self.collect_finished_tasks(cx);
             if self.retry_postponed() {
@@ -538,7 +540,7 @@ impl Exchange {
                 return Poll::Ready(Some(Err(status)));
             }
         }
-        // Once more, as there may be new tasks, which wake only who has asked for them.
+        // Poll again so that newly spawned tasks register the waker.
         self.collect_finished_tasks(cx);
         if let Some((frame, tail)) = self.responses.next_frame(&self.standing) {
             self.tail = tail;
@@ -549,11 +551,11 @@ impl Exchange {
     }
 }
 
-/// How much of what has come was read.
+/// The reason why the exchange stopped reading frames.
 enum ReadProgress {
     CaughtUp,
     Paused,
-    /// And no more comes.
+    /// The peer closed the request stream.
     Closed,
 }
 
@@ -561,7 +563,7 @@ impl HttpBody for Exchange {
     type Data = Bytes;
     type Error = Status;
 
-    /// gRPC tells how a call ended behind its answers.
+    /// Yields the response frames, followed by the gRPC status in the trailers.
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Piece<Bytes>, Status>>> {
         let this = self.get_mut();
         if this.is_finished {
@@ -579,12 +581,12 @@ impl HttpBody for Exchange {
     }
 }
 
-/// When a request ends that has so much time left.
+/// Converts a request's remaining time to a deadline, capped at [`limits::DEADLINE_MAX`].
 fn deadline(now: Instant, left_ms: u64) -> Instant {
     now + Duration::from_millis(left_ms).min(limits::DEADLINE_MAX)
 }
 
-/// What an answer keeps in memory that others don't.
+/// Returns the variable part of a response's memory use: the value and its media type.
 fn response_len(response: &PeerResponse) -> usize {
     match response {
         PeerResponse::Found { value: Some(value), .. } => value.len() + value.content_type().map_or(0, str::len),

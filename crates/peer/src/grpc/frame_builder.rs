@@ -1,4 +1,4 @@
-//! [`FrameBuilder`]: the requests of the frame that is put together.
+//! Encodes outgoing requests into a frame.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -14,24 +14,24 @@ use super::{
     wire,
 };
 
-/// The requests of a frame, as they are sent. What does not fit follows in chunks.
+/// A request frame under construction. Large values are set aside to be sent in chunks.
 #[derive(Default)]
 pub(super) struct FrameBuilder {
     groups: GroupNames,
     message: BytesMut,
     count: usize,
-    /// Values too long for a frame, each with its request's id.
+    /// Values to send in chunks, each with the ID of its request.
     pub(super) large_values: Vec<(u64, Bytes)>,
     now: Option<Instant>,
 }
 
 impl FrameBuilder {
-    /// Writes into `buffer`, which is empty.
+    /// Creates a builder that encodes into `buffer`, which must be empty.
     pub(super) fn new(buffer: BytesMut) -> Self {
         Self { message: buffer, ..Self::default() }
     }
 
-    /// What it writes into, if it was not used.
+    /// Returns the buffer of an unused builder for reuse.
     pub(super) fn into_buffer(self) -> BytesMut {
         self.message
     }
@@ -44,7 +44,7 @@ impl FrameBuilder {
         self.count == 0
     }
 
-    /// Whether it takes nothing more.
+    /// Returns whether the frame has reached its size or request limit.
     pub(super) fn is_full(&self) -> bool {
         self.message.len() + self.groups.len >= limits::FRAME_LEN || self.count >= limits::FRAME_COUNT_MAX
     }
@@ -110,7 +110,7 @@ impl FrameBuilder {
         wire::write_request(&mut self.message, &request);
     }
 
-    /// Counts a request. Says which of the frame's groups it is of, and how many milliseconds it has left.
+    /// Counts a new request. Returns its group index and the milliseconds until its deadline.
     fn begin_request(&mut self, group: Option<&Arc<str>>, deadline: Instant) -> (u32, u64) {
         let now = *self.now.get_or_insert_with(Instant::now);
         self.count += 1;
@@ -118,18 +118,18 @@ impl FrameBuilder {
         (group, convert::millis(deadline.saturating_duration_since(now)))
     }
 
-    /// The whole frame, with what else is in it.
+    /// Appends the fields of `frame` to the encoded requests and returns the complete message.
     pub(super) fn into_message(self, mut frame: Frame) -> BytesMut {
         frame.groups = self.groups.names.iter().map(|group| group.to_string()).collect();
         let mut message = self.message;
         message.reserve(frame.encoded_len());
-        // The order of fields is of no account.
+        // Protobuf allows fields in any order.
         frame.encode_raw(&mut message);
         message
     }
 }
 
-/// How many bytes of a frame a write takes, but for numbers: all that has a length of its own, and travels with its request.
+/// Returns the total size of a write's variable-length fields, excluding a value that is sent in chunks.
 pub(super) fn write_len(write: &PeerWrite) -> usize {
     let value_len = match &write.op {
         WriteOp::Put { value, .. } => {
@@ -141,20 +141,20 @@ pub(super) fn write_len(write: &PeerWrite) -> usize {
     value_len + write.key.as_bytes().len() + write.idempotency_key.as_ref().map_or(0, |key| key.len())
 }
 
-/// The names of the groups that a frame's requests are of. Most frames name one; some have requests of a thousand.
+/// The group names used by a frame's requests. Usually there is one, but there can be a thousand.
 #[derive(Default)]
 struct GroupNames {
     names: Vec<Arc<str>>,
-    /// How many bytes they take.
+    /// The encoded size of the names, in bytes.
     len: usize,
-    /// The place of the last request's group.
+    /// The index of the most recently used name.
     last: u32,
-    /// Where each name stands, once there are several.
+    /// Maps names to indexes. Stays empty while all requests use the same name.
     indexes: HashMap<Arc<str>, u32>,
 }
 
 impl GroupNames {
-    /// The place of a group's name, which is added if it is new.
+    /// Returns the index of a group name, adding the name if it is new.
     fn index_of(&mut self, group: &Arc<str>) -> u32 {
         match self.names.get(self.last as usize) {
             Some(last) if Arc::ptr_eq(last, group) => return self.last,
@@ -174,7 +174,7 @@ impl GroupNames {
     }
 
     fn add(&mut self, group: &Arc<str>) {
-        // With the field's number, and a length of one byte or two.
+        // Allow one byte for the field tag and up to two for the length.
         self.len += group.len() + 3;
         self.names.push(group.clone());
     }
@@ -189,7 +189,7 @@ mod tests {
         let mut names = GroupNames::default();
         for round in 0..3 {
             for number in 0..1_000_u32 {
-                // Not the same allocation each time.
+                // Use a new allocation each time, to bypass the pointer comparison.
                 let group: Arc<str> = format!("group {number}").into();
                 assert_eq!(names.index_of(&group), number, "round {round}");
                 assert_eq!(names.index_of(&group), number);

@@ -1,4 +1,4 @@
-//! [`GetBatch`]: the questions of a frame, and [`IncomingGet`], which each of them is until it is answered.
+//! Collects the get requests of an incoming frame so that the node can look them up together.
 
 use std::sync::Arc;
 
@@ -7,18 +7,19 @@ use tokio::time::Instant;
 
 use super::{convert, proto::Get};
 
-/// The questions of a frame.
+/// The get requests received in one frame.
 #[derive(Default)]
 pub(super) struct GetBatch {
     pub(super) requests: Vec<ReceivedGet>,
-    /// What is known of each of them here, in the same order.
+    /// The state needed to respond to each request, in the same order.
     pub(super) incoming: Vec<IncomingGet>,
 }
 
-/// A question, and where its answer goes. It is put to the node again if there is no room for the first answer.
+/// A get from a peer that is waiting for its response. The request is retained so that it can be run again if the
+/// response does not fit in the send buffer.
 pub(super) struct IncomingGet {
     pub(super) id: u64,
-    /// The longest value that the asker takes.
+    /// The largest value that the requester accepts, in bytes.
     pub(super) value_len_max: usize,
     pub(super) request: ReceivedGet,
 }
@@ -28,7 +29,7 @@ impl GetBatch {
         Self { requests: Vec::with_capacity(count), incoming: Vec::with_capacity(count) }
     }
 
-    /// `None`: this node does not know what it is asked as.
+    /// Adds a get to the batch. Returns `None` if its role is unknown or lacks the required term.
     pub(super) fn add(
         &mut self,
         id: u64,

@@ -1,4 +1,4 @@
-//! `grpc.health.v1`: whether the node is ready to serve, for load balancers and orchestrators.
+//! The `grpc.health.v1` service, which reports readiness to load balancers and orchestrators.
 
 use std::sync::Arc;
 
@@ -14,19 +14,19 @@ use tonic_health::pb::{
 
 use super::limits;
 
-/// Says whether the node is ready to serve.
+/// A callback that returns whether the node is ready to serve.
 pub(super) type ReadinessCheck = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// What can be asked after: the node as a whole, and its services, which are ready when it is.
+/// The service names that clients can check. The empty name means the whole node. All report the node's readiness.
 const SERVICES: [&str; 4] = ["", "larder.v1.Cache", "larder.v1.Lock", "larder.peer.v1.Peer"];
 
 pub(super) struct HealthService {
     pub(super) is_ready: ReadinessCheck,
-    /// Whether the node goes.
+    /// Becomes `true` when the node starts to shut down.
     pub(super) shutting_down: watch::Receiver<bool>,
 }
 
-/// What a watcher is told from.
+/// The state of one `Watch` stream.
 struct HealthWatcher {
     is_ready: ReadinessCheck,
     shutting_down: watch::Receiver<bool>,
@@ -42,7 +42,7 @@ impl HealthWatcher {
         }
     }
 
-    /// The next status that is another than the last one; `None` when the node goes and that was told.
+    /// Waits for the status to change. Returns `None` once shutdown has been reported.
     async fn next(&mut self) -> Option<ServingStatus> {
         loop {
             let (status, is_shutting_down) = (self.status(), *self.shutting_down.borrow());
@@ -54,7 +54,7 @@ impl HealthWatcher {
             }
             tokio::select! {
                 () = sleep(limits::WATCH_EVERY) => {}
-                // The listener that it is told by is there for as long as its connections are.
+                // The sender belongs to the listener, which outlives its connections.
                 _ = self.shutting_down.changed() => {}
             }
         }
@@ -81,7 +81,8 @@ impl Health for HealthService {
 
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
-    /// A service that is not there might come to be, says the protocol; here, none does.
+    /// The protocol keeps the stream open for an unknown service in case it is registered later, although that never
+    /// happens here.
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let is_known = SERVICES.contains(&request.get_ref().service.as_str());
         let watcher = HealthWatcher {

@@ -1,6 +1,6 @@
-//! [`Inbox`]: where callers leave their questions for a lane.
+//! The queue through which callers submit gets to a lane.
 //!
-//! Its lock is held for a moment at a time, whatever the lane's task has to do.
+//! It has its own lock, which is held only briefly, so callers are not blocked by the lane's task.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -12,18 +12,18 @@ use tokio::time::Instant;
 
 use super::{limits, pending::overloaded};
 
-/// Where callers leave their questions, and what they have to know for that.
+/// Newly submitted gets, and the lane state needed to admit a request.
 pub(super) struct Inbox {
-    /// Questions, each with its deadline.
+    /// The submitted gets and their deadlines.
     pub(super) gets: Vec<(Box<dyn Requester>, Instant)>,
     pub(super) phase: LanePhase,
-    /// Of who draws frames, while there is nothing to send.
+    /// Wakes the outgoing frame stream. Set while the stream has nothing to send.
     pub(super) send_waker: Option<Waker>,
-    /// When the sweeper looks next.
+    /// When the lane next checks for expired requests.
     pub(super) next_sweep: Instant,
 }
 
-/// What is to be woken for a request that was taken, once no lock is held.
+/// The wake-ups that an admitted request requires. The caller performs them after releasing its locks.
 pub(super) struct Wakeups {
     pub(super) spawn_task: bool,
     pub(super) rearm_sweeper: bool,
@@ -31,7 +31,7 @@ pub(super) struct Wakeups {
 }
 
 impl Inbox {
-    /// Whether a request may come in, of which the lane has `load` others.
+    /// Admits a request and increments `load`. Fails if the lane is closed, backing off or full.
     pub(super) fn admit(&mut self, deadline: Instant, load: &AtomicUsize) -> Result<Wakeups, PeerError> {
         match &self.phase {
             LanePhase::Closed => return Err(PeerError::not_sent("the link is closed")),
@@ -57,18 +57,18 @@ impl Inbox {
     }
 }
 
-/// How the lane's connection is.
+/// The state of a lane's connection.
 pub(super) enum LanePhase {
-    /// There is no connection, and none was needed.
+    /// Not connected. The next request opens a connection.
     Idle,
-    /// No connection can be made, and none is tried until then.
+    /// The connection failed. Requests are rejected until the backoff ends.
     Down {
         until: Instant,
         reason: String,
     },
     Connecting,
     Up,
-    /// The link is gone.
+    /// The link was dropped.
     Closed,
 }
 

@@ -1,12 +1,12 @@
-//! [`Lane`]: one connection of a link, the requests on it, and the task that looks after both.
+//! One connection to a peer, with its pending requests and its background task.
 //!
-//! Callers put questions into the [`Inbox`] and go. [`FrameStream`] is what HTTP/2 draws frames from: each takes what has come.
-//! The lane's task connects, hands out the answers, ends what is past its deadline and notices when the other node falls
-//! silent. There is no task, timer or channel for each request.
+//! Callers push gets into the [`Inbox`]. HTTP/2 polls [`FrameStream`], which batches the queued requests into a frame.
+//! The lane's task connects, dispatches responses, expires requests and detects an unresponsive peer. A get needs no
+//! task, timer or channel of its own.
 //!
-//! The inbox has a lock of its own, because the [`LaneTable`]'s is held while the questions of a frame leave, which takes each a lock of
-//! the caller's. **Lock order: table, then inbox. Nobody is told of anything under either**: what an asker holds may be the
-//! link itself.
+//! The inbox has a separate lock because the table stays locked while a frame is built, which takes one of the
+//! requester's locks for each get. **Lock order: table, then inbox. Never complete or drop a request under either
+//! lock**, because its requester may hold the last reference to the link.
 
 use std::{
     collections::hash_map::DefaultHasher,
@@ -45,46 +45,46 @@ use super::{
     wire::ResponseFrame,
 };
 
-/// How many requests leave while others wait for the lane's table.
+/// The number of requests encoded before the table lock is offered to other threads.
 const SEND_BATCH_LEN: usize = 64;
 
-/// How many answers are read and handed out together: they and their requests fit into the processor's nearest cache.
+/// The number of responses decoded and dispatched together. Sized so that they and their requests fit in the L1 cache.
 const READ_BATCH_LEN: usize = 32;
 
-/// One connection of a link and what belongs to it.
+/// One connection of a link, and the requests pending on it.
 pub(super) struct Lane {
-    /// Whom it leads to.
+    /// The peer that the lane connects to.
     member: Member,
     uri: Uri,
     standing: Arc<NodeIdentity>,
-    /// How many requests frames carry, of all of the link.
+    /// A histogram of requests per frame, shared by all lanes of the link.
     batch_sizes: Arc<Sizes>,
     table: Mutex<LaneTable>,
     inbox: Mutex<Inbox>,
-    /// The sweeper must wake earlier than it meant to.
+    /// Notified when the sweeper must run earlier than scheduled.
     rearm: Notify,
     closing: Notify,
-    /// How many requests it has: at most [`limits::PENDING_MAX`], and a ping.
+    /// The number of pending requests: at most [`limits::PENDING_MAX`], plus one ping.
     load: AtomicUsize,
-    /// Whether it is left alone after a failure.
+    /// Whether the lane is backing off after a failure.
     is_down: AtomicBool,
 }
 
-/// The requests that are known to the lane's tasks.
+/// The state shared by the lane's task and its outgoing frame stream.
 struct LaneTable {
     pending: PendingRequests,
-    /// What was in the inbox, on its way into `pending`. Kept for its memory.
+    /// A scratch buffer for moving gets from the inbox to `pending`, reused to avoid allocations.
     arrived: Vec<(Box<dyn Requester>, Instant)>,
     chunks: chunks::ChunkSender,
-    /// Counts the connections: what belongs to an earlier one has no say any more.
+    /// Incremented whenever the connection changes, so that the frame stream of an old connection stops.
     generation: u64,
-    /// Failures in a row.
+    /// The number of consecutive connection failures.
     failures: u32,
     rng: fastrand::Rng,
 }
 
 impl LaneTable {
-    /// Puts some requests into a frame. Whether more may go.
+    /// Adds up to [`SEND_BATCH_LEN`] requests to the frame. Returns whether the caller should try to add more.
     fn send_batch(&mut self, requests: &mut FrameBuilder, abandoned: &mut Vec<PendingRequest>, now: Now) -> bool {
         let Self { pending, chunks, .. } = self;
         for _ in 0..SEND_BATCH_LEN {
@@ -103,7 +103,7 @@ impl LaneTable {
         true
     }
 
-    /// Takes over what has come.
+    /// Moves all gets from the inbox to `pending`, releasing the inbox lock first.
     fn drain_inbox(&mut self, mut inbox: MutexGuard<'_, Inbox>) {
         std::mem::swap(&mut inbox.gets, &mut self.arrived);
         drop(inbox);
@@ -115,9 +115,9 @@ impl LaneTable {
 
 /// How a connection ended.
 enum Disconnect {
-    /// It could not be made, or the other node fell silent.
+    /// The connection could not be established, or the peer stopped responding.
     Failed(LinkFailure),
-    /// It broke; whether anything was ever heard on it.
+    /// An established connection broke. The flag records whether any frame arrived after the handshake.
     Broken { cause: LinkFailure, has_received: bool },
 }
 
@@ -157,12 +157,12 @@ impl Lane {
         })
     }
 
-    /// How much it has to do; all there is if it can do nothing.
+    /// Returns the number of pending requests, or `usize::MAX` if the lane is down.
     pub(super) fn load(&self) -> usize {
         if self.is_down.load(Ordering::Relaxed) { usize::MAX } else { self.load.load(Ordering::Relaxed) }
     }
 
-    /// Takes a question. Its asker is told if that can't be.
+    /// Queues a get. If the lane rejects it, the requester receives the error immediately.
     pub(super) fn push_get(self: &Arc<Self>, requester: Box<dyn Requester>) {
         let deadline = requester.request().deadline;
         let mut inbox = self.inbox.lock();
@@ -179,13 +179,14 @@ impl Lane {
         }
     }
 
-    /// Queues any other request. `None`: it is settled already.
+    /// Queues a request other than a get and returns its ID. If the lane rejects it, fails the request and returns
+    /// `None`.
     pub(super) fn push(self: &Arc<Self>, request: RequestKind, deadline: Instant) -> Option<u64> {
         let mut table = self.table.lock();
         let mut inbox = self.inbox.lock();
         match inbox.admit(deadline, &self.load) {
             Ok(wakeups) => {
-                // What came before it leaves before it.
+                // Queue the earlier gets first to preserve the order of requests.
                 table.drain_inbox(inbox);
                 let id = table.pending.push(request, deadline);
                 drop(table);
@@ -211,7 +212,7 @@ impl Lane {
         }
     }
 
-    /// Forgets a request: who waited for it has gone.
+    /// Removes a request whose caller has stopped waiting.
     pub(super) fn cancel(&self, id: u64) {
         let removed = self.table.lock().pending.remove(id);
         if let Some((_request, should_resume)) = removed {
@@ -225,7 +226,7 @@ impl Lane {
         self.fail_all(LanePhase::Closed, &LinkFailure::new("the link is closed"));
     }
 
-    /// Has the next frame drawn, if that had to wait.
+    /// Wakes the outgoing frame stream if the condition is true.
     fn resume_sending_if(&self, should_resume: bool) {
         let outgoing = if should_resume { self.inbox.lock().send_waker.take() } else { None };
         if let Some(outgoing) = outgoing {
@@ -233,7 +234,8 @@ impl Lane {
         }
     }
 
-    /// Lets those go who don't wait any more. What they hold may need this lane's lock.
+    /// Drops requests that have no waiters left. Call this without holding the lane's locks, because the destructors
+    /// may take them.
     fn drop_abandoned(&self, abandoned: Vec<PendingRequest>) {
         self.load.fetch_sub(abandoned.len(), Ordering::Relaxed);
         drop(abandoned);
@@ -250,7 +252,7 @@ impl Lane {
         }
     }
 
-    /// Answers all that waits, for this reason.
+    /// Moves the lane to `phase` and fails all pending requests.
     fn fail_all(&self, phase: LanePhase, cause: &LinkFailure) {
         let mut completed = Vec::new();
         let mut table = self.table.lock();
@@ -265,7 +267,7 @@ impl Lane {
         self.complete_all(completed);
     }
 
-    /// Connects, and does so again for as long as there is something to send.
+    /// Connects to the peer, and reconnects while there are requests to send.
     async fn stay_connected(self: &Arc<Self>) {
         loop {
             let disconnect = match timeout(limits::CONNECT_TIMEOUT, self.connect()).await {
@@ -293,7 +295,7 @@ impl Lane {
         Ok(connection)
     }
 
-    /// Lets requests out and hands answers over until the connection ends.
+    /// Enables sending and dispatches responses until the connection ends.
     async fn run_exchange(&self, mut connection: PeerConnection) -> Disconnect {
         self.is_down.store(false, Ordering::Relaxed);
         self.inbox.lock().phase = LanePhase::Up;
@@ -331,7 +333,7 @@ impl Lane {
         }
     }
 
-    /// Asks for a sign of life on the connection that there is.
+    /// Sends a liveness check on the current connection.
     fn ping(&self) {
         let deadline = Instant::now() + limits::TICK * limits::GIVE_UP_AFTER_TICKS;
         self.load.fetch_add(1, Ordering::Relaxed);
@@ -339,13 +341,13 @@ impl Lane {
         self.resume_sending_if(true);
     }
 
-    /// Hands out a frame's answers, a few at a time: `dispatched` counts them.
+    /// Dispatches the responses in a frame in small batches, and counts those dispatched since the last yield.
     async fn receive_frame(&self, frame: RawFrame, dispatched: &mut usize) -> Result<(), String> {
         let Some(mut responses) = ResponseFrame::parse(&frame.message) else {
             let frame = frame.decode().map_err(|status| format!("the connection broke: {}", status.message()))?;
             return self.receive_mixed_frame(frame, dispatched).await;
         };
-        // Answers are not judged by the answering node's view: their askers need not wait for a look at the membership.
+        // Responses are valid regardless of the peer's view, so they need not wait for a membership refresh.
         let _is_view_known = convert::check_frame_header(&self.standing, responses.clock, responses.view)
             .map_err(|error| error.to_string())?;
         let mut next = Vec::new();
@@ -357,7 +359,7 @@ impl Lane {
         Ok(())
     }
 
-    /// The same for a frame that carries more than answers.
+    /// Slow path for a frame that contains more than responses, such as chunks.
     async fn receive_mixed_frame(&self, mut frame: Frame, dispatched: &mut usize) -> Result<(), String> {
         let _is_view_known = convert::check_frame(&self.standing, &frame).map_err(|error| error.to_string())?;
         if frame.hello.is_some() || !frame.requests.is_empty() {
@@ -380,10 +382,12 @@ impl Lane {
         Ok(())
     }
 
-    /// How many of `count` answers to hand out next. After a part of the lane's requests, their callers run and ask again. Those
-    /// questions travel while the other callers get their answers, so that neither node waits for the other.
+    /// Returns how many of `count` responses to dispatch next.
+    ///
+    /// Yields after a fraction of the lane's requests, so that their callers can send new ones. The peer then works on
+    /// those while this node dispatches the rest, which keeps both nodes busy.
     async fn next_batch_len(&self, count: usize, dispatched: &mut usize) -> usize {
-        // The requests that were answered in this turn still count.
+        // Include the requests completed since the last yield.
         let batch_len = ((self.load.load(Ordering::Relaxed) + *dispatched) / limits::DISPATCH_BATCH_DIVISOR)
             .clamp(limits::DISPATCH_BATCH_MIN, limits::DISPATCH_BATCH_MAX);
         if *dispatched >= batch_len {
@@ -395,7 +399,7 @@ impl Lane {
         count
     }
 
-    /// Hands out answers. Their askers are looked up all at once, and told afterwards.
+    /// Matches responses to their requests under one lock acquisition, then completes the requests without the lock.
     fn dispatch(&self, responses: &mut [Answer]) -> Result<(), String> {
         let (mut requests, mut should_resume) = (Vec::with_capacity(responses.len()), false);
         let mut table = self.table.lock();
@@ -410,7 +414,7 @@ impl Lane {
         drop(table);
         self.resume_sending_if(should_resume);
         self.load.fetch_sub(requests.iter().flatten().count(), Ordering::Relaxed);
-        // Once for all of them.
+        // Read the clock once for the whole batch.
         let now = self.standing.now();
         for (request, response) in requests.into_iter().zip(responses) {
             if let Some(request) = request {
@@ -420,7 +424,7 @@ impl Lane {
         looked_up.map_err(str::to_owned)
     }
 
-    /// Whether another connection is to be made right away.
+    /// Requeues or fails the pending requests after a disconnect. Returns whether to reconnect immediately.
     fn handle_disconnect(&self, disconnect: Disconnect) -> bool {
         let mut completed = Vec::new();
         let mut table = self.table.lock();
@@ -430,7 +434,7 @@ impl Lane {
             Disconnect::Failed(cause) => cause,
             Disconnect::Broken { cause, has_received } => {
                 table.failures = if has_received { 0 } else { table.failures + 1 };
-                // A connection on which nothing was heard may be one of many. Those are paused between.
+                // Back off if connections keep breaking before they receive a frame.
                 if table.failures < 2 {
                     table.pending.requeue(&cause, &mut completed);
                     let mut inbox = self.inbox.lock();
@@ -453,7 +457,7 @@ impl Lane {
         false
     }
 
-    /// Ends requests whose deadline has passed, for ever.
+    /// Fails requests as their deadlines pass. Never returns.
     async fn sweep(&self) {
         loop {
             let next_sweep = self.inbox.lock().next_sweep;
@@ -465,7 +469,7 @@ impl Lane {
             let mut completed = Vec::new();
             let mut table = self.table.lock();
             let mut inbox = self.inbox.lock();
-            // Who comes from here on compares with this, and moves it.
+            // From here on, a new request with an earlier deadline moves the sweep forward.
             inbox.next_sweep = now + limits::SWEEP_EVERY_MAX;
             table.drain_inbox(inbox);
             let next = table.pending.expire(now, &mut completed);
@@ -485,7 +489,7 @@ fn back_off(failures: u32, rng: &mut fastrand::Rng) -> Duration {
     full.min(limits::BACK_OFF_MAX).mul_f64(0.5 + rng.f64() / 2.0)
 }
 
-/// A lane's task. If it is gone before its end, with its runtime or in a panic, it leaves nobody waiting.
+/// Fails all pending requests if the lane's task panics or is dropped with its runtime.
 struct LaneTaskGuard {
     lane: Arc<Lane>,
     has_ended: bool,
@@ -507,20 +511,20 @@ async fn run(mut guard: LaneTaskGuard) {
         () = lane.sweep() => {}
         () = lane.closing.notified() => {}
     }
-    // The lane knows already, and may have another task by now.
+    // The lane's state is already updated, and a new task may be running, so disarm the guard.
     guard.has_ended = true;
 }
 
-/// What a connection's frames are drawn from.
+/// The stream of encoded request frames that HTTP/2 polls for one connection.
 struct FrameStream {
     lane: Arc<Lane>,
     generation: u64,
     hello: Option<Bytes>,
-    /// What frames are written into, again and again.
+    /// The encoding buffer, reused across frames.
     buffer: BytesMut,
 }
 
-/// What goes into a frame beside requests.
+/// The contents of a frame other than requests.
 #[derive(Default)]
 struct FrameExtras {
     chunk: Option<Chunk>,
@@ -528,8 +532,8 @@ struct FrameExtras {
 }
 
 impl FrameStream {
-    /// Draws what there is: requests, a piece of a value, and the ids of values that have lost their writers. `None`: the connection has
-    /// ended.
+    /// Collects the contents of the next frame: requests, one chunk and the IDs of cancelled chunked writes. Returns
+    /// `None` if the connection has ended.
     fn fill_frame(
         &mut self,
         requests: &mut FrameBuilder,
@@ -537,14 +541,15 @@ impl FrameStream {
         waker: &Waker,
     ) -> Option<FrameExtras> {
         let lane = &*self.lane;
-        // Before any question leaves: what is lent counts from here.
+        // Read the clock before any get is sent, because leases count from this time.
         let now = lane.standing.now();
         let mut table = lane.table.lock();
         loop {
             let inbox = lane.inbox.lock();
             let is_up = matches!(inbox.phase, LanePhase::Up);
             table.drain_inbox(inbox);
-            // Who waits for the lock has a turn in between: each question takes a lock of its asker's.
+            // Each get takes one of its requester's locks, which is slow, so let other threads use the table between
+            // batches.
             while is_up && table.generation == self.generation && table.send_batch(requests, abandoned, now) {
                 MutexGuard::bump(&mut table);
             }
@@ -558,7 +563,7 @@ impl FrameStream {
                 return Some(FrameExtras { chunk, cancelled });
             }
             let mut inbox = lane.inbox.lock();
-            // Something may have come meanwhile, or the other's hello.
+            // Sleep only if neither a new get nor the peer's handshake arrived in the meantime.
             if !matches!(inbox.phase, LanePhase::Up) || is_up && inbox.gets.is_empty() {
                 inbox.send_waker = Some(waker.clone());
                 return Some(FrameExtras::default());

@@ -1,4 +1,4 @@
-//! The limits of the peer protocol, and of the listener that it shares with clients, each with its reason.
+//! Limits of the peer protocol and of the gRPC listener, with the reasons for their values.
 
 use std::time::Duration;
 
@@ -8,59 +8,62 @@ use larder_core::{
     health,
 };
 
-/// The most connections of one link. HTTP/2 has a lock a connection, so that one connection keeps about one core busy.
+/// Maximum connections per link. HTTP/2 uses one lock per connection, so a connection can keep only about one core
+/// busy.
 pub const LANES_MAX: usize = 4;
 
-/// How many requests may wait in each lane before the link opens another. Below it, more lanes make smaller frames only.
+/// The link opens another lane when every lane has this many pending requests. Below that, extra lanes would only
+/// shrink the batches.
 pub const LANE_LOAD: usize = 1024;
 
-/// The most requests of a lane, unsent ones included: as many as a node has flights. Beyond it: overloaded.
+/// Maximum pending requests per lane, including unsent ones. Matches the limit on flights. Further requests fail as
+/// overloaded.
 pub const PENDING_MAX: usize = 65_536;
 
-/// The most requests of a lane that are sent and not answered. The others wait in the queue until their deadline. A node
-/// that loads this many keys at once for one other node has more to do than it can.
+/// Maximum requests in flight per lane. Further requests stay queued until their deadline. A node that loads this many
+/// keys concurrently for one peer is already overloaded.
 pub const IN_FLIGHT_MAX: usize = 8_192;
 
-/// The most questions of one connection that are answered in tasks of their own at once: what an asker may have in flight.
+/// Maximum concurrent request tasks per connection. Matches the number of requests that a peer may have in flight.
 pub const TASKS_MAX: usize = IN_FLIGHT_MAX;
 
-/// The most requests or answers in a frame. More make a frame no cheaper and its last answer later.
+/// Maximum requests or responses per frame. Larger frames add latency without saving work.
 pub const FRAME_COUNT_MAX: usize = 1_024;
 
-/// The most fields of a message that is read, each element of a list for itself: many times what a node puts into a frame.
-/// Empty elements are small on the wire and large in memory.
+/// Maximum fields in an incoming message, counting each list element. This is far more than a node sends. The limit
+/// exists because empty elements are small on the wire but large in memory.
 pub const FIELDS_MAX: usize = 16 * FRAME_COUNT_MAX;
 
-/// When a frame takes nothing more, in bytes: what a connection sends at a go. The last thing in it may go beyond.
+/// A frame is full at this many bytes, about what a connection sends in one write. The last item may exceed it.
 pub const FRAME_LEN: usize = 128 * 1024;
 
-/// The longest request, in bytes, but for a value that follows in chunks: a value of [`CHUNK_LEN`], with as much room for what is
-/// known of it. What is longer is not sent.
+/// Maximum size of a request in bytes, excluding a chunked value. Fits an inline value of [`CHUNK_LEN`] and as much
+/// metadata. Larger requests fail without being sent.
 pub const REQUEST_LEN_MAX: usize = 512 * 1024;
 
-/// The longest thing that is said about slots, in bytes: the entries of a push, with room for what is known of them. More entries or
-/// records than that go in several requests or answers.
+/// Maximum size of a slot message in bytes, enough for a handoff batch with its metadata. Larger batches of entries or
+/// records are split across messages.
 pub const SLOTS_LEN_MAX: usize = REQUEST_LEN_MAX;
 
-/// The most things that an answer to a claim says, each of slots of its own. Nodes that agree on what was before say one; the
-/// slots of which it says nothing are claimed again.
+/// Maximum distinct outcomes in the response to a claim. One is enough if both nodes agree on the slots' history. Slots
+/// that are left out are claimed again.
 pub const CLAIM_ANSWERS_MAX: usize = 1_024;
 
-/// The longest frame that an asker may send, in bytes: [`FRAME_LEN`], the longest request, and a chunk of [`CHUNK_LEN`], with room.
+/// Maximum size of a request frame in bytes: [`FRAME_LEN`], the largest request and one chunk of [`CHUNK_LEN`], plus
+/// headroom.
 pub const REQUEST_FRAME_LEN_MAX: usize = 1024 * 1024;
 
-/// The longest frame that is taken from who answers, in bytes: the same, or a view of the most members there are, or what is
-/// said to a claim.
+/// Maximum size of a response frame in bytes. It must also fit the largest view and the largest response to a claim.
 pub const RESPONSE_FRAME_LEN_MAX: usize = 4 * 1024 * 1024;
 
-/// How much of a frame is for what every frame has, and for the heads of its parts, in bytes. It takes a hundred or so.
+/// Bytes reserved for a frame's fixed fields and field headers. About a hundred are needed.
 const FRAME_OVERHEAD_MAX: usize = 4 * 1024;
 
-/// The longest answer, in bytes, but for a value that follows in chunks: it fits into a frame that was nearly full, before a chunk.
-/// Who asked for something longer is told so.
+/// Maximum size of a response in bytes, excluding a chunked value. It fits in a nearly full frame together with a
+/// chunk. A larger response is replaced by an error.
 pub const ANSWER_LEN_MAX: usize = RESPONSE_FRAME_LEN_MAX - FRAME_LEN - CHUNK_LEN - FRAME_OVERHEAD_MAX;
 
-/// The longest text of an error that another node is told, in bytes: it is to be one sentence. What is longer is cut.
+/// Maximum size of an error message sent to a peer, in bytes. Longer messages are truncated.
 pub const ERROR_TEXT_LEN_MAX: usize = 8 * 1024;
 
 const _: () = assert!(
@@ -69,164 +72,170 @@ const _: () = assert!(
         && CLAIM_ANSWERS_MAX * 3 * 1024 + CARRIED_LEN_MAX < ANSWER_LEN_MAX
 );
 
-/// The longest piece of a value that travels at once, in bytes; longer values are cut up. On a gigabit link it holds up what
-/// comes after it for 2 ms.
+/// Values larger than this many bytes are sent in chunks of this size. On a gigabit link, one chunk delays other
+/// traffic by 2 ms.
 pub const CHUNK_LEN: usize = 256 * 1024;
 
-/// The most bytes of values that one connection may have announced in chunks and not sent whole: eight of the longest
-/// values that groups allow unless told otherwise.
+/// Maximum total size of incomplete chunked writes per connection, in bytes: eight values of the default `max_value`.
 pub const PARTIAL_LEN_MAX: usize = 64 * 1024 * 1024;
 
-/// The most values that one connection may have announced in chunks and not sent whole: long ones come to fewer.
+/// Maximum number of incomplete chunked writes per connection. Large values reach [`PARTIAL_LEN_MAX`] first.
 pub const PARTIAL_COUNT_MAX: usize = 1_024;
 
-/// The most bytes of values that one connection may have announced in chunks to who asked, and not sent whole. What an
-/// answering node has ready comes to a quarter of it ([`READY_LEN_MAX`]); the rest is what has come of those.
+/// Maximum total size of incomplete chunked responses per connection, in bytes. The responder buffers at most a quarter
+/// of this ([`READY_LEN_MAX`]). The rest allows for chunks that have already arrived.
 pub const ANNOUNCED_LEN_MAX: usize = 4 * READY_LEN_MAX;
 
-/// How many bytes of answers may wait to be sent on a connection before no more questions are read from it.
+/// A connection stops reading requests while this many bytes of responses are queued.
 pub const READY_LEN: usize = 16 * 1024 * 1024;
 
-/// The most bytes of answers that wait to be sent on a connection, and of those that wait to be taken up to be sent. A value that
-/// would go beyond waits for room within its question's deadline, and one that is longer than all of it is refused: too large.
+/// Maximum bytes of queued responses per connection. The same limit applies separately to the results of finished
+/// tasks. A value that does not fit waits for space until its deadline. A value larger than the limit fails as too
+/// large.
 pub const READY_LEN_MAX: usize = 64 * 1024 * 1024;
 
-/// How many answers may wait to be sent on a connection before no more questions are read from it.
+/// A connection stops reading requests while this many responses are queued.
 pub const READY_COUNT: usize = 8_192;
 
-/// How many frames are read before what came is answered: those that came together are looked at together, but nobody waits
-/// for an endless row of them.
+/// Maximum request frames read before responses are sent. This batches frames that arrive together, without letting a
+/// steady stream delay responses.
 pub const FRAMES_PER_POLL_MAX: usize = 8;
 
-/// How many answers a lane hands out before those who got them have their turn, as a part of the requests that it has: the
-/// two nodes work at the same time if neither has all of them, and frames of a quarter cost little more than whole ones.
+/// A lane yields to its callers after it has completed one in this many of its pending requests. This lets both nodes
+/// work in parallel, and quarter-size frames cost little more than full ones.
 pub const DISPATCH_BATCH_DIVISOR: usize = 4;
 
-/// The fewest answers that it hands out at a go, if there are as many: smaller frames cost more than they save.
+/// Minimum responses that a lane dispatches between yields. Smaller batches cost more than they save.
 pub const DISPATCH_BATCH_MIN: usize = 32;
 
-/// The most answers that it hands out at a go: those who wait have some hundred microseconds of work together.
+/// Maximum responses that a lane dispatches between yields. A full batch gives the callers a few hundred microseconds
+/// of work.
 pub const DISPATCH_BATCH_MAX: usize = 256;
 
-/// The longest name of a group, in bytes.
+/// Maximum length of a group name, in bytes.
 pub const GROUP_LEN_MAX: usize = 64;
 
-/// The HTTP/2 window of a stream, in bytes: how much may be under way. A gigabit link of 60 ms holds it.
+/// The HTTP/2 flow-control window per stream, in bytes. Enough to fill a gigabit link with a 60 ms round trip.
 pub const STREAM_WINDOW: u32 = 8 * 1024 * 1024;
 
-/// The HTTP/2 window of a connection, in bytes.
+/// The HTTP/2 flow-control window per connection, in bytes.
 pub const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
 
-/// The longest HTTP/2 frame that is taken from a node that answers, in bytes: a frame of answers is written and read at a go. At the
-/// 16 KiB that HTTP/2 has otherwise, it takes one call of the system for every four values of 4 KiB.
+/// Maximum size of an HTTP/2 frame from a responder, in bytes, so that a response frame is written and read in one
+/// piece. The default of 16 KiB would cost a system call for every four 4 KiB values.
 pub const HTTP_FRAME_LEN_MAX: u32 = 256 * 1024;
 
-/// How long connecting may take, hello included: a node that is there takes milliseconds.
+/// The timeout for connecting, including the handshake. A healthy node needs only milliseconds.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The first pause after a connection could not be made; it doubles, and half of it is chance.
+/// The initial backoff after a failed connection attempt. It doubles with each failure, and jitter shortens it by up to
+/// half.
 pub const BACK_OFF_MIN: Duration = Duration::from_millis(50);
 
-/// The longest such pause. Short, as a node leaves one that is away alone for longer, whoever asks for it.
+/// The maximum backoff between connection attempts. It is short because the core applies its own, longer backoff to
+/// unreachable peers.
 pub const BACK_OFF_MAX: Duration = Duration::from_millis(250);
 
-// A link heals within two seconds: an attempt to connect that began before the other node was back, a pause of the node
-// that asks, which is never shorter than the link's, and a hello.
+// A link must recover within two seconds. The worst case is a connection attempt that started just before the peer
+// returned, then the core's backoff (never shorter than the link's), then a handshake.
 const _: () = assert!(
     CONNECT_TIMEOUT.as_millis() + health::BACK_OFF_MAX.as_millis() < 2_000
         && BACK_OFF_MAX.as_millis() <= health::BACK_OFF_MAX.as_millis() / 2
 );
 
-/// How often a connection that has requests pending is looked at for silence.
+/// The interval between liveness checks on a connection with pending requests.
 pub const TICK: Duration = Duration::from_millis(100);
 
-/// The same for one that has none.
+/// The interval between liveness checks on an idle connection.
 pub const TICK_IDLE: Duration = Duration::from_millis(500);
 
-/// After this many ticks of silence the other node is asked for a sign of life: half a second.
+/// A lane pings the peer after this many ticks without a response (half a second).
 pub const PING_AFTER_TICKS: u32 = 5;
 
-/// After this many ticks of silence it is given up: a second later.
+/// A lane drops the connection after this many ticks without a response (one second after the ping).
 pub const GIVE_UP_AFTER_TICKS: u32 = 15;
 
-/// How much time between two looks for passed deadlines: nobody needs them exact to the millisecond.
+/// The minimum interval between sweeps for expired requests. Deadlines do not need millisecond precision.
 pub const SWEEP_EVERY_MIN: Duration = Duration::from_millis(2);
 
-/// How long a lane looks ahead for deadlines at most.
+/// The maximum interval between sweeps for expired requests.
 pub const SWEEP_EVERY_MAX: Duration = Duration::from_secs(1);
 
-/// How long who connected may take to say hello.
+/// The time that a connecting peer has to send its handshake.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most connections at once: [`LANES_MAX`] from each of a thousand nodes, and [`CLIENT_CONNECTIONS_MAX`].
+/// Maximum open connections: [`LANES_MAX`] for each of about a thousand peers, plus [`CLIENT_CONNECTIONS_MAX`].
 pub const CONNECTIONS_MAX: usize = 4_096 + CLIENT_CONNECTIONS_MAX;
 
-/// The most connections on which clients call. A gRPC client has one or a few for all of its callers.
+/// Maximum client connections. A gRPC client shares one or a few connections among all its callers.
 pub const CLIENT_CONNECTIONS_MAX: usize = 4_096;
 
-/// How long a connection may take to its first request: as long as the HTTP listener gives it.
+/// The time that a new connection has to send its first request. Matches the HTTP listener.
 pub const FIRST_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a connection is kept on which nothing is under way. Clients keep theirs for the next call, and connect again
-/// without a word if there is none.
+/// An idle connection is closed after this time. Clients reconnect transparently on their next call.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long a connection may take to close after all on it has ended.
+/// The time allowed for a connection to close after its last stream has ended.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The most streams that are open at once on a connection: an exchange, and calls. Callers of a client that has more wait
-/// in it, or it connects once more. RFC 9113 recommends no fewer than 100.
+/// Maximum concurrent streams per connection, counting the exchange and client calls. A client with more calls queues
+/// them or opens another connection. RFC 9113 recommends at least 100.
 pub const STREAMS_MAX: u32 = 256;
 
-/// The most streams that were reset before they were looked at, as when a client cancels all it asked at once. Who goes on
-/// beyond it is after something else.
+/// Maximum streams that are reset before they are accepted. This allows a client to cancel all its calls at once. More
+/// resets indicate abuse.
 pub const RESETS_MAX: usize = STREAMS_MAX as usize;
 
-/// The longest list of headers of a request, in bytes. Keys and groups are not in it; traces and tokens may be.
+/// Maximum size of a request's headers, in bytes. Headers may hold trace context and tokens, but not keys or group
+/// names.
 pub const HEADERS_LEN_MAX: u32 = 16 * 1024;
 
-/// The longest message of most calls, in bytes: a key and a group, with room for what newer clients add.
+/// Maximum message size for most calls, in bytes: a key and a group name, plus headroom for future fields.
 pub const MESSAGE_LEN_MAX: usize = 8 * 1024;
 
-/// The longest message that asks for several keys, or invalidates several, in bytes: as many of the longest as there may be, and as many tags
-/// of that length, with room.
+/// Maximum size of a `GetMany` or `Invalidate` message, in bytes. Fits the maximum number of full-length keys and as
+/// many tags of that length.
 pub const GET_MANY_LEN_MAX: usize = 2 * 1024 * 1024;
 
-/// How many bytes a message that puts a value may have beside the value.
+/// Maximum size of a put message excluding its value, in bytes.
 pub const PUT_HEAD_LEN_MAX: usize = MESSAGE_LEN_MAX;
 
-/// From which length on a message takes room, in bytes: shorter ones are bounded by the number of streams.
+/// Messages larger than this many bytes count against the memory budget. The stream limit bounds the memory of smaller
+/// ones.
 pub const LONG_MESSAGE_LEN: usize = MESSAGE_LEN_MAX;
 
-/// The most bytes of long messages of all calls that are held at once, of requests and of answers. Calls beyond it wait, within
-/// their deadlines. 32 values of the longest that groups allow unless told otherwise.
+/// The memory budget for large requests and responses across all client calls, in bytes: 32 values of the default
+/// `max_value`. Calls over budget wait until their deadline.
 pub const MESSAGES_LEN_MAX: usize = 256 * 1024 * 1024;
 
-/// The same for the calls of one connection: the longest answer there is. A client that does not read holds up itself.
+/// The memory budget for large messages per connection, in bytes. It fits the largest response, and ensures that a
+/// client that stops reading blocks only itself.
 pub const CONNECTION_MESSAGES_LEN_MAX: usize = 64 * 1024 * 1024;
 
-/// What both are counted in, in bytes: a semaphore can't count single ones.
+/// The number of bytes that one semaphore permit represents in the memory budgets.
 pub const MESSAGES_LEN_UNIT: usize = 1024;
 
-/// The longest piece of an answer that is handed to HTTP/2 at once, in bytes. What is handed over is out of our hands, so
-/// that a client that does not read holds no more than this beyond the HTTP/2 buffers.
+/// Maximum bytes of a response passed to HTTP/2 at a time. Passed bytes are no longer tracked, so this bounds what a
+/// stalled client can hold beyond the HTTP/2 buffers.
 pub const PIECE_LEN: usize = 64 * 1024;
 
-/// How long a call may last, from its beginning to where its answer was read: the longest deadline there is, and half a
-/// minute for the reading. Beyond it the connection is cut.
+/// Maximum duration of a call: the longest deadline, plus 30 s for the client to read the response. After that, the
+/// connection is aborted.
 pub const CALL_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// How often readiness is looked at for who watches it: it depends on the view and on more, none of which tells.
+/// The interval at which health watchers poll readiness. Its inputs, such as the view, send no change notifications.
 pub const WATCH_EVERY: Duration = Duration::from_millis(500);
 
-/// How often an idle connection is checked by the node that was connected to.
+/// The interval at which the server sends HTTP/2 keep-alive pings on an idle connection.
 pub const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(10);
 
-/// How long such a check may take.
+/// The time that the server waits for the reply to a keep-alive ping.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The longest that a request may take: what is asked for beyond it is cut.
+/// The maximum timeout of a peer request. Longer timeouts are capped.
 pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
 
-/// How long beyond its deadline an answer is worked at: the asker's clock may be a little later, and gives up first.
+/// How long the responder keeps working past a deadline, so that the requester times out first even if its clock lags
+/// slightly.
 pub const DEADLINE_GRACE: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! What is said about locks, as the peer protocol has it, and back.
+//! Conversions between the core's lock types and peer protocol messages.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use super::{
     slot_messages::{invalid, parse_slots},
 };
 
-/// What is asked about a lock. Its name stands beside it.
+/// Encodes a lock request. The lock name is sent separately, as the request's key.
 pub(super) fn encode_op(call: &LockCall) -> Op {
     let text = |token: &LockToken| token.as_str().to_owned();
     match call {
@@ -31,7 +31,7 @@ pub(super) fn encode_op(call: &LockCall) -> Op {
     }
 }
 
-/// What another node asks. Nothing in it keeps the frame that it came in.
+/// Parses a peer's lock request. Copies its data, so the result does not keep the frame in memory.
 pub(super) fn parse_op(op: Op, name: &[u8]) -> Result<LockCall, Error> {
     let name = LockName::new(Bytes::copy_from_slice(name))?;
     match op {
@@ -46,7 +46,7 @@ pub(super) fn parse_op(op: Op, name: &[u8]) -> Result<LockCall, Error> {
     }
 }
 
-/// What this node answers.
+/// Encodes this node's reply to a lock request.
 pub(super) fn encode_outcome(reply: LockReply) -> Outcome {
     match reply {
         LockReply::Acquired(granted) => {
@@ -58,7 +58,7 @@ pub(super) fn encode_outcome(reply: LockReply) -> Outcome {
     }
 }
 
-/// What another node answers.
+/// Parses a peer's reply to a lock request.
 pub(super) fn parse_outcome(outcome: &Outcome) -> Result<LockReply, Error> {
     match outcome {
         Outcome::LockAcquired(proto::LockAcquired { granted }) => {
@@ -75,7 +75,7 @@ pub(super) fn parse_outcome(outcome: &Outcome) -> Result<LockReply, Error> {
     }
 }
 
-/// What goes with slots of their locks.
+/// Encodes the lock state that moves with released slots.
 pub(super) fn encode_carried(carried: &CarriedLocks) -> proto::CarriedLocks {
     let CarriedLocks { floor, quiet, quiet_left, held } = carried;
     let held = held.iter().map(|CarriedLock { name, token, fence, ttl, left, holder }| proto::CarriedLock {

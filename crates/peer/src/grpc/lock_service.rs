@@ -1,4 +1,4 @@
-//! `larder.v1.Lock`: locks that clients hold over gRPC, as `proto/larder/v1/lock.proto` has them.
+//! The `larder.v1.Lock` service (`proto/larder/v1/lock.proto`).
 
 use std::{future::Future, time::Duration};
 
@@ -21,7 +21,7 @@ use super::{
 
 pub(super) struct GrpcLockService {
     pub(super) locks: Locks,
-    /// Whether the node goes.
+    /// Becomes `true` when the node starts to shut down.
     pub(super) shutting_down: watch::Receiver<bool>,
 }
 
@@ -36,7 +36,7 @@ impl Lock for GrpcLockService {
         let mut shutting_down = self.shutting_down.clone();
         let acquired = tokio::select! {
             acquired = with_timeout(call.time_left_with_wait(wait), self.locks.take_for_another(request)) => acquired,
-            // The listener that it is told by is there for as long as its connections are.
+            // The sender belongs to the listener, which outlives its connections.
             _ = shutting_down.wait_for(|shutting_down| *shutting_down) => {
                 Err(Error::new(ErrorKind::Draining, "the node is leaving: ask another one for the lock"))
             }
@@ -76,7 +76,7 @@ async fn with_timeout<T>(time_left: Duration, future: impl Future<Output = Resul
     timeout(time_left, future).await.unwrap_or_else(|_| Err(Error::new(ErrorKind::TimedOut, message)))
 }
 
-/// Text that can't be a token holds nothing, as one that is none holds nothing.
+/// Parses a lock token. A malformed token is reported as `lock-lost`, like any other token that does not hold the lock.
 fn parse_token(token: String) -> Result<LockToken, Status> {
     if token.is_empty() {
         let message = "the token is empty: give the one that came with the lock";

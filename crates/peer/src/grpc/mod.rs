@@ -1,16 +1,17 @@
-//! gRPC: between nodes, and for clients.
+//! The gRPC transport between nodes, and the gRPC services for clients.
 //!
-//! Nodes put requests and answers into the frames of a stream, as `proto/larder/peer/v1/peer.proto` has it. A call of its own for each request costs a stream, its headers and some wake-ups. Here one stream stays open between
-//! two nodes, and whatever has queued while the last frame was written travels in the next: the busier the link, the
-//! cheaper a request. Nobody waits for a frame to fill.
+//! A separate gRPC call per request would cost a stream, headers and several wake-ups. Nodes therefore keep a stream
+//! open and batch requests into frames (see `proto/larder/peer/v1/peer.proto`). Requests that queue up while one frame
+//! is being written go into the next, so batches grow with load and no request waits for a frame to fill.
 //!
-//! - [`GrpcTransport`] makes links to other nodes. A link has one to four *lanes*, by load; a lane has one connection,
-//!   the requests that wait to be sent on it or answered, and one task.
-//! - [`serve()`] answers other nodes, [`serve_node()`] clients too: `larder.v1.Cache` and `larder.v1.Lock` (`proto/larder/v1`), server
-//!   reflection and `grpc.health.v1`, on the same listener. Those are ordinary calls, so that any language has a typed client.
-//! - [`proto`] has the messages between nodes, [`api`] those of clients, [`status`] how clients are told errors.
+//! - [`GrpcTransport`] creates links to peers. A link uses one to four *lanes*, depending on load. Each lane has one
+//!   connection, one task and its pending requests.
+//! - [`serve()`] serves peers. [`serve_node()`] also serves `larder.v1.Cache`, `larder.v1.Lock`, reflection and
+//!   `grpc.health.v1` on the same listener. These are ordinary gRPC services, usable from generated clients in any
+//!   language.
+//! - [`proto`] contains the peer messages and [`api`] the client messages. [`status`] maps errors to gRPC statuses.
 //!
-//! Not here: what a question means, retries elsewhere, and when a node is left alone. Those are the core's.
+//! Request semantics, failover and backing off from failed peers belong to the core crate.
 
 mod cache_service;
 mod call;
@@ -47,7 +48,7 @@ mod wire;
 pub use client::GrpcTransport;
 pub use serve::{serve, serve_node};
 
-/// The messages and the service of the peer protocol, as the `.proto` file describes them.
+/// Generated messages and service of the peer protocol.
 #[allow(
     clippy::allow_attributes,
     clippy::allow_attributes_without_reason,
@@ -61,8 +62,8 @@ pub mod proto {
     include!("generated/larder.peer.v1.rs");
 }
 
-/// The messages and the services for clients, as the files in `proto/larder/v1` describe them. `cache_client` and `lock_client` call
-/// them over any connection that tonic takes.
+/// Client messages and services, generated from `proto/larder/v1`. `cache_client` and `lock_client` work with any
+/// tonic-compatible connection.
 #[allow(
     clippy::allow_attributes,
     clippy::allow_attributes_without_reason,

@@ -1,4 +1,4 @@
-//! [`PartialWrites`]: writes whose values are still to come in pieces.
+//! Reassembles writes whose values arrive in chunks.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -11,15 +11,15 @@ use tokio::time::Instant;
 
 use super::{chunks::ChunkAssembler, convert, limits};
 
-/// The writes of one asker that it has announced and not sent whole: at most [`limits::PARTIAL_COUNT_MAX`], of
-/// [`limits::PARTIAL_LEN_MAX`] bytes together.
+/// The incomplete chunked writes of one connection, limited to [`limits::PARTIAL_COUNT_MAX`] writes and
+/// [`limits::PARTIAL_LEN_MAX`] bytes.
 #[derive(Default)]
 pub(super) struct PartialWrites {
     writes: HashMap<u64, PartialWrite>,
-    /// Their deadlines and ids, the earliest first: an asker that announces more than there is room for has those that are late
-    /// looked for with each write.
+    /// The write IDs ordered by deadline. At the limit, every new write checks for expired ones, so that check must be
+    /// cheap.
     deadlines: BTreeSet<(Instant, u64)>,
-    /// The lengths that were announced.
+    /// The sum of the announced value sizes.
     len: usize,
 }
 
@@ -35,7 +35,8 @@ impl PartialWrites {
         self.writes.contains_key(&id)
     }
 
-    /// Takes a write whose value is to have `len` bytes. Those whose deadline has passed make room. `false`: there is none.
+    /// Starts a write with a value of `len` bytes, dropping expired writes if necessary. Returns `false` if there is no
+    /// space.
     pub(super) fn begin(&mut self, id: u64, write: PeerWrite, metadata: (String, Tags), len: usize) -> bool {
         if !self.has_room(len) {
             self.drop_expired(Instant::now());
@@ -54,7 +55,7 @@ impl PartialWrites {
         self.writes.len() < limits::PARTIAL_COUNT_MAX && self.len + len <= limits::PARTIAL_LEN_MAX
     }
 
-    /// Forgets writes whose askers stopped sending. Says how many it looked at.
+    /// Drops writes whose deadline has passed. Returns the number of entries examined.
     fn drop_expired(&mut self, now: Instant) -> usize {
         let mut visited = 0;
         while let Some((deadline, id)) = self.deadlines.first().copied() {
@@ -67,7 +68,7 @@ impl PartialWrites {
         visited
     }
 
-    /// No more is to come of this write.
+    /// Discards a write that the requester has cancelled.
     pub(super) fn cancel(&mut self, id: u64) {
         self.remove(id);
     }
@@ -79,11 +80,11 @@ impl PartialWrites {
         Some(partial)
     }
 
-    /// Adds a piece of a write's value; gives the write once that is whole. One that was refused has no use for pieces.
+    /// Adds a chunk and returns the write once its value is complete. Ignores chunks of unknown or rejected writes.
     ///
     /// # Errors
     ///
-    /// What is wrong with the piece.
+    /// Fails if the chunk has an invalid size.
     pub(super) fn add(&mut self, id: u64, chunk: &[u8]) -> Result<Option<PeerWrite>, &'static str> {
         let Some(partial) = self.writes.get_mut(&id) else { return Ok(None) };
         let Some(bytes) = partial.value.add(chunk)? else { return Ok(None) };

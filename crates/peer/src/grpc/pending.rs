@@ -1,4 +1,4 @@
-//! [`PendingRequests`]: the requests of a lane that wait to be sent or answered.
+//! Tracks a lane's requests from submission until they complete.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -20,39 +20,39 @@ use super::{
     slot_messages,
 };
 
-/// What is asked, and who waits for the answer.
+/// A request, together with the means to deliver its response.
 pub(super) enum RequestKind {
     Get(Box<dyn Requester>),
-    /// `None` once it is sent: it never is again.
+    /// The write is taken when it is sent, because writes are never resent.
     Write(Option<Box<PeerWrite>>, oneshot::Sender<Result<Option<Version>, PeerError>>),
-    /// `None` once it is sent: it never is again.
+    /// The call is taken when it is sent, because slot calls are never resent.
     Slots(Option<Box<EncodedSlotCall>>, oneshot::Sender<Result<SlotReply, PeerError>>),
-    /// Nobody waits for the link's own.
+    /// The sender is `None` for the lane's own liveness pings.
     Ping(Option<oneshot::Sender<Result<(), PeerError>>>),
 }
 
-/// What is said about slots, and of which group it is.
+/// A slot call in protocol form, with the group and key that it applies to.
 pub(super) struct EncodedSlotCall {
     pub(super) group: Option<Arc<str>>,
     pub(super) key: Option<Key>,
     pub(super) op: Op,
 }
 
-/// A request that waits.
+/// A request that is queued or in flight.
 pub(super) struct PendingRequest {
     kind: RequestKind,
     is_sent: bool,
-    /// Whether it was on a connection that broke.
+    /// Whether the request was already requeued after a broken connection.
     is_retry: bool,
-    /// The value of its answer, as far as that has come.
+    /// A chunked response that is being reassembled.
     partial: Option<Box<(proto::Found, ChunkAssembler)>>,
 }
 
-/// Why requests are not answered.
+/// The connection failure to report to pending requests.
 #[derive(Clone)]
 pub(super) struct LinkFailure {
     pub(super) reason: String,
-    /// Whether the other node gives no sign of life.
+    /// Whether the peer stopped responding on an open connection.
     pub(super) is_unresponsive: bool,
 }
 
@@ -62,7 +62,7 @@ impl LinkFailure {
     }
 }
 
-/// A request that has waited long enough: who is to be told, and what.
+/// A result and its recipient, to be delivered after the lane's locks are released.
 pub(super) enum Completion {
     Get(Box<dyn Requester>, Result<PeerResponse, PeerError>),
     Write(oneshot::Sender<Result<Option<Version>, PeerError>>, Result<Option<Version>, PeerError>),
@@ -72,18 +72,18 @@ pub(super) enum Completion {
 
 #[derive(Default)]
 pub(super) struct PendingRequests {
-    /// The unsent ones are in its queue.
+    /// All pending requests. The unsent ones form the table's queue.
     table: RequestTable<PendingRequest>,
     in_flight: usize,
-    /// The lengths of the values of which pieces are to come.
+    /// The total announced size of incomplete chunked responses.
     announced_len: usize,
-    /// Writes of long values that are out of the queue and not sent: the other node has no room for them yet. Some may have been given
-    /// up.
+    /// Chunked writes that have left the queue but must wait for buffer space at the peer. May contain IDs of cancelled
+    /// writes.
     deferred: VecDeque<u64>,
 }
 
 impl RequestKind {
-    /// Tells the asker of the other node's answer, which is large: a value is taken from where it was read.
+    /// Delivers the peer's response. Takes `outcome` by reference because the type is expensive to move.
     #[inline]
     pub(super) fn complete(self, outcome: &mut Option<Outcome>, now: Now) {
         match (self, outcome) {
@@ -97,7 +97,7 @@ impl RequestKind {
         }
     }
 
-    /// Tells the asker why there is no answer.
+    /// Completes the request with an error.
     pub(super) fn fail(self, error: PeerError, now: Now) {
         self.into_completion(Err(error)).deliver(now);
     }
@@ -113,7 +113,7 @@ impl RequestKind {
 }
 
 impl Completion {
-    /// Tells who waits. Those who gave up need no answer.
+    /// Delivers the result, unless the caller has stopped waiting.
     pub(super) fn deliver(self, now: Now) {
         match self {
             Self::Get(mut requester, response) => requester.on_response_at(response, now),
@@ -165,18 +165,18 @@ impl PendingRequest {
         self.kind.into_completion(outcome)
     }
 
-    /// The length of the value of which pieces are to come.
+    /// Returns the announced size of the chunked response, or 0 if there is none.
     fn announced_len(&self) -> usize {
         self.partial.as_ref().map_or(0, |partial| partial.1.len())
     }
 
-    /// What a request comes to that is not answered.
+    /// Returns the error for this request after a connection failure.
     fn unreachable_error(&self, cause: &LinkFailure) -> PeerError {
         let LinkFailure { reason, is_unresponsive: silent } = cause;
         PeerError::Unreachable { message: reason.as_str().into(), sent: self.is_sent, silent: *silent }
     }
 
-    /// What a request comes to whose deadline has passed.
+    /// Returns the error for this request after its deadline has passed.
     fn timeout_error(&self) -> PeerError {
         match &self.kind {
             RequestKind::Write(..) | RequestKind::Slots(..) if !self.is_sent => {
@@ -192,12 +192,12 @@ impl PendingRequests {
         self.table.is_empty()
     }
 
-    /// Queues a request.
+    /// Queues a request and returns its ID.
     pub(super) fn push(&mut self, kind: RequestKind, deadline: Instant) -> u64 {
         self.table.push_back(PendingRequest::new(kind), deadline)
     }
 
-    /// Queues the lane's own ping before all others. There is one at a time.
+    /// Puts a liveness ping at the front of the queue. The lane sends only one at a time.
     pub(super) fn push_ping(&mut self, deadline: Instant) {
         self.table.push_front(PendingRequest::new(RequestKind::Ping(None)), deadline);
     }
@@ -206,7 +206,7 @@ impl PendingRequests {
         self.table.contains(id)
     }
 
-    /// Takes a request out. Says also whether the queue, which had to wait, can go on.
+    /// Removes a request. Also returns whether this unblocks requests that were waiting for the in-flight limit.
     #[inline]
     pub(super) fn remove(&mut self, id: u64) -> Option<(PendingRequest, bool)> {
         let request = self.table.remove(id)?;
@@ -214,7 +214,7 @@ impl PendingRequests {
         Some((request, is_unblocked))
     }
 
-    /// Counts a request that was taken out. Whether the queue, which had to wait, can go on.
+    /// Updates the counters for a removed request. Returns whether this unblocks sending.
     fn record_removal(&mut self, request: &PendingRequest) -> bool {
         self.announced_len -= request.announced_len();
         let was_full = self.in_flight >= limits::IN_FLIGHT_MAX;
@@ -222,7 +222,7 @@ impl PendingRequests {
         was_full && request.is_sent && (self.table.has_queued() || !self.deferred.is_empty())
     }
 
-    /// Puts the next write that was held back into `frame`, if the other node has room for it now.
+    /// Adds the next deferred write to `frame` if the peer now has space for its value.
     pub(super) fn send_deferred(&mut self, frame: &mut FrameBuilder, chunks: &ChunkSender) -> Option<()> {
         while self.in_flight < limits::IN_FLIGHT_MAX {
             let id = *self.deferred.front()?;
@@ -244,8 +244,8 @@ impl PendingRequests {
         None
     }
 
-    /// Puts the next request into `frame`, where it counts as sent. `None`: there is none that may be sent. Those that nobody
-    /// waits for any more go into `abandoned`. `chunks` are the values that are under way to the other node.
+    /// Adds the next queued request to `frame` and marks it as sent. Returns `None` if no request can be sent. Gets
+    /// that have no waiters left are moved to `abandoned`.
     pub(super) fn send(
         &mut self,
         frame: &mut FrameBuilder,
@@ -293,26 +293,28 @@ impl PendingRequests {
         None
     }
 
-    /// Keeps a write back until there is room for its value.
+    /// Defers a write until the peer has space for its value.
     fn defer(&mut self, id: u64) {
-        // So that those that were given up are never more than the others.
+        // Purge cancelled IDs before they outnumber the pending requests.
         if self.deferred.len() >= 2 * self.table.len() {
             self.deferred.retain(|id| self.table.contains(*id));
         }
         self.deferred.push_back(id);
     }
 
-    /// A ping goes out even where nothing else may: it says whether there will be answers.
+    /// Returns whether the next request is a ping. Pings bypass the in-flight limit so that a stalled peer is still
+    /// detected.
     fn is_ping_first(&mut self) -> bool {
         self.table.front().is_some_and(|request| matches!(request.kind, RequestKind::Ping(_)))
     }
 
-    /// Says who waits for an answer, which may become another one; and whether the queue, which had to wait, can go on. `None`:
-    /// nobody waits for it, or its value is still to come.
+    /// Removes and returns the request that a response belongs to, and whether this unblocks sending. Returns `None` if
+    /// the request is no longer pending or its value follows in chunks. Replaces the response with an error if its
+    /// value exceeds a size limit.
     ///
     /// # Errors
     ///
-    /// What is wrong with it.
+    /// Fails if the request was not sent yet or already has a response.
     #[inline]
     pub(super) fn match_response(
         &mut self,
@@ -340,11 +342,12 @@ impl PendingRequests {
         Ok(self.remove(*id).map(|(request, is_unblocked)| (request.kind, is_unblocked)))
     }
 
-    /// Takes a piece of an answer's value. `None`: nobody waits for it, or more is to come.
+    /// Adds a chunk to a response and completes the request if it was the last one. Returns `None` if more chunks
+    /// follow or the request is no longer pending.
     ///
     /// # Errors
     ///
-    /// What is wrong with it.
+    /// Fails if the chunk was not announced or has an invalid size.
     pub(super) fn add_chunk(&mut self, chunk: &proto::Chunk) -> Result<Option<(Completion, bool)>, &'static str> {
         let Some(request) = self.table.get_mut(chunk.id) else { return Ok(None) };
         let Some(partial) = &mut request.partial else { return Err("a chunk came before its answer") };
@@ -355,7 +358,7 @@ impl PendingRequests {
             .map(|(request, is_unblocked)| (request.into_completion(Ok(Outcome::Found(found))), is_unblocked)))
     }
 
-    /// Takes out those whose deadline has passed, and says when the next one passes.
+    /// Fails the requests whose deadline has passed, and returns when to check again.
     pub(super) fn expire(&mut self, now: Instant, completed: &mut Vec<Completion>) -> Option<Instant> {
         while let Some(request) = self.table.remove_expired(now) {
             self.record_removal(&request);
@@ -365,7 +368,7 @@ impl PendingRequests {
         self.table.next_check()
     }
 
-    /// Takes out all, for this reason.
+    /// Removes all requests and fails them as unreachable.
     pub(super) fn fail_all(&mut self, cause: &LinkFailure, completed: &mut Vec<Completion>) {
         (self.in_flight, self.announced_len) = (0, 0);
         self.deferred.clear();
@@ -375,8 +378,8 @@ impl PendingRequests {
         }));
     }
 
-    /// The connection broke, for this reason. Questions go back to the head of the queue, once each, and so do writes that were held
-    /// back; all else that was sent is taken out.
+    /// Handles a broken connection. Deferred writes and sent gets return to the front of the queue, but each get is
+    /// retried only once. All other sent requests fail.
     pub(super) fn requeue(&mut self, cause: &LinkFailure, completed: &mut Vec<Completion>) {
         self.deferred.clear();
         for id in self.table.sent().into_iter().rev() {
@@ -399,7 +402,7 @@ impl PendingRequests {
     }
 }
 
-/// The length of a value that is to be sent in pieces; 0 for any other write.
+/// Returns the size of the write's value if it must be sent in chunks, otherwise 0.
 fn chunked_len(write: &PeerWrite) -> usize {
     match &write.op {
         WriteOp::Put { value, .. } if chunks::needs_chunking(value.len()) => value.len(),
@@ -407,7 +410,7 @@ fn chunked_len(write: &PeerWrite) -> usize {
     }
 }
 
-/// The refusal of a request that finds [`limits::PENDING_MAX`] others.
+/// Returns the error for a request beyond [`limits::PENDING_MAX`].
 pub(super) fn overloaded() -> PeerError {
     PeerError::Remote(too_many_requests())
 }

@@ -1,4 +1,4 @@
-//! What is said about records of writes, as the peer protocol has it, and back.
+//! Conversions between write-behind records and peer protocol messages.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use super::{
     slot_messages::{invalid, parse_counted, parse_slots},
 };
 
-/// What is said.
+/// Encodes a replication or recovery request.
 pub(super) fn encode_op(call: &RecordsCall) -> Op {
     match &call.op {
         RecordsOp::Replicate { records, marks, horizon } => {
@@ -46,7 +46,7 @@ pub(super) fn encode_op(call: &RecordsCall) -> Op {
     }
 }
 
-/// What another node says of a group. `None`: it is not about records.
+/// Parses a peer's record request for `group`. Returns `None` for other operations.
 pub(super) fn parse_op(op: Op, group: &Arc<str>) -> Option<Result<RecordsOp, Error>> {
     Some(match op {
         Op::KeepRecords(keep) => parse_records(keep.records, group).map(|batch| {
@@ -55,7 +55,7 @@ pub(super) fn parse_op(op: Op, group: &Arc<str>) -> Option<Result<RecordsOp, Err
         }),
         Op::KeepPiece(piece) if piece.data.len() > PIECE_LEN => Err(invalid("a piece of a value is too long")),
         Op::KeepPiece(proto::KeepPiece { record, at, data }) => parse_record_id(record, group)
-            // It waits for the others, and must not keep the frame that it came in.
+            // Copy the piece so that it does not keep its frame in memory during reassembly.
             .map(|id| RecordsOp::Piece { id, offset: at, bytes: Bytes::copy_from_slice(&data) }),
         Op::TellRecords(request) => parse_fetch(request, group),
         Op::TellPiece(proto::TellPiece { record, at }) => {
@@ -69,13 +69,13 @@ pub(super) fn parse_op(op: Op, group: &Arc<str>) -> Option<Result<RecordsOp, Err
     })
 }
 
-/// What this node answers.
+/// Encodes this node's reply to a record request.
 pub(super) fn encode_outcome(reply: &RecordsReply) -> Outcome {
     match reply {
         RecordsReply::Done => Outcome::RecordsDone(proto::RecordsDone {}),
         RecordsReply::Page { records, marks, missing: unheard, horizon } => {
             let (total, records) = (records.len(), truncate_to_fit(records));
-            // Marks come after the last record.
+            // Flush marks are sent only after the last record.
             let marks = if records.len() < total { &[] } else { &marks[..] };
             let places = records.iter().map(|sent| &sent.record.id.place).chain(marks.iter().map(|mark| &mark.place));
             let group = places.map(|place| place.group.to_string()).next().unwrap_or_default();
@@ -88,7 +88,7 @@ pub(super) fn encode_outcome(reply: &RecordsReply) -> Outcome {
     }
 }
 
-/// What another node answers. `None`: it is not about records.
+/// Parses a peer's reply to a record request. Returns `None` for other responses.
 pub(super) fn parse_outcome(outcome: Outcome) -> Option<Result<RecordsReply, Error>> {
     Some(match outcome {
         Outcome::RecordsDone(_) => Ok(RecordsReply::Done),
@@ -140,8 +140,8 @@ fn encode_records(records: &[SentRecord], marks: &[Mark], unheard: &[Arc<str>], 
     records.encode_to_vec().into()
 }
 
-/// The first of these records that an answer has room for, and at least one: whoever is told asks for those after them. The core counts
-/// keys and values alone, and long content types come on top.
+/// Returns the longest prefix of `records` that fits in a response, but at least one record. The requester fetches the
+/// rest as the next page. This is needed because the core sizes pages by keys and values only, ignoring content types.
 fn truncate_to_fit(records: &[SentRecord]) -> &[SentRecord] {
     let mut len = 0;
     let count = records.iter().take_while(|sent| {
@@ -170,7 +170,7 @@ fn encode_record(SentRecord { record, large_value_len: long_len }: &SentRecord) 
     }
 }
 
-/// Records, marks, members that were not heard, and how far marks may have been forgotten.
+/// Records, flush marks, the members that did not reply, and the horizon.
 type RecordBatch = (Vec<SentRecord>, Vec<Mark>, Vec<Arc<str>>, Version);
 
 fn parse_records(records: Bytes, group: &Arc<str>) -> Result<RecordBatch, Error> {

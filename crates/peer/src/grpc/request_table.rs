@@ -1,25 +1,25 @@
-//! [`RequestTable`]: the requests of a lane: by id, in the order in which they are to be sent, and by deadline.
+//! A lane's requests, indexed by ID, send order and deadline.
 //!
-//! A lane may have tens of thousands of requests, and hears something of each of them. So nothing here looks through them: what
-//! an operation costs does not depend on how many there are. The exceptions are [`sent`](RequestTable::sent), for a
-//! connection that broke, and [`drain`](RequestTable::drain), for a lane that ends. The tests count the entries that are looked at.
+//! A lane can hold tens of thousands of requests, so no per-request operation scans the table. Only
+//! [`sent`](RequestTable::sent) and [`drain`](RequestTable::drain) do, when a connection breaks or a lane closes. The
+//! tests check this by counting visited entries.
 //!
-//! An id is a place in the table and the number of its use, so that a late answer to a request that was given up never
-//! meets the one that has its place now.
+//! An ID combines a slab index with a generation number, so a late response to a cancelled request never matches a
+//! newer request at the same index.
 
 use std::collections::BTreeSet;
 
 use slab::Slab;
 use tokio::time::Instant;
 
-/// No place: the end of the queue.
+/// The sentinel index that marks either end of the queue.
 const NONE: u32 = u32::MAX;
 
 /// Requests, each with an id and a deadline. The unsent ones form a queue.
 pub(super) struct RequestTable<T> {
     entries: Slab<TableEntry<T>>,
     generation: u32,
-    /// The first and the last place of the queue.
+    /// The indexes of the head and the tail of the queue.
     ends: (u32, u32),
     deadlines: Deadlines,
     #[cfg(test)]
@@ -30,7 +30,7 @@ struct TableEntry<T> {
     id: u64,
     request: T,
     deadline: Instant,
-    /// The places before and behind it in the queue, while it is in it.
+    /// The indexes of the previous and the next entry, or `None` if this entry is not queued.
     queued: Option<(u32, u32)>,
 }
 
@@ -61,7 +61,7 @@ impl<T> RequestTable<T> {
         self.ends.0 != NONE
     }
 
-    /// Adds a request to the end of the queue.
+    /// Adds a request at the back of the queue and returns its ID.
     pub(super) fn push_back(&mut self, request: T, deadline: Instant) -> u64 {
         let last = self.ends.1;
         let id = self.insert(request, deadline, Some((last, NONE)));
@@ -73,14 +73,14 @@ impl<T> RequestTable<T> {
         id
     }
 
-    /// Adds a request before all that are in the queue.
+    /// Adds a request at the front of the queue and returns its ID.
     pub(super) fn push_front(&mut self, request: T, deadline: Instant) -> u64 {
         let id = self.insert(request, deadline, None);
         self.requeue_front(id);
         id
     }
 
-    /// Puts a request that is not in the queue before all that are.
+    /// Moves a request to the front of the queue. It must not be queued already.
     pub(super) fn requeue_front(&mut self, id: u64) {
         let first = self.ends.0;
         let Some(entry) = self.entry(id) else { return };
@@ -102,12 +102,12 @@ impl<T> RequestTable<T> {
         id
     }
 
-    /// The first request of the queue.
+    /// Returns the request at the front of the queue.
     pub(super) fn front(&mut self) -> Option<&T> {
         self.entry_at(self.ends.0).map(|entry| &entry.request)
     }
 
-    /// Takes the first request out of the queue. It stays in the table.
+    /// Dequeues the front request. It stays in the table until it is removed.
     pub(super) fn pop_front(&mut self) -> Option<(u64, Instant, &mut T)> {
         let first = self.ends.0;
         let (_, next) = self.entry_at(first)?.queued.take()?;
@@ -139,7 +139,6 @@ impl<T> RequestTable<T> {
         self.entries.get(slab_index(id) as usize).is_some_and(|entry| entry.id == id)
     }
 
-    /// Gives a request another deadline.
     pub(super) fn set_deadline(&mut self, id: u64, deadline: Instant) {
         if let Some(entry) = self.entry(id) {
             entry.deadline = deadline;
@@ -154,7 +153,7 @@ impl<T> RequestTable<T> {
         Some(self.entries.remove(slab_index(id) as usize).request)
     }
 
-    /// Takes out a request whose deadline has passed, until there is none.
+    /// Removes and returns one expired request. Call it repeatedly until it returns `None`.
     pub(super) fn remove_expired(&mut self, now: Instant) -> Option<T> {
         while let Some(index) = self.deadlines.pop_due(now) {
             let Some(&mut TableEntry { id, deadline, .. }) = self.entry_at(index) else { continue };
@@ -166,19 +165,19 @@ impl<T> RequestTable<T> {
         None
     }
 
-    /// When [`remove_expired`](Self::remove_expired) is to be asked next; `None`: when there are requests again.
+    /// Returns when to call [`remove_expired`](Self::remove_expired) next, or `None` if no check is scheduled.
     pub(super) fn next_check(&self) -> Option<Instant> {
         self.deadlines.next()
     }
 
-    /// Takes out all requests.
+    /// Removes all requests.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = T> {
         self.ends = (NONE, NONE);
         self.deadlines = Deadlines::default();
         self.entries.drain().map(|entry| entry.request)
     }
 
-    /// The ids of the requests that are not in the queue. **It looks at all that there are.**
+    /// Returns the IDs of all requests that are not queued. **Scans the whole table.**
     pub(super) fn sent(&self) -> Vec<u64> {
         self.entries.iter().filter(|(_, entry)| entry.queued.is_none()).map(|(_, entry)| entry.id).collect()
     }
@@ -194,26 +193,26 @@ impl<T> RequestTable<T> {
     }
 }
 
-/// The place of a request in the table. There are far fewer than the type holds.
+/// Extracts the slab index from a request ID. Indexes stay far below `u32::MAX`.
 fn slab_index(id: u64) -> u32 {
     id as u32
 }
 
-/// When to look which places of a table for requests that are late.
+/// Schedules expiry checks for the table's slab indexes.
 ///
-/// Nearly all requests are answered long before their deadline, and setting and clearing a timer for each would cost more than
-/// the rest of the table. So a place is watched, and not a request: for the earliest deadline that any request had there since
-/// the last look. Most requests find their place watched already, which costs them a comparison.
+/// Almost all requests complete long before their deadline, and a timer per request would cost more than the rest of
+/// the table. Instead, each index has one check, set to the earliest deadline seen there since its last check. Most
+/// requests find a check already scheduled, which costs one comparison.
 #[derive(Default)]
 struct Deadlines {
-    /// When each place is looked at.
+    /// The time of the next check for each index.
     by_index: Vec<Option<Instant>>,
-    /// The same, the earliest first.
+    /// The scheduled checks, earliest first.
     by_time: BTreeSet<(Instant, u32)>,
 }
 
 impl Deadlines {
-    /// Has `index` looked at by `deadline`.
+    /// Ensures that an index is checked no later than `deadline`.
     fn schedule(&mut self, index: u32, deadline: Instant) {
         let position = index as usize;
         if position >= self.by_index.len() {
@@ -228,7 +227,7 @@ impl Deadlines {
         self.by_time.insert((deadline, index));
     }
 
-    /// A place that is to be looked at by `now`. It is not watched any more.
+    /// Removes and returns an index whose check is due.
     fn pop_due(&mut self, now: Instant) -> Option<u32> {
         let (check_at, index) = *self.by_time.first()?;
         if check_at > now {
@@ -258,7 +257,7 @@ mod tests {
         start + Duration::from_millis(ms)
     }
 
-    /// A table of [`REQUEST_COUNT`] requests that end a minute after `start`, and their ids.
+    /// Returns a table of [`REQUEST_COUNT`] requests that expire one minute after `start`, and their IDs.
     fn large_table(start: Instant) -> (RequestTable<usize>, Vec<u64>) {
         let mut table = RequestTable::default();
         let ids = (0..REQUEST_COUNT).map(|number| table.push_back(number, after(start, 60_000))).collect();
@@ -291,7 +290,7 @@ mod tests {
         let start = Instant::now();
         let (mut table, ids) = large_table(start);
         let visited = count_visits(&mut table, |table| {
-            // From the middle of the queue, as callers that go away do.
+            // Remove from the middle of the queue, as a cancellation does.
             assert_eq!(table.remove(ids[REQUEST_COUNT / 2]), Some(REQUEST_COUNT / 2));
             table.push_back(REQUEST_COUNT, after(start, 1));
             table.push_front(REQUEST_COUNT + 1, after(start, 1));
@@ -341,7 +340,7 @@ mod tests {
         ]
     }
 
-    /// The same, looked through.
+    /// A naive reference implementation that uses linear scans.
     #[derive(Default)]
     struct Model {
         /// Id, number and deadline.

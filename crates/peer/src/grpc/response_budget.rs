@@ -1,4 +1,4 @@
-//! [`ResponseBudget`]: room for the answers that tasks have brought and nobody has taken up to be sent.
+//! Bounds the memory of responses that tasks have produced but the exchange has not collected yet.
 
 use std::sync::{
     Arc,
@@ -7,18 +7,19 @@ use std::sync::{
 
 use super::limits;
 
-/// The room of one connection: [`limits::READY_LEN_MAX`] bytes. While the asker does not read, nobody takes the answers up.
+/// A budget of [`limits::READY_LEN_MAX`] bytes per connection. Without it, task results would pile up while the peer is
+/// not reading.
 #[derive(Clone, Default)]
 pub(super) struct ResponseBudget(Arc<AtomicUsize>);
 
-/// Room that is taken for as long as this lives.
+/// Bytes reserved from a [`ResponseBudget`], released on drop.
 pub(super) struct ResponseReservation {
     budget: ResponseBudget,
     len: usize,
 }
 
 impl ResponseBudget {
-    /// Takes room for so many bytes. `None`: there is none.
+    /// Reserves `len` bytes, or returns `None` if that would exceed the budget.
     pub(super) fn try_reserve(&self, len: usize) -> Option<ResponseReservation> {
         let reservation = ResponseReservation { budget: self.clone(), len };
         (self.0.fetch_add(len, Ordering::Relaxed) + len <= limits::READY_LEN_MAX).then_some(reservation)

@@ -1,6 +1,7 @@
-//! [`ResponseBuffer`]: answers that wait to be sent, written already into the frames that will carry them.
+//! Buffers outgoing responses as encoded frames.
 //!
-//! A stored value is copied once, from the store into its frame, and the frame goes to the socket as it is.
+//! A cached value is copied only once, from the store into its frame. The frame is then written to the socket
+//! unchanged.
 
 use std::{collections::VecDeque, mem, time::Duration};
 
@@ -18,59 +19,60 @@ use super::{
     wire::{self, FoundRef},
 };
 
-/// The least room that a frame begins with, in bytes. Else it begins with what the one before took: a buffer that grows moves its values.
+/// The minimum initial capacity of a frame, in bytes. A frame otherwise starts at the previous frame's size, because
+/// growing the buffer would copy its values.
 const BUFFER_LEN_MIN: usize = 1024;
 
-/// The answers of one connection that wait to be sent, and what follows them in pieces.
+/// The responses and chunks that are waiting to be sent on one connection.
 #[derive(Default)]
 pub(super) struct ResponseBuffer {
-    /// The frames that take nothing more, the oldest first.
+    /// Full frames, oldest first.
     full: VecDeque<BufferedFrame>,
-    /// The frame that the next answer goes into, and its bytes.
+    /// The frame that receives the next response. Its bytes are in `buffer`.
     open: BufferedFrame,
     buffer: BytesMut,
-    /// The bytes of the last frame that was sent.
+    /// The size of the last frame sent.
     last_len: usize,
     count: usize,
-    /// The bytes of the full frames.
+    /// The total size of the full frames.
     full_len: usize,
-    /// The bytes of values in pieces that have not left.
+    /// The number of unsent bytes in chunked values.
     chunked_len: usize,
     chunks: ChunkSender,
 }
 
-/// A frame that is being put together.
+/// A response frame that has not been sent yet.
 #[derive(Default)]
 struct BufferedFrame {
-    /// Empty for the frame that is open.
+    /// The encoded responses. Empty until the frame is closed.
     message: BytesMut,
     count: usize,
-    /// Values that follow in pieces, each with its answer's id.
+    /// Values to send in chunks, each with the ID of its response.
     large_values: Vec<(u64, Bytes)>,
 }
 
-/// There is no room yet for an answer whose value has so many bytes, and nothing was added.
+/// The response was not added, because its value does not fit yet. Holds the size of the value.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct BufferFull(pub(super) usize);
 
 impl ResponseBuffer {
-    /// How many answers wait.
+    /// Returns the number of buffered responses.
     pub(super) fn count(&self) -> usize {
         self.count
     }
 
-    /// How many bytes wait, of frames and of values in pieces.
+    /// Returns the number of buffered bytes, including chunked values.
     pub(super) fn len(&self) -> usize {
         self.full_len + self.buffer.len() + self.chunked_len
     }
 
-    /// Whether there is room for a value of so many bytes. The open frame does not count: it is short, and the longest value that is
-    /// sent must fit where nothing else waits.
+    /// Returns whether a value of `len` bytes fits. The small open frame is not counted, so that a value of the maximum
+    /// size fits in an otherwise empty buffer.
     pub(super) fn has_room(&self, len: usize) -> bool {
         self.full_len + self.chunked_len + len <= limits::READY_LEN_MAX
     }
 
-    /// Adds what was found, or the error that there is instead.
+    /// Adds the response to a get, or fails if it does not fit yet.
     pub(super) fn push_get(
         &mut self,
         id: u64,
@@ -91,7 +93,7 @@ impl ResponseBuffer {
                     return Err(BufferFull(len));
                 }
             }
-            // It tells all members, and so does each other one.
+            // Each of these responses contains the whole member list, so they must respect the limit too.
             Ok(PeerResponse::NotOwner { .. }) if !self.has_room(0) => return Err(BufferFull(0)),
             Ok(PeerResponse::NotOwner { members, to }) => convert::not_owner(&members, to),
             Ok(PeerResponse::NotHeld) => convert::not_held(),
@@ -126,14 +128,14 @@ impl ResponseBuffer {
         self.finish_response(id, start, value.filter(|_| is_chunked).map(Value::into_bytes));
     }
 
-    /// Adds what another request came to. It may be long only where [`has_room`](Self::has_room) said so.
+    /// Adds a response without checking for space. Call [`has_room`](Self::has_room) first if it may be large.
     pub(super) fn push(&mut self, id: u64, outcome: Outcome) {
         let start = self.begin_response();
         wire::write_response(&mut self.buffer, &Answer { id, outcome: Some(outcome) });
         self.finish_response(id, start, None);
     }
 
-    /// Begins a frame, unless one is begun. Says where in it the next answer begins.
+    /// Opens a frame if necessary, and returns the offset of the next response.
     fn begin_response(&mut self) -> usize {
         if self.buffer.is_empty() {
             self.buffer.reserve(self.last_len.max(BUFFER_LEN_MIN));
@@ -142,11 +144,10 @@ impl ResponseBuffer {
         self.buffer.len()
     }
 
-    /// Counts an answer that was written from `start` on, and the value that follows it in pieces. A frame that takes no more waits
-    /// behind the others.
+    /// Accounts for the response encoded at `start` and for its chunked value, if any. Closes the frame if it is full.
     fn finish_response(&mut self, id: u64, start: usize, large_value: Option<Bytes>) {
         if self.buffer.len() - start > limits::ANSWER_LEN_MAX {
-            // The asker would break the connection off, and with it all other requests.
+            // An oversized frame would make the peer close the connection, failing all its other requests.
             self.buffer.truncate(start);
             wire::write_response(
                 &mut self.buffer,
@@ -165,7 +166,7 @@ impl ResponseBuffer {
         }
     }
 
-    /// The next frame, if there is something to send, and what belongs to its end but is not copied into it.
+    /// Returns the next frame in two parts: the encoded message, and trailing chunk data that is sent without copying.
     pub(super) fn next_frame(&mut self, standing: &NodeIdentity) -> Option<(Bytes, Bytes)> {
         let mut frame = match self.full.pop_front() {
             Some(frame) => {
@@ -179,7 +180,7 @@ impl ResponseBuffer {
         for (id, value) in frame.large_values {
             self.chunks.send(id, value);
         }
-        // After the answers: one of them may be the chunk's.
+        // The chunk goes last, because a response in this frame may announce it.
         let chunk = self.chunks.next_chunk(|_| true, &mut Vec::new());
         if frame.message.is_empty() {
             chunk.as_ref()?;
@@ -221,7 +222,7 @@ mod tests {
         NodeIdentity::new("a", 7, Arc::new(TokioClock::new()))
     }
 
-    /// Reads a frame as gRPC and prost do.
+    /// Checks the gRPC length prefix and decodes the frame with prost.
     fn decode_frame((message, tail): (Bytes, Bytes)) -> Frame {
         let whole = [&message[..], &tail[..]].concat();
         let len = u32::from_be_bytes([whole[1], whole[2], whole[3], whole[4]]) as usize;
@@ -280,7 +281,7 @@ mod tests {
         assert_eq!((responses.count(), responses.len()), (0, 0));
     }
 
-    /// Zero would say that the value is stale.
+    /// A remaining TTL of zero would mark the value as stale.
     #[tokio::test]
     async fn remaining_ttl_is_rounded_up() {
         let (mut responses, standing) = (ResponseBuffer::default(), standing());
@@ -357,7 +358,7 @@ mod tests {
         let typed = |value: Value, len: usize| found(value.with_content_type("t".repeat(len)));
         let large_value = Value::from(vec![7; limits::CHUNK_LEN + 1]);
         for id in 0..3 {
-            // Nearly full, and then the longest there is.
+            // Nearly fill a frame, then add the largest possible response.
             responses.push_get(3 * id, typed("v".into(), limits::FRAME_LEN - 200), 1).unwrap();
             responses
                 .push_get(3 * id + 1, typed(large_value.clone(), limits::ANSWER_LEN_MAX - 100), usize::MAX)

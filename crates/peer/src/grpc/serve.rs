@@ -1,6 +1,6 @@
-//! [`serve()`] and [`serve_node()`]: the listener that other nodes connect to, and clients.
+//! The gRPC listener for peers and clients.
 //!
-//! A connection may carry a node's exchange, a client's calls, or both; which it is shows in its first request.
+//! A connection may carry a peer's exchange, client calls, or both. Requests are routed by path.
 
 use std::{
     convert::Infallible,
@@ -30,13 +30,13 @@ use super::{
     streams::{CloseMode, StreamTracker},
 };
 
-/// The path of the exchanges of nodes.
+/// The gRPC path of the peer exchange.
 pub(super) const EXCHANGE_PATH: &str = "/larder.peer.v1.Peer/Exchange";
 
-/// Answers other nodes on `listener`, with what `service` knows and as the node of `standing`.
+/// Serves peer requests on `listener` with `service`, using the given node identity and clock.
 ///
-/// Once `shutdown` is ready nothing more is accepted or read; it ends when what was asked before is answered. Dropped, it
-/// breaks all connections.
+/// When `shutdown` completes, the server stops accepting connections and reading requests, and returns once the pending
+/// requests are answered. Dropping the future aborts all connections.
 ///
 /// # Examples
 ///
@@ -61,11 +61,13 @@ pub async fn serve(
     accept_loop(listener, context, end, shutdown).await;
 }
 
-/// Answers other nodes on `listener`, as [`serve()`] does, and clients: the services `larder.v1.Cache` and `larder.v1.Lock`, which takes
-/// locks by `locks`, server reflection, and `grpc.health.v1`, which tells what `is_ready` says.
+/// Serves peers as [`serve()`] does, and also serves clients on the same `listener`.
 ///
-/// Once `shutdown` is ready nothing more is accepted; calls that are under way are finished. Dropped, it breaks all
-/// connections.
+/// The client services are `larder.v1.Cache`, `larder.v1.Lock` (backed by `locks`), server reflection and
+/// `grpc.health.v1` (backed by `is_ready`).
+///
+/// When `shutdown` completes, the server stops accepting connections and finishes the calls in progress. Dropping the
+/// future aborts all connections.
 ///
 /// # Examples
 ///
@@ -92,13 +94,13 @@ pub async fn serve_node(
     accept_loop(listener, context, end, shutdown).await;
 }
 
-/// What a listener answers with.
+/// The services and state shared by all connections of a listener.
 #[derive(Clone)]
 struct ListenerContext {
     service: Arc<dyn PeerService>,
     standing: Arc<NodeIdentity>,
     clients: Option<Arc<ClientServices>>,
-    /// Whether the node goes.
+    /// Becomes `true` when the node starts to shut down.
     shutting_down: watch::Receiver<bool>,
 }
 
@@ -117,7 +119,7 @@ async fn accept_loop(
                 Ok((stream, _)) => {
                     connections.spawn(serve_connection(stream, context.clone()));
                 }
-                // Too many open files, mostly: wait for some to close.
+                // This usually means too many open files, so wait for some to close.
                 Err(error) => {
                     tracing::warn!(%error, "accepting a connection for gRPC failed");
                     sleep(limits::TICK).await;
@@ -148,7 +150,7 @@ async fn serve_connection(stream: TcpStream, context: ListenerContext) {
         .keep_alive_timeout(limits::KEEP_ALIVE_TIMEOUT);
     let service = service_fn(|request| connection.clone().handle(request));
     let mut http = pin!(http.serve_connection(TokioIo::new(stream), service));
-    // Ends by itself when the other side goes, or fails; both are its own affair.
+    // The connection future completes if the remote side disconnects or fails. Neither needs handling here.
     tokio::select! {
         _ = http.as_mut() => return,
         end = streams.wait_for_close() => if end == CloseMode::Abort {
@@ -164,13 +166,13 @@ async fn serve_connection(stream: TcpStream, context: ListenerContext) {
     }
 }
 
-/// What the requests of one connection meet.
+/// Routes the requests of one connection.
 #[derive(Clone)]
 struct ConnectionRouter {
     exchanges: Arc<ExchangeAcceptor>,
     clients: Option<Arc<ClientServices>>,
     streams: Arc<StreamTracker>,
-    /// Whether clients may call on it. Decided with the first call.
+    /// The permit for client calls, requested on the first call. Holds `None` if it was denied.
     permit: Arc<OnceLock<Option<ConnectionPermit>>>,
 }
 
@@ -194,7 +196,7 @@ impl ConnectionRouter {
     }
 }
 
-/// Begins exchanges.
+/// Performs the handshake with a peer and starts its exchange.
 struct ExchangeAcceptor {
     service: Arc<dyn PeerService>,
     standing: Arc<NodeIdentity>,
@@ -203,7 +205,8 @@ struct ExchangeAcceptor {
 }
 
 impl ExchangeAcceptor {
-    /// What tonic's server does for a stream in both directions, but that the answers are written already.
+    /// Serves the bidirectional stream directly instead of through tonic's server, because the responses are already
+    /// encoded.
     async fn handle(&self, request: Request<Incoming>) -> Response<Body> {
         let frames = Streaming::new_request(RawDecoder, request.into_body(), None, Some(limits::REQUEST_FRAME_LEN_MAX));
         match self.handshake(frames).await {
@@ -228,7 +231,7 @@ impl ExchangeAcceptor {
         let requester = (hello.name.as_str().into(), hello.incarnation);
         let mut shutting_down = self.shutting_down.clone();
         let shutting_down: BoxFuture<'static, ()> = Box::pin(async move {
-            // The listener is gone as well if it can't be waited for.
+            // An error means that the listener was dropped, which also counts as shutdown.
             let _result = shutting_down.wait_for(|shutting_down| *shutting_down).await;
         });
         Ok(Exchange::new(self.service.clone(), self.standing.clone(), requester, frames, shutting_down, stream))

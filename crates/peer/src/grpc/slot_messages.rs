@@ -1,4 +1,5 @@
-//! What is said about slots, copies and marks, as the peer protocol has it, and back.
+//! Conversions between the core's slot calls (claims, handoff, leases and invalidation marks) and peer protocol
+//! messages.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,8 +28,8 @@ use super::{
     record_messages,
 };
 
-/// Whether a request is about slots. Who is claimed from stops acting whether it has heard of the view or not (rule C2), so
-/// that these need no look at the membership.
+/// Returns whether `encode_op` is a slot operation. These do not wait for a membership refresh, because a node must
+/// release claimed slots even if it has not seen the claimer's view (C2).
 pub(super) fn is_slot_op(op: Option<&Op>) -> bool {
     matches!(
         op,
@@ -55,12 +56,13 @@ pub(super) fn is_slot_op(op: Option<&Op>) -> bool {
     )
 }
 
-/// Whether a request is about a lock. Whether this node keeps it depends on the view, which is looked for first (rule W1).
+/// Returns whether `encode_op` is a lock operation. Lock ownership depends on the view, so these wait for a membership
+/// refresh if the sender's view is unknown (W1).
 pub(super) fn is_lock_op(op: Option<&Op>) -> bool {
     matches!(op, Some(Op::AcquireLock(_) | Op::RenewLock(_) | Op::ReleaseLock(_)))
 }
 
-/// What is said, and of which group and key it is.
+/// Encodes a slot call as the group, key and operation of a request.
 pub(super) fn encode_op(call: &SlotCall) -> (Option<Arc<str>>, Option<Key>, Op) {
     let (group, op) = match call {
         SlotCall::Claim(claim) => (None, Op::Claim(encode_claim(claim))),
@@ -88,7 +90,7 @@ pub(super) fn encode_op(call: &SlotCall) -> (Option<Arc<str>>, Option<Key>, Op) 
             return (Some(group.clone()), Some(key.clone()), Op::Revoke(proto::Revoke {}));
         }
         SlotCall::Clock => (None, Op::Clock(proto::AskClock {})),
-        // A lock's name is as long as a key may be.
+        // Lock names have the same length limit as keys, so the conversion cannot fail.
         SlotCall::Lock(call) => {
             return (None, Key::copy_from(call.name().as_bytes()).ok(), lock_messages::encode_op(call));
         }
@@ -105,7 +107,7 @@ pub(super) fn encode_op(call: &SlotCall) -> (Option<Arc<str>>, Option<Key>, Op) 
     (group.cloned(), None, op)
 }
 
-/// What another node says. Nothing in it keeps the frame that it came in.
+/// Parses a peer's slot call. Copies its data, so the result does not keep the frame in memory.
 pub(super) fn parse_op(op: Op, group: Option<&Arc<str>>, key: &[u8]) -> Result<SlotCall, Error> {
     let require_group = || group.cloned().ok_or_else(|| invalid("it is of no group"));
     match op {
@@ -156,7 +158,7 @@ pub(super) fn parse_op(op: Op, group: Option<&Arc<str>>, key: &[u8]) -> Result<S
     }
 }
 
-/// What this node answers.
+/// Encodes this node's reply to a slot call.
 pub(super) fn encode_outcome(reply: SlotReply) -> Outcome {
     match reply {
         SlotReply::Claimed(answers, carried) => {
@@ -185,7 +187,7 @@ pub(super) fn encode_outcome(reply: SlotReply) -> Outcome {
     }
 }
 
-/// What another node answers.
+/// Parses a peer's reply to a slot call.
 pub(super) fn parse_outcome(outcome: Outcome) -> Result<SlotReply, Error> {
     match outcome {
         Outcome::Claimed(claimed) => {
@@ -222,7 +224,7 @@ pub(super) fn parse_outcome(outcome: Outcome) -> Result<SlotReply, Error> {
     }
 }
 
-/// Whether a reply is of the kind that this is answered with.
+/// Returns whether `reply` has the type that `call` expects.
 pub(super) fn is_matching_reply(call: &SlotCall, reply: &SlotReply) -> bool {
     matches!(
         (call, reply),
@@ -327,7 +329,7 @@ fn encode_claim_outcome((slots, answer): (SlotSet, ClaimResponse)) -> proto::Cla
     proto::ClaimAnswer { slots: slots.to_bytes().into(), says: Some(outcome) }
 }
 
-/// `Ok(None)`: something that only a newer node says.
+/// Returns `Ok(None)` for an outcome that this version does not know.
 fn parse_claim_outcome(answer: proto::ClaimAnswer) -> Result<Option<(SlotSet, ClaimResponse)>, Error> {
     let Some(outcome) = answer.says else { return Ok(None) };
     let outcome = match outcome {
@@ -344,7 +346,7 @@ fn parse_claim_outcome(answer: proto::ClaimAnswer) -> Result<Option<(SlotSet, Cl
     Ok(Some((parse_slots(&answer.slots)?, outcome)))
 }
 
-/// A mark's number: 0 for the whole group's, else one more than its tag's.
+/// Encodes an invalidation mark: 0 for the whole group, otherwise the tag number plus one.
 fn mark_number(mark: Mark) -> u32 {
     match mark {
         Mark::All => 0,
@@ -434,7 +436,7 @@ fn parse_given_up(proto::GivenUp { until, acted }: proto::GivenUp) -> ClaimWaive
     ClaimWaiver { until: parse_optional_version(until), last_active_term: parse_optional_version(acted) }
 }
 
-/// Nothing for the version before all others.
+/// Encodes a version, mapping [`Version::ZERO`] to an absent field.
 fn encode_optional_version(source: Version) -> Option<proto::Version> {
     (source != Version::ZERO).then(|| encode_version(source))
 }
@@ -451,7 +453,7 @@ pub(super) fn parse_slots(bytes: &[u8]) -> Result<SlotSet, Error> {
     SlotSet::from_bytes(bytes).ok_or_else(|| invalid("that is no set of slots: it has another length"))
 }
 
-/// Slots that are none mostly.
+/// Encodes a set of slots that is usually empty, using zero bytes for the empty set.
 fn encode_optional_slots(slots: &SlotSet) -> Bytes {
     if slots.is_empty() { Bytes::new() } else { slots.to_bytes().into() }
 }
@@ -460,8 +462,8 @@ fn parse_optional_slots(bytes: &[u8]) -> Result<SlotSet, Error> {
     if bytes.is_empty() { Ok(SlotSet::default()) } else { parse_slots(bytes) }
 }
 
-/// Reads a list of so many elements at most. Empty elements are small on the wire and large in memory: more of them than a
-/// newer node may add fields beside are not read at all.
+/// Decodes a message with a list of up to `max` elements. The fields are counted first, because empty elements are
+/// small on the wire but large in memory. Twice `max` fields are allowed, to leave room for fields from newer nodes.
 pub(super) fn parse_counted<T: Message + Default>(list: Bytes, max: usize) -> Result<T, Error> {
     if count_fields(&list) > 2 * max {
         return Err(invalid("a list is too long"));

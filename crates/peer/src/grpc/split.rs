@@ -1,7 +1,7 @@
-//! What is said about slots, in as many requests as it takes.
+//! Splits oversized slot calls into several requests.
 //!
-//! The core fills a message by the lengths of keys and values. Content types and validators come on top, and with long ones a
-//! message is too long for a frame.
+//! The core sizes batches by keys and values only. Long content types and validators can make a batch too large for a
+//! frame.
 
 use larder_core::{
     Error, ErrorKind, Version,
@@ -12,7 +12,7 @@ use larder_core::{
 
 use super::limits::SLOTS_LEN_MAX;
 
-/// Two parts that mean the same when one is said after the other; `None` for what can't be divided.
+/// Splits a call into two that have the same effect when sent in order. Returns `None` if it cannot be split.
 pub(super) fn split_in_half(call: &SlotCall) -> Option<(SlotCall, SlotCall)> {
     match call {
         SlotCall::Push { term, group, entries } if entries.len() > 1 => {
@@ -34,12 +34,12 @@ pub(super) fn split_in_half(call: &SlotCall) -> Option<(SlotCall, SlotCall)> {
     }
 }
 
-/// Whether there is any use in saying the second part after this reply to the first.
+/// Returns whether to send the second half, given the reply to the first.
 pub(super) fn should_continue(reply: &SlotReply) -> bool {
     matches!(reply, SlotReply::Pushed { wants_more: true } | SlotReply::Records(RecordsReply::Done))
 }
 
-/// What an error of a later part means for the whole: some of it was done.
+/// Adjusts an error from the second half to reflect that the first half was already applied.
 pub(super) fn partial_failure(error: PeerError) -> PeerError {
     match error {
         PeerError::Remote(error) | PeerError::Unexplained(error) => PeerError::Remote(Error::new(
@@ -51,10 +51,10 @@ pub(super) fn partial_failure(error: PeerError) -> PeerError {
     }
 }
 
-/// The reply to something that no frame can carry.
+/// Returns the result for a call that is too large for a frame and cannot be split.
 pub(super) fn oversized_result(call: &SlotCall) -> Result<SlotReply, PeerError> {
     if let SlotCall::Push { group, .. } = call {
-        // The others of its handoff are not to be held up by it. The new owner has to load it.
+        // Skip the entry so that the rest of the handoff can continue. The new owner will have to load it.
         tracing::warn!(%group, "an entry is not handed over: what is known of its value takes more than {SLOTS_LEN_MAX} bytes");
         return Ok(SlotReply::Pushed { wants_more: true });
     }

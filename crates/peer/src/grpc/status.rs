@@ -1,6 +1,6 @@
-//! An error as gRPC tells it to clients, and the only place where errors meet status codes.
+//! Maps errors to gRPC statuses for clients. This is the only place that assigns status codes to error kinds.
 //!
-//! Nodes tell each other errors in another way: a request between nodes is no call of its own.
+//! Peer requests are not separate gRPC calls, so their errors are sent inside frames instead.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -13,20 +13,21 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::http::headers::{LOCK_HELD, LOCK_LOST, NOT_FOUND};
 
-/// Whose kinds of errors they are: the `domain` of a `google.rpc.ErrorInfo`.
+/// The `domain` in every `google.rpc.ErrorInfo` that Larder returns.
 pub const DOMAIN: &str = "larder";
 
-/// The trailer that names an error's kind to clients that don't know `google.rpc.ErrorInfo`.
+/// The trailer that carries the error type, for clients that do not parse `google.rpc.ErrorInfo`.
 pub const ERROR: &str = "larder-error";
 
-/// Where the `google.rpc.ErrorInfo` of a key that isn't there says how that is known, as HTTP's `Cache-Status` does.
+/// The `google.rpc.ErrorInfo` metadata key that holds the `Cache-Status` of a not-found error.
 pub const CACHE_STATUS: &str = "cache_status";
 
-/// When to try again after an `UNAVAILABLE` that says nothing more exact: long enough for a full queue to move or a new view
-/// to settle, short enough that nobody gives up.
+/// The default retry delay for `UNAVAILABLE`. It is long enough for a full queue to drain or a view to settle, and
+/// short enough that clients will wait.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The status code of an error of this kind. There being no value is [`Code::NotFound`].
+/// Returns the gRPC status code for an error kind. A missing key has no error kind and is reported as
+/// [`Code::NotFound`].
 ///
 /// ```
 /// use larder_core::ErrorKind;
@@ -40,22 +41,22 @@ pub const fn code(kind: ErrorKind) -> Code {
     match kind {
         E::Invalid => Code::InvalidArgument,
         E::UnknownGroup => Code::NotFound,
-        // The request is wrong whatever the key's state is, as it is with another value than before.
+        // Reusing an idempotency key for a different write is invalid regardless of the key's state.
         E::IdempotencyKeyReused => Code::InvalidArgument,
         E::ReadOnly => Code::FailedPrecondition,
-        // What gRPC's own list recommends for a test-and-set that fails: read, and begin anew.
+        // gRPC recommends `ABORTED` for a failed test-and-set: the client should read again and retry.
         E::VersionMismatch => Code::Aborted,
-        // As gRPC's libraries tell messages that are too long.
+        // gRPC libraries use this code for oversized messages.
         E::TooLarge => Code::ResourceExhausted,
         E::Overloaded | E::OwnerUnreachable | E::NoAuthority | E::Draining => Code::Unavailable,
-        // The code of which clients are told that the work may have been done all the same.
+        // gRPC specifies that the operation may have completed despite this code.
         E::TimedOut | E::Indeterminate => Code::DeadlineExceeded,
-        // A kind unknown to this version came from behind the node, as the origin's errors do. Nothing here broke.
+        // Origin errors and unknown kinds come from upstream, so they are not internal errors of this node.
         E::Origin | _ => Code::Unknown,
     }
 }
 
-/// An error as the outcome of a call.
+/// Converts an error to the status of a failed call.
 #[expect(clippy::needless_pass_by_value, reason = "it is made for map_err")]
 pub(super) fn from_error(error: Error) -> Status {
     let code = code(error.kind());
@@ -69,24 +70,24 @@ pub(super) fn from_error(error: Error) -> Status {
     )
 }
 
-/// There is no value, which is known in this way.
+/// Returns the status for a missing key, with `cache_status` in its error details.
 pub(super) fn not_found(cache_status: &str) -> Status {
     let info = HashMap::from([(CACHE_STATUS.to_owned(), cache_status.to_owned())]);
     build_status(Code::NotFound, NOT_FOUND, "there is no such key: check it, or put a value there", info, None)
 }
 
-/// What no [`ErrorKind`] is behind: its code, and its kind as HTTP names it.
+/// The status codes and error types of the client errors that have no [`ErrorKind`].
 pub const CLIENT_ONLY_ERRORS: [(Code, &str); 3] =
-    // A lock that another holds may be free in a moment; one that was lost will not be had again by asking once more.
+    // A held lock may be free on a retry, but retrying cannot restore a lost lock.
     [(Code::NotFound, NOT_FOUND), (Code::Aborted, LOCK_HELD), (Code::FailedPrecondition, LOCK_LOST)];
 
-/// Another holds the lock.
+/// Returns the status for a lock that stayed held for the whole wait.
 pub(super) fn lock_held() -> Status {
     let message = "another held the lock all the time: wait longer with wait_ms, or try again later";
     build_status(Code::Aborted, LOCK_HELD, message, HashMap::new(), None)
 }
 
-/// The lock is not held with this token.
+/// Returns the status for a token that does not hold the lock.
 pub(super) fn lock_lost() -> Status {
     let message =
         "the lock ran out, was freed, or never was held with this token: stop what it protects, and take it anew";

@@ -1,10 +1,9 @@
-//! [`StreamTracker`]: what is under way on one connection, and when to close it.
+//! Tracks the open streams of a connection and decides when to close it.
 //!
-//! A connection may carry a node's exchange, a client's calls, or both. It is closed when nothing was asked on it in time,
-//! when it has been idle for long, and when its exchange has ended; it is cut when a call lasts longer than any may,
-//! because its client reads no answer.
+//! A connection closes gracefully if its first request is late, if it stays idle for too long, or when its exchange
+//! ends. It is aborted if a call exceeds the time limit because the client is not reading the response.
 //!
-//! It knows no sockets: it is told what begins and ends.
+//! This module does no I/O.
 
 use std::{
     future::pending,
@@ -22,21 +21,21 @@ use tokio::{
 
 use super::limits;
 
-/// What is under way on a connection.
+/// Tracks the open streams of one connection.
 pub(super) struct StreamTracker {
     state: watch::Sender<OpenStreams>,
     has_exchange: AtomicBool,
 }
 
 struct OpenStreams {
-    /// When each of the open calls must have ended.
+    /// The time limit of each open call.
     calls: Slab<Instant>,
-    /// How many streams are open that may last.
+    /// The number of open streams without a time limit (exchanges and watches).
     long_lived: usize,
-    /// Since when none is open, if none is.
+    /// When the connection last became idle.
     idle_since: Instant,
     was_used: bool,
-    /// Nothing more is to be asked on it.
+    /// Whether the connection should stop accepting requests.
     is_closing: bool,
 }
 
@@ -46,25 +45,25 @@ impl OpenStreams {
     }
 }
 
-/// A stream that is open for as long as this lives.
+/// Counts a stream as open until dropped.
 pub(super) struct StreamGuard {
     streams: Arc<StreamTracker>,
     kind: StreamKind,
 }
 
 enum StreamKind {
-    /// It ends soon. Its place among the calls.
+    /// A call with a time limit. Holds its index in `calls`.
     Call(usize),
     Watch,
     Exchange,
 }
 
-/// Why a connection is to end.
+/// How to close a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum CloseMode {
-    /// In good order: what is open may be finished.
+    /// Let the open streams finish first.
     Graceful,
-    /// At once.
+    /// Close immediately.
     Abort,
 }
 
@@ -75,13 +74,13 @@ impl StreamTracker {
         Arc::new(Self { state: watch::Sender::new(state), has_exchange: AtomicBool::new(false) })
     }
 
-    /// The exchange begins. `None`: there has been one.
+    /// Registers the connection's exchange. Returns `None` if it has already had one.
     pub(super) fn open_exchange(self: &Arc<Self>) -> Option<StreamGuard> {
         let is_first = !self.has_exchange.swap(true, Ordering::Relaxed);
         is_first.then(|| self.open_long_lived(StreamKind::Exchange))
     }
 
-    /// A stream begins that lasts for as long as its client likes.
+    /// Registers a stream that the client may keep open indefinitely.
     pub(super) fn open_watch(self: &Arc<Self>) -> StreamGuard {
         self.open_long_lived(StreamKind::Watch)
     }
@@ -94,24 +93,24 @@ impl StreamTracker {
         StreamGuard { streams: self.clone(), kind }
     }
 
-    /// A call begins, which must have ended in [`limits::CALL_TIME_MAX`].
+    /// Registers a call, which must finish within [`limits::CALL_TIME_MAX`].
     pub(super) fn open_call(self: &Arc<Self>) -> StreamGuard {
         let mut index = 0;
         self.state.send_if_modified(|state| {
             index = state.calls.insert(Instant::now() + limits::CALL_TIME_MAX);
             state.was_used = true;
-            // Of one more among several nobody needs to know: it ends later.
+            // Notify only for the first call. Later calls cannot have an earlier time limit.
             state.calls.len() == 1
         });
         StreamGuard { streams: self.clone(), kind: StreamKind::Call(index) }
     }
 
-    /// Has the connection closed once what is open has ended.
+    /// Closes the connection once its open streams have finished.
     pub(super) fn request_close(&self) {
         self.state.send_modify(|state| state.is_closing = true);
     }
 
-    /// Ready when the connection is to end.
+    /// Waits until the connection should close, and returns how to close it.
     pub(super) async fn wait_for_close(&self) -> CloseMode {
         let mut state = self.state.subscribe();
         loop {
@@ -134,9 +133,9 @@ impl StreamTracker {
                 }
             };
             tokio::select! {
-                // The sender is this one's.
+                // This cannot fail, because `self` owns the sender.
                 _ = state.changed() => {}
-                // The call in question may have ended without a word, as others go on.
+                // Check again, because a call that ends while others are open sends no notification.
                 () = timer => if self.is_due(mode) { return mode },
             }
         }
@@ -150,10 +149,10 @@ impl StreamTracker {
         }
     }
 
-    /// Ready when what is open has ended, or should have, and its connection has had the time to close.
+    /// Waits until the open streams finish or time out, then gives the connection time to close.
     pub(super) async fn wait_until_drained(&self) {
         let mut state = self.state.subscribe();
-        // Whatever is open and may last ends of itself when the node goes.
+        // Long-lived streams end on their own when the node shuts down.
         let deadline = Instant::now() + limits::CALL_TIME_MAX;
         drop(timeout_at(deadline, state.wait_for(OpenStreams::is_idle)).await);
         sleep(limits::CLOSE_TIMEOUT).await;

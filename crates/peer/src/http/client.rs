@@ -1,4 +1,4 @@
-//! The client's side: [`HttpTransport`] and its links.
+//! The requesting side of the HTTP peer protocol: [`HttpTransport`] and its links.
 
 use std::sync::{
     Arc,
@@ -28,12 +28,12 @@ use super::{
     pool::{BufferedResponse, Connect, ConnectionPool},
 };
 
-/// The longest error that is read, in bytes. A longer one counts without its text.
+/// Maximum size of an error body, in bytes. A larger body is discarded, and the error is reported without its text.
 const ERROR_LEN_MAX: usize = 16 * 1024;
 
-/// Links to other nodes over HTTP/1.1, with golang/groupcache's protocol for reads.
+/// Creates HTTP/1.1 links to other nodes, using the golang/groupcache protocol for reads.
 ///
-/// A [`Member::address`] is `host:port`, or a URL as Go nodes write it, such as `http://10.0.0.1:8080`.
+/// A [`Member::address`] is either `host:port` or a URL as used by Go nodes, such as `http://10.0.0.1:8080`.
 ///
 /// # Examples
 ///
@@ -52,7 +52,7 @@ pub struct HttpTransport<C = HttpConnector> {
 }
 
 impl HttpTransport {
-    /// A transport over the machine's own network.
+    /// Creates a transport that connects over TCP.
     #[must_use]
     pub fn new() -> Self {
         let mut connector = HttpConnector::new();
@@ -68,7 +68,7 @@ impl Default for HttpTransport {
 }
 
 impl<C: Connect> HttpTransport<C> {
-    /// A transport over the connections that `connector` makes.
+    /// Creates a transport that opens its connections with `connector`.
     pub fn with_connector(connector: C) -> Self {
         Self { connector }
     }
@@ -97,17 +97,17 @@ struct HttpLink<C> {
     base: String,
 }
 
-/// Where a member is reached, in the pieces that requests need.
+/// A member's address, split into the parts needed to build requests.
 struct PeerAddress {
-    /// Scheme and authority, to connect to.
+    /// The scheme and authority to connect to.
     node: Uri,
     host: HeaderValue,
-    /// What stands before every path; usually nothing.
+    /// A prefix for every request path. Usually empty.
     base: String,
 }
 
 impl PeerAddress {
-    /// Taken as it is: like a Go node, which puts its path right behind the URL that it was given.
+    /// Parses an address without normalizing it, because Go nodes also append paths to the URL verbatim.
     fn parse(address: &str) -> Result<Self, Error> {
         let invalid_address = || {
             let message = format!("{address:?} can't be a node's address: give host:port or http://host:port");
@@ -176,7 +176,7 @@ impl<C: Connect> PeerClient for HttpLink<C> {
 impl<C: Connect> Pinger for HttpLink<C> {
     fn ping(&self, deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>> {
         Box::pin(async move {
-            // Bad to a Go node and to a Larder node alike: neither goes on to look for a key.
+            // Go and Larder nodes both reject this path without looking up a key.
             let head = self.request_parts(Method::GET, &self.uri(groupcache::PREFIX, "", "", b""), deadline);
             let ping = self.pool.ping(Request::from_parts(head, Full::default()));
             timeout_at(deadline, ping).await.unwrap_or(Err(PeerError::TimedOut))
@@ -225,7 +225,7 @@ impl<C: Connect> HttpLink<C> {
         head
     }
 
-    /// The request that a client of the owner's would make, but for [`headers::PASSED_ON`].
+    /// Builds a write request for the owner's client API, marked as forwarded with [`headers::PASSED_ON`].
     fn build_write_request(&self, uri: &Uri, write: &PeerWrite) -> Request<Full<Bytes>> {
         let (method, value) = match &write.op {
             WriteOp::Put { value, .. } => (Method::PUT, value.clone()),
@@ -257,7 +257,7 @@ impl<C: Connect> HttpLink<C> {
     }
 }
 
-/// What an answer on the groupcache path means.
+/// Converts the response to a groupcache get.
 fn parse_get_response(
     BufferedResponse { head, body }: BufferedResponse,
     value_len_max: usize,
@@ -289,13 +289,13 @@ fn parse_get_response(
     });
     let message = body.map(|body| String::from_utf8_lossy(&body).trim_end().to_owned());
     Err(match to_peer_error(&head, kind, message) {
-        // A Larder node says what went wrong, a Go node no more than the status.
+        // Only Larder nodes report the error kind. Go nodes send just a status.
         PeerError::Remote(error) if slug.is_none() => PeerError::Unexplained(error),
         error => error,
     })
 }
 
-/// A problem (RFC 9457), as far as it is of use here.
+/// The fields of an RFC 9457 problem document that the client uses.
 #[derive(Deserialize)]
 struct Problem {
     #[serde(rename = "type")]
@@ -304,16 +304,16 @@ struct Problem {
     detail: Option<String>,
 }
 
-/// What an answer on the client API means to a writer.
+/// Converts the client API's response to a forwarded write.
 fn parse_write_response(BufferedResponse { head, body }: BufferedResponse) -> Result<Option<Version>, PeerError> {
     if head.status.is_success() {
         return Ok(head.headers.get(header::ETAG).and_then(headers::parse_etag));
     }
     let problem: Option<Problem> = body.and_then(|body| serde_json::from_slice(&body).ok());
     let Some(Problem { slug, title, detail }) = problem else {
-        // Nothing was written.
+        // These statuses prove that nothing was written.
         let known = match head.status {
-            // A Go node, or anything else that has no such API.
+            // The peer has no client API, for example because it is a Go node.
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
                 Some((ErrorKind::ReadOnly, "the key's owner takes no writes: it is not a Larder node"))
             }
@@ -326,12 +326,13 @@ fn parse_write_response(BufferedResponse { head, body }: BufferedResponse) -> Re
         let (kind, message) = known.unzip();
         return Err(to_peer_error(&head, kind, message.map(str::to_owned)));
     };
-    // The problem says it in a word that older nodes know, the header more exactly.
+    // Prefer the header. The problem type may be less specific, for compatibility with older nodes.
     let exact = header_str(&head.headers, &headers::ERROR).and_then(ErrorKind::from_slug);
     Err(to_peer_error(&head, exact.or_else(|| ErrorKind::from_slug(&slug)), detail.or(title)))
 }
 
-/// An answer that is an error, if it is one of a node's. Others come from something that stands before it.
+/// Converts an error response. A response without a known error kind comes from an intermediary, so the peer counts as
+/// unreachable.
 fn to_peer_error(head: &Parts, kind: Option<ErrorKind>, message: Option<String>) -> PeerError {
     let Some(kind) = kind else {
         return PeerError::interrupted(format!("it answered {}, which no node does", head.status));

@@ -1,7 +1,7 @@
-//! The server's side: answers `/_groupcache/{group}/{key}` as golang/groupcache does, and tells another Larder node the
-//! rest in [`headers`].
+//! Serves `/_groupcache/{group}/{key}` as golang/groupcache does, with extra [`headers`] for Larder peers.
 //!
-//! It has no socket: whoever listens calls [`serve`] for every path that begins with [`PREFIX`], whatever the method.
+//! This module opens no socket. The HTTP server calls [`serve`] for every path that starts with [`PREFIX`], regardless
+//! of the method.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use tokio::time::Instant;
 pub use super::message::Body;
 use super::{headers, message, path};
 
-/// What the paths of this protocol begin with.
+/// The path prefix of the groupcache protocol.
 pub const PREFIX: &str = "/_groupcache/";
 
-/// Answers one request of another node.
+/// Handles one request from a peer.
 ///
-/// `raw_path` is the path as it came, still encoded and without the query. It is decoded once and split at the first
-/// `/` after [`PREFIX`]: keys may hold `/`, groups may not.
+/// `raw_path` is the percent-encoded request path without the query. It is decoded once and split at the first `/`
+/// after [`PREFIX`], so keys may contain `/` but group names may not.
 pub async fn serve(
     service: &dyn PeerService,
     clock: &dyn Clock,
@@ -33,7 +33,7 @@ pub async fn serve(
         Err(error) => Err(error),
     };
     match answer {
-        // The asker would take its head for rubbish, and this node for broken.
+        // The requester would reject the oversized headers and consider this node broken.
         Ok(PeerResponse::Found { value: Some(value), .. })
             if value.content_type().is_some_and(|media_type| media_type.len() > headers::VALUE_TYPE_LEN_MAX) =>
         {
@@ -56,7 +56,8 @@ pub async fn serve(
         Ok(PeerResponse::Found { value: None, meta, .. }) => {
             with_meta(text_error(StatusCode::NOT_FOUND, headers::NOT_FOUND, "no such key"), meta.as_ref())
         }
-        // This wire has no word for it: a node answers nonetheless if it knows what it is asked over.
+        // The protocol cannot express these results. A service created for HTTP serves the key instead of returning
+        // them.
         Ok(PeerResponse::NotOwner { .. } | PeerResponse::NotHeld) => error_response(&Error::new(
             ErrorKind::OwnerUnreachable,
             "the node that was asked is not the key's owner: check that all nodes have the same members",
@@ -80,7 +81,8 @@ fn parse_request(raw_path: &str, request: &HeaderMap) -> Result<ReceivedGet, Err
     })
 }
 
-/// Go's programs know 400, 404 for the group and 500 for all else; Larder nodes read the header.
+/// Maps an error to the statuses that Go nodes use: 400, 404 for an unknown group, and otherwise 500. Larder nodes read
+/// the exact kind from a header.
 fn error_response(error: &Error) -> Response<Body> {
     let status = match error.kind() {
         ErrorKind::Invalid | ErrorKind::TooLarge => StatusCode::BAD_REQUEST,
@@ -94,7 +96,7 @@ fn error_response(error: &Error) -> Response<Body> {
     response
 }
 
-/// As Go's `http.Error` writes it.
+/// Builds a plain-text error response in the format of Go's `http.Error`.
 fn text_error(status: StatusCode, slug: &'static str, message: &str) -> Response<Body> {
     let mut response = Response::new(Body::text(format!("{message}\n")));
     *response.status_mut() = status;
@@ -112,7 +114,7 @@ fn with_meta(mut response: Response<Body>, meta: Option<&PeerMeta>) -> Response<
     response
 }
 
-/// When the value expires, as forks of groupcache have it: they keep a copy until then.
+/// Returns the expiry time in Unix nanoseconds. Forks of groupcache cache the value until then.
 fn expiry_unix_ns(clock: &dyn Clock, time_left: Duration) -> i64 {
     let now = Duration::from_millis(clock.wall_ms());
     i64::try_from(now.saturating_add(time_left).as_nanos()).unwrap_or(i64::MAX)
@@ -131,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    /// A clock that shows 2001-09-09T01:46:40Z.
+    /// A clock fixed at 2001-09-09T01:46:40Z.
     struct FixedClock;
 
     impl Clock for FixedClock {
@@ -144,7 +146,7 @@ mod tests {
         }
     }
 
-    /// A node with the same answer to everything, which remembers what it was asked.
+    /// A service that returns a fixed response and records the last request.
     struct StubService(Result<PeerResponse, Error>, parking_lot::Mutex<Option<ReceivedGet>>);
 
     impl PeerService for StubService {

@@ -1,4 +1,4 @@
-//! The headers of Larder's own, and how their values are written and read.
+//! Larder's HTTP headers, and functions to format and parse their values.
 
 use std::{str::FromStr, time::Duration};
 
@@ -9,47 +9,48 @@ use larder_core::{
     version::HybridTime,
 };
 
-/// How many milliseconds the whole work may still take.
+/// The time left for the whole request, in milliseconds.
 pub const TIMEOUT_MS: HeaderName = HeaderName::from_static("larder-timeout-ms");
-/// What is left of a value's ttl, in milliseconds; on a PUT the ttl it asks for, where whole seconds won't do. Stands
-/// above `Cache-Control: max-age`.
+/// In a response, the value's remaining TTL in milliseconds. On a PUT, the requested TTL in milliseconds, which
+/// overrides `Cache-Control: max-age`.
 pub const TTL_MS: HeaderName = HeaderName::from_static("larder-ttl-ms");
 /// Time since the value's load began, in milliseconds.
 pub const AGE_MS: HeaderName = HeaderName::from_static("larder-age-ms");
-/// The value's media type, where `Content-Type` has to name the message around it.
+/// The value's media type, for responses whose `Content-Type` describes the enclosing message.
 pub const VALUE_TYPE: HeaderName = HeaderName::from_static("larder-value-type");
-/// The longest value of [`VALUE_TYPE`], in bytes: that of the longest head with which a client of the HTTP API can put one, and some.
+/// Maximum size of [`VALUE_TYPE`], in bytes. It exceeds the longest media type that fits in the headers of a client's
+/// PUT.
 pub(super) const VALUE_TYPE_LEN_MAX: usize = 48 * 1024;
-/// In which part the receiver is asked: `owner`, `stand-in` or `owner-by-stand-in`.
+/// The role in which the receiver should serve a get: `owner`, `stand-in` or `owner-by-stand-in`.
 pub const ASKED_AS: HeaderName = HeaderName::from_static("larder-asked-as");
-/// `1` on a write that comes from another node: it is not passed on again.
+/// Set to `1` on a write forwarded by another node, so that it is not forwarded again.
 pub const PASSED_ON: HeaderName = HeaderName::from_static("larder-passed-on");
-/// Tells a repetition of a write from another one (draft-ietf-httpapi-idempotency-key-header).
+/// Identifies retries of the same write (draft-ietf-httpapi-idempotency-key-header).
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// On a PUT: the value's tags, with commas between them.
+/// The comma-separated tags of a value in a PUT.
 pub const TAGS: HeaderName = HeaderName::from_static("larder-tags");
-/// `1` on a DELETE from another node that leaves the origin alone.
+/// Set to `1` on a forwarded DELETE that should invalidate the key without changing the origin.
 pub const CACHE_ONLY: HeaderName = HeaderName::from_static("larder-cache-only");
-/// What went wrong, as [`ErrorKind::slug`] names it, or [`NOT_FOUND`].
+/// The error type: an [`ErrorKind::slug`] or [`NOT_FOUND`].
 pub const ERROR: HeaderName = HeaderName::from_static("larder-error");
 
-/// The value of [`ERROR`] that says that the origin has no such key.
+/// The error type for a key that does not exist at the origin.
 pub const NOT_FOUND: &str = "not-found";
-/// What clients are told of a lock that another holds.
+/// The error type for a lock that another client holds.
 pub const LOCK_HELD: &str = "lock-held";
-/// What clients are told of a lock that is not held with their token, or not any more.
+/// The error type for a token that does not hold the lock.
 pub const LOCK_LOST: &str = "lock-lost";
 
-/// How long a request may take that doesn't say.
+/// The timeout of a request that does not set [`TIMEOUT_MS`].
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-/// The longest that any request may take: what is asked for beyond it is cut.
+/// The maximum timeout of a request. Longer timeouts are capped.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// How long a request may take: what [`TIMEOUT_MS`] says, [`TIMEOUT_DEFAULT`] without it, [`TIMEOUT_MAX`] at most.
+/// Returns the request's timeout from [`TIMEOUT_MS`], capped at [`TIMEOUT_MAX`]. Defaults to [`TIMEOUT_DEFAULT`].
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Invalid`] if it is no number.
+/// Returns [`ErrorKind::Invalid`] if the header is not a non-negative integer.
 pub fn timeout(headers: &HeaderMap) -> Result<Duration, Error> {
     let Some(value) = headers.get(TIMEOUT_MS) else { return Ok(TIMEOUT_DEFAULT) };
     let timeout = parse_value(value).map(Duration::from_millis).ok_or_else(|| {
@@ -58,12 +59,12 @@ pub fn timeout(headers: &HeaderMap) -> Result<Duration, Error> {
     Ok(timeout.min(TIMEOUT_MAX))
 }
 
-/// A version as an entity tag (RFC 9110, section 8.8.3).
+/// Formats a version as an entity tag (RFC 9110, section 8.8.3).
 #[must_use]
 pub fn etag(version: Version) -> HeaderValue {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    // As the version is displayed, but by hand: every hit over HTTP has one, and formatting it took as long as finding
-    // the value.
+    // This matches the `Display` output but avoids `fmt`. Every HTTP hit needs an entity tag, and `fmt` costs as much
+    // as the cache lookup.
     let bits = u128::from(version.reading().to_bits()) << 32 | u128::from(version.incarnation());
     let mut tag = [b'"'; 26];
     for (index, digit) in tag[1..25].iter_mut().rev().enumerate() {
@@ -72,42 +73,42 @@ pub fn etag(version: Version) -> HeaderValue {
     from_ascii(&tag)
 }
 
-/// The version in an entity tag; `None` if it is none of Larder's.
+/// Parses the version in an entity tag. Returns `None` if the tag is not in Larder's format.
 #[must_use]
 pub fn parse_etag(value: &HeaderValue) -> Option<Version> {
     value.to_str().ok()?.strip_prefix('"')?.strip_suffix('"')?.parse().ok()
 }
 
-/// The `Cache-Control` that asks for a ttl, in whole seconds, rounded down.
+/// Formats a TTL as a `Cache-Control` value, rounded down to whole seconds.
 pub(super) fn max_age(ttl: Duration) -> HeaderValue {
     from_ascii(format!("max-age={}", ttl.as_secs()).as_bytes())
 }
 
-/// A duration in whole milliseconds, rounded down.
+/// Formats a duration, rounded down to whole milliseconds.
 #[must_use]
 pub fn millis(duration: Duration) -> HeaderValue {
     HeaderValue::from(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// The duration that a header gives in milliseconds.
+/// Parses the header `name` as a number of milliseconds. Returns `None` if it is missing or malformed.
 #[must_use]
 pub fn parse_millis(headers: &HeaderMap, name: &HeaderName) -> Option<Duration> {
     headers.get(name).and_then(parse_value).map(Duration::from_millis)
 }
 
-/// When to try again: whole seconds, rounded up (RFC 9110, section 10.2.3).
+/// Formats a `Retry-After` value, rounded up to whole seconds (RFC 9110, section 10.2.3).
 #[must_use]
 pub fn retry_after(after: Duration) -> HeaderValue {
     HeaderValue::from(after.as_secs() + u64::from(after.subsec_nanos() > 0))
 }
 
-/// When to try again, if the headers say so in seconds.
+/// Parses the `Retry-After` header if it holds a number of seconds.
 #[must_use]
 pub fn parse_retry_after(headers: &HeaderMap) -> Option<Duration> {
     headers.get(header::RETRY_AFTER).and_then(parse_value).map(Duration::from_secs)
 }
 
-/// `None`: it has no word, where nothing is passed on.
+/// Formats a role for [`ASKED_AS`]. Returns `None` for the handoff roles, which this transport does not support.
 pub(super) fn format_role(role: ReceiverRole) -> Option<HeaderValue> {
     Some(HeaderValue::from_static(match role {
         ReceiverRole::Owner => "owner",
@@ -117,7 +118,7 @@ pub(super) fn format_role(role: ReceiverRole) -> Option<HeaderValue> {
     }))
 }
 
-/// A Go node says nothing: it asks whom it takes for the owner.
+/// Parses [`ASKED_AS`]. Defaults to the owner, because Go nodes omit the header and only ever contact the owner.
 pub(super) fn parse_role(headers: &HeaderMap) -> Option<ReceiverRole> {
     let Some(role) = headers.get(ASKED_AS) else { return Some(ReceiverRole::Owner) };
     match role.as_bytes() {
@@ -128,8 +129,8 @@ pub(super) fn parse_role(headers: &HeaderMap) -> Option<ReceiverRole> {
     }
 }
 
-/// What clients of the node that asks may do with a value, as `Cache-Control` has it; `None`: the origin does not say. Its `max-age`
-/// counts from the start of the load.
+/// Formats the origin's directives for clients as a `Cache-Control` value, or returns `None` if there are none.
+/// `max-age` counts from the start of the load.
 pub(super) fn format_reuse(reuse: Reuse) -> Option<HeaderValue> {
     if reuse.no_store { Some(HeaderValue::from_static("no-store")) } else { reuse.clients_keep.map(max_age) }
 }
@@ -144,12 +145,12 @@ pub(super) fn put_meta(headers: &mut HeaderMap, meta: &PeerMeta) {
     headers.insert(header::ETAG, etag(meta.version));
     headers.insert(AGE_MS, millis(meta.age));
     if let Some(ttl_left) = meta.ttl_left {
-        // Rounded up: only of a stale value nothing is left.
+        // Round up, because zero would mark the value as stale.
         headers.insert(TTL_MS, millis(ttl_left.saturating_add(Duration::from_nanos(999_999))));
     }
 }
 
-/// `None` unless all of it is there: golang/groupcache sends none of it.
+/// Returns `None` unless both the version and the age are present. golang/groupcache sends neither.
 pub(super) fn parse_meta(headers: &HeaderMap) -> Option<PeerMeta> {
     Some(PeerMeta {
         load_start: HybridTime::default(),
@@ -204,7 +205,7 @@ mod tests {
         assert!(timeout_for("-1").unwrap_err().is_invalid());
     }
 
-    /// Zero says that a value is stale.
+    /// A remaining TTL of zero marks a value as stale.
     #[test]
     fn remaining_ttl_is_rounded_up() {
         for (left, expected) in [(Duration::ZERO, "0"), (Duration::from_nanos(1), "1"), (Duration::from_millis(7), "7")]

@@ -1,7 +1,7 @@
-//! [`LivenessMonitor`]: notices that the other node has fallen silent.
+//! Detects unresponsive peers.
 //!
-//! HTTP/1.1 has one request on a connection at a time, so that a slow answer looks like a dead node. A request that takes
-//! long is accompanied by probes: it is waited for as long as the other node shows any sign of life.
+//! HTTP/1.1 allows one request per connection at a time, so a slow response looks the same as a dead peer. The link
+//! therefore probes the peer during a slow request, and keeps waiting as long as the probes succeed.
 
 use std::{future::Future, time::Duration};
 
@@ -12,26 +12,26 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// How long a request may go unanswered before the node is probed, and for how long a sign of life counts.
+/// How long a request waits before the peer is probed. The result of a probe is reused for the same time.
 const PROBE_AFTER: Duration = Duration::from_millis(500);
 
 /// How long a probe may take.
 const PROBE_TIMEOUT: Duration = SILENCE_MAX.saturating_sub(PROBE_AFTER);
 
-/// Asks a node for a sign of life, until the time that is given.
+/// Sends a liveness probe to a peer, with a deadline.
 pub(super) trait Pinger: Send + Sync {
     fn ping(&self, until: Instant) -> BoxFuture<'_, Result<(), PeerError>>;
 }
 
-/// What is known of a node's signs of life.
+/// Probes a peer during slow requests and caches the result.
 #[derive(Default)]
 pub(super) struct LivenessMonitor {
-    /// When it was last probed, and whether it answered.
+    /// When the last probe finished, and whether it succeeded.
     last_probe: Mutex<Option<(Instant, bool)>>,
 }
 
 impl LivenessMonitor {
-    /// Waits for `call` as long as the node shows signs of life on `link`.
+    /// Waits for `call`, but fails early if the peer stops responding to probes.
     pub(super) async fn wait_while_alive<T>(
         &self,
         call: impl Future<Output = Result<T, PeerError>>,
@@ -51,7 +51,7 @@ impl LivenessMonitor {
         }
     }
 
-    /// Asks for a sign of life, unless it was just found that there is none: who waited for that need not be waited for again.
+    /// Probes the peer. Fails immediately if a probe has just failed, to avoid a second timeout.
     pub(super) async fn probe(&self, link: &dyn Pinger, deadline: Instant) -> Result<(), PeerError> {
         let last = *self.last_probe.lock().await;
         match last {
@@ -62,7 +62,7 @@ impl LivenessMonitor {
         }
     }
 
-    /// Probes the node, unless that was just done; all who wait for it share one probe.
+    /// Probes the peer unless a recent result is cached. Concurrent callers share one probe.
     async fn is_alive(&self, link: &dyn Pinger) -> bool {
         let mut last = self.last_probe.lock().await;
         let now = Instant::now();

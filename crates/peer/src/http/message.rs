@@ -1,4 +1,4 @@
-//! `groupcachepb.GetResponse`, the message in which a value travels, and the body that carries it without copying it.
+//! The `groupcachepb.GetResponse` message, and a response body that sends it without copying the value.
 
 use std::{
     convert::Infallible,
@@ -13,38 +13,38 @@ use prost::{
     encoding::{WireType, encode_key, encode_varint},
 };
 
-/// The media type of the message, as golang/groupcache names it.
+/// The media type that golang/groupcache uses for the message.
 pub(super) const MEDIA_TYPE: &str = "application/x-protobuf";
 
-/// The most that the message has beside the value's bytes: our own fields take 31, and forks may add some.
+/// Maximum size of the message excluding the value, in bytes. The known fields need 31, and forks may add more.
 pub(super) const OVERHEAD_LEN_MAX: usize = 1024;
 
-/// golang/groupcache's field 2, `minute_qps`, is of no use to us: its server doesn't fill it in.
+/// Omits field 2 (`minute_qps`), which the golang/groupcache server never sets.
 #[derive(Clone, PartialEq, Message)]
 struct GetResponse {
     #[prost(bytes = "bytes", optional, tag = "1")]
     value: Option<Bytes>,
-    /// Of forks: Unix nanoseconds, 0 for none.
+    /// The expiry time used by groupcache forks, in Unix nanoseconds. 0 means no expiry.
     #[prost(int64, optional, tag = "3")]
     expire: Option<i64>,
 }
 
-/// The value in a message. It shares `message`'s memory.
+/// Extracts the value from an encoded message without copying it.
 pub(super) fn decode(message: Bytes) -> Result<Bytes, DecodeError> {
     Ok(GetResponse::decode(message)?.value.unwrap_or_default())
 }
 
-/// A message, or an error's text, in the two pieces in which it is written: what stands before the value, and the
-/// value.
+/// A response body that holds a groupcache message or an error text. The value is stored separately from the bytes
+/// before it, to avoid a copy.
 #[derive(Clone, Debug)]
 pub struct Body {
     pieces: [Bytes; 2],
 }
 
 impl Body {
-    /// The message with this value, which is shared and not copied.
+    /// Creates a groupcache message that shares the buffer of `value`.
     pub(super) fn value(value: Bytes, expire_unix_ns: Option<i64>) -> Self {
-        // Fields may stand in any order; the value comes last so that what is around it is one piece.
+        // Protobuf allows any field order. Put the value last so that the other bytes form a single prefix.
         let mut head = BytesMut::with_capacity(32);
         head.extend_from_slice(&GetResponse { value: None, expire: expire_unix_ns }.encode_to_vec());
         encode_key(1, WireType::LengthDelimited, &mut head);
@@ -52,7 +52,7 @@ impl Body {
         Self { pieces: [head.freeze(), value] }
     }
 
-    /// A plain text.
+    /// Creates a plain-text body.
     pub(super) fn text(text: String) -> Self {
         Self { pieces: [Bytes::new(), text.into()] }
     }
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn unknown_fields_are_ignored_and_garbage_is_rejected() {
-        // Value "v", minute_qps 1.0, a field 9 of a fork.
+        // Value "v", minute_qps 1.0, and an unknown field 9.
         let foreign = Bytes::from_static(b"\x0a\x01v\x11\0\0\0\0\0\0\xf0\x3f\x48\x05");
         assert_eq!(decode(foreign).unwrap(), "v");
         assert_eq!(decode(Bytes::new()).unwrap(), "", "Go leaves an empty value out");

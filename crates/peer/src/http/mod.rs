@@ -1,16 +1,15 @@
-//! golang/groupcache's peer protocol, as client and server.
+//! Client and server for the golang/groupcache peer protocol.
 //!
-//! A get is `GET /_groupcache/{group}/{key}` and a protobuf message, so that a Larder node can stand in a fleet of Go
-//! nodes and the other way round. Between two Larder nodes [`headers`] carry what that message can't: the version and
-//! age of the value, that the origin has no such key, which kind of error it was, how much time is left. A write goes to
-//! the owner's ordinary client API.
+//! A get is `GET /_groupcache/{group}/{key}` with a protobuf response, so Larder and Go nodes can share a cluster.
+//! Between Larder nodes, [`headers`] add the value's version and age, "not found" results, error kinds and timeouts.
+//! Writes use the owner's client API.
 //!
-//! Not here: leases, claims and handoff (the protocol has no place for them, so nobody keeps what it got this way), and
-//! sockets that listen: [`groupcache::serve`] is mounted by whoever has one.
+//! The protocol has no leases, claims or handoff, so nodes do not cache values fetched with it. This module opens no
+//! listener: the caller mounts [`groupcache::serve`] in its own HTTP server.
 //!
-//! - [`HttpTransport`] makes links to other nodes; each has a small pool of connections.
-//! - [`groupcache`] answers other nodes.
-//! - [`path`] has keys in URLs.
+//! - [`HttpTransport`] creates links to peers, each with a small connection pool.
+//! - [`groupcache`] serves peer requests.
+//! - [`path`] encodes keys in URLs.
 
 mod client;
 pub mod groupcache;

@@ -1,7 +1,7 @@
-//! Keys in the paths of URLs: percent-encoded once, decoded once, never normalised.
+//! Encodes keys in URL paths. Keys are percent-encoded exactly once and never normalized.
 //!
-//! `+` stands for itself. golang/groupcache's client writes a space as `+`, and its server reads that back as `+`: a
-//! space in a key that a Go node asks for arrives as another key, at Go and Larder nodes alike.
+//! `+` is a literal plus sign. The golang/groupcache client encodes a space as `+`, but its server does not decode it.
+//! A key with a space that a Go node requests therefore arrives as a different key, at both Go and Larder nodes.
 
 use std::fmt::Write;
 

@@ -1,8 +1,11 @@
-//! The connections to one node: kept alive, handed out one request at a time, limited in number.
+//! A bounded pool of HTTP/1.1 keep-alive connections to one peer.
 //!
-//! A pool of our own rather than hyper-util's, because three rules hang on what that one hides: when a request leaves
-//! (rule G2), whether it was written at all (a write may then be sent again), and whether the connection had been used
-//! before (only then may a break mean that the other side had closed it for idleness, and a get be asked again).
+//! The pool in hyper-util hides three facts that Larder needs:
+//!
+//! - When a request is sent, because callers may join a flight only until then (G2).
+//! - Whether a request was written at all, because only an unsent write may be retried.
+//! - Whether the connection was reused, because only then can a failure be an idle timeout that justifies retrying a
+//!   get.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,28 +27,28 @@ use tower_service::Service;
 
 use super::headers::VALUE_TYPE_LEN_MAX;
 
-/// Requests under way to one node, each on a connection of its own. More would only wait at the other side; two hundred
-/// nodes' worth of these still fit under a usual limit of 65,536 open files.
+/// Maximum requests in flight to one peer, each on its own connection. More would only queue at the peer, and 200 peers
+/// still fit within a typical limit of 65,536 open files.
 pub(super) const CONNECTIONS_MAX: usize = 256;
-/// Requests that wait for a connection. At the 10,000 a second that a pool of this kind does, the last one of them
-/// waits less than a second.
+/// Maximum requests waiting for a connection. At about 10,000 requests per second, a full queue drains in under a
+/// second.
 pub(super) const WAITING_MAX: usize = 8192;
-/// Connections that nobody uses. Enough that a steady load opens no new ones.
+/// Maximum idle connections. Enough that a steady load opens no new ones.
 const IDLE_MAX: usize = 64;
-/// How long an unused connection is kept: well below the 60 seconds after which Larder nodes close it, so that the two
-/// rarely meet.
+/// How long an idle connection may be reused. Well below the server's 60-second idle timeout, so that reuse rarely
+/// races with a close.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Connections that are being made. A burst of requests to a node that few asked before would overrun its queue of new
-/// connections; and some of its requests find one that another has done with.
+/// Maximum concurrent connection attempts. This keeps a burst from overflowing the peer's accept queue, and lets
+/// waiting requests reuse connections that become free.
 const CONNECTING_MAX: usize = 16;
-/// How long connecting may take: a lost packet is repeated after one second.
+/// The connect timeout. Allows for one lost packet, which is retransmitted after a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The longest head of an answer, in bytes: the longest media type, with room for the other headers.
+/// Maximum size of the response headers, in bytes: the longest media type, plus room for the other headers.
 const HEADERS_LEN_MAX: usize = VALUE_TYPE_LEN_MAX + 16 * 1024;
 
-/// What makes connections: hyper-util's `HttpConnector`, or a simulated network.
+/// Opens connections, for example with hyper-util's `HttpConnector` or on a simulated network.
 pub trait Connect: Clone + Send + Sync + 'static {
-    /// A connection.
+    /// The type of an open connection.
     type Stream: Read + Write + Send + Unpin + 'static;
 
     /// Connects to the authority of `uri`.
@@ -74,13 +77,13 @@ where
 /// The connections to one node.
 pub(super) struct ConnectionPool<C> {
     connector: C,
-    /// Scheme and authority.
+    /// The scheme and authority to connect to.
     node: Uri,
     idle: Arc<Mutex<Vec<IdleConnection>>>,
     in_flight: Semaphore,
     queue: Semaphore,
     connecting: Semaphore,
-    /// Wakes all who wait when the node can't be reached: they would only find out one after the other.
+    /// Fails all waiting requests when a connection attempt fails, so that they do not time out one after another.
     unreachable: Notify,
 }
 
@@ -91,10 +94,10 @@ struct IdleConnection {
     since: Instant,
 }
 
-/// An answer, read to its end.
+/// A response whose body has been read into memory.
 pub(super) struct BufferedResponse {
     pub(super) head: response::Parts,
-    /// `None` if it is longer than allowed.
+    /// `None` if the body exceeds the size limit.
     pub(super) body: Option<Bytes>,
 }
 
@@ -111,11 +114,11 @@ impl<C: Connect> ConnectionPool<C> {
         }
     }
 
-    /// Sends a request and reads its answer, of which the body may have `body_len_max` bytes.
+    /// Sends a request and reads a response body of up to `body_len_max` bytes.
     ///
-    /// `request` is made when there is a connection to write it to: from then on nobody has a say in when it leaves. It
-    /// is made once more if a connection that had been used before turns out to be closed, and nothing was written to
-    /// it or the request is `repeatable`. If it is `None`, nobody needs it any more.
+    /// `request` is called once a connection is ready, immediately before sending. It may return `None` to cancel. If a
+    /// reused connection turns out to be closed, `request` is called again for one retry, provided that nothing was
+    /// written or the request is `repeatable`.
     pub(super) async fn send(
         &self,
         mut request: impl FnMut() -> Option<Request<Full<Bytes>>>,
@@ -150,7 +153,7 @@ impl<C: Connect> ConnectionPool<C> {
         Ok(BufferedResponse { head, body })
     }
 
-    /// Sends a request on a new connection, past all that wait, and is content with any answer.
+    /// Sends a liveness probe on a new connection, bypassing the queue. Any response counts as success.
     pub(super) async fn ping(&self, request: Request<Full<Bytes>>) -> Result<(), PeerError> {
         let mut sender = self.connect().await?;
         let response = sender.send_request(request).await;
@@ -173,7 +176,7 @@ impl<C: Connect> ConnectionPool<C> {
 
     async fn wait_for<'a>(&self, permits: &'a Semaphore) -> Result<SemaphorePermit<'a>, PeerError> {
         tokio::select! {
-            // In this order: whoever failed to connect wakes the others, and then hands its permit on.
+            // Check the notification first: a failed attempt notifies the waiters and then releases its permit.
             biased;
             () = self.unreachable.notified() => {
                 Err(PeerError::not_sent(format!("{}: others could not connect", self.name())))
@@ -182,7 +185,7 @@ impl<C: Connect> ConnectionPool<C> {
         }
     }
 
-    /// A connection, and whether it was used before.
+    /// Returns an idle or new connection, and whether it is being reused.
     async fn checkout(&self) -> Result<(Http1Sender, bool), PeerError> {
         if let Some(sender) = self.take_idle() {
             return Ok((sender, true));
@@ -198,7 +201,7 @@ impl<C: Connect> ConnectionPool<C> {
         Ok((connected?, false))
     }
 
-    /// The connection that was used last: what is left over grows old, and is closed.
+    /// Takes the most recently used connection, so that surplus connections age out.
     fn take_idle(&self) -> Option<Http1Sender> {
         let now = Instant::now();
         let mut idle = self.idle.lock();
@@ -216,8 +219,8 @@ impl<C: Connect> ConnectionPool<C> {
             put_idle(&idle, sender);
             return;
         }
-        // Its task has yet to see that the answer was read; or the other side answered before it had read the request,
-        // and may never be ready.
+        // The connection task may not have seen the end of the response yet. Wait with a timeout, because the
+        // connection may never become ready if the peer responded before it read the whole request.
         tokio::spawn(async move {
             if let Ok(Ok(())) = timeout(IDLE_TIMEOUT, sender.ready()).await {
                 put_idle(&idle, sender);
@@ -250,7 +253,7 @@ impl<C: Connect> ConnectionPool<C> {
         self.node.authority().map_or("", |authority| authority.as_str())
     }
 
-    /// A sentence with all causes of an error, which tell each its own part.
+    /// Formats an error with the peer's address and the full chain of causes.
     fn describe_error(&self, context: &str, error: &dyn std::error::Error) -> Box<str> {
         let mut message = format!("{}: {context}: {error}", self.name());
         let mut cause = error.source();
@@ -270,7 +273,7 @@ fn put_idle(idle: &Mutex<Vec<IdleConnection>>, sender: Http1Sender) {
     }
 }
 
-/// Reads a body; `None` if it is longer than allowed, without reading it where the head says so.
+/// Reads a body, or returns `None` if it exceeds `len_max`. Skips reading if the declared length is already too large.
 async fn read_body(mut body: Incoming, len_max: usize) -> Result<Option<Bytes>, hyper::Error> {
     if body.size_hint().lower() > len_max as u64 {
         return Ok(None);
@@ -303,7 +306,7 @@ mod tests {
 
     const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 
-    /// What the other end does with a connection.
+    /// How the fake peer handles a connection.
     #[derive(Clone, Copy, PartialEq)]
     enum PeerBehavior {
         Responds,
@@ -312,7 +315,7 @@ mod tests {
         Unreachable,
     }
 
-    /// A network of one node, which counts the connections to it, and those being made.
+    /// Connects to a fake peer, and counts both opened connections and attempts in progress.
     #[derive(Clone)]
     struct FakeConnector(PeerBehavior, Arc<AtomicUsize>, Arc<AtomicUsize>);
 

@@ -1,4 +1,4 @@
-//! What the four calls answer.
+//! Tests of the `larder.v1.Cache` calls.
 
 use std::{sync::Arc, time::Duration};
 
@@ -114,7 +114,7 @@ async fn a_hundred_calls_on_one_connection_cost_the_origin_one_load() {
     assert!(collapsed > 50, "only {collapsed} were there before the answer");
 }
 
-/// Who answers this has most likely begun what was asked before on the same connection.
+/// Makes a few round trips, after which the server has very likely started all earlier calls on this connection.
 async fn sync_with_server(client: &CacheClient<Channel>) {
     for _ in 0..3 {
         assert_eq!(unwrap_error(client.clone().get(get(PLAIN, "nothing")).await).0, Code::NotFound);
@@ -301,15 +301,15 @@ async fn origin_and_peer_failures_report_their_error_type() {
     server.origin.set_mode(FakeOriginMode::Failing);
     assert_eq!(unwrap_error(client.get(get(USERS, &local_key)).await), (Code::Unknown, "origin-failed".into()));
 
-    // Nobody is at b's address.
+    // No node is listening at b's address.
     let remote_key = server.key_owned_by(PLAIN, "b");
     let status = client.put(put(&remote_key, "v")).await.unwrap_err();
     assert!(status.get_details_retry_info().unwrap().retry_delay.is_some());
     assert_eq!(unwrap_error::<()>(Err(status)), (Code::Unavailable, "owner-unreachable".into()));
 
-    // Now there is somebody, who says nothing.
+    // Now b is reachable but never responds.
     server.network.add("b", Arc::new(SilentPeer));
-    // After its failures it is left alone for a moment.
+    // Wait for the backoff from the earlier failures to end.
     while !server.node.view().peers().all(|peer| peer.is_admitted()) {
         sleep(Duration::from_millis(1)).await;
     }
@@ -317,7 +317,7 @@ async fn origin_and_peer_failures_report_their_error_type() {
     assert_eq!(unwrap_error(write), (Code::DeadlineExceeded, "indeterminate".into()));
 }
 
-/// Another node that never answers.
+/// A peer that never responds.
 struct SilentPeer;
 
 impl PeerService for SilentPeer {

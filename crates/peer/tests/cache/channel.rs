@@ -1,4 +1,4 @@
-//! What tonic's clients call on: one connection of HTTP/2.
+//! A minimal channel for tonic clients, backed by a single HTTP/2 connection.
 
 use std::{
     net::SocketAddr,
@@ -13,14 +13,14 @@ use tokio::{net::TcpStream, task::JoinHandle};
 use tonic::body::Body;
 use tower_service::Service;
 
-/// A connection. Clones call on the same one.
+/// An HTTP/2 connection, shared by all clones.
 #[derive(Clone)]
 pub(crate) struct Channel {
     sender: http2::SendRequest<Body>,
 }
 
 impl Channel {
-    /// Connects. The task ends when the connection has.
+    /// Connects to `node`. The returned task finishes when the connection closes.
     pub(crate) async fn connect(node: SocketAddr) -> (Self, JoinHandle<()>) {
         let stream = TcpStream::connect(node).await.unwrap();
         stream.set_nodelay(true).unwrap();
@@ -28,7 +28,7 @@ impl Channel {
         (Self { sender }, tokio::spawn(async { drop(connection.await) }))
     }
 
-    /// Sends a request as it is.
+    /// Sends a raw HTTP request.
     pub(crate) async fn send(&mut self, request: Request<Body>) -> Result<Response<Incoming>, hyper::Error> {
         self.sender.ready().await?;
         self.sender.send_request(request).await

@@ -1,4 +1,4 @@
-//! What a client may not do, and what it may cost.
+//! Tests of the limits on client calls and connections.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -24,7 +24,7 @@ use crate::{
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A call whose body is as the test has it.
+/// Builds a gRPC request with an arbitrary body.
 fn raw_call(
     server: &TestServer,
     method: &str,
@@ -40,7 +40,7 @@ fn raw_call(
         .unwrap()
 }
 
-/// The start of a message of so many bytes.
+/// Returns the gRPC prefix for a message of `len` bytes.
 fn prefix(len: usize) -> Bytes {
     let mut bytes = BytesMut::new();
     bytes.put_u8(0);
@@ -52,7 +52,7 @@ fn framed(message: &impl Message) -> Bytes {
     [prefix(message.encoded_len()), message.encode_to_vec().into()].concat().into()
 }
 
-/// How a call came to its end.
+/// Reads a response to its end and returns its status code and error type.
 async fn read_status(response: Response<Incoming>) -> (Code, String) {
     let (head, body) = response.into_parts();
     let trailers = body.collect().await.unwrap().trailers().cloned();
@@ -183,7 +183,7 @@ async fn get_many_is_limited_to_64_mib_and_reports_keys_that_do_not_fit() {
     assert_eq!(results, expected);
 }
 
-/// A node's first frame.
+/// Returns a peer's handshake frame.
 fn hello(server: &TestServer) -> proto::Frame {
     let hello = proto::Hello {
         name: "z".into(),
@@ -224,7 +224,7 @@ async fn an_exchange_and_calls_share_a_connection() {
     let second = PeerClient::with_origin(channel, uri).exchange(stream::iter([hello(&server)])).await;
     assert_eq!(second.unwrap_err().code(), Code::FailedPrecondition, "one is all");
 
-    // The exchange takes the connection along, but not the calls that are under way.
+    // Ending the exchange closes the connection, but calls in progress still finish.
     server.origin.close_gate();
     let mut running = client.clone();
     let running = tokio::spawn(async move { running.get(get(USERS, "k")).await });
@@ -247,14 +247,14 @@ async fn exchange_without_a_hello_closes_its_connection() {
     wait_until_closed(server.client_on(channel)).await;
 }
 
-/// Calls until the connection takes none any more.
+/// Makes calls until the connection rejects them.
 async fn wait_until_closed(mut client: CacheClient<Channel>) {
     let calls =
         async { while client.get(get(PLAIN, "k")).await.is_err_and(|status| status.code() == Code::NotFound) {} };
     timeout(TEST_TIMEOUT, calls).await.unwrap();
 }
 
-/// Its answers wait in the node, up to a limit, and nobody else's do.
+/// The node buffers a stalled client's responses up to a limit, without delaying other clients.
 #[tokio::test]
 async fn client_that_stops_reading_blocks_only_itself() {
     let server = TestServer::start().await;

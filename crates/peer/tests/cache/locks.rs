@@ -1,4 +1,4 @@
-//! What `larder.v1.Lock` answers, whoever keeps the locks.
+//! Tests of the `larder.v1.Lock` service, using a fake lock backend.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What clients ask over gRPC: a node's listener, and tonic's clients.
+//! Tests of the gRPC client API, using tonic clients against a real listener.
 
 #![expect(clippy::unwrap_used, reason = "the helpers of tests fail them")]
 

@@ -1,4 +1,4 @@
-//! A node with a listener, an origin and another member that is as a test has it.
+//! A test node with a real gRPC listener, a fake origin and a fake peer network.
 
 use std::{
     net::SocketAddr,
@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 
 use crate::channel::Channel;
 
-/// The longest value of every group.
+/// The `max_value` of both test groups.
 pub(crate) const VALUE_LEN_MAX: usize = 8 << 20;
 
 /// A group without an origin.
@@ -43,12 +43,12 @@ pub(crate) struct TestServer {
 }
 
 impl TestServer {
-    /// A node on its own.
+    /// Starts a single-node cluster.
     pub(crate) async fn start() -> Self {
         Self::with_members(&["a"]).await
     }
 
-    /// A node named `a`, one of these members.
+    /// Starts node `a` with the given member list.
     pub(crate) async fn with_members(names: &[&str]) -> Self {
         let network = FakeNetwork::default();
         let clock = TokioClock::new();
@@ -64,7 +64,7 @@ impl TestServer {
         };
         let members = Members::new(names.iter().map(|name| Member::new(*name, *name))).unwrap();
         let node = Node::new(config, members).unwrap();
-        // Room for many of the longest values, wherever in the store they fall, and no loads that wait for others.
+        // Use limits high enough that many large values fit in any shard and loads never queue.
         let (capacity_bytes, origin_concurrency) = (4 << 30, 10_000);
         let settings =
             GroupConfig { capacity_bytes, origin_concurrency, value_len_max: VALUE_LEN_MAX, ..GroupConfig::default() };
@@ -85,7 +85,7 @@ impl TestServer {
         Self { address, node, origin, network, locks, ready, stop: Some(stop), listener }
     }
 
-    /// A client on a connection of its own.
+    /// Returns a client on a new connection.
     pub(crate) async fn client(&self) -> CacheClient<Channel> {
         self.client_on(Channel::connect(self.address).await.0)
     }
@@ -99,7 +99,7 @@ impl TestServer {
         self.node.group(name).unwrap()
     }
 
-    /// A key of a group that `owner` owns.
+    /// Returns a key in `group` that `owner` owns.
     pub(crate) fn key_owned_by(&self, group: &str, owner: &str) -> String {
         let owned = |key: &String| self.node.place(group, key.as_bytes()).owner.as_deref() == Some(owner);
         (0..).map(|number| format!("key{number}")).find(owned).unwrap()
@@ -129,7 +129,7 @@ pub(crate) fn delete(group: &str, key: impl AsRef<[u8]>) -> DeleteRequest {
     }
 }
 
-/// The code of an error, and the kind that it names.
+/// Returns the status code and error type of a failed call.
 #[track_caller]
 pub(crate) fn unwrap_error<T: std::fmt::Debug>(outcome: Result<T, Status>) -> (Code, String) {
     let status = outcome.unwrap_err();

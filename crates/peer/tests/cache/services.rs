@@ -1,4 +1,4 @@
-//! What is beside the cache on the listener: reflection and health; and how the listener ends.
+//! Tests of reflection, health checks and listener shutdown.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -115,7 +115,7 @@ async fn shutdown_finishes_running_calls_and_rejects_new_ones() {
     let running = tokio::spawn(async move { running.get(get(USERS, "k")).await });
     timeout(TEST_TIMEOUT, server.origin.wait_for_requests(1)).await.unwrap();
     drop(server.stop.take());
-    // Told by a GOAWAY, whatever is under way.
+    // The server sends GOAWAY even while calls are in progress.
     timeout(TEST_TIMEOUT, idle_closed).await.unwrap().unwrap();
     timeout(TEST_TIMEOUT, async { while client.get(get(PLAIN, "k")).await.is_ok() {} })
         .await

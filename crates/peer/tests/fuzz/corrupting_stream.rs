@@ -1,4 +1,4 @@
-//! [`CorruptingStream`]: a stream on which some of the bytes that are sent are changed.
+//! A stream wrapper that corrupts outgoing bytes at given offsets.
 
 use std::{
     io,
@@ -13,7 +13,7 @@ use crate::script::Flips;
 pub(crate) struct CorruptingStream<S> {
     stream: S,
     flips: Flips,
-    /// How many bytes were sent.
+    /// The number of bytes written so far.
     sent: u64,
 }
 

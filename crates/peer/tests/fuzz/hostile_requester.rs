@@ -1,4 +1,4 @@
-//! A hostile asker, and a real node.
+//! Fuzzes a real server with frames from a hostile requester.
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -23,16 +23,17 @@ use crate::{
 
 const CASES: u64 = 1_000;
 
-/// How long the node may take to say anything.
+/// The time allowed for any response from the node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long an asker waits that sent what may be the beginning of something.
+/// The shorter wait for scripts with broken framing, where the node may rightly be waiting for more bytes.
 const UNFRAMED_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The id of the ping that ends each script.
 const PING: u64 = 0x7069_6e67_7069_6e67;
 
-/// Knows the value of each key, and takes every write. Keys that begin with `late` are never answered.
+/// A service that has a value for every key and accepts every write. Gets of keys that start with `late` never
+/// complete.
 struct FakeService;
 
 fn response_for(key: &[u8]) -> PeerResponse {
@@ -138,11 +139,12 @@ async fn play(address: SocketAddr, script: &Script) -> CaseResult {
     }
 }
 
-/// What was asked, and what of it was answered.
+/// Checks the node's responses against the requests in a script.
 struct ResponseChecker {
-    /// The keys asked for under an id, and how many answers it may still get: an asker may use one twice.
+    /// For each ID, the requested keys and the number of responses still allowed. A script may use an ID more than
+    /// once.
     expected: HashMap<u64, (Vec<Bytes>, usize)>,
-    /// The pieces to come, in bytes, and how many came.
+    /// For each ID, the number of chunk bytes announced and received.
     chunked: HashMap<u64, (usize, usize)>,
 }
 

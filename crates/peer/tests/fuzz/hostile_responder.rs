@@ -1,4 +1,4 @@
-//! A hostile node, and a real link.
+//! Fuzzes a real link with responses from a hostile peer.
 
 use std::{collections::HashMap, ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -31,17 +31,17 @@ const CASES: u64 = 600;
 /// How long each request may take.
 const TIMEOUT: Duration = Duration::from_millis(150);
 
-/// How late a caller may learn of its deadline on a machine that does much else.
+/// How long after its deadline a request may complete, to allow for a busy machine.
 const LATE_MAX: Duration = Duration::from_secs(5);
 
-/// How long a link may take to work again.
+/// The time allowed for the link to recover.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What is asked before the script goes on after its hello.
+/// The requests that the link sends. After its hello, the script waits for all of them.
 const REQUESTS: [&str; 10] =
     ["key 0", "key 1", "key 2", "key 3", "long 4", "long 5", "put", "delete", "claim", "recall"];
 
-/// Ids below it stand for requests in the order in which they came.
+/// Script IDs below this value are placeholders that index the requests in arrival order.
 const PLACEHOLDER_ID_MAX: u64 = 1_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -87,7 +87,8 @@ fn claim() -> SlotsClaim {
     SlotsClaim { term, last_active_term: term, redirected_by: None, is_polite: false, slots }
 }
 
-/// Asks, and judges the answer: that it comes in time, and is this key's if the node tells no lies.
+/// Sends a request and checks that it completes in time. For a well-formed script, also checks that the value belongs
+/// to the key.
 async fn check_request(link: &Arc<dyn PeerClient>, name: &'static str, is_readable: bool) -> CaseResult {
     let deadline = Instant::now() + TIMEOUT;
     match name {
@@ -120,7 +121,8 @@ async fn check_request(link: &Arc<dyn PeerClient>, name: &'static str, is_readab
     Ok(())
 }
 
-/// Plays the script on the first two connections, and answers on those that follow once all callers have ended.
+/// Plays the script on the first two connections. Responds correctly on later ones, or once all requests have
+/// completed.
 async fn run_peer(mut node: RawNode, steps: Vec<Step>, mut is_honest: watch::Receiver<bool>) {
     for number in 0.. {
         let mut raw = node.accept().await;
@@ -136,7 +138,7 @@ async fn run_peer(mut node: RawNode, steps: Vec<Step>, mut is_honest: watch::Rec
     }
 }
 
-/// Sends what the script has to an asker that has said hello, and then nothing.
+/// Waits for the requester's hello, sends the script and then stays silent.
 async fn play(raw: &mut Raw, steps: &[Step]) -> ControlFlow<()> {
     next_frame(raw).await?;
     let mut requests: Vec<Request> = Vec::new();
@@ -166,7 +168,7 @@ async fn next_frame(raw: &mut Raw) -> ControlFlow<(), Frame> {
     }
 }
 
-/// Puts real ids and the keys' own values into what a script has.
+/// Replaces the placeholder IDs and values in a scripted frame with those of the real requests.
 fn resolve(mut frame: Frame, requests: &[Request], sent: &mut HashMap<u64, usize>) -> Frame {
     let request_for =
         |id: u64| (id < PLACEHOLDER_ID_MAX && !requests.is_empty()).then(|| &requests[id as usize % requests.len()]);
@@ -188,7 +190,7 @@ fn resolve(mut frame: Frame, requests: &[Request], sent: &mut HashMap<u64, usize
     frame
 }
 
-/// Answers whatever comes, as a node does.
+/// Responds to every request as a correct node would.
 async fn respond_correctly(raw: &mut Raw) -> ControlFlow<()> {
     next_frame(raw).await?;
     raw.send(&hello(WALL_MS).encode_to_vec());

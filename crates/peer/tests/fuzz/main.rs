@@ -1,10 +1,10 @@
-//! Frames that do harm: made of a corpus by chance, from a seed, and sent to a real node and to a real link.
+//! Fuzzes the peer protocol by sending seeded mutations of a corpus to a real server and a real link.
 //!
-//! A case is a [script](script::Script): what one end of an exchange sends. Whatever it is, the other end answers
-//! properly or ends the exchange with a reason, serves others as before, does not panic and stays small.
+//! Each case is a [script](script::Script) of what one side of an exchange sends. The other side must respond correctly
+//! or end the exchange with a reason. It must also keep serving other peers, never panic and use bounded memory.
 //!
-//! `cargo xtask fuzz peer` runs more cases than the tests do. A case that fails is printed as it would stand in the
-//! corpus, with the seed that makes it.
+//! `cargo xtask fuzz peer` runs more cases than the regular tests. A failing case is printed in corpus format, with its
+//! seed.
 
 #![expect(clippy::unwrap_used, reason = "the helpers of tests fail them")]
 

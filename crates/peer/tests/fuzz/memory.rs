@@ -1,6 +1,6 @@
-//! What a crowd costs in memory, and what those can make a node keep who mean it harm.
+//! Checks that memory use stays bounded under heavy load and with hostile peers.
 //!
-//! Both ends of the link are in this process, and count.
+//! Both ends of the link run in this process, so the measurements include both.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,13 +28,13 @@ use crate::{
 
 const MIB: usize = 1 << 20;
 
-/// How long what is sent may take to have its effect.
+/// The time allowed for the other side to react to a frame.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a link and a connection keep whatever happens: buffers, tasks, HTTP/2's own.
+/// The baseline memory of a link and a connection: buffers, tasks and HTTP/2 state.
 const FIXED_OVERHEAD: usize = 4 * MIB;
 
-/// What is allocated from here on.
+/// Measures the memory allocated since its creation.
 struct MemoryGauge(usize);
 
 impl MemoryGauge {
@@ -43,7 +43,6 @@ impl MemoryGauge {
         Self(ALLOCATOR.current_usage())
     }
 
-    /// The most at any moment.
     fn peak_bytes(&self) -> usize {
         ALLOCATOR.peak_usage() - self.0
     }
@@ -55,7 +54,7 @@ impl MemoryGauge {
     }
 }
 
-/// Answers and writes nothing before it is let, and then one after the other. A key begins with the length of its value.
+/// A service that blocks each request until it gets a semaphore permit. Each key starts with the size of its value.
 struct GatedService(Semaphore);
 
 impl GatedService {
@@ -99,7 +98,7 @@ fn chunked(len: u64) -> Op {
     Op::Put(proto::Put { chunked_len: len, ..proto::Put::default() })
 }
 
-/// What comes back until the ping of this id is answered.
+/// Sends a ping and returns the responses that arrive before the pong.
 async fn until_pong(raw: &mut Raw, id: u64) -> Vec<Answer> {
     raw.send(&frame(vec![Request { id, op: Some(Op::Ping(proto::Ping {})), ..Request::default() }]).encode_to_vec());
     let mut answers = Vec::new();
@@ -125,7 +124,7 @@ fn count_errors(answers: &[Answer], slug: &str) -> usize {
 #[tokio::test]
 async fn memory_per_concurrent_caller_is_small() {
     const CALLERS: usize = 10_000;
-    /// At both ends, with the caller's own.
+    /// The budget for both ends of the link and the caller's own state.
     const BYTES_PER_CALLER: usize = 4 * 1024;
     let _exclusive = run_exclusively().await;
     let gauge = MemoryGauge::start();
@@ -170,7 +169,7 @@ async fn peer_that_stops_reading_uses_bounded_memory() {
     let raw = Raw::hello(address).await;
     let gauge = MemoryGauge::start();
     raw.send(&frame((0..1_000).map(|id| request(id, format!("{MIB} {id}"), get())).collect()).encode_to_vec());
-    // Another one is served meanwhile, and when that has been so for long, all has happened that will.
+    // A second peer is still served. Its requests also give the node time to reach its peak memory use.
     let peer = link(address);
     for number in 0..200 {
         peer.get(get_request(format!("100 {number}"))).await.unwrap();
@@ -194,7 +193,7 @@ async fn slow_requests_are_limited_and_do_not_retain_their_frames() {
     let mut raw = Raw::hello(address).await;
     let gauge = MemoryGauge::start();
     for id in 0..FRAMES {
-        // A piece that nobody waits for fills the frame. The node must not keep that for the sake of a key.
+        // Pad the frame with an unsolicited chunk. A pending write's key must not keep that buffer alive.
         let filler = Frame { chunks: vec![Chunk { id: 1, data: vec![0; 900_000].into() }], ..Frame::default() };
         let put = Op::Put(proto::Put { value: "v".into(), ..proto::Put::default() });
         let ops = [Op::Delete(proto::Delete::default()), put];
@@ -207,7 +206,7 @@ async fn slow_requests_are_limited_and_do_not_retain_their_frames() {
     gauge.assert_below(16 * MIB);
 }
 
-/// Each takes two bytes in the frame, and many times that as a message.
+/// An empty element takes two bytes on the wire but far more once decoded.
 #[tokio::test]
 async fn frame_of_empty_elements_does_not_amplify_memory() {
     let _exclusive = run_exclusively().await;
@@ -236,7 +235,7 @@ async fn frame_of_empty_elements_does_not_amplify_memory() {
     }
 }
 
-/// They stand deeper, where they are not counted with what the frame carries.
+/// Nested lists are not covered by the frame's top-level field count.
 #[tokio::test]
 async fn nested_list_of_empty_elements_does_not_amplify_memory() {
     let _exclusive = run_exclusively().await;
@@ -290,7 +289,7 @@ async fn chunked_response_to_a_write_is_not_buffered() {
     };
     let (outcome, mut raw) = tokio::join!(link.write(write("k", WriteOp::Delete)), flood);
     assert!(matches!(outcome, Err(PeerError::Unreachable { sent: true, .. })), "{outcome:?}");
-    // What comes after the pieces is read after them.
+    // The pong follows the chunks, so receiving it proves that they were all read.
     let (alive, ()) = tokio::join!(link.probe(deadline()), async {
         let id = raw.frame().await.requests[0].id;
         let pong = Answer { id, outcome: Some(Outcome::Pong(proto::Ping {})) };

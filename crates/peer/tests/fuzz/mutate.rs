@@ -1,5 +1,4 @@
-//! Changes scripts by chance. It knows the kinds of fields and not what they mean, so that fields which are added to the
-//! protocol are covered as well.
+//! Mutates scripts randomly. Mutations depend only on field types, so new protocol fields are covered automatically.
 
 use bytes::Bytes;
 use fastrand::Rng;
@@ -13,16 +12,16 @@ use crate::{
     script::{Script, Step, descriptor},
 };
 
-/// The most changes that a case has.
+/// Maximum mutations per case.
 const MUTATIONS_MAX: usize = 5;
 
-/// The most steps that a case has, so that none takes long.
+/// Maximum steps per case, to keep each case fast.
 const STEPS_MAX: usize = 24;
 
-/// The most elements that a list gets beyond what the corpus has.
+/// Maximum copies of an element that one mutation adds to a list.
 const ELEMENTS_MAX: usize = 64;
 
-/// Numbers at which something changes.
+/// Numbers at or near the protocol's limits.
 const BOUNDARY_NUMBERS: [u64; 16] = [
     0,
     1,
@@ -42,10 +41,10 @@ const BOUNDARY_NUMBERS: [u64; 16] = [
     u64::MAX,
 ];
 
-/// Lengths of bytes and texts at which something changes.
+/// String and byte lengths at or near the protocol's limits.
 const BOUNDARY_LENGTHS: [usize; 7] = [0, 1, 64, 65, 1_024, 1_025, limits::CHUNK_LEN + 1];
 
-/// A case made of the corpus.
+/// Generates a case by mutating a random script from the corpus.
 pub(crate) fn generate_case(corpus: &[(String, Script)], rng: &mut Rng) -> Script {
     let mut script = corpus[rng.usize(..corpus.len())].1.clone();
     for _ in 0..rng.usize(1..=MUTATIONS_MAX) {
@@ -60,7 +59,7 @@ pub(crate) fn generate_case(corpus: &[(String, Script)], rng: &mut Rng) -> Scrip
     script
 }
 
-/// A number that stands in the script, as ids that meet do more than ids that don't.
+/// Picks a boundary value or a number already in the script. Colliding IDs exercise more code than random ones.
 fn pick_number(script: &DynamicMessage, rng: &mut Rng) -> u64 {
     if rng.bool() {
         return BOUNDARY_NUMBERS[rng.usize(..BOUNDARY_NUMBERS.len())];
@@ -72,7 +71,7 @@ fn pick_number(script: &DynamicMessage, rng: &mut Rng) -> u64 {
     rng.choice(numbers).unwrap_or(1)
 }
 
-/// Every message in this one, and itself.
+/// Calls `at` on `message` and on every message nested in it.
 fn visit(message: &mut DynamicMessage, at: &mut impl FnMut(&mut DynamicMessage)) {
     at(message);
     for (_, value) in message.fields_mut() {
@@ -87,7 +86,7 @@ fn visit(message: &mut DynamicMessage, at: &mut impl FnMut(&mut DynamicMessage))
 fn mutate_random_field(script: &mut DynamicMessage, donor: &DynamicMessage, rng: &mut Rng) {
     let number = pick_number(script, rng);
     let mut count = 0;
-    // What wraps the frames is changed elsewhere.
+    // The script's wrapper messages have their own mutations.
     let is_protocol_message =
         |message: &DynamicMessage| message.descriptor().parent_file().package_name() != "larder.fuzz";
     visit(script, &mut |message| count += usize::from(is_protocol_message(message)));
@@ -148,7 +147,7 @@ fn mutate_field(
     }
 }
 
-/// What another script has in some message's field of this name and kind.
+/// Returns the contents of a random occurrence of the same list field in `donor`.
 fn list_from_donor(donor: &DynamicMessage, field: &FieldDescriptor, rng: &mut Rng) -> Vec<Value> {
     let mut found = Vec::new();
     visit(&mut donor.clone(), &mut |message| {
@@ -161,7 +160,7 @@ fn list_from_donor(donor: &DynamicMessage, field: &FieldDescriptor, rng: &mut Rn
     rng.choice(found).unwrap_or_default()
 }
 
-/// Another value of this kind.
+/// Returns a random replacement for a single value of the given type.
 fn mutate_value(value: Value, kind: &Kind, number: u64, rng: &mut Rng) -> Value {
     let len = BOUNDARY_LENGTHS[rng.usize(..BOUNDARY_LENGTHS.len())];
     match (kind, value) {
@@ -200,7 +199,7 @@ fn mutate_steps(script: &mut Script, donor: &Script, rng: &mut Rng) {
     steps.truncate(STEPS_MAX);
 }
 
-/// Turns a step into bytes, and changes those.
+/// Encodes a random step and corrupts its bytes.
 fn mutate_encoding(script: &mut Script, rng: &mut Rng) {
     let Some(step) = rng.choice(script.steps().into_iter().enumerate()) else { return };
     let mut new = DynamicMessage::new(descriptor("larder.fuzz.Step"));
@@ -211,7 +210,7 @@ fn mutate_encoding(script: &mut Script, rng: &mut Rng) {
         Step::Raw(raw) => ("raw", raw.to_vec()),
     };
     for _ in 0..rng.usize(1..4) {
-        // What decides how the rest is read stands at the beginning.
+        // Favour the first bytes, which determine how the rest is parsed.
         let range_len = if rng.bool() { bytes.len().min(16) } else { bytes.len() };
         let at = rng.usize(..range_len.max(1));
         match rng.u8(..5) {

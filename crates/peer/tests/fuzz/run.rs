@@ -1,4 +1,4 @@
-//! Runs cases, many at once, and says of one that fails how to see it again.
+//! Runs fuzz cases concurrently and prints how to reproduce a failure.
 
 use std::{
     env,
@@ -20,29 +20,29 @@ use tokio::{
 
 use crate::{mutate, script::Script};
 
-/// How many cases are under way at once.
 const CONCURRENT_CASES: usize = 32;
 
-/// What no case may take.
+/// A case fails if it runs longer than this.
 const CASE_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// What one end sends, and whether the other did what it has to.
+/// The result of a fuzz case. An error describes how the side under test misbehaved.
 pub(crate) type CaseResult = Result<(), String>;
 
 static PANICS: AtomicUsize = AtomicUsize::new(0);
 
-/// Keeps the other tests of this process away, as all are measured by its memory.
+/// Serializes the tests in this binary, because they measure the memory of the whole process.
 pub(crate) async fn run_exclusively() -> MutexGuard<'static, ()> {
     static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
     EXCLUSIVE.lock().await
 }
 
-/// A number that `cargo xtask fuzz` hands over.
+/// Reads a number from an environment variable set by `cargo xtask fuzz`.
 fn env_number(name: &str) -> Option<u64> {
     env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number, not {text:?}")))
 }
 
-/// The corpus of one side, and then `count` cases made of it, or those that fit into `LARDER_FUZZ_SECONDS`.
+/// Runs the corpus for one side, followed by `count` mutated cases. If `LARDER_FUZZ_SECONDS` is set, runs mutated cases
+/// for that long instead.
 pub(crate) async fn run<F, Fut>(side: &'static str, count: u64, case: F)
 where
     F: Fn(Script) -> Fut + Send + Sync + 'static,
@@ -107,7 +107,7 @@ async fn check_case<Fut: Future<Output = CaseResult>>(case: &impl Fn(Script) -> 
     }
 }
 
-/// Panics of a node's own tasks end nothing else: they have to be looked for.
+/// Installs a hook that counts panics, because a panic in a node's background task would not fail the test.
 fn count_panics() {
     static INSTALL_HOOK: Once = Once::new();
     INSTALL_HOOK.call_once(|| {

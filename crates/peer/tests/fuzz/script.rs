@@ -1,4 +1,4 @@
-//! [`Script`]: what one end of an exchange sends.
+//! Loads fuzz scripts, which list the data that one side of an exchange sends.
 
 use std::{fs, path::Path, sync::LazyLock};
 
@@ -12,11 +12,11 @@ use crate::{raw::framed, schema};
 static DESCRIPTORS: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::from_file_descriptor_set(schema::compile("script.proto")).unwrap());
 
-/// A case, as `script.proto` has it.
+/// One fuzz case, as defined in `script.proto`.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Script(pub(crate) DynamicMessage);
 
-/// Something that is sent.
+/// One item to send.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Frame(Frame),
@@ -24,7 +24,7 @@ pub(crate) enum Step {
     Raw(Bytes),
 }
 
-/// Bytes of a connection that are changed: their places, and what they are combined with.
+/// The bytes to corrupt on a connection, as pairs of offset and XOR mask.
 pub(crate) type Flips = Vec<(u64, u8)>;
 
 pub(crate) fn descriptor(name: &str) -> MessageDescriptor {
@@ -32,7 +32,7 @@ pub(crate) fn descriptor(name: &str) -> MessageDescriptor {
 }
 
 impl Script {
-    /// Those in a folder of the corpus, by file name.
+    /// Loads the scripts in one corpus directory, sorted by file name.
     pub(crate) fn corpus(directory: &str) -> Vec<(String, Self)> {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(directory);
         let mut scripts: Vec<_> = fs::read_dir(directory)
@@ -49,7 +49,7 @@ impl Script {
         scripts
     }
 
-    /// As it would stand in the corpus.
+    /// Formats the script as a corpus file.
     pub(crate) fn text(&self) -> String {
         self.0.to_text_format_with_options(&protox::prost_reflect::text_format::FormatOptions::new().pretty(true))
     }
@@ -69,12 +69,12 @@ impl Script {
         flips.as_list().unwrap().iter().map(flip).collect()
     }
 
-    /// Whether each message is sent as gRPC has it: only what is in them may be wrong.
+    /// Returns whether the gRPC framing is intact. The messages inside may still be malformed.
     pub(crate) fn is_framed(&self) -> bool {
         self.flips().is_empty() && !self.steps().iter().any(|step| matches!(step, Step::Raw(_)))
     }
 
-    /// Whether each message can be read: only what it says may be wrong.
+    /// Returns whether every message is valid protobuf. The frames may still violate the protocol.
     pub(crate) fn is_readable(&self) -> bool {
         self.is_framed() && !self.steps().iter().any(|step| matches!(step, Step::Message(_)))
     }
@@ -93,7 +93,7 @@ impl Step {
         bytes("message").map(Self::Message).or_else(|| bytes("raw").map(Self::Raw))
     }
 
-    /// What is put into the stream.
+    /// Returns the bytes to write to the stream.
     pub(crate) fn bytes(&self) -> Bytes {
         match self {
             Self::Frame(frame) => framed(&frame.encode_to_vec()),
@@ -102,7 +102,7 @@ impl Step {
         }
     }
 
-    /// What a node that reads it finds in it; `None`: it can't be read.
+    /// Returns the frame that a node would decode from this step, or `None` for raw or malformed bytes.
     pub(crate) fn frame(&self) -> Option<Frame> {
         match self {
             Self::Frame(frame) => Some(frame.clone()),
@@ -112,7 +112,7 @@ impl Step {
     }
 }
 
-/// The value of a key: its name, over and over.
+/// Returns the test value for a key: the key repeated to `len` bytes.
 pub(crate) fn value_of(key: &[u8], len: usize) -> Bytes {
     let mut value = key.repeat(len.div_ceil(key.len().max(1)));
     value.truncate(len);

@@ -1,4 +1,4 @@
-//! Nodes of golang/groupcache, each a process of `node.go`.
+//! Runs golang/groupcache nodes as child processes built from `node.go`.
 
 use std::{
     fs,
@@ -17,9 +17,9 @@ use tokio::net::TcpStream;
 /// Where Debian puts the sources of Go packages.
 const GOPATH: &str = "/usr/share/gocode";
 
-/// A running node. It ends when this is dropped.
+/// A running Go node, killed on drop.
 pub(crate) struct GoNode {
-    /// What its peers know it by.
+    /// The URL that identifies the node to its peers.
     pub(crate) url: String,
     child: Child,
     stdin: ChildStdin,
@@ -27,8 +27,8 @@ pub(crate) struct GoNode {
 }
 
 impl GoNode {
-    /// Starts a node that loads from the URL that `origin` and an escaped key make. It serves nothing before it has
-    /// [joined](Self::join).
+    /// Starts a node that loads each key from `origin` followed by the escaped key. It serves no requests until
+    /// [`join`](Self::join) is called.
     pub(crate) fn start(origin: &str) -> Self {
         let mut child = Command::new(program())
             .args(["-origin", origin])
@@ -43,7 +43,7 @@ impl GoNode {
         node
     }
 
-    /// Tells it the URLs of all peers, its own among them.
+    /// Sends the node the URLs of all members, including its own.
     pub(crate) fn join(&mut self, urls: &[&str]) {
         writeln!(self.stdin, "{}", urls.join(" ")).expect("it reads its peers");
         assert_eq!(self.read_line(), "ready");
@@ -53,13 +53,13 @@ impl GoNode {
         self.stdout.next().expect("it says more").expect("UTF-8")
     }
 
-    /// A key's value as this node has it; `None` if it answers with an error.
+    /// Gets a key through this node. Returns `None` on an error response.
     pub(crate) async fn get(&self, key: &str) -> Option<Bytes> {
         let (status, value) = fetch(&format!("{}/get?key={}", self.url, escaped(key))).await;
         (status == StatusCode::OK).then_some(value)
     }
 
-    /// The URL of the peer that this node takes for a key's owner.
+    /// Returns the URL of the key's owner according to this node.
     pub(crate) async fn owner(&self, key: &str) -> String {
         let (status, url) = fetch(&format!("{}/owner?key={}", self.url, escaped(key))).await;
         assert_eq!(status, StatusCode::OK);
@@ -78,7 +78,7 @@ fn escaped(key: &str) -> String {
     key.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-/// Gets a URL over a connection of its own.
+/// Fetches a URL over a new connection.
 pub(crate) async fn fetch(url: &str) -> (StatusCode, Bytes) {
     let uri: Uri = url.parse().expect("a URL");
     let authority = uri.authority().expect("an authority").as_str().to_owned();
@@ -93,13 +93,13 @@ pub(crate) async fn fetch(url: &str) -> (StatusCode, Bytes) {
     (status, response.into_body().collect().await.expect("a body").to_bytes())
 }
 
-/// Builds `node.go`, once a test run.
+/// Builds `node.go` once per test run and returns the path of the binary.
 fn program() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     PROGRAM.get_or_init(|| {
         let directory = Path::new(env!("CARGO_TARGET_TMPDIR"));
         let program = directory.join(format!("groupcache-node-{}", env!("CARGO_CRATE_NAME")));
-        // Other processes may be building or running it.
+        // Build to a temporary name, because other processes may be building or running the binary.
         let built = program.with_extension(std::process::id().to_string());
         let build = Command::new("go")
             .args(["build", "-o"])

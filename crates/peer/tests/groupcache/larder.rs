@@ -1,4 +1,4 @@
-//! Nodes of Larder in this process, and the origin behind all nodes.
+//! In-process Larder nodes, and the origin that all nodes share.
 
 use std::{
     collections::HashMap,
@@ -32,17 +32,17 @@ use tokio::{
 
 use crate::go::fetch;
 
-/// The group's name, at Go nodes too.
+/// The group name used by both Larder and Go nodes.
 pub(crate) const GROUP: &str = "g";
 
-/// The value of every key, but for those that begin with `missing` or `broken`.
+/// Returns the origin's value for a key. Keys that start with `missing` or `broken` have none.
 pub(crate) fn value(key: &str) -> Bytes {
     format!("value of {key}").into()
 }
 
 /// An HTTP origin that counts the loads of each key.
 pub(crate) struct Origin {
-    /// To which an escaped key is appended.
+    /// The base URL, to which the escaped key is appended.
     pub(crate) url: String,
     loads: Arc<Mutex<HashMap<String, usize>>>,
 }
@@ -68,7 +68,7 @@ impl Origin {
         Self { url, loads }
     }
 
-    /// How often the key was loaded.
+    /// Returns the number of times the key was loaded.
     pub(crate) fn loads(&self, key: &str) -> usize {
         self.loads.lock().get(key).copied().unwrap_or_default()
     }
@@ -91,7 +91,7 @@ impl Loader for OriginLoader {
     }
 }
 
-/// A node with the HTTP transport and golang/groupcache's ring. It ends when this is dropped.
+/// A node that uses the HTTP transport and the golang/groupcache ring. Stops on drop.
 pub(crate) struct LarderNode {
     pub(crate) url: String,
     node: Node,
@@ -100,7 +100,7 @@ pub(crate) struct LarderNode {
 }
 
 impl LarderNode {
-    /// Its place in the network, before it knows its peers.
+    /// Binds a listener, so that the node's URL is known before the member list is built.
     pub(crate) async fn bind() -> (String, TcpListener) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         (format!("http://{}", listener.local_addr().unwrap()), listener)
@@ -145,7 +145,7 @@ impl Drop for LarderNode {
     }
 }
 
-/// Serves until it is aborted, and then breaks its connections.
+/// Serves HTTP until the task is aborted, which also closes its connections.
 async fn serve<A, Fut, B>(listener: TcpListener, answer: A)
 where
     A: Fn(Request<Incoming>) -> Fut + Clone + Send + 'static,

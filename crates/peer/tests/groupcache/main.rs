@@ -1,4 +1,4 @@
-//! Clusters of golang/groupcache's own nodes and Larder's, on one ring.
+//! Tests of mixed clusters of golang/groupcache and Larder nodes that share one ring.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "the helpers of tests fail them")]
 
@@ -9,7 +9,7 @@ use go::GoNode;
 use larder::{LarderNode, Origin, value};
 use larder_core::testing::needs::needs;
 
-/// Two Go nodes and some of Larder's, and an origin behind them.
+/// Two Go nodes, one or more Larder nodes, and their shared origin.
 struct Cluster {
     origin: Origin,
     go: Vec<GoNode>,
@@ -35,7 +35,7 @@ impl Cluster {
         Self { origin, go, larder }
     }
 
-    /// Every node's value is the right one.
+    /// Asserts that every node returns the correct value for `key`.
     async fn check(&self, key: &str) {
         for node in &self.go {
             assert_eq!(node.get(key).await, Some(value(key)), "{key:?} at Go's {}", node.url);
@@ -50,7 +50,7 @@ impl Cluster {
         }
     }
 
-    /// A key that begins with `name` and belongs to the node of this URL.
+    /// Returns a key that starts with `name` and is owned by the node at `url`.
     fn key_owned_by(&self, name: &str, url: &str) -> String {
         let mut keys = (0..).map(|number| format!("{name}:{number}"));
         keys.find(|key| self.larder[0].owner(key) == url).unwrap()
@@ -112,11 +112,11 @@ async fn missing_keys_and_origin_errors_propagate_where_the_protocol_allows() {
     }
     let cluster = Cluster::start(2).await;
     let (local, remote) = (&cluster.larder[0], &cluster.larder[1]);
-    // Among Larder nodes "no such key" is an answer; Go has no word for it.
+    // Larder nodes report "not found" as a result. Go nodes can only report an error.
     let missing = cluster.key_owned_by("missing", &remote.url);
     assert_eq!(local.get(&missing).await.unwrap(), None);
     assert_eq!(cluster.go[0].get(&missing).await, None);
-    // What a Go node failed to load the others load themselves.
+    // If a Go owner fails to load a key, the requester loads it itself.
     let missing = cluster.key_owned_by("missing", &cluster.go[0].url);
     assert_eq!(local.get(&missing).await.unwrap(), None);
     assert_eq!(cluster.origin.loads(&missing), 2);
@@ -131,7 +131,7 @@ async fn missing_keys_and_origin_errors_propagate_where_the_protocol_allows() {
     assert_eq!(cluster.go[0].get(&broken).await, None);
 }
 
-/// golang/groupcache's client escapes a key as if for a query, and no server undoes that, its own neither.
+/// The golang/groupcache client uses query escaping for keys, which no server reverses, not even its own.
 #[tokio::test]
 async fn go_node_sends_a_space_in_a_key_as_a_plus() {
     if !needs("go") {

@@ -1,7 +1,7 @@
-// A node of golang/groupcache, for tests: it reads through to an HTTP origin and shows whom it takes for a key's owner.
+// A golang/groupcache node for tests. It reads through to an HTTP origin and can report the owner of a key.
 //
-// It prints its URL, reads the URLs of all peers from one line of stdin, and then prints "ready". Each further line takes the
-// place of that list, and is answered in the same way. It ends when stdin does.
+// It prints its URL, reads the URLs of all peers from one line of stdin, and prints "ready". Each further line replaces
+// the peer list and is acknowledged the same way. It exits when stdin closes.
 //
 //	GET /get?key=K       the value, from wherever groupcache gets it
 //	GET /owner?key=K     the URL of the peer that the ring names
@@ -44,7 +44,7 @@ func main() {
 		log.Fatal("no peers on stdin: ", err)
 	}
 	pool := groupcache.NewHTTPPoolOpts(self, nil)
-	// Go's default of two connections to a peer would open a new one for most gets of a load.
+	// With Go's default of two idle connections per host, most gets under load would open a new connection.
 	http.DefaultTransport.(*http.Transport).MaxIdleConnsPerHost = 64
 	pool.Set(strings.Fields(peers)...)
 	group := groupcache.NewGroup(*name, 64<<20, groupcache.GetterFunc(
@@ -83,7 +83,8 @@ func main() {
 	})))
 }
 
-// owner asks the pool itself, not a second ring that might differ. The URL stands in a private field of what it picks.
+// owner returns the URL of the key's owner. It asks the pool, because a separate ring might differ, and uses reflection
+// because the URL is in a private field.
 func owner(pool *groupcache.HTTPPool, self, key string) string {
 	peer, remote := pool.PickPeer(key)
 	if !remote {

@@ -1,4 +1,4 @@
-//! How requests are gathered into frames, and answers handed out.
+//! Tests of request batching and response dispatch.
 
 use futures_util::future::join_all;
 use larder_core::testing::peer::{found, get_request};
@@ -13,7 +13,7 @@ use crate::{
     raw::{Raw, RawNode, hello},
 };
 
-/// So many that a part of them is worth handing out.
+/// Enough callers that the lane dispatches their responses in several batches.
 const CALLERS: usize = DISPATCH_BATCH_DIVISOR * DISPATCH_BATCH_MIN;
 
 async fn receive_requests(raw: &mut Raw, count: usize) -> Vec<Request> {

@@ -1,4 +1,4 @@
-//! The suite that every transport passes.
+//! Runs the shared transport contract tests against gRPC.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Deadlines: what is left of them travels, and what has passed is not served.
+//! Requests carry their remaining time to the peer, which rejects those that have expired.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::{
     raw::{Raw, RawNode, hello},
 };
 
-/// Keeps what it was asked, and until when.
+/// A service that records the key and deadline of every request.
 #[derive(Default)]
 struct RecordingService(Mutex<Vec<(Key, Instant)>>);
 
@@ -95,7 +95,7 @@ async fn request_carries_the_time_remaining_when_it_is_sent() {
     let mut raw = peer.accept().await;
     raw.expect_hello().await;
     sleep(WAITED).await;
-    // Its deadline passed while it could not leave.
+    // This request expired while it waited for the handshake.
     assert!(matches!(brief.await.unwrap(), Err(PeerError::TimedOut)));
     raw.send(&hello(WALL_MS).encode_to_vec());
     let sent = raw.frame().await;

@@ -1,4 +1,4 @@
-//! One request's values leave room for the others.
+//! Tests that one request's large values do not starve other requests on the same link.
 
 use std::{future::ready, sync::Arc, time::Duration};
 
@@ -24,10 +24,10 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const EIGHT_MIB: usize = 8 << 20;
 
-/// How long the values are that it has at hand.
+/// The length of the values that `MostlyCachedService` serves without loading.
 const CACHED_VALUE_LEN: usize = 4 * 1024;
 
-/// Has to load `loaded`, has every other key at hand, and takes every write.
+/// A service that responds asynchronously for the key `loaded` and immediately for all others. It accepts every write.
 struct MostlyCachedService;
 
 impl PeerService for MostlyCachedService {
@@ -62,7 +62,7 @@ async fn loaded_response_is_not_starved_by_cache_hits() {
     let mut raw = Raw::hello(node(Arc::new(MostlyCachedService)).await.0).await;
     let get = || Op::Get(proto::Get { value_len_max: EIGHT_MIB as u64, ..proto::Get::default() });
     raw.send(&frame(vec![request(1, "loaded", get())]).encode_to_vec());
-    // Six times as much as waits to be sent when no more is read.
+    // Request six times the send backlog at which the server stops reading.
     let frames = 6 * READY_LEN as u64 / (REQUESTS_PER_FRAME * CACHED_VALUE_LEN as u64);
     for number in 1..=frames {
         let requests =
@@ -97,7 +97,7 @@ async fn cancelled_write_frees_its_buffer_space() {
     let mut raw = Raw::hello(node(Arc::new(MostlyCachedService)).await.0).await;
     let put =
         |id, len: usize| request(id, "k", Op::Put(proto::Put { chunked_len: len as u64, ..proto::Put::default() }));
-    // Its caller went while the frame was put together.
+    // The caller cancelled the write while its frame was being built.
     raw.send(&Frame { given_up: vec![1], ..frame(vec![put(1, PARTIAL_LEN_MAX)]) }.encode_to_vec());
     let chunk = Chunk { id: 2, data: vec![7; CHUNK_LEN].into() };
     let next = Frame { chunks: vec![chunk], ..frame(vec![put(2, CHUNK_LEN)]) };

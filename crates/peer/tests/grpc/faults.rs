@@ -1,4 +1,4 @@
-//! Connections that break, stall or never come to anything.
+//! Connections that break, stall or never finish the handshake.
 
 use std::{
     sync::{

@@ -1,7 +1,7 @@
-//! A connection that breaks under load, in each way that connections break.
+//! Injects each kind of connection fault under load.
 //!
-//! Whatever breaks, each request ends by its deadline with its own answer or an error, a write is done once at most, and
-//! the link heals by itself.
+//! Every request must end by its deadline with the correct response or an error, every write must be applied at most
+//! once, and the link must recover by itself.
 
 use std::{
     collections::HashMap,
@@ -38,31 +38,31 @@ const CALLERS: u64 = 48;
 /// How long a request may take.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How late a caller may learn of its deadline on a machine that does much else.
+/// How long after its deadline a request may complete, to allow for a busy machine.
 const LATE_MAX: Duration = Duration::from_secs(1);
 
-/// How long a test waits for what ought to come.
+/// How long a test waits for an expected event.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a request takes at most that finds out whether a link works again.
+/// The timeout of the requests that check whether the link has recovered.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How soon a link is to work again after what broke it is over.
+/// The link must recover within this time after a fault ends.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How often a fault comes and goes whose requests end at once.
+/// The number of repetitions for faults that fail requests immediately.
 const ROUNDS: usize = 3;
 
-/// Long enough for the longest pause between two attempts to connect.
+/// Long enough for the reconnect backoff to reach its maximum.
 const OUTAGE: Duration = Duration::from_millis(1_500);
 
-/// How many requests see a fault, of those that end quickly.
+/// The number of requests that must complete before and during each fault.
 const REQUESTS_PER_PHASE: u32 = 150;
 
-/// A long value: it travels in chunks.
+/// A value size that requires chunking.
 const LARGE_VALUE_LEN: usize = 600 * 1024;
 
-/// The value of a key: its own name, over and over.
+/// Returns the test value for a key: the key itself, repeated to a large size if it starts with `long`.
 fn value_of(key: &[u8]) -> Value {
     if !key.starts_with(b"long") {
         return Value::new(Bytes::copy_from_slice(key));
@@ -72,7 +72,7 @@ fn value_of(key: &[u8]) -> Value {
     Value::new(value)
 }
 
-/// A node that knows each key's value, and how often each key was written.
+/// A service that has a value for every key and counts the writes to each key.
 #[derive(Default)]
 struct Ledger(Mutex<HashMap<Bytes, usize>>);
 
@@ -103,11 +103,11 @@ impl Ledger {
     }
 }
 
-/// Callers who go on until they are told to stop.
+/// Concurrent callers that send requests until they are stopped.
 struct Workload {
     link: Arc<dyn PeerClient>,
     ledger: Arc<Ledger>,
-    /// A permit for each request that has ended.
+    /// Gains a permit for each completed request.
     completed: Semaphore,
     failed: Semaphore,
     should_stop: AtomicBool,
@@ -143,7 +143,7 @@ impl Workload {
             self.completed.add_permits(1);
             if !succeeded {
                 self.failed.add_permits(1);
-                // A link that is down answers at once.
+                // Avoid spinning, because a link that is down fails requests immediately.
                 sleep(Duration::from_millis(10)).await;
             }
         }
@@ -172,14 +172,14 @@ impl Workload {
         outcome.is_ok()
     }
 
-    /// Waits until so many requests more have ended.
+    /// Waits until the given number of further requests have completed.
     async fn wait_for_requests(&self, count: u32) {
         self.completed.forget_permits(usize::MAX);
         let completed = timeout(TEST_TIMEOUT, self.completed.acquire_many(count)).await;
         completed.expect("requests end").unwrap().forget();
     }
 
-    /// Waits until a request is answered.
+    /// Waits until a request succeeds.
     async fn wait_for_recovery(&self) {
         let recovered = async {
             while !self.get(Key::new("probe").unwrap(), Instant::now() + PROBE_TIMEOUT).await {
@@ -189,7 +189,7 @@ impl Workload {
         timeout(RECOVERY_TIME_MAX, recovered).await.expect("the link heals by itself");
     }
 
-    /// Ends it, and judges what became of the writes.
+    /// Stops the callers and asserts that no write was applied twice.
     async fn stop(self: Arc<Self>, callers: JoinSet<()>) {
         self.should_stop.store(true, Ordering::Relaxed);
         timeout(TEST_TIMEOUT, callers.join_all()).await.expect("every caller ends");
@@ -197,7 +197,7 @@ impl Workload {
     }
 }
 
-/// Load through a proxy that does this and then passes everything again, so many times. Gives how many requests failed.
+/// Runs the workload through a proxy that repeatedly injects and clears `fault`. Returns the number of failed requests.
 async fn run_with_fault(fault: Mode, times: usize) -> usize {
     let ledger = Arc::new(Ledger::default());
     let (address, _node) = node(ledger.clone()).await;
@@ -229,7 +229,7 @@ async fn requests_on_a_stalled_link_end_by_their_deadline() {
     assert!(run_with_fault(Mode::Stall, 1).await > 0);
 }
 
-/// As when a firewall forgets its connections.
+/// Simulates a firewall that has lost its connection state.
 #[tokio::test]
 async fn black_holed_connection_is_replaced() {
     assert!(run_with_fault(Mode::Swallow, 1).await > 0);
@@ -256,7 +256,7 @@ async fn link_reconnects_after_the_peer_restarts() {
     assert!(load.failed.available_permits() > 0);
 }
 
-/// Where a port is held by something else, or by a node that hangs before it has begun.
+/// Simulates a port held by another program, or a node that hangs during startup.
 #[tokio::test]
 async fn link_recovers_after_a_stalled_handshake() {
     let ledger = Arc::new(Ledger::default());

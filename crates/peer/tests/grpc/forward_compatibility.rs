@@ -1,8 +1,7 @@
-//! Nodes of a later version, whose messages have more in them than this one knows.
+//! Compatibility with newer nodes whose messages contain unknown fields.
 //!
-//! A descriptor made of the real `.proto` file has a field of each wire type more in every message, one alternative more
-//! in every choice and one value more in every enumeration. Messages of that kind go to a real node, and come to a
-//! real link.
+//! The tests extend the real schema with a field of each wire type in every message, an extra case in every `oneof` and
+//! an extra value in every enum. They send such messages to a real server and a real link.
 
 use std::sync::Arc;
 
@@ -35,7 +34,7 @@ const FIRST_ADDED_FIELD: i32 = 1_000;
 /// The value that a newer node adds to each enumeration.
 const ADDED_ENUM_VALUE: i32 = 77;
 
-/// Beside the fields that the file has.
+/// The fields added to every message.
 const ADDED_FIELDS: [(&str, Type, Label); 7] = [
     ("newer_number", Type::Uint64, Label::Optional),
     ("newer_fixed", Type::Fixed64, Label::Optional),
@@ -46,7 +45,7 @@ const ADDED_FIELDS: [(&str, Type, Label); 7] = [
     ("newer_message", Type::Message, Label::Optional),
 ];
 
-/// The protocol as a newer node has it.
+/// The extended schema of a hypothetical newer node.
 struct NewerSchema(DescriptorPool);
 
 fn field(name: &str, number: i32, field_type: Type, label: Label) -> FieldDescriptorProto {
@@ -68,7 +67,7 @@ impl NewerSchema {
             let oneof_cases: Vec<_> = (0..)
                 .zip(&message.oneof_decl)
                 .filter(|(index, _)| {
-                    // An optional field is a choice of one.
+                    // Skip the synthetic `oneof` of each optional field.
                     !message.field.iter().any(|field| field.oneof_index == Some(*index) && field.proto3_optional())
                 })
                 .map(|(index, oneof)| FieldDescriptorProto {
@@ -107,7 +106,7 @@ impl NewerSchema {
         DynamicMessage::new(self.0.get_message_by_name(&format!("larder.peer.v1.{name}")).unwrap())
     }
 
-    /// A frame with all that a newer node adds to its messages.
+    /// Converts a frame to the newer schema and sets all added fields.
     fn frame(&self, frame: &Frame) -> DynamicMessage {
         let mut message = self.empty("Frame");
         message.transcode_from(frame).unwrap();
@@ -141,7 +140,7 @@ impl NewerSchema {
         }
     }
 
-    /// What stands in an alternative that only a newer node knows.
+    /// Returns a value for an added message field or `oneof` case.
     fn unknown_message(&self) -> Value {
         let mut newer = self.empty("Newer");
         newer.set_field_by_name("text", Value::String("newer".to_owned()));
@@ -149,7 +148,7 @@ impl NewerSchema {
     }
 }
 
-/// The message of this name in another, which has one of them at least: the first.
+/// Returns the nested message in the field `name`, or the first element if the field is a list.
 fn nested_mut<'a>(message: &'a mut DynamicMessage, name: &str) -> &'a mut DynamicMessage {
     match message.get_field_by_name_mut(name).unwrap() {
         Value::Message(inner) => inner,
@@ -158,7 +157,7 @@ fn nested_mut<'a>(message: &'a mut DynamicMessage, name: &str) -> &'a mut Dynami
     }
 }
 
-/// Takes every write whose value is like its key.
+/// A service that accepts writes and asserts that each value repeats the first byte of its key.
 struct CheckingService;
 
 impl PeerService for CheckingService {
@@ -195,7 +194,7 @@ async fn connect_as_newer(newer: &NewerSchema) -> Raw {
     raw
 }
 
-/// The answers that come, by id.
+/// Receives `count` responses and returns their outcomes, sorted by ID.
 async fn receive_outcomes(raw: &mut Raw, count: usize) -> Vec<Outcome> {
     let mut answers = Vec::new();
     while answers.len() < count {
@@ -258,7 +257,7 @@ async fn unknown_operation_role_or_condition_fails_only_its_request() {
     }
 }
 
-/// Greets a link as a newer node, and gives what it asks.
+/// Accepts a connection as a newer node and returns the requests that it receives.
 async fn accept_as_newer(other: &mut RawNode, newer: &NewerSchema, count: usize) -> (Raw, Vec<Request>) {
     let mut raw = other.accept().await;
     raw.expect_hello().await;
@@ -320,7 +319,7 @@ async fn unknown_fields_in_responses_are_ignored() {
     assert_eq!(value.unwrap(), PeerResponse::Found { value: Some("v".into()), meta: Some(meta), lease: None });
     assert_eq!(long.unwrap(), found("longer"));
     assert_eq!(not_owner.unwrap(), PeerResponse::NotOwner { members, to: Some("c".into()) });
-    // An error of a kind that this node does not know is the origin's.
+    // An unknown error kind is treated as an origin error.
     assert!(matches!(failed, Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Origin));
     assert_eq!(written.unwrap(), Some(version));
     assert!(pong.is_ok());

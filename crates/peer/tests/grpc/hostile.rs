@@ -1,4 +1,4 @@
-//! Frames that no node of this version sends: newer ones, broken ones, and such as are meant to do harm.
+//! Tests with malformed or malicious frames and invalid handshakes.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -81,7 +81,7 @@ async fn exchange_requires_a_hello_with_limited_clock_skew() {
     assert!(reason.contains("hello"), "{reason}");
 }
 
-/// The address of a member that is gone may be another's by now.
+/// The address of a departed member may have been reassigned to another node.
 #[tokio::test]
 async fn link_rejects_a_peer_with_the_wrong_name_or_incarnation() {
     let address = start_echo_node().await.to_string();

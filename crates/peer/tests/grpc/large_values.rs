@@ -1,4 +1,4 @@
-//! Values too long to travel in one piece.
+//! Tests of values that are large enough to be sent in chunks.
 
 use std::sync::Arc;
 
@@ -18,14 +18,14 @@ use larder_peer::grpc::{
 };
 use prost::Message;
 
-/// More than the sockets between two nodes hold.
+/// Larger than the socket buffers between two nodes.
 const LARGE_VALUE_LEN: usize = 32 << 20;
 
 fn long_value() -> Vec<u8> {
     (0..32).map(|part| vec![part; LARGE_VALUE_LEN / 32]).collect::<Vec<_>>().concat()
 }
 
-/// Answers `big` with a long value, and everything else with its key.
+/// A service that returns a large value for `big` and echoes all other keys.
 struct BigNode(Value);
 
 impl PeerService for BigNode {
@@ -41,7 +41,7 @@ impl PeerService for BigNode {
         EchoNode.serve_get(request)
     }
 
-    /// Takes a value of which every byte is like its first one.
+    /// Asserts that all bytes of the value are equal, to detect mixed-up chunks.
     fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
         Box::pin(async move {
             let WriteOp::Put { value, .. } = &write.op else { return Ok(None) };
@@ -84,11 +84,11 @@ async fn large_and_small_writes_are_interleaved_correctly() {
     }
 }
 
-/// How many bytes of a long value the other may send ahead of what was read.
+/// An HTTP/2 window that keeps the sender from running far ahead of the reader.
 const SMALL_WINDOW: u32 = 64 * 1024;
 
-/// How much of a long value may come before something short that was asked for in its midst: what is in the window and in
-/// HTTP/2's buffer already, and a piece.
+/// Maximum bytes of a large value that may precede a small message queued during its transfer: the window, the HTTP/2
+/// buffer and one chunk.
 const AHEAD_MAX: usize = 1024 * 1024;
 
 const EIGHT_MIB: usize = 8 << 20;
@@ -122,7 +122,7 @@ async fn small_response_overtakes_most_of_a_large_one() {
                 assert!(ahead <= AHEAD_MAX, "{ahead} bytes came before a short answer");
             }
         }
-        // Another is asked for as soon as the last is answered, and the long value is under way.
+        // Keep one small get outstanding while the large value is in flight.
         if sent == 0 || frame.answers.iter().any(|answer| answer.id == sent) {
             (sent, ahead) = (sent + 1, 0);
             raw.send(&get_frame(sent));

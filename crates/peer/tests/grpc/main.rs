@@ -1,4 +1,4 @@
-//! gRPC between nodes, over real sockets.
+//! Tests of the gRPC peer transport over real sockets.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "the helpers of tests fail them")]
 

@@ -25,10 +25,10 @@ use crate::node::{link, node};
 
 const CALLERS: usize = 10_000;
 
-/// What sets apart when a timer is due and when it fires.
+/// The maximum delay between a timer's deadline and when it fires.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
 
-/// A node of one kind of answer, given for every question.
+/// A service that handles every get with a closure.
 struct ClosureService<F>(F);
 
 impl<F> PeerService for ClosureService<F>
@@ -69,7 +69,7 @@ async fn ten_thousand_callers_are_all_answered() {
     }
 }
 
-/// Each asks again as soon as it is answered. Whoever is served first must not be served at the others' cost.
+/// Each caller sends a new request as soon as it has a response. The callers served first must not crowd out the rest.
 #[tokio::test]
 async fn no_caller_starves_under_heavy_load() {
     const ROUNDS: usize = 6;
@@ -83,7 +83,7 @@ async fn no_caller_starves_under_heavy_load() {
                 let key = format!("key {caller} {round}");
                 let deadline = Instant::now() + limits::DEADLINE_MAX;
                 while let Err(error) = link.get(PeerGet { deadline, ..get_request(key.clone()) }).await {
-                    // A machine with much to do may take longer than a connection may.
+                    // On a busy machine, the connection may time out.
                     assert!(matches!(error, PeerError::Unreachable { .. }), "{error:?}");
                     sleep(limits::BACK_OFF_MIN).await;
                 }
@@ -93,14 +93,14 @@ async fn no_caller_starves_under_heavy_load() {
     });
     let mut callers: JoinSet<()> = callers.collect();
     callers.join_next().await.unwrap().unwrap();
-    // How far the last caller is when the first is done.
+    // The progress of the slowest caller when the first one finishes.
     let last = answered.iter().map(|count| count.load(Ordering::Relaxed)).min().unwrap();
     println!("the first caller had {ROUNDS} answers when the last had {last}");
     assert!(last >= 1);
     callers.join_all().await;
 }
 
-/// Some are answered late, some never.
+/// Some responses arrive just before the deadline, and some never arrive.
 #[tokio::test(start_paused = true)]
 async fn no_caller_waits_past_its_deadline_under_heavy_load() {
     let start = Instant::now();

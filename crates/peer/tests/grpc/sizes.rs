@@ -1,4 +1,5 @@
-//! Whatever has a length of its own is counted where frames are filled, and what no frame can carry fails alone.
+//! Tests that every variable-length field counts toward the frame size, and that an oversized item fails only its own
+//! request.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::node::{link, node};
 
-/// Answers each question as `answer` does, at once or in a task of its own.
+/// A service that responds by calling `answer`, either immediately or from a separate task.
 struct FnService<F> {
     answer: F,
     is_immediate: bool,
@@ -56,7 +57,7 @@ async fn responses_with_long_content_types_span_several_frames() {
     }
 }
 
-/// Asks for `long` among others, which are answered whatever it comes to.
+/// Gets the key `long` between two other gets, and checks that those succeed regardless of its outcome.
 async fn get_oversized_between_others(long: Result<PeerResponse, Error>) -> Result<PeerResponse, PeerError> {
     let answer = move |key: &[u8]| if key == b"long" { long.clone() } else { Ok(found(key.to_vec())) };
     let (address, _node) = node(Arc::new(FnService { answer, is_immediate: true })).await;
@@ -119,7 +120,7 @@ async fn concurrently_requested_large_values_all_arrive() {
     }
 }
 
-/// A node that takes entries and records, and tells of those that it has.
+/// A service that stores pushed entries and records, and returns its records on request.
 #[derive(Default)]
 struct StoringService {
     entries: Mutex<Vec<Key>>,
@@ -160,7 +161,7 @@ impl PeerService for StoringService {
     }
 }
 
-/// As many as one message has, each with a type of some length: 15 MB together.
+/// Returns enough keys to fill one message. With 30 kB content types, their entries total 15 MB.
 fn keys() -> Vec<Key> {
     (100..600).map(|number| Key::new(format!("key {number}")).unwrap()).collect()
 }

@@ -1,4 +1,4 @@
-//! What is said about slots, by nodes that break the rules, are newer, or have another view.
+//! Tests slot messages from peers that violate the protocol, run a newer version, or have a different view.
 
 use std::{future::ready, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -33,7 +33,7 @@ use crate::{
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Confirms whatever it is told.
+/// A service that confirms every slot request.
 struct ConfirmingService;
 
 impl PeerService for ConfirmingService {
@@ -83,7 +83,7 @@ fn frame(requests: Vec<Request>) -> Frame {
     Frame { groups: vec!["g".into()], requests, ..Frame::default() }
 }
 
-/// The answers that come, by id.
+/// Receives `count` responses and returns them sorted by request ID.
 async fn receive_responses(raw: &mut Raw, count: usize) -> Vec<Outcome> {
     let mut answers = Vec::new();
     while answers.len() < count {
@@ -194,7 +194,8 @@ async fn a_peek_without_its_term_is_refused() {
     assert!(matches!(answers[1], Outcome::Found(_)), "{answers:?}");
 }
 
-/// Has a link claim slots, and answers that and a get with these.
+/// Sends a claim and a get to a peer that responds to the claim with `outcome`. Checks that the get succeeds and
+/// returns the claim's result.
 async fn claim_with_outcome(outcome: Outcome) -> Result<SlotReply, PeerError> {
     let mut other = RawNode::start().await;
     let link = link(other.address);
@@ -240,7 +241,7 @@ fn lock() -> proto::CarriedLock {
     proto::CarriedLock { name, token, fence: 1, ttl_ms: 10_000, left_ms: 60_000, holder }
 }
 
-/// An answer to a claim with which these locks go.
+/// Builds a claim response that carries the given locks.
 fn with_locks(held: Vec<proto::CarriedLock>) -> Outcome {
     let locks = proto::CarriedLocks { held, ..proto::CarriedLocks::default() };
     let carried = proto::Carried { locks: Some(locks.encode_to_vec().into()), ..proto::Carried::default() };
@@ -282,7 +283,7 @@ async fn malformed_response_fails_only_its_own_request() {
     }
 }
 
-/// Who does not say a word of locks is older, and does not know of them.
+/// A response without the locks field comes from an older node that does not support locks.
 #[tokio::test]
 async fn missing_locks_field_differs_from_an_empty_lock_list() {
     let convert = |reply| match reply {
@@ -302,7 +303,7 @@ async fn unknown_parts_of_a_claim_response_are_ignored() {
     let released = claim_answer(Says::Released(proto::Released { had: true }));
     let newer = proto::ClaimAnswer { slots: slots(), says: None };
     let mut answers = proto::Answers { answers: vec![newer, released] }.encode_to_vec();
-    // A field of which this node does not know.
+    // Append a field that this version does not know.
     answers.extend([0x98, 0x06, 0x01]);
     let reply =
         claim_with_outcome(Outcome::Claimed(proto::Claimed { answers: answers.into(), ..proto::Claimed::default() }))
@@ -315,7 +316,7 @@ async fn unknown_parts_of_a_claim_response_are_ignored() {
     );
 }
 
-/// A membership that has the same members for ever, and tells when somebody looks.
+/// A fixed membership that counts refreshes and never completes them.
 struct CountingMembership {
     list: watch::Sender<Members>,
     refreshes: watch::Sender<usize>,
@@ -332,7 +333,7 @@ impl Membership for CountingMembership {
     }
 }
 
-/// A node that follows a membership. Gives where it is, and how often it has looked there.
+/// Starts a node and returns its address and a count of its membership refreshes.
 async fn start_node_counting_refreshes() -> (SocketAddr, watch::Receiver<usize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -366,7 +367,7 @@ async fn unknown_view_delays_gets_but_not_slot_requests() {
             assert_eq!(ids, [id]);
         }
     }
-    // A look begins all the same.
+    // A slot request still triggers a refresh.
     let before = *refresh_count.borrow();
     raw.send(&Frame { view: 2_000, ..frame(vec![request(1, Op::Claim(claim()))]) }.encode_to_vec());
     assert!(matches!(receive_responses(&mut raw, 1).await[..], [Outcome::Confirmed(_)]));

@@ -1,4 +1,4 @@
-//! A node that is asked by one with another view looks at its membership before it judges (rule W1).
+//! Tests that a node refreshes its membership before it handles a request sent under an unknown view (W1).
 
 use std::{
     net::SocketAddr,
@@ -23,7 +23,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// A membership that learns of this list when somebody looks, and of no other.
+/// A membership that switches to the list `later` when it is refreshed.
 struct LazyMembership {
     list: watch::Sender<Members>,
     later: Members,

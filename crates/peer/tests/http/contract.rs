@@ -1,4 +1,4 @@
-//! The suite that every transport passes, with a node that reads writes as contract and clients have them.
+//! Runs the transport contract suite over HTTP, against a server that parses writes as the client API specifies them.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -69,7 +69,7 @@ impl RunningNode for HttpNode {
     }
 }
 
-/// A wall clock that stands.
+/// A wall clock frozen at the given time in milliseconds.
 pub(crate) struct FrozenClock(pub(crate) u64);
 
 impl Clock for FrozenClock {
@@ -115,7 +115,7 @@ fn problem(error: &Error) -> String {
     serde_json::json!({ "type": slug, "title": "It failed.", "detail": detail }).to_string()
 }
 
-/// The client API's PUT and DELETE, as another node sends them.
+/// Parses a client API PUT or DELETE that a peer forwarded.
 fn parse_write(head: &Parts, body: Bytes) -> PeerWrite {
     let text = |name| head.headers.get(name).map(|value: &http::HeaderValue| value.to_str().unwrap());
     assert_eq!(text(headers::PASSED_ON), Some("1"));

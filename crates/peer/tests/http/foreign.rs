@@ -1,4 +1,4 @@
-//! What stands at the other end when it is no Larder node, or none that works: each written out byte for byte.
+//! Tests the HTTP transport against non-Larder and broken servers, whose responses are scripted byte for byte.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use tokio::{
     time::Instant,
 };
 
-/// A program on a socket, which gets each connection that is made, and its number.
+/// Starts a TCP server that calls `talk` with each connection and its sequence number. Returns the server's URL.
 async fn start_server<Fut>(talk: impl Fn(TcpStream, usize) -> Fut + Send + Sync + 'static) -> String
 where
     Fut: Future<Output = ()> + Send + 'static,
@@ -35,7 +35,7 @@ fn link(address: &str) -> Arc<dyn PeerClient> {
     HttpTransport::new().link(&Member::new("b", address)).unwrap()
 }
 
-/// Reads one request's head; `None` at the end of the connection.
+/// Reads one request line and its headers. Returns `None` when the connection is closed.
 async fn read_headers(stream: &mut TcpStream) -> Option<String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -44,7 +44,7 @@ async fn read_headers(stream: &mut TcpStream) -> Option<String> {
     Some(String::from_utf8(head).unwrap())
 }
 
-/// Answers every request of every connection with the same bytes, then goes on or hangs up.
+/// Starts a server that sends the same bytes in response to every request, and optionally keeps the connection open.
 async fn start_canned_server(response: &'static [u8], keep_alive: bool) -> String {
     start_server(move |mut stream, _| async move {
         while read_headers(&mut stream).await.is_some() {
@@ -266,7 +266,8 @@ async fn sequential_requests_reuse_one_connection() {
     }
 }
 
-/// A node that closes its first connection when it has read a second request on it, as if for idleness.
+/// Starts a server that closes its first connection after reading the second request, like an idle timeout racing with
+/// a send.
 async fn start_closing_server() -> (String, mpsc::UnboundedReceiver<String>) {
     let (sender, requests) = mpsc::unbounded_channel();
     let address = start_server(move |mut stream, number| {

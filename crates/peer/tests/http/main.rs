@@ -1,4 +1,4 @@
-//! HTTP between nodes, over real sockets.
+//! Tests the node-to-node HTTP transport over real sockets.
 
 #![expect(clippy::unwrap_used, reason = "the helpers of tests fail them")]
 

@@ -1,4 +1,4 @@
-//! Nodes and links of tests that look at the gRPC link alone.
+//! Minimal nodes and links for testing the gRPC transport in isolation.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -6,7 +6,7 @@ use larder_core::{Clock, Member, Moment, NodeIdentity, PeerClient, PeerService, 
 use larder_peer::grpc::{GrpcTransport, serve};
 use tokio::{net::TcpListener, task::JoinHandle};
 
-/// A wall clock that stands.
+/// A wall clock frozen at the given time in milliseconds.
 pub(crate) struct FrozenClock(pub(crate) u64);
 
 impl Clock for FrozenClock {
@@ -19,7 +19,7 @@ impl Clock for FrozenClock {
     }
 }
 
-/// What all wall clocks show unless one is wrong.
+/// The time on all wall clocks, except in tests of clock skew.
 pub(crate) const WALL_MS: u64 = 1_750_000_000_000;
 
 pub(crate) fn standing(name: &str, wall_ms: u64) -> Arc<NodeIdentity> {
@@ -36,7 +36,7 @@ pub(crate) fn link(address: SocketAddr) -> Arc<dyn PeerClient> {
     transport().link(&Member::new("b", address.to_string())).unwrap()
 }
 
-/// Starts a node; it lasts until its task is aborted.
+/// Starts a node that runs until its task is aborted.
 pub(crate) async fn node(service: Arc<dyn PeerService>) -> (SocketAddr, JoinHandle<()>) {
     node_on(TcpListener::bind("127.0.0.1:0").await.unwrap(), service)
 }

@@ -1,4 +1,4 @@
-//! What stands between two nodes, and breaks what passes through it.
+//! A TCP proxy that injects faults between two nodes.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,26 +13,26 @@ use tokio::{
     time::sleep,
 };
 
-/// What is read at a go.
+/// The maximum number of bytes per read.
 const READ_BUFFER_LEN: usize = 64 * 1024;
 
-/// What becomes of the bytes that pass.
+/// How the proxy treats traffic.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) enum Mode {
     Pass,
-    /// Nothing passes, either way. Connections stay, and new ones are accepted; nothing comes of them.
+    /// Holds back traffic in both directions. Existing connections stay open and new ones are accepted.
     Stall,
-    /// The same, but what came meanwhile is lost, and no connection that lost something carries anything again.
+    /// Discards traffic. A connection that has lost data stays open but never forwards again.
     Swallow,
-    /// Each piece waits for so long.
+    /// Delays each chunk by this duration.
     Delay(Duration),
-    /// A connection is reset once it has carried more bytes than this.
+    /// Resets a connection once it has carried more than this many bytes.
     Reset(usize),
-    /// The same, but it is closed in the middle of what it carries.
+    /// Closes a connection in mid-chunk once it has carried more than this many bytes.
     Truncate(usize),
 }
 
-/// A proxy before a node. Dropped, it breaks its connections and is gone.
+/// A proxy in front of a node. Dropping it closes the listener and all connections.
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
     commands: mpsc::Sender<ProxyCommand>,
@@ -49,7 +49,7 @@ impl Proxy {
         Self::at(TcpListener::bind("127.0.0.1:0").await.unwrap(), node)
     }
 
-    /// A proxy before a node that may yet have to start.
+    /// Starts a proxy on `listener`. The node does not have to be running yet.
     pub(crate) fn at(listener: TcpListener, node: SocketAddr) -> Self {
         let address = listener.local_addr().unwrap();
         let (commands, command_rx) = mpsc::channel(1);
@@ -62,14 +62,14 @@ impl Proxy {
         self.mode.send_replace(mode);
     }
 
-    /// Breaks all connections that there are.
+    /// Closes all open connections.
     pub(crate) async fn cut(&self) {
         let (done, cut) = oneshot::channel();
         assert!(self.commands.send(ProxyCommand::Cut(done)).await.is_ok());
         cut.await.unwrap();
     }
 
-    /// The same, and accepts no more.
+    /// Closes all open connections and stops listening.
     pub(crate) async fn stop(self) {
         let (done, stopped) = oneshot::channel();
         assert!(self.commands.send(ProxyCommand::Stop(done)).await.is_ok());
@@ -93,7 +93,7 @@ async fn run(
             command = command_rx.recv() => match command {
                 Some(ProxyCommand::Cut(done)) => {
                     connections.shutdown().await;
-                    // Whoever ordered it may have gone.
+                    // The caller may have stopped waiting.
                     let _ = done.send(());
                 }
                 Some(ProxyCommand::Stop(done)) => break Some(done),
@@ -137,7 +137,7 @@ async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, mut mode: watch:
                 return;
             }
             Mode::Truncate(after) if carried > after => {
-                // It is closed next, whether this gets through or not.
+                // Ignore errors: the connection is about to be closed.
                 let _ = to.write_all(&buffer[..len / 2]).await;
                 return;
             }

@@ -1,4 +1,4 @@
-//! One end of an exchange that sends whatever bytes a test gives it, and hears whatever comes.
+//! A raw endpoint of the `Exchange` stream, which lets tests send arbitrary bytes and inspect the replies.
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc};
 
@@ -23,10 +23,10 @@ use tokio::{
 
 use crate::node::WALL_MS;
 
-/// A window that holds back nothing.
+/// An HTTP/2 flow-control window large enough not to block the sender.
 pub(crate) const WIDE: u32 = 8 << 20;
 
-/// The asker's end, or the other's.
+/// The client or server end of an exchange.
 pub(crate) struct Raw {
     send: FrameSender,
     body: Incoming,
@@ -34,25 +34,25 @@ pub(crate) struct Raw {
     connection: Connection,
 }
 
-/// How an exchange went on.
+/// The next event received on an exchange.
 #[derive(Debug)]
 pub(crate) enum ExchangeEvent {
     Frame(proto::Frame),
-    /// With this reason.
+    /// The peer ended the stream with this reason.
     Ended(String),
     Broke,
 }
 
-/// The connection of an exchange.
+/// A handle to the HTTP/2 connection that carries an exchange.
 #[derive(Clone, Default)]
 struct Connection {
     abort: Arc<Notify>,
-    /// It has no more senders once the connection is gone.
+    /// The sender of this channel is dropped when the connection closes.
     closed: Option<watch::Receiver<()>>,
 }
 
 impl Connection {
-    /// Gives a connection with what drives it.
+    /// Returns the handle and a future that drives the connection until it closes or is aborted.
     fn new<T>(drive: impl Future<Output = T>) -> (Self, impl Future<Output = ()>) {
         let abort = Arc::new(Notify::new());
         let (alive, ends) = watch::channel(());
@@ -69,23 +69,23 @@ impl Connection {
 }
 
 impl Raw {
-    /// Begins an exchange with this frame.
+    /// Opens an exchange and sends `first` as its first frame.
     pub(crate) async fn begin(node: SocketAddr, first: &[u8]) -> Result<Self, String> {
         Self::begin_over(connect(node).await, first, WIDE).await
     }
 
-    /// Begins one over this stream, and takes only so many bytes at a time.
+    /// Opens an exchange over `stream` with a receive window of `window` bytes.
     pub(crate) async fn begin_over<S>(stream: S, first: &[u8], window: u32) -> Result<Self, String>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let (send, frames) = frame_channel();
-        // Both ends of the channel are here.
+        // Cannot fail: this function still holds the receiver.
         let _ = send.send(body::Frame::data(framed(first)));
         Self::open(stream, window, send, frames).await
     }
 
-    /// Begins one that sends these bytes, and after them nothing: it ends, or stays open.
+    /// Opens an exchange and sends `bytes`. If `closed` is true, it then closes the sending side.
     pub(crate) async fn play<S>(stream: S, bytes: impl IntoIterator<Item = Bytes>, ends: bool) -> Result<Self, String>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -121,7 +121,7 @@ impl Raw {
         }
     }
 
-    /// Begins one as a node does, and hears the other's hello.
+    /// Opens an exchange and completes the handshake like a real node.
     pub(crate) async fn hello(node: SocketAddr) -> Self {
         let mut raw = Self::begin(node, &hello(WALL_MS).encode_to_vec()).await.unwrap();
         raw.expect_hello().await;
@@ -137,19 +137,19 @@ impl Raw {
     }
 
     pub(crate) fn send_bytes(&self, bytes: Bytes) {
-        // If the other has closed, that will be heard.
+        // If the peer has closed the stream, the next receive reports it.
         let _ = self.send.send(body::Frame::data(bytes));
     }
 
-    /// Breaks the connection.
+    /// Aborts the connection.
     pub(crate) fn break_off(&self) {
         self.connection.abort.notify_one();
     }
 
-    /// Ready when the connection is gone.
+    /// Waits until the connection is closed.
     pub(crate) async fn wait_until_closed(&mut self) {
         if let Some(ends) = &mut self.connection.closed {
-            // It ends with an error: its sender has gone.
+            // Returns an error once the sender is dropped, which signals the close.
             let _ = ends.changed().await;
         }
     }
@@ -171,7 +171,7 @@ impl Raw {
         }
     }
 
-    /// The next frame.
+    /// Receives the next frame. Panics if the exchange ends first.
     pub(crate) async fn frame(&mut self) -> proto::Frame {
         match self.receive().await {
             ExchangeEvent::Frame(frame) => frame,
@@ -179,7 +179,7 @@ impl Raw {
         }
     }
 
-    /// Why the other ends the exchange, after whatever else it says.
+    /// Skips all remaining frames and returns the peer's reason for ending the exchange.
     pub(crate) async fn end(&mut self) -> String {
         loop {
             match self.receive().await {
@@ -197,7 +197,7 @@ pub(crate) async fn connect(node: SocketAddr) -> TcpStream {
     stream
 }
 
-/// A node of which each exchange is in a test's hands.
+/// A fake node that hands each incoming exchange to the test.
 pub(crate) struct RawNode {
     pub(crate) address: SocketAddr,
     exchanges: mpsc::UnboundedReceiver<Raw>,
@@ -209,12 +209,12 @@ impl RawNode {
         Self::around(WIDE, |stream| stream).await
     }
 
-    /// One that takes only so many bytes of an exchange at a time.
+    /// Starts a node with a receive window of `window` bytes per exchange.
     pub(crate) async fn with_window(window: u32) -> Self {
         Self::around(window, |stream| stream).await
     }
 
-    /// The same over streams that are wrapped.
+    /// Starts a node that passes each accepted stream through `wrap`.
     pub(crate) async fn around<S>(window: u32, wrap: impl Fn(TcpStream) -> S + Send + 'static) -> Self
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -232,12 +232,12 @@ impl RawNode {
         Self { address, exchanges, task: task.abort_handle() }
     }
 
-    /// The next exchange, whose first frame has not been heard yet.
+    /// Accepts the next exchange without reading its first frame.
     pub(crate) async fn accept(&mut self) -> Raw {
         self.exchanges.recv().await.unwrap()
     }
 
-    /// The next exchange, with the hellos done.
+    /// Accepts the next exchange and completes the handshake.
     pub(crate) async fn greet(&mut self) -> Raw {
         let mut raw = self.accept().await;
         raw.expect_hello().await;
@@ -261,7 +261,7 @@ where
     let answer = service_fn(move |request: Request<Incoming>| {
         let connection = shared_cell.get().cloned().unwrap_or_default();
         let (send, frames) = frame_channel();
-        // Nobody may be interested any more.
+        // The test may have dropped the receiver.
         let _ = exchange_tx.send(Raw { send, body: request.into_body(), unread: BytesMut::new(), connection });
         let response = Response::builder().header(header::CONTENT_TYPE, "application/grpc");
         std::future::ready(response.body(StreamBody::new(frames)))
@@ -279,7 +279,7 @@ type FrameSender = mpsc::UnboundedSender<body::Frame<Bytes>>;
 
 type FrameStream = std::pin::Pin<Box<dyn Stream<Item = Result<body::Frame<Bytes>, Infallible>> + Send>>;
 
-/// What is sent, on its way to HTTP/2.
+/// Creates a channel whose receiving end is an HTTP/2 body stream.
 fn frame_channel() -> (FrameSender, FrameStream) {
     let (send, sent) = mpsc::unbounded_channel();
     let frames = stream::unfold(sent, |mut sent| async { sent.recv().await.map(|frame| (Ok(frame), sent)) });
@@ -291,7 +291,7 @@ pub(crate) fn hello(wall_ms: u64) -> proto::Frame {
     proto::Frame { hello: Some(hello), ..proto::Frame::default() }
 }
 
-/// A message as gRPC frames it.
+/// Adds the gRPC length prefix to a message.
 pub(crate) fn framed(message: &[u8]) -> Bytes {
     let mut bytes = BytesMut::new();
     bytes.put_u8(0);
@@ -300,7 +300,7 @@ pub(crate) fn framed(message: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
-/// The first whole message among these bytes.
+/// Removes and returns the first complete message in `bytes`.
 fn take_message(bytes: &mut BytesMut) -> Option<BytesMut> {
     let len = u32::from_be_bytes(bytes.get(1..5)?.try_into().unwrap()) as usize;
     if bytes.len() < 5 + len {

@@ -1,8 +1,8 @@
-//! The `.proto` files, as descriptors that tests look into.
+//! Compiles `.proto` files into descriptors for tests to inspect.
 
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
-/// What this file declares, and all that it imports. It is looked for among the project's own and in the folders of tests.
+/// Compiles `file` and its imports, searching `proto/` and `tests/fuzz/`.
 pub(crate) fn compile(file: &str) -> FileDescriptorSet {
     let protos = concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto");
     let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fuzz");

@@ -1,8 +1,8 @@
-//! Reads and writes what most frames carry without a tree of structs: questions, and answers that bring a value.
+//! Fast-path protobuf encoding and decoding for gets and their responses.
 //!
-//! prost makes such a tree of a frame, field by field, and a frame carries hundreds of gets. What is read here stands in
-//! `proto/larder/peer/v1/peer.proto`; whatever else a frame carries, and whatever is wrong with one, is left to prost, so
-//! that both read and write the same (the tests hold them to it).
+//! A frame can carry hundreds of gets, and prost would build a tree of structs for each. This module handles the common
+//! messages of `proto/larder/peer/v1/peer.proto` directly. Other messages and malformed input fall back to prost.
+//! Property tests check that both paths agree.
 
 mod responses;
 
@@ -15,7 +15,7 @@ use super::{
     proto::{Answer, Chunk, Found, Frame, Get, Request, Reuse, Version, answer::Outcome, request::Op},
 };
 
-/// A field's number and how it is encoded: the key before it.
+/// Builds a protobuf field key from a field number and a wire type.
 const fn key(number: u64, wire_type: u64) -> u64 {
     number << 3 | wire_type
 }
@@ -78,9 +78,9 @@ mod version {
 /// Reads a message field by field.
 #[derive(Clone, Copy)]
 struct FieldReader<'a> {
-    /// The frame, whose memory values share.
+    /// The whole frame. Decoded values share its buffer.
     frame: &'a Bytes,
-    /// What is left of the message.
+    /// The unread bytes of the current message.
     rest: &'a [u8],
 }
 
@@ -97,7 +97,7 @@ impl<'a> FieldReader<'a> {
             return Some((*first).into());
         }
         let mut value = 0;
-        // A tenth byte is left to prost, which knows what it may be.
+        // Leave ten-byte varints to prost, which checks them for overflow.
         for (at, byte) in self.rest.iter().take(9).enumerate() {
             value |= u64::from(byte & 0x7f) << (7 * at);
             if *byte < 0x80 {
@@ -120,7 +120,7 @@ impl<'a> FieldReader<'a> {
         self.fixed().map(u64::from_le_bytes)
     }
 
-    /// The bytes whose length stands before them.
+    /// Reads a length-delimited field.
     #[inline]
     fn length_delimited(&mut self) -> Option<&'a [u8]> {
         let len = usize::try_from(self.varint()?).ok()?;
@@ -129,7 +129,7 @@ impl<'a> FieldReader<'a> {
         Some(part)
     }
 
-    /// What follows has the length before it.
+    /// Returns a reader for a nested message.
     #[inline]
     fn nested(&mut self) -> Option<Self> {
         Some(Self { rest: self.length_delimited()?, ..*self })
@@ -139,7 +139,7 @@ impl<'a> FieldReader<'a> {
         self.length_delimited().map(|part| self.frame.slice_ref(part))
     }
 
-    /// Gives each field of the message a turn of `field`. `None`: there is something that it does not read.
+    /// Calls `field` for each field of the message. Returns `None` if a key is malformed or `field` returns `None`.
     #[inline]
     fn for_each_field(mut self, mut field: impl FnMut(u64, &mut Self) -> Option<()>) -> Option<()> {
         while !self.rest.is_empty() {
@@ -149,7 +149,8 @@ impl<'a> FieldReader<'a> {
         Some(())
     }
 
-    /// Adds an element to a list of at most `count`, read this way or as prost does.
+    /// Decodes one element with `read`, falling back to prost, and appends it to `list`. `count` is the capacity to
+    /// reserve.
     fn push_element<T: Message + Default>(
         &mut self,
         list: &mut Vec<T>,
@@ -160,7 +161,7 @@ impl<'a> FieldReader<'a> {
         if list.is_empty() {
             list.reserve_exact(count);
         }
-        // Where it stays: it is large, and would be moved several times.
+        // Decode in place, because the element is large and would otherwise be moved several times.
         list.resize_with(list.len() + 1, T::default);
         let added = list.last_mut()?;
         if read(element, added).is_none() {
@@ -170,7 +171,7 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-/// Reads a frame of at most so many fields. `None`: prost must.
+/// Decodes a frame, using its field count as a capacity hint. Returns `None` if the caller must fall back to prost.
 pub(super) fn read_frame(message: &Bytes, fields: usize) -> Option<Frame> {
     let mut frame = Frame::default();
     FieldReader::new(message).for_each_field(|key, reader| {
@@ -187,7 +188,7 @@ pub(super) fn read_frame(message: &Bytes, fields: usize) -> Option<Frame> {
     Some(frame)
 }
 
-/// A frame that carries nothing but plain questions, which most do.
+/// A borrowed frame that contains only gets, which is the common case.
 pub(super) struct GetFrame<'a> {
     message: &'a Bytes,
     pub(super) clock: u64,
@@ -196,7 +197,7 @@ pub(super) struct GetFrame<'a> {
     pub(super) count: usize,
 }
 
-/// A plain question.
+/// A get request that borrows its key from the frame.
 pub(super) struct GetRef<'a> {
     pub(super) id: u64,
     pub(super) group: u32,
@@ -206,7 +207,7 @@ pub(super) struct GetRef<'a> {
 }
 
 impl<'a> GetFrame<'a> {
-    /// `None`: the frame carries something else, or something is wrong with it.
+    /// Scans the top-level fields. Returns `None` if the frame is malformed or carries more than requests.
     pub(super) fn parse(message: &'a Bytes) -> Option<Self> {
         let mut get_frame = Self { message, clock: 0, view: 0, groups: Vec::new(), count: 0 };
         FieldReader::new(message).for_each_field(|key, reader| {
@@ -227,7 +228,7 @@ impl<'a> GetFrame<'a> {
         (get_frame.count + get_frame.groups.len() <= FIELDS_MAX).then_some(get_frame)
     }
 
-    /// Hands out each question. `None`: not all of them are plain, or `visit` does not want one.
+    /// Passes each get to the callback. Returns `None` if a request is not a simple get or the callback rejects it.
     pub(super) fn try_for_each(&self, mut visit: impl FnMut(GetRef<'a>) -> Option<()>) -> Option<()> {
         FieldReader::new(self.message).for_each_field(|key, reader| match key {
             frame::REQUESTS => visit(read_get_ref(reader.nested()?)?),
@@ -243,7 +244,7 @@ fn read_get_ref(reader: FieldReader<'_>) -> Option<GetRef<'_>> {
     reader.for_each_field(|key, reader| {
         match key {
             request::ID => get_ref.id = reader.fixed64()?,
-            // As prost does: what is too long is cut.
+            // Truncate to 32 bits, as prost does.
             request::GROUP => get_ref.group = reader.varint()? as u32,
             request::KEY => get_ref.key = reader.length_delimited()?,
             request::LEFT_MS => get_ref.left_ms = reader.varint()?,
@@ -262,7 +263,7 @@ fn read_request(reader: FieldReader<'_>, request: &mut Request) -> Option<()> {
     reader.for_each_field(|key, reader| {
         match key {
             request::ID => request.id = reader.fixed64()?,
-            // As prost does: what is too long is cut.
+            // Truncate to 32 bits, as prost does.
             request::GROUP => request.group = reader.varint()? as u32,
             request::KEY => request.key = reader.bytes()?,
             request::LEFT_MS => request.left_ms = reader.varint()?,
@@ -335,7 +336,7 @@ fn read_version(reader: FieldReader<'_>) -> Option<Version> {
     Some(version)
 }
 
-/// Writes a question as an element of a frame's requests. One with a term is left to prost: few have one.
+/// Appends a get to an encoded frame. Gets with a term are rare, so they are encoded by prost.
 pub(super) fn write_get(out: &mut BytesMut, id: u64, group: u32, key_bytes: &[u8], left_ms: u64, get: Get) {
     let Get { asked_as, value_len_max, term } = get;
     if term.is_some() {
@@ -373,14 +374,14 @@ pub(super) fn write_get(out: &mut BytesMut, id: u64, group: u32, key_bytes: &[u8
     out.put_slice(buffer.bytes());
 }
 
-/// Writes anything that is asked as an element of a frame's requests.
+/// Appends any request to an encoded frame, using prost.
 pub(super) fn write_request(out: &mut BytesMut, request: &Request) {
     put_varint(out, frame::REQUESTS);
-    // There is always room in such a buffer.
+    // This cannot fail, because `BytesMut` grows as needed.
     let _infallible = request.encode_length_delimited(out);
 }
 
-/// What an answer says that was found, without making it its own.
+/// A borrowed form of [`Found`], for encoding a response without copying its fields first.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct FoundRef<'a> {
     pub(super) value: Option<&'a [u8]>,
@@ -395,11 +396,11 @@ pub(super) struct FoundRef<'a> {
     pub(super) load_start: u64,
 }
 
-/// Writes an answer that brings a value, or says that there is none, as an element of a frame's answers.
+/// Appends a `Found` response, with or without a value, to an encoded frame.
 pub(super) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
     let FoundRef { value, chunked_len, content_type, version, age_ms, ttl_left_ms, lease_ms, tags, reuse, load_start } =
         *found;
-    // What stands behind the value comes first: its length is to be known.
+    // Encode the fields after the value first, because the length prefix depends on their size.
     let mut tail = FieldBuffer::default();
     if let Some(Version { reading, incarnation }) = version {
         tail.varint(found::VERSION);
@@ -464,7 +465,7 @@ pub(super) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
     }
     if let Some(reuse) = reuse {
         put_varint(out, found::REUSE);
-        // There is always room in such a buffer.
+        // This cannot fail, because `BytesMut` grows as needed.
         let _infallible = reuse.encode_length_delimited(out);
     }
     if load_start != 0 {
@@ -474,14 +475,14 @@ pub(super) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
     }
 }
 
-/// Writes any answer as an element of a frame's answers.
+/// Appends any response to an encoded frame, using prost.
 pub(super) fn write_response(out: &mut BytesMut, answer: &Answer) {
     put_varint(out, frame::ANSWERS);
-    // There is always room in such a buffer.
+    // This cannot fail, because `BytesMut` grows as needed.
     let _infallible = answer.encode_length_delimited(out);
 }
 
-/// Writes a chunk as an element of a frame's chunks, but for its data, which is to follow.
+/// Appends a chunk without its data, which the caller must send immediately afterwards.
 pub(super) fn write_chunk_header(out: &mut BytesMut, Chunk { id, data }: &Chunk) {
     let data_len = data.len() as u64;
     put_varint(out, frame::CHUNKS);
@@ -492,13 +493,13 @@ pub(super) fn write_chunk_header(out: &mut BytesMut, Chunk { id, data }: &Chunk)
     put_varint(out, data_len);
 }
 
-/// How much room a frame has at its beginning for what is known when it leaves, in bytes: gRPC's flag and length, the clock
-/// and the view.
+/// Bytes reserved at the start of a frame for fields that are filled in when it is sent: the gRPC prefix, the timestamp
+/// and the view digest.
 pub(super) const HEADER_LEN: usize = 5 + 9 + 9;
 
-/// Writes that into a frame, behind which `tail_len` bytes are to follow. Nothing is compressed.
+/// Fills in the reserved header of an uncompressed frame. The length includes the tail that is sent after `message`.
 pub(super) fn write_header(message: &mut [u8], tail_len: usize, clock: u64, view: u64) {
-    // No frame is nearly as long as the type can tell.
+    // Frames are far smaller than `u32::MAX` bytes.
     let len = u32::try_from(message.len() - 5 + tail_len).unwrap_or(u32::MAX);
     let mut buffer = FieldBuffer::default();
     buffer.varint(0);
@@ -510,7 +511,7 @@ pub(super) fn write_header(message: &mut [u8], tail_len: usize, clock: u64, view
     message[..HEADER_LEN].copy_from_slice(buffer.bytes());
 }
 
-/// A whole frame, as gRPC sends it.
+/// Encodes a complete frame, including the gRPC length prefix.
 pub(super) fn write_frame(frame: &Frame) -> Bytes {
     let len = frame.encoded_len();
     let mut message = BytesMut::with_capacity(5 + len);
@@ -520,7 +521,7 @@ pub(super) fn write_frame(frame: &Frame) -> Bytes {
     message.freeze()
 }
 
-/// Some short fields, which are put together before they are added to a message: that has to look for room each time.
+/// A stack buffer for a run of small fields. It avoids the capacity check that `BytesMut` makes on every write.
 struct FieldBuffer {
     bytes: [u8; Self::LEN_MAX],
     len: usize,
@@ -533,15 +534,14 @@ impl Default for FieldBuffer {
 }
 
 impl FieldBuffer {
-    /// The most that is written at a go is what stands behind the value of an answer: three numbers of eleven bytes, and a version
-    /// of sixteen.
+    /// Fits the longest run, which follows a response's value: three 11-byte numbers and a 16-byte version.
     const LEN_MAX: usize = 64;
 
     fn bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
 
-    // Most numbers are keys of fields, of which one byte is left once this is where they are written.
+    // Most arguments are constant field keys, so inlining reduces the call to a single byte store.
     #[inline(always)]
     fn varint(&mut self, mut number: u64) {
         while number >= 0x80 {
@@ -557,7 +557,7 @@ impl FieldBuffer {
         self.len += N;
     }
 
-    /// A field that is left out where it is zero.
+    /// Writes a varint field, omitting it if it is zero.
     #[inline(always)]
     fn varint_field(&mut self, key: u64, number: u64) {
         if number != 0 {
@@ -567,7 +567,7 @@ impl FieldBuffer {
     }
 }
 
-/// The length of a field that is left out where it is zero, with its key, which is a short one.
+/// Returns the encoded size of a varint field with a one-byte key, or 0 if the field is omitted.
 fn varint_field_len(number: u64) -> usize {
     if number == 0 { 0 } else { 1 + varint_len(number) }
 }
@@ -691,7 +691,7 @@ mod tests {
         }
     }
 
-    /// The requests of a frame of plain questions.
+    /// Decodes a frame of gets through the fast path.
     fn read_get_frame(message: &Bytes) -> Option<Frame> {
         let get_frame = GetFrame::parse(message)?;
         let groups = get_frame.groups.iter().map(|name| (*name).to_owned()).collect();
@@ -705,7 +705,7 @@ mod tests {
         Some(frame)
     }
 
-    /// The answers of a frame that has nothing else, read two at a time.
+    /// Decodes a frame of responses, two at a time.
     fn read_response_frame(message: &Bytes) -> Option<Frame> {
         let (mut answers, mut next) = (ResponseFrame::parse(message)?, Vec::new());
         let mut frame = Frame { clock: answers.clock, view: answers.view, ..Frame::default() };
@@ -754,7 +754,7 @@ mod tests {
             gets in vec((any::<u64>(), any_get()), 0..5),
         ) {
             let plain = gets.into_iter().map(|(id, get)| {
-                // Numbers of ten bytes are left to prost.
+                // Avoid ten-byte varints, which fall back to prost.
                 let op = Some(Op::Get(Get { term: None, value_len_max: get.value_len_max >> 1, ..get }));
                 Request { id, key: "k".into(), op, ..Request::default() }
             });

@@ -1,23 +1,23 @@
-//! [`ResponseFrame`]: a frame of nothing but answers, read a few at a time.
+//! Decodes a frame of responses incrementally.
 //!
-//! An answer takes some 200 bytes once it is read, and a frame has hundreds. Read all at once, they would push the requests that
-//! they answer out of the processor's cache.
+//! A decoded response takes about 200 bytes, and a frame holds hundreds. Decoding them all at once would push the
+//! matching requests out of the CPU cache.
 
 use bytes::Bytes;
 
 use super::{Answer, FIELDS_MAX, FieldReader, frame, read_response};
 
-/// A frame that carries nothing but answers, which most do.
+/// A borrowed frame that contains only responses, which is the common case.
 pub(in crate::grpc) struct ResponseFrame<'a> {
     reader: FieldReader<'a>,
     pub(in crate::grpc) clock: u64,
     pub(in crate::grpc) view: u64,
-    /// How many answers have not been read yet.
+    /// The number of responses not decoded yet.
     pub(in crate::grpc) unread: usize,
 }
 
 impl<'a> ResponseFrame<'a> {
-    /// `None`: the frame carries something else, or something is wrong with it.
+    /// Scans the top-level fields. Returns `None` if the frame is malformed or carries more than responses.
     pub(in crate::grpc) fn parse(message: &'a Bytes) -> Option<Self> {
         let (mut responses, mut fields) = (Self { reader: FieldReader::new(message), clock: 0, view: 0, unread: 0 }, 0);
         FieldReader::new(message).for_each_field(|key, reader| {
@@ -36,7 +36,8 @@ impl<'a> ResponseFrame<'a> {
         (fields <= FIELDS_MAX).then_some(responses)
     }
 
-    /// Replaces the contents of `list` with the next `count` answers. `None`: one is malformed, or there are fewer.
+    /// Replaces the contents of `list` with the next `count` responses. Returns `None` if one is malformed or fewer
+    /// remain.
     pub(in crate::grpc) fn read(&mut self, list: &mut Vec<Answer>, count: usize) -> Option<()> {
         list.clear();
         while list.len() < count {
@@ -44,7 +45,7 @@ impl<'a> ResponseFrame<'a> {
                 self.reader.push_element(list, count, read_response)?;
                 self.unread -= 1;
             } else {
-                // The clock or the view.
+                // Skip the timestamp or the view digest.
                 self.reader.fixed64()?;
             }
         }
