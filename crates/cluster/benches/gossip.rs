@@ -1,8 +1,8 @@
-//! What gossip costs and how soon it tells, by the number of members: all of them in one process, over UDP on loopback.
+//! Measures gossip overhead and convergence time by cluster size. All members run in one process, over loopback UDP.
 //!
-//! `cargo xtask bench gossip`. A member's bandwidth is what it sends; it receives as much. The time to agree on a join counts
-//! from when the last member announces itself until every member lists it; on a leave from when it says so; on a crash from when it is
-//! gone, until nobody lists it.
+//! Run it with `cargo xtask bench gossip`. Bandwidth is the amount one member sends; it receives the same amount.
+//! Convergence time runs from a member's join announcement, leave announcement or crash until every member's list
+//! reflects it.
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
@@ -22,10 +22,10 @@ use tokio::{net::UdpSocket, time::sleep};
 
 const SIZES: Scaled<&[usize]> = Scaled::new(&[3, 10, 30, 60, 100], &[3]);
 
-/// How long traffic is counted while nothing happens.
+/// How long to measure traffic in an idle cluster.
 const QUIET_TIME: Scaled<Duration> = Scaled::new(Duration::from_secs(10), Duration::from_secs(1));
 
-/// How often each event is brought about.
+/// How many times each event (join, leave, crash) is measured.
 const ROUNDS: Scaled<usize> = Scaled::new(3, 1);
 
 fn main() {
@@ -62,7 +62,7 @@ async fn measure(size: usize) -> String {
     let (mut joins, mut leaves, mut crashes) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..ROUNDS.get() {
         let start = Instant::now();
-        // Its own part: it finds the others before it announces itself.
+        // Exclude the time the new member spends on discovery before it announces itself.
         let startup_time = members.start().await;
         members.wait_for_member_count(size + 1).await;
         joins.push(start.elapsed().saturating_sub(startup_time));
@@ -93,12 +93,12 @@ async fn measure(size: usize) -> String {
 struct GossipCluster {
     nodes: Vec<Gossip>,
     clock: Arc<TokioClock>,
-    /// The number of the next one.
+    /// A counter for numbering new members.
     next: u32,
 }
 
 impl GossipCluster {
-    /// Starts one more, which joins the first two. Says how long it took until it began to announce itself.
+    /// Starts a member with the first two as its seeds. Returns the time it took before announcing itself as serving.
     async fn start(&mut self) -> Duration {
         let start = Instant::now();
         self.next += 1;
@@ -120,7 +120,7 @@ impl GossipCluster {
         startup_time
     }
 
-    /// Waits until each of them lists so many, all serving.
+    /// Waits until every node lists exactly `count` members, all serving.
     async fn wait_for_member_count(&self, count: usize) {
         join_all(self.nodes.iter().map(async |node| {
             let mut list = node.members();

@@ -1,11 +1,11 @@
-//! [`Backoff`]: how long to wait before the next try.
+//! Exponential backoff for retries.
 
 use std::time::Duration;
 
-/// The first wait is up to this long.
+/// The upper bound of the first delay.
 const INITIAL_CEILING: Duration = Duration::from_millis(50);
 
-/// Waits that double, each with full jitter, so that nodes that lost a registry together don't come back together.
+/// Exponential backoff with full jitter, so that nodes do not all reconnect at the same time after a registry outage.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     ceiling: Duration,
@@ -18,14 +18,14 @@ impl Backoff {
         Self { ceiling: INITIAL_CEILING, max, rng: fastrand::Rng::with_seed(seed) }
     }
 
-    /// How long to wait after one more failure. Never nothing: a failure may come at once.
+    /// Returns the delay before the next retry. It is never zero, so immediate failures cannot cause a busy loop.
     pub(crate) fn next(&mut self) -> Duration {
         let delay = self.ceiling.mul_f64(self.rng.f64()).max(INITIAL_CEILING / 5);
         self.ceiling = (self.ceiling * 2).min(self.max);
         delay
     }
 
-    /// Something succeeded.
+    /// Resets the delay after a success.
     pub(crate) fn reset(&mut self) {
         self.ceiling = INITIAL_CEILING;
     }

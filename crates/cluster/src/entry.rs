@@ -1,16 +1,16 @@
-//! [`parse_member`]: a member as people write it into a list.
+//! Parses the `NAME=ADDRESS` entries of a member list.
 
 use larder_core::{Error, ErrorKind, Member};
 
-/// Reads a member from `NAME=ADDRESS`, such as `a=127.0.0.1:5274` or `a=http://10.0.0.1:8080`.
+/// Parses a member from `NAME=ADDRESS`, such as `a=127.0.0.1:5274` or `a=http://10.0.0.1:8080`.
 ///
-/// The address is kept exactly as it is written: golang/groupcache's ring is made of these very bytes. What an address must
-/// look like is the affair of the [`Transport`](larder_core::Transport) that uses it.
+/// The address is not normalized, because golang/groupcache hashes its exact bytes to build the ring. The
+/// [`Transport`](larder_core::Transport) validates the address format.
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Invalid`] if there is no `=`, nothing before or behind the first one, or white space or control characters
-/// anywhere.
+/// Returns [`ErrorKind::Invalid`] if the `=`, the name or the address is missing, or if the entry contains white space
+/// or control characters.
 ///
 /// # Examples
 ///

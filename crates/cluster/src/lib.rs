@@ -1,20 +1,20 @@
-//! Who is in the cluster, and who holds which lock, as other software knows it.
+//! Membership and distributed lock backends for Larder.
 //!
-//! A node learns of the others through [`larder_core::Membership`], as a list of members and each later one. Here is what
-//! knows such lists:
+//! A node discovers its peers through [`larder_core::Membership`], which provides the current member list and its
+//! updates. This crate has these implementations:
 //!
-//! - [`Static`]: one that a person or a program writes. [`parse_member`] reads its entries as configurations have them.
-//! - `dns`, with the feature of this name: the members are what a name server has for a name.
-//! - `gossip`, with the feature of this name: nodes tell each other of those they know, with no other software.
-//! - `Etcd` and `Consul`, with the features of these names: nodes register themselves there, under a lease.
+//! - [`Static`]: a list supplied by the operator or the application. [`parse_member`] parses its entries.
+//! - `dns` (feature `dns`): members come from the DNS records of a name.
+//! - `gossip` (feature `gossip`): nodes discover each other without an external service.
+//! - `Etcd` and `Consul` (features `etcd` and `consul`): nodes register themselves under a lease.
 //!
-//! Locks are kept by whoever is a [`larder_core::LockService`]: in `locks` are `EtcdLocks`, `ConsulLocks` and `RedisLocks`, with the
-//! features of these names.
+//! The `locks` module implements [`larder_core::LockService`] with `EtcdLocks`, `ConsulLocks` and `RedisLocks`, each
+//! behind the matching feature.
 //!
-//! Nothing here reaches a member, or knows whether it lives.
+//! This crate does not send cache requests to members or track whether those requests get through.
 
 #![forbid(unsafe_code)]
-// Both panic when their reader has gone or their disk is full, and take a part of the node along: log with `tracing`.
+// Printing panics on a closed pipe or a full disk, which would kill one of the node's tasks. Use `tracing` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 #[cfg(any(feature = "registry", feature = "redis"))]

@@ -1,14 +1,14 @@
-//! [`Static`]: a list of members that somebody writes.
+//! Membership from an explicit list of members.
 
 use std::collections::HashMap;
 
 use larder_core::{Error, ErrorKind, Member, Members, Membership};
 use tokio::sync::watch;
 
-/// Membership by a written list, which may be replaced at any time, as with groupcache's `Set`.
+/// Membership from an explicit list, which can be replaced at any time, like groupcache's `Set`.
 ///
-/// Every node must be given the same members, in whatever order. While lists differ, nodes disagree on owners, and a key may
-/// be loaded once for each opinion. Cheap to clone; the clones share the list.
+/// Every node must be given the same members, in any order. While the lists differ, nodes disagree about ownership, and
+/// each presumed owner may load the same key. Clones are cheap and share the list.
 ///
 /// # Examples
 ///
@@ -26,21 +26,21 @@ use tokio::sync::watch;
 pub struct Static(watch::Sender<Members>);
 
 impl Static {
-    /// Membership by this list.
+    /// Creates a membership with the given members.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] as [`Members::new`] has it, and if two members have one address; members of which no address is
-    /// known may have an empty one.
+    /// Returns [`ErrorKind::Invalid`] if [`Members::new`] rejects the list or two members have the same non-empty
+    /// address.
     pub fn new(members: impl IntoIterator<Item = Member>) -> Result<Self, Error> {
         Ok(Self(watch::Sender::new(validate_members(members)?)))
     }
 
-    /// Puts this list in the place of the present one. The same members again are no change.
+    /// Replaces the member list. Watchers are notified only if it changed.
     ///
     /// # Errors
     ///
-    /// As [`Static::new`]; the present list stays then.
+    /// Same as [`Static::new`]. The current list is kept on error.
     pub fn set(&self, members: impl IntoIterator<Item = Member>) -> Result<(), Error> {
         let members = validate_members(members)?;
         self.0.send_if_modified(|current| {
@@ -62,7 +62,8 @@ impl Membership for Static {
     }
 }
 
-/// Two names for one address are one node that would own two shares, and be asked for keys that it takes for another's.
+/// Rejects duplicate addresses. A node listed under two names would own two shares and receive requests for keys that
+/// it thinks belong to a peer.
 fn validate_members(members: impl IntoIterator<Item = Member>) -> Result<Members, Error> {
     let members = Members::new(members)?;
     let mut names = HashMap::with_capacity(members.len());
@@ -121,7 +122,7 @@ mod tests {
         assert!(Static::new([Member::new("a", ""), Member::new("b", "")]).is_ok());
     }
 
-    /// Some members, in some order.
+    /// Generates a random subset of members in random order.
     fn arbitrary_members() -> impl Strategy<Value = Vec<Member>> {
         subsequence((0..40).map(member).collect::<Vec<_>>(), 0..=40).prop_shuffle()
     }

@@ -1,4 +1,4 @@
-//! [`TlsFiles`]: the PEM files for TLS with a registry or a lock service, and how they are read.
+//! Loads PEM files for TLS connections to a registry or lock service.
 
 use std::{
     fmt::Display,
@@ -14,7 +14,7 @@ use rustls::{
     sign::CertifiedKey,
 };
 
-/// Files for TLS with a registry or a lock service, each PEM.
+/// Paths of the PEM files for TLS connections to a registry or lock service.
 ///
 /// ```
 /// use larder_cluster::TlsFiles;
@@ -24,16 +24,16 @@ use rustls::{
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TlsFiles {
-    /// The certificates that the server is trusted by; `None`: those that the system trusts.
+    /// CA certificates for verifying the server. `None` uses the system's trust store.
     pub ca: Option<PathBuf>,
-    /// This node's certificate and those behind it.
+    /// This node's client certificate, followed by its chain.
     pub cert: Option<PathBuf>,
-    /// The certificate's key.
+    /// The private key of the client certificate.
     pub key: Option<PathBuf>,
 }
 
 impl TlsFiles {
-    /// The files of this node's certificate and its key, if it shows one.
+    /// Returns the paths of the client certificate and its key, if configured.
     pub(crate) fn identity(&self) -> Result<Option<(&Path, &Path)>, Error> {
         match (&self.cert, &self.key) {
             (None, None) => Ok(None),
@@ -43,7 +43,7 @@ impl TlsFiles {
     }
 }
 
-/// A certificate with its key, if they belong together.
+/// Loads a certificate and its private key, and checks that they match.
 pub(crate) fn load_certified_key(
     cert: &Path,
     key: &Path,
@@ -65,7 +65,7 @@ pub(crate) fn load_roots(file: &Path) -> Result<RootCertStore, Error> {
     Ok(roots)
 }
 
-/// The certificates of a PEM file, at least one.
+/// Loads all certificates from a PEM file. Fails if there are none.
 pub(crate) fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {

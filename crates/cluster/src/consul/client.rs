@@ -1,4 +1,4 @@
-//! [`ConsulClient`]: asks an agent of Consul over HTTP.
+//! A minimal HTTP client for the Consul agent API.
 
 use std::time::Duration;
 
@@ -17,40 +17,39 @@ use tokio::time::timeout;
 use super::{ConsulScope, encode_segment};
 use crate::registry::{RegistryError, connector, format_error_chain};
 
-/// The longest answer, in bytes: the health of 4,096 instances with the longest names and zones.
+/// The maximum response size in bytes. Fits the health of 4,096 instances with the longest names and zones.
 const RESPONSE_LEN_MAX: usize = 32 << 20;
 
-/// How much of an answer that is no success is repeated.
+/// How many bytes of an error response to quote in the error message.
 const ERROR_EXCERPT_LEN_MAX: usize = 300;
 
-/// How long an idle connection is kept: a little longer than the pause between two reads.
+/// How long to keep an idle connection. Longer than the polling interval, so reads reuse the connection.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The header with the token.
 const TOKEN_HEADER: &str = "x-consul-token";
 
-/// The header with the index that an answer is as of.
+/// Carries the Consul index that a response reflects.
 const INDEX_HEADER: &str = "x-consul-index";
 
-/// The header that says whether something was left out of an answer because the token may not read it. Earlier versions of Consul don't have it.
+/// Reports whether ACLs filtered the results. Older Consul versions do not send it.
 const FILTERED_HEADER: &str = "x-consul-results-filtered-by-acls";
 
-/// Asks one agent.
+/// An HTTP client for one Consul agent.
 pub(crate) struct ConsulClient {
     http: legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     url: String,
     token: Option<HeaderValue>,
-    /// What each request says of the datacenter, the partition and the namespace that it is for.
+    /// The datacenter, partition and namespace query parameters added to every request.
     scope: String,
 }
 
-/// What an agent answered.
+/// A fully buffered response from the agent.
 #[derive(Debug)]
 pub(crate) struct ConsulResponse {
     pub(crate) status: StatusCode,
-    /// 0 if it told none.
+    /// The Consul index, or 0 if the response has none.
     pub(crate) index: u64,
-    /// Whether Consul says that it left something out which the token may not read.
+    /// Whether Consul omitted results that the token may not read.
     pub(crate) is_filtered: bool,
     pub(crate) body: Bytes,
 }
@@ -58,7 +57,7 @@ pub(crate) struct ConsulResponse {
 impl ConsulClient {
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the URL is none of an agent, or the token can't be sent.
+    /// Returns [`ErrorKind::Invalid`] if the URL is not an HTTP(S) base URL or the token is not a valid header value.
     pub(crate) fn new(
         url: &str,
         token: Option<&str>,
@@ -92,7 +91,7 @@ impl ConsulClient {
         Ok(Self { http, url: base_url.to_owned(), token, scope: scope.collect::<Vec<_>>().join("&") })
     }
 
-    /// Asks, and waits for the whole answer for this long at most.
+    /// Sends a request and waits up to `time_max` for the complete response.
     pub(crate) async fn request(
         &self,
         method: Method,
@@ -129,7 +128,7 @@ impl ConsulClient {
 }
 
 impl ConsulResponse {
-    /// The answer, if it is a success.
+    /// Converts a non-2xx response into an error.
     pub(crate) fn error_for_status(self) -> Result<Self, RegistryError> {
         if self.status.is_success() {
             return Ok(self);
@@ -144,12 +143,12 @@ impl ConsulResponse {
         })
     }
 
-    /// Whether it is a list with nothing in it.
+    /// Returns whether the body is an empty JSON array.
     pub(crate) fn is_empty_list(&self) -> bool {
         self.body.trim_ascii() == b"[]"
     }
 
-    /// Whether it is no success and says this.
+    /// Returns whether this is an error response whose body contains the given text.
     pub(crate) fn is_error_containing(&self, text: &str) -> bool {
         !self.status.is_success() && self.body.windows(text.len()).any(|window| window == text.as_bytes())
     }

@@ -1,4 +1,4 @@
-//! [`FakeConsul`]: answers as agents of Consul 1.21.5 do, as far as nodes ask them, where a real one of that version can't be had.
+//! A fake Consul 1.21.5 agent, for tests that cannot run a real one. It implements only the endpoints that Larder uses.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -22,10 +22,10 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How long a blocking query is held, whatever it asks for: hints are no matter of these tests.
+/// Every blocking query returns after this time, because these tests do not depend on change hints.
 const QUERY_TIME: Duration = Duration::from_millis(500);
 
-/// What a token may read.
+/// The read permissions of the client's ACL token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReadPermissions {
     All,
@@ -33,7 +33,7 @@ pub(crate) enum ReadPermissions {
     NoServices,
 }
 
-/// An agent that is its own server.
+/// A fake that acts as both Consul agent and server.
 pub(crate) struct FakeConsul {
     address: SocketAddr,
     state: Arc<Mutex<FakeConsulState>>,
@@ -44,11 +44,11 @@ struct FakeConsulState {
     index: u64,
     has_leader: bool,
     permissions: ReadPermissions,
-    /// Registrations with the index at which they came, and when their check passed last.
+    /// For each instance ID: the registration, its creation index, and when its check last passed.
     instances: BTreeMap<String, (Value, u64, Instant)>,
-    /// Until when the servers take the member of this name for critical, though its agent knows better.
+    /// Members that the servers wrongly report as critical, and until when.
     critical_until: HashMap<String, Instant>,
-    /// Keys with the session that has them and their index.
+    /// For each locked key: the session that holds it and its modify index.
     keys: BTreeMap<String, (String, u64)>,
     sessions: BTreeMap<String, String>,
     requests: Vec<String>,
@@ -77,12 +77,12 @@ impl FakeConsul {
         format!("http://{}", self.address)
     }
 
-    /// Loses its leader, or has one again.
+    /// Simulates the loss or recovery of the Consul leader.
     pub(crate) fn set_has_leader(&self, has_leader: bool) {
         self.state.lock().has_leader = has_leader;
     }
 
-    /// Has this member critical for some time, as servers have whose agent has not told them yet that it lives.
+    /// Reports a member as critical for `time`, as if its agent had not yet synced with the servers.
     pub(crate) fn delay_sync(&self, name: &str, time: Duration) {
         self.state.lock().critical_until.insert(name.to_owned(), Instant::now() + time);
     }
@@ -201,7 +201,7 @@ impl FakeConsulState {
         visible.collect()
     }
 
-    /// All or nothing, with an error for each operation that fails.
+    /// Applies the operations atomically, or returns one error per failed operation.
     fn transact(&mut self, operations: &Value) -> (StatusCode, Value) {
         let index = self.index + 1;
         let (mut keys, mut results, mut errors) = (self.keys.clone(), Vec::new(), Vec::new());

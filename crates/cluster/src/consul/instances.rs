@@ -1,4 +1,4 @@
-//! What Consul's instances of a service say: which are members, and how one is registered. No I/O.
+//! Converts between Consul service instances and members. Performs no I/O.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,18 +8,18 @@ use serde_json::json;
 
 use crate::registry::RegistryMetadata;
 
-/// An instance of the service that passes all its checks, those of its machine too.
+/// A service instance with no critical checks, including its machine's checks.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct ServiceInstance {
     pub(super) id: String,
     pub(super) member: Member,
-    /// Consul's index when it was registered.
+    /// The Consul index at which the instance was registered.
     created: u64,
-    /// Consul's index since when it has passed its checks, and those of its machine, without a break.
+    /// The Consul index since which the instance and its machine have been continuously healthy.
     healthy_since: u64,
 }
 
-/// What a health query has of an instance, as far as it matters here.
+/// The fields that Larder uses from one result of a health query.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct HealthEntry {
@@ -42,12 +42,12 @@ struct ServiceInfo {
 #[serde(rename_all = "PascalCase")]
 struct HealthCheck {
     status: String,
-    /// When it last changed.
+    /// The Consul index of the check's last change.
     #[serde(default)]
     modify_index: u64,
 }
 
-/// Reads the answer to a health query. Instances that fail a check, or are no nodes, are left out.
+/// Parses a health query response. Skips instances that are critical or are not Larder nodes.
 pub(super) fn parse(body: &[u8]) -> Result<Vec<ServiceInstance>, serde_json::Error> {
     let entries: Vec<HealthEntry> = serde_json::from_slice(body)?;
     let is_healthy = |health: &HealthEntry| health.checks.iter().all(|check| check.status != "critical");
@@ -77,10 +77,10 @@ fn member_from_meta(meta: &BTreeMap<String, String>) -> Option<Member> {
     Some(metadata.into_member(&name))
 }
 
-/// Who has a name: the first that took it and has not been out since, or a later run of the same node, known by its address. Every
-/// reader of the same instances says the same.
+/// Returns the instance that owns `name`: the latest incarnation at the address that has been healthy the longest. The
+/// choice is deterministic, so all readers agree.
 pub(super) fn name_holder<'a>(instances: &'a [ServiceInstance], name: &str) -> Option<&'a ServiceInstance> {
-    // Of the runs at each address, since when one has had the name, and the latest of them.
+    // For each address: the earliest healthy index and the latest instance.
     let mut nodes: BTreeMap<&str, (u64, &ServiceInstance)> = BTreeMap::new();
     for instance in instances.iter().filter(|instance| *instance.member.name == *name) {
         let (since, latest) = nodes.entry(&instance.member.address).or_insert((instance.healthy_since, instance));
@@ -93,7 +93,7 @@ pub(super) fn name_holder<'a>(instances: &'a [ServiceInstance], name: &str) -> O
     first.map(|(_, latest)| latest)
 }
 
-/// The members: of each name the one that has it.
+/// Returns one member per name, dropping instances that lost a name conflict.
 pub(super) fn members(instances: &[ServiceInstance]) -> impl Iterator<Item = Member> {
     let is_holder = |instance: &&ServiceInstance| {
         name_holder(instances, &instance.member.name).is_some_and(|holder| holder.id == instance.id)
@@ -101,15 +101,14 @@ pub(super) fn members(instances: &[ServiceInstance]) -> impl Iterator<Item = Mem
     instances.iter().filter(is_holder).map(|instance| instance.member.clone())
 }
 
-/// What an agent is told to register an instance, with a check that passes for `ttl` from now if the agent
-/// does not know it yet.
+/// Builds the body of a registration request. If the check is new to the agent, it starts out passing for `ttl`.
 pub(super) fn registration(id: &str, service: &str, me: &Member, ttl: Duration, deregister_after: Duration) -> Vec<u8> {
     let RegistryMetadata { incarnation, address, http, weight, zone, state } = RegistryMetadata::from(me);
     let (host, port) = address.rsplit_once(':').unwrap_or((&address, ""));
     json!({
         "ID": id,
         "Name": service,
-        // For those who look nodes up in Consul; nodes go by what the facts say.
+        // For other Consul clients. Larder nodes read only `Meta`.
         "Address": host.trim_matches(['[', ']']),
         "Port": port.parse::<u16>().unwrap_or_default(),
         "Meta": {
@@ -203,7 +202,7 @@ mod tests {
     fn recovered_instance_does_not_reclaim_a_name_taken_meanwhile() {
         let (first, second) = (named("a", "one:1", 1), named("a", "two:1", 2));
         for changed in 0..2 {
-            // Its own check, or its machine's.
+            // Either the service check or the machine check has recovered.
             let mut recovered = health_entry("1", &first, 5, &["passing", "passing"]);
             recovered["Checks"][changed]["ModifyIndex"] = json!(9);
             let taken = health_entry("2", &second, 7, &["passing", "passing"]);

@@ -1,16 +1,17 @@
-//! [`Consul`]: nodes that register themselves with Consul's agents.
+//! Membership through Consul service registration.
 //!
-//! - An entry is a service instance at the agent that this node was told of: its `Meta` has the member's facts, and its
-//!   check has a ttl within which the node says that it passes. Who doesn't is critical, and off the list.
-//! - A read is a `consistent` health query for all instances; its rank is Consul's index. A check that passes at the local
-//!   agent proves nothing: only the read does.
-//! - A hint is a blocking query from the index of the last read. An index that went backwards is a change like any other.
+//! - Each node registers a service instance with its agent and stores its metadata in `Meta`. The instance has a TTL
+//!   check. If the node stops renewing it, the check turns critical and the node drops off the member list.
+//! - The member list comes from a `consistent` health query and is ranked by Consul's index. Only this read proves
+//!   authority; a passing check at the local agent does not.
+//! - Change hints come from a blocking query that starts at the index of the last read. An index that moves backwards
+//!   also counts as a change.
 //!
-//! Consul has no transaction with which a name could be taken, and an agent tells its servers of an instance some time after it
-//! was registered. So a node has registered when a read shows its entry, and where two have taken one name at the same
-//! moment, every read lets the same one have it: see `instances.rs`.
+//! Consul cannot reserve a name atomically, and agents sync registrations to the servers asynchronously. A node
+//! therefore counts as registered only once a read shows its instance. If two nodes register the same name
+//! concurrently, every reader picks the same winner (see `instances.rs`).
 //!
-//! What happens to an agent happens to its nodes: when a whole machine fails, it is Consul's own gossip that finds out.
+//! A node shares the fate of its agent: Consul's own gossip detects the failure of a whole machine.
 
 pub(crate) mod client;
 #[cfg(test)]
@@ -35,26 +36,26 @@ use crate::{
     registry::{RegisterOutcome, Registrant, Registry, RegistryError, request_time_max, tls_config},
 };
 
-/// How long a blocking query waits. Reads come once a second whatever it says.
+/// The wait time of a blocking query. The member list is polled every second regardless.
 const BLOCKING_QUERY_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Consul adds up to a sixteenth to the time that a query asks for, so that not all end at once.
+/// Consul adds up to 1/16 of a blocking query's wait time as jitter.
 const WAIT_JITTER_DIVISOR: u32 = 16;
 
-/// How often it is looked whether the agent has told its servers of an entry.
+/// How often to check whether the agent has synced a registration to the servers.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long Consul keeps entries of nodes that are gone; it takes no less.
+/// How long Consul keeps a critical instance before deregistering it. This is the minimum that Consul accepts.
 const DEREGISTER_AFTER: Duration = Duration::from_secs(60);
 
-/// How long an agent may take to tell its servers of all checks after there was no leader: where it failed to compare what it has with
-/// what they have, it tries again after 15 to 30 s (`retryFailIntv` in Consul's `agent/ae/ae.go`; later with more than 128 machines).
+/// How long an agent may take to sync its checks after Consul regains a leader. Agents retry a failed anti-entropy sync
+/// after 15 to 30 s, or later with more than 128 machines (`retryFailIntv` in Consul's `agent/ae/ae.go`).
 const AGENT_SYNC_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The longest name of a service: it is a label in the names that Consul's DNS answers.
+/// The maximum length of a service name, which Consul uses as a DNS label.
 const SERVICE_LEN_MAX: usize = 63;
 
-/// How to take part in a cluster by Consul.
+/// Configuration for Consul membership.
 ///
 /// ```
 /// use larder_cluster::ConsulConfig;
@@ -64,20 +65,20 @@ const SERVICE_LEN_MAX: usize = 63;
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConsulConfig {
-    /// The URL of an agent, best the one on the node's own machine.
+    /// The URL of a Consul agent, preferably on the same machine as the node.
     pub url: String,
-    /// The service that the nodes of this cluster are instances of: letters, digits and `-`.
+    /// The service name under which the cluster's nodes register. May contain letters, digits and `-`.
     pub service: String,
-    /// A token that may write the service and read its health.
+    /// An ACL token with permission to write the service and read its health.
     pub token: Option<String>,
-    /// For a URL that is `https`.
+    /// TLS files, used if the URL is `https`.
     pub tls: TlsFiles,
-    /// How long a node may be unable to renew its entry before it is out.
+    /// How long a node remains a member without renewing its registration.
     pub lease_ttl: Duration,
 }
 
 impl ConsulConfig {
-    /// Without token, with the system's certificates, the service `larder` and a lease of 5 s.
+    /// Creates a configuration with no token, the system's trust store, the service name `larder` and a 5 s lease.
     pub fn new(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
@@ -89,7 +90,7 @@ impl ConsulConfig {
     }
 }
 
-/// Where in Consul a cluster is, if not where its agent puts it by itself.
+/// The Consul datacenter, partition and namespace of a cluster. Unset fields use Consul's defaults.
 ///
 /// ```
 /// use larder_cluster::ConsulScope;
@@ -99,19 +100,20 @@ impl ConsulConfig {
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConsulScope {
-    /// The datacenter. It has to be the agent's, because agents register services nowhere else.
+    /// The datacenter. Must match the agent's, because agents register services only in their own datacenter.
     pub datacenter: Option<String>,
-    /// The admin partition, of Consul Enterprise. It has to be the agent's too.
+    /// The admin partition (Consul Enterprise). Must match the agent's.
     pub partition: Option<String>,
-    /// The namespace, of Consul Enterprise; `None`: that of the token.
+    /// The namespace (Consul Enterprise). `None` uses the token's namespace.
     pub namespace: Option<String>,
 }
 
-/// Membership by Consul: nodes register themselves there with a check that they keep passing.
+/// Membership backed by Consul. Each node registers a service instance and keeps its TTL check passing.
 ///
-/// This node is on the list from its first [`announce`](larder_core::Membership::announce) to its [`leave`](larder_core::Membership::leave). Once a
-/// second all members are read so that no failure can have made the list stale, and each such read is a
-/// [proof](larder_core::Membership::authority) for 0.9 times the lease. A Consul that is away changes nothing: the last list stands.
+/// The node is listed from its first [`announce`](larder_core::Membership::announce) until it calls
+/// [`leave`](larder_core::Membership::leave). It reads the member list every second with a consistent query. Each read
+/// is a [proof](larder_core::Membership::authority) of authority for 90% of the lease TTL. While Consul is unavailable,
+/// the last list stays in effect.
 ///
 /// ```no_run
 /// use larder_cluster::{Consul, ConsulConfig};
@@ -131,22 +133,24 @@ pub struct ConsulScope {
 pub type Consul = Registrant<ConsulRegistry>;
 
 impl Registrant<ConsulRegistry> {
-    /// Begins to follow Consul, as this member; what it does is told by [`announce`](larder_core::Membership::announce). Proofs are
-    /// counted on `clock`; `seed` is the start of what chance decides. It must be called within a tokio runtime.
+    /// Starts watching Consul without waiting for a response. Call [`announce`](larder_core::Membership::announce) to
+    /// register `me`.
+    ///
+    /// `clock` measures the validity of proofs and `seed` seeds the retry jitter. Must be called within a tokio
+    /// runtime.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the URL or the service's name can't be one, or a file can't be read. Whether Consul
-    /// answers is not waited for.
+    /// Returns [`ErrorKind::Invalid`] if the URL or service name is invalid, or a TLS file cannot be read.
     pub fn new(config: ConsulConfig, me: Member, clock: impl Clock, seed: u64) -> Result<Self, Error> {
         Self::in_scope(config, &ConsulScope::default(), me, clock, seed)
     }
 
-    /// The same in a datacenter, a partition or a namespace.
+    /// Like [`new`](Self::new), but in a specific datacenter, partition or namespace.
     ///
     /// # Errors
     ///
-    /// As [`new`](Self::new).
+    /// Same as [`new`](Self::new).
     pub fn in_scope(
         config: ConsulConfig,
         scope: &ConsulScope,
@@ -160,11 +164,11 @@ impl Registrant<ConsulRegistry> {
     }
 }
 
-/// The instances of one service in Consul.
+/// A registry that stores members as instances of one Consul service.
 pub struct ConsulRegistry {
     client: ConsulClient,
     service: String,
-    /// The id of this node's instance, which no other run has.
+    /// This node's instance ID, which is unique per incarnation.
     id: String,
     lease_ttl: Duration,
     request_time_max: Duration,
@@ -206,11 +210,12 @@ impl Registry for ConsulRegistry {
         let entry = instances::registration(&self.id, &self.service, me, ttl, DEREGISTER_AFTER.max(ttl));
         let path = "/v1/agent/service/register?replace-existing-checks=true";
         self.client.request(Method::PUT, path, Some(entry), self.request_time_max).await?.error_for_status()?;
-        // An agent that knows the check keeps what it thought of it: one that had missed its ttl would stay critical.
-        // Whether this counts is seen by the reads below.
+        // Re-registering keeps the status of an existing check, so an expired check would stay critical without this
+        // renewal. The reads below verify the result.
         let _is_known = self.renew().await?;
         if let Some(previous) = previous {
-            // Where another agent has it, it gives way to the later entry of the same address until it is critical.
+            // Best effort: the old instance may be on another agent. Readers then prefer the newer instance at the same
+            // address until the old one turns critical.
             let _best_effort = self.deregister_instance(&previous.id).await;
         }
         let deadline = Instant::now() + self.request_time_max;
@@ -219,7 +224,7 @@ impl Registry for ConsulRegistry {
             match instances::name_holder(&listed, &me.name) {
                 Some(holder) if holder.member == *me => return Ok(RegisterOutcome::Done),
                 Some(holder) if holder.id != self.id && !can_replace(&holder.member) => {
-                    // Somebody was faster.
+                    // Another node registered the name first.
                     return self.yield_name(holder).await;
                 }
                 _ => sleep(SYNC_POLL_INTERVAL).await,
@@ -233,7 +238,7 @@ impl Registry for ConsulRegistry {
         let response = self.client.request(Method::PUT, &path, None, self.request_time_max).await?;
         match response.status {
             StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => response.error_for_status().map(|_| true),
-            // An agent needs nobody else for this: what it can't do, it can't because it doesn't know the check.
+            // The agent handles this call locally, so any other failure means that it does not know the check.
             status => Ok(status.is_success()),
         }
     }
@@ -249,21 +254,21 @@ impl Registry for ConsulRegistry {
     }
 
     async fn wait_for_change(&self, since: u64) -> Result<(), RegistryError> {
-        // With the index 0 the query would not wait.
+        // A query with index 0 would not block.
         let (service, index, wait) = (&self.service, since.max(1), BLOCKING_QUERY_TIME_MAX.as_secs());
         let path = format!("/v1/health/service/{service}?index={index}&wait={wait}s");
         let time_max = BLOCKING_QUERY_TIME_MAX + BLOCKING_QUERY_TIME_MAX / WAIT_JITTER_DIVISOR + self.request_time_max;
-        // What changed, and whether it did, is for a read to say.
+        // Ignore the body. The caller follows up with a consistent read.
         self.client.request(Method::GET, &path, None, time_max).await?.error_for_status().map(|_| ())
     }
 }
 
 impl ConsulRegistry {
-    /// Every instance of the service, and the index that this is as of.
+    /// Returns the service's healthy instances and the Consul index of the read.
     async fn read_instances(&self) -> Result<(Vec<ServiceInstance>, u64), RegistryError> {
         let path = format!("/v1/health/service/{}?consistent", self.service);
         let response = self.get(&path).await?.error_for_status()?;
-        // A token that may not read them gets an answer like any other, without them.
+        // If the token lacks read permission, Consul omits instances instead of returning an error.
         if (response.is_filtered || response.is_empty_list())
             && let Some(permission) = self.find_missing_permission(response.is_filtered).await?
         {
@@ -277,8 +282,10 @@ impl ConsulRegistry {
         Ok((listed, response.index))
     }
 
-    /// What the token lacks to read all members, where it lacks something. Earlier versions of Consul don't say whether anything was
-    /// left out; there a list is missed only as a whole, and only where the agent has this node's instance.
+    /// Returns the ACL permission that the token lacks for reading all members, if any.
+    ///
+    /// Older Consul versions do not flag filtered results. With those, filtering is detected only if the whole list is
+    /// hidden and the agent has this node's instance.
     async fn find_missing_permission(&self, is_filtered: bool) -> Result<Option<String>, RegistryError> {
         let service = format!("service:read for the service {:?}", self.service);
         let node = "node:read for all nodes";
@@ -286,7 +293,7 @@ impl ConsulRegistry {
         Ok(match own_instance.status {
             StatusCode::FORBIDDEN => Some(service),
             StatusCode::OK if is_filtered => Some(node.to_owned()),
-            // There is a machine at least, that of the agent.
+            // The catalog always contains the agent's own machine, so an empty list must be filtered.
             StatusCode::OK => {
                 self.get("/v1/catalog/nodes").await?.error_for_status()?.is_empty_list().then(|| node.to_owned())
             }
@@ -298,13 +305,13 @@ impl ConsulRegistry {
         self.client.request(Method::GET, path, None, self.request_time_max).await
     }
 
-    /// Leaves the name to somebody else.
+    /// Deregisters this node because `holder` owns the name.
     async fn yield_name(&self, holder: &ServiceInstance) -> Result<RegisterOutcome, RegistryError> {
         self.deregister_instance(&self.id).await?;
         Ok(RegisterOutcome::NameTaken(holder.member.clone()))
     }
 
-    /// Takes an instance away from the agent, if it has it.
+    /// Deregisters an instance from the agent. An unknown instance is not an error.
     async fn deregister_instance(&self, id: &str) -> Result<(), RegistryError> {
         let path = format!("/v1/agent/service/deregister/{}", encode_segment(id));
         let response = self.client.request(Method::PUT, &path, None, self.request_time_max).await?;
@@ -313,7 +320,7 @@ impl ConsulRegistry {
     }
 }
 
-/// An id as a piece of a path.
+/// Percent-encodes an ID for use as a path segment.
 pub(crate) fn encode_segment(id: &str) -> String {
     utf8_percent_encode(id, NON_ALPHANUMERIC).to_string()
 }

@@ -1,4 +1,4 @@
-//! Against real agents of Consul.
+//! Tests Consul membership against real and fake agents.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::{
     testing::{ConsulServer, LogCapture, Proxy, Server, TestCa},
 };
 
-/// Short, and still longer than a busy machine stands still.
+/// Short, but longer than the scheduling pauses of a busy machine.
 const TTL: Duration = Duration::from_secs(2);
 
 impl RegistryServer for ConsulServer {
@@ -36,7 +36,7 @@ impl RegistryFixture for ConsulServer {
     }
 
     fn crash_time_max(&self) -> Duration {
-        // A lease, and room for a busy machine.
+        // One lease, plus slack for a busy machine.
         TTL + Duration::from_secs(6)
     }
 }
@@ -46,13 +46,13 @@ fn consul(config: ConsulConfig, me: Member) -> Consul {
     Consul::new(config, me, BootClock, seed).unwrap()
 }
 
-/// What a membership asks Consul, without the membership.
+/// Creates a bare registry client with no background tasks.
 fn registry(url: &str, token: Option<&str>, me: &Member) -> ConsulRegistry {
     let config = ConsulConfig { token: token.map(str::to_owned), lease_ttl: TTL, ..ConsulConfig::new(url) };
     ConsulRegistry::new(config, &ConsulScope::default(), me).unwrap()
 }
 
-/// Asks an agent as an operator does.
+/// Sends an administrative PUT to the agent, retrying until it succeeds.
 async fn admin_put(server: &ConsulServer, token: &str, path: &str, body: serde_json::Value) -> serde_json::Value {
     let tls = tls_config(false, &TlsFiles::default()).unwrap();
     let client = ConsulClient::new(&server.url(), Some(token), &ConsulScope::default(), tls, TEST_TIMEOUT).unwrap();
@@ -78,7 +78,6 @@ registered_membership_contract!(contract, {
 
 each_scenario!(ConsulServer, "consul");
 
-/// Nodes by different agents are one cluster; what its agent can't tell the servers any more is out.
 #[tokio::test]
 async fn nodes_on_different_agents_form_one_cluster() {
     if !needs("consul") {
@@ -106,7 +105,7 @@ async fn nodes_on_different_agents_form_one_cluster() {
     nodes[0].wait_for_members("a").await;
 }
 
-/// Renewals reach the agent all the while: a check that passes there proves nothing.
+/// Renewals still reach the local agent, but a passing local check is not a proof of authority.
 #[tokio::test]
 async fn no_proof_while_the_agent_cannot_reach_its_servers() {
     if !needs("consul") {
@@ -149,7 +148,7 @@ async fn registration_requires_an_authorized_token() {
     }
 }
 
-/// As after the agent, or the node, stood still for longer than a lease.
+/// This happens when the agent or the node is paused for longer than a lease.
 #[tokio::test]
 async fn expired_registration_is_restored_by_registering_again() {
     if !needs("consul") {
@@ -175,7 +174,7 @@ async fn expired_registration_is_restored_by_registering_again() {
     assert_eq!(registry.read().await.unwrap().len(), 1);
 }
 
-/// Changes are found by reads then, a second later.
+/// Without change hints, polling still detects changes within a second.
 #[tokio::test]
 async fn changes_are_detected_without_hints() {
     if !needs("consul") {
@@ -187,7 +186,7 @@ async fn changes_are_detected_without_hints() {
     let rank = node.list.borrow().rank();
     let registry = registry(&server.url(), None, &member("b"));
     let hint = tokio::spawn(async move {
-        // An index that is ahead of Consul's, as after its data was lost: nothing comes of it but the end of the wait.
+        // Use an index ahead of Consul's, as after data loss. The query simply times out.
         registry.wait_for_change(rank + 1_000_000).await
     });
     let _other = TestNode::join(&server, member("b"), None).await;
@@ -212,7 +211,7 @@ async fn invalid_configuration_is_rejected() {
     alone.leave().await;
 }
 
-/// It answers again, but for some leases its servers have not been told that one of the nodes lives.
+/// Consul recovers from an outage, but its servers report a live node as critical for several more leases.
 #[tokio::test]
 async fn live_node_stays_listed_while_consul_syncs_late() {
     let consul = FakeConsul::start().await;
@@ -263,7 +262,7 @@ async fn acl_filtering_keeps_members_and_logs_the_missing_permission() {
     }
 }
 
-/// Earlier versions don't say that they left something out.
+/// Older Consul versions do not flag filtered results.
 #[tokio::test]
 async fn missing_permission_is_detected_with_a_real_agent() {
     if !needs("consul") {

@@ -1,14 +1,14 @@
-//! [`Dns`]: the members are what a DNS name has.
+//! Membership from DNS records.
 //!
-//! Nodes have no say here: whoever keeps the zone does, such as Kubernetes for a headless service. A member's name is its
-//! address, so that all nodes make equal lists of equal answers. Which entry a node itself is, it knows by its name: that
-//! has to be the address which the zone gives it.
+//! Nodes do not register themselves. The zone's operator controls the list, as Kubernetes does for a headless service.
+//! Each member is named after its address, so the same DNS response yields the same list on every node. A node's own
+//! name must therefore equal its address in the zone.
 //!
-//! Names are looked up over TCP, whose answers are whole. Over UDP an answer that is too long is cut, and not every name server says so:
-//! Consul's doesn't unless it is told to. UDP is for name servers that can't be reached otherwise: once TCP has had an answer, it is asked alone.
+//! Lookups use TCP, because long UDP responses are truncated and some name servers do not flag that (Consul's does not
+//! by default). UDP is only a fallback for name servers that are unreachable over TCP. It is not used while TCP has
+//! worked recently.
 //!
-//! An answer that is empty, and one that does not come, change nothing: a name server in trouble must not take a cluster
-//! apart.
+//! Empty responses and failed lookups leave the list unchanged, so a faulty name server cannot break up the cluster.
 
 use std::{
     collections::BTreeSet,
@@ -41,22 +41,22 @@ use tokio::{
 #[cfg(test)]
 mod tests;
 
-/// How long one answer may take before the question is asked again.
+/// How long to wait for a response before retrying the query.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How often a question is asked in all.
+/// The number of attempts per query.
 const ATTEMPTS_MAX: usize = 2;
 
-/// How long an answer over TCP may take before the question is asked over UDP: some networks drop DNS over TCP without a word.
+/// How long to wait for TCP before falling back to UDP. Some networks silently drop DNS over TCP.
 const TCP_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long TCP is left alone after UDP had an answer and TCP had none.
+/// How long to stay with a protocol: with TCP after it worked, or with UDP after only UDP worked.
 const PROTOCOL_STICKY_TIME: Duration = Duration::from_secs(600);
 
-/// How long a node that starts waits for the first answer.
+/// How long startup waits for the first lookup.
 const FIRST_LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// A name to look the members up under.
+/// A DNS name that resolves to the cluster's members.
 ///
 /// ```
 /// use larder_cluster::dns::DnsName;
@@ -70,15 +70,15 @@ const FIRST_LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DnsName {
-    /// `host:port`: each address of the host (A records, or AAAA where there are none) is a member, at that port.
+    /// `host:port`: each A record of the host is a member. AAAA records are used if there are no A records.
     Addresses {
-        /// The name with the addresses.
+        /// The host name to resolve.
         host: String,
-        /// The port that all members have.
+        /// The port that every member listens on.
         port: u16,
     },
-    /// `_service._proto.name`: each target (SRV records, RFC 2782) is a member, at the port that stands beside it. Priorities
-    /// and weights are not looked at.
+    /// `_service._proto.name`: the target and port of each SRV record (RFC 2782) is a member. Priorities and weights
+    /// are ignored.
     Services(String),
 }
 
@@ -118,7 +118,7 @@ fn is_host(text: &str) -> bool {
     (1..=253).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
-/// What a [`Dns`] looks up, and how.
+/// Configuration for [`Dns`] membership.
 ///
 /// ```
 /// use std::time::Duration;
@@ -130,23 +130,23 @@ fn is_host(text: &str) -> bool {
 /// ```
 #[derive(Clone, Debug)]
 pub struct DnsConfig {
-    /// The name with the members.
+    /// The name to resolve.
     pub name: DnsName,
-    /// How often it is looked up.
+    /// The interval between lookups.
     pub every: Duration,
-    /// The name server; `None` is those that the system asks.
+    /// The name server to query. `None` uses the system's name servers.
     pub server: Option<SocketAddr>,
 }
 
 impl DnsConfig {
-    /// Looks the name up every five seconds, as the system does.
+    /// Creates a configuration that queries the system's name servers every five seconds.
     #[must_use]
     pub fn new(name: DnsName) -> Self {
         Self { name, every: Duration::from_secs(5), server: None }
     }
 }
 
-/// Membership by a DNS name.
+/// Membership that periodically resolves a DNS name.
 ///
 /// ```no_run
 /// use larder_cluster::dns::{Dns, DnsConfig};
@@ -161,7 +161,7 @@ impl DnsConfig {
 /// ```
 pub struct Dns {
     lookup: Arc<MemberResolver>,
-    /// Ended when the membership is dropped.
+    /// Aborted when the membership is dropped.
     _tasks: JoinSet<()>,
 }
 
@@ -169,34 +169,34 @@ struct MemberResolver {
     name: DnsName,
     tcp_resolver: TokioResolver,
     udp_resolver: TokioResolver,
-    /// When there was an answer over TCP last.
+    /// When the last response over TCP arrived.
     last_tcp_response: Mutex<Option<Instant>>,
-    /// When TCP is tried again, if it is left alone.
+    /// When to try TCP again after falling back to UDP.
     retry_tcp_at: Mutex<Option<Instant>>,
     members: watch::Sender<Members>,
-    /// This node's name, if the list has to have it.
+    /// This node's name, if the node expects to be listed.
     local_name: Option<String>,
-    /// Whether this node was missing from the last answer.
+    /// Whether this node was missing from the last response.
     is_self_missing: AtomicBool,
 }
 
 impl Dns {
-    /// Looks the name up, and again and again from now on. If the first answer doesn't come within seconds, the list is empty
-    /// until one does.
+    /// Resolves the name and starts refreshing it periodically. If the first lookup fails or times out, the list is
+    /// empty until a later one succeeds.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the system's name servers can't be found out.
+    /// Returns [`ErrorKind::Invalid`] if the system's resolver configuration cannot be read.
     pub async fn start(config: DnsConfig) -> Result<Self, Error> {
         Self::spawn(config, None).await
     }
 
-    /// The same for the node of this name, which is the address that the zone has to have for it. It is logged when an answer lacks it:
-    /// other nodes may then lack it too.
+    /// Like [`start`](Self::start), but logs a warning when a response lacks `local_name`, this node's address in the
+    /// zone. Other nodes may then be unable to discover this node.
     ///
     /// # Errors
     ///
-    /// As [`start`](Self::start).
+    /// Same as [`start`](Self::start).
     pub async fn start_as(config: DnsConfig, me: impl Into<String>) -> Result<Self, Error> {
         Self::spawn(config, Some(me.into())).await
     }
@@ -230,7 +230,7 @@ impl Dns {
     }
 }
 
-/// Resolvers that ask these name servers, or the system's, over TCP and over UDP.
+/// Builds a TCP and a UDP resolver for `server`, or for the system's name servers.
 fn build_resolvers(server: Option<SocketAddr>) -> Result<[TokioResolver; 2], NetError> {
     let (config, mut options) = match server {
         None => read_system_conf()?,
@@ -246,9 +246,9 @@ fn build_resolvers(server: Option<SocketAddr>) -> Result<[TokioResolver; 2], Net
     };
     options.timeout = QUERY_TIME_MAX;
     options.attempts = ATTEMPTS_MAX;
-    // How long an answer counts is said by the configuration.
+    // Disable caching, so that only the configured interval determines freshness.
     options.cache_size = 0;
-    // Answers over UDP may be longer than 512 bytes then.
+    // Allow UDP responses longer than 512 bytes.
     options.edns0 = true;
     let (domain, search, mut servers) = config.clone().into_parts();
     for server in &mut servers {
@@ -265,7 +265,7 @@ fn build_resolvers(server: Option<SocketAddr>) -> Result<[TokioResolver; 2], Net
 async fn refresh_periodically(lookup: Arc<MemberResolver>, every: Duration) {
     let mut ticker = interval(every);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // The first one comes at once, and was made before.
+    // Skip the first tick, which fires immediately. Startup has already done that lookup.
     ticker.tick().await;
     loop {
         ticker.tick().await;
@@ -280,7 +280,7 @@ impl Membership for Dns {
 
     fn look(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            // Whoever asked goes on with the list that there is.
+            // On timeout, the caller continues with the current list.
             let _in_time = timeout(LOOK_TIME_MAX, self.lookup.refresh()).await;
         })
     }
@@ -312,7 +312,7 @@ impl MemberResolver {
         }
     }
 
-    /// Says so when this node is missing from what the name has, and when it is there again.
+    /// Logs when this node disappears from or reappears in the DNS records.
     fn log_own_presence(&self, addresses: &BTreeSet<String>) {
         let Some(me) = &self.local_name else { return };
         let is_missing = !addresses.contains(me);
@@ -329,10 +329,11 @@ impl MemberResolver {
         }
     }
 
-    /// Asks over TCP, and over UDP if that fails and has for long.
+    /// Queries over TCP. Falls back to UDP only if TCP fails and has not worked recently.
     async fn query(&self, name: &str, kind: RecordType) -> Result<hickory_resolver::lookup::Lookup, NetError> {
         if self.last_tcp_response.lock().is_some_and(|answered| answered.elapsed() < PROTOCOL_STICKY_TIME) {
-            // A cut answer over UDP would throw members out that are alive; without an answer the list stays as it is.
+            // Do not fall back: a truncated UDP response would remove live members, whereas a failure keeps the current
+            // list.
             let response = self.tcp_resolver.lookup(name, kind).await;
             if response.as_ref().map_or_else(NetError::is_no_records_found, |_| true) {
                 *self.last_tcp_response.lock() = Some(Instant::now());
@@ -373,7 +374,7 @@ impl MemberResolver {
                 })
             }
             DnsName::Services(name) => extract_addresses(self.query(name, RecordType::SRV).await, |data| match data {
-                // A target that is the root says that there is no such service (RFC 2782).
+                // A target of "." means that the service is not available (RFC 2782).
                 RData::SRV(service) if !service.target.is_root() => {
                     let target = service.target.to_utf8();
                     Some(format!("{}:{}", target.trim_end_matches('.'), service.port))
@@ -384,7 +385,7 @@ impl MemberResolver {
     }
 }
 
-/// What an answer has. One that there is no such record has nothing, which is no failure.
+/// Extracts the addresses from a response. "No records found" yields an empty set instead of an error.
 fn extract_addresses(
     response: Result<hickory_resolver::lookup::Lookup, NetError>,
     read: impl Fn(&RData) -> Option<String>,

@@ -16,10 +16,10 @@ use tokio::{
 use super::*;
 use crate::testing::LogCapture;
 
-/// How long an answer may take to show on a busy machine.
+/// How long to wait for a DNS change to take effect on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a name server says to a question.
+/// How the fake name server responds to a query.
 #[derive(Clone)]
 enum ScriptedReply {
     Records(Vec<RData>),
@@ -28,13 +28,13 @@ enum ScriptedReply {
     Garbage,
 }
 
-/// A name server, which knows what a test has told it. Of everything else it says that there is no such name.
+/// A fake name server with scripted replies. It returns NXDOMAIN for all other queries.
 #[derive(Clone)]
 struct FakeNameServer {
     address: SocketAddr,
     replies: Arc<Mutex<HashMap<RecordType, ScriptedReply>>>,
     query_count: watch::Sender<u64>,
-    /// Whether this name server hangs up on clients that ask over TCP.
+    /// Whether to close TCP connections without replying.
     closes_tcp: Arc<AtomicBool>,
 }
 
@@ -95,7 +95,7 @@ impl FakeNameServer {
         );
     }
 
-    /// Answers over TCP too.
+    /// Also serves queries over TCP.
     async fn with_tcp(self) -> Self {
         let listener = TcpListener::bind(self.address).await.unwrap();
         let server = self.clone();
@@ -126,7 +126,7 @@ impl FakeNameServer {
         Dns::start(DnsConfig { every, server: Some(self.address), ..DnsConfig::new(name) }).await.unwrap()
     }
 
-    /// Waits until it has been asked anew.
+    /// Waits until the server has received two more queries.
     async fn wait_for_queries(&self) {
         let mut queries = self.query_count.subscribe();
         let target = *queries.borrow_and_update() + 2;
@@ -134,8 +134,8 @@ impl FakeNameServer {
     }
 }
 
-/// What Consul sends over UDP of an answer: what fits, and three records at most to those who don't say what fits; and never that it is
-/// cut.
+/// Truncates a UDP response as Consul does: to the client's payload limit, to three records without EDNS, and without
+/// setting the truncation flag.
 fn truncate_like_consul(request: &Message, response: Vec<u8>) -> Vec<u8> {
     let len_max = request.edns.as_ref().map_or(512, |edns| usize::from(edns.max_payload()));
     let Ok(mut message) = Message::from_bytes(&response) else { return response };
@@ -181,10 +181,10 @@ async fn ipv6_is_used_only_without_ipv4_records() {
     server.set_reply(RecordType::AAAA, ScriptedReply::Records(vec![address]));
     let dns = server.start_membership("larder.test:5274").await;
     wait_for_members(&dns, &["[fd00::1]:5274"]).await;
-    // A node with both is one member.
+    // A dual-stack node counts as one member.
     server.set_addresses(&[1]);
     wait_for_members(&dns, &["10.0.0.1:5274"]).await;
-    // A failure is no word that there is none.
+    // A failed A lookup must not cause a fallback to AAAA.
     server.set_reply(RecordType::A, ScriptedReply::Code(ResponseCode::ServFail));
     server.wait_for_queries().await;
     assert_eq!(list(&dns), ["10.0.0.1:5274"]);
@@ -197,7 +197,7 @@ async fn srv_targets_become_members_with_their_own_ports() {
     server.set_reply(RecordType::SRV, ScriptedReply::Records(vec![service("b.test.", 2), service("a.test.", 1)]));
     let dns = server.start_membership("_larder._tcp.test").await;
     wait_for_members(&dns, &["a.test:1", "b.test:2"]).await;
-    // RFC 2782: the service is decidedly not available, which is an empty answer.
+    // A target of "." means that the service is not available (RFC 2782). It counts as an empty response.
     server.set_reply(RecordType::SRV, ScriptedReply::Records(vec![service(".", 0)]));
     server.wait_for_queries().await;
     assert_eq!(list(&dns), ["a.test:1", "b.test:2"]);

@@ -1,4 +1,4 @@
-//! What several parts of Larder ask of etcd, as calls of [`EtcdClient`].
+//! The etcd RPCs shared by membership and locks, as methods of [`EtcdClient`].
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use super::{
     },
 };
 
-/// How long a watch is waited on before it is begun anew, so that one that was forgotten by etcd is not for ever.
+/// How long a watch runs before it is recreated, in case etcd has silently dropped it.
 const WATCH_TIME_MAX: Duration = Duration::from_secs(60);
 
 impl EtcdClient {
-    /// A new lease of this ttl, in whole seconds.
+    /// Creates a lease, rounding `ttl` up to whole seconds.
     pub(crate) async fn grant(&self, ttl: Duration) -> Result<LeaseGrantResponse, Status> {
         let ttl = i64::try_from(ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
         let request = LeaseGrantRequest { ttl, id: 0 };
@@ -27,7 +27,7 @@ impl EtcdClient {
         Ok(self.call(rpc).await?.into_inner())
     }
 
-    /// Has a lease last for its ttl once more; `None`: it is gone.
+    /// Renews a lease. Returns `None` if it no longer exists.
     pub(crate) async fn keep_alive(&self, lease: i64) -> Result<Option<LeaseKeepAliveResponse>, Status> {
         let rpc = |connection| async move {
             let request = stream::iter([LeaseKeepAliveRequest { id: lease }]).chain(stream::pending());
@@ -42,7 +42,7 @@ impl EtcdClient {
         }
     }
 
-    /// Ends a lease, and the keys under it; one that has ended is fine.
+    /// Revokes a lease and deletes its keys. Succeeds if the lease has already expired.
     pub(crate) async fn revoke(&self, lease: i64) -> Result<(), Status> {
         let rpc = |connection| async move {
             LeaseClient::new(connection).lease_revoke(LeaseRevokeRequest { id: lease }).await
@@ -53,7 +53,7 @@ impl EtcdClient {
         }
     }
 
-    /// A read, whose answer has this many bytes at most.
+    /// Reads a key range, limiting the response to `len_max` bytes.
     pub(crate) async fn range(&self, request: RangeRequest, len_max: usize) -> Result<RangeResponse, Status> {
         let rpc = |connection| {
             let request = request.clone();
@@ -62,7 +62,7 @@ impl EtcdClient {
         Ok(self.call(rpc).await?.into_inner())
     }
 
-    /// A transaction.
+    /// Executes a transaction.
     pub(crate) async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
         let rpc = |connection| {
             let request = request.clone();
@@ -71,7 +71,7 @@ impl EtcdClient {
         Ok(self.call(rpc).await?.into_inner())
     }
 
-    /// Waits for an event of this kind. It may end without one, now and then: whoever watches looks what there is.
+    /// Waits for an event that matches the predicate. May return spuriously, so the caller must re-read the keys.
     pub(crate) async fn watch(
         &self,
         create: WatchCreateRequest,
@@ -85,7 +85,7 @@ impl EtcdClient {
         let mut responses = self.call(rpc).await?.into_inner();
         let event = async {
             while let Some(response) = responses.message().await? {
-                // What was compacted away may have been such an event.
+                // The compacted history may have contained a matching event.
                 if response.events.iter().any(&is_relevant) || response.compact_revision > 0 {
                     return Ok(());
                 }

@@ -1,4 +1,4 @@
-//! [`EtcdClient`]: calls etcd, at whichever of its endpoints answers.
+//! An etcd client with endpoint failover and authentication.
 
 use std::{
     error::Error as StdError,
@@ -24,29 +24,28 @@ use tower_service::Service;
 use super::proto::{AuthenticateRequest, auth_client::AuthClient};
 use crate::registry::{RegistryError, connector, format_error_chain};
 
-/// A connection on which nothing has been heard for so long is asked whether it still stands: a paused etcd must not hold up a
-/// watch for ever. etcd ends connections that are asked again within 5 s (its `--grpc-keepalive-min-time`), by its own clock.
+/// How long a connection may be idle before it is pinged, so that a paused etcd cannot block a watch forever. Must
+/// exceed etcd's `--grpc-keepalive-min-time` (5 s), or etcd closes the connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(6);
 
-/// How long the answer to that may take.
+/// How long to wait for the response to a keep-alive ping.
 const PING_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How many times longer than another request a user's authentication may take: passwords are hashed so that it takes long.
+/// The authentication timeout as a multiple of the request timeout. Password hashing is deliberately slow.
 const AUTH_TIMEOUT_FACTOR: u32 = 3;
 
-/// The most endpoints of etcd: a cluster of it has seven members at most.
+/// The maximum number of etcd endpoints. etcd clusters normally have at most seven members.
 pub const ENDPOINTS_MAX: usize = 16;
 
-/// The header in which etcd wants tokens.
+/// The header that carries the auth token.
 const TOKEN_HEADER: &str = "token";
 
-/// Asks for an error instead of silence from a member of etcd that has lost its leader.
+/// Makes an etcd server that has no leader return an error instead of blocking.
 const REQUIRE_LEADER_HEADER: &str = "hasleader";
 
-/// What went wrong in making a request.
 type BoxError = Box<dyn StdError + Send + Sync>;
 
-/// Calls etcd at one endpoint at a time. One that fails is left for the next.
+/// An etcd client that uses one endpoint at a time and fails over to the next on error.
 pub(crate) struct EtcdClient {
     endpoints: Vec<Uri>,
     tls: ClientConfig,
@@ -55,29 +54,29 @@ pub(crate) struct EtcdClient {
     current: Mutex<ActiveConnection>,
 }
 
-/// Where calls go.
+/// The connection currently in use.
 struct ActiveConnection {
-    /// Of this connection, among all that were made.
+    /// Incremented on each failover. Also selects the endpoint.
     generation: usize,
     connection: EtcdConnection,
 }
 
-/// HTTP/2 to one endpoint, with the token that is sent along. It connects, and connects again, when something is sent.
+/// An HTTP/2 connection to one endpoint, with its auth token. Connects and reconnects lazily.
 #[derive(Clone)]
 pub(crate) struct EtcdConnection {
     http: legacy::Client<HttpsConnector<HttpConnector>, Body>,
     endpoint: Uri,
     token: Option<HeaderValue>,
-    /// etcd said that it has no authentication switched on, and so gives no tokens.
+    /// Whether etcd reported that authentication is disabled.
     is_auth_disabled: bool,
 }
 
 impl EtcdClient {
-    /// A client that begins with the endpoint of this number.
+    /// Creates a client that starts with the endpoint at index `first`.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if there is no endpoint, or one is no URL.
+    /// Returns [`ErrorKind::Invalid`] if the number of endpoints is out of range or a URL is invalid.
     pub(crate) fn new(
         endpoints: &[String],
         first: usize,
@@ -95,11 +94,11 @@ impl EtcdClient {
         Ok(Self { endpoints, tls, user, request_time_max, current })
     }
 
-    /// Makes a call, within the time that one may take and a user's authentication before it, and once more if etcd wants another token.
+    /// Makes an RPC with a timeout, authenticating first if necessary. Retries once if etcd rejects the token as stale.
     ///
     /// # Errors
     ///
-    /// As etcd has it; without an answer, [`Code::Unavailable`] or [`Code::DeadlineExceeded`].
+    /// Returns etcd's status, or [`Code::Unavailable`] or [`Code::DeadlineExceeded`] if etcd does not respond.
     pub(crate) async fn call<T, F>(&self, rpc: impl Fn(EtcdConnection) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
@@ -131,7 +130,7 @@ impl EtcdClient {
         (current.generation, current.connection.clone())
     }
 
-    /// The connection with a token, if there is a user to have one.
+    /// Authenticates the connection if a user is configured and there is no token yet.
     async fn with_token(&self, generation: usize, connection: EtcdConnection) -> Result<EtcdConnection, Status> {
         let Some((name, password)) = &self.user else { return Ok(connection) };
         if connection.token.is_some() || connection.is_auth_disabled {
@@ -143,7 +142,8 @@ impl EtcdClient {
                 let token = HeaderValue::try_from(response.into_inner().token);
                 Some(token.map_err(|_| Status::internal("etcd gave a token that is no header"))?)
             }
-            // As etcd's own client does. Once authentication is switched on, etcd refuses calls without a token.
+            // Continue without a token, like the official client. If authentication is enabled later, etcd's error
+            // triggers a new login.
             Err(status) if is_auth_disabled_error(&status) => None,
             Err(status) if status.code() == Code::InvalidArgument => {
                 let message = format!("etcd takes neither the user {name:?} nor its password: {}", status.message());
@@ -166,13 +166,13 @@ impl EtcdClient {
         }
     }
 
-    /// Goes on to the next endpoint, unless somebody has already.
+    /// Switches to the next endpoint, unless another call already has.
     fn fail_over(&self, generation: usize) {
         let mut current = self.current.lock();
         if current.generation == generation {
             let generation = generation.wrapping_add(1);
             let endpoint = self.endpoints[generation % self.endpoints.len()].clone();
-            // Tokens are good at every endpoint, most often; if not, it is told.
+            // Tokens are usually valid on all endpoints. If this one is rejected, `call` gets a new one.
             let token = current.connection.token.take();
             let connection =
                 EtcdConnection { token, ..EtcdConnection::new(endpoint, &self.tls, self.request_time_max) };
@@ -195,7 +195,7 @@ impl EtcdConnection {
     }
 }
 
-/// What the generated clients need of a connection.
+/// Lets the generated gRPC clients use this connection.
 impl Service<Request<Body>> for EtcdConnection {
     type Response = Response<Incoming>;
     type Error = BoxError;
@@ -233,13 +233,13 @@ impl From<Status> for RegistryError {
     }
 }
 
-/// The answer, if it comes within this time.
+/// Runs an RPC and fails with `DeadlineExceeded` after `time_max`.
 async fn with_timeout<T>(time_max: Duration, attempt: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let timed_out = || Status::deadline_exceeded(format!("no answer within {} ms", time_max.as_millis()));
     timeout(time_max, attempt).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
-/// Whether a failure is the endpoint's: another may do better. What etcd as a whole says is the same everywhere.
+/// Returns whether the error may be specific to one endpoint, so that failing over could help.
 fn is_endpoint_error(code: Code) -> bool {
     let cluster_wide = [
         Code::NotFound,
@@ -253,12 +253,11 @@ fn is_endpoint_error(code: Code) -> bool {
     !cluster_wide.contains(&code)
 }
 
-/// Whether etcd has no authentication switched on.
 fn is_auth_disabled_error(status: &Status) -> bool {
     status.code() == Code::FailedPrecondition && status.message().contains("authentication is not enabled")
 }
 
-/// Tokens run out, and are worth nothing after a restart or a change of users.
+/// Returns whether a new token is needed. Tokens expire, and are invalidated by restarts and by changes to users.
 fn is_stale_token_error(status: &Status) -> bool {
     let stale_token_messages = ["revision of auth store is old", "user name is empty"];
     match status.code() {
@@ -268,7 +267,7 @@ fn is_stale_token_error(status: &Status) -> bool {
     }
 }
 
-/// Reads an endpoint: a scheme, a host, and most often a port.
+/// Parses an endpoint URL: a scheme, a host and an optional port.
 fn parse_endpoint(url: &str) -> Result<Uri, Error> {
     let uri = url.trim_end_matches('/').parse::<Uri>().ok();
     uri.filter(|uri| {
@@ -281,7 +280,7 @@ fn parse_endpoint(url: &str) -> Result<Uri, Error> {
     })
 }
 
-/// Whether any of the endpoints is to be reached by TLS.
+/// Returns whether any endpoint uses TLS.
 pub(crate) fn is_https(endpoints: &[String]) -> bool {
     endpoints.iter().any(|url| url.starts_with("https:"))
 }

@@ -1,12 +1,12 @@
-//! [`Etcd`]: nodes that register themselves in etcd, 3.4 and later.
+//! Membership through registration in etcd 3.4 or later.
 //!
-//! - An entry is the key `{prefix}members/{name}`, its value the member's facts in JSON, under a lease of the node's own.
-//! - A read is a linearizable `Range` of all entries; its rank is etcd's revision.
-//! - A hint is the first event of a watch from the revision behind the last read. Who is told that this revision has been
-//!   compacted away has been told of a change.
+//! - Each node writes its metadata as JSON to the key `{prefix}members/{name}`, under its own lease.
+//! - The member list comes from a linearizable `Range` over those keys and is ranked by etcd's revision.
+//! - Change hints come from a watch that starts just after the revision of the last read. If that revision has been
+//!   compacted, this also counts as a change.
 //!
-//! [`client`] knows endpoints, time limits and tokens, `calls.rs` the calls that locks need too; here is what a registry asks of
-//! etcd. The messages are those of `proto/etcd/etcd.proto`.
+//! [`client`] handles endpoints, timeouts and authentication. `calls.rs` has the RPCs shared with locks. The messages
+//! are defined in `proto/etcd/etcd.proto`.
 
 mod calls;
 pub(crate) mod client;
@@ -34,7 +34,7 @@ use crate::{
     registry::{RegisterOutcome, Registrant, Registry, RegistryError, RegistryMetadata, request_time_max, tls_config},
 };
 
-/// The messages and the clients of etcd's API, as `proto/etcd/etcd.proto` describes them.
+/// etcd's messages and gRPC clients, generated from `proto/etcd/etcd.proto`.
 #[allow(
     clippy::allow_attributes,
     clippy::allow_attributes_without_reason,
@@ -50,13 +50,13 @@ pub(crate) mod proto {
     include!("generated/etcdserverpb.rs");
 }
 
-/// How often an entry that others write at the same moment is tried.
+/// The maximum number of registration attempts when other clients write the same key concurrently.
 const REGISTER_ATTEMPTS_MAX: usize = 4;
 
-/// The longest list of entries, in bytes: 4,096 members with the longest names and zones.
+/// The maximum size of the member list in bytes. Fits 4,096 members with the longest names and zones.
 const LIST_LEN_MAX: usize = 16 << 20;
 
-/// How to take part in a cluster by etcd.
+/// Configuration for etcd membership.
 ///
 /// ```
 /// use larder_cluster::EtcdConfig;
@@ -66,21 +66,21 @@ const LIST_LEN_MAX: usize = 16 << 20;
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EtcdConfig {
-    /// URLs of etcd's members, in any order. One at a time is used; one that fails is left for the next.
+    /// The URLs of the etcd servers, in any order. The client uses one at a time and fails over to the next.
     pub endpoints: Vec<String>,
-    /// What the keys of this cluster begin with, to tell it from others in the same etcd.
+    /// The key prefix that separates this cluster from others in the same etcd.
     pub prefix: String,
-    /// A user of etcd and its password.
+    /// The user name and password for etcd.
     pub user: Option<(String, String)>,
-    /// For endpoints that are `https`.
+    /// TLS files, used for `https` endpoints.
     pub tls: TlsFiles,
-    /// How long a node may be unable to renew its entry before it is out. etcd counts in whole seconds, and takes no less
-    /// than its election timeout allows, 2 s as a rule.
+    /// How long a node remains a member without renewing its lease. Rounded up to whole seconds. etcd enforces a
+    /// minimum based on its election timeout, usually 2 s.
     pub lease_ttl: Duration,
 }
 
 impl EtcdConfig {
-    /// Without user, with the system's certificates, the prefix `/larder/` and a lease of 5 s.
+    /// Creates a configuration with no user, the system's trust store, the prefix `/larder/` and a 5 s lease.
     pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
@@ -92,11 +92,12 @@ impl EtcdConfig {
     }
 }
 
-/// Membership by etcd: nodes register themselves there under a lease.
+/// Membership backed by etcd. Each node registers itself under a lease.
 ///
-/// This node is on the list from its first [`announce`](larder_core::Membership::announce) to its [`leave`](larder_core::Membership::leave). Once a
-/// second all members are read so that no failure can have made the list stale, and each such read is a
-/// [proof](larder_core::Membership::authority) for 0.9 times the lease. An etcd that is away changes nothing: the last list stands.
+/// The node is listed from its first [`announce`](larder_core::Membership::announce) until it calls
+/// [`leave`](larder_core::Membership::leave). It makes a linearizable read of the member list every second. Each read
+/// is a [proof](larder_core::Membership::authority) of authority for 90% of the lease TTL. While etcd is unavailable,
+/// the last list stays in effect.
 ///
 /// ```no_run
 /// use larder_cluster::{Etcd, EtcdConfig};
@@ -116,18 +117,21 @@ impl EtcdConfig {
 pub type Etcd = Registrant<EtcdRegistry>;
 
 impl Registrant<EtcdRegistry> {
-    /// Begins to follow etcd, as this member; what it does is told by [`announce`](larder_core::Membership::announce). Proofs are counted
-    /// on `clock`; `seed` is the start of what chance decides. It must be called within a tokio runtime.
+    /// Starts watching etcd without waiting for a response. Call [`announce`](larder_core::Membership::announce) to
+    /// register `me`.
+    ///
+    /// `clock` measures the validity of proofs. `seed` selects the first endpoint and seeds the retry jitter. Must be
+    /// called within a tokio runtime.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if an endpoint is no URL or a file can't be read. Whether
-    /// etcd answers is not waited for.
+    /// Returns [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if an endpoint is not a valid URL or a TLS file
+    /// cannot be read.
     pub fn new(config: EtcdConfig, me: Member, clock: impl Clock, seed: u64) -> Result<Self, Error> {
         let EtcdConfig { endpoints, prefix, user, tls, lease_ttl } = config;
         let tls = tls_config(is_https(&endpoints), &tls)?;
         let request_time_max = request_time_max(lease_ttl);
-        // Nodes begin with different endpoints.
+        // Spread the nodes across the endpoints.
         let first = usize::try_from(seed % ENDPOINTS_MAX as u64).unwrap_or_default();
         let registry = EtcdRegistry {
             client: EtcdClient::new(&endpoints, first, tls, user, request_time_max)?,
@@ -139,13 +143,13 @@ impl Registrant<EtcdRegistry> {
     }
 }
 
-/// The entries of one cluster in etcd.
+/// A registry that stores one cluster's members in etcd.
 pub struct EtcdRegistry {
     client: EtcdClient,
-    /// What the keys of entries begin with.
+    /// The prefix of all member keys.
     members_prefix: Vec<u8>,
     lease_ttl: Duration,
-    /// The lease that this node's entry is under.
+    /// The ID of the lease attached to this node's key.
     lease: Mutex<Option<i64>>,
 }
 
@@ -158,7 +162,7 @@ impl Registry for EtcdRegistry {
         let key = [&*self.members_prefix, me.name.as_bytes()].concat();
         let value = serde_json::to_vec(&RegistryMetadata::from(me))
             .map_err(|error| RegistryError::Refused(error.to_string()))?;
-        // What the key must still be for the entry to be put there: at first, nothing.
+        // The precondition for the put. The first attempt requires that the key does not exist.
         let mut expected = TargetUnion::CreateRevision(0);
         for _ in 0..REGISTER_ATTEMPTS_MAX {
             let lease = self.ensure_lease().await?;
@@ -172,7 +176,7 @@ impl Registry for EtcdRegistry {
                 }
                 Err(status) => return Err(status.into()),
             };
-            // Gone again: it is tried as if nothing had been there.
+            // The key was deleted in the meantime, so try to create it again.
             let Some(existing) = existing else {
                 expected = TargetUnion::CreateRevision(0);
                 continue;
@@ -227,7 +231,7 @@ impl Registry for EtcdRegistry {
 }
 
 impl EtcdRegistry {
-    /// The lease of this node, made if there is none.
+    /// Returns this node's lease, creating it if necessary.
     async fn ensure_lease(&self) -> Result<i64, Status> {
         if let Some(lease) = *self.lease.lock() {
             return Ok(lease);
@@ -241,7 +245,8 @@ impl EtcdRegistry {
         self.lease.lock().take_if(|lease| *lease == expired);
     }
 
-    /// Puts it if the key is as expected, in one step. `Some`: it is not, and this is what is there.
+    /// Atomically puts the key if its revision matches `expected`. Returns `None` on success. On a mismatch, returns
+    /// `Some` with the current entry, if there is one.
     async fn put_if(&self, expected: TargetUnion, put: PutRequest) -> Result<Option<Option<KeyValue>>, Status> {
         let target = match expected {
             TargetUnion::CreateRevision(_) => CompareTarget::Create,
@@ -266,12 +271,12 @@ impl EtcdRegistry {
         Ok(Some(found.kvs.into_iter().next()))
     }
 
-    /// A linearizable read of this key.
+    /// Builds a linearizable read request for `key`.
     fn range(&self, key: Vec<u8>) -> RangeRequest {
         RangeRequest { key, ..RangeRequest::default() }
     }
 
-    /// The member whose entry this is; `None`: it is none that can be read.
+    /// Parses a member from its etcd entry. Returns `None` if the entry is malformed.
     fn parse_entry(&self, entry: &KeyValue) -> Option<Member> {
         let name =
             std::str::from_utf8(entry.key.strip_prefix(&*self.members_prefix)?).ok().filter(|name| !name.is_empty())?;
@@ -285,7 +290,7 @@ impl EtcdRegistry {
     }
 }
 
-/// The first key behind all that begin with `prefix`, which doesn't end with the greatest byte.
+/// Returns the exclusive end of the key range that starts with `prefix`. The prefix must not end in `0xff`.
 pub(crate) fn prefix_range_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     if let Some(last) = end.last_mut() {

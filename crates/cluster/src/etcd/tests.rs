@@ -1,4 +1,4 @@
-//! Against real etcd servers.
+//! Tests etcd membership against real servers.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -25,7 +25,7 @@ use crate::{
     testing::{EtcdServer, LogCapture, Server, TestCa},
 };
 
-/// Short, and still longer than a busy machine stands still.
+/// Short, but longer than the scheduling pauses of a busy machine.
 const TTL: Duration = Duration::from_secs(2);
 
 impl RegistryServer for EtcdServer {
@@ -44,7 +44,7 @@ impl RegistryFixture for EtcdServer {
     }
 
     fn crash_time_max(&self) -> Duration {
-        // A lease, a second until etcd has noticed, and room for a busy machine.
+        // One lease, a second for etcd to notice the expiry, and slack for a busy machine.
         TTL + Duration::from_secs(6)
     }
 }
@@ -77,7 +77,7 @@ async fn deleted_key_or_revoked_lease_is_recreated() {
     let mut nodes = start_nodes(&server, "ab").await;
     assert_eq!(server.ctl(&["del", "/larder/members/a"]).trim(), "1");
     while server.ctl(&["get", "/larder/members/a"]).is_empty() {
-        // What the server is asked with keeps this thread from all else.
+        // `ctl` blocks this thread, so yield to let the nodes' tasks run.
         sleep(Duration::from_millis(50)).await;
     }
     nodes[1].wait_for_members("ab").await;
@@ -111,7 +111,7 @@ async fn foreign_keys_under_the_prefix_are_ignored() {
     assert_eq!(message, "the key /larder/members/odd in etcd is not Larder's: delete it");
 }
 
-/// Whoever watches from a revision that etcd has compacted away looks at what there is.
+/// A watch from a compacted revision must trigger a new read.
 #[tokio::test]
 async fn compacted_history_counts_as_a_change() {
     if !needs("etcd") {
@@ -143,7 +143,7 @@ async fn killing_the_etcd_leader_does_not_change_the_members() {
     let mut servers = EtcdServer::start_cluster::<3>();
     let urls: Vec<String> = servers.iter().map(EtcdServer::url).collect();
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
-    // Room for an election: the lease is what a crash takes to be noticed, and leases are longer with a new leader.
+    // Use a longer lease to leave time for the election.
     let connect = |name: &str| {
         let config = EtcdConfig { lease_ttl: 3 * TTL, ..EtcdConfig::new(urls.iter().copied()) };
         Etcd::new(config, member(name), BootClock, u64::from(name.as_bytes()[0])).unwrap()
@@ -185,7 +185,7 @@ async fn client_skips_unavailable_endpoints() {
     }
 }
 
-/// Changes are found by reads then, a second later.
+/// Without watch events, polling still detects changes within a second.
 #[tokio::test]
 async fn changes_are_detected_when_the_watch_is_silent() {
     if !needs("etcd") {
@@ -241,14 +241,14 @@ async fn client_authenticates_and_refreshes_its_token() {
     }
     let mut node = join_cluster(via("larder", "pantry", "/larder/"), member("a")).await;
     node.wait_for_members("a").await;
-    // Tokens don't outlive a server.
+    // A server restart invalidates all tokens.
     server.stop();
     wait_for_lease_expiry::<EtcdServer>(std::slice::from_ref(&node)).await;
     server.restart();
     node.wait_for_new_proof().await;
 }
 
-/// As etcd's own client has it.
+/// This matches the behaviour of the official etcd client.
 #[tokio::test]
 async fn credentials_work_before_and_after_authentication_is_enabled() {
     if !needs("etcd") {
@@ -283,7 +283,7 @@ async fn repeated_registration_failure_is_logged_once() {
     assert_eq!(log.count("database space exceeded"), 1);
 }
 
-/// etcd ends connections that are asked too often whether they stand.
+/// etcd closes connections that send keep-alive pings too often.
 #[tokio::test]
 async fn idle_connection_stays_open() {
     if !needs("etcd") {
@@ -320,7 +320,7 @@ async fn mutual_tls_authenticates_both_ends() {
     }
 }
 
-/// What a membership asks etcd, without the membership.
+/// Creates a bare registry client with no background tasks.
 fn registry(urls: &[String], tls: &TlsFiles) -> EtcdRegistry {
     EtcdRegistry {
         client: EtcdClient::new(urls, 0, tls_config(is_https(urls), tls).unwrap(), None, TEST_TIMEOUT).unwrap(),
@@ -330,7 +330,7 @@ fn registry(urls: &[String], tls: &TlsFiles) -> EtcdRegistry {
     }
 }
 
-/// A way to etcd on which everything passes but what watches say.
+/// A proxy to etcd that forwards everything except watch events.
 struct WatchDroppingProxy {
     url: String,
     _task: JoinSet<()>,

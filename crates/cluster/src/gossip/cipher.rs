@@ -1,16 +1,17 @@
-//! [`DatagramCipher`]: datagrams that only who has the cluster's key can write and read, and that are taken once.
+//! Authenticated encryption and replay protection for gossip datagrams.
 //!
-//! Each run of a node draws a sender's number, and makes of it and of the cluster's key a key of its own (HKDF, RFC 5869),
-//! so that its counter of datagrams is never used twice with a key: the counter is the nonce of ChaCha20-Poly1305 (RFC
-//! 8439). A receiver takes each of a sender's counters once ([`ReplayFilter`]), and nothing whose time stamp is far from its own
-//! clock: so a datagram can't be played again to a node that has forgotten its sender, or that has just been started.
+//! Each incarnation picks a random sender ID and derives its own key from that ID and the cluster key (HKDF, RFC 5869).
+//! Its datagram counter therefore never repeats under one key and can serve as the ChaCha20-Poly1305 nonce (RFC 8439).
+//!
+//! A receiver accepts each counter value once per sender ([`ReplayFilter`]). It also rejects timestamps far from its
+//! own clock, which stops old datagrams from being replayed to a node that has restarted or forgotten the sender.
 //!
 //! ```text
-//! version, 1 byte | sender, 16 | counter, 8 | milliseconds since 1970, 8 | sealed text | tag, 16
+//! version, 1 byte | sender, 16 | counter, 8 | Unix milliseconds, 8 | ciphertext | tag, 16
 //! ```
 //!
-//! All before the text is authenticated with it. A cluster without a key seals with one that everybody knows: that keeps
-//! nothing secret and nobody out, but foreign and damaged datagrams.
+//! The header is authenticated along with the payload. A cluster without a key uses a well-known one, which provides no
+//! security but still filters out unrelated and corrupt datagrams.
 
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey},
@@ -21,16 +22,16 @@ use tokio::time::Instant;
 
 use super::replay_window::{ReplayFilter, SenderId};
 
-/// Length of a key, in bytes.
+/// The length of the cluster key in bytes.
 pub const KEY_LEN: usize = 32;
 
-/// The first byte of each datagram; another format has another one.
+/// The format version, sent as the first byte of each datagram.
 const VERSION: u8 = 1;
 
-/// What keys are made for, so that no other use of the same secret has the same ones.
+/// The HKDF salt, which separates these keys from other uses of the same secret.
 const HKDF_SALT: &[u8] = b"larder gossip 1";
 
-/// What stands in for a key where there is none.
+/// The well-known key used when none is configured.
 const NO_KEY: &[u8] = b"no key: everybody may gossip";
 
 const SENDER_OFFSET: usize = 1;
@@ -38,26 +39,27 @@ const COUNTER_OFFSET: usize = SENDER_OFFSET + 16;
 const TIMESTAMP_OFFSET: usize = COUNTER_OFFSET + 8;
 const HEADER_LEN: usize = TIMESTAMP_OFFSET + 8;
 
-/// How many bytes sealing adds.
+/// The number of bytes that the header and tag add to a payload.
 pub(super) const OVERHEAD: usize = HEADER_LEN + MAX_TAG_LEN;
 
-/// How far a datagram's stamp may be from the receiver's wall clock, in milliseconds: as much as clocks may differ (rule
-/// V2: [`WALL_APART_MS_MAX`](larder_core::standing::WALL_APART_MS_MAX)), and some seconds for the way.
+/// The maximum difference between a datagram's timestamp and the receiver's wall clock, in milliseconds. It is the
+/// allowed clock skew ([`WALL_APART_MS_MAX`](larder_core::standing::WALL_APART_MS_MAX), V2) plus a few seconds for
+/// transit.
 pub(super) const TIMESTAMP_SKEW_MS_MAX: u64 = larder_core::standing::WALL_APART_MS_MAX + 5_000;
 
-/// Why a datagram was refused.
+/// The reason a datagram was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DatagramError {
-    /// It is not sealed with this key, or not sealed at all.
+    /// The datagram is malformed or was not encrypted with the cluster key.
     Unauthenticated,
-    /// It is genuine, and its stamp is far from this node's clock.
+    /// The datagram is authentic, but its timestamp is too far from this node's clock.
     ClockSkew,
-    /// It has been taken before, or is older than what is remembered; or it is this node's own; or there is no room for its
-    /// sender.
+    /// The datagram is a duplicate, is behind the replay window, or came from this node. Also returned if the sender
+    /// table is full.
     Replay,
 }
 
-/// What seals and opens the datagrams of one run of a node.
+/// Encrypts and decrypts the gossip datagrams of one incarnation.
 pub(super) struct DatagramCipher {
     cluster_key: Prk,
     sender: SenderId,
@@ -67,17 +69,17 @@ pub(super) struct DatagramCipher {
 }
 
 impl DatagramCipher {
-    /// Seals with the cluster's key; `None` is a cluster without one. Fails where the system has no random bytes.
+    /// Creates a cipher from the cluster key, if any. Returns `None` if the system's random number generator fails.
     pub(super) fn new(key: Option<&[u8; KEY_LEN]>) -> Option<Self> {
         let cluster_key = Salt::new(HKDF_SHA256, HKDF_SALT).extract(key.map_or(NO_KEY, |key| key));
         let mut sender = SenderId::default();
-        // Security's chance is the system's, and none that a test could repeat.
+        // Use the system's secure generator, never the seeded one that tests can reproduce.
         SystemRandom::new().fill(&mut sender).ok()?;
         let send_key = derive_key(&cluster_key, &sender)?;
         Some(Self { cluster_key, sender, send_key, next_counter: 0, windows: ReplayFilter::default() })
     }
 
-    /// Puts the sealed text into `datagram`, in place of what was there.
+    /// Encrypts the payload into `datagram`, replacing its contents.
     pub(super) fn seal(&mut self, plaintext: &[u8], wall_ms: u64, datagram: &mut Vec<u8>) {
         let counter = self.next_counter;
         self.next_counter += 1;
@@ -92,12 +94,12 @@ impl DatagramCipher {
         datagram.extend(plaintext);
         let (_, sealed) = datagram.split_at_mut(HEADER_LEN);
         let tag = self.send_key.seal_in_place_separate_tag(nonce(counter), Aad::from(header), sealed);
-        // Texts are no longer than a datagram; only gigabytes can't be sealed.
+        // Encryption fails only for inputs of many gigabytes.
         let tag = tag.unwrap_or_else(|_| unreachable!("the text is short"));
         datagram.extend(tag.as_ref());
     }
 
-    /// The text of a datagram.
+    /// Authenticates and decrypts a datagram in place. Returns its payload.
     pub(super) fn open<'d>(
         &mut self,
         datagram: &'d mut [u8],
@@ -111,7 +113,7 @@ impl DatagramCipher {
         let sender: SenderId = header_field(header, SENDER_OFFSET);
         let counter = u64::from_le_bytes(header_field(header, COUNTER_OFFSET));
         let timestamp_ms = u64::from_le_bytes(header_field(header, TIMESTAMP_OFFSET));
-        // First, because it is cheap: a flood of copies costs no decryption.
+        // Check for replays first, so that a flood of duplicates costs no decryption.
         if sender == self.sender || !self.windows.is_new(&sender, counter) {
             return Err(DatagramError::Replay);
         }
@@ -135,7 +137,7 @@ impl DatagramCipher {
     }
 }
 
-/// A sender's own key.
+/// Derives a sender's key from the cluster key.
 fn derive_key(cluster_key: &Prk, sender: &SenderId) -> Option<LessSafeKey> {
     let info = [&sender[..]];
     let key = cluster_key.expand(&info, &CHACHA20_POLY1305).ok()?;
@@ -148,7 +150,7 @@ fn nonce(counter: u64) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// The field of a head that begins at `offset`. The head is whole.
+/// Reads a fixed-size field from the header, which must be complete.
 fn header_field<const LEN: usize>(header: &[u8], offset: usize) -> [u8; LEN] {
     std::array::from_fn(|index| header[offset + index])
 }

@@ -1,20 +1,20 @@
-//! [`GossipMetadata`]: what a node tells of itself, as it stands in the gossip: one value, so that it changes as a whole.
+//! The metadata that a node gossips about itself. It is encoded as a single value, so that updates are atomic.
 
 use std::{net::SocketAddr, sync::Arc};
 
 use larder_core::{Error, ErrorKind, Member, MemberState};
 use serde::{Deserialize, Serialize};
 
-/// Where a node's facts stand in what chitchat keeps for it.
+/// The key of the metadata in a node's chitchat state.
 pub(super) const KEY: &str = "facts";
 
-/// The longest facts, in bytes: five texts of some 250 bytes, written with escapes.
+/// The maximum size of encoded metadata in bytes. Fits five strings of about 250 bytes, with escapes.
 const LEN_MAX: usize = 4096;
 
-/// The longest name of a node, in bytes.
+/// The maximum length of a node name in bytes.
 const NAME_LEN_MAX: usize = 512;
 
-/// A [`Member`] but for its name, which chitchat keeps. A later version may add fields.
+/// The wire format of a [`Member`], without its name, which is part of the chitchat ID. Later versions may add fields.
 #[derive(Serialize, Deserialize, Debug)]
 pub(super) struct GossipMetadata {
     incarnation: u32,
@@ -23,7 +23,7 @@ pub(super) struct GossipMetadata {
     weight: u32,
     zone: String,
     state: AnnouncedState,
-    /// See [`Announcement::Member`]. Earlier versions don't say it.
+    /// When the node took its name; see [`Announcement::Member`]. Older versions omit this field.
     #[serde(default)]
     named_ms: u64,
 }
@@ -34,22 +34,21 @@ enum AnnouncedState {
     Joining,
     Serving,
     Draining,
-    /// The node is gone, or is about to be.
+    /// The node has left or is leaving.
     Left,
 }
 
-/// What is known of a run of a node.
+/// Identifies one incarnation of a node in gossip.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct GossipId {
-    /// Its name.
     pub(super) name: Arc<str>,
-    /// When it started, in milliseconds since 1970 by its own clock.
+    /// The start time in Unix milliseconds, by the node's own clock.
     pub(super) started_ms: u64,
-    /// Where it gossips.
     pub(super) gossip_address: SocketAddr,
 }
 
-/// The facts as they are told, with what [`Announcement::Member`] has beside the member; `None` for the state is a node that leaves.
+/// Encodes this node's metadata. A `state` of `None` announces that the node is leaving. See [`Announcement::Member`]
+/// for `named_ms`.
 pub(super) fn encode(me: &Member, state: Option<MemberState>, named_ms: u64) -> Result<String, Error> {
     let metadata = GossipMetadata {
         incarnation: me.incarnation,
@@ -76,19 +75,19 @@ pub(super) fn encode(me: &Member, state: Option<MemberState>, named_ms: u64) -> 
     Ok(text)
 }
 
-/// What a node is said to be.
+/// The status that a node has announced.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Announcement {
-    /// A member, and when it took its name, in milliseconds since 1970: later than any run that it knew to have had the name before. 0: it
-    /// knew of no other node then, so that nobody could say whose the name was.
+    /// The node is a member. The number is when it took its name, in Unix milliseconds, and is later than that of any
+    /// previous holder it knew of. It is 0 if the node had no peers to check the name with.
     Member(Member, u64),
-    /// Gone, by its own words.
+    /// The node announced that it left.
     Left,
-    /// Nothing that could be read, or nothing yet.
+    /// The node's metadata is missing or invalid.
     Unknown,
 }
 
-/// Reads facts. They come from outside: whatever is wrong with them is the sender's loss.
+/// Decodes a peer's metadata. Invalid input is treated as missing, so it affects only its sender.
 pub(super) fn decode(name: &Arc<str>, text: Option<&str>) -> Announcement {
     let Some(text) = text else { return Announcement::Unknown };
     if name.is_empty() || name.len() > NAME_LEN_MAX || text.len() > LEN_MAX {

@@ -1,11 +1,11 @@
-//! [`Gossip`]: nodes that find each other by telling whom they know, with no other software.
+//! Membership by gossip, which needs no external service.
 //!
-//! chitchat carries what each node says of itself to all others (Scuttlebutt reconciliation, van Renesse et al. 2008) and
-//! counts heartbeats. What is made of it here: who is live and who has which name (`roster.rs`), what is said (`metadata.rs`),
-//! and that only who has the cluster's key can say anything (`cipher.rs`).
+//! The chitchat crate spreads each node's metadata and heartbeat counter (Scuttlebutt reconciliation, van Renesse et
+//! al. 2008). This module adds failure detection and name conflict resolution (`roster.rs`), the metadata format
+//! (`metadata.rs`), and authenticated encryption with the cluster key (`cipher.rs`).
 //!
-//! Each datagram names every member, so this is for clusters of up to some hundred nodes. Nothing here is agreed upon: two
-//! halves of a cluster that don't reach each other each go on with the members they have.
+//! Every datagram lists every member, which limits clusters to a few hundred nodes. There is no consensus: during a
+//! partition, each side continues with the members it can reach.
 
 use std::{
     fmt,
@@ -47,47 +47,47 @@ mod thread;
 
 pub use cipher::KEY_LEN;
 
-/// How often each node tells three others what it knows, and asks what they know.
+/// How often each node exchanges state with three peers.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a run of a node that is out is still remembered. For half of that time others are told of it, and those who had
-/// only lost it find it again without their seeds' help; each run so remembered makes each datagram longer.
+/// How long a dead incarnation is remembered. It is still gossiped for half of that time, so partitioned nodes can find
+/// it again without seeds. Each remembered incarnation makes every datagram longer.
 const DEAD_NODE_RETENTION: Duration = Duration::from_secs(600);
 
-/// How often a seed is asked while nobody else is known, and while others are. The latter heals a cluster whose halves have
-/// forgotten each other.
+/// How often to contact seeds, without and with live peers. Contacting them even with live peers heals a partition
+/// whose sides have forgotten each other.
 const SEED_INTERVAL_ALONE: Duration = Duration::from_millis(500);
 const SEED_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long looking up a seed's name may take.
+/// The timeout for resolving a seed's host name.
 const SEED_LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How long a node that has seeds waits for one of them before it goes on alone.
+/// How long a joining node waits for a seed to respond before it continues alone.
 const CONTACT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How long a node waits to find out who of the members it was told of is alive. That takes a round or two, but for members
-/// that crashed a moment ago.
+/// How long a joining node waits to learn which of the gossiped members are alive. This takes one or two rounds, unless
+/// a member has just crashed.
 const SETTLE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long a node waits to find out whether its name is free, if that is unclear: until a former run of it is out.
+/// How long a node waits to learn whether its name is free. Long enough for a previous incarnation to be declared dead.
 const NAME_CHECK_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How many others are asked at once when there may be news.
+/// The number of peers contacted in an on-demand exchange.
 const EXCHANGE_FANOUT: usize = 3;
 
-/// How long their answers are waited for: less than a look may take.
+/// The timeout of an on-demand exchange. Shorter than the time limit for a membership refresh.
 const EXCHANGE_TIME_MAX: Duration = Duration::from_millis(200);
 
-/// How many times a node that leaves tells [`EXCHANGE_FANOUT`] others so: any datagram may be lost.
+/// How many times a leaving node notifies [`EXCHANGE_FANOUT`] peers, because datagrams may be lost.
 const LEAVE_ROUNDS: usize = 3;
 
-/// The most seeds that are asked at once.
+/// The maximum number of seeds contacted concurrently.
 const SEED_FANOUT_MAX: usize = 16;
 
-/// What chitchat calls the cluster. Clusters are told apart by their keys.
+/// The chitchat cluster ID. It can be constant because encryption keys keep clusters separate.
 const CLUSTER_ID: &str = "larder";
 
-/// A node that gossips.
+/// Configuration for [`Gossip`] membership.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -108,47 +108,48 @@ const CLUSTER_ID: &str = "larder";
 /// ```
 #[derive(Clone)]
 pub struct GossipConfig {
-    /// This node, with the incarnation that the node itself has. Its state is not told; that is announced.
+    /// This node, with its actual incarnation. The state is ignored; publish it with `announce`.
     pub me: Member,
-    /// Where others reach this node's socket. The port 0 stands for the socket's own.
+    /// The address at which peers reach this node's gossip socket. Port 0 means the socket's bound port.
     pub advertise: SocketAddr,
-    /// Where some other nodes gossip, `host:port`; names are looked up anew each time. This node may be among them.
+    /// The gossip addresses (`host:port`) of some cluster members, which may include this node. Host names are resolved
+    /// on every use.
     pub seeds: Vec<String>,
-    /// The cluster's secret. Without one, everybody who reaches the socket may read and write what is gossiped.
+    /// The cluster's shared secret. Without it, anyone who can reach the socket can read and forge gossip.
     pub key: Option<[u8; KEY_LEN]>,
-    /// The wall clock dates datagrams and this run of the node.
+    /// Provides the timestamps of datagrams and this node's start time.
     pub clock: Arc<dyn Clock>,
-    /// The start of what chance decides here. The library that gossips has chance of its own.
+    /// Seeds the random choice of peers and seed nodes. chitchat has its own source of randomness.
     pub seed: u64,
 }
 
 impl GossipConfig {
-    /// A node on loopback, without seeds and without a key.
+    /// Creates a configuration for loopback, with no seeds and no key.
     pub fn new(me: Member, clock: Arc<dyn Clock>) -> Self {
         let advertise = SocketAddr::from(([127, 0, 0, 1], 0));
         Self { me, advertise, seeds: Vec::new(), key: None, clock, seed: 0 }
     }
 }
 
-/// What has gone through a node's gossip socket.
+/// Traffic statistics of a node's gossip socket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GossipTraffic {
     /// Datagrams sent.
     pub sent: u64,
-    /// Their bytes, without the heads of UDP and IP.
+    /// Bytes sent, excluding UDP and IP headers.
     pub sent_bytes: u64,
-    /// Datagrams received, from whomever.
+    /// Datagrams received, including rejected ones.
     pub received: u64,
-    /// Their bytes.
+    /// Bytes received, excluding UDP and IP headers.
     pub received_bytes: u64,
-    /// Bytes of the longest datagram sent.
+    /// The size of the largest datagram sent, in bytes.
     pub longest: u64,
-    /// How many of those received were refused: not sealed with the cluster's key, or not to be taken again.
+    /// Datagrams rejected for failed authentication, a bad timestamp or a replay.
     pub refused: u64,
 }
 
-/// Membership by gossip. A node is on the list once it has [announced](Membership::announce) what it does; dropped, it is
-/// out when its silence has been noticed.
+/// Membership by gossip. A node is listed once it has [announced](Membership::announce) its state. If it is dropped
+/// without leaving, peers remove it when its heartbeats stop.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -168,9 +169,9 @@ pub struct GossipTraffic {
 /// ```
 pub struct Gossip {
     shared: Arc<GossipState>,
-    /// Ended when the membership is dropped.
+    /// Aborted when the membership is dropped.
     tasks: JoinSet<()>,
-    /// Where they run, if not among the caller's own.
+    /// The dedicated gossip thread, or `None` if gossip runs on the caller's runtime.
     thread: Option<GossipThread>,
 }
 
@@ -182,31 +183,34 @@ struct GossipState {
     counters: Arc<SocketCounters>,
     roster: Mutex<(Roster, Instant)>,
     members: watch::Sender<Members>,
-    /// Whether this node has found out about the others. Held while it takes its name, or loses it.
+    /// Whether initial peer discovery has finished. The lock also serializes taking and giving up the node's name.
     has_joined: tokio::sync::Mutex<bool>,
-    /// Why this run can't have its name any more.
+    /// Set permanently once this incarnation loses its name to another node.
     lost_name: OnceLock<Error>,
     clock: Arc<dyn Clock>,
     rng: Mutex<fastrand::Rng>,
 }
 
 impl Gossip {
-    /// Begins to gossip through a socket.
+    /// Starts gossiping on `socket`.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if this node's facts are too long, or the system gives no random bytes.
+    /// Returns [`ErrorKind::Invalid`] if this node's metadata is too long or the system's random number generator
+    /// fails.
     pub async fn start(config: GossipConfig, socket: UdpSocket) -> Result<Self, Error> {
         Self::start_filtered(config, socket, None).await
     }
 
-    /// The same on a thread of its own, so that a node whose workers are all busy with requests is not taken for dead, and hears in time
-    /// of those that are. The runtime that this is called on serves the requests: once it has hung for ten seconds the thread
-    /// falls silent too, and the node is out.
+    /// Like [`start`](Self::start), but on a dedicated thread, so that request load delays neither heartbeats nor
+    /// failure detection.
+    ///
+    /// Call this from the runtime that serves requests. If that runtime hangs for ten seconds, gossip stops too, so
+    /// that peers remove the node.
     ///
     /// # Errors
     ///
-    /// As for [`start`](Self::start), or if the system gives no thread.
+    /// Same as [`start`](Self::start). Also fails if the thread cannot be spawned.
     pub async fn start_on_own_thread(config: GossipConfig, socket: UdpSocket) -> Result<Self, Error> {
         let failed = |error: &dyn fmt::Display| Error::new(ErrorKind::Invalid, format!("gossip can't begin: {error}"));
         let socket = socket.into_std().map_err(|error| failed(&error))?;
@@ -219,13 +223,15 @@ impl Gossip {
         Ok(Self { thread: Some(thread), ..gossip })
     }
 
-    /// The same for a node that has a folder of its own: there it keeps where the other members gossip, and asks them as it does its seeds
-    /// when it starts again. So the first node of a cluster, which has no seeds, finds the others before it serves. A file that is missing,
-    /// or can't be read or written, keeps no node from starting.
+    /// Like [`start_on_own_thread`](Self::start_on_own_thread), but saves the peers' gossip addresses in the given
+    /// directory.
+    ///
+    /// After a restart, a node without seeds, such as the first node of a cluster, uses these addresses to rejoin
+    /// before it serves. A missing, unreadable or unwritable file does not prevent startup.
     ///
     /// # Errors
     ///
-    /// As for [`start_on_own_thread`](Self::start_on_own_thread).
+    /// Same as [`start_on_own_thread`](Self::start_on_own_thread).
     pub async fn start_with_memory(
         mut config: GossipConfig,
         socket: UdpSocket,
@@ -235,7 +241,7 @@ impl Gossip {
         Ok(Self::start_on_own_thread(config, socket).await?.with_saved_peers(saved_peers))
     }
 
-    /// Keeps what is known up to date, on the caller's runtime: the gossip does not wait for a disk.
+    /// Spawns the task that saves peer addresses. It runs on the caller's runtime, so gossip never waits for the disk.
     fn with_saved_peers(mut self, saved_peers: SavedPeers) -> Self {
         self.tasks.spawn(save_peers_on_change(self.shared.clone(), saved_peers));
         self
@@ -287,14 +293,14 @@ impl Gossip {
         Ok(Self { shared, tasks, thread: None })
     }
 
-    /// Where the others are told that this node gossips.
+    /// Returns the gossip address that this node advertises.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.shared.id.gossip_address
     }
 
-    /// Runs this where the gossip runs. Else a lock of the gossip's could be handed to a task that waits for a busy worker, and the
-    /// gossip would wait with it.
+    /// Runs `work` on the gossip runtime. On the caller's runtime, a task could be granted a gossip lock while queued
+    /// behind busy workers, which would stall gossip.
     async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Result<T, Error> {
         match &self.thread {
             Some(thread) => {
@@ -305,7 +311,7 @@ impl Gossip {
         }
     }
 
-    /// What has gone through the socket.
+    /// Returns the traffic statistics of the gossip socket.
     #[must_use]
     pub fn traffic(&self) -> GossipTraffic {
         self.shared.counters.traffic()
@@ -318,10 +324,10 @@ fn chitchat_config(gossip_id: &GossipId, bound: SocketAddr) -> ChitchatConfig {
         cluster_id: CLUSTER_ID.to_owned(),
         gossip_interval: GOSSIP_INTERVAL,
         listen_addr: bound,
-        // They are asked by `contact_seeds`, which looks names up again when they begin to exist.
+        // `contact_seeds` contacts the seeds instead, because it retries host names that do not resolve yet.
         seed_nodes: Vec::new(),
-        // Who is live is the roster's judgement. This one only says whom chitchat tells more often. A window of one interval
-        // holds the mean near the interval that is given, so that the limit is about that of the roster.
+        // The roster decides liveness. This detector only affects which peers chitchat contacts more often. A window of
+        // one sample keeps the mean close to the gossip interval, so its threshold roughly matches the roster's.
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: roster::SILENCE_MAX.as_secs_f64() / GOSSIP_INTERVAL.as_secs_f64(),
             sampling_window_size: 1,
@@ -382,10 +388,10 @@ impl GossipState {
         Ok(())
     }
 
-    /// Leaves the name to the other node that has it, and tells why.
+    /// Withdraws this node after a name conflict. Returns the error to report.
     async fn yield_name(&self) -> Error {
         let had_name = self.roster.lock().0.own_member().is_some();
-        // Whatever it said before would stand in the way of the other.
+        // Announce a leave, so that this node's earlier metadata does not compete with the winner's.
         if let Ok(left) = metadata::encode(&self.me, None, 0) {
             self.publish(&left).await;
         }
@@ -399,7 +405,7 @@ impl GossipState {
                  name"
             );
             tracing::error!("this node is no member any more: {message}");
-            // A name that went back and forth would bring old values back.
+            // The loss is permanent: passing the name back and forth would resurrect stale values.
             return self.lost_name.get_or_init(|| Error::new(ErrorKind::Invalid, message)).clone();
         }
         let taken = || {
@@ -409,9 +415,10 @@ impl GossipState {
         self.lost_name.get().cloned().unwrap_or_else(taken)
     }
 
-    /// Gives the name up if another has taken it while this node was out, and takes it anew if that one is out by now.
+    /// Handles another node having taken this node's name during a partition: yields if that node is alive, and retakes
+    /// the name if it is dead.
     async fn resolve_name_conflict(&self) {
-        // Who announces something finds out by itself.
+        // An announcement in progress does its own name check.
         let Ok(_announcing) = self.has_joined.try_lock() else { return };
         let (is_lost, renewed) = {
             let roster = &self.roster.lock().0;
@@ -426,7 +433,7 @@ impl GossipState {
         }
     }
 
-    /// Joins: waits until a seed has told whom it knows, and who of these is alive.
+    /// Waits, with timeouts, for a seed to respond and for the liveness of its peers to be known.
     async fn discover_peers(&self) {
         if self.has_seeds {
             let mut exchanges = self.counters.exchanges.subscribe();
@@ -443,11 +450,11 @@ impl GossipState {
                 sleep(GOSSIP_INTERVAL / 2).await;
             }
         };
-        // Who is silent all that time is as good as out.
+        // Peers that stay silent until the timeout are treated as dead.
         let _in_time = timeout(SETTLE_TIME_MAX, settled).await;
     }
 
-    /// Whether this node may have its name, however long it takes to find that out.
+    /// Waits until the status of this node's name is known. Returns whether the name is free.
     async fn wait_for_name(&self) -> bool {
         let claimed = async {
             loop {
@@ -460,11 +467,11 @@ impl GossipState {
                 }
             }
         };
-        // What comes and goes for so long is no former run.
+        // A previous incarnation would have been declared dead by the timeout, so treat the name as taken.
         timeout(NAME_CHECK_TIME_MAX, claimed).await.unwrap_or(false)
     }
 
-    /// Says this of the node, to itself too.
+    /// Publishes this node's metadata and updates the local member list.
     async fn publish(&self, encoded: &str) {
         self.handle.with_chitchat(|chitchat| chitchat.self_node_state().set(metadata::KEY, encoded)).await;
         self.refresh_members().await;
@@ -479,7 +486,7 @@ impl GossipState {
         }
     }
 
-    /// Exchanges what is known with some others.
+    /// Exchanges state with a few random live peers.
     async fn exchange_with_peers(&self) {
         let mut live = self.roster.lock().0.live_addresses();
         self.rng.lock().shuffle(&mut live);
@@ -487,15 +494,15 @@ impl GossipState {
         let mut exchanges = self.counters.exchanges.subscribe();
         let target = *exchanges.borrow_and_update() + live.len() as u64;
         for address in live {
-            // It fails if the gossip has ended, and then nothing would help.
+            // Fails only if gossip has stopped, which cannot be fixed here.
             let _best_effort = self.handle.gossip(address);
         }
         let completed = exchanges.wait_for(|exchanges| *exchanges >= target);
-        // Who is about to be out does not answer.
+        // A peer that has just crashed will not respond.
         let _in_time = timeout(EXCHANGE_TIME_MAX, completed).await;
     }
 
-    /// Takes what chitchat knows into the roster, and what follows into the list.
+    /// Updates the roster from chitchat's state and publishes the resulting member list.
     async fn refresh_members(&self) {
         let members = self.handle.with_chitchat(|chitchat| {
             let now = Instant::now();
@@ -525,7 +532,7 @@ fn observe(state: &NodeState) -> Observation {
     Observation { id: gossip_id, heartbeat: state.heartbeat().into(), announcement }
 }
 
-/// Looks at each round of gossip, and whenever somebody has said something.
+/// Refreshes the member list on every gossip round and whenever a node's metadata changes.
 async fn watch_roster(shared: Arc<GossipState>, changed: Arc<Notify>) {
     let mut rounds = interval(GOSSIP_INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -545,8 +552,8 @@ async fn watch_roster(shared: Arc<GossipState>, changed: Arc<Notify>) {
     }
 }
 
-/// Reads where the members gossiped that an earlier run of this node knew, and makes them seeds if there are no others: those say which cluster
-/// it is to join.
+/// Loads the saved peer addresses and uses them as seeds, unless other seeds are configured. Configured seeds take
+/// priority because they determine which cluster to join.
 async fn load_saved_peers(config: &mut GossipConfig, directory: PathBuf) -> Result<SavedPeers, Error> {
     let saved_peers = spawn_blocking(move || SavedPeers::read(&directory)).await;
     let saved_peers = saved_peers
@@ -557,10 +564,10 @@ async fn load_saved_peers(config: &mut GossipConfig, directory: PathBuf) -> Resu
     Ok(saved_peers)
 }
 
-/// Writes down where the members gossip each time that they change.
+/// Saves the peers' gossip addresses whenever they change.
 async fn save_peers_on_change(shared: Arc<GossipState>, mut saved_peers: SavedPeers) {
     let mut members = shared.members.subscribe();
-    // Whoever changes them lives as long as this does.
+    // `shared` owns the sender, so the channel stays open.
     while members.changed().await.is_ok() {
         let (addresses, left) = shared.roster.lock().0.peer_addresses();
         if !saved_peers.update(addresses, &left) {
@@ -570,13 +577,13 @@ async fn save_peers_on_change(shared: Arc<GossipState>, mut saved_peers: SavedPe
             saved_peers.write();
             saved_peers
         });
-        // It only fails where the runtime ends.
+        // Fails only when the runtime shuts down.
         let Ok(returned) = written.await else { return };
         saved_peers = returned;
     }
 }
 
-/// Asks seeds for as long as the node is there: all of them while it is alone, one at a time later.
+/// Contacts the seeds periodically: all of them (up to a limit) while there are no live peers, otherwise one at a time.
 async fn contact_seeds(shared: Arc<GossipState>, mut seeds: Vec<String>) {
     seeds.retain(|seed| seed.parse() != Ok(shared.id.gossip_address));
     if seeds.is_empty() {

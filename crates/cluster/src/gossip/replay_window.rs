@@ -1,33 +1,34 @@
-//! [`ReplayFilter`]: which datagrams of each sender have been taken already, so that none is taken twice.
+//! Per-sender sliding windows that detect replayed datagrams.
 //!
-//! After RFC 4303, section 3.4.3 (IPsec's window against replays).
+//! Modelled on IPsec's anti-replay window (RFC 4303, section 3.4.3).
 
 use std::{collections::HashMap, time::Duration};
 
 use tokio::time::Instant;
 
-/// How far behind the latest of its sender a datagram may come. Gossip sends some dozens a second.
+/// How far a datagram's counter may lag behind the sender's highest. A node sends a few dozen datagrams per second.
 const WINDOW_LEN: u64 = u128::BITS as u64;
 
-/// The most senders that are remembered: the largest cluster that gossips, several times over, since each run of a node is
-/// a sender of its own.
+/// The maximum number of tracked senders. Several times the largest gossip cluster, because each incarnation is a new
+/// sender.
 pub(super) const SENDERS_MAX: usize = 1024;
 
-/// For how long a sender is remembered that sends no more. By then its datagrams are refused for their age
-/// ([`TIMESTAMP_SKEW_MS_MAX`](super::seal::TIMESTAMP_SKEW_MS_MAX)), twice over.
+/// How long an idle sender is tracked. This is twice the period in which a timestamp is accepted
+/// ([`TIMESTAMP_SKEW_MS_MAX`](super::seal::TIMESTAMP_SKEW_MS_MAX) either way), so its datagrams cannot be replayed
+/// afterwards.
 const SENDER_RETENTION: Duration = Duration::from_secs(60);
 
-/// Who sends: drawn by chance for each run of a node.
+/// A random ID that each incarnation picks at startup.
 pub(super) type SenderId = [u8; 16];
 
-/// The datagrams taken from each sender, as far as they matter, and what `T` is to each.
+/// A replay window and an associated value `T` for each sender.
 pub(super) struct ReplayFilter<T> {
     senders: HashMap<SenderId, ReplayWindow<T>>,
 }
 
 struct ReplayWindow<T> {
     latest: u64,
-    /// Bit `n`: the datagram numbered `latest - n` has been taken.
+    /// Bit `n` is set if the datagram with counter `latest - n` has been accepted.
     seen: u128,
     last_seen: Instant,
     value: T,
@@ -40,12 +41,13 @@ impl<T> Default for ReplayFilter<T> {
 }
 
 impl<T> ReplayFilter<T> {
-    /// What there is for a sender that is known.
+    /// Returns the value associated with a known sender.
     pub(super) fn get(&self, sender: &SenderId) -> Option<&T> {
         self.senders.get(sender).map(|window| &window.value)
     }
 
-    /// Whether the datagram is a new one. Takes nothing yet: whether it is genuine is to be found out.
+    /// Returns whether the counter is unseen and not too old. Records nothing, because the datagram is not
+    /// authenticated yet.
     pub(super) fn is_new(&self, sender: &SenderId, number: u64) -> bool {
         let Some(window) = self.senders.get(sender) else { return true };
         match window.latest.checked_sub(number) {
@@ -54,7 +56,7 @@ impl<T> ReplayFilter<T> {
         }
     }
 
-    /// Takes a datagram that is new and genuine. Not so if the sender is unknown and there is no room for more.
+    /// Records a new, authenticated datagram. Returns `false` if the sender is unknown and the table is full.
     pub(super) fn record(
         &mut self,
         sender: SenderId,

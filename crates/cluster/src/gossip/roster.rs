@@ -1,14 +1,15 @@
-//! [`Roster`]: who is in the cluster, judged by what the gossip says and by who goes on saying it. A state machine without
-//! I/O: it is told what is known and how much time has passed.
+//! Failure detection and name conflict resolution for gossip. A state machine without I/O, driven by observations and
+//! elapsed time.
 //!
-//! Every node counts a heartbeat up several times a second, and the gossip carries the counts. A run of a node whose count has
-//! stood still for [`SILENCE_MAX`] is out, and is back once it has counted for [`READMIT_AFTER`] again. The limit is fixed,
-//! where chitchat's own detector (phi accrual, Hayashibara et al. 2004) makes it a multiple of the mean gap between
-//! heartbeats: that mean depends on the number of nodes, and so would the time to detect.
+//! Every node increments a heartbeat counter several times a second. An incarnation is declared dead when its counter
+//! has not advanced for [`SILENCE_MAX`], and is readmitted after it has advanced for [`READMIT_AFTER`]. The limit is
+//! fixed. chitchat's phi accrual detector (Hayashibara et al. 2004) scales with the mean gap between heartbeats, which
+//! would make detection time depend on cluster size.
 //!
-//! An observer that was stopped, or got no processor, has heard nobody, and must not throw all the others out for it (the local health of
-//! Lifeguard, Dadgar et al. 2018). So silence counts only once the observer has listened for some time of it, after its last pause. It need
-//! not have listened all the time: on a busy machine every look comes late, and a crash is to be found out all the same.
+//! A paused or starved observer receives no heartbeats, but must not declare all its peers dead (compare local health
+//! in Lifeguard, Dadgar et al. 2018). Silence therefore counts only after the observer has listened for a minimum time
+//! since its last pause. It need not have listened throughout, so a busy machine with late updates still detects
+//! crashes.
 
 use std::{cmp::Reverse, collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -19,86 +20,89 @@ use super::{
     metadata::{Announcement, GossipId},
 };
 
-/// A run whose heartbeat has stood still for so long is out, if the observer has [listened](LISTENED_MIN). Heartbeats reach everybody
-/// within four rounds of gossip, also among 100 nodes, so that a pause of two seconds never comes to it, and a crash is known to all
-/// within 4.5 s.
+/// How long a heartbeat may stall before the peer is declared dead, provided this node has [listened](LISTENED_MIN)
+/// long enough.
+///
+/// Heartbeats reach all nodes within four gossip rounds, even with 100 nodes. A two-second pause is therefore
+/// tolerated, and all nodes detect a crash within 4.5 s.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(3);
 
-/// How long a run that was out must be heard again before it is back, so that one in trouble doesn't come and go.
+/// How long a dead peer must send heartbeats before it is readmitted. Prevents flapping.
 pub(super) const READMIT_AFTER: Duration = Duration::from_secs(1);
 
-/// For how long of that silence the observer itself must have been awake. Whoever lives is heard of within four rounds of gossip; two more
-/// are for datagrams that get lost.
+/// How long this node must have been running during a peer's silence before declaring it dead: four gossip rounds for
+/// propagation, plus two for lost datagrams.
 const LISTENED_MIN: Duration = GOSSIP_INTERVAL.saturating_mul(6);
 
-/// The longest gap in what is heard of a run that returns.
+/// The longest gap between heartbeats that does not restart a peer's readmission.
 const READMIT_GAP_MAX: Duration = Duration::from_secs(1);
 
-/// For how long this node was awake at most between two looks: if it took longer, it was away for the rest.
+/// The most running time credited between two updates. This node is assumed to have been descheduled for the rest.
 const RUNNING_TIME_MAX: Duration = GOSSIP_INTERVAL.saturating_mul(2);
 
-/// An observer that did not look for so long was paused: what others sent it meanwhile it has yet to read.
+/// A gap this long between updates means that this node was paused and still has datagrams to read.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 
-/// A run of a node whose heartbeat still grows so long after it was first heard of is alive: the last heartbeats of one that
-/// is dead are old news by then.
+/// A peer is certainly alive if its heartbeat still advances this long after it was first seen. By then a dead peer's
+/// last heartbeats have finished propagating.
 const ALIVE_AFTER: Duration = Duration::from_millis(1_500);
 
-/// What the gossip says of a run of a node at one moment.
+/// A snapshot of one incarnation's gossip state.
 pub(super) struct Observation {
     pub(super) id: GossipId,
     pub(super) heartbeat: u64,
     pub(super) announcement: Announcement,
 }
 
-/// The runs of nodes that the gossip knows of.
+/// Tracks the liveness of every incarnation known through gossip.
 pub(super) struct Roster {
     me: GossipId,
-    /// By name, start and address, so that everybody has them in one order.
+    /// Keyed by name, start time and address, so that all nodes iterate in the same order.
     peers: BTreeMap<(Arc<str>, u64, SocketAddr), PeerStatus>,
-    /// What this node says of itself.
+    /// This node's own announcement.
     own: Announcement,
 }
 
 struct PeerStatus {
     announcement: Announcement,
     heartbeat: u64,
-    /// For how much of this node's waking time it has been known, and had been when its heartbeat last grew.
+    /// How long the peer has been known, now and at its last heartbeat. Both count only time in which this node was
+    /// running.
     known_for: Duration,
     last_heartbeat_at: Option<Duration>,
-    /// For how long its heartbeat has stood still, whether or not this node was awake.
+    /// The time since the last heartbeat, including pauses of this node.
     silent_for: Duration,
-    /// For how much of that silence this node has listened since its last pause.
+    /// The part of that silence for which this node has been running since its last pause.
     listened_for: Duration,
     liveness: PeerLiveness,
 }
 
 enum PeerLiveness {
-    /// It has been seen once: it may be an old memory of others.
+    /// The heartbeat has not advanced yet, so this may be stale gossip about a dead node.
     Unconfirmed,
     Live,
-    /// Out, and heard again for some time.
+    /// Declared dead. Holds the progress toward readmission.
     Dead(Duration),
 }
 
-/// What stands between a node and its name.
+/// Whether this node's name is available.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NameStatus {
-    /// Nothing.
+    /// No other node has a better claim to the name.
     Free,
-    /// Another node has it, or its former run at another address has: that is to be seen.
+    /// An incarnation at another address has the name, and it is not yet known whether it is alive.
     Unclear,
-    /// Another live node has it.
+    /// Another live node has the name.
     Taken,
 }
 
 impl Roster {
-    /// A roster that knows of nobody.
+    /// Creates an empty roster.
     pub(super) fn new(me: GossipId) -> Self {
         Self { me, peers: BTreeMap::new(), own: Announcement::Unknown }
     }
 
-    /// Takes down what the gossip says, `elapsed` after the last time.
+    /// Applies the current gossip state. `elapsed` is the time since the previous update.
     pub(super) fn update(&mut self, observations: impl IntoIterator<Item = Observation>, elapsed: Duration) {
         let mut previous = std::mem::take(&mut self.peers);
         for Observation { id: run, heartbeat, announcement } in observations {
@@ -126,11 +130,11 @@ impl Roster {
         }
     }
 
-    /// Who is in the cluster: the live runs that have said what they are. Of several with one name, see [`NameClaim`].
+    /// Returns the live incarnations that have announced themselves. Name conflicts are resolved by [`NameClaim`].
     pub(super) fn members(&self) -> Vec<Member> {
         let mut latest: BTreeMap<(&str, SocketAddr), (NameClaim, &Member)> = BTreeMap::new();
         let own = self.own_claim().zip(self.own_member());
-        // Two that gossip at one address can't both be alive: the later one is.
+        // Only one incarnation can be alive at an address, so keep the latest.
         for (candidate, member) in self.peers.iter().filter_map(live_member).chain(own) {
             match latest.get_mut(&(&*member.name, candidate.gossip_address)) {
                 Some(previous) if previous.0.started_ms < candidate.started_ms => *previous = (candidate, member),
@@ -153,17 +157,17 @@ impl Roster {
         best.into_values().map(|(_, member)| member.clone()).collect()
     }
 
-    /// How many other runs are live.
+    /// Returns the number of live peers.
     pub(super) fn live_count(&self) -> usize {
         self.peers.iter().filter_map(live_member).count()
     }
 
-    /// Where the other live runs gossip.
+    /// Returns the gossip addresses of the live peers.
     pub(super) fn live_addresses(&self) -> Vec<SocketAddr> {
         self.peers.iter().filter_map(live_member).map(|(candidate, _)| candidate.gossip_address).collect()
     }
 
-    /// Where the other members gossip, also those that are silent, and where those did that have left.
+    /// Returns the gossip addresses of the peers that are members (even if unresponsive), and of those that left.
     pub(super) fn peer_addresses(&self) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
         let at = |predicate: fn(&Announcement) -> bool| {
             let others = self
@@ -178,17 +182,17 @@ impl Roster {
         )
     }
 
-    /// Whether it has been found out of everybody who was heard of whether they live.
+    /// Returns whether no announced peer is still unconfirmed.
     pub(super) fn is_settled(&self) -> bool {
         !self.peers.values().any(|other| {
             matches!((&other.announcement, &other.liveness), (Announcement::Member(..), PeerLiveness::Unconfirmed))
         })
     }
 
-    /// Whether this node may have its name.
+    /// Returns whether this node may use its name.
     ///
-    /// A run that gossips at this node's own address is a former one: two can't be there. Where both have the name, it goes by
-    /// their [titles](NameClaim). Where neither has yet, because they could not know of each other, who started first may have it.
+    /// An incarnation at this node's own address is a previous one. If two nodes have announced the name, their
+    /// [claims](NameClaim) decide. If neither has yet, the node that started first wins.
     pub(super) fn name_status(&self) -> NameStatus {
         let mut claim = NameStatus::Free;
         let own = self.own_claim();
@@ -213,7 +217,7 @@ impl Roster {
         claim
     }
 
-    /// The other runs that have this node's name.
+    /// Returns the other incarnations that have this node's name.
     fn peers_with_same_name(&self) -> impl Iterator<Item = (NameClaim, &PeerStatus)> {
         let named = self.peers.iter().filter(|((name, ..), _)| *name == self.me.name);
         named.map(|((_, started_ms, gossips_at), other)| {
@@ -227,7 +231,7 @@ impl Roster {
         Some(NameClaim::new(&self.me, named_ms))
     }
 
-    /// What this node says of itself, if it is a member.
+    /// Returns this node as it last announced itself, if it is a member.
     pub(super) fn own_member(&self) -> Option<&Member> {
         match &self.own {
             Announcement::Member(member, _) => Some(member),
@@ -235,12 +239,13 @@ impl Roster {
         }
     }
 
-    /// When this node took its name; if it has none yet, when it does so now.
+    /// Returns when this node took its name, or a new timestamp if it has not taken it yet.
     pub(super) fn name_timestamp(&self, wall_ms: u64) -> u64 {
         self.own_claim().map_or_else(|| self.next_name_timestamp(wall_ms), |own| own.named_ms)
     }
 
-    /// This node as a member, and when it is to take its name anew: one that had it later is out, and must not have it back.
+    /// Returns the member and a new name timestamp to announce if a later holder of this node's name has died. The new
+    /// timestamp keeps that holder from winning the name back.
     pub(super) fn name_renewal(&self, wall_ms: u64) -> Option<(&Member, u64)> {
         let Announcement::Member(member, named_ms) = &self.own else { return None };
         let is_later = self.peers_with_same_name().any(|(candidate, _)| candidate.named_ms > *named_ms);
@@ -248,13 +253,13 @@ impl Roster {
         (is_later && renewed.1 > *named_ms && self.name_status() == NameStatus::Free).then_some(renewed)
     }
 
-    /// The live node that has this node's name.
+    /// Returns the live member that currently holds this node's name.
     pub(super) fn name_holder(&self) -> Option<Member> {
         self.members().into_iter().find(|member| member.name == self.me.name)
     }
 
-    /// When this node takes its name, if it does so now: later than whoever had it before. 0 where no other node is there that could
-    /// know of one.
+    /// Returns a name timestamp later than that of every known holder, or 0 if there is no live peer that could know of
+    /// one.
     fn next_name_timestamp(&self, wall_ms: u64) -> u64 {
         if !self.peers.iter().filter_map(live_member).any(|(_, member)| member.name != self.me.name) {
             return 0;
@@ -264,7 +269,7 @@ impl Roster {
     }
 }
 
-/// A live run and what it is.
+/// Returns a peer's name claim and member data if it is live and announced.
 fn live_member<'a>(
     ((_, started_ms, gossips_at), other): (&'a (Arc<str>, u64, SocketAddr), &'a PeerStatus),
 ) -> Option<(NameClaim, &'a Member)> {
@@ -276,9 +281,9 @@ fn live_member<'a>(
     }
 }
 
-/// By what right a run has its name.
+/// An incarnation's claim to a node name, used to resolve name conflicts.
 struct NameClaim {
-    /// As [`Announcement::Member`] has it.
+    /// When the name was taken; see [`Announcement::Member`].
     named_ms: u64,
     started_ms: u64,
     gossip_address: SocketAddr,
@@ -289,11 +294,12 @@ impl NameClaim {
         Self { named_ms, started_ms: run.started_ms, gossip_address: run.gossip_address }
     }
 
-    /// Which of two live runs of one name is the member.
+    /// Returns whether this claim wins over `other`:
     ///
-    /// Two that gossip at one address can't both be alive: the later one is. Else it is the one that took the name last, where others were
-    /// there: to them the one before was out, and the later one has written in its place since. Of two that had nobody to ask, the first
-    /// stays.
+    /// 1. At the same address, the later incarnation wins, because only one can be alive.
+    /// 2. Otherwise, the node that took the name last wins. Its peers considered the earlier holder dead, and it may
+    ///    have accepted writes since.
+    /// 3. If neither had peers when it took the name, the node that started first wins.
     fn outranks(&self, other: &Self) -> bool {
         if self.gossip_address == other.gossip_address {
             return self.started_ms > other.started_ms;
@@ -328,7 +334,7 @@ impl PeerStatus {
         };
     }
 
-    /// Whether it has been silent for too long.
+    /// Returns whether the peer has been silent long enough to be declared dead.
     fn has_timed_out(&self) -> bool {
         self.silent_for > SILENCE_MAX && self.listened_for >= LISTENED_MIN
     }
@@ -371,7 +377,7 @@ mod tests {
         addresses(roster).iter().any(|listed| **listed == *address)
     }
 
-    /// Some rounds in which each of these runs counts one heartbeat.
+    /// Simulates gossip rounds with one heartbeat per node and round.
     fn beat(roster: &mut Roster, runs: &[&GossipId], rounds: std::ops::Range<u64>) {
         for round in rounds {
             roster.update(runs.iter().map(|run| observation(run, round)), ROUND);
@@ -438,7 +444,7 @@ mod tests {
         beat(&mut roster, &[&other], 0..3);
         roster.update([observation(&other, 2)], Duration::from_secs(3_600));
         assert!(is_listed(&roster, "b-2"));
-        // Away again and again, it hears of the other in between.
+        // The observer is paused repeatedly but receives heartbeats in between.
         for heartbeat in 3..30 {
             roster.update([observation(&other, heartbeat)], Duration::from_secs(5));
             assert!(is_listed(&roster, "b-2"));
@@ -450,7 +456,7 @@ mod tests {
         let mut roster = roster();
         let (alive, dead) = (gossip_id("b", 1, 2), gossip_id("c", 1, 3));
         beat(&mut roster, &[&alive, &dead], 0..3);
-        // What came late before the pause does not count as listening after it.
+        // Listening time from before the pause does not count.
         for elapsed in [ROUND, ROUND, ROUND, ROUND, Duration::from_secs(3_600), ROUND, ROUND, ROUND, ROUND, ROUND] {
             roster.update([observation(&alive, 2), observation(&dead, 2)], elapsed);
             assert!(is_listed(&roster, "b-2") && is_listed(&roster, "c-3"), "news of them may be on its way");
@@ -561,7 +567,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever order news comes in and whatever was known before, the same knowledge makes the same list.
+        /// The member list depends only on the gossip state, not on the order or history of updates.
         #[test]
         fn same_gossip_state_yields_the_same_member_list(
             runs in prop::collection::vec((0..4_u8, 0..4_u64, 2..6_u16), 0..12),

@@ -1,10 +1,10 @@
-//! [`SavedPeers`]: where the other members gossip, in a small file, so that a node finds them again after a restart though it has no seeds.
+//! Saves the peers' gossip addresses to a file, so that a node without seeds can rejoin after a restart.
 //!
-//! The first node of a cluster has nobody to join. Started again while the others go on, it would be a cluster of its own until they tell it
-//! of themselves, and what is written there meanwhile is lost.
+//! The first node of a cluster has no seeds. Without this file, it would restart as a separate cluster until a peer
+//! contacted it, and writes made in the meantime would be lost.
 //!
-//! The file has a first line, [`FORMAT`], and then one address a line. It is a help and no more: one that is missing, or can't be read or
-//! written, keeps no node from its work.
+//! The file holds the header line [`FORMAT`], then one address per line. It is best effort: the node works even if the
+//! file is missing, unreadable or unwritable.
 
 use std::{
     fs::{self, File},
@@ -13,26 +13,26 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The file's name in the node's folder.
+/// The file name within the node's data directory.
 const FILE: &str = "gossip-members";
 
-/// Its first line. Another format will have another.
+/// The first line of the file, which identifies the format version.
 const FORMAT: &str = "larder gossip 1";
 
-/// The most addresses that are kept: as many as are asked at once. One that answers is enough.
+/// The maximum number of saved addresses. Matches the seed fan-out; one reachable peer is enough to rejoin.
 const SAVED_PEERS_MAX: usize = super::SEED_FANOUT_MAX;
 
-/// The longest file that is read: an address has 60 bytes at most.
+/// The maximum number of bytes to read from the file. An address takes at most 60 bytes.
 const LEN_MAX: u64 = 4_096;
 
-/// Where the other members gossip, as far as this node has heard.
+/// The last known gossip addresses of this node's peers.
 pub(super) struct SavedPeers {
     path: PathBuf,
     addresses: Vec<SocketAddr>,
 }
 
 impl SavedPeers {
-    /// What an earlier run of the node left in this folder.
+    /// Loads the addresses that a previous incarnation saved in this directory.
     pub(super) fn read(directory: &Path) -> Self {
         let path = directory.join(FILE);
         let addresses = match read(&path) {
@@ -46,16 +46,17 @@ impl SavedPeers {
         Self { path, addresses }
     }
 
-    /// As seeds are written.
+    /// Returns the addresses in seed format (`host:port`).
     pub(super) fn seeds(&self) -> impl Iterator<Item = String> {
         self.addresses.iter().map(SocketAddr::to_string)
     }
 
-    /// Takes down where members gossip, silent ones too, and where those did that have left. Whether there is something new to
-    /// [write](Self::write).
+    /// Updates the addresses from `members` (including unresponsive ones) and the peers that `left`. Returns whether
+    /// there is a change to [write](Self::write).
     pub(super) fn update(&mut self, mut members: Vec<SocketAddr>, left: &[SocketAddr]) -> bool {
         if members.is_empty() {
-            // Who is cut off from all others forgets them in the end. They are there all the same, unless they said that they go.
+            // An isolated node eventually forgets all its peers. Keep their addresses unless they announced that they
+            // left.
             members = self.addresses.iter().filter(|address| !left.contains(address)).copied().collect();
         }
         members.sort_unstable();
@@ -66,7 +67,7 @@ impl SavedPeers {
         has_changed
     }
 
-    /// Puts what is known in the place of the old file, in one step: after a crash there is the one or the other.
+    /// Replaces the file atomically, so a crash leaves either the old or the new version.
     pub(super) fn write(&self) {
         if let Err(error) = write(&self.path, &self.addresses) {
             let path = self.path.display();
@@ -76,7 +77,7 @@ impl SavedPeers {
 }
 
 fn read(path: &Path) -> io::Result<Vec<SocketAddr>> {
-    // Anything else may never end, or never begin.
+    // Opening or reading a pipe or device could block forever.
     if !fs::metadata(path)?.is_file() {
         return Err(io::Error::other("it is no file"));
     }

@@ -1,4 +1,4 @@
-//! [`EncryptedUdp`]: what chitchat sends and receives through: UDP, each datagram [sealed](DatagramCipher).
+//! A UDP transport for chitchat that [encrypts](DatagramCipher) every datagram.
 
 use std::{
     io,
@@ -31,16 +31,16 @@ use super::{
 /// The longest payload of a UDP datagram over IPv4, in bytes.
 const DATAGRAM_LEN_MAX: usize = 65_507;
 
-/// How long to wait after the system failed to receive, so that an error that stays doesn't keep a processor busy.
+/// How long to wait after a receive error, so that a persistent error does not cause a busy loop.
 const RECEIVE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// How often, at most, each kind of trouble is logged: whoever reaches the port can make any number of it.
+/// The minimum interval between warnings of one kind, because anyone who can reach the port can trigger them.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Decides which datagrams get through, by where they go; tests cut nodes off with it, and look at what they send.
+/// Decides whether an outgoing datagram is sent. Tests use it to simulate partitions and record traffic.
 pub(super) type SendFilter = Arc<dyn Fn(SocketAddr, &[u8]) -> bool + Send + Sync>;
 
-/// What is counted at the socket, for others to look at.
+/// Traffic counters that the socket shares with the membership.
 #[derive(Default)]
 pub(super) struct SocketCounters {
     sent: AtomicU64,
@@ -49,7 +49,7 @@ pub(super) struct SocketCounters {
     received_bytes: AtomicU64,
     longest: AtomicU64,
     refused: AtomicU64,
-    /// How many exchanges that this node began have ended: it has heard what the other knew, and has answered.
+    /// The number of completed exchanges that this node initiated.
     pub(super) exchanges: watch::Sender<u64>,
 }
 
@@ -67,7 +67,7 @@ impl SocketCounters {
     }
 }
 
-/// A socket that is bound already, for chitchat to open once.
+/// A chitchat transport around an already bound socket. It can be opened only once.
 pub(super) struct EncryptedUdp(Mutex<Option<EncryptedSocket>>);
 
 impl EncryptedUdp {
@@ -114,7 +114,7 @@ struct EncryptedSocket {
     warned: [Option<Instant>; 3],
 }
 
-/// What an operator should know of.
+/// The kinds of warning, each rate-limited separately.
 #[derive(Clone, Copy)]
 enum WarningKind {
     Unauthenticated,
@@ -124,7 +124,7 @@ enum WarningKind {
 
 #[async_trait]
 impl Socket for EncryptedSocket {
-    /// Never fails: an error would end the gossip, and no datagram is sure to arrive anyway.
+    /// Never fails: an error would stop chitchat, and UDP delivery is best effort anyway.
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         self.plaintext.clear();
         message.serialize(&mut self.plaintext);
@@ -153,7 +153,7 @@ impl Socket for EncryptedSocket {
         Ok(())
     }
 
-    /// Never fails, for the same reason.
+    /// Never fails, because an error would stop chitchat.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
             match self.udp.recv_from(&mut self.incoming).await {
@@ -162,7 +162,7 @@ impl Socket for EncryptedSocket {
                         return Ok((from, message));
                     }
                 }
-                // A datagram sent earlier found nobody there.
+                // An earlier datagram was sent to a closed port.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
                 Err(error) => {
                     tracing::debug!(%error, "gossip can't be received");

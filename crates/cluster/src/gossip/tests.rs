@@ -7,14 +7,14 @@ use larder_core::{
 
 use super::*;
 
-/// Nodes on loopback that have the first one as their seed.
+/// Starts nodes on loopback, with the first node as the seed.
 struct TestCluster {
     clock: Arc<TokioClock>,
     seed: OnceLock<SocketAddr>,
 }
 
 impl TestCluster {
-    /// In a time that is only as long as what happens in it.
+    /// Pauses tokio's clock, so that the test runs in virtual time.
     fn new() -> Self {
         tokio::time::pause();
         Self { clock: Arc::new(TokioClock::new()), seed: OnceLock::new() }
@@ -41,13 +41,13 @@ impl RegistryFixture for TestCluster {
 
 registered_membership_contract!(contract, TestCluster::new());
 
-/// Which datagrams get lost on a network, and what went over it.
+/// Simulates partitions and packet loss, and records traffic.
 #[derive(Clone, Default)]
 struct FaultyNetwork(Arc<Mutex<NetworkState>>);
 
 #[derive(Default)]
 struct NetworkState {
-    /// By whom they can't be reached, from where.
+    /// The `(from, to)` pairs whose datagrams are dropped.
     blocked_links: Vec<(SocketAddr, SocketAddr)>,
     lost_percent: u8,
     rng: fastrand::Rng,
@@ -70,7 +70,7 @@ impl FaultyNetwork {
         })
     }
 
-    /// Nothing gets from any of these to any of those, or back.
+    /// Blocks all traffic between the two sets of nodes, replacing any previous partition.
     fn partition(&self, left: &[&Gossip], right: &[&Gossip]) {
         let pairs = left.iter().flat_map(|this| right.iter().map(|that| (this.address(), that.address())));
         self.0.lock().blocked_links = pairs.flat_map(|(this, that)| [(this, that), (that, this)]).collect();
@@ -105,7 +105,7 @@ fn names(node: &Gossip) -> String {
     node.members().borrow().iter().map(|member| &*member.name).collect::<Vec<_>>().join(" ")
 }
 
-/// Waits until each of these nodes has this list, and says how long that took.
+/// Waits until all `nodes` list exactly the `expected` names. Returns the elapsed time.
 async fn wait_for_members(nodes: &[&Gossip], expected: &str) -> Duration {
     let start = Instant::now();
     let agrees = async {
@@ -118,7 +118,7 @@ async fn wait_for_members(nodes: &[&Gossip], expected: &str) -> Duration {
     start.elapsed()
 }
 
-/// Lets time pass in which nobody's list may change.
+/// Asserts that no node's member list changes for `time`.
 async fn assert_stable(nodes: &[&Gossip], time: Duration) {
     let mut lists: Vec<_> = nodes.iter().map(|node| node.members()).collect();
     lists.iter_mut().for_each(watch::Receiver::mark_unchanged);
@@ -185,7 +185,7 @@ async fn two_second_pause_is_tolerated_and_a_longer_one_removes_the_node() {
     assert!(wait_for_members(&all, "a b c d e f").await <= Duration::from_secs(5));
 }
 
-/// One way is enough for nobody: a node that is heard by some is heard of by all, whichever link is cut.
+/// Heartbeats spread indirectly, so one broken link does not hide a node from any peer.
 #[tokio::test]
 async fn one_way_link_failure_removes_no_members() {
     let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
@@ -237,7 +237,7 @@ async fn node_with_unreachable_seeds_starts_alone_and_joins_later() {
     assert!(wait_for_members(&[&a, &b], "a b").await <= Duration::from_secs(2));
 }
 
-/// It has no seeds: nobody was there when it was started for the first time.
+/// The first node has no seeds, so it depends on its saved peer addresses.
 #[tokio::test]
 async fn restarted_first_node_rejoins_before_it_announces_itself() {
     let (nodes, directory) = (TestCluster::new(), tempfile::tempdir().unwrap());
@@ -246,7 +246,7 @@ async fn restarted_first_node_rejoins_before_it_announces_itself() {
         let mut config = GossipConfig::new(Member::new("a", "a"), nodes.clock.clone());
         config.key = Some([1; KEY_LEN]);
         let saved = load_saved_peers(&mut config, directory.path().to_owned()).await.unwrap();
-        // Its former run lets go of the place when its tasks have ended.
+        // The previous incarnation releases the port only after its tasks have stopped.
         let socket = loop {
             match UdpSocket::bind(location).await {
                 Ok(socket) => break socket,
@@ -271,7 +271,7 @@ async fn restarted_first_node_rejoins_before_it_announces_itself() {
     assert_eq!(names(&first().await), "a b");
 }
 
-/// Each has taken the name while it could not know of the other.
+/// Both nodes take the same name while they are partitioned from each other.
 #[tokio::test]
 async fn older_node_keeps_a_duplicate_name_when_clusters_merge() {
     let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
@@ -292,7 +292,7 @@ async fn older_node_keeps_a_duplicate_name_when_clusters_merge() {
     }
 }
 
-/// Waits until each of these nodes lists the `a` of this address.
+/// Waits until all `nodes` list member `a` with the given address.
 async fn wait_for_address_of_a(nodes: &[&Gossip], address: &str) {
     let lists =
         |node: &Gossip| node.members().borrow().first().is_some_and(|a| (&*a.name, &*a.address) == ("a", address));
@@ -304,7 +304,7 @@ async fn wait_for_address_of_a(nodes: &[&Gossip], address: &str) {
     timeout(Duration::from_secs(60), agree).await.unwrap_or_else(|_| panic!("the a at {address} is awaited"));
 }
 
-/// Two nodes, and a third whose name another takes while it is cut off for so long.
+/// Starts three nodes, partitions node `a` for `time`, then starts a replacement with the same name.
 async fn replace_partitioned_node(nodes: &TestCluster, network: &FaultyNetwork, time: Duration) -> [Gossip; 4] {
     let (b, c) = (nodes.start_serving(network, "b").await, nodes.start_serving(network, "c").await);
     let first = nodes.start_member(network, Member::new("a", "first"), Some([1; KEY_LEN])).await;
@@ -320,7 +320,7 @@ async fn replace_partitioned_node(nodes: &TestCluster, network: &FaultyNetwork, 
     [first, second, b, c]
 }
 
-/// To the others the second one has acted in its place.
+/// Checks that the original node loses its name, because the replacement has been serving in its place.
 async fn assert_original_loses_its_name(partitioned_for: Duration) {
     let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
     let [first, second, b, c] = replace_partitioned_node(&nodes, &network, partitioned_for).await;
@@ -356,7 +356,7 @@ async fn returning_node_regains_its_name_if_the_replacement_is_dead() {
     wait_for_members(&[&b, &c], "b c").await;
     network.partition(&[&second], &[&first, &b, &c]);
     wait_for_address_of_a(&[&first, &b, &c], "first").await;
-    // It has to hear of the second one, and that it is out.
+    // Give the first node time to learn that the second one existed and is dead.
     sleep(Duration::from_secs(10)).await;
     network.heal();
     let others = async { assert_stable(&[&first, &b, &c], Duration::from_secs(10)).await };
@@ -369,7 +369,7 @@ async fn hostile_datagrams_do_no_harm() {
     let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
     let all = start_six_nodes(&nodes, &network).await;
     let all: Vec<&Gossip> = all.iter().collect();
-    // They may agree before they have said so much.
+    // The nodes may converge before enough datagrams have been recorded.
     while network.0.lock().recorded.len() < RECORDED_LEN {
         sleep(GOSSIP_INTERVAL).await;
     }
@@ -419,7 +419,7 @@ async fn oversized_metadata_is_rejected_at_startup() {
     assert!(started.err().is_some_and(|error| error.is_invalid()));
 }
 
-/// In real time: there is no other on which two threads agree.
+/// Runs in real time, because tokio's paused clock cannot be shared between runtimes.
 #[test]
 fn gossip_continues_while_all_workers_are_busy() {
     let requests = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();

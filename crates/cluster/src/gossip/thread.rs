@@ -1,11 +1,11 @@
-//! [`GossipThread`]: a thread that does nothing but gossip.
+//! A dedicated thread for gossip.
 //!
-//! Whose heartbeats come late may be taken for dead, and who looks late learns late of the dead. Among the tasks that serve requests, gossip
-//! waits for its turn while they keep every worker busy. A thread of its own sleeps most of the time, and such get a processor as soon as they
-//! wake, also on a machine that is busy.
+//! On a shared runtime, gossip would queue behind requests. Late heartbeats could get this node declared dead, and it
+//! would be slow to detect failures. A dedicated thread mostly sleeps, so the OS schedules it promptly even on a busy
+//! machine.
 //!
-//! Yet a node whose workers hang serves nobody, and must not keep its keys by gossiping on. So they send the thread a pulse, and without one it
-//! stands still as they do: to the others the node is then as dead as a stopped process.
+//! However, a node with hung workers must not keep its keys just because it still gossips. The workers therefore send
+//! the thread a watchdog pulse. Without the pulse, the thread blocks too, and peers declare the node dead.
 
 use std::{
     convert::Infallible,
@@ -22,28 +22,28 @@ use tokio::{
     time::{Instant, interval, timeout},
 };
 
-/// After how long without a pulse the workers hang: much longer than any load keeps a task from its turn.
+/// How long without a pulse until the workers count as hung. Far longer than any scheduling delay caused by load.
 pub(super) const HUNG_AFTER: Duration = Duration::from_secs(10);
 
-/// How many pulses there are in that time.
+/// The number of pulses sent per watchdog timeout.
 const PULSES_PER_TIMEOUT: u32 = 10;
 
-/// Ends, with all that runs on it, when this is dropped, and when the runtime of the workers is.
+/// A handle to the gossip thread. The thread and its tasks stop when the handle or the workers' runtime is dropped.
 pub(super) struct GossipThread {
     runtime: Handle,
     _shutdown: Sender<Infallible>,
 }
 
 impl GossipThread {
-    /// Starts the thread. It goes on for as long as the runtime that this is called on takes its turns.
+    /// Starts the thread. It runs only while the calling runtime keeps making progress.
     pub(super) async fn start(hung_after: Duration) -> io::Result<Self> {
         let (shutdown_tx, shutdown_rx) = oneshot::channel();
         let (handle_tx, handle_rx) = oneshot::channel();
         let (beat, pulse) = sync_channel(1);
-        // The runtime is made there and ends there: among tasks none may be dropped.
+        // Create and drop the runtime on the new thread, because tokio forbids dropping a runtime in async code.
         let work = move || match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
-                // A caller that has given up by now has closed `ended` too, so that the runtime ends at once.
+                // If the caller was cancelled, the shutdown channel is closed too and the runtime exits immediately.
                 let _sent = handle_tx.send(Ok(runtime.handle().clone()));
                 runtime.block_on(run_watchdog(pulse, hung_after, shutdown_rx));
             }
@@ -60,7 +60,7 @@ impl GossipThread {
         Ok(Self { runtime, _shutdown: shutdown_tx })
     }
 
-    /// Runs this there, with all that it spawns. It is given up with the future.
+    /// Runs `work`, and any tasks it spawns, on the gossip thread. Dropping the future aborts `work`.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -71,7 +71,7 @@ impl GossipThread {
     }
 }
 
-/// Ends a task when it is dropped, if that has not ended by then.
+/// Aborts a task when dropped.
 struct AbortOnDrop(AbortHandle);
 
 impl Drop for AbortOnDrop {
@@ -80,7 +80,8 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// Keeps the thread's runtime going until it is `shutdown_rx` or the workers are, and blocks it while they send no pulse.
+/// Runs until shutdown or until the workers' runtime is dropped. Blocks the whole thread while the workers send no
+/// pulse.
 async fn run_watchdog(pulse: Receiver<()>, hung_after: Duration, mut shutdown_rx: oneshot::Receiver<Infallible>) {
     let (step, mut last) = (hung_after / PULSES_PER_TIMEOUT, Instant::now());
     loop {
@@ -116,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    /// In real time: there is no other on which two threads agree.
+    /// Runs in real time, because tokio's paused clock cannot be shared between runtimes.
     #[test]
     fn gossip_thread_blocks_while_the_workers_hang() {
         let hung_after = Duration::from_millis(200);

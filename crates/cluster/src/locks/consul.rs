@@ -1,28 +1,28 @@
-//! [`ConsulLocks`]: locks by Consul's sessions.
+//! Locks backed by Consul sessions.
 //!
-//! A lock is the key `{service}/locks/{name}` while a session has it. The fence is the key's `ModifyIndex` as of the transaction in
-//! which it was locked: an index of Consul's log, which grows also where the key was deleted in between, as `LockIndex` doesn't.
-//! Who waits asks with blocking queries until nobody has the key, and then tries to lock it; of several, one gets it.
+//! A lock is the key `{service}/locks/{name}`, held by a session. The fence is the key's `ModifyIndex` from the
+//! transaction that locked it. Unlike `LockIndex`, that index keeps increasing after the key is deleted. Waiters use
+//! blocking queries until the key is free, then race to lock it.
 //!
-//! Names of locks are escaped with letters, digits, `-` and `_`, because agents of Consul 1.21.5 take no others in requests for a
-//! key. Nodes of earlier versions escape with `%`. To exclude each other with them, a lock whose name has two forms is both keys, taken
-//! and freed in one transaction, where agents take any key.
+//! Lock names are escaped to letters, digits, `-` and `_`, because Consul 1.21.5 restricts the characters in KV
+//! requests. Older Larder versions escape with `%`. For mutual exclusion with them, both forms of the key are locked
+//! and released in one transaction, where Consul accepts any key.
 //!
-//! A note to the next holder is a key of its own, `{service}/locks/note/{name}/`, which a session of the node's notes has, so that it goes
-//! away by itself. Whoever has the lock takes it down and puts its own in its place.
+//! The note for the next holder is stored under `{service}/locks/note/{name}/`. It belongs to a separate per-node
+//! session, so it expires automatically. A new holder reads the note and replaces it with its own.
 //!
-//! # What a session promises, and what is made of it
+//! # Session guarantees
 //!
-//! - A session's ttl is 10 s at least, and Consul may take twice as long to end it. It ends none sooner; a new leader begins all
-//!   ttls anew.
-//! - Sessions are also ended out of turn: by operators, or with the machine that they were made at. Consul then keeps the key from
-//!   everybody for the session's *lock-delay*. Here that is as long as the ttl, so that whatever ended the session, its holder has
-//!   given the lock up by its own clock before another gets it. A lock that is released is free at once.
-//! - Without being told otherwise, Consul ends a session when its agent seems to be gone. These have no checks: that a machine
-//!   seems to be gone to others must not free what a live process holds.
+//! - A session's TTL is at least 10 s by default. Consul never expires a session early, but may take twice the TTL. A
+//!   new leader restarts all TTLs.
+//! - A session can also be destroyed by an operator, or along with its machine. Consul then blocks the key for the
+//!   session's *lock-delay*. Larder sets that delay to the TTL, so the old holder's lock expires locally before another
+//!   client can acquire it. A released lock is free immediately.
+//! - By default, Consul destroys a session when its agent appears to be down. Larder's sessions have no health checks,
+//!   so a false alarm cannot free a lock that a live process holds.
 //!
-//! A renewal is answered by who believes to lead. One that is no leader any more believes so for some seconds at most, and the ttl
-//! counts double; the `consistent` read that follows shows that the session has the key.
+//! A deposed leader may still acknowledge a renewal, but only for a few seconds, which the doubled TTL covers. A
+//! `consistent` read after each renewal confirms that the session still holds the key.
 
 use std::{
     fmt::Write,
@@ -60,32 +60,34 @@ use crate::{
     registry::{RegistryError, tls_config},
 };
 
-/// The shortest ttl of a session that agents take unless they are told another, as `session_ttl_min`.
+/// The default of Consul's `session_ttl_min` setting, the shortest session TTL it accepts.
 pub const SESSION_TTL_MIN: Duration = Duration::from_secs(10);
 
-/// The most acquisitions under way at one node. Each that waits is a connection to the agent, which takes 200 from one address.
+/// The maximum number of concurrent acquisitions per node. Each waiter uses one connection, and an agent accepts 200
+/// per address.
 const ACQUISITIONS_MAX: usize = 128;
 
 /// How long a blocking query waits.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Consul adds up to a sixteenth to the time that a query asks for, so that not all end at once.
+/// Consul adds up to 1/16 of a blocking query's wait time as jitter.
 const WAIT_JITTER_DIVISOR: u32 = 16;
 
-/// How often a key is tried whose end wakes nobody: one that a lock-delay keeps from everybody, after a holder that did not release its
-/// lock, and one that a node of an earlier version has, which agents may not let be waited for.
+/// The retry interval when a blocking query cannot detect the release: during a lock-delay, or while an older node
+/// holds only the legacy key.
 const DELAYED_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// For how long a session has notes put under it. They last for so long at least after that: what they tell of has changed by then.
+/// How long one session is used for new notes. Each note lives at least this long, after which it is out of date
+/// anyway.
 const NOTE_SESSION_REUSE_TIME: Duration = Duration::from_secs(60);
 
-/// How people call it in messages.
+/// The backend's name in error messages.
 const CONSUL: &str = "Consul";
 
-/// Locks by Consul. Of those who wait, any may be the next; fences are indexes of Consul.
+/// Locks backed by Consul. Waiters are served in no particular order, and fences are Consul indexes.
 ///
-/// A ttl that is shorter than agents take (10 s, as they come) is made as long as that, and the [`Hold`] says what was
-/// granted. A lock that was not released is free after one to two ttls and a lock-delay, which is a ttl too.
+/// TTLs below Consul's minimum (10 s by default) are raised to it; the [`Hold`] reports the granted TTL. An abandoned
+/// lock becomes free after one to two TTLs, plus a lock-delay of one more TTL.
 ///
 /// ```no_run
 /// use larder_cluster::{ConsulConfig, locks::{CONSUL_SESSION_TTL_MIN, ConsulLocks}};
@@ -108,23 +110,25 @@ pub struct ConsulLocks {
 }
 
 impl ConsulLocks {
-    /// Locks by the agent of this configuration, under the name of its service; its `lease_ttl` is the membership's and not used
-    /// here. `session_ttl_min` is the shortest ttl that the agents take. Holds are counted on `clock`; `seed` is the start of what chance
-    /// decides.
+    /// Creates a lock service without contacting Consul. Keys are prefixed with the configured service name, and
+    /// `lease_ttl` is ignored.
+    ///
+    /// `session_ttl_min` is the shortest session TTL that Consul accepts. `clock` measures lock validity and `seed`
+    /// seeds the retry jitter.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the URL can't be one, a file can't be read, or the shortest ttl is longer than 60 s.
-    /// Whether Consul answers is not waited for.
+    /// Returns [`ErrorKind::Invalid`] if the URL is invalid, a TLS file cannot be read, or `session_ttl_min` exceeds 60
+    /// s.
     pub fn new(config: ConsulConfig, session_ttl_min: Duration, clock: impl Clock, seed: u64) -> Result<Self, Error> {
         Self::in_scope(config, ConsulScope::default(), session_ttl_min, clock, seed)
     }
 
-    /// The same in a datacenter, a partition or a namespace.
+    /// Like [`new`](Self::new), but in a specific datacenter, partition or namespace.
     ///
     /// # Errors
     ///
-    /// As [`new`](Self::new).
+    /// Same as [`new`](Self::new).
     pub fn in_scope(
         config: ConsulConfig,
         scope: ConsulScope,
@@ -168,23 +172,23 @@ impl LockService for ConsulLocks {
     }
 }
 
-/// Sessions and the keys that they have.
+/// Implements the lock operations with Consul's session and KV APIs.
 struct ConsulLockDriver {
     client: ConsulClient,
     scope: ConsulScope,
-    /// What the keys of all locks begin with.
+    /// The prefix of all lock keys.
     prefix: String,
     session_ttl_min: Duration,
     clock: Arc<dyn Clock>,
     seed: AtomicU64,
-    /// The session of this node's notes, and since when it is.
+    /// The ID and creation time of the session that holds this node's notes.
     note_session: Mutex<Option<(String, Moment)>>,
 }
 
-/// The keys of one lock.
+/// The Consul keys that represent one lock.
 struct LockKeys {
     key: String,
-    /// The one by which nodes of earlier versions know it, if that is another.
+    /// The key that older Larder versions use, if it differs.
     legacy: Option<String>,
 }
 
@@ -194,15 +198,15 @@ impl LockKeys {
     }
 }
 
-/// What became of an attempt to lock a key.
+/// The outcome of an attempt to lock a key.
 enum ConsulAttempt {
-    /// It is this session's, since this index.
+    /// This session acquired the key at the given index.
     Granted(u64),
-    /// Another session has it, or had it a moment ago.
+    /// Another session held the key.
     HeldByOther,
-    /// Nobody has it, nor may anybody, because its last session ended out of turn; or a node of an earlier version has it.
+    /// The key is in its lock-delay, or an older node holds the legacy key.
     Delayed,
-    /// This session is gone.
+    /// This session no longer exists.
     SessionLost,
 }
 
@@ -228,11 +232,12 @@ impl LockDriver for ConsulLockDriver {
                     let note_before = self.swap_note(request).await;
                     return Ok(Acquired::Granted(Grant { note_before, ..grant }));
                 }
-                // The session ended, because Consul was away for longer.
+                // The session expired during a Consul outage. Retry with a new one.
                 Ok(None) if !wait_limit.is_reached() => {}
                 Ok(None) => return Err(unavailable_error(CONSUL, "the session ended while the lock was waited for")),
                 Err(error) => {
-                    // What was sent may have been done. Where this fails too, the session ends by itself.
+                    // The lock request may have succeeded, so undo it. If that fails too, the session expires on its
+                    // own.
                     let _unlocked = self.unlock(keys.all(), &session).await;
                     self.destroy_session(&session).await;
                     return Err(to_lock_error(error));
@@ -246,7 +251,7 @@ impl LockDriver for ConsulLockDriver {
         let keys = self.keys(name);
         let mut was_held = self.unlock(keys.all(), session).await.map_err(to_lock_error)?;
         if !was_held && let Some(legacy) = &keys.legacy {
-            // A node of an earlier version may have taken it.
+            // The lock may have been acquired through an older node, which locks only the legacy key.
             was_held = self.unlock([legacy.as_str()], session).await.map_err(to_lock_error)?;
         }
         if was_held {
@@ -256,7 +261,7 @@ impl LockDriver for ConsulLockDriver {
     }
 }
 
-/// A session, as Consul tells of it.
+/// A session in a Consul API response.
 #[derive(Deserialize)]
 struct SessionInfo {
     #[serde(rename = "ID", default)]
@@ -265,7 +270,7 @@ struct SessionInfo {
     ttl: String,
 }
 
-/// A key, as Consul tells of it.
+/// A key in a Consul API response.
 #[derive(Deserialize)]
 struct KvEntry {
     #[serde(rename = "Session", default)]
@@ -273,14 +278,14 @@ struct KvEntry {
 }
 
 impl ConsulLockDriver {
-    /// A new session, which has nothing yet.
+    /// Creates a session and returns its ID.
     async fn create_session(&self, ttl: Duration, lock_delay: Duration) -> Result<String, RegistryError> {
         let [ttl, lock_delay] = [ttl, lock_delay].map(|time| format!("{}ms", time.as_millis()));
         let body = json!({
             "Name": "Larder lock",
             "TTL": ttl,
             "LockDelay": lock_delay,
-            // The key goes with the session, so that no lock leaves anything behind.
+            // Delete the key with the session, so that locks leave no garbage.
             "Behavior": "delete",
             "Checks": [],
             "NodeChecks": [],
@@ -290,13 +295,13 @@ impl ConsulLockDriver {
         Ok(parse_response::<SessionInfo>(&response)?.id)
     }
 
-    /// Ends a session. Where that fails, it ends by itself.
+    /// Destroys a session. Best effort: otherwise it expires on its own.
     async fn destroy_session(&self, session: &str) {
         let _ended = self.request(Method::PUT, &format!("/v1/session/destroy/{session}"), None).await;
     }
 
-    /// Tries to lock a key until it is done, or patience is over. A look that fails is made again as long as patience lasts:
-    /// Consul elects a leader now and then, and that must not send all waiters away.
+    /// Tries to lock the keys until it succeeds or the wait limit is reached. Errors after the first attempt are
+    /// retried, so that a Consul leader election does not fail all waiters.
     async fn wait_for_lock(
         &self,
         keys: &LockKeys,
@@ -323,7 +328,7 @@ impl ConsulLockDriver {
                 () = &mut keep_alive => return Ok(ConsulAttempt::SessionLost),
                 () = wait_limit.reached() => return Ok(attempt),
             }
-            // What a failure leaves open is seen next time.
+            // After an error the outcome is unknown, so keep waiting.
             attempt = match self.try_lock(keys, session).await {
                 Ok(attempt) => attempt,
                 Err(failure) if wait_limit.is_reached() => return Err(failure),
@@ -333,7 +338,7 @@ impl ConsulLockDriver {
         Ok(attempt)
     }
 
-    /// Locks the keys of a lock, if nobody has any, or this session already.
+    /// Locks all keys atomically, unless another session holds any of them.
     async fn try_lock(&self, keys: &LockKeys, session: &str) -> Result<ConsulAttempt, RegistryError> {
         let response = self.transact(keys.all().map(|key| self.operation("lock", key, Some((session, ""))))).await?;
         if response.status == StatusCode::CONFLICT {
@@ -354,9 +359,9 @@ impl ConsulLockDriver {
             .ok_or_else(|| RegistryError::Unavailable("Consul told no index of a key".to_owned()))
     }
 
-    /// Frees keys, if this session has them all.
+    /// Releases and deletes the keys if this session holds all of them. Returns whether it did.
     async fn unlock<'a>(&self, keys: impl IntoIterator<Item = &'a str>, session: &str) -> Result<bool, RegistryError> {
-        // In one step, so that nobody gets a key between and loses it again.
+        // Use one transaction, or another client could lock the key just before the delete.
         let free = |key| [self.operation("unlock", key, Some((session, ""))), self.operation("delete", key, None)];
         let response = self.transact(keys.into_iter().flat_map(free)).await?;
         if response.status == StatusCode::CONFLICT {
@@ -365,13 +370,13 @@ impl ConsulLockDriver {
         response.error_for_status().map(|_| true)
     }
 
-    /// A part of a transaction; `held` is a session and a value in base64.
+    /// Builds one KV operation of a transaction. `held` is a session ID and a base64-encoded value.
     fn operation(&self, verb: &str, key: &str, held: Option<(&str, &str)>) -> Value {
         let mut operation = json!({ "Verb": verb, "Key": key });
         if let Some((session, value)) = held {
             (operation["Session"], operation["Value"]) = (session.into(), value.into());
         }
-        // Here these are told with each key, and not with the request.
+        // Transactions take the namespace and partition per operation, not per request.
         for (name, value) in [("Namespace", &self.scope.namespace), ("Partition", &self.scope.partition)] {
             if let Some(value) = value {
                 operation[name] = value.as_str().into();
@@ -384,7 +389,7 @@ impl ConsulLockDriver {
         self.request(Method::PUT, "/v1/txn?consistent", Some(operations.collect())).await
     }
 
-    /// Waits until no session has a key.
+    /// Waits until no session holds `key`.
     async fn wait_until_free(&self, key: &str) -> Result<(), RegistryError> {
         let mut query = "consistent".to_owned();
         loop {
@@ -392,12 +397,12 @@ impl ConsulLockDriver {
             if entry.is_none_or(|entry| entry.session.is_none()) {
                 return Ok(());
             }
-            // With the index 0 the query would not wait.
+            // A query with index 0 would not block.
             query = format!("index={}&wait={}s", index.max(1), QUERY_TIME_MAX.as_secs());
         }
     }
 
-    /// What is known of a key, and the index that this is as of.
+    /// Reads a key. Returns its entry, if any, and the Consul index of the read.
     async fn read_key(&self, key: &str, query: &str) -> Result<(Option<KvEntry>, u64), RegistryError> {
         let path = format!("/v1/kv/{key}?{query}");
         let time_max = QUERY_TIME_MAX + QUERY_TIME_MAX / WAIT_JITTER_DIVISOR + REQUEST_TIME_MAX;
@@ -410,8 +415,8 @@ impl ConsulLockDriver {
         Ok((Some(parse_response(&response)?), response.index))
     }
 
-    /// The grant of a key that has been locked. A session that was waited with has been renewed meanwhile, and its hold is that of
-    /// one more renewal.
+    /// Builds the grant for a locked key. If a tenth of the TTL or more has passed, renews the session first so that
+    /// the hold starts fresh. Returns `None` if the lock was lost.
     async fn build_grant(
         &self,
         keys: &LockKeys,
@@ -429,20 +434,20 @@ impl ConsulLockDriver {
         Ok(Some(Grant { token, fence: index, hold, note_before: Bytes::new() }))
     }
 
-    /// Renews a session, and sees that it has the key; `None`: it hasn't.
+    /// Renews a session and verifies that it still holds the lock. Returns `None` if it does not.
     async fn renew(&self, keys: &LockKeys, session: &str) -> Result<Option<Hold>, RegistryError> {
         let sent = self.clock.now();
         let Some(ttl) = self.renew_session(session).await? else { return Ok(None) };
         let (entry, _) = self.read_key(&keys.key, "consistent").await?;
         let mut is_held = entry.is_some_and(|entry| entry.session.as_deref() == Some(session));
         if !is_held && let Some(legacy) = &keys.legacy {
-            // A node of an earlier version may have taken it.
+            // The lock may have been acquired through an older node, which locks only the legacy key.
             is_held = self.holder(legacy).await?.as_deref() == Some(session);
         }
         Ok(is_held.then_some(Hold { sent, ttl }))
     }
 
-    /// The session that has a key, also one that agents take in transactions alone.
+    /// Returns the session that holds `key`. Uses a transaction, because the KV endpoint may reject legacy keys.
     async fn holder(&self, key: &str) -> Result<Option<String>, RegistryError> {
         let response = self.transact(std::iter::once(self.operation("get", key, None))).await?;
         if response.status == StatusCode::CONFLICT {
@@ -453,7 +458,7 @@ impl ConsulLockDriver {
         Ok(response["Results"][0]["KV"]["Session"].as_str().map(str::to_owned))
     }
 
-    /// Has a session last for its ttl once more, which is told; `None`: it is gone.
+    /// Renews a session and returns its TTL, or `None` if it no longer exists.
     async fn renew_session(&self, session: &str) -> Result<Option<Duration>, RegistryError> {
         let response = self.request(Method::PUT, &format!("/v1/session/renew/{session}"), None).await?;
         if response.status == StatusCode::NOT_FOUND {
@@ -466,8 +471,8 @@ impl ConsulLockDriver {
         millis.map(|millis| Some(Duration::from_millis(millis))).ok_or_else(unknown)
     }
 
-    /// Leaves a note for the next holder, and tells what the one before had to say. The lock is worth more than that: what fails is as if there
-    /// were none.
+    /// Stores the request's note and returns the previous holder's. Best effort: an error yields an empty note instead
+    /// of failing the acquisition.
     async fn swap_note(&self, request: &LockRequest) -> Bytes {
         if request.note().is_empty() {
             return Bytes::new();
@@ -480,18 +485,18 @@ impl ConsulLockDriver {
         let value = STANDARD.encode(note);
         let exchange = [
             self.operation("get-tree", &key, None),
-            // From whichever session has it.
+            // Delete the key first, because another session may hold it.
             self.operation("delete", &key, None),
             self.operation("lock", &key, Some((session.as_str(), value.as_str()))),
         ];
         let response = self.transact(exchange.into_iter()).await?;
         if response.status == StatusCode::CONFLICT {
-            // Somebody has ended the session.
+            // The session was destroyed. The next call creates a new one.
             self.note_session.lock().await.take_if(|(id, _)| *id == session);
             return Ok(None);
         }
         let response: Value = parse_response(&response.error_for_status()?)?;
-        // What was written comes without its value.
+        // Results of writes omit the value, so any value found is the previous note.
         let mut entries = response["Results"].as_array().into_iter().flatten();
         let previous = entries.find_map(|entry| entry["KV"]["Value"].as_str());
         Ok(previous.and_then(|value| STANDARD.decode(value).ok()).map(Bytes::from))
@@ -505,7 +510,7 @@ impl ConsulLockDriver {
         {
             return Ok(session.clone());
         }
-        // Whoever comes after it takes the keys from it, so that there is nothing to keep them from.
+        // No lock-delay: the next lock holder must be able to replace the note at any time.
         let session = self.create_session(NOTE_SESSION_REUSE_TIME * 2, Duration::ZERO).await?;
         *notes = Some((session.clone(), now));
         Ok(session)
@@ -523,18 +528,19 @@ impl ConsulLockDriver {
         LockKeys { legacy: Some(legacy).filter(|legacy| *legacy != key), key }
     }
 
-    /// The key of the note to the next holder of a lock. No key of a lock has such letters, and no other begins with it.
+    /// Returns the key of a lock's note. Escaped names contain no `/`, so this is neither a lock key nor a prefix of
+    /// another key.
     fn note_key(&self, name: &LockName) -> String {
         format!("{}note/{}/", self.prefix, escape_name(name.as_bytes()))
     }
 
-    /// Waits for the next try, in each task from another start of chance.
+    /// Creates a backoff with a different seed for each task.
     fn backoff(&self) -> Backoff {
         Backoff::new(BACKOFF_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-/// A name in letters that agents take in keys: letters, digits and `-` are themselves, all else is `_` and two hexadecimal digits.
+/// Escapes a lock name for use in a key. Every byte other than letters, digits and `-` becomes `_` and two hex digits.
 fn escape_name(name: &[u8]) -> String {
     let mut escaped = String::with_capacity(name.len());
     for byte in name {
@@ -548,7 +554,7 @@ fn escape_name(name: &[u8]) -> String {
     escaped
 }
 
-/// The session that a token is; `None`: it is none, and must not become a part of a path.
+/// Returns the token as a session ID if it is a UUID. Other tokens are unsafe to put in a URL path.
 fn parse_session_id(token: &LockToken) -> Option<&str> {
     const GROUPS: [usize; 5] = [8, 4, 4, 4, 12];
     let is_hex = |group: &str| group.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
@@ -557,7 +563,7 @@ fn parse_session_id(token: &LockToken) -> Option<&str> {
     is_id.then_some(token.as_str())
 }
 
-/// Reads an answer: what Consul tells of one thing it puts into a list, or not.
+/// Parses a JSON response. Some endpoints wrap a single object in an array, so this unwraps the first element.
 fn parse_response<T: for<'a> Deserialize<'a>>(response: &ConsulResponse) -> Result<T, RegistryError> {
     let parsed = match serde_json::from_slice(&response.body) {
         Ok(Value::Array(list)) => list.into_iter().next().unwrap_or_default(),

@@ -1,23 +1,26 @@
-//! [`EtcdLocks`]: locks by etcd, 3.4 and later.
+//! Locks backed by etcd 3.4 or later.
 //!
-//! A lock is a queue, as in etcd's own recipe (`client/v3/concurrency`): who wants it puts a key `{prefix}locks/{name}/{lease}`
-//! under a lease of its own. The key that was made first has the lock, and the revision in which it was made is the fence. Who
-//! waits watches the key before its own and nothing else, so that an end of a lock wakes one waiter.
+//! A lock is a queue, as in etcd's own recipe (`client/v3/concurrency`). Each contender creates the key
+//! `{prefix}locks/{name}/{lease}` under its own lease. The oldest key holds the lock, and its create revision is the
+//! fence. Each waiter watches only its predecessor's key, so a release wakes one waiter.
 //!
-//! A note to the next holder is a key of its own under the holder's lease, which therefore is left to end by itself: so it lasts for a
-//! ttl after the lock, costs no other lease, and goes away without anybody's doing.
+//! The note for the next holder is a separate key under the holder's lease. On release, that lease is left to expire,
+//! so the note outlives the lock by up to one TTL and needs no extra lease or cleanup.
 //!
-//! # What proves that a lease stands
+//! # Proving that a lease was renewed
 //!
-//! Not the answer to a keep-alive: leases are counted by etcd's leader, and a leader that has been replaced and doesn't know it
-//! yet goes on answering (etcd issue 15247; Jepsen on etcd 3.4.3 tells what comes of it). The one in its place has begun the
-//! lease's time anew when it took office, and that may end before what the old one promised. Nor is a read after the
-//! keep-alive enough, which shows only that the lease has not ended yet.
+//! A keep-alive response is not enough (see etcd issue 15247 and the Jepsen report on etcd 3.4.3):
 //!
-//! Both together prove it if they are of the same term of etcd's leaders. An answer tells the term of the latest change that the asked
-//! member had applied; to a keep-alive it is taken down *before* the leader is asked, to a linearizable read *after* a majority
-//! has confirmed the leader. So, where both are the term T, the leader of T was in office before the keep-alive and still when the
-//! read began. Nobody else can have led between, and it is the one that the keep-alive went to.
+//! 1. A new leader is elected and restarts the lease's TTL.
+//! 2. The old leader, unaware of this, acknowledges a keep-alive.
+//! 3. The new leader expires the lease earlier than the old leader promised.
+//!
+//! A read after the keep-alive is not enough either, because it shows only that the lease has not expired yet.
+//!
+//! The two together are proof if they report the same Raft term. A response carries the term of the last change that
+//! the server applied. A keep-alive records it *before* contacting the leader, and a linearizable read *after* a quorum
+//! has confirmed the leader. If both report term T, the leader of T was in office from before the keep-alive until the
+//! read began, so it handled the keep-alive.
 
 use std::{
     pin::pin,
@@ -61,22 +64,22 @@ use crate::{
     registry::tls_config,
 };
 
-/// The most acquisitions under way at one node. Each that waits is a watch and a lease of etcd's.
+/// The maximum number of concurrent acquisitions per node. Each waiter uses one watch and one lease.
 const ACQUISITIONS_MAX: usize = 1024;
 
-/// How often the pair of a keep-alive and a read is tried: etcd had an election in between, and has a leader now.
+/// The maximum number of attempts to complete a keep-alive and a read within one Raft term.
 const PROOF_ATTEMPTS_MAX: usize = 3;
 
-/// The longest answer to a read of one key, in bytes: the key, and nothing of it.
+/// The maximum response size in bytes when reading one queue key, which has no value.
 const RESPONSE_LEN_MAX: usize = 64 << 10;
 
-/// How people call it in messages.
+/// The backend's name in error messages.
 const ETCD: &str = "etcd";
 
-/// Locks by etcd. Waiters are served in order of arrival, and fences are revisions of etcd.
+/// Locks backed by etcd. Waiters are served in order of arrival, and fences are etcd revisions.
 ///
-/// etcd counts in whole seconds, and grants no less than one and a half of its election timeouts (2 s, as it comes): shorter ttls are made
-/// longer, and the [`Hold`] says what was granted.
+/// TTLs are rounded up to whole seconds and to etcd's minimum of 1.5 election timeouts (2 s by default). The [`Hold`]
+/// reports the granted TTL.
 ///
 /// ```no_run
 /// use larder_cluster::{EtcdConfig, locks::EtcdLocks};
@@ -98,17 +101,18 @@ pub struct EtcdLocks {
 }
 
 impl EtcdLocks {
-    /// Locks under the prefix of this configuration, whose `lease_ttl` is the membership's and not used here. Holds are counted on
-    /// `clock`; `seed` is the start of what chance decides.
+    /// Creates a lock service without contacting etcd. Keys use the configured prefix, and `lease_ttl` is ignored.
+    ///
+    /// `clock` measures lock validity. `seed` selects the first endpoint and seeds the retry jitter.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if an endpoint is no URL or a file can't be read. Whether
-    /// etcd answers is not waited for.
+    /// Returns [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if an endpoint is not a valid URL or a TLS file
+    /// cannot be read.
     pub fn new(config: EtcdConfig, clock: impl Clock, seed: u64) -> Result<Self, Error> {
         let EtcdConfig { endpoints, prefix, user, tls, lease_ttl: _ } = config;
         let tls = tls_config(is_https(&endpoints), &tls)?;
-        // Nodes begin with different endpoints.
+        // Spread the nodes across the endpoints.
         let first = usize::try_from(seed % ENDPOINTS_MAX as u64).unwrap_or_default();
         let etcd = EtcdLockDriver {
             client: EtcdClient::new(&endpoints, first, tls, user, REQUEST_TIME_MAX)?,
@@ -152,31 +156,31 @@ impl LockService for EtcdLocks {
     }
 }
 
-/// The queues for locks in etcd.
+/// Implements the lock operations as queues of keys in etcd.
 struct EtcdLockDriver {
     client: EtcdClient,
-    /// What the keys of all queues begin with.
+    /// The prefix of all queue keys.
     prefix: String,
-    /// What the keys of all notes begin with.
+    /// The prefix of all note keys.
     notes_prefix: String,
     clock: Arc<dyn Clock>,
     seed: AtomicU64,
 }
 
-/// A place in a queue.
+/// One contender's key in a lock's queue.
 struct QueueEntry {
     key: Vec<u8>,
     lease: i64,
-    /// The revision in which the key was made.
+    /// The key's create revision, which determines its position in the queue.
     create_revision: i64,
 }
 
-/// What became of a place in a queue.
+/// The outcome of queueing for a lock.
 enum EtcdAttempt {
     Granted(Grant),
-    /// Others were before it until patience was over.
+    /// Other contenders were still ahead when the wait ended.
     Held,
-    /// Its lease ended, because etcd was away for longer.
+    /// The queue entry disappeared, for example because its lease expired during an etcd outage.
     EntryLost,
 }
 
@@ -188,7 +192,7 @@ impl LockDriver for EtcdLockDriver {
             if let Ok(EtcdAttempt::Granted(grant)) = attempt {
                 return Ok(Acquired::Granted(grant));
             }
-            // Where this fails, the lease ends by itself.
+            // Best effort: otherwise the lease expires on its own.
             let _revoked = self.client.revoke(lease.id).await;
             match attempt {
                 Ok(EtcdAttempt::EntryLost) if !wait_limit.is_reached() => {}
@@ -212,7 +216,7 @@ impl LockDriver for EtcdLockDriver {
             return Ok(false);
         }
         if first_read_key(response).is_none_or(|note| note.lease != lease) {
-            // The lock is free already, and the lease holds nothing any more.
+            // The lock is released and no note uses the lease, so this is only cleanup.
             let _revoked = self.client.revoke(lease).await;
         }
         Ok(true)
@@ -248,8 +252,8 @@ impl EtcdLockDriver {
         Ok(EtcdAttempt::Granted(Grant { token, fence, hold, note_before }))
     }
 
-    /// Leaves a note for the next holder, and tells what the one before had to say. The lock is worth more than that: what fails is as if there
-    /// were none.
+    /// Stores the request's note and returns the previous holder's. Best effort: an error yields an empty note instead
+    /// of failing the acquisition.
     async fn swap_note(&self, request: &LockRequest, queue_entry: &QueueEntry) -> Bytes {
         if request.note().is_empty() {
             return Bytes::new();
@@ -263,8 +267,8 @@ impl EtcdLockDriver {
         previous.map_or_else(Bytes::new, |entry| entry.value.into())
     }
 
-    /// Waits until nobody is before this place. A look or a watch that fails is made again as long as patience lasts: etcd elects
-    /// a leader now and then, and that must not send all waiters away.
+    /// Waits until the entry is first in its queue. Failed reads and watches are retried until the wait limit, so that
+    /// an etcd leader election does not fail all waiters.
     async fn wait_until_first(
         &self,
         queue: &[u8],
@@ -302,7 +306,7 @@ impl EtcdLockDriver {
         }
     }
 
-    /// Puts a key under a lease and tells in which revision that made it.
+    /// Creates a key under a lease and returns its create revision.
     async fn put(&self, key: &[u8], lease: i64) -> Result<i64, Status> {
         let put = PutRequest { key: key.to_vec(), value: Vec::new(), lease };
         let request = TxnRequest { success: vec![op(Request::RequestPut(put))], ..TxnRequest::default() };
@@ -310,7 +314,7 @@ impl EtcdLockDriver {
         header.map(|header| header.revision).ok_or_else(|| Status::internal("etcd told no revision"))
     }
 
-    /// The key right before this one in its queue, and the revision of the look; `None`: this is the first.
+    /// Returns the preceding key in the queue and the revision of the read, or `None` if the entry is first.
     async fn find_predecessor(&self, queue: &[u8], queue_entry: &QueueEntry) -> Result<Option<(Vec<u8>, i64)>, Status> {
         let request = RangeRequest {
             key: queue.to_vec(),
@@ -326,14 +330,14 @@ impl EtcdLockDriver {
         Ok(response.kvs.into_iter().next().map(|entry| (entry.key, revision)))
     }
 
-    /// Waits until a key is deleted after this revision.
+    /// Waits until `key` is deleted after revision `since`. May return spuriously.
     async fn wait_for_delete(&self, key: Vec<u8>, since: i64) -> Result<(), Status> {
         let create = WatchCreateRequest { key, start_revision: since + 1, ..WatchCreateRequest::default() };
         self.client.watch(create, |event| event.r#type() == EventType::Delete).await
     }
 
-    /// Has a lease last for its ttl once more, so that no failure of etcd can make that untrue; `None`: the place is gone. Why it
-    /// takes two steps is told at the top.
+    /// Renews the lease and verifies that the current leader handled the renewal (see the module docs). Returns `None`
+    /// if the entry no longer exists.
     async fn renew_and_verify(&self, queue_entry: &QueueEntry) -> Result<Option<Hold>, Status> {
         for _ in 0..PROOF_ATTEMPTS_MAX {
             let sent = self.clock.now();
@@ -351,7 +355,8 @@ impl EtcdLockDriver {
         Err(Status::unavailable("etcd changes its leader all the time"))
     }
 
-    /// Whether the place was there until now: `true` after something happened to its key, `false` if it is gone.
+    /// Returns `false` if the entry no longer exists. Otherwise waits until it may have been deleted and returns
+    /// `true`.
     async fn watch_entry(&self, queue_entry: &QueueEntry) -> Result<bool, Status> {
         let found = self.read_entry(queue_entry).await?;
         if !contains_entry(&found, queue_entry) {
@@ -361,22 +366,22 @@ impl EtcdLockDriver {
         Ok(true)
     }
 
-    /// A linearizable read of a place's key.
+    /// Makes a linearizable read of the entry's key.
     async fn read_entry(&self, queue_entry: &QueueEntry) -> Result<RangeResponse, Status> {
         self.client.range(read_request(queue_entry.key.clone()), RESPONSE_LEN_MAX).await
     }
 
-    /// What the keys of a lock's queue begin with.
+    /// Returns the key prefix of a lock's queue.
     fn queue_prefix(&self, name: &LockName) -> Vec<u8> {
         format!("{}{}/", self.prefix, percent_encode(name.as_bytes(), NON_ALPHANUMERIC)).into_bytes()
     }
 
-    /// The key of the note to the next holder of a lock.
+    /// Returns the key of the note for a lock's next holder.
     fn note_key(&self, name: &LockName) -> Vec<u8> {
         format!("{}{}", self.notes_prefix, percent_encode(name.as_bytes(), NON_ALPHANUMERIC)).into_bytes()
     }
 
-    /// The place that a token is for; `None`: it is no token of ours.
+    /// Returns the queue entry that a token refers to, or `None` if the token is malformed.
     fn parse_token(&self, name: &LockName, token: &LockToken) -> Option<QueueEntry> {
         let (lease, create_revision) = token.as_str().split_once('.')?;
         let (lease, create_revision) = (parse_hex(lease)?, i64::try_from(parse_hex(create_revision)?).ok()?);
@@ -384,13 +389,13 @@ impl EtcdLockDriver {
         Some(QueueEntry { key: entry_key(&self.queue_prefix(name), lease), lease, create_revision })
     }
 
-    /// Waits for the next try, in each task from another start of chance.
+    /// Creates a backoff with a different seed for each task.
     fn backoff(&self) -> Backoff {
         Backoff::new(BACKOFF_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-/// What came of waiting for one's turn.
+/// A contender's position in the queue when its wait ends.
 enum QueuePosition {
     First,
     Behind,
@@ -405,12 +410,12 @@ fn op(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// What there is of one key.
+/// Builds a request to read a single key.
 fn read_request(key: Vec<u8>) -> RangeRequest {
     RangeRequest { key, ..RangeRequest::default() }
 }
 
-/// The key that a transaction's read found.
+/// Returns the first key that a transaction read.
 fn first_read_key(answer: TxnResponse) -> Option<KeyValue> {
     answer.responses.into_iter().find_map(|response| match response.response {
         Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
@@ -418,12 +423,12 @@ fn first_read_key(answer: TxnResponse) -> Option<KeyValue> {
     })
 }
 
-/// Reads a number as it was written, and in no other form.
+/// Parses a hex number, accepting only the canonical form (lowercase, no leading zeros).
 fn parse_hex(text: &str) -> Option<u64> {
     u64::from_str_radix(text, 16).ok().filter(|number| format!("{number:x}") == text)
 }
 
-/// That a key is the one that was made in this revision.
+/// Builds the transaction condition that `key` has the given create revision.
 fn compare_create_revision(key: &[u8], create_revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
@@ -433,7 +438,7 @@ fn compare_create_revision(key: &[u8], create_revision: i64) -> Compare {
     }
 }
 
-/// Whether a place's key is what was found.
+/// Returns whether the response contains this entry, with the same create revision and lease.
 fn contains_entry(found: &RangeResponse, queue_entry: &QueueEntry) -> bool {
     found
         .kvs
@@ -441,7 +446,7 @@ fn contains_entry(found: &RangeResponse, queue_entry: &QueueEntry) -> bool {
         .is_some_and(|entry| entry.create_revision == queue_entry.create_revision && entry.lease == queue_entry.lease)
 }
 
-/// 0 is what an etcd without a leader has had, or one that tells none.
+/// Returns the Raft term of a response. Term 0 means that there has been no leader or that none was reported.
 fn raft_term(header: Option<ResponseHeader>) -> Option<u64> {
     header.map(|header| header.raft_term).filter(|term| *term > 0)
 }

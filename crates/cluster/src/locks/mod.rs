@@ -1,11 +1,11 @@
-//! Locks that other software keeps: [`LockService`](larder_core::LockService) by etcd, Consul and Redis.
+//! Implementations of [`LockService`](larder_core::LockService) backed by etcd, Consul and Redis.
 //!
-//! - `EtcdLocks`: a queue of keys under leases. Waiters are served in order of arrival.
-//! - `ConsulLocks`: a key that a session has. Waiters are woken together, and one of them gets it.
-//! - `RedisLocks`: a key with a value and a ttl. Advisory: what Redis forgets, another gets.
+//! - `EtcdLocks`: a queue of leased keys. Waiters are served in order of arrival.
+//! - `ConsulLocks`: a key held by a session. All waiters wake up on release, and one wins.
+//! - `RedisLocks`: a key with a TTL. Advisory: if Redis loses the key, another client can acquire the lock.
 //!
-//! A service keeps nothing of what it granted: all that it needs to know of a lock is in the token. What each promises is told in
-//! `docs/locks.md`; how a lock is held, by [`larder_core::lock`].
+//! These clients keep no state about granted locks; the token carries everything they need. See `docs/locks.md` for
+//! each backend's guarantees and [`larder_core::lock`] for how to hold a lock.
 
 #[cfg(feature = "consul")]
 mod consul;
@@ -37,28 +37,28 @@ pub use self::etcd::EtcdLocks;
 #[cfg(feature = "redis")]
 pub use self::redis::{RedisConfig, RedisLocks};
 
-/// How long one request to a service may take: such software answers in milliseconds, and a renewal that is never answered must
-/// leave time for others within the ttls that people give locks.
+/// The timeout for one request to a backend. Backends respond in milliseconds, and a lost renewal must leave time to
+/// retry within a typical lock TTL.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The longest pause after a failure while a lock is waited for.
+/// The maximum retry delay while waiting for a lock.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// A lock service, as far as acquisitions need it.
+/// The backend operations that an acquisition task needs.
 trait LockDriver: Send + Sync + 'static {
-    /// Takes the lock, or gives up when patience is over. It is not dropped on the way; what it began and didn't get it takes
-    /// back itself.
+    /// Acquires the lock, or gives up when the wait limit is reached. The future always runs to completion, and must
+    /// clean up after a failed attempt.
     fn acquire(
         &self,
         request: &LockRequest,
         wait_limit: &mut WaitLimit<'_>,
     ) -> impl Future<Output = Result<Acquired, Error>> + Send;
 
-    /// Frees a lock.
+    /// Releases a lock. Returns whether the token still held it.
     fn release(&self, name: &LockName, token: &LockToken) -> impl Future<Output = Result<bool, Error>> + Send;
 }
 
-/// How long a lock is waited for: as long as the request says, and somebody still wants it.
+/// Ends the wait for a lock when the deadline passes or the caller cancels.
 struct WaitLimit<'a> {
     deadline: Instant,
     reply: &'a mut oneshot::Sender<Result<Acquired, Error>>,
@@ -69,7 +69,7 @@ impl WaitLimit<'_> {
         self.reply.is_closed() || self.deadline <= Instant::now()
     }
 
-    /// Waits until it is over.
+    /// Waits until the deadline passes or the caller cancels.
     async fn reached(&mut self) {
         tokio::select! {
             () = self.reply.closed() => {}
@@ -78,19 +78,19 @@ impl WaitLimit<'_> {
     }
 }
 
-/// The acquisitions that are under way at one node.
+/// Runs a node's lock acquisitions and limits their concurrency.
 struct Acquisitions {
     permits: Arc<Semaphore>,
 }
 
 impl Acquisitions {
-    /// Room for this many at once.
+    /// Allows up to `len_max` concurrent acquisitions.
     fn new(len_max: usize) -> Self {
         Self { permits: Arc::new(Semaphore::new(len_max)) }
     }
 
-    /// Acquires in a task of its own: whoever drops the future must not drop what was sent and not answered yet, because the
-    /// answer may be a lock. The task ends soon after, and takes back what nobody wants.
+    /// Acquires a lock in a separate task, so that dropping the future cannot abandon an in-flight request that may be
+    /// granted. If the caller cancels, the task releases any lock it acquired.
     fn acquire<K: LockDriver>(
         &self,
         driver: Arc<K>,
@@ -108,7 +108,7 @@ impl Acquisitions {
                 let mut wait_limit = WaitLimit { deadline, reply: &mut reply };
                 let acquired = driver.acquire(&request, &mut wait_limit).await;
                 if let Err(Ok(Acquired::Granted(grant))) = reply.send(acquired) {
-                    // Where this fails, the ttl frees it.
+                    // Best effort: otherwise the lock expires with its TTL.
                     let _released = driver.release(request.name(), &grant.token).await;
                 }
             });
@@ -118,12 +118,12 @@ impl Acquisitions {
     }
 }
 
-/// A service that can't be reached, doesn't answer, or can't do it now.
+/// Builds the error for a transient backend failure.
 fn unavailable_error(service: &str, cause: impl std::fmt::Display) -> Error {
     Error::new(ErrorKind::OwnerUnreachable, format!("{service} gives no locks, try again later: {cause}"))
 }
 
-/// A service that will not do it, now or later, unless somebody changes something.
+/// Builds the error for a rejection that needs a configuration change.
 fn refused_error(service: &str, cause: impl std::fmt::Display) -> Error {
     Error::new(ErrorKind::NoAuthority, format!("{service} refuses this node, which needs other settings: {cause}"))
 }

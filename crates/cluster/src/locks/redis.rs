@@ -1,19 +1,20 @@
-//! [`RedisLocks`]: locks by Redis, 5 and later, or what speaks its protocol and runs its scripts.
+//! Locks backed by Redis 5 or later, or a compatible server that runs Lua scripts.
 //!
-//! A lock is a key with the holder's token and a ttl; each step is one script, which nothing can come between. The fence is a counter of all
-//! locks together, so that no name leaves anything behind. It is kept above the server's wall clock (milliseconds since 2025, times
-//! 4,096), so that it goes on growing where the server has lost it, unless the clock was set back too.
+//! A lock is a key that holds the owner's token and has a TTL. Each operation is one atomic script. All locks share one
+//! fence counter, so released locks leave no keys behind. The counter never falls below the server's wall clock
+//! (milliseconds since 2025, times 4,096), so fences keep increasing after data loss unless the clock also moves
+//! backwards.
 //!
-//! Who waits has a place in the lock's queue, which it keeps up and which ends soon if it vanishes, and is served in order of arrival.
-//! It hears of releases by one subscription a node. An end of a ttl wakes nobody in Redis, but its time is known, and a timer
-//! does that.
+//! Waiters are served in order of arrival. Each keeps renewing its queue entry, which expires soon after the waiter
+//! crashes. Each node has one subscription for release notifications. Expiry sends no notification, so waiters also set
+//! a timer for the remaining TTL.
 //!
-//! # Why it is advisory
+//! # Why these locks are advisory
 //!
-//! Redis answers before a write is safe: a server that crashes may forget a lock, and one that takes over may never have heard of it.
-//! Ttls are counted on the server's wall clock, which may jump. Neither can be seen from outside. A single server that syncs each write to disk
-//! (`appendonly yes`, `appendfsync always`) forgets nothing; what is done under a lock still needs the fence. Several servers
-//! by majority ("Redlock") would not change that: see Martin Kleppmann, "How to do distributed locking" (2016).
+//! Redis responds before a write is durable, so a crash or failover can lose a lock. TTLs use the server's wall clock,
+//! which may jump. Clients cannot detect either case. A single server that syncs every write (`appendonly yes`,
+//! `appendfsync always`) loses nothing, but the protected resource must still check the fence. A quorum of servers
+//! ("Redlock") would not change that: see Martin Kleppmann, "How to do distributed locking" (2016).
 
 mod connector;
 mod scripts;
@@ -50,31 +51,32 @@ use self::{
 use super::{Acquisitions, BACKOFF_MAX, LockDriver, REQUEST_TIME_MAX, WaitLimit, refused_error, unavailable_error};
 use crate::{TlsFiles, backoff::Backoff};
 
-/// The most acquisitions under way at one node: each costs some hundred bytes here, and all of one lock ask when it is released.
+/// The maximum number of concurrent acquisitions per node. Each costs a few hundred bytes, and all waiters of a lock
+/// retry when it is released.
 const ACQUISITIONS_MAX: usize = 1024;
 
-/// The shortest wait for the end of another's ttl, which may be over in the same millisecond.
+/// The minimum wait for a lock to expire. Avoids a busy loop when its remaining TTL is close to zero.
 const EXPIRY_WAIT_MIN: Duration = Duration::from_millis(10);
 
-/// How long a place in a queue lasts that its waiter doesn't keep up: so long a waiter that vanished holds up others, once.
+/// How long a queue entry lasts without renewal. A crashed waiter blocks the queue for at most this long.
 const QUEUE_ENTRY_TTL: Duration = Duration::from_secs(6);
 
-/// How often a place is kept up within that time.
+/// How many times a waiter renews its queue entry per TTL.
 const QUEUE_RENEWALS_PER_TTL: u32 = 3;
 
-/// How often a subscription is asked whether it still stands; one that doesn't costs waiters the rest of a ttl.
+/// How often to ping an idle subscription. While it is broken, waiters notice releases only when their timers fire.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long to leave it at that where Redis refuses a subscription: until somebody gives the right. Waiters ask by themselves meanwhile.
+/// How long to wait before subscribing again after a permission error. Waiters poll in the meantime.
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// For how long a note to the next holder is kept: what it tells of has changed by then.
+/// How long to keep the note for the next holder. It is out of date after that.
 const NOTE_TTL: Duration = Duration::from_secs(60);
 
-/// How people call it in messages.
+/// The backend's name in error messages.
 const REDIS: &str = "Redis";
 
-/// Where Redis is, and how its keys begin.
+/// Configuration for [`RedisLocks`].
 ///
 /// ```
 /// use larder_cluster::locks::RedisConfig;
@@ -86,28 +88,28 @@ const REDIS: &str = "Redis";
 pub struct RedisConfig {
     /// `redis://[user:password@]host:port[/database]`, or `rediss://` for TLS. [`RedisLocks::with_tls`] takes a private CA and a client certificate.
     pub url: String,
-    /// What the keys of this cluster begin with, to tell it from others in the same Redis.
+    /// The key prefix that separates this cluster from others in the same Redis.
     pub prefix: String,
 }
 
 impl RedisConfig {
-    /// With the prefix `larder:`.
+    /// Creates a configuration with the prefix `larder:`.
     pub fn new(url: impl Into<String>) -> Self {
         Self { url: url.into(), prefix: "larder:".into() }
     }
 
-    /// Whether the URL can be one of Redis. Nobody is asked.
+    /// Validates the URL without connecting.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if it can't.
+    /// Returns [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if it is not a valid Redis URL.
     pub fn check(&self) -> Result<(), Error> {
         self.client().map(drop)
     }
 
-    /// What connects to Redis, once it is told to.
+    /// Creates a Redis client without connecting.
     fn client(&self) -> Result<Client, Error> {
-        // What is wrong with the URL is not said, because it may hold a password.
+        // Discard the parse error, because it could reveal a password in the URL.
         Client::open(self.url.as_str()).map_err(|_| {
             let message = "that is no URL of Redis: expected one such as \"redis://127.0.0.1:6379\"";
             Error::new(larder_core::ErrorKind::Invalid, message)
@@ -115,14 +117,14 @@ impl RedisConfig {
     }
 }
 
-/// The URL may hold a password.
+/// Omits the URL, which may contain a password.
 impl std::fmt::Debug for RedisConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RedisConfig").field("prefix", &self.prefix).finish_non_exhaustive()
     }
 }
 
-/// Locks by Redis: advisory. Waiters are served in order of arrival.
+/// Advisory locks backed by Redis. Waiters are served in order of arrival.
 ///
 /// ```no_run
 /// use larder_cluster::locks::{RedisConfig, RedisLocks};
@@ -145,21 +147,25 @@ pub struct RedisLocks {
 }
 
 impl RedisLocks {
-    /// Locks by this Redis. Holds are counted on `clock`; `seed` is the start of what chance decides, and must differ from node to
-    /// node. It must be called within a tokio runtime.
+    /// Creates a lock service without waiting for Redis. Must be called within a tokio runtime.
+    ///
+    /// `clock` measures lock validity. `seed` seeds the lock tokens and retry jitter, and must be different on every
+    /// node.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if the URL can't be one. Whether Redis answers is not waited for.
+    /// Returns [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if the URL is invalid.
     pub fn new(config: RedisConfig, clock: impl Clock, seed: u64) -> Result<Self, Error> {
         Self::with_tls(config, TlsFiles::default(), clock, seed)
     }
 
-    /// As [`new`](Self::new), with a private CA or a client certificate for a `rediss://` URL. The files are read again for each connection.
+    /// Like [`new`](Self::new), with a private CA or a client certificate for a `rediss://` URL. The files are reloaded
+    /// for each connection.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) also if a file can't be used, or is given for a URL without TLS.
+    /// Returns [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if the URL or a file is invalid, or if files are
+    /// given for a URL without TLS.
     pub fn with_tls(config: RedisConfig, tls: TlsFiles, clock: impl Clock, seed: u64) -> Result<Self, Error> {
         let redis = Arc::new(RedisLockDriver {
             connector: RedisConnector::new(config.client()?, tls)?,
@@ -197,10 +203,10 @@ impl LockService for RedisLocks {
     }
 }
 
-/// The keys of locks in a Redis.
+/// Implements the lock operations with Redis scripts.
 struct RedisLockDriver {
     connector: RedisConnector,
-    /// The connection that there is, and its number among all that were made.
+    /// A generation counter, incremented on each reconnect, and the current connection.
     connection: AsyncMutex<(u64, Option<MultiplexedConnection>)>,
     prefix: String,
     clock: Arc<dyn Clock>,
@@ -209,10 +215,10 @@ struct RedisLockDriver {
     notifier: ReleaseNotifier,
 }
 
-/// What became of an attempt to take a lock.
+/// The outcome of one attempt to acquire a lock.
 enum RedisAttempt {
     Granted(Grant),
-    /// Another has it, for so long unless something happens.
+    /// The lock is held or another waiter is ahead. Contains the time until that holder or waiter expires.
     Busy(Duration),
 }
 
@@ -231,7 +237,7 @@ impl LockDriver for RedisLockDriver {
             let mut command =
                 script(CANCEL, &[&self.key("lock", name), &self.key("queue", name), &self.key("places", name)]);
             command.arg(&token_prefix).arg(self.channel()).arg(name.as_bytes());
-            // Where this fails, what is there ends by itself.
+            // Best effort: otherwise the queue entry and any lock expire on their own.
             let _cancelled = self.query::<bool>(&command).await;
         }
         attempt
@@ -246,14 +252,14 @@ impl LockDriver for RedisLockDriver {
         };
         match self.query_once(&command).await {
             Ok(true) => Ok(true),
-            // The first request may have freed it, of which only its answer would have told.
+            // The first attempt may have released the lock, so "not held" could be wrong. Report the error instead.
             _ => Err(to_lock_error(&first)),
         }
     }
 }
 
 impl RedisLockDriver {
-    /// Takes the lock with a token that begins like this.
+    /// Tries to acquire the lock with the given token prefix until the wait limit is reached.
     async fn wait_for_lock(
         &self,
         token_prefix: &str,
@@ -261,7 +267,7 @@ impl RedisLockDriver {
         wait_limit: &mut WaitLimit<'_>,
     ) -> Result<Acquired, Error> {
         let mut listener = self.notifier.register(request.name());
-        // At first a failure is the answer. Later it is waited out, as far as patience goes.
+        // Fail fast if the first attempt fails. Later errors are retried until the wait limit.
         let mut attempt = Ok(self.try_acquire(token_prefix, request).await?);
         let mut backoff = self.backoff();
         loop {
@@ -308,7 +314,7 @@ impl RedisLockDriver {
         let sent = self.clock.now();
         let (is_granted, number, note_before): (bool, i64, Vec<u8>) = self.query(&command).await?;
         if !is_granted {
-            // A key without an end is not Larder's.
+            // A negative TTL means a key without expiry, which Larder did not create.
             return Ok(RedisAttempt::Busy(u64::try_from(number).map_or(QUEUE_ENTRY_TTL, Duration::from_millis)));
         }
         let fence = u64::try_from(number).unwrap_or_default();
@@ -316,8 +322,7 @@ impl RedisLockDriver {
         Ok(RedisAttempt::Granted(Grant { token, fence, hold: Hold { sent, ttl }, note_before: note_before.into() }))
     }
 
-    /// Asks, within the time that a request may take, and once more if the connection turns out to be of no use. It is for scripts that may
-    /// run twice.
+    /// Runs a command, retrying once on a new connection if the current one is stale. The command must be idempotent.
     async fn query<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, Error> {
         let result = match self.query_once(command).await {
             Err(error) if is_stale_connection(&error) => self.query_once(command).await,
@@ -336,7 +341,7 @@ impl RedisLockDriver {
         })
     }
 
-    /// The connection, made if there is none.
+    /// Returns the current connection and its generation, connecting if necessary.
     async fn connection(&self) -> Result<(u64, MultiplexedConnection), RedisError> {
         let mut current = self.connection.lock().await;
         if let (number, Some(connection)) = &*current {
@@ -350,9 +355,9 @@ impl RedisLockDriver {
         Ok((current.0, connection))
     }
 
-    /// Has the next connection made anew, unless somebody has already.
+    /// Drops the connection with this generation, unless it has already been replaced.
     fn discard_connection(&self, number: u64) {
-        // Who holds the lock makes a new connection already.
+        // If the mutex is held, another task is already reconnecting.
         if let Ok(mut current) = self.connection.try_lock()
             && current.0 == number
         {
@@ -360,7 +365,7 @@ impl RedisLockDriver {
         }
     }
 
-    /// Rings the bells of locks that are released, as long as anybody waits.
+    /// Subscribes to release notifications and wakes the local waiters. Resubscribes only when there are waiters.
     async fn listen(self: Arc<Self>) {
         let mut backoff = self.backoff();
         loop {
@@ -368,7 +373,7 @@ impl RedisLockDriver {
             match self.subscribe().await {
                 Ok(subscription) => {
                     backoff.reset();
-                    // What was released before is not told.
+                    // Releases from before the subscription were missed, so make every waiter retry.
                     self.notifier.notify_all();
                     self.forward_releases(subscription).await;
                 }
@@ -390,7 +395,7 @@ impl RedisLockDriver {
         })
     }
 
-    /// Rings for each message until the subscription ends.
+    /// Wakes the waiters of each released lock until the subscription ends.
     async fn forward_releases(&self, subscription: PubSub) {
         let (mut sink, mut messages) = subscription.split();
         loop {
@@ -408,7 +413,7 @@ impl RedisLockDriver {
         }
     }
 
-    /// One of the keys of a lock.
+    /// Builds one of a lock's keys: `{prefix}{kind}:{name}`.
     fn key(&self, kind: &str, name: &LockName) -> Vec<u8> {
         [self.prefix.as_bytes(), kind.as_bytes(), b":", name.as_bytes()].concat()
     }
@@ -421,17 +426,17 @@ impl RedisLockDriver {
         format!("{}freed", self.prefix)
     }
 
-    /// Waits for the next try, in each task from another start of chance.
+    /// Creates a backoff with a different seed for each task.
     fn backoff(&self) -> Backoff {
         Backoff::new(BACKOFF_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-/// What wakes who waits for a lock, by its name. There is one for each that is waited for.
+/// Wakes local waiters when a lock is released. Holds one channel per lock that has waiters.
 #[derive(Default)]
 struct ReleaseNotifier {
     channels: Mutex<HashMap<Vec<u8>, ReleaseChannel>>,
-    /// Whether anybody waits, or did since this was last looked at.
+    /// Whether there are waiters, or have been any since the last check.
     has_waiters: watch::Sender<bool>,
 }
 
@@ -452,14 +457,14 @@ impl ReleaseNotifier {
         ReleaseListener { notifier: self, name, releases }
     }
 
-    /// Waits until somebody waits.
+    /// Waits until at least one task is waiting for a lock.
     async fn wait_for_waiters(&self) {
         let mut has_waiters = self.has_waiters.subscribe();
         {
             let channels = self.channels.lock();
             self.has_waiters.send_replace(!channels.is_empty());
         }
-        // The sender is here.
+        // Cannot fail, because `self` owns the sender.
         let _result = has_waiters.wait_for(|has_waiters| *has_waiters).await;
     }
 
@@ -476,7 +481,7 @@ impl ReleaseNotifier {
     }
 }
 
-/// One waiter's hold on a bell.
+/// One waiter's registration for release notifications. Unregisters when dropped.
 struct ReleaseListener<'a> {
     notifier: &'a ReleaseNotifier,
     name: Vec<u8>,
@@ -484,9 +489,9 @@ struct ReleaseListener<'a> {
 }
 
 impl ReleaseListener<'_> {
-    /// Waits until it has rung since this was last waited for.
+    /// Waits for a notification. Returns immediately if one arrived since the last call.
     async fn notified(&mut self) {
-        // The sender is in the table as long as this is.
+        // Cannot fail: the sender stays in the table while this listener exists.
         let _result = self.releases.changed().await;
     }
 }
@@ -503,7 +508,7 @@ impl Drop for ReleaseListener<'_> {
     }
 }
 
-/// A script with its keys. Redis keeps what it made of the text by itself.
+/// Builds an `EVAL` command. Redis caches the compiled script.
 fn script(text: &str, keys: &[&[u8]]) -> Cmd {
     let mut command = redis::cmd("EVAL");
     command.arg(text).arg(keys.len());
@@ -513,7 +518,7 @@ fn script(text: &str, keys: &[&[u8]]) -> Cmd {
     command
 }
 
-/// The ttl that stands in a token; `None`: it is no token of ours.
+/// Returns the TTL encoded in a token, or `None` if the token is malformed.
 fn parse_token_ttl(token: &LockToken) -> Option<Duration> {
     let millis = token.as_str().split('.').nth(1)?.parse().ok()?;
     Some(Duration::from_millis(millis))
@@ -523,26 +528,27 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Whether a connection was closed, as servers do with those that are idle, or leads to a server that takes no locks any more.
+/// Returns whether the connection was closed (for example, for being idle) or leads to a demoted primary.
 fn is_stale_connection(error: &RedisError) -> bool {
     error.is_connection_dropped() || is_replica(error)
 }
 
-/// Whether the server has become a replica. Before Redis 7, what a script met stands within an error of the script.
+/// Returns whether the server has become a replica. Before Redis 7, the error code is nested inside a script error.
 fn is_replica(error: &RedisError) -> bool {
     let has_code =
         |code: &str| error.code() == Some(code) || error.detail().is_some_and(|detail| detail.contains(code));
     has_code("READONLY") || has_code("MASTERDOWN")
 }
 
-/// Whether the user lacks a right, be it only for a command within a script.
+/// Returns whether the user lacks a permission, including for a command inside a script.
 fn is_permission_denied(error: &RedisError) -> bool {
     const IN_SCRIPTS: [&str; 2] = ["ACL failure in script", "The user executing the script can't"];
     let is_in_script = |detail: &str| IN_SCRIPTS.iter().any(|text| detail.contains(text));
     error.kind() == ErrorKind::Server(ServerErrorKind::NoPerm) || error.detail().is_some_and(is_in_script)
 }
 
-/// Errors of Redis, the socket and TLS are shown. The client's own are not, as they may name the URL and with it a password.
+/// Converts a Redis error. Includes server, socket and TLS messages, but not the client library's own, which may reveal
+/// the URL's password.
 fn to_lock_error(error: &RedisError) -> Error {
     match error.kind() {
         ErrorKind::AuthenticationFailed => refused_error(REDIS, "it takes neither the user nor the password"),
@@ -558,7 +564,7 @@ mod tests {
 
     use super::*;
 
-    /// As Redis 6 and 7 say it.
+    /// The messages come from Redis 6 and 7.
     #[test]
     fn errors_nested_in_script_errors_are_recognized() {
         let script_error = |detail: &str| make_extension_error("ERR".to_owned(), Some(detail.to_owned()));

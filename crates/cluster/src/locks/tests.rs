@@ -1,6 +1,7 @@
-//! Against real servers: what must hold by any of the services, as scenarios, and what is of one alone.
+//! Tests the lock backends against real servers, with shared scenarios and backend-specific cases.
 //!
-//! Time passes for real here, because servers count ttls by it; a scenario waits a ttl, never for luck.
+//! These tests run in real time, because the servers measure TTLs with their own clocks. They sleep to let a TTL pass,
+//! never to win a race.
 
 use std::{
     sync::{
@@ -23,26 +24,26 @@ use tokio::{
 use super::*;
 use crate::testing::{BootClock, Server};
 
-/// Short, and still longer than a busy machine stands still.
+/// Short, but longer than the scheduling pauses of a busy machine.
 const TTL: Duration = Duration::from_secs(2);
 
-/// How long anything may take that happens in milliseconds on a machine that does nothing else, or in some ttls.
+/// A generous timeout for steps that normally take milliseconds or a few TTLs.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many contend, on how many nodes, and how often the lock is had in all.
+/// The size of the contention test: contenders, nodes and total acquisitions.
 const CONTENDER_COUNT: usize = 9;
 const NODE_COUNT: usize = 3;
 const ACQUISITION_COUNT: usize = 500;
 
-/// A server that keeps locks, and does harm to them.
+/// A lock server that tests can pause, kill and restart.
 trait LockServer: Server {
-    /// The most ttls from the last renewal of a holder that vanished until its lock is free.
+    /// The maximum number of TTLs from a crashed holder's last renewal until its lock is free.
     const TTLS_UNTIL_FREE: u32;
 
     /// Whether waiters are served in order of arrival.
     const HAS_QUEUE: bool;
 
-    /// The service, as one more node has it.
+    /// Creates a new client of the server, representing another node.
     fn service(&self, seed: u64) -> Arc<dyn LockService>;
 
     fn locks(&self) -> Locks {
@@ -50,13 +51,13 @@ trait LockServer: Server {
     }
 }
 
-/// Each node's chance is another.
+/// Returns a different random seed for each node.
 fn next_seed() -> u64 {
     static SEEDS: AtomicU64 = AtomicU64::new(1);
     SEEDS.fetch_add(1, Ordering::Relaxed)
 }
 
-/// A server, for the suite.
+/// Adapts a server to the lock contract suite.
 struct ContractBackend<S>(S);
 
 impl<S: LockServer> LockBackend for ContractBackend<S> {
@@ -77,14 +78,14 @@ impl<S: LockServer> LockBackend for ContractBackend<S> {
     }
 }
 
-/// What a lock protects: it takes no fence below one that it has seen.
+/// A resource that rejects fencing tokens lower than the highest it has seen.
 #[derive(Default)]
 struct FencedResource {
     highest_fence: Mutex<u64>,
 }
 
 impl FencedResource {
-    /// Whether the work was taken.
+    /// Returns whether a write with this fencing token is accepted.
     fn try_write(&self, fence: u64) -> bool {
         let mut seen = self.highest_fence.lock();
         let is_accepted = *seen <= fence;
@@ -97,7 +98,7 @@ async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
     timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("{what} takes too long"))
 }
 
-/// The lock, however often it has to be asked for: a server that was just started or stopped may be away.
+/// Acquires a lock, retrying while the server is unavailable (for example, just after a restart).
 async fn acquire_with_retry(locks: &Locks, name: &'static str) -> LockGuard {
     let tries = async {
         loop {
@@ -111,13 +112,13 @@ async fn acquire_with_retry(locks: &Locks, name: &'static str) -> LockGuard {
     within("a lock", tries).await
 }
 
-/// One that wants the lock, and gets it when it is free.
+/// Spawns a task that acquires the lock once it is free.
 fn spawn_contender(locks: &Locks, name: &'static str) -> JoinHandle<LockGuard> {
     let locks = locks.clone();
     tokio::spawn(async move { acquire_with_retry(&locks, name).await })
 }
 
-/// Makes a module of tests for a server: the contract, and each scenario, where its program is.
+/// Generates a test module that runs the contract suite and all scenarios against one server, if it is installed.
 macro_rules! each_lock_scenario {
     ($module:ident, $server:ty, $program:literal) => {
         each_lock_scenario! { @ $module, $server, $program:
@@ -188,7 +189,7 @@ async fn contended_lock_is_exclusive_and_fair<S: LockServer>(server: S) {
     assert!(counts.iter().all(|own_count| *own_count >= share_min), "{counts:?}");
 }
 
-/// Whoever holds a lock goes on holding it or is told, and nobody else has it meanwhile.
+/// The holder either keeps the lock or learns of the loss before another client acquires it.
 async fn server_restart_never_grants_a_lock_twice<S: LockServer>(mut server: S) {
     let (one, other) = (server.locks(), server.locks());
     let guard = acquire_with_retry(&one, "a").await;
@@ -197,7 +198,8 @@ async fn server_restart_never_grants_a_lock_twice<S: LockServer>(mut server: S) 
     server.restart();
     let start = BootClock.now();
     while BootClock.now().since(start) < TTL * 2 {
-        // In this order: it may be lost in between, and be had by the other right after.
+        // Check the contender first. In the other order, the lock could change hands between the checks and appear to
+        // be held twice.
         let is_acquired = contender.is_finished();
         assert!(!(is_acquired && guard.is_held()), "two hold it");
         sleep(TTL / 100).await;
@@ -222,14 +224,14 @@ async fn holder_notices_loss_before_a_paused_server_regrants_the_lock<S: LockSer
     assert!(next.fence() > guard.fence() && next.is_held() && !guard.is_held());
 }
 
-/// Its thread stands still while the lock runs out: timers and renewals, all but the clock.
+/// The holder's thread is blocked until the lock expires. Its timers and renewals stop, but the clock keeps running.
 async fn paused_holder_detects_the_loss_and_is_fenced<S: LockServer>(server: S) {
     let resource = Arc::new(FencedResource::default());
     let (one, other) = (server.locks(), server.locks());
     let (resume_tx, resume_rx) = mpsc::channel::<()>();
     let (fence_tx, reply) = oneshot::channel();
     let holder_resource = resource.clone();
-    // Its services live in a runtime of their own, so that what stands still is all of it.
+    // Give the holder its own runtime, so that blocking the thread also pauses its background tasks.
     let service = server.service(next_seed());
     drop(one);
     let holder = thread::spawn(move || {
@@ -279,11 +281,11 @@ async fn next_holder_receives_the_previous_holders_note<S: LockServer>(server: S
     for (index, said, expected) in cases {
         let guard = take(index, "a", said).await;
         assert_eq!(guard.note_before(), expected);
-        // Who only wants it and doesn't get it says nothing.
+        // A failed acquisition does not leave a note.
         assert!(nodes[0].lock("a").wait(Duration::ZERO).note("nobody").try_acquire().await.unwrap().is_none());
         assert!(guard.release().await.unwrap());
     }
-    // Others of that name at its beginning, and who has nothing to say, are none of theirs.
+    // Locks that share a name prefix have separate notes, and an empty note does not overwrite the previous one.
     for name in ["a/", "a/b", "ab", "note"] {
         assert_eq!(take(0, name, "other").await.note_before(), "", "{name}");
     }
@@ -297,7 +299,7 @@ mod by_etcd {
     use crate::{EtcdConfig, testing::EtcdServer};
 
     impl LockServer for EtcdServer {
-        // etcd looks for ended leases twice a second.
+        // etcd checks for expired leases twice a second.
         const TTLS_UNTIL_FREE: u32 = 2;
         const HAS_QUEUE: bool = true;
 
@@ -335,7 +337,7 @@ mod by_etcd {
         let server = EtcdServer::start();
         let locks = server.locks();
         drop(acquire_with_retry(&locks, "warm").await);
-        // It would be renewed in 20 s.
+        // The next renewal is 20 s away, so only the watch can detect the loss in time.
         let guard = locks.lock("a/b").ttl(TEST_TIMEOUT).acquire().await.unwrap();
         let key = server.ctl(&["get", "--prefix", "--keys-only", "/larder/locks/a%2Fb/"]);
         assert_eq!(server.ctl(&["del", key.trim()]).trim(), "1");
@@ -362,7 +364,7 @@ mod by_consul {
     };
 
     impl LockServer for ConsulServer {
-        // Consul takes up to twice the ttl to end a session, and then there is the lock-delay.
+        // Consul takes up to twice the TTL to expire a session, and then applies the lock-delay.
         const TTLS_UNTIL_FREE: u32 = 3;
         const HAS_QUEUE: bool = false;
 
@@ -379,7 +381,7 @@ mod by_consul {
         ConsulClient::new(url, None, &ConsulScope::default(), tls, TEST_TIMEOUT).unwrap()
     }
 
-    /// A session of a node of an earlier version, which escapes names with `%`.
+    /// Simulates a node of an older version, which escapes lock names with `%`.
     struct LegacyNode {
         client: ConsulClient,
         session: String,
@@ -418,7 +420,7 @@ mod by_consul {
         let legacy = LegacyNode::connect(url).await;
         assert!(legacy.try_lock().await);
         assert!(locks.lock("nightly-job").ttl(TTL).wait(Duration::ZERO).try_acquire().await.unwrap().is_none());
-        // The holder of a token may go to another node with it.
+        // A client may present a token from a legacy node to a current node.
         let (name, token) = (LockName::new("nightly-job").unwrap(), LockToken::new(legacy.session.clone()).unwrap());
         assert!(service.renew(&name, &token).await.unwrap().is_some());
         assert!(service.release(&name, &token).await.unwrap());
@@ -440,13 +442,13 @@ mod by_consul {
         }
     }
 
-    /// Consul 1.21.5 answers requests for such keys with an error.
+    /// Consul 1.21.5 rejects KV requests for keys that contain `%`.
     #[tokio::test]
     async fn legacy_nodes_are_excluded_even_if_the_agent_rejects_their_keys() {
         assert_mutual_exclusion_with_legacy_node(&FakeConsul::start().await.url()).await;
     }
 
-    /// Whatever ends a session, its holder has given the lock up before another gets it.
+    /// However a session ends, the holder must give up the lock before another client acquires it.
     #[tokio::test]
     async fn holder_notices_a_destroyed_session_before_the_lock_is_regranted() {
         if !needs("consul") {
@@ -532,7 +534,7 @@ mod by_redis {
         let waited = locks.lock("a").wait(Duration::from_secs(1)).try_acquire().await.unwrap();
         assert!(waited.is_none() && guard.is_held());
         let script_calls = scripts_run(&server) - before;
-        // At first, when the subscription stands, at the end, and to give up the place.
+        // One call each: initially, after subscribing, at the deadline, and to leave the queue.
         assert!(script_calls <= 4, "{script_calls} scripts in a second");
     }
 
@@ -551,7 +553,7 @@ mod by_redis {
         assert!(acquire_with_retry(&locks, "a").await.fence() > before.fence());
     }
 
-    /// The rights that `docs/locks.md` names, without the one for the channel, which Redis 7 gives to nobody unasked.
+    /// Grants the permissions listed in `docs/locks.md` except channel access, which Redis 7 denies by default.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn locks_work_without_channel_permissions() {
         if !needs("redis") {
@@ -633,7 +635,7 @@ mod by_redis {
         assert!(locks.lock("a").wait(Duration::ZERO).try_acquire().await.unwrap().is_some());
     }
 
-    /// As `timeout` does it, which managed services set.
+    /// Simulates Redis's idle `timeout`, which managed services set.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn closed_idle_connection_does_not_fail_a_request() {
         if !needs("redis") {
@@ -668,7 +670,7 @@ mod by_redis {
     }
 }
 
-/// Waiters come one by one, each when the one before has its place, and are served so.
+/// Enqueues waiters one at a time and checks that they acquire the lock in that order.
 #[cfg(any(feature = "etcd", feature = "redis"))]
 async fn assert_served_in_order<S: LockServer>(server: &S, queue_len: impl Fn() -> usize) {
     let nodes: Vec<Locks> = (0..NODE_COUNT).map(|_| server.locks()).collect();

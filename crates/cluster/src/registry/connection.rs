@@ -1,4 +1,4 @@
-//! Connections to a registry, with TLS where its URL says so.
+//! TCP and TLS setup for connections to a registry.
 
 use std::{
     error::Error as StdError,
@@ -21,7 +21,7 @@ use rustls::{
 
 use crate::tls::{TlsFiles, invalid, load_certified_key, load_roots};
 
-/// How connections are made.
+/// Creates a TCP connector with the given connect timeout.
 pub(crate) fn connector(connect_time_max: Duration) -> HttpConnector {
     let mut http = HttpConnector::new();
     http.enforce_http(false);
@@ -30,7 +30,7 @@ pub(crate) fn connector(connect_time_max: Duration) -> HttpConnector {
     http
 }
 
-/// An error and what it came of, in one sentence.
+/// Formats an error and its chain of sources on one line.
 pub(crate) fn format_error_chain(error: &dyn StdError) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -42,12 +42,12 @@ pub(crate) fn format_error_chain(error: &dyn StdError) -> String {
     text
 }
 
-/// How they are secured; nothing is read where no URL is `https`. The certificate that this node shows is read anew for each
-/// connection, because such certificates are replaced while programs run.
+/// Builds the TLS configuration. Files are read only if `is_https` is true. The client certificate is reloaded for each
+/// connection, so it can be rotated without a restart.
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid), with the file that is wrong.
+/// Returns [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid), naming the unusable file.
 pub(crate) fn tls_config(is_https: bool, files: &TlsFiles) -> Result<ClientConfig, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider.clone())
@@ -67,18 +67,18 @@ pub(crate) fn tls_config(is_https: bool, files: &TlsFiles) -> Result<ClientConfi
     };
     let Some((cert, key)) = files.identity()? else { return Ok(builder.with_no_client_auth()) };
     let mut config = builder.with_client_cert_resolver(Arc::new(ReloadingCertificate::read(cert, key, provider)?));
-    // A session that is resumed is still the one of the certificate that began it.
+    // A resumed session would keep using the identity of the old certificate.
     config.resumption = Resumption::disabled();
     Ok(config)
 }
 
-/// The certificate that this node shows, as its files have it when a connection is made.
+/// A client certificate that is reloaded from disk for each connection.
 #[derive(Debug)]
 struct ReloadingCertificate {
     cert: PathBuf,
     key: PathBuf,
     provider: Arc<CryptoProvider>,
-    /// The last that could be read. It is shown while the files can't be, as when only one of them has been replaced yet.
+    /// The last valid certificate. Used while the files are invalid, such as halfway through a rotation.
     last: Mutex<Arc<CertifiedKey>>,
 }
 
@@ -135,7 +135,7 @@ mod tests {
         assert!(tls_config(true, &TlsFiles { ca: ca.clone(), cert: ca, key }).is_ok());
     }
 
-    /// What a server sees of a client that connects with this configuration: its certificate.
+    /// Runs an in-memory handshake and returns the client certificate that the server received.
     fn presented_certificate(config: &ClientConfig, server: &Arc<rustls::ServerConfig>) -> CertificateDer<'static> {
         let name = "localhost".try_into().unwrap();
         let mut client = rustls::ClientConnection::new(Arc::new(config.clone()), name).unwrap();

@@ -1,86 +1,82 @@
-//! [`MemberTracker`]: makes lists and proofs of what reads of a registry show. A state machine without I/O.
+//! Turns registry reads into member lists and proofs of authority. A state machine without I/O.
 //!
-//! # When the registry comes back
+//! # Recovering from a registry outage
 //!
-//! Entries end when nobody keeps them alive, and while a registry is away nobody can. One that was stopped, paused or
-//! emptied for longer than a lease may therefore come back without nodes that never stopped living, and each of those
-//! needs a moment to register again. To take such a list as it is would throw out every node but this one, and make this
-//! one load everything from the origin: an outage of the registry, which must cost nothing, would cost all there is.
+//! Nodes cannot renew their leases while the registry is down. After an outage longer than a lease, or after data loss,
+//! the registry may omit live nodes until they register again. Adopting that list would remove every peer and make this
+//! node load all keys from the origin.
 //!
-//! So a list that lacks owners of slots, this node or others, is *held back* where the registry is to be doubted, and the
-//! last list stands. It is doubted for the time of one lease after
+//! So while the registry is *suspect*, a list that lacks any slot owner is *held back* and the previous list stays in
+//! effect. The registry is suspect for one lease TTL after any of these events:
 //!
-//! - reads had not been answered for half a lease or longer. Nodes renew every third of a lease: what was away for less has
-//!   made no entry end;
-//! - this node's own entry was found missing, although this node did all to keep it;
-//! - its revision went backwards: it lost what it had.
+//! - No read succeeded for half a lease. Nodes renew every third of a lease, so a shorter outage cannot expire a
+//!   registration.
+//! - This node's own registration disappeared even though the node kept renewing it.
+//! - The registry's revision moved backwards, which means that it lost data.
 //!
-//! Missing nodes have the time of one lease to come back, from when this node's own entry is there: before that the registry
-//! may take none. Who has not come back by then is off the list. Most often all are back within a second, and then the list is
-//! what it was, and no view changes.
+//! Missing nodes get one lease TTL to register again. That period starts when this node's own registration is back,
+//! because the registry may not accept any before then. Usually all nodes return within a second and the view does not
+//! change.
 //!
-//! A registry may also be *late*: it answers again, but has not been told yet that a node lives ([`Registry::RECOVERY_LAG_MAX`]).
-//! Consul may be, whose agents each tell their own checks. So after reads had not been answered for a whole
-//! lease, or the revision went backwards, nobody is thrown out before that time is over, not even a node that such a registry
-//! showed as living at first.
+//! A registry may also *lag*: it responds again but does not yet know which nodes are alive
+//! ([`Registry::RECOVERY_LAG_MAX`]). Consul does, because each agent syncs its own checks. After a full lease without
+//! reads, or a revision rollback, no owner is removed until the lag has passed, even if the first reads showed it as
+//! alive.
 //!
 //! [`Registry::RECOVERY_LAG_MAX`]: super::Registry::RECOVERY_LAG_MAX
 //!
-//! There is one node whose absence needs no such explanation: this one, if it stood still itself, for half a lease or
-//! longer. It was thrown out, and has to know it.
+//! There are two exceptions. If this node was itself paused for half a lease or more, its own absence is real and is
+//! accepted. Draining and joining nodes own no slots and may disappear at any time.
 //!
-//! What this costs: a node that really crashed during the outage is a member for one lease more; stand-ins answer for it, as
-//! they did all the time. A list that is held back proves nothing, neither itself nor the one that stands, so strong
-//! groups wait for that long.
-//!
-//! A node that drains or joins owns nothing and may go at any time.
+//! The cost is that a node that really crashed during the outage stays a member for one more lease, while stand-ins
+//! keep serving its keys. Also, no proof is issued while a list is held back, so strong groups have to wait.
 
 use std::{sync::Arc, time::Duration};
 
 use larder_core::{Member, Members, Moment, Proof};
 
-/// The share of a lease's time for which a read proves authority (rule A2).
+/// The fraction of the lease TTL for which a read proves authority (A2).
 const PROOF_TTL_FRACTION: f64 = 0.9;
 
-/// The longest that a list is held back, also if this node's own entry doesn't come back.
+/// How long a list is held back at most (or one lease, if longer), even if this node fails to register again.
 const HOLD_BACK_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// What this node knows of reads, and what it made of them.
+/// Tracks registry reads and decides which member list is in effect.
 #[derive(Debug)]
 pub(crate) struct MemberTracker {
     name: Arc<str>,
     incarnation: u32,
     address: Arc<str>,
     lease_ttl: Duration,
-    /// How long the registry may be late after it was away.
+    /// How long the registry may lag after an outage.
     recovery_lag_max: Duration,
-    /// The list that stands.
+    /// The member list currently in effect.
     members: Members,
-    /// When the last read that was answered was sent, and what it showed.
+    /// The send time and result of the last successful read.
     last_read: Option<(Moment, Members)>,
     suspect_until: Moment,
-    /// Until when the registry may be late.
+    /// The end of the period in which the registry may lag.
     lagging_until: Moment,
-    /// Since when owners are missing from what reads show.
+    /// When reads started being held back because owners were missing.
     held_back_since: Option<Moment>,
-    /// Since when they are and this node isn't.
+    /// When this node first saw itself listed while reads were being held back.
     relisted_since: Option<Moment>,
-    /// When this node was last seen to run.
+    /// The last time this process was known to be running.
     last_running: Moment,
-    /// When it was found that this node had stood still, until a read is judged that was sent after that.
+    /// When a pause of this process was detected. Cleared by the first read sent after that.
     pause_detected_at: Option<Moment>,
 }
 
-/// What follows from a read.
+/// The result of processing a registry read.
 #[derive(Debug)]
 pub(crate) struct ReadOutcome {
-    /// The list that stands now.
+    /// The member list now in effect.
     pub(crate) members: Members,
-    /// `None`: nothing is proved, and what was proved before counts no more.
+    /// The new proof of authority. `None` also revokes any earlier proof.
     pub(crate) proof: Option<Proof>,
-    /// Whether this run of the node has an entry.
+    /// Whether the read lists this incarnation of the node.
     pub(crate) is_self_listed: bool,
-    /// Whether the read showed something else than the one before.
+    /// Whether the read differs from the previous one.
     pub(crate) has_changed: bool,
 }
 
@@ -103,7 +99,7 @@ impl MemberTracker {
         }
     }
 
-    /// This node runs. To be called more often than twice in a lease.
+    /// Records that the process is running. A gap of half a lease or more between calls counts as a pause.
     pub(crate) fn note_running(&mut self, now: Moment) {
         if now.since(self.last_running) >= self.lease_ttl / 2 {
             self.pause_detected_at = Some(now);
@@ -111,18 +107,18 @@ impl MemberTracker {
         self.last_running = now;
     }
 
-    /// When the last read that was answered was sent, and what it showed.
+    /// Returns the send time and result of the last successful read.
     pub(crate) fn last_read(&self) -> Option<&(Moment, Members)> {
         self.last_read.as_ref()
     }
 
-    /// This node's own entry was found missing.
+    /// Treats the registry as suspect for one lease TTL from `now`.
     pub(crate) fn mark_suspect(&mut self, now: Moment) {
         self.suspect_until = now + self.lease_ttl;
     }
 
-    /// Judges what a read showed that was sent then and answered now. This node has an entry since `registered_since`, as far
-    /// as it knows.
+    /// Processes a read that was sent at `sent` and completed at `now`. The last argument is when this node registered,
+    /// if it believes that it is still registered.
     pub(crate) fn apply_read(
         &mut self,
         sent: Moment,
@@ -139,15 +135,16 @@ impl MemberTracker {
         if is_self_missing || lost_changes || silence >= self.lease_ttl / 2 {
             self.mark_suspect(now);
         }
-        // While this node stood still, the registry may have been well.
+        // If this node was paused, the gap between reads does not imply a registry outage.
         if lost_changes || (silence >= self.lease_ttl && !was_paused) {
             self.lagging_until = now + self.recovery_lag_max;
         }
         self.pause_detected_at = self.pause_detected_at.filter(|found| sent < *found);
         let has_changed = self.last_read.as_ref().is_none_or(|(_, listed)| *listed != read);
         self.last_read = Some((sent, read.clone()));
-        // Who has the name acts in this node's place, whoever else is missing. At this node's address nobody else can be: that is a former
-        // run's entry, which a registry has again that lost what came after.
+        // If a node at another address has this node's name, it has taken over, so adopt the list even if others are
+        // missing. An entry at this node's own address is only a previous incarnation, restored by a registry that lost
+        // writes.
         let is_replaced = me.is_some_and(|other| !is_self_listed && other.address != self.address);
         if !is_replaced && self.is_held_back(now, &read, was_paused, is_self_listed) {
             return ReadOutcome { members: self.members.clone(), proof: None, is_self_listed, has_changed };
@@ -201,7 +198,7 @@ mod tests {
         Moment::from_nanos(0) + Duration::from_secs(3600)
     }
 
-    /// A listing of the node `a` that read this list at [`start`].
+    /// Returns a tracker for node `a` that read the given members at [`start`].
     fn tracker_with(names: &str) -> MemberTracker {
         let mut tracker = MemberTracker::new(&member("a"), TTL, Duration::ZERO, Members::default());
         let outcome = tracker.apply_read(start(), start(), list(names, 10), None);
@@ -292,7 +289,7 @@ mod tests {
         tracker.apply_read(start(), start(), list("abc", 10), None);
         let recovered_at = start() + MS(60_000);
         for second in 0..30 {
-            // At first what it knew before, then what its agents found when they came back, one after the other.
+            // The registry first reports its old state, then each agent's state as the agents sync.
             let listed = match second {
                 0..7 => "abc",
                 7..15 => "a",

@@ -1,12 +1,12 @@
-//! [`RegistryMetadata`]: what a node says of itself in a registry. Its name is said by the entry's place.
+//! The metadata that a node publishes in a registry. The node's name is stored separately.
 
 use larder_core::{Member, MemberState};
 use serde::{Deserialize, Serialize};
 
-/// The states by the words that [`MemberState`] displays.
+/// All known states. They are serialized with the `Display` output of [`MemberState`].
 const STATES: [MemberState; 3] = [MemberState::Joining, MemberState::Serving, MemberState::Draining];
 
-/// A member without its name, as registries keep it. Nodes of other versions may say more, which is passed over.
+/// A member's fields as stored in a registry, except for its name. Unknown fields from other versions are ignored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct RegistryMetadata {
     pub(crate) incarnation: u32,
@@ -31,8 +31,7 @@ impl From<&Member> for RegistryMetadata {
 }
 
 impl RegistryMetadata {
-    /// The member of this name. A state that isn't known owns nothing here: who doesn't know what it means must not take
-    /// it for an owner.
+    /// Builds a member named `name`. An unknown state maps to `Joining`, so that the member is not treated as an owner.
     pub(crate) fn into_member(self, name: &str) -> Member {
         let state = STATES.into_iter().find(|state| state.to_string() == self.state);
         Member {

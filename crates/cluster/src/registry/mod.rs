@@ -1,17 +1,16 @@
-//! What every membership has in common in which nodes register themselves with somebody: a registry such as etcd.
+//! Membership logic shared by the registry backends, etcd and Consul.
 //!
-//! A node puts an entry of itself into the registry and keeps it alive; entries that nobody keeps alive end. All else is
-//! one thing, the *read*: of all members at once, such that no failure of the registry can have made it stale. It is made
-//! once a second, and when the registry hints at a change. Every list comes from a read, and every proof of authority
-//! (rule A2 of the protocol). A hint that is late or lost therefore costs a second and nothing else, and there is no list
-//! kept up to date change by change that could drift from the truth.
+//! Each node registers itself under a lease and keeps renewing it. It also makes a linearizable read of all members
+//! every second, and whenever the registry hints at a change. Every member list and every proof of authority comes from
+//! such a read (A2). A late or lost hint therefore delays an update by one second at most, and there is no
+//! incrementally maintained list that could drift.
 //!
-//! - [`Registry`] is what etcd and Consul have to do. Each call of it is bounded in time by itself.
-//! - [`Registrant`] is a membership made of one: the tasks that keep the entry, read, and wait for hints.
-//! - [`MemberTracker`] judges reads: what becomes the list, and what proves what. It does no I/O.
+//! - [`Registry`] is the interface that etcd and Consul implement. Each call enforces its own timeout.
+//! - [`Registrant`] builds a membership on top of it, with tasks that renew, poll and watch.
+//! - [`MemberTracker`] decides which reads become the member list and yield a proof. It performs no I/O.
 //!
-//! A registry that is away costs nothing: the last list stands. When it is back it may have lost entries of nodes that
-//! live, because nobody could keep them alive; why that throws out nobody is told in `member_tracker.rs`.
+//! While the registry is unavailable, the last list stays in effect. Registrations of live nodes may expire during an
+//! outage; [`MemberTracker`] keeps those nodes from being removed afterwards.
 
 mod connection;
 mod member_tracker;
@@ -29,30 +28,29 @@ pub(crate) use connection::{connector, format_error_chain, tls_config};
 pub(crate) use metadata::RegistryMetadata;
 pub use registrant::Registrant;
 
-/// The shortest lease: registries count in seconds, and a lease is renewed three times within it.
+/// The minimum lease TTL. Registries measure leases in seconds, and nodes renew three times per TTL.
 pub const LEASE_TTL_MIN: Duration = Duration::from_secs(1);
 
-/// The longest lease: a node that crashed is a member until it has run out.
+/// The maximum lease TTL. A crashed node remains a member until its lease expires.
 pub const LEASE_TTL_MAX: Duration = Duration::from_secs(600);
 
-/// The share of a lease that one request may take: as renewals come thrice a lease, one that is never answered leaves time
-/// for two more.
+/// A request may take a third of the lease TTL, so a renewal that times out leaves time for two more.
 const REQUESTS_PER_LEASE: u32 = 3;
 
-/// The longest that any request may take, however long the lease.
+/// The upper bound on the request timeout, regardless of the lease TTL.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How long a request may take for an entry with this lease.
+/// Returns the request timeout to use with this lease TTL.
 pub(crate) fn request_time_max(lease_ttl: Duration) -> Duration {
     (lease_ttl / REQUESTS_PER_LEASE).min(REQUEST_TIME_MAX)
 }
 
-/// Why something could not be done.
+/// An error from a registry call.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RegistryError {
-    /// The registry can't be reached, doesn't answer, or can't do it now.
+    /// A transient failure: the registry is unreachable, timed out, or cannot serve the request now.
     Unavailable(String),
-    /// It will not do it, now or later, unless somebody changes something.
+    /// The registry rejected the request. Retries will fail until an operator intervenes.
     Refused(String),
 }
 
@@ -63,37 +61,37 @@ impl fmt::Display for RegistryError {
     }
 }
 
-/// What became of an attempt to register.
+/// The outcome of a registration attempt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RegisterOutcome {
-    /// The entry is there.
+    /// The node is registered.
     Done,
-    /// This other member has the name.
+    /// Another member already has the name.
     NameTaken(Member),
 }
 
-/// Somebody who keeps entries of members, and ends those that nobody keeps alive. Every call is bounded in time.
+/// A service that stores member registrations and expires those that are not renewed. Every call has a timeout.
 pub trait Registry: Send + Sync + 'static {
-    /// How long after it was away it may still show members as gone that live, because it has not been told of them yet.
+    /// How long after an outage the registry may still report live members as missing.
     const RECOVERY_LAG_MAX: Duration = Duration::ZERO;
 
-    /// Makes this node's entry say this, under the lease that is there or a new one. `can_replace` tells which entry of the
-    /// same name may give way.
+    /// Creates or updates this node's registration, reusing the current lease if there is one. The callback decides
+    /// whether an existing registration with the same name may be replaced.
     fn register(
         &self,
         me: &Member,
         can_replace: impl Fn(&Member) -> bool + Send + Sync,
     ) -> impl Future<Output = Result<RegisterOutcome, RegistryError>> + Send;
 
-    /// Keeps the entry alive. `false`: it is gone, and so is its lease.
+    /// Renews the lease. Returns `false` if the lease and the registration no longer exist.
     fn renew(&self) -> impl Future<Output = Result<bool, RegistryError>> + Send;
 
-    /// Takes the entry away.
+    /// Removes this node's registration.
     fn deregister(&self) -> impl Future<Output = Result<(), RegistryError>> + Send;
 
-    /// Reads all members, as of a moment between the call and its answer.
+    /// Makes a linearizable read of all members.
     fn read(&self) -> impl Future<Output = Result<Members, RegistryError>> + Send;
 
-    /// Waits until something may have changed since a read of this rank. It may say so too often.
+    /// Waits until the members may have changed since the read with rank `since`. May return spuriously.
     fn wait_for_change(&self, since: u64) -> impl Future<Output = Result<(), RegistryError>> + Send;
 }

@@ -1,4 +1,4 @@
-//! [`Registrant`]: a membership made of a [`Registry`].
+//! Implements membership on top of a [`Registry`].
 
 use std::{
     sync::{
@@ -24,62 +24,63 @@ use super::{
 };
 use crate::backoff::Backoff;
 
-/// How often all members are read where nothing hints at a change (rule A2).
+/// How often to read all members when there is no change hint. Each read renews the proof of authority (A2).
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The same for short leases: a proof must not run out before the next one comes, also if one read is lost.
+/// The minimum number of reads per lease TTL, so that a proof stays valid even if one read is lost.
 const READS_PER_LEASE: u32 = 4;
 
-/// The least time between two reads that hints ask for, so that a burst of changes is a few reads and not one each.
+/// The minimum interval between reads triggered by hints, which coalesces bursts of changes.
 const HINTED_READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
-/// The longest wait before a registry that is away is tried again. Well below a third of the shortest lease, so that
-/// entries are renewed in time once it is back.
+/// The maximum retry delay. It is below a third of the shortest lease, so that renewals resume in time after an outage.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// How long leaving may take: a registry that is well needs milliseconds, and one that is away is not waited for.
+/// How long to wait for deregistration. A healthy registry needs milliseconds, and an unavailable one must not block
+/// shutdown.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// A membership in which this node has an entry in a registry that it keeps alive: `Etcd` is one, and `Consul`, where it is told
-/// how they are begun. Its tasks end with it; its entry then ends with its lease.
+/// A membership that keeps this node registered in a registry. See the aliases `Etcd` and `Consul` for how to create
+/// one.
+///
+/// Dropping it stops its background tasks, and the registration then expires with its lease.
 pub struct Registrant<R> {
     shared: Arc<RegistrantState<R>>,
     _tasks: JoinSet<()>,
 }
 
-/// What the tasks of a registrant share.
+/// State shared by a registrant's background tasks.
 pub(super) struct RegistrantState<R> {
     pub(super) registry: R,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) lease_ttl: Duration,
-    /// What people call the registry, for the log.
+    /// The registry's product name, for log messages.
     pub(super) registry_name: &'static str,
     members: watch::Sender<Members>,
     proof: watch::Sender<Option<Proof>>,
     pub(super) requests: watch::Sender<RegistrationRequest>,
     pub(super) outcome: watch::Sender<RegistrationResult>,
-    /// Held for the time of a read, so that reads are judged in the order in which they were sent.
+    /// Held for the duration of a read, so that reads are processed in the order they were sent.
     tracker: AsyncMutex<MemberTracker>,
     pub(super) entry: Mutex<RegistrationStatus>,
-    /// A read showed that the entry is missing.
+    /// Notified when a read shows that this node's registration is missing.
     pub(super) registration_missing: Notify,
-    /// Counts reads that showed something else than the one before.
+    /// Counts the reads that differed from the previous read.
     changes: watch::Sender<u64>,
     seed: AtomicU64,
 }
 
-/// What this node knows of its own entry.
+/// The last known status of this node's registration.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct RegistrationStatus {
-    /// Since when it is there.
+    /// When the node registered, or `None` if it is not registered.
     pub(super) since: Option<Moment>,
-    /// It was found missing, and reads have not been told yet.
+    /// Set when a renewal finds the registration missing. The next read clears it and marks the registry as suspect.
     pub(super) was_lost: bool,
 }
 
 impl<R: Registry> Registrant<R> {
-    /// Begins to follow the registry. `me` is what this node says of itself; its entry is made when a state is announced.
-    /// `seed` is the start of what chance decides.
+    /// Spawns the background tasks. `me` is not registered until a state is announced. `seed` seeds the retry jitter.
     pub(crate) fn spawn(
         registry: R,
         registry_name: &'static str,
@@ -128,7 +129,7 @@ impl<R: Registry> Membership for Registrant<R> {
         let sequence = self.shared.request_state(None);
         self.shared.proof.send_replace(None);
         Box::pin(async move {
-            // Who is not off by then is off when the lease ends.
+            // On timeout, the registration expires with its lease.
             let _in_time = timeout(LEAVE_TIME_MAX, self.shared.wait_for_result(sequence)).await;
         })
     }
@@ -136,7 +137,7 @@ impl<R: Registry> Membership for Registrant<R> {
     fn look(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let requested_at = self.shared.clock.now();
-            // What could not be found out by then is found out by the reads that follow.
+            // On timeout, periodic polling picks up any change.
             let _in_time = timeout(LOOK_TIME_MAX, self.shared.read_since(requested_at)).await;
         })
     }
@@ -147,7 +148,7 @@ impl<R: Registry> Membership for Registrant<R> {
 }
 
 impl<R: Registry> RegistrantState<R> {
-    /// Has the keeper do it, and tells the wish's number.
+    /// Asks the registration task to publish `state`. Returns the request's sequence number.
     fn request_state(&self, state: Option<MemberState>) -> u64 {
         let mut sequence = 0;
         self.requests.send_modify(|request| {
@@ -157,15 +158,15 @@ impl<R: Registry> RegistrantState<R> {
         sequence
     }
 
-    /// What came of a wish, or of a later one.
+    /// Waits for the result of the given request, or of a later one that superseded it.
     async fn wait_for_result(&self, sequence: u64) -> Result<(), Error> {
         let mut outcomes = self.outcome.subscribe();
         let outcome = outcomes.wait_for(|outcome| outcome.sequence >= sequence).await;
-        // The sender is there as long as this is.
+        // Cannot fail, because `self` owns the sender.
         outcome.map_or(Ok(()), |outcome| outcome.result.clone())
     }
 
-    /// Waits for the next try, in each task from another start of chance.
+    /// Creates a backoff with a different seed for each task.
     pub(super) fn backoff(&self) -> Backoff {
         Backoff::new(BACKOFF_MAX, self.seed.fetch_add(1, Ordering::Relaxed))
     }
@@ -173,7 +174,7 @@ impl<R: Registry> RegistrantState<R> {
     async fn poll_members(self: Arc<Self>) {
         let mut backoff = self.backoff();
         let mut is_unavailable = false;
-        // What a registry refuses, somebody has to change: it is told also where the registry was away before.
+        // A refusal needs operator action, so log each new one even if an outage was already logged.
         let mut refused = None;
         loop {
             let requested_at = self.clock.now();
@@ -206,7 +207,7 @@ impl<R: Registry> RegistrantState<R> {
         }
     }
 
-    /// Reads when the registry hints at a change.
+    /// Reads the members whenever the registry hints at a change.
     async fn follow_hints(self: Arc<Self>) {
         let mut backoff = self.backoff();
         let mut changes = self.changes.subscribe();
@@ -221,7 +222,7 @@ impl<R: Registry> RegistrantState<R> {
             };
             let hinted = tokio::select! {
                 hinted = hint => hinted,
-                // Somebody else found the change: the hint is late, or nobody will ever give it.
+                // Another read saw the change first, so the hint is late or lost.
                 _ = changes.changed() => Ok(()),
             };
             let read = match hinted {
@@ -239,7 +240,7 @@ impl<R: Registry> RegistrantState<R> {
         }
     }
 
-    /// Reads all members, unless somebody has in a read that was sent after this moment.
+    /// Reads all members, unless a read sent after `moment` has already succeeded.
     async fn read_since(&self, moment: Moment) -> Result<(), RegistryError> {
         let mut tracker = self.tracker.lock().await;
         if tracker.last_read().is_some_and(|(sent, _)| *sent > moment) {
@@ -262,13 +263,13 @@ impl<R: Registry> RegistrantState<R> {
             self.registration_missing.notify_one();
         }
         drop(entry);
-        // The list before its proof (rule A2).
+        // Publish the list first, so that a proof never arrives before its view (A2).
         self.members.send_if_modified(|current| {
             let has_changed = *current != members;
             *current = members;
             has_changed
         });
-        // Asked behind the lock of the proof, so that none comes after a node has said that it leaves.
+        // Check under the proof's lock, so that no proof is published after `leave` has cleared it.
         self.proof.send_modify(|current| *current = proof.filter(|_| !self.requests.borrow().is_leave()));
         if has_changed {
             self.changes.send_modify(|count| *count += 1);

@@ -1,4 +1,4 @@
-//! [`RegistrationTask`]: keeps this node's entry what it should be.
+//! The background task that maintains this node's registration.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,31 +11,31 @@ use super::{
 };
 use crate::backoff::Backoff;
 
-/// How often an entry is renewed within its lease: two renewals may be lost before it ends.
+/// Renewals per lease TTL, so that a lost renewal does not expire the registration.
 const RENEWALS_PER_LEASE: u32 = 3;
 
-/// How much longer than a lease a former run of this node may seem to live: registries look for ended leases now and then.
+/// How long a registration may outlive its lease, because registries check for expiry only periodically.
 const EXPIRY_LAG_MAX: Duration = Duration::from_secs(2);
 
-/// How long a registry that refused this node is left alone.
+/// How long to wait before retrying a rejected registration.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How often it is looked whether a name is free now.
+/// How often to check whether a taken name has become free.
 const NAME_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often it is logged that a registration goes on failing for the same reason, and for another one.
+/// The minimum intervals between logged failures, for a repeated error and for a different one.
 const SAME_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 const NEW_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Nothing is to be done until something is wished.
+/// How long to sleep when there is nothing to do. A new request wakes the task earlier.
 const IDLE_DELAY: Duration = Duration::from_secs(3600);
 
-/// What this node wants of its entry.
+/// The desired state of this node's registration.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct RegistrationRequest {
-    /// Of this wish; 0 is before the first.
+    /// The request's sequence number, or 0 before the first request.
     pub(super) sequence: u64,
-    /// The state that the entry should say; `None`: there should be none.
+    /// The state to publish, or `None` to deregister.
     pub(super) state: Option<MemberState>,
 }
 
@@ -45,7 +45,7 @@ impl RegistrationRequest {
     }
 }
 
-/// What came of the wishes up to a number.
+/// The result of all registration requests up to a sequence number.
 #[derive(Debug)]
 pub(super) struct RegistrationResult {
     pub(super) sequence: u64,
@@ -58,21 +58,21 @@ impl Default for RegistrationResult {
     }
 }
 
-/// Registers, renews, registers again, and takes the entry away.
+/// Registers this node, renews its lease, re-registers it after expiry, and deregisters it on request.
 pub(super) struct RegistrationTask<R> {
     shared: Arc<RegistrantState<R>>,
     me: Member,
-    /// What the entry says.
+    /// The state last written to the registry.
     published_state: Option<MemberState>,
-    /// Whether there ever was an entry of this run.
+    /// Whether this incarnation has ever been registered.
     was_registered: bool,
-    /// Since when another member has had the name.
+    /// When this node first found its name taken by another member.
     name_taken_since: Option<Moment>,
-    /// Why the registry refuses this node.
+    /// The error from the last rejected registration.
     refused: Option<Error>,
-    /// Another node took the name after this run had it.
+    /// Whether another node took over the name after this incarnation had registered it.
     has_lost_name: bool,
-    /// When it was last logged why this node can't be registered, and the reason.
+    /// The time and reason of the last logged failure, for rate limiting.
     last_warning: Option<(Moment, String)>,
     backoff: Backoff,
 }
@@ -110,7 +110,7 @@ impl<R: Registry> RegistrationTask<R> {
         }
     }
 
-    /// Has an entry with this state there for some time more. Tells how long to wait before it is looked after again.
+    /// Renews or creates the registration with `state`. Returns the delay until the next call.
     async fn renew_or_register(&mut self, state: MemberState, sequence: u64) -> Duration {
         if let Some(lost) = self.refused.clone().filter(|_| self.has_lost_name) {
             self.report(sequence, Err(lost));
@@ -127,7 +127,7 @@ impl<R: Registry> RegistrationTask<R> {
                     tracing::warn!("{} has ended this node's entry: it is made anew", self.shared.registry_name);
                     *self.shared.entry.lock() = RegistrationStatus { since: None, was_lost: true };
                 }
-                // Whether the entry is still there is seen when the registry answers again.
+                // A later renewal will show whether the registration survived.
                 Err(RegistryError::Unavailable(_)) => return self.backoff.next(),
                 Err(RegistryError::Refused(cause)) => {
                     self.log_failure("renew this node's entry", cause);
@@ -160,7 +160,7 @@ impl<R: Registry> RegistrationTask<R> {
         }
     }
 
-    /// Logs what the registry doesn't do and why, but not at each try.
+    /// Logs a failed registry operation, with rate limiting.
     fn log_failure(&mut self, action: &str, cause: String) {
         let now = self.shared.clock.now();
         let is_suppressed = self.last_warning.as_ref().is_some_and(|(last, reason)| {
@@ -172,17 +172,21 @@ impl<R: Registry> RegistrationTask<R> {
         }
     }
 
-    /// Who has the name is a former run of this node, which ends with its lease, or another node, which stays. One that took it while this
-    /// node was out has acted in its place since: it keeps the name for good, also over restarts of its own.
+    /// Handles finding this node's name taken by `other`. Returns the delay until the next attempt.
+    ///
+    /// A previous incarnation's registration expires with its lease, so this waits that long before reporting a
+    /// conflict. A node that took the name while this node was disconnected has been serving its slots, and keeps the
+    /// name permanently, even across its own restarts.
     fn handle_name_conflict(&mut self, other: &Member, sequence: u64) -> Duration {
         let now = self.shared.clock.now();
         let since = *self.name_taken_since.get_or_insert(now);
-        // Also where this node had the name: a registry that lost its latest changes may have a former run again.
+        // Wait even if this node held the name: a registry that lost recent writes may list a previous incarnation
+        // again.
         if now.since(since) < self.shared.lease_ttl + EXPIRY_LAG_MAX {
             return NAME_POLL_INTERVAL;
         }
         let Member { name, address, .. } = other;
-        // Who took its entry away itself may take the name again once it is free.
+        // A node that deregistered voluntarily may take the name again once it is free.
         self.has_lost_name = self.published_state.is_some();
         let cause = if self.has_lost_name {
             format!(
@@ -227,9 +231,11 @@ impl<R: Registry> RegistrationTask<R> {
     }
 }
 
-/// Whether `other`'s entry may be replaced by this node's: it is its own, or that of a former run, known by its address.
-/// Only a run that has had no entry yet has former runs; else two nodes that were given one name and one address would
-/// push each other out for ever.
+/// Returns whether this node may overwrite `other`'s registration, which must be its own or that of a previous
+/// incarnation at the same address.
+///
+/// Only the first registration may replace another incarnation. Otherwise two nodes with the same name and address
+/// would evict each other forever.
 fn can_replace(me: &Member, other: &Member, is_first: bool) -> bool {
     other.address == me.address && (other.incarnation == me.incarnation || is_first)
 }

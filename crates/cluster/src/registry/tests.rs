@@ -1,6 +1,7 @@
-//! What must hold by any registry, on real ones: as scenarios that the tests of each call.
+//! Failure scenarios that every registry backend runs against a real server.
 //!
-//! Time passes for real here, because registries count leases by it; a scenario waits a lease, never for luck.
+//! These tests run in real time, because registries measure leases with their own clocks. They sleep to let a lease
+//! expire, never to win a race.
 
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
@@ -17,20 +18,20 @@ use tokio::{
 pub(crate) use crate::testing::BootClock;
 use crate::testing::Server;
 
-/// How long anything may take that happens in milliseconds on a machine that does nothing else, or by an agent of Consul that
-/// found no leader: it waits up to half a minute then.
+/// A generous timeout for each step. Most take milliseconds, but a Consul agent that found no leader waits up to 30 s
+/// before retrying.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A registry that the scenarios do harm to.
+/// A registry server that the scenarios can pause, kill and restart.
 pub(crate) trait RegistryServer: Server {
-    /// How long leases are.
+    /// The lease TTL to use with this server.
     const TTL: Duration;
 
-    /// The membership of a node with leases this long, on the way that this URL begins with, or straight.
+    /// Creates a membership for `me`. It connects through the given URL, or directly if there is none.
     fn join(&self, me: Member, lease_ttl: Duration, via: Option<&str>) -> Arc<dyn Membership>;
 }
 
-/// Makes a test of each scenario, with a server of this kind, where its program is.
+/// Generates one test per scenario for a server type. The tests run only if the server is installed.
 macro_rules! each_scenario {
     ($server:ty, $program:literal) => {
         $crate::registry::tests::each_scenario! { @ $server, $program:
@@ -50,7 +51,7 @@ macro_rules! each_scenario {
             use super::*;
 
             $(
-                // The nodes run on threads of their own: they must not stand still while a process is waited for.
+                // Use worker threads, so that the nodes keep running while the test blocks on a process.
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
                 async fn $name() {
                     if needs($program) {
@@ -70,7 +71,7 @@ pub(crate) fn member(name: &str) -> Member {
     }
 }
 
-/// A node that serves.
+/// A membership that has announced itself as serving.
 pub(crate) struct TestNode {
     pub(crate) membership: Arc<dyn Membership>,
     pub(crate) list: watch::Receiver<Members>,
@@ -87,14 +88,14 @@ impl TestNode {
         Self { list: membership.members(), membership, me }
     }
 
-    /// Waits until its list is that of these nodes.
+    /// Waits until the node lists exactly these members, one per character of `names`.
     pub(crate) async fn wait_for_members(&mut self, names: &str) {
         let is_expected = |members: &Members| members.iter().flat_map(|member| member.name.chars()).eq(names.chars());
         let listed = timeout(TEST_TIMEOUT, self.list.wait_for(is_expected)).await.is_ok();
         assert!(listed, "{} lists {:?} and not {names}", self.me.name, *self.list.borrow());
     }
 
-    /// Waits for a proof from a read that is sent from now on.
+    /// Waits for a proof from a read sent after this call.
     pub(crate) async fn wait_for_new_proof(&self) {
         let now = BootClock.now();
         let mut proofs = self.membership.authority().unwrap();
@@ -102,7 +103,7 @@ impl TestNode {
         within("a proof", proofs.wait_for(is_new)).await.unwrap();
     }
 
-    /// Waits until nothing is proved any more.
+    /// Waits until the node has no valid proof.
     pub(crate) async fn wait_for_proof_expiry(&self) {
         let proofs = self.membership.authority().unwrap();
         let holds = || proofs.borrow().as_ref().is_some_and(|proof| proof.holds_at(BootClock.now()));
@@ -114,7 +115,7 @@ impl TestNode {
         .await;
     }
 
-    /// Every list that it has from now on, until it is dropped.
+    /// Records every member list that the node sees until it is dropped.
     pub(crate) fn record_lists(&self) -> JoinHandle<Vec<Members>> {
         let mut list = self.list.clone();
         tokio::spawn(async move {
@@ -131,7 +132,7 @@ pub(crate) async fn within<T>(step: &str, work: impl Future<Output = T>) -> T {
     timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("{step} takes too long"))
 }
 
-/// Nodes that all list one another.
+/// Starts one node per character of `names` and waits until they all list each other.
 pub(crate) async fn start_nodes<S: RegistryServer>(server: &S, names: &str) -> Vec<TestNode> {
     let mut nodes = Vec::new();
     for name in names.chars() {
@@ -143,7 +144,7 @@ pub(crate) async fn start_nodes<S: RegistryServer>(server: &S, names: &str) -> V
     nodes
 }
 
-/// Waits until leases have run out that nobody renewed from now on, proofs before them.
+/// Waits until the nodes' proofs and then their leases have expired.
 pub(crate) async fn wait_for_lease_expiry<S: RegistryServer>(nodes: &[TestNode]) {
     for node in nodes {
         node.wait_for_proof_expiry().await;
@@ -151,7 +152,7 @@ pub(crate) async fn wait_for_lease_expiry<S: RegistryServer>(nodes: &[TestNode])
     sleep(S::TTL).await;
 }
 
-/// What every node lists stays what it is, whatever `fault` does to the registry; and all heals.
+/// Injects a registry fault, and checks that no node drops a member and that the cluster recovers.
 async fn assert_members_survive<S: RegistryServer>(server: &mut S, fault: impl AsyncFnOnce(&mut S, &[TestNode])) {
     let mut nodes = start_nodes(server, "abc").await;
     let histories: Vec<_> = nodes.iter().map(TestNode::record_lists).collect();
@@ -159,7 +160,7 @@ async fn assert_members_survive<S: RegistryServer>(server: &mut S, fault: impl A
     for node in &mut nodes {
         node.wait_for_new_proof().await;
     }
-    // A newcomer sees all of them, and they see it.
+    // A new node must discover the existing nodes, and be discovered by them.
     nodes.push(TestNode::join(server, member("d"), None).await);
     for node in &mut nodes {
         node.wait_for_members("abcd").await;
@@ -213,7 +214,7 @@ pub(crate) async fn members_survive_a_registry_pause_longer_than_a_lease<S: Regi
     .await;
 }
 
-/// Who crashed while it was away is out soon after, and nobody else ever.
+/// Only the crashed node is removed once the registry recovers.
 pub(crate) async fn node_that_crashes_during_an_outage_is_removed_afterwards<S: RegistryServer>(mut server: S) {
     let mut nodes = start_nodes(&server, "abc").await;
     server.kill();
@@ -236,7 +237,7 @@ pub(crate) async fn node_that_crashes_during_an_outage_is_removed_afterwards<S: 
     }
 }
 
-/// A former run of the same node is not waited for.
+/// A restarted node does not wait for its previous incarnation's lease to expire.
 pub(crate) async fn restart_at_the_same_address_takes_over_immediately<S: RegistryServer>(server: S) {
     let mut watcher = TestNode::join(&server, member("b"), None).await;
     let previous = TestNode::announce(server.join(member("a"), 5 * TEST_TIMEOUT, None), member("a")).await;
@@ -248,7 +249,7 @@ pub(crate) async fn restart_at_the_same_address_takes_over_immediately<S: Regist
     within("the new run", watcher.list.wait_for(|members| *members == expected)).await.unwrap();
 }
 
-/// To the others the second one has acted in its place.
+/// The replacement keeps the name, because it has been serving in the original node's place.
 pub(crate) async fn returning_node_loses_its_name_to_the_replacement<S: RegistryServer>(server: S) {
     let proxy = crate::testing::Proxy::to(server.address()).await;
     let mut first = TestNode::join(&server, member("a"), Some(&proxy.url())).await;
@@ -275,7 +276,7 @@ pub(crate) async fn returning_node_loses_its_name_to_the_replacement<S: Registry
     }
 }
 
-/// Somebody who held a slot, by which run, from when until when.
+/// A period in which one node had authority over the slot.
 #[derive(Clone, PartialEq, Debug)]
 struct OwnershipSpan {
     name: String,
@@ -283,9 +284,10 @@ struct OwnershipSpan {
     until: Moment,
 }
 
-/// Notes while this node may act as the owner of the slot. It needs a proof of a list that makes it the owner. Who gained the
-/// slot, or was without proof for a moment and may have been replaced meanwhile, waits a lease from then and acts on a proof
-/// that was sent after the wait (rule C6); a founder has nobody to wait for the first time.
+/// Records when this node may serve `slot`, which requires a valid proof of a list that makes it the owner.
+///
+/// A node that gains the slot, or whose proof lapsed, may have a predecessor that is still active. It therefore waits
+/// one lease and then needs a proof sent after the wait (C6). The first owner skips the initial wait.
 async fn record_ownership<S: RegistryServer>(
     node: Arc<dyn Membership>,
     name: String,
@@ -322,7 +324,7 @@ fn owner(members: &Members, slot: Slot) -> Option<String> {
     SlotTable::new(&named).owner(slot).map(|index| owners[index].name.to_string())
 }
 
-/// A node that is cut from the registry stops in time: before anybody else may act in its place.
+/// A node that is partitioned from the registry loses authority before another node gains it.
 pub(crate) async fn partition_never_gives_two_owners_authority_over_a_slot<S: RegistryServer>(server: S) {
     let proxy = crate::testing::Proxy::to(server.address()).await;
     let url = proxy.url();
@@ -347,7 +349,7 @@ pub(crate) async fn partition_never_gives_two_owners_authority_over_a_slot<S: Re
     }
 }
 
-/// While the registry is away, its last word counts for 0.9 leases, and for nobody else than before.
+/// During an outage, the last proof lasts for 90% of a lease, and no other node gains authority.
 pub(crate) async fn authority_expires_during_an_outage_and_does_not_move<S: RegistryServer>(mut server: S) {
     let nodes = start_nodes(&server, "ab").await;
     let mut history = OwnershipHistory::start::<S>(&nodes[0], &nodes[1]);
@@ -378,7 +380,7 @@ pub(crate) async fn authority_expires_during_an_outage_and_does_not_move<S: Regi
     assert_eq!(spans.len(), 1, "{spans:?}");
 }
 
-/// Who acted as the owner of a slot that is the first node's, and when.
+/// Records over time which of two nodes has authority over one slot.
 struct OwnershipHistory {
     spans: watch::Receiver<Vec<OwnershipSpan>>,
     tasks: JoinSet<()>,
@@ -397,7 +399,7 @@ impl OwnershipHistory {
         Self { spans: spans.subscribe(), tasks }
     }
 
-    /// Waits until these have acted, by turns.
+    /// Waits until the sequence of owners matches `names`.
     async fn wait_for_owners(&mut self, names: &str) {
         let is_expected = |spans: &Vec<OwnershipSpan>| spans.iter().flat_map(|it| it.name.chars()).eq(names.chars());
         let is_reached = timeout(TEST_TIMEOUT, self.spans.wait_for(is_expected)).await.is_ok();
@@ -408,7 +410,7 @@ impl OwnershipHistory {
         self.spans.borrow().last().expect("somebody acted").clone()
     }
 
-    /// Waits until whoever acted last acts at this moment or later.
+    /// Waits until an owner is active at or after `moment`.
     async fn wait_for_owner_after(&mut self, moment: Moment) {
         let is_active = |spans: &Vec<OwnershipSpan>| spans.last().is_some_and(|last| last.until >= moment);
         within("somebody to act", self.spans.wait_for(is_active)).await.unwrap();
@@ -420,7 +422,7 @@ impl OwnershipHistory {
     }
 }
 
-/// What the outcome of a refused call says.
+/// Asserts that the call was rejected as invalid, and returns the error message.
 pub(crate) fn expect_refusal<T: Debug>(result: Result<T, larder_core::Error>) -> String {
     let error = result.unwrap_err();
     assert!(error.is_invalid(), "{error}");

@@ -1,9 +1,9 @@
-//! [`BootClock`]: the machine's clock that goes on while it sleeps, for those who count with real servers.
+//! A real-time clock for tests that run against real servers.
 
 use larder_core::{Clock, Moment};
 use rustix::time::{ClockId, clock_gettime};
 
-/// The clock of the machine that goes on while it sleeps: the same for all nodes of a test.
+/// The system's `CLOCK_BOOTTIME`, which keeps running during suspend. All nodes in a test see the same time.
 ///
 /// ```
 /// use larder_cluster::testing::BootClock;

@@ -1,4 +1,4 @@
-//! [`ConsulServer`]: a real agent of Consul.
+//! Runs a real Consul agent for tests.
 
 use std::{
     fs,
@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 
 use super::process::{DATA_DIR, Process, Server, free_addresses};
 
-/// Where `cargo xtask test` puts the program if the machine has none, from the root of the project.
+/// Where `cargo xtask test` unpacks Consul if it is not installed, relative to this crate.
 const UNPACKED_BINARY: &str = "../../target/needs/consul";
 
-/// An agent of Consul as a process, with its data in a temporary folder: a server that is a cluster on its own, or an agent
-/// that knows one. It takes sessions of 1 s and more.
+/// A Consul process with a temporary data directory: either a single-node server or a client agent that joins one. The
+/// minimum session TTL is 1 s.
 ///
 /// ```no_run
 /// use larder_cluster::{ConsulConfig, testing::{ConsulServer, Server}};
@@ -34,21 +34,21 @@ pub struct ConsulServer {
 }
 
 impl ConsulServer {
-    /// A server on its own.
+    /// Starts a single-node server.
     #[must_use]
     pub fn start() -> Self {
         Self::start_with(json!({}))
     }
 
-    /// A server on its own, to which nobody may do anything without a token; this one may do all.
+    /// Starts a server with deny-by-default ACLs and `token` as its management token.
     #[must_use]
     pub fn start_with_master(token: &str) -> Self {
         let acl = json!({ "enabled": true, "default_policy": "deny", "tokens": { "master": token, "agent": token } });
         Self::start_with(json!({ "acl": acl, "primary_datacenter": "dc1" }))
     }
 
-    /// A server on its own that shows this certificate with its key, and wants such from those who have theirs from a third: PEM files,
-    /// made for its address.
+    /// Starts a server that requires mutual TLS. `files` receives the server's address and returns the PEM files of its
+    /// certificate, its key and the client CA.
     #[must_use]
     pub fn start_secured(files: impl FnOnce(SocketAddr) -> [PathBuf; 3]) -> Self {
         let addresses = free_addresses();
@@ -65,7 +65,7 @@ impl ConsulServer {
         Self::start_agent(settings)
     }
 
-    /// An agent beside this server, on a machine of its own as far as Consul is concerned.
+    /// Starts a client agent that joins this server as a separate Consul node.
     #[must_use]
     pub fn start_client_agent(&self) -> Self {
         Self::start_agent(json!({ "retry_join": [self.gossip.to_string()], "retry_interval": "100ms" }))

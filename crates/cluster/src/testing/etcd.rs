@@ -1,13 +1,13 @@
-//! [`EtcdServer`]: a real etcd.
+//! Runs a real etcd server for tests.
 
 use std::{net::SocketAddr, path::PathBuf, process::Command};
 
 use super::process::{DATA_DIR, Process, Server, free_addresses};
 
-/// How often `etcdctl` is tried while etcd has not answered.
+/// The maximum number of `etcdctl` attempts while etcd is not responding.
 const TRIES_MAX: usize = 20;
 
-/// A member of etcd as a process, with its data in a temporary folder. It grants leases of 1 s and more.
+/// An etcd process with a temporary data directory. The minimum lease TTL is 1 s.
 ///
 /// ```no_run
 /// use larder_cluster::{EtcdConfig, testing::{EtcdServer, Server}};
@@ -20,26 +20,26 @@ const TRIES_MAX: usize = 20;
 #[derive(Debug)]
 pub struct EtcdServer {
     process: Process,
-    /// The server's certificate, its key, and the certificates that clients must have theirs from: PEM files.
+    /// The PEM files of the server's certificate, its key and the client CA.
     tls: Option<[PathBuf; 3]>,
     name: String,
     client_address: SocketAddr,
     peer_address: SocketAddr,
-    /// Every member with where its peers reach it.
+    /// The value of `--initial-cluster`: each member's name and peer URL.
     cluster: String,
-    /// How much it stores, in bytes, if not as much as it does by itself.
+    /// The storage quota in bytes, or `None` for etcd's default.
     quota: Option<u32>,
 }
 
 impl EtcdServer {
-    /// One that is a cluster on its own.
+    /// Starts a single-node cluster.
     #[must_use]
     pub fn start() -> Self {
         let [server] = Self::start_cluster();
         server
     }
 
-    /// Those of one cluster.
+    /// Starts a cluster of `N` servers.
     #[must_use]
     pub fn start_cluster<const N: usize>() -> [Self; N] {
         let mut servers = Self::prepare();
@@ -47,8 +47,8 @@ impl EtcdServer {
         servers
     }
 
-    /// One that shows this certificate with its key, and wants such from those who have theirs from a third: PEM files,
-    /// made for its address.
+    /// Starts a server that requires mutual TLS. `files` receives the server's address and returns the PEM files of its
+    /// certificate, its key and the client CA.
     #[must_use]
     pub fn start_secured(files: impl FnOnce(SocketAddr) -> [PathBuf; 3]) -> Self {
         let [mut server] = Self::prepare();
@@ -57,7 +57,7 @@ impl EtcdServer {
         server
     }
 
-    /// One that stores so many bytes and then takes nothing more.
+    /// Starts a server that rejects writes once it stores more than `bytes`.
     #[must_use]
     pub fn start_with_quota(bytes: u32) -> Self {
         let [mut server] = Self::prepare();
@@ -87,7 +87,7 @@ impl EtcdServer {
         servers
     }
 
-    /// Runs `etcdctl` with these words, once etcd answers; what it says.
+    /// Runs `etcdctl` with the given arguments, retrying on failure. Returns its output.
     #[must_use]
     pub fn ctl(&self, args: &[&str]) -> String {
         let mut stderr = String::new();
@@ -103,7 +103,7 @@ impl EtcdServer {
         panic!("etcdctl {args:?} fails: {stderr}");
     }
 
-    /// Whether it leads its cluster.
+    /// Returns whether this server is the Raft leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         // ENDPOINT, ID, VERSION, DB SIZE, IS LEADER, ...

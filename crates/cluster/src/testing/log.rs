@@ -1,4 +1,4 @@
-//! [`LogCapture`]: what is logged while a test runs.
+//! Captures log output for tests to inspect.
 
 use std::fmt::Debug;
 
@@ -9,7 +9,7 @@ use tracing::{
     span::{Attributes, Id, Record},
 };
 
-/// What is logged on this thread, until it is dropped.
+/// Captures the current thread's log messages until dropped.
 pub(crate) struct LogCapture {
     lines: watch::Sender<Vec<String>>,
     _guard: tracing::subscriber::DefaultGuard,
@@ -21,13 +21,13 @@ impl LogCapture {
         Self { _guard: tracing::subscriber::set_default(CapturingSubscriber(lines.clone())), lines }
     }
 
-    /// Waits until a line with these words has been logged.
+    /// Waits until a line that contains the given text has been logged.
     pub(crate) async fn wait_for(&self, text: &str) {
         let mut lines = self.lines.subscribe();
         lines.wait_for(|lines| lines.iter().any(|line| line.contains(text))).await.unwrap();
     }
 
-    /// How many lines with these words have been logged.
+    /// Returns the number of logged lines that contain the given text.
     pub(crate) fn count(&self, text: &str) -> usize {
         self.lines.borrow().iter().filter(|line| line.contains(text)).count()
     }

@@ -1,7 +1,7 @@
-//! Real registries and lock services, as processes that tests start, stop, kill and pause.
+//! Runs real etcd, Consul and Redis servers as processes that tests can stop, kill and pause.
 //!
-//! Behind the feature `testing`; no part of a running node. Whether their programs are there is for
-//! [`needs`](larder_core::testing::needs::needs) to say.
+//! Requires the `testing` feature and is not used in production. Use [`needs`](larder_core::testing::needs::needs) to
+//! check whether a server is installed.
 
 #![allow(
     clippy::allow_attributes,

@@ -1,4 +1,4 @@
-//! [`Server`]: a program in the background, with a folder and an address of its own, that tests stop, kill and pause.
+//! Manages background server processes for tests. Each has its own directory and loopback address.
 
 use std::{
     fs::{self, File},
@@ -12,17 +12,17 @@ use std::{
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use tempfile::TempDir;
 
-/// Where there is memory to write to. A registry syncs all it does to disk, and on a machine whose disks are busy that takes
-/// longer than the leases of tests.
+/// A RAM-backed directory for server data. Registries sync every write, which on a busy disk can take longer than the
+/// tests' leases.
 const TMPFS_PATH: &str = "/dev/shm";
 
-/// What a server's data is called in its folder.
+/// The name of the data subdirectory in a server's working directory.
 pub(super) const DATA_DIR: &str = "data";
 
-/// How much of what a program said is shown after a test that failed.
+/// How many lines of a server's log are printed when a test fails.
 const LOG_TAIL_LINES_MAX: usize = 30;
 
-/// A server of a registry, as a process with its data in a temporary folder.
+/// A server process with a temporary data directory, which tests can stop, kill and pause.
 ///
 /// ```no_run
 /// use larder_cluster::testing::{ConsulServer, EtcdServer, Server};
@@ -35,52 +35,52 @@ const LOG_TAIL_LINES_MAX: usize = 30;
 /// fails_for_a_moment(&mut ConsulServer::start());
 /// ```
 pub trait Server: Send + 'static {
-    /// Where clients reach it, as a URL.
+    /// Returns the URL that clients connect to.
     fn url(&self) -> String;
 
-    /// The same, as an address.
+    /// Returns the socket address that clients connect to.
     fn address(&self) -> SocketAddr;
 
-    /// Starts it again where it was, with the data that it had.
+    /// Starts the stopped server again with the same address and data.
     fn restart(&mut self);
 
-    /// Its process.
+    /// Returns the underlying process.
     #[doc(hidden)]
     fn process(&self) -> &Process;
 
-    /// Its process.
+    /// Returns the underlying process mutably.
     #[doc(hidden)]
     fn process_mut(&mut self) -> &mut Process;
 
-    /// Stops it as its operator would.
+    /// Stops the server gracefully with SIGTERM.
     fn stop(&mut self) {
         self.process_mut().terminate(Signal::TERM);
     }
 
-    /// Kills it at once.
+    /// Kills the server with SIGKILL.
     fn kill(&mut self) {
         self.process_mut().terminate(Signal::KILL);
     }
 
-    /// Has it lose its data while it is stopped.
+    /// Deletes the server's data. The server must be stopped.
     fn wipe_data(&mut self) {
         fs::remove_dir_all(self.process().directory().join(DATA_DIR)).expect("the data can be removed");
     }
 
-    /// Has it do nothing until it is [continued](Self::resume).
+    /// Suspends the server with SIGSTOP until [`resume`](Self::resume) is called.
     fn pause(&self) {
         self.process().signal(Signal::STOP);
         self.process().wait_until_stopped();
     }
 
-    /// Has it go on.
+    /// Resumes a paused server.
     fn resume(&self) {
         self.process().signal(Signal::CONT);
     }
 }
 
-/// A program that runs, or did. It is killed and its folder removed when this is dropped; if a test fails then, the end of
-/// what it said is shown.
+/// A child process and its working directory. Dropping it kills the process, deletes the directory, and prints the end
+/// of the log if the test is failing.
 #[derive(Debug)]
 pub struct Process {
     directory: TempDir,
@@ -88,7 +88,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// A program that has not been started.
+    /// Creates the working directory without starting a process.
     pub(super) fn new() -> Self {
         let directory = tempfile::tempdir_in(TMPFS_PATH).or_else(|_| tempfile::tempdir());
         Self { directory: directory.expect("a folder can be made"), child: None }
@@ -98,7 +98,7 @@ impl Process {
         self.directory.path()
     }
 
-    /// Starts it; what it says goes to a file.
+    /// Spawns `command` with its output redirected to a log file.
     pub(super) fn start(&mut self, command: &mut Command) {
         assert!(self.child.is_none(), "it runs already");
         let log = File::options().create(true).append(true).open(self.log_path()).expect("a log can be made");
@@ -108,7 +108,7 @@ impl Process {
         self.child = Some(child.unwrap_or_else(|error| panic!("{name} can't be started: {error}")));
     }
 
-    /// Ends it with this signal, and waits until it has ended.
+    /// Sends `signal` and waits for the process to exit.
     pub(super) fn terminate(&mut self, signal: Signal) {
         self.signal(signal);
         let mut child = self.child.take().expect("it runs");
@@ -119,7 +119,7 @@ impl Process {
         kill_process(self.pid(), signal).expect("a child can be signalled");
     }
 
-    /// Waits until all of its threads stand still: a signal takes them one by one.
+    /// Waits until the whole process has stopped, because SIGSTOP suspends its threads one by one.
     fn wait_until_stopped(&self) {
         waitpid(Some(self.pid()), WaitOptions::UNTRACED).expect("a child can be waited for");
     }
@@ -143,14 +143,14 @@ impl Drop for Process {
             let log = std::fs::read_to_string(self.log_path()).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES_MAX)..].join("\n");
-            // Who can't be told it can't be helped.
+            // Ignore errors: there is nowhere else to report them.
             let _shown = writeln!(std::io::stderr(), "── what a server said ──\n{tail}");
         }
     }
 }
 
-/// Free ports of a loopback address that no other process and no other call has, so that nobody takes them meanwhile, nor
-/// while the program on them is restarted.
+/// Returns free ports on a loopback IP derived from the process ID and a call counter. That keeps other tests from
+/// taking the ports, even while a server restarts.
 pub(super) fn free_addresses<const N: usize>() -> [SocketAddr; N] {
     static CALLS: AtomicU8 = AtomicU8::new(1);
     let [_, _, high, low] = std::process::id().to_be_bytes();

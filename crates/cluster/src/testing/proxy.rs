@@ -1,4 +1,4 @@
-//! [`Proxy`]: a way to a server that can be cut.
+//! A TCP proxy for simulating network partitions.
 
 use std::net::SocketAddr;
 
@@ -9,18 +9,18 @@ use tokio::{
     task::JoinSet,
 };
 
-/// The most that is on its way at once, in bytes.
+/// The maximum number of bytes forwarded per read.
 const BUFFER_LEN: usize = 16 * 1024;
 
-/// A way to a server. Cut, it is silent: nothing arrives in either direction, and no connection ends. Its tasks end with it.
+/// A TCP proxy that can block traffic in both directions without closing connections. Dropping it stops its tasks.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
 /// use larder_cluster::testing::Proxy;
 ///
-/// let way = Proxy::to("127.0.0.1:2379".parse().unwrap()).await;
-/// way.cut();
-/// assert_ne!(way.address().port(), 2379);
+/// let proxy = Proxy::to("127.0.0.1:2379".parse().unwrap()).await;
+/// proxy.cut();
+/// assert_ne!(proxy.address().port(), 2379);
 /// # });
 /// ```
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// An open way to this server.
+    /// Starts a proxy that forwards to `server`.
     pub async fn to(server: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("there are free ports");
         let address = listener.local_addr().expect("a listener has an address");
@@ -41,24 +41,24 @@ impl Proxy {
         Self { address, is_open, _tasks: tasks }
     }
 
-    /// Where it is entered.
+    /// Returns the address that the proxy listens on.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The same, as a URL.
+    /// Returns the proxy's address as an HTTP URL.
     #[must_use]
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// Lets nothing through any more.
+    /// Blocks all traffic.
     pub fn cut(&self) {
         self.is_open.send_replace(false);
     }
 
-    /// Lets through what has waited and what comes.
+    /// Resumes forwarding, starting with the data that was held back.
     pub fn heal(&self) {
         self.is_open.send_replace(true);
     }

@@ -1,13 +1,13 @@
-//! [`RedisServer`]: a real Redis.
+//! Runs a real Redis server for tests.
 
 use std::{net::SocketAddr, path::Path, process::Command};
 
 use super::process::{DATA_DIR, Process, Server, free_addresses};
 
-/// How often `redis-cli` is tried while Redis has not answered.
+/// The maximum number of `redis-cli` attempts while Redis is not responding.
 const TRIES_MAX: usize = 100;
 
-/// A Redis as a process, with its data in a temporary folder. It syncs each write to disk, so that it forgets nothing.
+/// A Redis process with a temporary data directory. It syncs every write, so a crash loses no data.
 ///
 /// ```no_run
 /// use larder_cluster::{locks::RedisConfig, testing::{RedisServer, Server}};
@@ -24,7 +24,7 @@ pub struct RedisServer {
 }
 
 impl RedisServer {
-    /// One that has no data.
+    /// Starts an empty server.
     #[must_use]
     pub fn start() -> Self {
         let [address] = free_addresses();
@@ -33,7 +33,7 @@ impl RedisServer {
         server
     }
 
-    /// Opens a TLS port until the next restart, and returns its URL. Clients have to show a certificate that `ca` signed.
+    /// Opens a TLS port until the next restart and returns its URL. Clients must present a certificate signed by `ca`.
     #[must_use]
     pub fn serve_tls(&self, ca: &Path, cert: &Path, key: &Path) -> String {
         let free = std::net::TcpListener::bind((self.address.ip(), 0)).and_then(|listener| listener.local_addr());
@@ -48,7 +48,7 @@ impl RedisServer {
         format!("rediss://{address}")
     }
 
-    /// Runs `redis-cli` with these words, once Redis answers; what it says.
+    /// Runs `redis-cli` with the given arguments, retrying on failure. Returns its output.
     #[must_use]
     pub fn cli(&self, args: &[&str]) -> String {
         let mut stdout = String::new();

@@ -1,4 +1,4 @@
-//! [`TestCa`]: has certificates for the ends of connections in tests.
+//! A certificate authority for TLS tests.
 
 use std::{fs, path::PathBuf};
 
@@ -9,7 +9,7 @@ use rcgen::{
 };
 use tempfile::TempDir;
 
-/// Issues certificates into files of a folder that goes with it.
+/// Issues certificates into a temporary directory, which is deleted on drop.
 pub(crate) struct TestCa {
     directory: TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -19,7 +19,7 @@ impl TestCa {
     pub(crate) fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut params = CertificateParams::new([]).unwrap();
-        // OpenSSL takes a certificate that has its issuer's name for a self-signed one.
+        // Give the CA its own name: OpenSSL treats a certificate with its issuer's name as self-signed.
         params.distinguished_name.push(rcgen::DnType::CommonName, "test authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
@@ -27,12 +27,12 @@ impl TestCa {
         Self { directory, issuer: Issuer::new(params, key) }
     }
 
-    /// The file with its own certificate.
+    /// Returns the path of the CA certificate.
     pub(crate) fn ca(&self) -> PathBuf {
         self.directory.path().join("ca.pem")
     }
 
-    /// Files with a certificate for this host, good for either end of a connection, and with its key.
+    /// Issues a client and server certificate for `host`. Returns the paths of the certificate and its key.
     pub(crate) fn issue(&self, host: &str) -> [PathBuf; 2] {
         let mut params = CertificateParams::new([host.to_owned()]).unwrap();
         params.extended_key_usages = vec![ServerAuth, ClientAuth];

@@ -1,4 +1,4 @@
-//! [`RedisConnector`]: the address and the certificates for each new connection to Redis.
+//! Provides the address and current certificates for each new Redis connection.
 
 use std::{fs, path::Path};
 
@@ -10,7 +10,7 @@ use crate::tls::{TlsFiles, invalid, load_certified_key, load_roots};
 
 pub(super) struct RedisConnector {
     files: TlsFiles,
-    /// Has the certificates that were read last. They are used while the files are unusable, as when only one is replaced yet.
+    /// A client with the last valid certificates. Used while the files are invalid, such as halfway through a rotation.
     last: Mutex<Client>,
 }
 
@@ -19,7 +19,7 @@ impl RedisConnector {
         Ok(Self { last: Mutex::new(with_tls(client, &files)?), files })
     }
 
-    /// Reads the files again, because certificates are replaced while programs run.
+    /// Returns a client after reloading the TLS files, so that rotated certificates take effect.
     pub(super) fn client(&self) -> Client {
         let mut last = self.last.lock();
         match with_tls(last.clone(), &self.files) {
@@ -40,7 +40,8 @@ fn with_tls(client: Client, files: &TlsFiles) -> Result<Client, Error> {
             "certificates are for TLS, which the URL of Redis doesn't ask for: begin it with rediss://".into(),
         ));
     }
-    // The files are checked here: the client would take an empty file or another certificate's key, and fail at each connection.
+    // Validate the files here. The Redis client would accept an empty file or a mismatched key, then fail on every
+    // connection.
     let root_cert = files.ca.as_deref().map(|ca| load_roots(ca).and_then(|_| read(ca))).transpose()?;
     let client_tls = match files.identity()? {
         Some((cert, key)) => {

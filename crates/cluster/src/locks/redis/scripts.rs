@@ -1,9 +1,12 @@
-//! The steps of a lock, each as one script that nothing can come between. `docs/locks.md` names the commands that they need.
+//! Lua scripts that make each lock operation atomic. `docs/locks.md` lists the commands they need.
 
-/// Takes a lock. `KEYS`: the lock, the counter of fences, the queue by arrival, its places by their ends, the note for the next holder;
-/// `ARGV`: what the token begins with, the ttl, how long a place lasts (0: none is wanted), the note and how long it is kept, all times in
-/// milliseconds. It answers 1, the fence and the note of the holder before, or 0 and how long nothing changes if nobody does anything. It may
-/// be asked again after an answer that was lost; the note is lost with it.
+/// Acquires a lock, or joins its queue. All times are in milliseconds.
+///
+/// - `KEYS`: lock, fence counter, waiters by arrival, waiters by expiry, note for the next holder.
+/// - `ARGV`: token prefix, lock TTL, queue entry TTL (0 to not queue), note, note TTL.
+///
+/// Returns 1, the fence and the previous holder's note on success. Otherwise returns 0 and the time until the lock or
+/// the first waiter expires. Retrying after a lost response is safe, but does not return the note again.
 pub(super) const ACQUIRE: &str = "\
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -48,14 +51,17 @@ if ARGV[4] ~= '' then
 end
 return {1, fence, note}";
 
-/// Has a lock last longer. `KEYS`: the lock; `ARGV`: the token, the ttl.
+/// Extends a lock if the token still holds it. `KEYS`: lock. `ARGV`: token, TTL.
 pub(super) const RENEW: &str = "\
 if redis.call('GET', KEYS[1]) == ARGV[1] then
   return redis.call('PEXPIRE', KEYS[1], ARGV[2])
 end
 return 0";
 
-/// Frees a lock and tells the clients that wait, if the user has the right to: Redis 7 gives none for any channel unasked. `KEYS`: the lock; `ARGV`: the token, the channel, the lock's name.
+/// Releases a lock and notifies waiters. The notification is best effort, because Redis 7 denies channel access by
+/// default.
+///
+/// `KEYS`: lock. `ARGV`: token, channel, lock name.
 pub(super) const RELEASE: &str = "\
 if redis.call('GET', KEYS[1]) == ARGV[1] then
   redis.call('DEL', KEYS[1])
@@ -64,8 +70,9 @@ if redis.call('GET', KEYS[1]) == ARGV[1] then
 end
 return 0";
 
-/// Gives up a place, and the lock if a request without an answer has taken it. `KEYS`: the lock, the queue, its places; `ARGV`: what
-/// the token begins with, the channel, the lock's name.
+/// Leaves the queue, and releases the lock if it was acquired by a request whose response was lost.
+///
+/// `KEYS`: lock, waiters by arrival, waiters by expiry. `ARGV`: token prefix, channel, lock name.
 pub(super) const CANCEL: &str = "\
 redis.call('ZREM', KEYS[2], ARGV[1])
 redis.call('ZREM', KEYS[3], ARGV[1])
