@@ -1,13 +1,13 @@
-//! [`BlockingPool`]: work that blocks, on a bounded number of threads.
+//! Runs blocking work on a bounded number of threads.
 
 use std::sync::Arc;
 
 use larder_core::Error;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
-/// Some of the runtime's threads for blocking work, so that an origin that hangs can't take all of them.
+/// Limits how many of the runtime's blocking threads an origin uses, so that a hung origin cannot occupy all of them.
 ///
-/// A thread is taken until its work is done, also when nobody waits for the work any longer: that is what bounds it.
+/// A permit is held until the work finishes, even if the caller has stopped waiting.
 pub(crate) struct BlockingPool(Arc<Semaphore>);
 
 impl BlockingPool {
@@ -15,7 +15,8 @@ impl BlockingPool {
         Self(Arc::new(Semaphore::new(len_max)))
     }
 
-    /// Runs `work` once a thread is free. Given up while it waits, it never begins; later it runs on, unheard.
+    /// Runs `work` once a thread is free. If cancelled before then, it never runs; afterwards, it runs to completion
+    /// and its result is dropped.
     pub(crate) async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
         let permit = Arc::clone(&self.0).acquire_owned().await.map_err(Error::origin)?;
         let task = spawn_blocking(move || {
@@ -23,7 +24,7 @@ impl BlockingPool {
             drop(permit);
             result
         });
-        // Only a panic in `work`, or a runtime that ends.
+        // Fails only if `work` panics or the runtime shuts down.
         task.await.map_err(|error| Error::origin(format!("the load was broken off: {error}")))
     }
 }

@@ -1,7 +1,7 @@
-//! [`ConfigError`]: why an origin can't be set up.
+//! The error type for invalid origin settings.
 
-/// Why an origin could not be set up: which setting is wrong, and what to do about it. It holds no secret: a URL or a
-/// header's value is never repeated in it.
+/// An invalid origin setting, with a message that explains how to fix it. It never includes URLs or header values,
+/// which may contain secrets.
 ///
 /// # Examples
 ///
@@ -24,13 +24,13 @@ impl ConfigError {
         Self { setting, message: message.into() }
     }
 
-    /// The name of the setting, as the configuration file has it.
+    /// Returns the setting's name in the configuration file.
     #[must_use]
     pub const fn setting(&self) -> &'static str {
         self.setting
     }
 
-    /// What is wrong with it, and what to do.
+    /// Returns a description of the problem and how to fix it.
     #[must_use]
     pub fn message(&self) -> &str {
         &self.message

@@ -1,24 +1,23 @@
-//! The origins that come with Larder: [`HttpOrigin`], [`SqliteOrigin`], [`DirectoryOrigin`], `ObjectOrigin`, `PostgresOrigin` and `RedisOrigin`;
-//! and the `journal` of writes that are on their way to an origin, with what flushes it.
+//! Larder's built-in origins ([`HttpOrigin`], [`SqliteOrigin`], [`DirectoryOrigin`], `ObjectOrigin`, `PostgresOrigin`
+//! and `RedisOrigin`), and the write-behind `journal` with its flusher.
 //!
-//! Each is a [`Loader`](larder_core::Loader) and a [`Store`](larder_core::Store), and nothing more. How many loads and changes of a
-//! group are under way at once and how long each may take is up to the caller; an origin bounds only what one that was given up
-//! may still hold. Dropping a load's future is safe at any point. So is dropping that of a change, of which nobody knows then
-//! whether it was made.
+//! Each origin implements [`Loader`](larder_core::Loader) and [`Store`](larder_core::Store). The caller enforces
+//! concurrency limits and timeouts; an origin bounds only the resources that cancelled operations may still hold.
+//! Dropping the future of a load or write is always safe, but leaves the outcome of a write unknown.
 //!
-//! | origin | a change is made | it fences |
+//! | origin | writes with | fences stale writes |
 //! |---|---|---|
-//! | `http` | by PUT or DELETE | if the server does |
-//! | `sqlite`, `postgres` | by the statements `upsert` and `delete` | if they name `$3` |
-//! | `directory` | by renaming a new file over the old one | no |
-//! | `redis` | by SET and DEL | no |
-//! | `object` | by PUT and DELETE, the former on a condition where the store knows any | puts, where the store does |
+//! | `http` | PUT or DELETE | if the server does |
+//! | `sqlite`, `postgres` | the `upsert` and `delete` statements | if they use `$3` |
+//! | `directory` | an atomic rename over the old file | no |
+//! | `redis` | SET and DEL | no |
+//! | `object` | PUT (conditional if supported) and DELETE | puts only, if the store supports it |
 //!
-//! Each is a feature of this crate, named like its module. All but `object`, `postgres` and `redis` are on unless turned off; the journal's is
-//! `journal`.
+//! Each origin is behind a feature named after its module. `directory`, `http` and `sqlite` are enabled by default. The
+//! journal requires the `journal` feature.
 
 #![forbid(unsafe_code)]
-// Both panic when their reader has gone or their disk is full, and take a part of the node along: log with `tracing`.
+// Printing panics on a closed pipe or a full disk, which would kill one of the node's tasks. Use `tracing` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 #[cfg(feature = "journal")]
@@ -62,14 +61,14 @@ pub use redis::{RedisChanges, RedisConfig, RedisOrigin};
 #[cfg(feature = "sqlite")]
 pub use sqlite::{SqliteConfig, SqliteOrigin};
 
-/// The answer to a value over the limit of its request, before it is read.
+/// Builds the error for a value that exceeds the request's size limit.
 fn too_large(value_len_max: usize) -> Error {
     let message = format!("the value at the origin has more than {value_len_max} bytes, the group's limit");
     Error::new(ErrorKind::TooLarge, message)
 }
 
 #[cfg(any(feature = "http", feature = "postgres", feature = "redis"))]
-/// What lies at the bottom of an error, which says more than its top.
+/// Returns the message of the innermost source error, which is usually the most specific.
 pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {

@@ -1,4 +1,4 @@
-//! [`RedisOrigin`]: a string a key, in Redis or Valkey.
+//! An origin that stores each key as a string in Redis or Valkey.
 
 mod changes;
 mod servers;
@@ -16,14 +16,14 @@ pub use self::changes::RedisChanges;
 use self::servers::{RedisConnection, RedisServers};
 use crate::{ConfigError, root_cause, too_large};
 
-/// After how long without an answer a connection is tried before a change is sent over it. Servers close what is idle, Redis itself after a
-/// second at the earliest (`timeout 1`), and of a change that meets the closing nobody knows what became of it.
+/// How long a connection may be idle before it is pinged ahead of a write. Servers close idle connections (Redis after
+/// one second at the earliest), and a write that races with the close has an unknown outcome.
 const PING_AFTER_IDLE: Duration = Duration::from_millis(500);
 
-/// Keys in one batch: as many questions as are on their way at once.
+/// The maximum number of keys per batch. Their commands are pipelined.
 const BATCH_LEN_MAX: usize = 100;
 
-/// Where a [`RedisOrigin`] looks.
+/// Configuration for a [`RedisOrigin`].
 ///
 /// # Examples
 ///
@@ -46,9 +46,11 @@ pub struct RedisConfig {
 }
 
 impl RedisConfig {
-    /// `url` is that of a server, `redis://user:password@host:port/database` or `unix:///path/of/socket`; `rediss://` is TLS. With
-    /// [`cluster`](Self::cluster) and [`sentinel`](Self::sentinel) it may name several, `redis://user:password@a:6379,b:6379/0`, of which one
-    /// that answers is enough.
+    /// Creates a configuration for `redis://user:password@host:port/database` or `unix:///path/of/socket`. Use
+    /// `rediss://` for TLS.
+    ///
+    /// With [`cluster`](Self::cluster) or [`sentinel`](Self::sentinel), the URL may list several servers, as in
+    /// `redis://user:password@a:6379,b:6379/0`. Only one has to be reachable.
     pub fn new(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
@@ -62,82 +64,85 @@ impl RedisConfig {
         }
     }
 
-    /// What stands before each key at the server; nothing unless set.
+    /// Sets a prefix that is prepended to every key in Redis. Empty by default.
     #[must_use]
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.prefix = prefix.into();
         self
     }
 
-    /// The servers are nodes of a Redis Cluster: each key is asked for where it is, and the other nodes are found by those that are named.
+    /// Treats the servers as seeds of a Redis Cluster. The other nodes are discovered, and each command goes to the
+    /// node that owns its key.
     #[must_use]
     pub const fn cluster(mut self) -> Self {
         self.is_cluster = true;
         self
     }
 
-    /// The servers are Sentinels, which say where the primary is that they call `name`. The URL's user, password and database are the
-    /// primary's; a port that it leaves out is 26379.
+    /// Treats the servers as Sentinels and connects to the primary named `name`. The URL's user, password and database
+    /// apply to the primary. The default port is 26379.
     #[must_use]
     pub fn sentinel(mut self, name: impl Into<String>) -> Self {
         self.sentinel = Some(name.into());
         self
     }
 
-    /// The password of the Sentinels themselves, if they have one.
+    /// Sets the password for connecting to the Sentinels.
     #[must_use]
     pub fn sentinel_password(mut self, password: impl Into<String>) -> Self {
         self.sentinel_password = Some(password.into());
         self
     }
 
-    /// A PEM file with the certificates that servers are trusted by, in place of the system's.
+    /// Trusts the CA certificates in this PEM file instead of the system's.
     #[must_use]
     pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.ca_file = Some(path.into());
         self
     }
 
-    /// A PEM file with the certificate that is shown to servers, and its chain. It needs a [`key_file`](Self::key_file).
+    /// Sets the PEM file with the client certificate and its chain. Requires [`key_file`](Self::key_file).
     #[must_use]
     pub fn cert_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.cert_file = Some(path.into());
         self
     }
 
-    /// A PEM file with the key of the certificate that is shown to servers.
+    /// Sets the PEM file with the client certificate's private key.
     #[must_use]
     pub fn key_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.key_file = Some(path.into());
         self
     }
 
-    /// Whether an origin can be made of these settings, as far as they say it themselves: no file is read, and nobody is asked.
+    /// Validates the settings without reading files or connecting.
     ///
     /// # Errors
     ///
-    /// Of the settings `url` and `sentinel`.
+    /// Returns an error if `url` or `sentinel` is invalid.
     pub fn check(&self) -> Result<(), ConfigError> {
         RedisServers::from_config(&Self { ca_file: None, cert_file: None, key_file: None, ..self.clone() }).map(drop)
     }
 }
 
-/// The URL may hold secrets: it is not shown.
+/// Omits the URL, which may contain secrets.
 impl std::fmt::Debug for RedisConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RedisConfig").field("prefix", &self.prefix).finish_non_exhaustive()
     }
 }
 
-/// A Redis server that is asked for each key with GET.
+/// An origin that loads each key from Redis with GET.
 ///
-/// A key that isn't there is nothing; one that holds no string is a failure. All share one connection, which is made when it is first
-/// needed, and anew once it broke, somebody gave up waiting for it, or the server has become a replica. A load whose connection breaks is sent
-/// once more. A value over the limit is refused once it has come. Needs a tokio runtime with time and I/O.
+/// A missing key is reported as not found, and a key of another type than string is an error. Oversized values are
+/// rejected after they are received. Requires a tokio runtime with time and I/O enabled.
 ///
-/// As a [`Store`] it sends SET and DEL, for which its user needs the rights, and over a connection that was idle a PING before. What became of
-/// a change is unknown if the connection breaks; in a cluster it is sent again, as long as it is waited for. It doesn't fence: a write of a
-/// node that stood still may undo a later one.
+/// All requests share one lazily opened connection. It is replaced if it breaks, a request on it is cancelled, or the
+/// server becomes a replica. A load is retried once if its connection breaks.
+///
+/// As a [`Store`], it sends SET and DEL, which the Redis user must be allowed to run, preceded by PING on an idle
+/// connection. If the connection breaks, the write's outcome is unknown; in cluster mode it is retried while the caller
+/// waits. Writes are not fenced: a delayed write from a paused node may overwrite a newer one.
 ///
 /// # Examples
 ///
@@ -162,39 +167,39 @@ impl std::fmt::Debug for RedisConfig {
 pub struct RedisOrigin {
     prefix: Box<str>,
     connection: Mutex<SharedRedisConnection>,
-    /// One connects at a time, and the others wait for what comes of it.
+    /// Locked while connecting, so that concurrent callers wait for the same attempt.
     servers: tokio::sync::Mutex<RedisServers>,
 }
 
-/// The connection that there is, and how many there were before it.
+/// The shared connection and a generation counter that increases on each reconnect.
 #[derive(Default)]
 struct SharedRedisConnection {
     generation: u64,
     current: Option<RedisConnection>,
-    /// When it last answered.
+    /// When the connection was opened or last returned a response.
     last_response: Option<Instant>,
 }
 
-/// Why a command was not answered as it should be.
+/// The stage at which a Redis command failed.
 enum RedisCommandError {
-    /// There was no connection to send it over.
+    /// Connecting failed, so the command was not sent.
     Connect(RedisError),
-    /// The server answered with an error, or none came.
+    /// The server returned an error or did not respond.
     Execute(RedisError),
 }
 
 impl RedisOrigin {
-    /// Sets the origin up, without asking it anything yet.
+    /// Creates the origin without connecting.
     ///
     /// # Errors
     ///
-    /// Of the settings `url`, `sentinel`, `ca_file`, `cert_file` and `key_file`.
+    /// Returns an error if `url`, `sentinel`, `ca_file`, `cert_file` or `key_file` is invalid.
     pub fn new(config: RedisConfig) -> Result<Self, ConfigError> {
         let servers = tokio::sync::Mutex::new(RedisServers::from_config(&config)?);
         Ok(Self { servers, prefix: config.prefix.into(), connection: Mutex::default() })
     }
 
-    /// The connection, and its number.
+    /// Returns the shared connection and its generation, connecting if necessary.
     async fn ensure_connected(&self) -> Result<(RedisConnection, u64), RedisError> {
         let current = || {
             let connection = self.connection.lock();
@@ -215,7 +220,7 @@ impl RedisOrigin {
         Ok((opened, connection.generation))
     }
 
-    /// Sends a command that may be sent again, because it changes nothing: once more if the connection turns out to be of no use.
+    /// Sends a read-only command, retrying once if the connection broke or leads to a replica.
     async fn send_read<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, RedisCommandError> {
         match self.execute(command).await {
             Err(RedisCommandError::Execute(error)) if !is_server_reply(&error) || is_replica(&error) => {
@@ -225,10 +230,10 @@ impl RedisOrigin {
         }
     }
 
-    /// Sends a command that changes something: once more only if the first server was a replica, which takes none.
+    /// Sends a write command. Retries only if a replica rejected it, which proves that it was not applied.
     async fn send_write(&self, command: &Cmd) -> Result<(), RedisCommandError> {
         if self.has_been_idle() {
-            // Whatever comes of it, the next command goes over a connection that isn't known to be broken.
+            // Ignore the result. If the connection is broken, the PING discards it and the write opens a new one.
             let _ping = self.execute::<redis::Value>(&redis::cmd("PING")).await;
         }
         match self.execute::<redis::Value>(command).await {
@@ -241,7 +246,7 @@ impl RedisOrigin {
 
     fn has_been_idle(&self) -> bool {
         let connection = self.connection.lock();
-        // A cluster's connections are tried and made anew by themselves.
+        // The cluster client checks and reopens its connections itself.
         matches!(connection.current, Some(RedisConnection::Single(_)))
             && connection.last_response.is_none_or(|answered| answered.elapsed() >= PING_AFTER_IDLE)
     }
@@ -313,18 +318,19 @@ impl RedisOrigin {
     }
 }
 
-/// Whether an error came from the server, over a connection that lives on.
+/// Returns whether the server sent this error, which means that the connection still works.
 fn is_server_reply(error: &RedisError) -> bool {
     error.code().is_some()
 }
 
-/// Whether a server says that it is a replica. Where it was none before, its name or its Sentinels lead to another by now.
+/// Returns whether the server reports being a replica. After a failover, reconnecting finds the new primary through DNS
+/// or the Sentinels.
 fn is_replica(error: &RedisError) -> bool {
     matches!(error.code(), Some("READONLY" | "MASTERDOWN"))
 }
 
-/// Whether an error says that the server takes no change now, whatever it is: it is full, loads, runs a script, lost its replicas or its
-/// disk, is a replica itself, doesn't know us, or doesn't give us the right.
+/// Returns whether the error reflects the server's state or permissions rather than this particular write, so that a
+/// retry may succeed later.
 fn is_retryable_code(code: &str) -> bool {
     const CODES: [&str; 13] = [
         "OOM",
@@ -353,7 +359,7 @@ fn connect_error_message(error: &RedisError) -> String {
     }
 }
 
-/// A command that is under way. If it ends without an answer, nobody trusts its connection any more.
+/// Guards an in-flight command. Discards the connection if it is dropped without a usable response.
 struct CommandGuard<'origin> {
     origin: &'origin RedisOrigin,
     generation: u64,
@@ -389,7 +395,7 @@ impl Loader for RedisOrigin {
         BATCH_LEN_MAX
     }
 
-    /// As so many GETs, which go out together. MGET would take what holds no string for nothing.
+    /// Pipelines one GET per key. MGET would report keys of the wrong type as missing.
     fn load_many(
         &self,
         requests: Vec<LoadRequest>,

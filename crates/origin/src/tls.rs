@@ -1,4 +1,4 @@
-//! TLS to an origin: whose certificates are trusted, and which one is shown.
+//! Builds TLS client configurations for origins.
 
 use std::{path::Path, sync::Arc};
 
@@ -9,7 +9,7 @@ use rustls::{
 
 use crate::ConfigError;
 
-/// When TLS is used.
+/// Whether a connection uses TLS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TlsUsage {
     Never,
@@ -18,16 +18,16 @@ pub(crate) enum TlsUsage {
     Always,
 }
 
-/// The PEM files of a client.
+/// Paths of a TLS client's PEM files.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ClientTlsFiles<'a> {
-    /// The certificates that it trusts; `None`: the system's.
+    /// The trusted CA certificates. `None` uses the system's trust store.
     pub(crate) ca: Option<&'a Path>,
-    /// What it shows, if anything.
+    /// The client certificate to present, if any.
     pub(crate) identity: Option<ClientIdentity<'a>>,
 }
 
-/// A certificate and its key.
+/// Paths of a client certificate and its private key.
 #[derive(Clone, Copy)]
 #[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only HTTP origins are shown one"))]
 pub(crate) struct ClientIdentity<'a> {
@@ -35,7 +35,8 @@ pub(crate) struct ClientIdentity<'a> {
     key: &'a Path,
 }
 
-/// A client that trusts the certificates of the system, if no others are named, which have to be there if TLS is always used.
+/// Builds a TLS client configuration. Without a CA file it uses the system's trust store, which must not be empty if
+/// TLS is required.
 pub(crate) fn client_config(usage: TlsUsage, files: ClientTlsFiles<'_>) -> Result<ClientConfig, ConfigError> {
     let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
@@ -53,7 +54,7 @@ pub(crate) fn client_config(usage: TlsUsage, files: ClientTlsFiles<'_>) -> Resul
     }
 }
 
-/// Whom such a client trusts.
+/// Loads the trusted root certificates from `ca_file` or the system.
 pub(crate) fn load_roots(usage: TlsUsage, ca_file: Option<&Path>) -> Result<RootCertStore, ConfigError> {
     match (ca_file, usage) {
         (Some(file), _) => load_ca_file(file),
@@ -65,7 +66,7 @@ pub(crate) fn load_roots(usage: TlsUsage, ca_file: Option<&Path>) -> Result<Root
 }
 
 impl<'a> ClientIdentity<'a> {
-    /// Of two settings that are nothing without each other.
+    /// Combines the `cert_file` and `key_file` settings. Fails if only one is set.
     #[cfg(feature = "http")]
     pub(crate) fn from_settings(cert: Option<&'a Path>, key: Option<&'a Path>) -> Result<Option<Self>, ConfigError> {
         let incomplete =
@@ -94,7 +95,7 @@ impl<'a> ClientIdentity<'a> {
 fn load_system_roots() -> Result<RootCertStore, ConfigError> {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
-    // Systems have certificates that rustls can't read.
+    // System trust stores may contain certificates that rustls cannot parse.
     let (added, _ignored) = roots.add_parsable_certificates(found.certs);
     if added == 0 {
         let detail = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
@@ -107,7 +108,7 @@ fn load_system_roots() -> Result<RootCertStore, ConfigError> {
     Ok(roots)
 }
 
-/// Reads the certificates of a PEM file, at least one.
+/// Loads the CA certificates from a PEM file. Fails if there are none.
 fn load_ca_file(file: &Path) -> Result<RootCertStore, ConfigError> {
     let fail = |error: &dyn std::fmt::Display| {
         ConfigError::new("ca_file", format!("{} has no PEM certificates to read: {error}", file.display()))

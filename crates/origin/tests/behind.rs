@@ -1,4 +1,4 @@
-//! A node's journal and its flushers at work for a group: what the origin sees, what is given up, and what is retried.
+//! Tests write-behind with a real journal and flusher: flushing, dead letters and retries.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
 
@@ -28,7 +28,7 @@ use tokio::{
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Short, as this is real time.
+/// The write delay. Short, because these tests run in real time.
 const DELAY: Duration = Duration::from_millis(5);
 
 struct TestNode {
@@ -42,7 +42,7 @@ async fn start(disk: &FakeDisk, origin: &FakeStore) -> TestNode {
     start_member(&["a"], 0, 1, disk, JournalConfig::default(), &FakeNetwork::default(), origin).await
 }
 
-/// Starts the node at `index` of these, in a run of this number.
+/// Starts one member of the cluster `names` with the given incarnation number.
 async fn start_member(
     names: &[&'static str],
     index: usize,
@@ -59,7 +59,7 @@ async fn start_member(
     let config =
         NodeConfig { name: name.into(), http: "".into(), ring: Ring::Slots, incarnation: run, seed, clock, transport };
     let node = Node::new(config, Members::new(names.iter().map(|name| Member::new(*name, *name))).unwrap()).unwrap();
-    // Others may have taken over what was this node's, unless it is alone.
+    // Unless the node is alone, peers may have taken over its slots.
     node.set_records(Arc::new(behind.clone()), names.len() == 1).unwrap();
     network.add(name, node.service(Protocol::Grpc));
     let mut tasks = JoinSet::new();
@@ -127,7 +127,7 @@ async fn refused_write_blocks_no_others_and_can_be_retried() {
     }
     running.put("poison", "v").await;
     running.wait_until(|running| running.pending() == 0).await;
-    // It is counted, and what is cached goes, once it is given up.
+    // Dead-lettering updates the counter and drops the cached value.
     running.wait_until(|running| running.group.stats().dead_letters.sum() == 1).await;
     assert!(origin.value(&key("k99")).is_some());
     let dropped = async {
@@ -178,14 +178,14 @@ async fn failed_disk_rejects_writes_but_serves_acknowledged_ones() {
 
 const PAIR: [&str; 2] = ["a", "b"];
 
-/// Room for some sixty writes.
+/// Returns a configuration that fits about sixty writes.
 fn small_journal() -> JournalConfig {
     JournalConfig { bytes_max: 20_000, ..JournalConfig::default() }
 }
 
-/// Puts these until the journals are full, and gives back how many were taken.
+/// Writes `keys` until the journals are full. Returns the number accepted.
 async fn fill(running: &TestNode, keys: &[String]) -> usize {
-    // Nodes take writes once they know of each other's.
+    // The first put waits until the nodes have recovered each other's records.
     running.put(&keys[0], "v").await;
     for (number, key) in keys.iter().enumerate().skip(1) {
         if running.group.put(key.as_str(), Value::from("v"), None, Condition::Always, TIMEOUT).await.is_err() {
@@ -219,7 +219,8 @@ async fn cluster_restarts_with_full_journals_and_flushes_everything() {
     }
 }
 
-/// Its journal is full of writes that others have flushed since, and they have new ones for it.
+/// The returning node's journal is full of records that its peer has since flushed, and the peer has new records to
+/// hand over.
 #[tokio::test]
 async fn rejoining_node_with_a_full_journal_accepts_new_records() {
     let (disks, origin, network) =
@@ -235,7 +236,7 @@ async fn rejoining_node_with_a_full_journal_accepts_new_records() {
     drop(b);
     a.node.change_view(Members::new([Member::new("a", "a")]).unwrap()).unwrap();
     keys[..written].iter().for_each(|name| origin.set_fault(&key(name), None));
-    // At first it doesn't know that these are its to flush.
+    // Check the origin too: `pending` is also zero before node a takes over the records.
     let is_flushed = |name: &String| origin.value(&key(name)).is_some();
     a.wait_until(|a| keys[..written].iter().all(is_flushed) && a.pending() == 0).await;
     let (new, last) = (&keys[written..written + 9], &keys[written + 9]);
@@ -253,7 +254,8 @@ async fn rejoining_node_with_a_full_journal_accepts_new_records() {
     }
 }
 
-/// A slot that comes back is taken up with a write that is still in flight, and its writer then discards that record.
+/// A node regains a slot and queues the record of a write that is still in flight. The writer then discards that
+/// record.
 #[tokio::test]
 async fn acknowledged_write_is_flushed_when_a_newer_record_is_discarded() {
     let (disk, origin) = (FakeDisk::new(1), FakeStore::new(100));

@@ -1,4 +1,4 @@
-//! The directory origin, against real folders.
+//! Tests the directory origin on a real file system.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
 
@@ -125,7 +125,7 @@ async fn symlink_within_the_directory_is_followed() {
     assert_eq!(directory.found("releases/again/2").await, Found::Value("two".into()));
 }
 
-/// A load finds the file by the same way.
+/// Writes must resolve symlinks the same way as loads.
 #[tokio::test]
 async fn writes_and_deletes_follow_internal_symlinks() {
     let directory = directory();
@@ -161,7 +161,7 @@ async fn special_files_are_not_found_and_do_not_block() {
     symlink("fifo", directory.path("link")).unwrap();
     let _socket = UnixListener::bind(directory.path("socket")).unwrap();
     fs::create_dir(directory.path("folder")).unwrap();
-    // /dev/zero, which would never end; only root may make it.
+    // An endless device like /dev/zero. Only root can create it.
     let _ = mknodat(CWD, directory.path("zero"), FileType::CharacterDevice, Mode::RUSR, rustix::fs::makedev(1, 5));
     for key in ["fifo", "link", "socket", "folder", "zero"] {
         assert_eq!(directory.found(key).await, Found::Nothing, "{key}");
@@ -180,7 +180,7 @@ async fn overlong_name_is_not_found() {
 #[tokio::test]
 async fn a_file_over_the_limit_is_refused_before_it_is_read() {
     let directory = directory();
-    // A file of a size that no memory has, and no disk either: its blocks are holes.
+    // A sparse file, far too large to fit in memory.
     fs::File::create(directory.path("huge")).unwrap().set_len(1 << 40).unwrap();
     let error = load(&directory.origin, "huge").await.unwrap_err();
     assert!(error.downcast_ref::<Error>().unwrap().is_too_large(), "{error}");
@@ -188,7 +188,7 @@ async fn a_file_over_the_limit_is_refused_before_it_is_read() {
 
 #[tokio::test]
 async fn file_of_unknown_size_is_read_up_to_the_limit() {
-    // Files of procfs have contents, and say 0 bytes.
+    // Files in procfs have contents but report a size of 0.
     let Ok(origin) = DirectoryOrigin::open("/proc/self") else { return };
     let expected = fs::read("/proc/self/cmdline").unwrap();
     assert_eq!(load(&origin, "cmdline").await.unwrap().found, Found::Value(expected.clone().into()));
@@ -270,7 +270,7 @@ fn expect_unreached(result: Result<(), UpdateError>) -> String {
     error.to_string()
 }
 
-/// The names of all files and folders below, hidden ones too.
+/// Recursively lists the names of all entries, including hidden ones.
 fn list_names(root: &Path) -> Vec<String> {
     let mut names = Vec::new();
     for entry in fs::read_dir(root).unwrap() {
@@ -331,7 +331,7 @@ async fn writes_cannot_escape_the_directory() {
         // There is nothing inside to delete.
         let _result = apply(&origin, delete(&key(name), 2)).await;
     }
-    // The link is replaced, not what it leads to.
+    // The put replaces the symlink, not its target.
     apply(&origin, put(&key("link"), "inside", 3)).await.unwrap();
     assert_eq!(load(&origin, "link").await.unwrap(), Loaded::value("inside"));
     assert_eq!(fs::read(outside.join("file")).unwrap(), b"as it was");
@@ -341,7 +341,7 @@ async fn writes_cannot_escape_the_directory() {
 #[tokio::test]
 async fn temporary_files_are_not_accessible_as_keys() {
     let directory = directory();
-    // As a process leaves them that is killed in the middle of this very change.
+    // Simulate files left by a process that was killed during this same write.
     let names = [0, 1].map(|number| format!(".larder-tmp-{}-{number}", version(1)));
     for name in &names {
         fs::write(directory.path(name), "half").unwrap();

@@ -1,4 +1,4 @@
-//! The flusher at work: what an origin sees of it, time paused; and once from a journal on a disk.
+//! Tests the flusher against a fake origin with paused time, and once with a real journal.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
 
@@ -32,13 +32,13 @@ use tokio::{
 const DELAY: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the origin does with a request.
+/// How the fake origin responds to requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Behavior {
     Healthy,
-    /// Each change that is poison is refused.
+    /// Refuses each update whose key starts with `poison`.
     Refusing,
-    /// The whole request fails if it has poison.
+    /// Fails the whole batch if any key starts with `poison`.
     FailingBatch,
     Conflicting,
     Failing,
@@ -98,7 +98,7 @@ impl FakeOrigin {
         self.in_flight_max.fetch_max(in_flight, SeqCst);
         self.started.send_modify(|started| *started += 1);
         let _permit = self.gate.acquire().await.unwrap();
-        // As long as a request takes, so that several may be under way.
+        // Simulate latency so that requests overlap.
         sleep(Duration::from_millis(1)).await;
         self.in_flight.fetch_sub(1, SeqCst);
         let behavior = *self.behavior.lock();
@@ -138,13 +138,13 @@ impl Store for FakeOrigin {
     }
 }
 
-/// Records in memory.
+/// An in-memory ledger.
 #[derive(Default)]
 struct MemoryLedger {
     records: Mutex<BTreeMap<RecordId, Record>>,
     settled: Mutex<Vec<Settlement>>,
     settle_calls: AtomicUsize,
-    /// Settlements that fail.
+    /// The number of upcoming `settle` calls that will fail.
     failures_left: AtomicUsize,
 }
 
@@ -210,7 +210,7 @@ impl FlusherHarness {
         self.flush.recorded(&id);
     }
 
-    /// Waits until nothing is pending, an hour at most.
+    /// Waits up to an hour for all pending keys to be flushed.
     async fn wait_until_flushed(&self) {
         for _ in 0..36_000 {
             if self.flush.pending() == 0 {
@@ -278,7 +278,7 @@ async fn poison_write_delays_others_by_at_most_one_batch() {
             sleep(Duration::from_millis(1)).await;
             assert!(start.elapsed() < TIMEOUT, "others are held up");
         }
-        // 101 batches, four at a time, and the halves of one.
+        // 101 batches, four at a time, plus bisecting the one that fails.
         assert!(start.elapsed() < DELAY + Duration::from_millis(101 / 4 + 50), "{:?}", start.elapsed());
         assert!(fixture.origin.batch_sizes().len() <= 101 + 20, "{}", fixture.origin.batch_sizes().len());
         fixture.origin.set_behavior(Behavior::Refusing);
@@ -426,7 +426,7 @@ async fn journal_is_flushed_and_refused_writes_become_dead_letters() {
     }
     journal.close().await;
 
-    // After a restart: what is found there is to be flushed.
+    // After a restart, queue every record in the journal for flushing.
     let journal = open().await;
     let origin = FakeOrigin::new(10);
     origin.set_behavior(Behavior::Refusing);

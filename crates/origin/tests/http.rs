@@ -1,4 +1,4 @@
-//! The HTTP origin, against a server that shows what goes over the wire.
+//! Tests the HTTP origin against a mock server that records raw requests.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by its panic")]
 
@@ -43,7 +43,7 @@ async fn revalidate(origin: &HttpOrigin, name: &str, previous: Value) -> Result<
     load_with_timeout(origin, LoadRequest { previous: Some(previous), ..request(&key(name)) }).await
 }
 
-/// A load that isn't answered fails its test, and doesn't hang it.
+/// Runs a load with a timeout, so that a hang fails the test.
 async fn load_with_timeout(origin: &HttpOrigin, request: LoadRequest) -> Result<Loaded, LoadError> {
     timeout_at(request.deadline, origin.load(request)).await.expect("the load was not answered")
 }
@@ -55,7 +55,7 @@ fn value(loaded: Loaded) -> Value {
     }
 }
 
-/// What the server of the contract has for a key.
+/// How the contract test server responds to a GET of a key.
 #[derive(Clone)]
 enum GetBehavior {
     Value { body: Vec<u8>, etag: String },
@@ -63,7 +63,7 @@ enum GetBehavior {
     Fail,
 }
 
-/// What the server of the contract does with those who put a key.
+/// The fault that the contract test server injects for a PUT of a key.
 #[derive(Clone, Copy)]
 enum PutFault {
     Refuse,
@@ -349,7 +349,7 @@ async fn client_lifetime_always_applies_and_stale_windows_only_when_enabled() {
     let never_stale = |reuse| Reuse { stale_while_revalidate: seconds(0), stale_if_error: seconds(0), ..reuse };
     let windows = Reuse { stale_while_revalidate: seconds(9), stale_if_error: seconds(8), ..Reuse::default() };
     for (name, respected, ignored) in [
-        // Its ttl says how long clients may keep it, too.
+        // Here the ttl already limits how long clients may cache the value.
         ("public", windows, keep(seconds(40), false)),
         ("shared", never_stale(keep(seconds(5), false)), keep(seconds(5), false)),
         ("no-cache", never_stale(keep(seconds(0), false)), keep(seconds(0), false)),
@@ -414,11 +414,11 @@ async fn last_modified_is_the_validator_without_an_etag() {
     let first = value(load(&origin, "k").await.unwrap());
     assert_eq!(revalidate(&origin, "k", first).await.unwrap().found, Found::Unchanged);
     assert!(server.requests()[1].header("If-None-Match").is_empty());
-    // It may change once more in the same second.
+    // No validator, because the value could change again within the same second.
     assert_eq!(value(load(&origin, "just-now").await.unwrap()).validator(), None);
 }
 
-/// Servers say 304 for whatever isn't newer.
+/// Many servers return 304 for any file that is not newer.
 #[tokio::test]
 async fn file_replaced_by_an_older_one_is_reloaded() {
     const OLDER: &str = "Sat, 05 Nov 1994 08:49:37 GMT";
@@ -557,7 +557,7 @@ async fn connection_is_reused_after_any_status() {
     })
     .await;
     let origin = origin(&server);
-    // A connection is given up if its page takes longer; here that is only a machine that stood still.
+    // The client drops a connection if draining an error body takes too long. Allow for that on a stalled machine.
     let (mut slow, drain_time_max) = (0, Duration::from_millis(100));
     for _ in 0..5 {
         for (key, fails) in [("there", false), ("missing", false), ("failing", true)] {
@@ -570,7 +570,7 @@ async fn connection_is_reused_after_any_status() {
     assert!((1..=1 + slow).contains(&server.connections()), "{} with {slow} slow loads", server.connections());
 }
 
-/// Lets time pass for the client, without waiting for it.
+/// Advances tokio's clock without sleeping.
 async fn advance_time(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
@@ -585,7 +585,7 @@ async fn busy_connection_is_replaced_after_a_minute_without_failing_requests() {
     })
     .await;
     let origin = origin(&server);
-    // Never idle for long.
+    // Keep the connection from reaching its idle timeout.
     for _ in 0..29 {
         load(&origin, "k").await.unwrap();
         advance_time(Duration::from_secs(2)).await;
@@ -605,7 +605,8 @@ async fn busy_connection_is_replaced_after_a_minute_without_failing_requests() {
     tokio::join!(late, others);
     load(&origin, "k").await.unwrap();
     assert_eq!(server.connections(), 2);
-    // Two loads at once need a second connection anyway. With one at a time, only its age ends a connection.
+    // The two concurrent loads needed a second connection anyway. Sequential loads show that age alone replaces a
+    // connection.
     for _ in 0..31 {
         advance_time(Duration::from_secs(2)).await;
         load(&origin, "k").await.unwrap();
@@ -692,7 +693,7 @@ fn invalid_header_is_rejected() {
     }
 }
 
-/// A certificate for this machine, and a server that has it.
+/// Starts a TLS server and returns it with its self-signed certificate.
 async fn tls_server() -> (Server, tempfile::NamedTempFile) {
     let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -725,7 +726,7 @@ async fn https_trusts_the_given_certificates_and_no_others() {
     assert_eq!(server.requests().len(), 1);
 }
 
-/// A PEM file with this text.
+/// Writes `text` to a temporary file.
 fn pem_file(text: &str) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();
@@ -786,7 +787,7 @@ fn a_ca_file_without_certificates_is_refused() {
     }
 }
 
-/// A change that isn't answered fails its test, and doesn't hang it.
+/// Runs a write with a timeout, so that a hang fails the test.
 async fn apply(origin: &HttpOrigin, update: Update) -> Result<(), UpdateError> {
     timeout_at(update.deadline, origin.update(update)).await.expect("the change was not answered")
 }
@@ -832,7 +833,7 @@ async fn status_code_determines_the_write_outcome() {
         Unknown,
     }
     use WriteOutcome::{Applied, Conflict, Refused, Retryable, Unknown};
-    // The status, and what it says of a PUT and of a DELETE.
+    // Each status with the expected outcomes of a PUT and a DELETE.
     let statuses = [
         ("200 OK", Applied, Applied),
         ("201 Created", Applied, Applied),
@@ -897,7 +898,7 @@ async fn write_is_never_resent_after_a_broken_response() {
     .await;
     let origin = origin(&server);
     for generated in 1..=len {
-        // So that the change finds a connection that has been used before, where clients are quick to try again.
+        // Make the write reuse a connection, which is when HTTP clients tend to retry.
         load(&origin, "k").await.unwrap();
         let response = apply(&origin, put(&key("k"), "v", 1)).await;
         assert!(matches!(response, Err(UpdateError::Unknown(_))), "{response:?}");

@@ -1,4 +1,4 @@
-//! The object origin: files, and a server that speaks S3's protocol as far as it is used, signatures and conditions included.
+//! Tests the object origin against local files and a mock S3 server with signatures and conditional puts.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
 
@@ -32,7 +32,7 @@ use support::{MockResponse, RawRequest, Server};
 
 const KEY_ID: &str = "larder";
 
-/// The metadata that a version stands in.
+/// The metadata header that carries an object's version.
 const VERSION: &str = "x-amz-meta-larderversion";
 
 fn key(name: impl AsRef<[u8]>) -> Key {
@@ -48,7 +48,7 @@ fn files() -> FileFixture<ObjectOrigin> {
     FileFixture::new(open, is_valid_segment)
 }
 
-/// Whether an object's name can have this as one of its parts.
+/// Returns true if `part` is a valid segment of an object name.
 fn is_valid_segment(part: &[u8]) -> bool {
     str::from_utf8(part).is_ok_and(|part| !part.chars().any(|char| char.is_ascii_control()))
 }
@@ -58,7 +58,7 @@ store_contract!(writes_of_files, files());
 #[cfg(feature = "journal")]
 behind::behind_contract!(behind_writes_of_files, files());
 
-/// An object of the server.
+/// An object stored by the mock server.
 #[derive(Clone)]
 struct Object {
     body: Vec<u8>,
@@ -67,7 +67,7 @@ struct Object {
     content_type: Option<String>,
 }
 
-/// What the server does with those who ask for an object, or put it.
+/// The fault that the mock server injects for an object.
 #[derive(Clone, Copy, PartialEq)]
 enum S3Fault {
     HangAll,
@@ -78,14 +78,14 @@ enum S3Fault {
     HangPuts,
 }
 
-/// What the server makes of a put on a condition.
+/// How the mock server treats conditional puts.
 #[derive(Clone, Copy, PartialEq, Default)]
 enum Conditions {
     #[default]
     Supported,
-    /// It says that it has none.
+    /// Responds with 501 Not Implemented.
     Unsupported,
-    /// It puts whatever they say.
+    /// Applies the put regardless of its condition.
     Ignored,
 }
 
@@ -95,7 +95,7 @@ struct Bucket {
     objects: HashMap<Vec<u8>, Object>,
     faults: HashMap<Vec<u8>, S3Fault>,
     puts: u64,
-    /// Put by somebody else between a look and a put.
+    /// An object that another writer stores between the version check and the put.
     racing_write: Option<Object>,
 }
 
@@ -110,7 +110,7 @@ impl S3 {
         Self::start_with(Conditions::Supported, |config| config).await
     }
 
-    /// One that knows no conditions, and is told of none.
+    /// Starts a server without conditional puts, and an origin configured not to use them.
     async fn unconditional() -> Self {
         Self::start_with(Conditions::Unsupported, |config| config.option("aws_conditional_put", "disabled")).await
     }
@@ -132,7 +132,7 @@ impl S3 {
         true
     }
 
-    /// Has the object `k` be this, and something else once it was looked at.
+    /// Sets the object `k`, and a second version that replaces it right after the version check.
     fn set_up_race(&self, seen: Option<Object>, racing: Object) {
         let mut bucket = self.bucket.lock().unwrap();
         bucket.objects.clear();
@@ -160,7 +160,7 @@ fn config_for_url(url: &str, server: &Server, secret: &str) -> ObjectConfig {
         .option("secret_access_key", secret)
 }
 
-/// An error as S3 tells it.
+/// Builds an S3 error response.
 fn error_response(status: &str, code: &str) -> MockResponse {
     MockResponse::new(status, format!("<Error><Code>{code}</Code><Message>{SECRET}</Message></Error>"))
 }
@@ -235,7 +235,7 @@ fn serve(received: &RawRequest, bucket: &mut Bucket) -> MockResponse {
     }
 }
 
-/// Whether a request and its body are signed with the secret (AWS Signature Version 4).
+/// Verifies the AWS Signature Version 4 of a request and its body.
 fn has_valid_signature(received: &RawRequest) -> bool {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let sha256 = |bytes: &[u8]| hex(digest::digest(&digest::SHA256, bytes).as_ref());
@@ -335,7 +335,7 @@ async fn object_stores_its_version_and_older_writes_conflict() {
         assert!(matches!(result, Err(UpdateError::Conflict)), "{result:?}");
         assert_eq!(s3.object("k").unwrap().body, b"new");
     }
-    // Made again, and made anew.
+    // Both a retry of the same version and a newer version succeed.
     for sequence in [5, 6] {
         s3.write(put(&key("k"), "newer", sequence)).await.unwrap();
         assert_eq!(s3.object("k").unwrap().body, b"newer");
@@ -344,7 +344,7 @@ async fn object_stores_its_version_and_older_writes_conflict() {
     assert!(s3.object("k").is_none());
 }
 
-/// A node that stood still between its look and its put.
+/// Simulates a node that pauses between its version check and its put.
 #[tokio::test]
 async fn put_that_loses_a_race_checks_the_version_again() {
     let s3 = S3::start().await;
@@ -364,7 +364,7 @@ async fn put_that_loses_a_race_checks_the_version_again() {
     }
 }
 
-/// Where the store doesn't know conditions and nobody said so, nothing is written, and the sentence says what to set.
+/// Until conditional puts are disabled, writes fail with an error that names the option.
 #[tokio::test]
 async fn store_without_conditional_puts_needs_them_disabled() {
     let s3 = S3::start_with(Conditions::Unsupported, |config| config).await;
@@ -381,7 +381,7 @@ async fn store_without_conditional_puts_needs_them_disabled() {
     assert_eq!((&stored.body[..], stored.version), (&b"4"[..], None), "the later one wins, and bears no version");
 }
 
-/// Only a change that comes between the look and the put is not seen there.
+/// The version check still works. It misses only writes made between the check and the put.
 #[tokio::test]
 async fn older_write_conflicts_even_if_the_store_ignores_conditions() {
     let s3 = S3::start_with(Conditions::Ignored, |config| config).await;
@@ -425,7 +425,7 @@ async fn a_value_over_the_limit_is_refused_before_it_is_read() {
     assert_eq!(error.downcast_ref::<Error>().map(Error::kind), Some(ErrorKind::TooLarge));
 }
 
-/// What nobody finds because of the store's settings is not "not found", and no change is to blame for it.
+/// A misconfiguration must not look like a missing key or an invalid write.
 #[tokio::test]
 async fn missing_bucket_and_wrong_secret_are_errors() {
     let s3 = S3::start().await;
@@ -457,7 +457,7 @@ async fn write_to_an_unreachable_store_is_retryable() {
     assert!(matches!(result, Err(UpdateError::Unreached(_))), "{result:?}");
 }
 
-/// A store with one object, whose answers begin with `head`.
+/// Starts a store that always returns `body` with the given `Content-Encoding`.
 async fn serve_encoded(head: &'static str, body: &'static [u8]) -> (Server, ObjectOrigin) {
     let server = Server::start(move |_| {
         let date = "Last-Modified: Wed, 21 Oct 2015 07:28:00 GMT";
@@ -468,7 +468,7 @@ async fn serve_encoded(head: &'static str, body: &'static [u8]) -> (Server, Obje
     (server, origin)
 }
 
-/// `hello`, as `gzip -9n` has it.
+/// `hello`, compressed with `gzip -9n`.
 const GZIPPED: &[u8] =
     b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xcb\x48\xcd\xc9\xc9\x07\x00\x86\xa6\x10\x36\x05\x00\x00\x00";
 
@@ -498,7 +498,7 @@ async fn gzip_is_decoded_and_other_compression_is_an_error() {
     }
 }
 
-/// S3 says so to whoever asks for too much at once.
+/// S3 returns 503 Slow Down when the request rate is too high.
 #[tokio::test]
 async fn throttled_request_is_retried() {
     let slow = "503 Slow Down";
@@ -524,7 +524,7 @@ async fn throttled_request_is_retried() {
     }
 }
 
-/// What S3 answers to who asks for a bucket in another region, the second to HEAD.
+/// Covers S3's responses for a bucket in another region. The one without a body is its response to HEAD.
 #[tokio::test]
 async fn wrong_region_error_names_the_correct_region() {
     let body = "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-central-1</Region></Error>";

@@ -1,4 +1,4 @@
-//! The Redis origin, against a real server.
+//! Tests the Redis origin against a real server.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by its panic")]
 
@@ -33,23 +33,23 @@ use tokio::{
     net::TcpListener,
 };
 
-/// What a server says once it takes connections, and what a Sentinel does.
+/// The log messages that signal readiness, for a server and for a Sentinel.
 const READY: [&str; 2] = ["eady to accept connections", "Sentinel ID is"];
 
 fn key(name: impl AsRef<[u8]>) -> Key {
     Key::copy_from(name.as_ref()).unwrap()
 }
 
-/// One that nobody listens on.
+/// Returns an unused loopback address.
 fn free_address() -> SocketAddr {
     std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
-/// A server that is reached by a socket in its folder, and by a port of this machine.
+/// A `redis-server` process listening on a Unix socket and a loopback port.
 struct RedisServer {
     dir: TempDir,
     address: SocketAddr,
-    /// The rest of its command line.
+    /// Extra command-line arguments.
     args: Vec<String>,
     child: Option<Child>,
 }
@@ -65,7 +65,7 @@ impl RedisServer {
         Self::start_in(tempfile::tempdir().unwrap(), all)
     }
 
-    /// A Sentinel, which writes to its configuration.
+    /// Starts a Sentinel, which needs a writable configuration file.
     fn sentinel(config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("sentinel.conf"), config).unwrap();
@@ -129,12 +129,12 @@ impl RedisServer {
         self.try_run(args).unwrap()
     }
 
-    /// Runs a command whose words have spaces between them.
+    /// Runs a command with space-separated arguments.
     fn exec(&self, line: &str) {
         self.run::<()>(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
     }
 
-    /// Whether such a command succeeds with `part` in its answer.
+    /// Returns true if the command succeeds and its reply contains `part`.
     fn reply_contains(&self, line: &str, part: &str) -> bool {
         self.try_run::<String>(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>())
             .is_ok_and(|result| result.contains(part))
@@ -193,7 +193,7 @@ impl store::StoreFixture for RedisFixture {
         &self.origin
     }
 
-    /// SET takes any key and any value, in the place of whatever is there.
+    /// Not possible: SET accepts any key and value, and overwrites any type.
     fn reject(&self, _: &Key) -> bool {
         false
     }
@@ -231,7 +231,7 @@ async fn requests_fail_while_the_server_is_down_and_recover_afterwards() {
         assert_eq!(load(&redis.origin, "k").await.unwrap(), Loaded::value("v"));
         assert_eq!(redis.run::<String>(&[b"GET", b"p:k"]), "v");
         redis.server.stop();
-        // One may be the first to hear of it.
+        // The first load may fail differently, because it discovers the broken connection.
         let _result = load(&redis.origin, "k").await;
         let error = load(&redis.origin, "k").await.unwrap_err().to_string();
         assert!(error.contains("can't be reached"), "{error}");
@@ -244,7 +244,7 @@ async fn requests_fail_while_the_server_is_down_and_recover_afterwards() {
     }
 }
 
-/// As `timeout` and managed services do it, and a restart.
+/// Idle connections get closed by Redis's `timeout`, by managed services and by restarts.
 #[tokio::test]
 async fn closed_idle_connection_does_not_fail_a_request() {
     if !needs("redis") {
@@ -256,7 +256,7 @@ async fn closed_idle_connection_does_not_fail_a_request() {
     for number in 2..12 {
         close();
         assert_eq!(load(&redis.origin, "k").await.unwrap(), Loaded::value("v"));
-        // No time passes for the server.
+        // Advance only the client's clock.
         tokio::time::pause();
         tokio::time::advance(std::time::Duration::from_secs(1)).await;
         tokio::time::resume();
@@ -294,7 +294,7 @@ async fn wrong_type_error_affects_only_its_key() {
     assert!(!error.downcast_ref::<Error>().unwrap().is_about_one_key(), "{error}");
 }
 
-/// A name that leads to another server after a failover: here it is the socket's.
+/// Simulates a host name that moves to the new primary by renaming the socket.
 #[tokio::test]
 async fn client_reconnects_when_the_server_becomes_a_replica() {
     if !needs("redis") {
@@ -325,7 +325,7 @@ async fn wrong_password_fails_without_being_revealed() {
 
 #[tokio::test]
 async fn write_without_a_reply_has_an_unknown_outcome() {
-    // It greets, and breaks off once it has been sent a change.
+    // The mock server completes the handshake, then disconnects when it receives a SET.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! The SQLite origin, against real files.
+//! Tests the SQLite origin against real database files.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
 
@@ -23,7 +23,7 @@ use rusqlite::{Connection, params, types::Value as SqlValue};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-/// A table in a folder of its own, with a connection that writes to it.
+/// A database in a temporary directory, with a connection for the test to modify it.
 struct Database {
     writer: Connection,
     url: String,
@@ -39,7 +39,7 @@ impl Database {
         Self { writer, url, _dir: dir }
     }
 
-    /// Text and integers as they are in most tables.
+    /// Creates a typical table with integer keys and text values.
     fn users() -> Self {
         Self::new("CREATE TABLE users (id INTEGER PRIMARY KEY, body); INSERT INTO users VALUES (42, 'Ada'), (7, 'Bo')")
     }
@@ -146,7 +146,7 @@ async fn text_blobs_and_numbers_are_values_and_null_is_not_found() {
 #[tokio::test]
 async fn a_batch_is_one_statement() {
     let database = Database::users();
-    // The single statement fails for every key, so that only the other one can have answered.
+    // `select` always fails, so any result must come from `select_many`.
     let origin = database
         .open_many("SELECT json('{' || $1)", "SELECT id, body FROM users WHERE id IN (SELECT value FROM json_each($1))")
         .unwrap();
@@ -193,7 +193,7 @@ async fn value_over_the_sqlite_length_limit_is_too_large() {
     assert_eq!(load(&origin, "42").await.unwrap(), Loaded::value("Ada"));
 }
 
-/// Such a value ends the query that meets it, and with it the answers for all keys of the batch.
+/// The huge value aborts the whole batch query, so the group must load the other keys separately.
 #[tokio::test]
 async fn row_over_the_sqlite_length_limit_fails_only_its_own_get() {
     let database = Database::users();
@@ -223,7 +223,7 @@ async fn load_waits_for_a_writers_lock() {
     let origin = database.open(SELECT).unwrap();
     database.writer.execute_batch("BEGIN EXCLUSIVE; UPDATE users SET body = 'Eve' WHERE id = 42").unwrap();
     let mut waiting = Box::pin(load(&origin, "42"));
-    // Long enough to fail in, where nothing waited.
+    // If the load did not wait for the lock, it would fail within this time.
     timeout(Duration::from_millis(100), &mut waiting).await.unwrap_err();
     database.writer.execute_batch("COMMIT").unwrap();
     assert_eq!(waiting.await.unwrap(), Loaded::value("Eve"));
@@ -296,7 +296,7 @@ async fn a_url_may_be_a_path_with_or_without_scheme_or_a_file_uri() {
     }
 }
 
-/// Of which some happen to be UTF-8.
+/// Binary keys, some of which are also valid UTF-8.
 const BLOBS: [&[u8]; 6] = [b"abc", b"\xff\x00", b"\x00\x01", b"\xc3\x28", "\u{e9}".as_bytes(), b"\x80abc"];
 
 #[tokio::test]
@@ -323,7 +323,7 @@ async fn blob_keys_are_found_whether_or_not_they_are_utf_8() {
     }
 }
 
-/// As text it would be another row than the one that is there, which others then go on reading.
+/// Binding the key as text would add a second row, while other programs keep reading the old one.
 #[tokio::test]
 async fn keys_in_a_column_of_blobs_are_written_as_blobs() {
     let database = Database::new("CREATE TABLE files (hash BLOB PRIMARY KEY, body)");
@@ -342,7 +342,7 @@ async fn keys_in_a_column_of_blobs_are_written_as_blobs() {
             .unwrap()
     };
     database.writer.execute("INSERT INTO files VALUES (?, 'old')", [BLOBS[0]]).unwrap();
-    // As a column of blobs may have it too.
+    // A blob column can also contain text keys.
     database.writer.execute("INSERT INTO files VALUES ('text', 'old')", []).unwrap();
     assert_eq!(load(&origin, "text").await.unwrap(), Loaded::value("old"));
     let updates = |value: &str| BLOBS.map(|key| put(&Key::copy_from(key).unwrap(), value, 1));
@@ -350,7 +350,7 @@ async fn keys_in_a_column_of_blobs_are_written_as_blobs() {
         origin.update(update).await.unwrap();
     }
     assert_eq!(count("typeof(hash) = 'blob' AND body = 'alone'"), 6);
-    // Another row would be found by some statements, and this one by others.
+    // The put must update the text row instead of adding a blob duplicate.
     origin.update(put(&key("text"), "new", 1)).await.unwrap();
     assert_eq!((count("hash = 'text' AND body = 'new'"), count("true")), (1, 7));
     assert!(origin.update_many(updates("together").into()).await.iter().all(Result::is_ok));
@@ -425,7 +425,7 @@ async fn replaced_database_is_not_opened_with_the_old_wal() {
     assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("newer"));
 }
 
-/// One row that no statement can make a value of must not make the whole database pass for failing.
+/// One bad row must not make the whole database look unhealthy.
 #[tokio::test]
 async fn row_error_affects_one_key_and_table_error_affects_all() {
     let database = Database::users();
@@ -456,7 +456,7 @@ fn without_select_many_there_are_no_batches() {
     assert_eq!(Database::users().open(SELECT).unwrap().batch_len_max(), 1);
 }
 
-/// A table of keys, values and versions, and how it is written.
+/// A writable origin over a table of keys, values and versions.
 struct SqliteWriteFixture {
     database: Database,
     origin: SqliteOrigin,
@@ -494,7 +494,7 @@ impl SqliteWriteFixture {
         Self { origin: SqliteOrigin::open(config).unwrap(), database }
     }
 
-    /// Has something happen whenever `key` is written.
+    /// Installs triggers that run the given SQL whenever `key` is written.
     fn on_write(&self, key: &Key, fragment: &str) -> bool {
         let key = str::from_utf8(key.as_bytes()).unwrap();
         for (name, event) in [("inserted", "INSERT"), ("updated", "UPDATE")] {
@@ -602,7 +602,7 @@ async fn text_is_written_as_text_and_all_else_as_a_blob() {
 
 #[tokio::test]
 async fn a_batch_is_one_statement_and_one_transaction() {
-    // The single statement fails for every key, so that only the other one can have answered.
+    // `upsert` always fails, so any success must come from `upsert_many`.
     let refused = "INSERT INTO written VALUES ($1, json('{' || $2), '')";
     let written = SqliteWriteFixture::new(|config| config.upsert(refused).delete(DELETE).upsert_many(UPSERT_MANY));
     apply(&written.origin, put(&key("a"), "1", 1)).await.unwrap_err();
@@ -638,7 +638,7 @@ async fn write_waits_for_another_writers_lock() {
     let written = SqliteWriteFixture::plain();
     written.database.writer.execute_batch("BEGIN IMMEDIATE").unwrap();
     let mut waiting = Box::pin(apply(&written.origin, put(&key("k"), "v", 1)));
-    // Longer than one try, and long enough to fail in where nothing waited.
+    // Longer than one attempt, so a write that did not retry would fail by now.
     timeout(Duration::from_millis(300), &mut waiting).await.unwrap_err();
     assert_eq!(written.stored("k").await, Found::Nothing);
     written.database.writer.execute_batch("COMMIT").unwrap();
@@ -653,7 +653,7 @@ async fn write_cancelled_while_waiting_is_never_applied() {
     let cancelled = apply(&written.origin, put(&key("given up"), "v", 1));
     timeout(Duration::from_millis(50), cancelled).await.unwrap_err();
     written.database.writer.execute_batch("COMMIT").unwrap();
-    // Made after it, on the one connection that there is.
+    // There is only one write connection, so this runs after the cancelled write.
     apply(&written.origin, put(&key("k"), "v", 2)).await.unwrap();
     assert_eq!(written.stored("given up").await, Found::Nothing);
 }
@@ -669,7 +669,7 @@ async fn trigger_rollback_refuses_only_its_own_write() {
     assert_eq!(written.stored("a").await, Found::Value("1".into()));
 }
 
-/// A file that has been changed counts that, so that it tells of how many transactions something was.
+/// Counts transactions using the change counter in the SQLite file header.
 #[tokio::test]
 async fn poison_write_is_isolated_in_few_transactions() {
     let database = Database::new(CREATE_WRITTEN);

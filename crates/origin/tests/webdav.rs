@@ -1,4 +1,4 @@
-//! The object origin against a real server that speaks WebDAV.
+//! Tests the object origin against a real WebDAV server.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by its panic")]
 
@@ -22,10 +22,10 @@ use larder_core::{
 };
 use larder_origin::{ObjectConfig, ObjectOrigin};
 
-/// What the server says before its address once it listens.
+/// The log message that precedes the server's URL once it is listening.
 const READY: &str = "WebDav Server started on ";
 
-/// A server of what is below a folder.
+/// An rclone WebDAV server for a temporary directory.
 struct WebDav {
     files: FileFixture<ObjectOrigin>,
     server: Child,
@@ -48,14 +48,14 @@ impl WebDav {
     }
 }
 
-/// Starts a server, and gives its address.
+/// Starts a server and returns its process and URL.
 fn serve(dir: &Path) -> (Child, String) {
     let mut command = Command::new("rclone");
     command.args(["serve", "webdav", "--config", "", "--addr", "127.0.0.1:0", "--dir-cache-time", "0"]).arg(dir);
     let mut server = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("rclone can be started");
     let mut lines = BufReader::new(server.stderr.take().unwrap()).lines().map_while(Result::ok);
     let url = lines.find_map(|line| line.split_once(READY).map(|(_, url)| url.to_owned())).expect("it serves");
-    // Else what it says later would find nobody who reads it.
+    // Keep draining stderr so that the server can still log.
     thread::spawn(move || lines.for_each(drop));
     (server, url)
 }

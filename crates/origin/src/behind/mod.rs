@@ -1,7 +1,8 @@
-//! [`Behind`]: a node's journal with the flushers of its groups: what the core needs for writes that the origin gets later.
+//! The storage side of write-behind: a node's journal and one flusher per group.
 //!
-//! **It decides nothing**: which records are this node's to flush, where their copies are and what is answered from them is the
-//! core's affair ([`larder_core::behind`]). It gives a group's flusher the journal to read from and the group to say what came of it.
+//! **This module contains no policy.** The core ([`larder_core::behind`]) decides which records this node flushes,
+//! where they are replicated, and how reads use them. [`Behind`] only feeds each flusher from the journal and reports
+//! the results to its group.
 
 mod retry;
 
@@ -24,7 +25,7 @@ use crate::{
     storage::DiskStorage,
 };
 
-/// A node's journal, and what brings the writes in it to their origins. Clones are the same.
+/// A node's write-behind journal and the flushers that send its records to the origins. Clones share the same state.
 ///
 /// # Examples
 ///
@@ -53,7 +54,7 @@ use crate::{
 /// let delay = Duration::from_millis(1);
 /// let users = node.open_group_behind("users", GroupConfig::default(), origin.clone(), origin.clone(), delay)?;
 /// users.put("42", Value::from("Ada"), None, Condition::Always, Duration::from_secs(5)).await?;
-/// // It outlasts the machine, and is on its way to the origin.
+/// // The write is now durable and queued for the origin.
 /// behind.flush_all(Duration::from_secs(5)).await;
 /// assert_eq!(origin.held(&Key::new("42")?).as_deref(), Some(&b"Ada"[..]));
 /// # keeping.abort();
@@ -70,7 +71,7 @@ struct WriteBehindState {
     stop: watch::Sender<bool>,
 }
 
-/// What flushes a group.
+/// A group's flusher and the task that runs it.
 struct FlushTask {
     flush: Flush,
     task: JoinHandle<()>,
@@ -83,11 +84,11 @@ impl fmt::Debug for Behind {
 }
 
 impl Behind {
-    /// Opens the journal in this folder, which is made if it isn't there.
+    /// Opens the journal in `data_dir`, creating the directory if necessary.
     ///
     /// # Errors
     ///
-    /// As for [`Journal::open`].
+    /// Same as [`Journal::open`].
     pub async fn open(
         data_dir: impl Into<PathBuf>,
         config: JournalConfig,
@@ -96,26 +97,26 @@ impl Behind {
         Ok(Self::from_journal(Journal::open(DiskStorage::new(journal::path_in(data_dir)), config, clock).await?))
     }
 
-    /// Over a journal that is open.
+    /// Wraps a journal that is already open.
     #[must_use]
     pub fn from_journal(journal: Journal) -> Self {
         Self(Arc::new(WriteBehindState { journal, flushers: Mutex::default(), stop: watch::Sender::new(false) }))
     }
 
-    /// The journal: for dead letters, and for what is in it.
+    /// Returns the journal, for inspecting records and dead letters.
     #[must_use]
     pub fn journal(&self) -> &Journal {
         &self.0.journal
     }
 
-    /// Flushes everything without waiting for more, for so long at most. Gives back how many keys are left. Then it goes
-    /// on as before.
+    /// Flushes all pending records without the write delay, waiting for at most `within`. Returns the number of keys
+    /// still pending. Normal flushing continues afterwards.
     pub async fn flush_all(&self, within: Duration) -> usize {
         let (flushes, until) = (self.all_flushers(), Instant::now() + within);
         join_all(flushes.iter().map(|flush| flush.flush_all(until))).await.into_iter().sum()
     }
 
-    /// Ends it: what is under way at origins comes to its end, everything else stays in the journal, and the journal is closed.
+    /// Waits for in-flight flushes, then closes the journal. Unflushed records remain in it.
     pub async fn close(&self) {
         self.0.stop.send_replace(true);
         let flushers = std::mem::take(&mut *self.0.flushers.lock());
@@ -138,7 +139,8 @@ impl Behind {
     }
 }
 
-/// Records from the journal; what came of them goes to the group, which knows where else it has to be taken down.
+/// A ledger that reads records from the journal and reports flush results to the group, which persists and replicates
+/// them.
 struct GroupLedger {
     journal: Journal,
     group: Group,
@@ -158,7 +160,7 @@ impl Ledger for GroupLedger {
     }
 }
 
-/// The group's turns at its origin, which loads have as well.
+/// The group's origin concurrency limit, which flushes share with loads.
 struct OriginPermits(Group);
 
 impl FlushLimit for OriginPermits {
@@ -278,7 +280,7 @@ impl Records for Behind {
         let config = FlushConfig {
             write_delay,
             timeout: group.config().hard_timeout,
-            // What tells nodes apart, so that they don't all try again at the same time.
+            // Use a different seed on each node, so that nodes do not retry in lockstep.
             seed: u64::from(group.node().identity().incarnation()),
         };
         let ledger = Arc::new(GroupLedger { journal: self.0.journal.clone(), group: group.clone() });

@@ -1,4 +1,4 @@
-//! [`retry_dead_letter`]: a write that its origin refused for good is made again.
+//! Retries dead letters, the writes that an origin rejected permanently.
 
 use std::time::Duration;
 
@@ -6,23 +6,23 @@ use larder_core::{Change, Error, Node, Version, behind::Record, group::WriteOpti
 
 use crate::journal::{Journal, JournalError};
 
-/// What became of a dead letter that was to be written again.
+/// The outcome of retrying a dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Retried {
-    /// It was, as this version where that is known, and is a dead letter no more.
+    /// The write was accepted and the dead letter was removed. Contains the new version, if known.
     Written(Option<Version>),
-    /// It was not: its key was written since, as far as this node knows, as this version, which that would undo.
+    /// The write was skipped because it would overwrite this newer version of the key.
     Overtaken(Version),
     /// There is no such dead letter.
     Unknown,
 }
 
-/// Writes a dead letter again, as if it were written now, by whoever owns its key; then it is a dead letter no more. Its idempotency key
-/// does not go with it: under that the first write was answered.
+/// Submits a dead letter to its key's owner as a new write, then removes the dead letter. The idempotency key is
+/// omitted, because it would replay the response to the original write.
 ///
 /// # Errors
 ///
-/// As for [`Group::write`](larder_core::Group::write): it stays a dead letter.
+/// Same as [`Group::write`](larder_core::Group::write). The dead letter is kept on error.
 pub async fn retry_dead_letter(journal: &Journal, id: u64, node: &Node, timeout: Duration) -> Result<Retried, Error> {
     let Some(letter) = journal.dead_letter(id).await? else { return Ok(Retried::Unknown) };
     let Record { id: dead, change, ttl, .. } = letter.record;
@@ -37,7 +37,7 @@ pub async fn retry_dead_letter(journal: &Journal, id: u64, node: &Node, timeout:
     let options = WriteOptions { timeout, ..WriteOptions::default() };
     let version = node.group(&dead.place.group)?.write(dead.place.key.as_bytes(), op, options).await?;
     match journal.drop_dead_letter(id).await {
-        // Somebody else may have done the same.
+        // A concurrent retry may already have removed the dead letter.
         Ok(()) | Err(JournalError::Invalid(_)) => Ok(Retried::Written(version)),
         Err(error) => Err(error.into()),
     }

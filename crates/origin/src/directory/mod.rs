@@ -1,4 +1,4 @@
-//! [`DirectoryOrigin`]: a file a key.
+//! An origin that stores each key as a file in a directory.
 
 mod store;
 
@@ -21,34 +21,37 @@ use rustix::{fs::OFlags, io::Errno};
 
 use crate::{ConfigError, blocking::BlockingPool, too_large};
 
-/// Files that are read or written at once. Enough for a disk with a deep queue; few enough to leave the runtime most of its 512
-/// threads for blocking work when the folder is on a network file system that hangs.
+/// The maximum number of concurrent file operations. Enough to fill a deep disk queue, while leaving most of tokio's
+/// 512 blocking threads free if a network file system hangs.
 const THREADS_MAX: usize = 64;
 
-/// What the names of files begin with that are being written. No key has a part that does, so that nobody reads or writes half a
-/// value.
+/// The name prefix of files that are being written. No key component may start with it, so partial values are never
+/// accessible.
 const TEMP_PREFIX: &str = ".larder-tmp-";
 
-/// The files below a folder, each the value of the key that is its path from there.
+/// An origin that serves the files under a directory, using each file's relative path as its key.
 ///
-/// - `/` in a key leads into a sub-folder: the key `de/home` is the file `home` in the folder `de`.
-/// - Every regular file below the folder is reachable by exactly one key, hidden ones too, but for those that are being written:
-///   their names begin with `.larder-tmp-`, and with that no part of a key may. A key that no file below the folder can
-///   have is nothing, as is a missing file: one with an empty part (`/a`, `a//b`, `a/`), with a part `.` or `..`, with a NUL
-///   byte, or longer than the file system takes. Bytes that are not UTF-8 are bytes of the file name.
-/// - A symbolic link is followed while it stays inside; one that leads out, or is absolute, is nothing.
-/// - What isn't a regular file (a folder, FIFO, socket or device) is nothing, and never waited for.
-/// - The folder is looked up anew for each load, so that it may be exchanged as a whole. Exchange a file by renaming the
-///   new one over it: one that is written to while it is read may come torn.
+/// - `/` separates path components: the key `de/home` is the file `home` in the subdirectory `de`. Keys need not be
+///   UTF-8.
+/// - Every regular file, hidden or not, has exactly one key. Temporary files (`.larder-tmp-*`) have none.
+/// - Missing files and invalid paths are reported as not found. A path is invalid if it has an empty component (`/a`,
+///   `a//b`, `a/`), a `.` or `..` component, a component that starts with `.larder-tmp-`, or a NUL byte, or if it is
+///   too long for the file system.
+/// - Symbolic links are followed within the directory. Links that are absolute or lead outside it are reported as not
+///   found.
+/// - Directories, FIFOs, sockets and devices are reported as not found, without blocking.
+/// - The directory is reopened for each load, so it can be swapped as a whole. Replace a file by renaming over it;
+///   writing in place can cause torn reads.
 ///
-/// A file that can't be read, or a folder that is gone, is a failure and not nothing. Needs a tokio runtime.
+/// An unreadable file or a missing root directory is an error. Requires a tokio runtime.
 ///
-/// As a [`Store`](larder_core::Store) it makes a new file, brings it to the disk (`fsync`) and renames it over the old one, so that the
-/// key has the old value or the new one, whole, also after the power failed. Folders are made as they are needed, and stay when their
-/// last file is deleted. What replaces a symbolic link is a file in its place. A change is refused if no file can have the name or a
-/// folder is in its place; where the disk is full or the folder may not be written, it is not made for now. It doesn't fence: of two nodes
-/// that write to one folder, the later one wins. A process that is killed may leave a file `.larder-tmp-…` behind, which may be deleted once no
-/// node writes.
+/// As a [`Store`](larder_core::Store), it writes a temporary file, calls `fsync`, and renames it over the old one. The
+/// key therefore has a complete old or new value, even after a power failure. Subdirectories are created as needed and
+/// never removed. A write to a symbolic link replaces the link with a file.
+///
+/// A write is rejected permanently if the path is invalid or names a directory. A full disk or an unwritable directory
+/// is a retryable failure. Writes are not fenced: if two nodes write the same file, the last one wins. A killed process
+/// may leave a `.larder-tmp-*` file, which is safe to delete while no node is writing.
 ///
 /// # Examples
 ///
@@ -81,12 +84,12 @@ pub struct DirectoryOrigin {
 }
 
 impl DirectoryOrigin {
-    /// The files below `path`; a relative path counts from the working directory of now. Looks at the folder once, and blocks for
-    /// as long as that takes.
+    /// Opens the directory at `path`, blocking while it checks access. A relative path is resolved against the current
+    /// working directory.
     ///
     /// # Errors
     ///
-    /// Of the setting `path`, if it isn't a folder that can be opened.
+    /// Returns an error for the `path` setting if it cannot be opened as a directory.
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, ConfigError> {
         let path = path.into();
         let fail = |error: io::Error| {
@@ -117,8 +120,8 @@ impl Loader for DirectoryOrigin {
     }
 }
 
-/// Whether a file below the folder could have `key` as its path, and as its only one: `a//b` and `a/./b` would be
-/// further keys of the file `a/b`.
+/// Returns whether `key` is a canonical relative path. Keys like `a//b` and `a/./b` are rejected because they would
+/// alias `a/b`.
 fn is_valid_path(key: &Key) -> bool {
     let is_name = |part: &[u8]| !matches!(part, b"" | b"." | b"..") && !part.starts_with(TEMP_PREFIX.as_bytes());
     key.as_bytes().split(|&byte| byte == b'/').all(is_name)
@@ -128,7 +131,8 @@ fn open_root(root: &Path) -> io::Result<Dir> {
     Dir::open_ambient_dir(root, ambient_authority())
 }
 
-/// Reads the file of `key`, `None` if there is none. Reads none of it if it is longer than `len_max`.
+/// Reads the file for `key`, or returns `None` if it does not exist. Fails without reading if its size exceeds
+/// `len_max`.
 fn read(root: &Path, key: &Key, len_max: usize) -> Result<Option<Bytes>, Error> {
     let root = open_root(root)
         .map_err(|error| Error::origin(format!("the origin's folder can't be opened ({error}): put it back")))?;
@@ -136,7 +140,7 @@ fn read(root: &Path, key: &Key, len_max: usize) -> Result<Option<Bytes>, Error> 
     if len > len_max as u64 {
         return Err(too_large(len_max));
     }
-    // It may grow meanwhile, and files of some file systems have no size.
+    // Limit the read as well: the file may grow, and some file systems report no size.
     let mut bytes = Vec::with_capacity(usize::try_from(len).unwrap_or(len_max));
     file.take((len_max as u64).saturating_add(1)).read_to_end(&mut bytes).map_err(read_error)?;
     if bytes.len() > len_max {
@@ -145,23 +149,25 @@ fn read(root: &Path, key: &Key, len_max: usize) -> Result<Option<Bytes>, Error> 
     Ok(Some(bytes.into_boxed_slice().into()))
 }
 
-/// Opens the file of `key` and tells its size in bytes; `None` if it isn't a regular file inside the folder.
+/// Opens the file for `key` and returns it with its size in bytes. Returns `None` unless it is a regular file inside
+/// the directory.
 fn open_file(root: &Dir, key: &Key) -> io::Result<Option<(File, u64)>> {
-    // Without NONBLOCK, opening a FIFO waits for its writer. NOCTTY: no terminal becomes that of this process.
+    // NONBLOCK avoids waiting for a FIFO's writer. NOCTTY keeps a terminal from becoming the controlling terminal.
     let flags = (OFlags::NONBLOCK | OFlags::NOCTTY).bits().cast_signed();
     let path = Path::new(OsStr::from_bytes(key.as_bytes()));
     let file = match root.open_with(path, OpenOptions::new().read(true).custom_flags(flags)) {
         Err(error) if is_not_found(&error) => return Ok(None),
         opened => opened?,
     };
-    // The type of what was opened: a look at the path could see another file.
+    // Check the open handle, because the path may refer to a different file by now.
     let metadata = file.metadata()?;
     Ok(metadata.is_file().then(|| (file, metadata.len())))
 }
 
-/// Whether opening failed because there is no regular file of that name inside the folder.
+/// Returns whether the error means that no regular file with this name exists inside the directory.
 fn is_not_found(error: &io::Error) -> bool {
-    // INVAL and ILSEQ: a name that no file can have, because of a NUL byte or by the file system's own rules. NXIO and NODEV: a socket, or a device without a driver.
+    // INVAL and ILSEQ mean an invalid name, such as one with a NUL byte. NXIO and NODEV mean a socket or a device
+    // without a driver.
     const NOT_FOUND_ERRNOS: [Errno; 9] = [
         Errno::NOENT,
         Errno::NOTDIR,
@@ -175,7 +181,7 @@ fn is_not_found(error: &io::Error) -> bool {
     ];
     match Errno::from_io_error(error) {
         Some(errno) => NOT_FOUND_ERRNOS.contains(&errno),
-        // What cap-std says itself, without the system: the path led out of the folder.
+        // cap-std reports a path that escapes the directory as `PermissionDenied` without an errno.
         None => error.kind() == io::ErrorKind::PermissionDenied,
     }
 }
@@ -184,7 +190,7 @@ fn is_not_found(error: &io::Error) -> bool {
 fn read_error(error: io::Error) -> Error {
     let load_error =
         Error::origin(format!("the key's file can't be read ({error}): see that this process may read it"));
-    // The rights of a file say nothing of the others, which a disk that fails does.
+    // A permission error affects only this key, whereas a failing disk affects all keys.
     match Errno::from_io_error(&error) {
         Some(Errno::ACCESS | Errno::PERM) => load_error.about_one_key(),
         _ => load_error,
@@ -195,7 +201,7 @@ fn read_error(error: io::Error) -> Error {
 mod tests {
     use super::*;
 
-    /// Here and not against a folder, because root may read everything.
+    /// Uses synthetic errors, because file permissions do not apply when the tests run as root.
     #[test]
     fn permission_errors_affect_one_key_and_disk_errors_affect_all() {
         for (errno, is_about_one_key) in [

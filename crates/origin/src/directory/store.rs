@@ -1,4 +1,4 @@
-//! Writes: a new file is made beside the old one, brought to the disk whole, and renamed over it.
+//! Atomic writes for the directory origin: write a temporary file, sync it, and rename it over the old one.
 
 use std::{ffi::OsStr, io, os::unix::ffi::OsStrExt, path::Path, sync::Arc};
 
@@ -12,8 +12,8 @@ use rustix::{
 
 use super::{DirectoryOrigin, TEMP_PREFIX, is_not_found, is_valid_path, open_root};
 
-/// How many names are tried for a new file. Each is of this change alone, unless it is repeated while the first try still runs, or was
-/// broken off before by the end of the process.
+/// The maximum number of temporary file names to try. Names include the write's version, so they collide only if a
+/// write is retried concurrently or after a crash.
 const TEMP_NAME_ATTEMPTS_MAX: u32 = 16;
 
 impl Store for DirectoryOrigin {
@@ -44,11 +44,11 @@ fn put(directory: &Dir, key: &Key, value: &[u8], version: Version) -> Result<(),
     let parent = open_or_create_subdirectory(directory, parent).map_err(not_applied_error)?;
     let written = write_temp_file(&parent, value, version).map_err(not_applied_error)?;
     let renamed = parent.rename(&written, &parent, name).map_err(|error| {
-        // Without the rename nothing has changed; but a disk that failed may have done it.
+        // A failed rename normally changes nothing, but after an I/O error it may have taken effect.
         if is_indeterminate(&error) { indeterminate_error(error) } else { not_applied_error(error) }
     });
     if renamed.is_err() {
-        // It is one file more than there should be, and harms nobody.
+        // Best effort: a leftover temporary file is harmless.
         let _removed = parent.remove_file(&written);
     }
     renamed?;
@@ -67,7 +67,7 @@ fn delete(directory: &Dir, key: &Key) -> Result<(), UpdateError> {
     match parent.symlink_metadata(name) {
         Err(error) if is_not_found(&error) => return Ok(()),
         found => {
-            // A folder has no value.
+            // A directory is not a value, so there is nothing to delete.
             if found.map_err(not_applied_error)?.is_dir() {
                 return Ok(());
             }
@@ -81,7 +81,7 @@ fn delete(directory: &Dir, key: &Key) -> Result<(), UpdateError> {
     }
 }
 
-/// The path of the folder that a key's file is in, which is empty for the origin's own, and the file's name.
+/// Splits a key into its parent path (empty for the root) and its file name.
 fn split_key(key: &Key) -> (&Path, &OsStr) {
     let bytes = key.as_bytes();
     let (directory, name) = match bytes.iter().rposition(|&byte| byte == b'/') {
@@ -91,8 +91,8 @@ fn split_key(key: &Key) -> (&Path, &OsStr) {
     (Path::new(OsStr::from_bytes(directory)), OsStr::from_bytes(name))
 }
 
-/// Opens a folder by its whole path from the origin's folder, as loads do: a link on the way may lead up again, as long as it stays inside
-/// of that one.
+/// Opens a subdirectory by its full path from the root, as loads do. This lets symbolic links point upwards as long as
+/// they stay inside the root.
 fn open_subdirectory(root: &Dir, path: &Path) -> io::Result<Dir> {
     if path.as_os_str().is_empty() { root.try_clone() } else { root.open_dir(path) }
 }
@@ -109,9 +109,9 @@ fn open_or_create_subdirectory(root: &Dir, path: &Path) -> io::Result<Dir> {
         parent = match (open_subdirectory(root, path), path.file_name()) {
             (Err(error), Some(name)) if error.kind() == io::ErrorKind::NotFound => {
                 match parent.create_dir(name) {
-                    // Another write was faster.
+                    // A concurrent write created the directory first.
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                    // Without this, a file that is on the disk may be in a folder that isn't.
+                    // Sync the parent, or a crash could lose the new directory along with its synced files.
                     result => result.and_then(|()| sync_directory(&parent))?,
                 }
                 open_subdirectory(root, path)?
@@ -122,7 +122,7 @@ fn open_or_create_subdirectory(root: &Dir, path: &Path) -> io::Result<Dir> {
     Ok(parent)
 }
 
-/// Writes a new file to the disk, and tells its name.
+/// Writes and syncs a temporary file. Returns its name.
 fn write_temp_file(parent: &Dir, value: &[u8], version: Version) -> io::Result<String> {
     for number in 0..TEMP_NAME_ATTEMPTS_MAX {
         let name = format!("{TEMP_PREFIX}{version}-{number}");
@@ -140,21 +140,21 @@ fn write_temp_file(parent: &Dir, value: &[u8], version: Version) -> io::Result<S
     Err(io::Error::other(format!("there are already {TEMP_NAME_ATTEMPTS_MAX} files of this change")))
 }
 
-/// Brings what a folder lists to the disk.
+/// Syncs a directory's entries to disk.
 fn sync_directory(directory: &Dir) -> io::Result<()> {
-    // What `folder` itself is may be good for nothing but to open things beneath it.
+    // Reopen the directory, because the handle may be an `O_PATH` descriptor, which cannot be synced.
     let directory =
         openat(directory, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, rustix::fs::Mode::empty())?;
     Ok(fsync(&directory)?)
 }
 
-/// Whether an operation failed in such a way that it may have been done all the same.
+/// Returns whether the operation may have taken effect despite the error.
 fn is_indeterminate(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::STALE | Errno::TIMEDOUT))
 }
 
-/// What failed before anything changed. The change is to blame if no file can have its name or its size; else it may be made once there is
-/// room, or the folder may be written to again.
+/// Converts an error that left the value unchanged. An invalid name or size is permanent; other errors, such as a full
+/// disk, are retryable.
 #[expect(clippy::needless_pass_by_value, reason = "takes it as `map_err` gives it")]
 fn not_applied_error(error: io::Error) -> UpdateError {
     let is_refused = is_not_found(&error) || Errno::from_io_error(&error) == Some(Errno::FBIG);

@@ -1,4 +1,4 @@
-//! [`Flush`]: does what a [`Flusher`] decides, at an origin and a ledger.
+//! Drives a [`Flusher`]: sends its batches to the origin and persists the results in the ledger.
 
 use std::{
     any::Any,
@@ -28,27 +28,29 @@ use super::{
 };
 use crate::journal::{Journal, JournalError, Mark, Record, RecordId, RecordKey};
 
-/// Batches that are read or written at once, whatever the limit. What became of others may wait to be taken down meanwhile.
+/// The maximum number of batches in flight, regardless of the origin's limit. Batches that are only waiting for their
+/// results to be persisted do not count.
 pub const BATCHES_UNDER_WAY_MAX: usize = 256;
 
-/// How long it is gathered at least, for those that end at the same time.
+/// The minimum wait before persisting results, so that batches that finish together share a commit.
 const SETTLE_DELAY_MIN: Duration = Duration::from_millis(5);
 
-/// Outcomes that are enough to be taken down: more at once make each hardly cheaper, and the origin has answered others before the disks have these.
+/// Results are persisted as soon as this many are waiting. Larger commits are barely cheaper per result and would fall
+/// behind the origin.
 const SETTLE_THRESHOLD: usize = 2_000;
 
-/// Where records come from, and where it is taken down what became of them.
+/// Supplies the records to flush and persists the results.
 ///
-/// [`Journal`] is one, on one disk. What has to be on two is another, around it.
+/// [`Journal`] implements it for a single disk. A replicated ledger wraps a journal.
 pub trait Ledger: Send + Sync + 'static {
-    /// The records of these writes, each in its place, as far as they are there.
+    /// Returns the records with these IDs, in the same order, with `None` for any that no longer exist.
     fn records(&self, ids: Vec<RecordId>) -> BoxFuture<'_, Result<Vec<Option<Record>>, Error>>;
 
-    /// Takes down what became of a group's keys. The next flush of a key begins when this is done; if it fails, it is asked again.
+    /// Persists flush results for a group. A key's next flush waits for this call, which is retried on failure.
     fn settle(&self, group: Arc<str>, settlements: Vec<Settlement>) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// The version of the key's newest record that is older than `id`, which is gone. It must not wait. A ledger that drops records only by
-    /// settling them has none.
+    /// Returns the version of the key's newest record before `id`, which has been discarded. Must not block. The
+    /// default suits ledgers that remove records only by settling them.
     fn older_version(&self, _id: &RecordId) -> Option<Version> {
         None
     }
@@ -77,7 +79,7 @@ impl Ledger for Journal {
                 let marked = async { if marks.is_empty() { Ok(0) } else { Journal::settle(self, marks).await } };
                 let dead_lettered =
                     async { if dead_letters.is_empty() { Ok(Vec::new()) } else { self.bury(dead_letters).await } };
-                // Together, so that they may share a commit. Both may be asked again.
+                // Run both concurrently so that they can share a commit. Both are idempotent.
                 let (marked, dead_lettered) = tokio::join!(marked, dead_lettered);
                 marked?;
                 dead_lettered?;
@@ -88,49 +90,49 @@ impl Ledger for Journal {
     }
 }
 
-/// How many requests to the origin may be under way at once; shared with loads.
+/// Limits concurrent requests to the origin. Flushes share the limit with loads.
 pub trait FlushLimit: Send + Sync + 'static {
-    /// Waits for a turn, which ends when what is given back is dropped.
+    /// Waits for a permit, which is released when the returned value is dropped.
     fn turn(&self) -> BoxFuture<'_, Box<dyn Any + Send>>;
 }
 
-/// As many as the semaphore has permits.
+/// Allows one request per semaphore permit.
 impl FlushLimit for Arc<Semaphore> {
     fn turn(&self) -> BoxFuture<'_, Box<dyn Any + Send>> {
-        // One that is closed limits nothing any more.
+        // A closed semaphore imposes no limit.
         Box::pin(async move { Box::new(Arc::clone(self).acquire_owned().await.ok()) as Box<dyn Any + Send> })
     }
 }
 
-/// How a group is flushed.
+/// Configuration for a group's flusher.
 #[derive(Clone, Copy, Debug)]
 pub struct FlushConfig {
-    /// How long the changes of a key are gathered.
+    /// How long writes to a key are coalesced before they are flushed.
     pub write_delay: Duration,
-    /// How long the origin may take for a batch.
+    /// The timeout for writing one batch to the origin.
     pub timeout: Duration,
-    /// Decides the jitter of retries.
+    /// Seeds the retry jitter.
     pub seed: u64,
 }
 
-/// What a group's flusher has done.
+/// Cumulative counters of a group's flusher.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct FlushStats {
     /// Requests to the origin.
     pub batches: u64,
-    /// Changes that the origin took.
+    /// Writes that the origin accepted.
     pub flushed: u64,
-    /// Changes for which it had something newer.
+    /// Writes skipped because the origin had a newer version.
     pub conflicts: u64,
-    /// Changes that it refused for good.
+    /// Writes that the origin rejected permanently.
     pub refused: u64,
-    /// Changes that are tried again.
+    /// Write attempts that failed and will be retried.
     pub failed: u64,
 }
 
-/// The flusher of a group. Clones are the same one.
+/// Flushes one group's records to its origin. Clones share the same state.
 ///
-/// It is told what is [`recorded`](Self::recorded), and does its work in [`run`](Self::run).
+/// Report new records with [`recorded`](Self::recorded), and spawn [`run`](Self::run) to flush them.
 ///
 /// # Examples
 ///
@@ -146,7 +148,7 @@ pub struct FlushStats {
 /// };
 /// use tokio::{sync::Semaphore, time::Instant};
 ///
-/// /// Takes everything.
+/// /// Accepts every write.
 /// struct Open;
 ///
 /// impl Store for Open {
@@ -180,21 +182,21 @@ pub struct Flush(Arc<FlushDriver>);
 struct FlushDriver {
     group: Arc<str>,
     timeout: Duration,
-    /// How long it is gathered what became of batches before it is taken down, while others are at the origin: of thousands at once each costs the disks
-    /// half of what one of hundreds does.
+    /// How long to wait for other in-flight batches before persisting results. A commit of thousands costs half as much
+    /// per result as a commit of hundreds.
     settle_delay: Duration,
     scheduler: Mutex<Flusher>,
     rng: Mutex<fastrand::Rng>,
-    /// Something came that may be due earlier.
+    /// Wakes the run loop when the next due time may have changed.
     wakeup: Notify,
-    /// How often a flush ended, for those who wait for ends.
+    /// Counts completed batches, so that callers can wait for progress.
     completions: watch::Sender<u64>,
     store: Arc<dyn Store>,
     ledger: Arc<dyn Ledger>,
     limit: Arc<dyn FlushLimit>,
-    /// Batches that the origin has not answered.
+    /// The number of batches waiting for the origin's response.
     in_flight: watch::Sender<usize>,
-    /// What became of batches and is not taken down. Who has the turn takes down all of it.
+    /// Results that are not persisted yet. The task that holds `settling` persists all of them.
     to_settle: Mutex<Vec<Settlement>>,
     settling: tokio::sync::Mutex<()>,
     counters: FlushCounters,
@@ -210,7 +212,7 @@ struct FlushCounters {
 }
 
 impl Flush {
-    /// The flusher of `group`, from `ledger` to `store`.
+    /// Creates a flusher that writes `group`'s records from `ledger` to `store`.
     pub fn new(
         group: impl Into<Arc<str>>,
         config: FlushConfig,
@@ -237,7 +239,7 @@ impl Flush {
         }))
     }
 
-    /// A record that this node is to flush is in the ledger: just written, or found there, or taken over.
+    /// Schedules a record in the ledger for flushing. It may be new, recovered, or taken over from another node.
     pub fn recorded(&self, id: &RecordId) {
         let mut scheduler = self.0.scheduler.lock();
         scheduler.recorded(Instant::now(), &id.place.key, id.place.slot, id.version);
@@ -245,33 +247,32 @@ impl Flush {
         self.0.wakeup.notify_one();
     }
 
-    /// Another node is to flush this slot from now on. Returns when nothing of it is under way any more; nothing of it begins.
+    /// Stops flushing a slot that has moved to another node, and waits for its in-flight flushes to finish.
     pub async fn release(&self, slot: Slot) {
         let mut completions = self.0.completions.subscribe();
         self.0.scheduler.lock().release(slot);
-        // The sender lives as long as this does.
+        // Cannot fail, because `self` owns the sender.
         let _ = completions.wait_for(|_| self.0.scheduler.lock().under_way(slot) == 0).await;
     }
 
-    /// Another node is to flush these slots from now on. Returns when nothing of them is under way any more, or at `until`; nothing of
-    /// them begins.
+    /// Stops flushing slots that have moved to another node. Waits for their in-flight flushes, but not past `until`.
     pub async fn release_all(&self, slots: &SlotSet, until: Instant) {
         let mut completions = self.0.completions.subscribe();
         self.0.scheduler.lock().release_all(|slot| slots.contains(slot));
         let is_idle = |_: &u64| self.0.scheduler.lock().under_way_of(|slot| slots.contains(slot)) == 0;
-        // The sender lives as long as this does.
+        // The only possible error is the timeout, because `self` owns the sender.
         let _ = timeout_at(until, completions.wait_for(is_idle)).await;
     }
 
-    /// Flushes everything without delay. Returns when all is flushed, or at `until`, after which nothing begins; gives back how many
-    /// keys are left.
+    /// Flushes all keys without the write delay, and starts no flush after `until`. Waits for completion or that
+    /// deadline, then returns the number of keys still pending.
     pub async fn drain(&self, until: Instant) -> usize {
         self.0.scheduler.lock().drain(Instant::now(), until);
         self.wait_until_empty(until).await
     }
 
-    /// Flushes everything without delay, also after a drain that is over, and then goes on as before. Returns when all is flushed, or at
-    /// `until`; gives back how many keys are left.
+    /// Flushes all keys without the write delay, even after an expired drain. Waits for completion or `until`, then
+    /// restores the delay and returns the number of keys still pending.
     pub async fn flush_all(&self, until: Instant) -> usize {
         let _guard = NoDelayGuard::new(&self.0.scheduler);
         self.wait_until_empty(until).await
@@ -284,13 +285,13 @@ impl Flush {
         self.pending()
     }
 
-    /// Keys that have anything to be flushed.
+    /// Returns the number of keys with unflushed writes.
     #[must_use]
     pub fn pending(&self) -> usize {
         self.0.scheduler.lock().len()
     }
 
-    /// What it has done.
+    /// Returns a snapshot of the flusher's counters.
     #[must_use]
     pub fn stats(&self) -> FlushStats {
         let FlushCounters { batches, flushed, conflicts, refused, failed } = &self.0.counters;
@@ -303,13 +304,13 @@ impl Flush {
         }
     }
 
-    /// Flushes until `stop`; returns when what was under way then has ended, which takes the origin's time-out at most. What is
-    /// pending stays in the ledger.
+    /// Flushes until `stop` completes, then waits for in-flight batches, which are bounded by the origin timeout.
+    /// Pending records remain in the ledger.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let mut stop = std::pin::pin!(stop);
         let stopping = watch::Sender::new(false);
         let mut tasks = JoinSet::new();
-        // Kept while other things happen, so that its place among those who wait is.
+        // Keep the permit future across iterations, so that it does not lose its position in the queue.
         let mut origin_permit = None;
         let mut in_flight = self.0.in_flight.subscribe();
         loop {
@@ -323,7 +324,7 @@ impl Flush {
                 biased;
                 () = &mut stop => break,
                 Some(_) = tasks.join_next() => {}
-                // What comes while this waits for its turn goes along.
+                // Build the batch only once the permit is granted, so it includes keys that became due while waiting.
                 permit = wait_for_permit(&mut origin_permit) => {
                     origin_permit = None;
                     let batch = self.0.scheduler.lock().take(Instant::now());
@@ -338,14 +339,14 @@ impl Flush {
                 _ = in_flight.changed(), if !has_room => {}
             }
         }
-        // Others may be waiting in line behind it.
+        // Leave the permit queue, so that other waiters are not blocked during shutdown.
         drop(origin_permit);
         stopping.send_replace(true);
         while tasks.join_next().await.is_some() {}
     }
 }
 
-/// Has the flusher gather nothing while a caller waits for everything to be flushed, also if that caller gives up.
+/// Suspends the write delay until dropped, so the delay is restored even if the caller is cancelled.
 struct NoDelayGuard<'flush>(&'flush Mutex<Flusher>);
 
 impl<'flush> NoDelayGuard<'flush> {
@@ -376,7 +377,7 @@ async fn sleep_until_due(until: Option<Instant>) {
 }
 
 impl FlushDriver {
-    /// Brings one batch to its end.
+    /// Sends one batch to the origin and persists the results.
     async fn flush(self: Arc<Self>, batch: Batch, origin_permit: Box<dyn Any + Send>, stopping: watch::Receiver<bool>) {
         let outcomes = self.send_batch(&batch.items).await;
         drop(origin_permit);
@@ -384,7 +385,7 @@ impl FlushDriver {
         let settlements = self.apply_outcomes(&batch, outcomes);
         let has_settlements = !settlements.is_empty();
         self.to_settle.lock().extend(settlements);
-        // After that, as who settles looks when this changes.
+        // Decrement only after adding the settlements, because this wakes the task that persists them.
         self.in_flight.send_modify(|count| *count -= 1);
         if has_settlements {
             self.settle_pending(stopping).await;
@@ -393,7 +394,8 @@ impl FlushDriver {
         self.wakeup.notify_one();
     }
 
-    /// Hands the outcomes to the flusher. An unfinished write is discarded without a mark, so the acknowledged one before it is still due.
+    /// Passes the outcomes to the flusher. An unacknowledged write is discarded without a flush mark, so the
+    /// acknowledged write before it must still be flushed.
     fn apply_outcomes(&self, batch: &Batch, outcomes: Vec<Outcome>) -> Vec<Settlement> {
         let (mut scheduler, now) = (self.scheduler.lock(), Instant::now());
         for ((key, version), _) in batch.items.iter().zip(&outcomes).filter(|(_, outcome)| **outcome == Outcome::Gone) {
@@ -405,7 +407,7 @@ impl FlushDriver {
         scheduler.answered(now, batch.id, outcomes)
     }
 
-    /// What the origin says to these changes.
+    /// Reads the records from the ledger and writes them to the origin. Returns one outcome per item.
     async fn send_batch(&self, items: &[(Key, Version)]) -> Vec<Outcome> {
         let id = |(key, version): &(Key, Version)| RecordKey::new(Arc::clone(&self.group), key.clone()).at(*version);
         let records = match self.ledger.records(items.iter().map(id).collect()).await {
@@ -437,7 +439,7 @@ impl FlushDriver {
             }
         };
         self.counters.batches.fetch_add(1, Relaxed);
-        // A panic is the origin's, and so is silence: both tell nothing of what changed.
+        // After a panic or a timeout, the outcome of every write in the batch is unknown.
         match timeout_at(deadline, AssertUnwindSafe(request).catch_unwind()).await {
             Ok(Ok(results)) => results,
             Ok(Err(_)) | Err(_) => Vec::new(),
@@ -453,7 +455,7 @@ impl FlushDriver {
                     tracing::info!(group = %self.group, ?key, %version, "the origin has something newer than a journalled write");
                     conflicts.fetch_add(1, Relaxed)
                 }
-                // Whether it is refused for good shows when it is asked for by itself.
+                // If the whole batch was rejected, this is not final until the write is retried without the others.
                 Outcome::Refused(_) => refused.fetch_add(1, Relaxed),
                 Outcome::Unreached | Outcome::Unknown => failed.fetch_add(1, Relaxed),
                 Outcome::Gone => continue,
@@ -461,7 +463,7 @@ impl FlushDriver {
         }
     }
 
-    /// Has what became of batches taken down, together with that of those that end at about the same time.
+    /// Persists the pending results in one commit, after briefly waiting for other batches to finish.
     async fn settle_pending(&self, stopping: watch::Receiver<bool>) {
         let _guard = self.settling.lock().await;
         if self.to_settle.lock().is_empty() {
@@ -469,7 +471,7 @@ impl FlushDriver {
         }
         sleep(SETTLE_DELAY_MIN).await;
         let is_enough = |in_flight: &usize| *in_flight == 0 || self.to_settle.lock().len() >= SETTLE_THRESHOLD;
-        // Who is answered later has the next turn. The sender lives as long as this does.
+        // Batches that finish after the timeout go into the next commit.
         let _ = timeout(self.settle_delay, self.in_flight.subscribe().wait_for(is_enough)).await;
         let settlements = std::mem::take(&mut *self.to_settle.lock());
         let keys: Vec<Key> = settlements.iter().map(|settlement| settlement.key.clone()).collect();
@@ -478,7 +480,7 @@ impl FlushDriver {
         }
     }
 
-    /// Takes settlements down, as often as it needs; false if it is stopped before.
+    /// Persists the settlements, retrying with backoff. Returns `false` if the flusher is stopped first.
     async fn settle(&self, settlements: Vec<Settlement>, mut stopping: watch::Receiver<bool>) -> bool {
         for Settlement { key, version, how } in &settlements {
             if let Settled::Refused(reason) = how {

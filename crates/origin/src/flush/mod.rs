@@ -1,16 +1,17 @@
-//! [`Flush`]: brings what is in the [journal](crate::journal) to its origin.
+//! Flushes write-behind records from the [journal](crate::journal) to the origin.
 //!
-//! [`Flusher`] decides, a state machine without I/O; [`Flush`] does, one for each group. The rules are B2, B5 and the
-//! end of C2 of the protocol:
+//! [`Flusher`] is a state machine without I/O that schedules the flushes. [`Flush`] drives it, with one instance per
+//! group.
 //!
-//! - Changes of a key are gathered for `write_delay`. The newest goes to the origin and settles those before it.
-//! - One flush of a key is under way at a time, in the order of versions, and the next begins when the one before is *marked*: only the
-//!   ledger knows when that is, as marks may have to be on another node's disk too.
-//! - Keys go in batches where the origin takes several. One that fails is tried again, with full jitter, while others go on.
-//! - What the origin refuses for good becomes a dead letter.
+//! - Writes to a key are coalesced for `write_delay`. Only the newest is sent, and it settles the older ones (B2).
+//! - A key has one flush in flight at a time, in version order. The next starts only after the ledger has persisted the
+//!   previous flush mark, which may involve another node's disk (B5).
+//! - Keys are batched if the origin supports it. A failed key is retried with full jitter while other keys proceed.
+//! - A write that the origin rejects permanently becomes a dead letter.
+//! - When a slot moves to another node, its in-flight flushes finish and no new ones start (C2).
 //!
-//! **It knows nothing of nodes**: who replicates marks, drops copies or shares an origin's limits stands behind [`Ledger`] and
-//! [`FlushLimit`].
+//! **This module knows nothing about nodes.** Replicating marks, dropping copies and sharing the origin's limits all
+//! happen behind [`Ledger`] and [`FlushLimit`].
 
 mod driver;
 mod state;

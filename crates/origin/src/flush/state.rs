@@ -1,11 +1,13 @@
-//! [`Flusher`]: which keys are to be flushed next: a state machine without I/O.
+//! Decides which keys to flush next. A state machine without I/O.
 //!
-//! # A batch that fails as a whole
+//! # Bisecting failed batches
 //!
-//! If every change of a batch fails, either the origin is ill or one change makes the whole request fail. To find that one, the
-//! batch is taken apart: halves, and halves of those that fail again, each tried by itself, so that it is found after as many more requests
-//! as there are halvings, and delays the others no longer than these take. An origin that is down would be asked twice as often by
-//! that, so that *while nothing succeeds* only one batch is taken apart at a time and all the others wait and come back whole.
+//! If every write in a batch fails, either the origin is down or one bad write is failing the whole request. To find
+//! that write, the batch is split in half, and any half that fails is split again. This takes a logarithmic number of
+//! extra requests.
+//!
+//! Splitting would double the requests to an origin that is down. So *while no request succeeds*, only one batch is
+//! bisected at a time, and the others are retried whole.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -20,52 +22,52 @@ use larder_core::{
 };
 use tokio::time::Instant;
 
-/// The longest that the first retry waits.
+/// The upper bound of the first retry delay.
 pub const RETRY_MIN: Duration = Duration::from_millis(100);
 
-/// The longest that any retry waits: an origin that is back has everything within this time, and one that is down is asked for a
-/// key twice in it.
+/// The maximum retry delay. Every key is retried within this time after the origin recovers. During an outage, each key
+/// is tried about twice per period.
 pub const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// Keys whose time comes within one of so many parts of the delay go at its end, together: a batch of them costs the origin, and the
-/// disks that take down what became of it, as little as one alone.
+/// The write delay is divided into this many windows. Keys that become due in one window are flushed together at its
+/// end, because a batch costs about as much as a single write.
 const WINDOWS_PER_DELAY: u32 = 8;
 
-/// The longest such part: what is gathered for an hour need not wait for minutes more.
+/// The maximum length of a batching window, so that a long write delay is not extended by minutes.
 const BATCH_WINDOW_MAX: Duration = Duration::from_millis(100);
 
-/// How long things wait for others that might go together with them, of keys that are gathered for `write_delay`.
+/// Returns how long a due key may wait to be batched with others.
 pub(super) fn batch_window(write_delay: Duration) -> Duration {
     (write_delay / WINDOWS_PER_DELAY).min(BATCH_WINDOW_MAX)
 }
 
-/// What the origin said to one change.
+/// The outcome of flushing one write to the origin.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// It is made.
+    /// The origin applied the write.
     Flushed,
-    /// The origin has something newer.
+    /// The origin already has a newer version.
     Conflict,
-    /// It will never be made, for this reason.
+    /// The origin rejected the write permanently, for the given reason.
     Refused(Arc<str>),
-    /// It is not made, and may be later.
+    /// The write was not applied and can be retried.
     Unreached,
-    /// Nobody knows.
+    /// The write may or may not have been applied.
     Unknown,
-    /// It was not asked for: the journal has no such record any more.
+    /// The write was not sent, because its record is no longer in the journal.
     Gone,
 }
 
-/// Changes to be flushed together.
+/// Writes to flush in one request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Batch {
-    /// Its number.
+    /// Identifies the batch when its outcomes are reported.
     pub id: u64,
-    /// Each key once, and the version to flush.
+    /// The keys and versions to flush. Each key appears at most once.
     pub items: Vec<(Key, Version)>,
 }
 
-/// The pending changes of a group.
+/// Tracks a group's unflushed keys and schedules them into batches.
 ///
 /// # Examples
 ///
@@ -81,7 +83,7 @@ pub struct Batch {
 /// let version = |bits| Version::new(Reading::from_bits(bits), 1);
 /// flusher.recorded(now, &key, Slot::of("users", b"42"), version(1));
 /// flusher.recorded(now, &key, Slot::of("users", b"42"), version(2));
-/// assert!(flusher.take(now).is_none(), "changes are gathered");
+/// assert!(flusher.take(now).is_none(), "the write delay has not passed");
 ///
 /// let later = flusher.wake_at().unwrap();
 /// let batch = flusher.take(later).unwrap();
@@ -97,41 +99,41 @@ pub struct Flusher {
     write_delay: Duration,
     batch_len_max: usize,
     rng: fastrand::Rng,
-    /// When the first change came: the beginning of all parts of the delay.
+    /// The time of the first write. Batching windows are aligned to it.
     epoch: Option<Instant>,
     keys: HashMap<Key, PendingKey>,
-    /// Keys that may go with any others, by when they are due.
+    /// Keys that can be batched with any others, ordered by due time.
     queued: BTreeMap<DueTime, Key>,
-    /// Keys that go with each other and no others, by when they are due.
+    /// Failed batches and their halves, ordered by due time. They are not mixed with other keys.
     retries: BTreeMap<DueTime, RetryBatch>,
     in_flight: HashMap<u64, InFlightBatch>,
     sequence: u64,
-    /// How many batches had any success.
+    /// The number of batches in which at least one write succeeded.
     successes: u64,
-    /// The batch that is taken apart while nothing succeeds, and how many parts of it there are.
+    /// The ID of the batch being bisected while no request succeeds, and the number of its remaining parts.
     bisection: Option<(u64, usize)>,
-    /// How many callers wait for everything to be flushed.
+    /// The number of callers that have suspended the write delay.
     delay_suspensions: usize,
     draining_until: Option<Instant>,
-    /// That is over.
+    /// Whether the drain deadline has passed.
     is_drain_expired: bool,
 }
 
-/// When something is due; the number keeps those of one moment in order.
+/// A due time, with a sequence number to break ties.
 type DueTime = (Instant, u64);
 
-/// A key with changes that are not settled.
+/// The state of a key with unsettled writes.
 #[derive(Debug)]
 struct PendingKey {
     slot: Slot,
     newest: Version,
-    /// When the first change after the one under way came.
+    /// When the first write newer than the in-flight one arrived.
     newer_since: Option<Instant>,
-    /// Failures in a row.
+    /// The number of consecutive failures.
     attempts: u32,
-    /// The count of successes at the first of these.
+    /// The flusher's success count at the first of those failures.
     successes_at_failure: u64,
-    /// Another node is to flush it from now on.
+    /// Whether the key's slot has moved to another node.
     is_released: bool,
     phase: FlushPhase,
 }
@@ -150,12 +152,12 @@ struct RetryBatch {
     lineage: BatchLineage,
 }
 
-/// What the parts of a batch have in common.
+/// Links the parts of a bisected batch to the original batch.
 #[derive(Clone, Copy, Debug)]
 struct BatchLineage {
-    /// The number of the batch that they were.
+    /// The ID of the original batch.
     root_id: u64,
-    /// The count of successes when that was taken.
+    /// The flusher's success count when the original batch was created.
     successes_at_start: u64,
 }
 
@@ -166,7 +168,8 @@ struct InFlightBatch {
 }
 
 impl Flusher {
-    /// A flusher that gathers changes for `write_delay`, or an eighth more so that more go together, and puts up to `batch_len_max` keys in a batch; `seed` decides its jitter.
+    /// Creates a flusher that coalesces writes for `write_delay`, plus up to an eighth of it to form batches. A batch
+    /// holds at most `batch_len_max` keys, and `seed` seeds the retry jitter.
     #[must_use]
     pub fn new(write_delay: Duration, batch_len_max: usize, seed: u64) -> Self {
         Self {
@@ -187,7 +190,7 @@ impl Flusher {
         }
     }
 
-    /// A change is in the journal.
+    /// Schedules a write that has been appended to the journal.
     pub fn recorded(&mut self, now: Instant, key: &Key, slot: Slot, version: Version) {
         if let Some(pending) = self.keys.get_mut(key) {
             pending.is_released = false;
@@ -214,7 +217,7 @@ impl Flusher {
         self.keys.insert(key.clone(), pending);
     }
 
-    /// The changes to flush now, if any are due.
+    /// Returns the next batch that is due, if any, and marks it as in flight.
     pub fn take(&mut self, now: Instant) -> Option<Batch> {
         if self.draining_until.is_some_and(|until| now >= until) {
             self.is_drain_expired = true;
@@ -234,7 +237,7 @@ impl Flusher {
                         .into_iter()
                         .filter_map(|key| self.start_flush(key, &FlushPhase::InRetryBatch(part)))
                         .collect();
-                    // All its keys were released meanwhile.
+                    // All keys of this batch were released while it waited.
                     if items.is_empty() {
                         self.finish_part(retry_lineage);
                         continue;
@@ -262,15 +265,16 @@ impl Flusher {
         items
     }
 
-    /// Begins a key's flush, if it still waits where it was found.
+    /// Marks a key as in flight and returns its newest version, if the key is still in the expected phase.
     fn start_flush(&mut self, key: Key, expected_phase: &FlushPhase) -> Option<(Key, Version)> {
         let pending = self.keys.get_mut(&key).filter(|pending| pending.phase == *expected_phase)?;
         pending.phase = FlushPhase::Flushing(pending.newest);
         Some((key, pending.newest))
     }
 
-    /// What became of a batch, each change in its place; one that is missing is [`Outcome::Unknown`]. Gives back what is to be
-    /// taken down; [`settled`](Self::settled) wants to know when it is.
+    /// Records a batch's outcomes, given in item order. Missing outcomes count as [`Outcome::Unknown`].
+    ///
+    /// Returns the settlements to persist. Call [`settled`](Self::settled) once they are durable.
     pub fn answered(&mut self, now: Instant, batch: u64, outcomes: Vec<Outcome>) -> Vec<Settlement> {
         let Some(InFlightBatch { items, lineage }) = self.in_flight.remove(&batch) else { return Vec::new() };
         let outcomes = outcomes.into_iter().chain(std::iter::repeat(Outcome::Unknown));
@@ -307,15 +311,15 @@ impl Flusher {
         settlements
     }
 
-    /// The record in flight is about to be answered as [`Outcome::Gone`], and the key has an older record, which is flushed next, unless a
-    /// newer one has come.
+    /// Makes `older` the key's next version to flush, unless a newer write has arrived. Call it before reporting the
+    /// in-flight record as [`Outcome::Gone`].
     pub(super) fn fall_back(&mut self, now: Instant, key: &Key, older: Version) {
         if let Some(pending) = self.keys.get_mut(key).filter(|pending| pending.newer_since.is_none()) {
             (pending.newest, pending.newer_since) = (older, Some(now));
         }
     }
 
-    /// These keys' settlements are taken down: what came meanwhile may follow.
+    /// Reports that these keys' settlements are durable, which allows their newer writes to be flushed.
     pub fn settled<'a>(&mut self, now: Instant, keys: impl IntoIterator<Item = &'a Key>) {
         for key in keys {
             if self.keys.get(key).is_some_and(|pending| matches!(pending.phase, FlushPhase::Settling(_))) {
@@ -324,7 +328,7 @@ impl Flusher {
         }
     }
 
-    /// A key's flush is over and has nothing more to come.
+    /// Completes a key's flush. Requeues the key if a newer write is waiting, and removes it otherwise.
     fn finish_flush(&mut self, now: Instant, key: &Key) {
         let Some(pending) = self.keys.get(key) else { return };
         let Some(since) = pending.newer_since.filter(|_| !pending.is_released) else {
@@ -341,17 +345,17 @@ impl Flusher {
         }
     }
 
-    /// A key failed where others did not, or by itself.
+    /// Schedules a retry for a key that failed on its own or in a partly successful batch.
     fn retry_key(&mut self, now: Instant, key: Key, is_alone: bool) {
         let Some(attempts) = self.count_failure(&key) else { return };
         let at = now + self.retry_after(attempts);
         let due_time = self.next_due_time(at);
         let successes = self.successes;
         let Some(pending) = self.keys.get_mut(&key) else { return };
-        // The origin takes others, and not this one: others should not have to go with it.
+        // This key keeps failing while others succeed, so isolate it from them.
         if is_alone && attempts > 0 && successes > pending.successes_at_failure {
             pending.phase = FlushPhase::InRetryBatch(due_time);
-            // Alone it can't be taken apart, so that it is of no family.
+            // A single key cannot be bisected, so give it an ID that matches no other batch.
             let retry_lineage = BatchLineage { root_id: due_time.1, successes_at_start: successes };
             self.retries.insert(due_time, RetryBatch { keys: vec![key], lineage: retry_lineage });
         } else {
@@ -402,7 +406,7 @@ impl Flusher {
         self.retries.insert(due_time, RetryBatch { keys, lineage: retry_lineage });
     }
 
-    /// A part of a batch does not have to be taken apart any further.
+    /// Marks one part of a bisected batch as resolved. The bisection ends with its last part.
     fn finish_part(&mut self, lineage: BatchLineage) {
         if let Some((root_id, parts)) = &mut self.bisection
             && *root_id == lineage.root_id
@@ -414,7 +418,7 @@ impl Flusher {
         }
     }
 
-    /// How often the key had failed before, if it is to be tried again.
+    /// Records a failure and returns the number of earlier ones, or `None` if the key should not be retried.
     fn count_failure(&mut self, key: &Key) -> Option<u32> {
         let pending = self.keys.get_mut(key)?;
         if pending.is_released {
@@ -424,19 +428,20 @@ impl Flusher {
         if pending.attempts == 0 {
             pending.successes_at_failure = self.successes;
         }
-        // The next try takes the newest.
+        // The retry sends the newest version, so no follow-up flush is needed.
         pending.newer_since = None;
         pending.attempts += 1;
         Some(pending.attempts - 1)
     }
 
-    /// Full jitter (Brooker, "Exponential Backoff And Jitter", 2015): anything up to a bound that doubles.
+    /// Returns a random delay up to a bound that doubles with each attempt (full jitter; Brooker, "Exponential Backoff
+    /// And Jitter", 2015).
     fn retry_after(&mut self, attempts: u32) -> Duration {
         let bound = RETRY_MIN.saturating_mul(1 << attempts.min(16)).min(RETRY_MAX);
         bound.mul_f64(self.rng.f64())
     }
 
-    /// When something becomes due next.
+    /// Returns when the next batch is due, if there is one.
     #[must_use]
     pub fn wake_at(&self) -> Option<Instant> {
         let part = self.retries.keys().next();
@@ -445,13 +450,13 @@ impl Flusher {
         (!self.is_drain_expired).then_some(*at)
     }
 
-    /// Flushes everything without delay from now on, and begins nothing after `until`.
+    /// Disables the write delay, and starts no flush after `until`.
     pub fn drain(&mut self, now: Instant, until: Instant) {
         self.draining_until = Some(until);
         self.make_all_due(now);
     }
 
-    /// Flushes everything without delay from now on until it is [calmed](Self::resume_delay), also after a drain that is over.
+    /// Suspends the write delay until [`Self::resume_delay`] is called. Also resumes flushing after an expired drain.
     pub fn suspend_delay(&mut self, now: Instant) {
         self.delay_suspensions += 1;
         if self.draining_until.take_if(|until| *until <= now).is_some() {
@@ -460,12 +465,12 @@ impl Flusher {
         self.make_all_due(now);
     }
 
-    /// A caller of [`suspend_delay`](Self::suspend_delay) has stopped waiting. When the last one has, the flusher gathers changes again.
+    /// Undoes one call to [`Self::suspend_delay`]. The write delay applies again once all calls are undone.
     pub fn resume_delay(&mut self) {
         self.delay_suspensions = self.delay_suspensions.saturating_sub(1);
     }
 
-    /// What waits goes on without delay.
+    /// Makes all queued keys and retries due at `now`.
     fn make_all_due(&mut self, now: Instant) {
         for (_, key) in std::mem::take(&mut self.queued) {
             let due_time = self.next_due_time(now);
@@ -483,13 +488,13 @@ impl Flusher {
         }
     }
 
-    /// Another node is to flush this slot from now on: what waits is forgotten, what is under way goes on to its end and no further.
-    /// Gives back how many flushes that are.
+    /// Stops flushing a slot that has moved to another node. Its queued keys are dropped, and its in-flight flushes
+    /// finish without retries. Returns the number still in flight.
     pub fn release(&mut self, slot: Slot) -> usize {
         self.release_all(|other| other == slot)
     }
 
-    /// The same, of all slots that `is_released` says.
+    /// Like [`release`](Self::release), for all slots that match the predicate.
     pub fn release_all(&mut self, is_released: impl Fn(Slot) -> bool) -> usize {
         let mut in_flight = 0;
         let queued = &mut self.queued;
@@ -513,32 +518,32 @@ impl Flusher {
         in_flight
     }
 
-    /// Flushes of this slot that are not at their end.
+    /// Returns the number of keys in `slot` that are being flushed or settled.
     #[must_use]
     pub fn under_way(&self, slot: Slot) -> usize {
         self.under_way_of(|other| other == slot)
     }
 
-    /// The same, of all slots that `is_included` says.
+    /// Returns the number of keys being flushed or settled in the slots that match the predicate.
     #[must_use]
     pub fn under_way_of(&self, is_included: impl Fn(Slot) -> bool) -> usize {
         let is_under_way = |phase: &FlushPhase| matches!(phase, FlushPhase::Flushing(_) | FlushPhase::Settling(_));
         self.keys.values().filter(|pending| is_included(pending.slot) && is_under_way(&pending.phase)).count()
     }
 
-    /// Keys that have anything to be flushed.
+    /// Returns the number of keys with unsettled writes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Whether there is nothing to be flushed.
+    /// Returns whether all writes are settled.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// When a change that came at `successes_at_start` is due.
+    /// Returns when a write that arrived at `successes_at_start` is due, rounded up to the end of a batching window.
     fn due_at(&mut self, since: Instant) -> Instant {
         if self.draining_until.is_some() || self.delay_suspensions > 0 {
             return since;
@@ -547,7 +552,7 @@ impl Flusher {
         let due = since + self.write_delay;
         let part = batch_window(self.write_delay).as_nanos();
         let remainder = due.saturating_duration_since(epoch).as_nanos().checked_rem(part).unwrap_or_default();
-        // Less than a part.
+        // The padding is shorter than one window, so it fits in a `u64`.
         if remainder == 0 {
             due
         } else {

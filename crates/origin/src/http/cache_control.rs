@@ -1,4 +1,4 @@
-//! [`CachePolicy`]: what an origin's `Cache-Control` lets a shared cache, and those behind it, do with an answer (RFC 9111, RFC 5861).
+//! Parses an origin's `Cache-Control` into the caching rules for Larder and its clients (RFC 9111, RFC 5861).
 
 use std::time::{Duration, SystemTime};
 
@@ -9,23 +9,24 @@ use http::{
 use httpdate::parse_http_date;
 use larder_core::Reuse;
 
-/// The longest lifetime, in seconds: what RFC 9111, section 1.2.2, has caches read a larger number as.
+/// The longest lifetime, in seconds. Larger values are clamped to it (RFC 9111, section 1.2.2).
 const SECONDS_MAX: u64 = 1 << 31;
 
-/// What an answer's `Cache-Control`, `Expires` and `HorizonPolicy` allow.
+/// The caching rules set by a response's `Cache-Control`, `Expires` and `HorizonPolicy` headers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct CachePolicy {
-    /// How long Larder may keep the answer; `None` if nothing is said of it.
+    /// How long Larder may cache the response, or `None` if the headers don't specify it.
     ///
-    /// `no-store`, `no-cache` and `private` are a ttl of zero: Larder is a shared cache. Else `s-maxage` counts, else `max-age`, else `Expires`, less
-    /// the `HorizonPolicy` that the answer already had. One that can't be read is zero, as section 4.2.1 recommends.
+    /// Larder is a shared cache, so `no-store`, `no-cache` and `private` all mean zero. Otherwise this is `s-maxage`,
+    /// `max-age` or `Expires`, in that order of precedence, minus `HorizonPolicy`. An invalid lifetime counts as zero
+    /// (section 4.2.1).
     pub(super) ttl: Option<Duration>,
-    /// What else is said.
+    /// The stale windows and the rules for downstream caches.
     pub(super) reuse: Reuse,
 }
 
 impl CachePolicy {
-    /// What the headers say; `None` without `Cache-Control` and `Expires`.
+    /// Parses the headers. Returns `None` if both `Cache-Control` and `Expires` are missing.
     pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         if !headers.contains_key(CACHE_CONTROL) && !headers.contains_key(EXPIRES) {
             return None;
@@ -57,7 +58,7 @@ impl CachePolicy {
                     b"stale-if-error" => &mut if_error,
                     _ => continue,
                 };
-                // Of a directive that stands twice the first one counts (section 4.2.1).
+                // If a directive is repeated, the first occurrence wins (section 4.2.1).
                 *number = number.or(Some(parse_seconds(argument).unwrap_or(0)));
             }
         }
@@ -67,8 +68,8 @@ impl CachePolicy {
             _ if no_store || no_cache => Some(Duration::ZERO),
             lifetime => lifetime.map(|lifetime| Duration::from_secs(lifetime.saturating_sub(age))),
         };
-        // What s-maxage says to shared caches implies proxy-revalidate (section 5.2.2.10). But an origin that names a window beside it means
-        // that window, as shared caches commonly take it.
+        // s-maxage implies proxy-revalidate (section 5.2.2.10). Like most shared caches, we still honor an explicit
+        // stale window.
         let is_never_stale = no_store || no_cache || must_revalidate;
         let default_window = shared_max_age.map(|_| 0);
         let stale = |window: Option<u64>| {
@@ -76,7 +77,7 @@ impl CachePolicy {
         };
         let reuse = Reuse {
             no_store,
-            // Those behind Larder may be browsers or shared caches: the shorter one holds for both.
+            // Clients may be browsers or shared caches. The shorter lifetime is safe for both.
             clients_keep: remaining([max_age, shared_max_age].into_iter().flatten().min()),
             stale_while_revalidate: stale(while_revalidating),
             stale_if_error: stale(if_error),
@@ -85,10 +86,10 @@ impl CachePolicy {
     }
 }
 
-/// The lifetime that `Expires` gives, in seconds. It counts from the answer's `Date`, because the origin's clock may differ from this node's.
-/// A value that is no date, such as `0` or `-1`, means expired (section 5.3).
+/// Returns the lifetime set by `Expires`, in seconds. It is relative to the response's `Date`, because the origin's
+/// clock may differ from ours. An invalid date, such as `0` or `-1`, means already expired (section 5.3).
 fn expires_after(headers: &HeaderMap) -> Option<u64> {
-    // Date libraries often write the zone in these ways.
+    // Date libraries often write `+0000` or `UTC` instead of `GMT`.
     let date = |value: &http::HeaderValue| {
         parse_http_date(&value.to_str().ok()?.replace("+0000", "GMT").replace("UTC", "GMT")).ok()
     };
@@ -98,7 +99,7 @@ fn expires_after(headers: &HeaderMap) -> Option<u64> {
     Some(expires.duration_since(sent).map_or(0, |lifetime| lifetime.as_secs().min(SECONDS_MAX)))
 }
 
-/// Reads a number of seconds, in quotes or not.
+/// Parses a number of seconds, which may be quoted.
 fn parse_seconds(text: &[u8]) -> Option<u64> {
     let text = text.trim_ascii();
     let digits = text.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\"")).unwrap_or(text);
@@ -109,7 +110,7 @@ fn parse_seconds(text: &[u8]) -> Option<u64> {
     Some(number(digits).unwrap_or(SECONDS_MAX).min(SECONDS_MAX))
 }
 
-/// The directives of one header line: what stands between commas, but for those inside of quotes.
+/// Splits a header line into directives, ignoring commas inside quotes.
 struct Directives<'a>(&'a [u8]);
 
 impl<'a> Iterator for Directives<'a> {

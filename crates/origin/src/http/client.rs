@@ -1,4 +1,4 @@
-//! [`Client`]: pooled connections to the origin, with TLS where its URL says so.
+//! An HTTP client with a connection pool, using TLS for `https` origins.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,25 +21,25 @@ use crate::{
 
 pub(super) type Client = PooledClient<Full<Bytes>>;
 
-/// How long to try all of a host's addresses together before the load fails. An address of several that drops packets
-/// must leave time for the others within a `hard_timeout` of 10 s.
+/// The connect timeout, shared among all of a host's addresses. If one address drops packets, the others must still be
+/// tried within a `hard_timeout` of 10 s.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long an idle connection is kept. Below the 5 s after which Node.js, Apache and uvicorn close theirs: a request
-/// that crosses with the closing fails.
+/// How long an idle connection stays open. Node.js, Apache and uvicorn close theirs after 5 s, and a request that races
+/// with the close fails, so we close first.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(4);
 
-/// Idle connections kept. Connections are never more than loads at once; this bounds what a burst of loads leaves behind.
+/// The maximum number of idle connections. Bounds how many stay open after a burst of concurrent loads.
 const IDLE_CONNECTIONS_MAX: usize = 256;
 
-/// For how long a connection takes new requests. A busy one would never be idle, and a host's name may have got another address
-/// meanwhile: DNS records that are meant to change hold for a minute or so.
+/// How long a connection accepts new requests. Without this limit a busy connection would never pick up a DNS change.
+/// Dynamic DNS records usually have a TTL of about a minute.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// The most that is read from a connection at once, in bytes; the head of a response may have twice as much at most.
+/// The maximum size of one read, in bytes. Response headers can be at most twice this size.
 const READ_LEN_MAX: usize = 64 * 1024;
 
-/// A client whose requests have bodies of this kind. Clones share its connections.
+/// An HTTP client for request bodies of type `B`. Clones share the connection pool.
 pub(crate) struct PooledClient<B>(Arc<PooledClientState<B>>);
 
 struct PooledClientState<B> {
@@ -47,7 +47,7 @@ struct PooledClientState<B> {
     pool: Mutex<HttpPool<B>>,
 }
 
-/// Connections that were made since the same moment, or later.
+/// One generation of connections, replaced as a whole after [`CONNECTION_AGE_MAX`].
 struct HttpPool<B> {
     client: legacy::Client<HttpsConnector<HttpConnector>, B>,
     created_at: Instant,
@@ -65,7 +65,7 @@ where
     B::Data: Send,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    /// Sets a client up that trusts, and shows, the certificates of these files.
+    /// Creates a client that uses the CA and client certificates in `files`.
     pub(crate) fn new(is_https: bool, files: ClientTlsFiles<'_>) -> Result<Self, ConfigError> {
         let mut http = HttpConnector::new();
         http.enforce_http(false);
@@ -83,7 +83,7 @@ where
         let PooledClientState { connector, pool } = &*self.0;
         let mut pool = pool.lock();
         if pool.created_at.elapsed() >= CONNECTION_AGE_MAX {
-            // Requests that are under way keep their connections until they end.
+            // In-flight requests keep their connections until they finish.
             *pool = HttpPool::new(connector.clone());
         }
         pool.client.request(request)

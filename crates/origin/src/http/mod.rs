@@ -1,4 +1,4 @@
-//! [`HttpOrigin`]: a GET a key, and a PUT or a DELETE a change.
+//! An origin that loads keys with HTTP GET and writes them with PUT and DELETE.
 
 mod cache_control;
 pub(crate) mod client;
@@ -31,12 +31,12 @@ use crate::{
     too_large,
 };
 
-/// What is read of an answer's body that is no value, in bytes and in time, so that its connection can be used again.
-/// A longer one costs more to read than a new connection.
+/// Limits for draining an unwanted response body so that its connection can be reused. Beyond them, a new connection is
+/// cheaper.
 const DRAIN_LEN_MAX: usize = 16 * 1024;
 const DRAIN_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// How an [`HttpOrigin`] asks.
+/// Configuration for an [`HttpOrigin`].
 ///
 /// # Examples
 ///
@@ -60,9 +60,10 @@ pub struct HttpConfig {
 }
 
 impl HttpConfig {
-    /// `url` is that of a key, `http` or `https`, with `{key}` in its path or query. The key is percent-encoded there, all
-    /// but RFC 3986's unreserved characters, so that any bytes arrive as they are; of the keys `.` and `..` even the dots.
-    /// A user and password in the URL are sent as basic authentication.
+    /// Creates a configuration for an `http` or `https` URL with `{key}` in its path or query.
+    ///
+    /// Keys are percent-encoded except for RFC 3986's unreserved characters, so arbitrary bytes arrive intact. The keys
+    /// `.` and `..` are encoded too. A user and password in the URL are sent as basic authentication.
     pub fn new(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
@@ -74,15 +75,17 @@ impl HttpConfig {
         }
     }
 
-    /// Whether the origin's `Cache-Control`, `Expires` and `HorizonPolicy` decide how long an answer is kept, and for how long past that it may be served
-    /// (RFC 9111, as a shared cache, and RFC 5861); `false` unless set. What clients may keep is the origin's to say in any case.
+    /// Sets whether the origin's `Cache-Control`, `Expires` and `HorizonPolicy` headers determine how long a value is
+    /// cached and served stale (RFC 9111 for shared caches, and RFC 5861). Defaults to `false`.
+    ///
+    /// The origin's restrictions on caching by clients always apply.
     #[must_use]
     pub const fn respect_cache_control(mut self, respect: bool) -> Self {
         self.respect_cache_control = respect;
         self
     }
 
-    /// Sends this header with every request; one of the same name as before is sent beside it.
+    /// Adds a header to every request. Repeating a name sends multiple values.
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.headers.push((name.into(), value.into()));
@@ -96,25 +99,25 @@ impl HttpConfig {
         self
     }
 
-    /// Shows the origin the certificate in this PEM file, with those that lead to its root. Needs its [key](Self::key_file).
+    /// Sets the PEM file with the client certificate and its chain. Requires [`key_file`](Self::key_file).
     #[must_use]
     pub fn cert_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.cert_file = Some(path.into());
         self
     }
 
-    /// The PEM file with the key of the [certificate](Self::cert_file).
+    /// Sets the PEM file with the private key of the [client certificate](Self::cert_file).
     #[must_use]
     pub fn key_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.key_file = Some(path.into());
         self
     }
 
-    /// Whether an origin can be made of these settings, as far as they say it themselves: no file is read, and nobody is asked.
+    /// Validates the settings without reading files or connecting.
     ///
     /// # Errors
     ///
-    /// Of the settings `url`, `headers`, `cert_file` and `key_file`.
+    /// Returns an error if `url`, `headers`, `cert_file` or `key_file` is invalid.
     pub fn check(&self) -> Result<(), ConfigError> {
         UrlTemplate::parse(&self.url)?;
         ClientIdentity::from_settings(self.cert_file.as_deref(), self.key_file.as_deref())?;
@@ -122,7 +125,7 @@ impl HttpConfig {
     }
 }
 
-/// The URL and headers may hold secrets: they are not shown.
+/// Omits the URL and headers, which may contain secrets.
 impl std::fmt::Debug for HttpConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("HttpConfig")
@@ -134,29 +137,31 @@ impl std::fmt::Debug for HttpConfig {
     }
 }
 
-/// An HTTP server that is asked for each key with a GET (RFC 9110).
+/// An origin that loads each key with an HTTP GET (RFC 9110).
 ///
-/// 200 is the key's value, 404 and 410 that there is none; anything else is a failure, redirects too. The value keeps
-/// its `Content-Type`, and its `ETag` or else `Last-Modified` as [validator](Value::validator), with which it is asked for again
-/// (`If-None-Match`, `If-Modified-Since`). Values come as they are: a `Content-Encoding` is not asked for, and a failure if there is one.
-/// A 429 or 503 may say when to try again (`Retry-After`).
+/// Status 200 returns the value, and 404 or 410 means not found. Other statuses, including redirects, are errors.
+/// `Retry-After` is honoured on 429 and 503. Compression is not requested, and a response with a `Content-Encoding` is
+/// an error.
 ///
-/// As a [`Store`](larder_core::Store) it sends a change as a PUT or a DELETE of the key's URL, with `Larder-Version`, the change's
-/// version, and `Idempotency-Key`, its writer's own or else the version. What the answer says of the change:
+/// A value keeps its `Content-Type`. Its `ETag`, or else its `Last-Modified`, becomes the [validator](Value::validator)
+/// for later requests with `If-None-Match` or `If-Modified-Since`.
 ///
-/// | answer | the change |
+/// As a [`Store`](larder_core::Store), it sends PUT or DELETE to the key's URL. `Larder-Version` carries the write's
+/// version, and `Idempotency-Key` carries the client's key or else the version. Responses are interpreted as follows:
+///
+/// | response | outcome |
 /// |---|---|
-/// | 2xx; 404 and 410 to a DELETE | is made |
-/// | 409, 412 | is a conflict: the origin has a newer version, which it can tell by `Larder-Version` |
-/// | 401, 403, 407, 423, 425, 429; no connection came about | was not taken, and may be made later |
-/// | other 4xx, but 408 | is refused, and nothing changed |
-/// | anything else, or none | may be made or not |
+/// | 2xx; 404 or 410 for a DELETE | applied |
+/// | 409, 412 | conflict: the origin has a version newer than `Larder-Version` |
+/// | 401, 403, 407, 423, 425, 429; failure to connect | not applied, can be retried |
+/// | other 4xx except 408 | rejected, nothing changed |
+/// | anything else, or no response | unknown |
 ///
-/// A change that may have been sent is never sent again of itself.
+/// The HTTP client never retries a write that may have been sent.
 ///
-/// HTTP/1.1, without proxies. Connections are kept alive, for a minute at most, so that a host's new address is found. There are
-/// never more of them than loads and changes under way, so that the group's limit on those is the limit on connections. Needs a
-/// tokio runtime with time and I/O.
+/// Uses HTTP/1.1 without proxies. Connections are reused for at most a minute, so DNS changes take effect. Each
+/// concurrent request needs one connection, so the group's concurrency limit also bounds connections. Requires a tokio
+/// runtime with time and I/O enabled.
 ///
 /// # Examples
 ///
@@ -188,11 +193,11 @@ pub struct HttpOrigin {
 }
 
 impl HttpOrigin {
-    /// Sets the origin up, without asking it anything yet.
+    /// Creates the origin without connecting.
     ///
     /// # Errors
     ///
-    /// Of the settings `url`, `headers`, `ca_file`, `cert_file` and `key_file`.
+    /// Returns an error if `url`, `headers`, `ca_file`, `cert_file` or `key_file` is invalid.
     pub fn new(config: HttpConfig) -> Result<Self, ConfigError> {
         let (url, authorization) = UrlTemplate::parse(&config.url)?;
         let mut headers = HeaderMap::new();
@@ -250,21 +255,21 @@ impl HttpOrigin {
                 if let Some(after) = retry_after {
                     return Err(error.leave_origin_alone(after));
                 }
-                // It has looked at the request, and others may be answered.
+                // Other 4xx statuses concern only this request, so other keys may still load.
                 let is_busy = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
                 Err(if status.is_client_error() && !is_busy { error.about_one_key() } else { error })
             }
         }
     }
 
-    /// What of an answer's `Cache-Control` is the origin's to say.
+    /// Reduces the response's caching directives to those that the configuration honours.
     fn filter_directives(&self, CachePolicy { ttl, reuse }: CachePolicy) -> CachePolicy {
         if !self.respect_cache_control {
             let Reuse { no_store, clients_keep, .. } = reuse;
             return CachePolicy { ttl: None, reuse: Reuse { no_store, clients_keep, ..Reuse::default() } };
         }
-        // Clients keep nothing for longer than its ttl anyway. That there is none is said nonetheless: such a value is only kept to be
-        // validated.
+        // A client limit equal to the TTL is redundant, because clients never cache past the TTL. Keep a zero limit,
+        // though: such a value is cached only for revalidation.
         let is_implied = reuse.clients_keep == ttl && ttl != Some(Duration::ZERO);
         CachePolicy { ttl, reuse: Reuse { clients_keep: reuse.clients_keep.filter(|_| !is_implied), ..reuse } }
     }
@@ -289,7 +294,7 @@ impl HttpOrigin {
         Ok(http_request)
     }
 
-    /// The value that a 200 brings.
+    /// Builds a value from the body and headers of a 200 response.
     async fn read_value(&self, response: Response<Incoming>, len_max: usize) -> Result<Value, Error> {
         let (parts, body) = response.into_parts();
         if let Some(encoding) = parts.headers.get(CONTENT_ENCODING).filter(|encoding| *encoding != "identity") {
@@ -309,7 +314,8 @@ impl HttpOrigin {
         Ok(value)
     }
 
-    /// Reads a body of `len_max` bytes at most, into a buffer of its own: what hyper gives is part of a larger one.
+    /// Reads a body of at most `len_max` bytes. Copies the data, because hyper's chunks would keep a larger buffer
+    /// alive.
     async fn read_body(&self, mut body: Incoming, len_max: usize) -> Result<Bytes, Error> {
         let len_min = body.size_hint().lower();
         if len_min > len_max as u64 {
@@ -345,7 +351,7 @@ impl HttpOrigin {
     }
 }
 
-/// The headers may hold secrets: they are not shown.
+/// Omits the headers, which may contain secrets.
 impl std::fmt::Debug for HttpOrigin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("HttpOrigin").field("url", &format_args!("{}", self.url)).finish_non_exhaustive()
@@ -358,9 +364,9 @@ impl Loader for HttpOrigin {
     }
 }
 
-/// Adds the configured headers; the first of a name takes the place of Larder's own.
+/// Adds the configured headers, replacing any default header of the same name.
 fn add_headers(headers: &mut HeaderMap, configured: Vec<(String, String)>) -> Result<(), ConfigError> {
-    // They say where a request ends and what becomes of its connection, which is hyper's to say.
+    // These headers control message framing and the connection, so only hyper may set them.
     const FRAMING: [HeaderName; 4] = [CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE];
 
     let mut added = HeaderMap::new();
@@ -379,9 +385,9 @@ fn add_headers(headers: &mut HeaderMap, configured: Vec<(String, String)>) -> Re
     Ok(())
 }
 
-/// Reads the rest of a body that nobody wants, if it is short and there.
+/// Reads and discards a short body, so that the connection can be reused.
 async fn drain(body: Incoming) {
     let rest = Limited::new(body, DRAIN_LEN_MAX).collect();
-    // Whatever comes of it: a connection that isn't at the end of its answer is closed.
+    // Ignore errors: a connection with an unfinished body is simply closed.
     let _ = timeout(DRAIN_TIME_MAX, rest).await;
 }

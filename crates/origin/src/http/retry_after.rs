@@ -1,4 +1,4 @@
-//! `Retry-After`: for how long an origin wants to be left alone (RFC 9110, section 10.2.3).
+//! Parses the `Retry-After` header (RFC 9110, section 10.2.3).
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use http::{
 };
 use httpdate::parse_http_date;
 
-/// What an answer of this status asks for. A date counts from the answer's own `Date`: the origin's clock may not be this node's.
+/// Returns the delay requested by a 429 or 503 response. A date is relative to the response's `Date`, because the
+/// origin's clock may differ from ours.
 pub(super) fn parse(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
     if !matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
         return None;

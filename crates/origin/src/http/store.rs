@@ -1,4 +1,4 @@
-//! Writes: a PUT or a DELETE of the key's URL.
+//! Writes to an HTTP origin by sending PUT or DELETE to the key's URL.
 
 use std::fmt::{Arguments, Display};
 
@@ -15,10 +15,10 @@ use larder_core::{Change, Store, Update, UpdateError};
 use super::{HttpOrigin, drain};
 use crate::root_cause;
 
-/// The place of a change among all changes of its key, for origins that take nothing older than what they have.
+/// Carries the write's version, so that the origin can reject writes older than its current value.
 const LARDER_VERSION: HeaderName = HeaderName::from_static("larder-version");
 
-/// Tells a repetition from another write (draft-ietf-httpapi-idempotency-key-header).
+/// Lets the origin distinguish a retry from a new write (draft-ietf-httpapi-idempotency-key-header).
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 impl Store for HttpOrigin {
@@ -33,8 +33,8 @@ impl HttpOrigin {
         let request = self
             .build_write_request(update)
             .map_err(|reason| self.refused_error(format_args!("can't be asked: {reason}")))?;
-        // The client sends a request anew only if it comes back from a connection that had closed before any of it was
-        // written. One of which a byte may have been sent is sent once, or a late copy could undo a newer write.
+        // The client retries only if the connection closed before any byte of the request was written. Otherwise a
+        // delayed duplicate could overwrite a newer write.
         let response = self.client.request(request).await.map_err(|error| self.no_response_error(&error))?;
         let status = response.status();
         drain(response.into_body()).await;
@@ -42,11 +42,12 @@ impl HttpOrigin {
             status if status.is_success() => Ok(()),
             StatusCode::NOT_FOUND | StatusCode::GONE if is_delete => Ok(()),
             StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED => Err(UpdateError::Conflict),
-            // The server gave up waiting for the request, of which it may have had all.
+            // The server timed out, but it may have received the whole request.
             StatusCode::REQUEST_TIMEOUT => {
                 Err(self.unknown_outcome_error(format_args!("answered {status}: see its log")))
             }
-            // Whoever asked, or when, is to blame, and not the change. 403 is what many say to a token that ran out, and firewalls to everything.
+            // These statuses are about credentials or timing, so the write may succeed later. Many servers return 403
+            // for an expired token, and firewalls return it for anything they block.
             StatusCode::UNAUTHORIZED
             | StatusCode::FORBIDDEN
             | StatusCode::PROXY_AUTHENTICATION_REQUIRED
@@ -59,7 +60,7 @@ impl HttpOrigin {
             status if status.is_client_error() => {
                 Err(self.refused_error(format_args!("refused the change with {status}: see its log")))
             }
-            // 303 is how some say that a change was made; so may others.
+            // A redirect, especially 303, may mean that the write was applied.
             status if status.is_redirection() => Err(self.unknown_outcome_error(format_args!(
                 "answered {status}; redirects are not followed: set url to where it leads"
             ))),
@@ -82,7 +83,7 @@ impl HttpOrigin {
                 if let Some(content_type) = value.content_type() {
                     headers.insert(CONTENT_TYPE, HeaderValue::try_from(content_type)?);
                 }
-                // Else hyper leaves the length of an empty body out.
+                // Set explicitly, because hyper omits the length of an empty body.
                 headers.insert(CONTENT_LENGTH, value.len().into());
                 *request.method_mut() = Method::PUT;
                 *request.body_mut() = Full::new(value.into_bytes());
@@ -91,7 +92,7 @@ impl HttpOrigin {
         Ok(request)
     }
 
-    /// Why no answer came.
+    /// Converts the error of a request that got no response.
     fn no_response_error(&self, error: &legacy::Error) -> UpdateError {
         let cause = root_cause(error);
         if error.is_connect() {

@@ -1,4 +1,4 @@
-//! [`UrlTemplate`]: the URL of a key.
+//! Builds the origin URL for a key.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use http::{
@@ -15,21 +15,21 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 
 const PLACEHOLDER: &str = "{key}";
 
-/// A URL with `{key}` in its path or query, taken apart once.
+/// A parsed URL template with `{key}` in its path or query.
 ///
-/// It is put together from its parts as they stand and never parsed as a whole: parsers of the WHATWG kind take the key
-/// `..` for a step up, even where it is written `%2E%2E`.
+/// URLs are assembled from the parts and never reparsed. WHATWG parsers would treat the key `..` as the parent
+/// directory, even when it is encoded as `%2E%2E`.
 #[derive(Debug)]
 pub(super) struct UrlTemplate {
     scheme: Scheme,
-    /// Without user and password.
+    /// The host and port, without credentials.
     authority: Authority,
-    /// Path and query, with a key wherever two of them meet; at least two.
+    /// The path and query, split at each `{key}`. Always has at least two parts.
     parts: Vec<Box<str>>,
 }
 
 impl UrlTemplate {
-    /// Takes `url` apart; a user and password in it become the value of an `Authorization` header.
+    /// Parses `url`. If it contains credentials, also returns them as an `Authorization` header value.
     pub(super) fn parse(url: &str) -> Result<(Self, Option<HeaderValue>), ConfigError> {
         let fail = |message: &str| ConfigError::new("url", message);
         let (scheme, rest) = match url.split_once("://") {
@@ -63,7 +63,7 @@ impl UrlTemplate {
             return Err(fail("has braces beside {key}: write them as %7B and %7D"));
         }
         let template = Self { scheme, authority, parts };
-        // The longest that a key can get is put in: what holds for it holds for every key.
+        // If the URL is valid for the longest encoded key, it is valid for every key.
         let longest = "%FF".repeat(KEY_LEN_MAX);
         template.substitute(&longest).map_err(|error| fail(&format!("can't be requested: {error}")))?;
         let authorization = match userinfo {
@@ -75,10 +75,10 @@ impl UrlTemplate {
         Ok((template, authorization))
     }
 
-    /// The URL of `key`.
+    /// Returns the URL for `key`.
     pub(super) fn for_key(&self, key: &Key) -> Result<Uri, http::Error> {
         match key.as_bytes() {
-            // Proxies and servers take a segment of dots for a step.
+            // Proxies and servers treat `.` and `..` as relative path segments.
             b"." => self.substitute("%2E"),
             b".." => self.substitute("%2E%2E"),
             key => self.substitute(&percent_encode(key, ENCODED).to_string()),
@@ -98,14 +98,14 @@ impl UrlTemplate {
     }
 }
 
-/// Names the origin without anything that may be secret: no user, path or query.
+/// Shows only the scheme, host and port. The credentials, path and query may contain secrets.
 impl std::fmt::Display for UrlTemplate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}://{}", self.scheme, self.authority)
     }
 }
 
-/// The `Authorization` of a URL's `user:password` (RFC 7617).
+/// Builds a Basic `Authorization` header from a URL's `user:password` (RFC 7617).
 fn basic_auth(userinfo: &str) -> Option<HeaderValue> {
     let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
     let mut credentials: Vec<u8> = percent_decode_str(user).collect();

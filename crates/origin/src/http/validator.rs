@@ -1,4 +1,4 @@
-//! Validators: what an origin knows a value by that it has sent (RFC 9110, section 8.8).
+//! `ETag` and `Last-Modified` validators for conditional requests (RFC 9110, section 8.8).
 
 use std::time::Duration;
 
@@ -8,34 +8,35 @@ use http::{
 };
 use httpdate::parse_http_date;
 
-/// How exact `Last-Modified` is.
+/// The resolution of `Last-Modified`.
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The validator of an answer: its `ETag`, else its `Last-Modified`.
+/// Returns the response's `ETag`, falling back to its `Last-Modified`.
 pub(super) fn from_headers(headers: &HeaderMap) -> Option<&str> {
     let text = |name| headers.get(name)?.to_str().ok();
     let last_modified = || {
         let date_text = text(LAST_MODIFIED)?;
         let (modified, sent) = (parse_http_date(date_text).ok()?, parse_http_date(text(DATE)?).ok()?);
-        // A change later in the second in which the answer was made has the same date, and would go unseen (section 8.8.2.2).
+        // If the value was modified in the same second as the response, another change in that second would go
+        // undetected (section 8.8.2.2).
         (sent >= modified + SECOND).then_some(date_text)
     };
     text(ETAG).or_else(last_modified)
 }
 
-/// Whether a 304 says that the value with this validator is still the one that is there.
+/// Returns true if a 304 response confirms that the value with this validator is still current.
 ///
-/// Many servers answer 304 to `If-Modified-Since` for everything that isn't newer. A file that an older one took the place of isn't newer,
-/// but another.
+/// Many servers return 304 whenever the file is not newer than `If-Modified-Since`, even if it was replaced by an older
+/// file. So the dates must match exactly.
 pub(super) fn is_confirmed(validator: &str, headers: &HeaderMap) -> bool {
     let (Ok(cached), Some(reported)) = (parse_http_date(validator), headers.get(LAST_MODIFIED)) else { return true };
     reported.to_str().is_ok_and(|reported| parse_http_date(reported).is_ok_and(|reported| reported == cached))
 }
 
-/// The header by which the origin is asked to send a value only if it has another validator than this.
+/// Returns the `If-None-Match` or `If-Modified-Since` header for `validator`.
 pub(super) fn conditional_header(validator: &str) -> Option<(HeaderName, HeaderValue)> {
-    // No entity tag is a date: it has quotes.
+    // Entity tags are quoted, so they never parse as dates.
     let name = if parse_http_date(validator).is_ok() { IF_MODIFIED_SINCE } else { IF_NONE_MATCH };
-    // A validator with characters that no header has can't have come from here.
+    // A validator that is not a valid header value did not come from an HTTP origin.
     Some((name, HeaderValue::from_str(validator).ok()?))
 }

@@ -1,15 +1,17 @@
-//! [`JournalDatabase`]: the redb database in the journal's file, and what stands before it there.
+//! The layout of the journal file: a header page followed by a redb database.
 //!
-//! The file begins with a page of ours: what it is, its format, and two *seals*. A commit is done with one sync (redb's
-//! default, one phase with checksums): after a crash redb takes the commit before if the last one did not reach the disk whole.
-//! That is right for a commit that nobody was told of, and wrong for one that rotted since. The seals tell the two apart: after
-//! each commit its number is written to one of them in turn, before anybody is told. An opened database of a lower number than a seal's
-//! has lost what was acknowledged, and is refused. The next commit's sync takes the seal along, so that it costs no sync of its own.
+//! The header holds a magic number, the format version and two *seals*, which are checksummed commit numbers.
 //!
-//! redb verifies all its pages' checksums when the file is opened, whether or not it was closed well.
+//! Each commit syncs once (redb's default one-phase commit). If the last commit fails its checksums on open, redb rolls
+//! back to the previous one. That is correct for a commit torn by a crash, but not for an acknowledged commit that was
+//! corrupted later. To tell the cases apart, we write each commit's number to one of the seals, alternately, before
+//! acknowledging it. A database that is behind a seal has lost acknowledged writes and is rejected. The next commit's
+//! sync makes the seal durable, so seals need no extra sync.
 //!
-//! redb overwrites no page that a commit refers to, so that it needs room for removing records too. Where it is
-//! [allowed](FileFaults::allow_reserve) and the disk is full, it gets that from the file's reserve, and does not notice.
+//! redb verifies all page checksums on open, even after a clean shutdown.
+//!
+//! redb is copy-on-write, so even removing records needs disk space. On a full disk that space comes from the reserve,
+//! when [allowed](FileFaults::allow_reserve). This is transparent to redb.
 
 use std::{
     fmt, io,
@@ -26,41 +28,41 @@ use redb::{Builder, ReadableDatabase, StorageBackend};
 use super::{JournalError, reserve, tables};
 use crate::storage::StorageFile;
 
-/// The format of the file that this version writes and reads. It changes whenever an older version would misread the file.
+/// The file format version. Increase it whenever an older release would misread the file.
 pub(super) const FORMAT: u32 = 1;
 
-/// Our page: as large as redb's, so that those stay aligned.
+/// The size of the header. Equal to redb's page size, so that its pages stay aligned.
 const HEADER_LEN: u64 = 4096;
 
 const MAGIC: [u8; 8] = *b"LARDER\nJ";
 
-/// Where the seals are: in sectors of their own, so that a torn write of one leaves the other.
+/// The offsets of the seals. Each has its own sector, so a torn write can damage only one.
 const SEAL_OFFSETS: [u64; 2] = [1024, 2048];
 
-/// What redb keeps of the file in memory. Records are read seldom, as what is unflushed is in the cache as well.
+/// The size of redb's page cache. Records are rarely read, because unflushed values are also in the in-memory store.
 const CACHE_BYTES: usize = 16 << 20;
 
-/// An open database.
+/// The open redb database of a journal.
 pub(super) struct JournalDatabase {
     redb: redb::Database,
     backend: RedbBackend,
 }
 
-/// What went wrong at the file, which redb's errors don't always tell.
+/// Tracks I/O failures on the file, since redb's errors don't always reveal the cause.
 #[derive(Default, Debug)]
 pub(super) struct FileFaults {
-    /// A write found no room, and nothing else has failed since the database was opened.
+    /// Set when a write fails because the disk is full.
     is_disk_full: AtomicBool,
-    /// What failed beyond that, first.
+    /// The first failure other than a full disk.
     fatal_error: Mutex<Option<Arc<str>>>,
-    /// Another instance has taken over.
+    /// Set when the file is reopened. This instance must not write afterwards.
     is_retired: AtomicBool,
-    /// What finds the disk full may take room from the reserve.
+    /// Whether writes may take space from the reserve when the disk is full.
     may_use_reserve: AtomicBool,
 }
 
 impl FileFaults {
-    /// What can't be made good.
+    /// Returns the first unrecoverable error, if any.
     pub(super) fn fatal_error(&self) -> Option<Arc<str>> {
         self.fatal_error.lock().clone()
     }
@@ -69,12 +71,13 @@ impl FileFaults {
         self.is_disk_full.load(Ordering::Acquire)
     }
 
-    /// Nothing is written to the file any more, not even while it is closed.
+    /// Blocks all further writes, including those that redb makes on close.
     pub(super) fn block_writes(&self, cause: &Arc<str>) {
         self.fatal_error.lock().get_or_insert_with(|| Arc::clone(cause));
     }
 
-    /// Whether what follows may take room from the reserve: not what adds records, or there would soon be none for taking them off.
+    /// Sets whether writes may use the reserve. Appends must not, or they would use up the space needed to remove
+    /// records.
     pub(super) fn allow_reserve(&self, may_use: bool) {
         self.may_use_reserve.store(may_use, Ordering::Release);
     }
@@ -88,7 +91,7 @@ impl FileFaults {
     }
 }
 
-/// The part of the file that is redb's.
+/// Exposes the file after the header as redb's storage backend.
 #[derive(Clone)]
 struct RedbBackend {
     file: Arc<dyn StorageFile>,
@@ -112,7 +115,8 @@ impl RedbBackend {
         }
     }
 
-    /// A full disk fails a write and no more: what was synced stands, as redb changes no page in place that a commit needs.
+    /// Records a failed write. A full disk is not fatal: redb never overwrites committed pages, so synced data is
+    /// intact.
     fn track_write_result(&self, operation: &str, result: io::Result<()>) -> io::Result<()> {
         result.inspect_err(|error| {
             if is_full(error) {
@@ -123,7 +127,8 @@ impl RedbBackend {
         })
     }
 
-    /// Changes the file by `len` bytes, on a full disk with room from the reserve where that is [allowed](FileFaults::allow_reserve).
+    /// Runs a write of `len` bytes. On a full disk, frees reserve space and retries, if
+    /// [allowed](FileFaults::allow_reserve).
     fn write_with_reserve(&self, len: usize, change: impl Fn(&dyn StorageFile) -> io::Result<()>) -> io::Result<()> {
         let mut result = change(&*self.file);
         while result.as_ref().is_err_and(is_full) && self.use_reserve(len) {
@@ -132,7 +137,7 @@ impl RedbBackend {
         result
     }
 
-    /// Frees some of the reserve for a write of `len` bytes; false if there is nothing left of it, or it is not for this write.
+    /// Frees reserve space for a write of `len` bytes. Returns false if the reserve is empty or may not be used.
     fn use_reserve(&self, len: usize) -> bool {
         if !self.faults.may_use_reserve.load(Ordering::Acquire) {
             return false;
@@ -159,7 +164,7 @@ impl StorageBackend for RedbBackend {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.check_writable()?;
-        // Where the file system copies on write even this needs some room.
+        // On a copy-on-write file system, even resizing needs free space.
         self.track_write_result(
             "changing its length",
             self.write_with_reserve(0, |file| file.set_len(HEADER_LEN + len)),
@@ -168,7 +173,8 @@ impl StorageBackend for RedbBackend {
 
     fn sync_data(&self) -> io::Result<()> {
         self.check_writable()?;
-        // After this nobody knows what is on the disk; the system forgets what it could not write. Even if it was for want of room.
+        // A failed sync is fatal, even on a full disk: the kernel drops the unwritten pages, so the file's contents are
+        // unknown.
         self.file.sync().inspect_err(|error| self.faults.record_failure("syncing", error))
     }
 
@@ -182,7 +188,7 @@ impl StorageBackend for RedbBackend {
 }
 
 impl JournalDatabase {
-    /// Fills a new file.
+    /// Initializes a new file with the header and empty tables.
     pub(super) fn create(file: &Arc<dyn StorageFile>) -> io::Result<()> {
         let mut header = [MAGIC.as_slice(), &FORMAT.to_be_bytes()].concat();
         header.extend_from_slice(&crc32fast::hash(&header).to_be_bytes());
@@ -201,15 +207,15 @@ impl JournalDatabase {
         file.sync()
     }
 
-    /// Opens what `create` made, and gives back the number of the last commit. On a full disk it takes the room that it needs from the
-    /// reserve.
+    /// Opens an initialized file and returns the database with its last commit number. Uses the reserve if the disk is
+    /// full.
     pub(super) fn open(file: Arc<dyn StorageFile>, name: &Arc<str>) -> Result<(Self, u64), JournalError> {
         let damaged = |what: String| JournalError::Damaged { file: Arc::clone(name), what: what.into() };
         let sealed = read_header(&*file, name)?;
         let faults = Arc::new(FileFaults::default());
         faults.allow_reserve(true);
         let backend = RedbBackend { file, faults: Arc::clone(&faults) };
-        // redb promises errors for a damaged file, but asserts much in debug builds.
+        // redb should return errors for a damaged file, but its debug assertions can panic.
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let redb = builder().create_with_backend(backend.clone())?;
             let number = tables::last_commit(&redb.begin_read()?)?;
@@ -234,7 +240,7 @@ impl JournalDatabase {
         &self.redb
     }
 
-    /// Moves what is in the file to its beginning, and cuts off the rest.
+    /// Moves the live data to the start of the file and truncates the rest.
     pub(super) fn compact(&mut self) -> Result<(), redb::Error> {
         self.faults().allow_reserve(true);
         let compacted = catch_unwind(AssertUnwindSafe(|| self.redb.compact()));
@@ -253,8 +259,10 @@ impl JournalDatabase {
         &self.backend.file
     }
 
-    /// Takes down that the commit of this number is about to be acknowledged. Where the file system copies on write that needs room, and finds
-    /// none on a full disk once the reserve is used up: then the journal is as well as before.
+    /// Records in the header that commit `number` is about to be acknowledged.
+    ///
+    /// On a full copy-on-write file system this fails once the reserve is exhausted. That failure does not harm the
+    /// journal.
     pub(super) fn seal(&self, number: u64) -> io::Result<()> {
         let [even, odd] = SEAL_OFFSETS;
         let offset = if number.is_multiple_of(2) { even } else { odd };
@@ -284,7 +292,7 @@ fn encode_seal(number: u64) -> [u8; 12] {
     bytes
 }
 
-/// Reads our page, and gives back the greatest number that was sealed.
+/// Validates the header and returns the highest sealed commit number.
 fn read_header(file: &dyn StorageFile, name: &Arc<str>) -> Result<u64, JournalError> {
     let damaged = |what: &str| JournalError::Damaged { file: Arc::clone(name), what: what.into() };
     let unreadable = |error: io::Error| JournalError::Open { file: Arc::clone(name), cause: error.to_string().into() };
@@ -318,7 +326,7 @@ fn read_header(file: &dyn StorageFile, name: &Arc<str>) -> Result<u64, JournalEr
     sealed.ok_or_else(|| damaged("both its seals are broken"))
 }
 
-/// What it means that redb did not open.
+/// Converts redb's failure to open the database into a journal error.
 fn open_error(error: &redb::Error, faults: &FileFaults, name: &Arc<str>) -> JournalError {
     let file = Arc::clone(name);
     let is_truncated =

@@ -1,16 +1,16 @@
-//! [`JournalError`]: why the journal did not do what it was asked.
+//! The error type for journal operations.
 
 use std::{sync::Arc, time::Duration};
 
 use larder_core::{Error, ErrorKind};
 
-/// How long a writer is asked to wait that found the journal busy: some commits.
+/// The suggested retry delay when the queue is full: long enough for a few commits.
 const BUSY_RETRY: Duration = Duration::from_millis(100);
 
-/// How long a writer is asked to wait that found no room: what takes up room has to be flushed, or an operator to act.
+/// The suggested retry delay when the journal or disk is full. Freeing space takes a flush or an operator.
 const FULL_RETRY: Duration = Duration::from_secs(1);
 
-/// Why the journal did not do what it was asked. Cheap to clone: all writers of a commit get the same one.
+/// An error from a journal operation. Cheap to clone, because all writers in a commit receive the same error.
 ///
 /// # Examples
 ///
@@ -25,67 +25,66 @@ const FULL_RETRY: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JournalError {
-    /// Too many writes wait for the disk. Nothing was written.
+    /// Too many writes are waiting for the disk. Nothing was written.
     #[error("the journal has too many writes waiting for the disk: try again")]
     Busy,
-    /// As many bytes are unflushed as the journal may hold. Nothing was written.
+    /// The journal has reached its limit of unflushed bytes. Nothing was written.
     #[error("the journal holds its {bytes_max} bytes of unflushed writes: try again when the origin has taken some")]
     Full {
-        /// The limit.
+        /// The configured limit, in bytes.
         bytes_max: u64,
     },
-    /// The disk has no room for the write. Nothing was written.
+    /// The disk is full. Nothing was written.
     #[error("the disk of {file} is full: make room, then try again")]
     NoRoom {
         /// The journal's file.
         file: Arc<str>,
     },
-    /// What was asked can't be: a record that is too long, a dead letter that isn't there.
+    /// The request is invalid, for example because a field is too long or a dead letter does not exist.
     #[error("{0}")]
     Invalid(Arc<str>),
-    /// The disk failed while this was written: nobody knows whether it is there. Nothing is written any more until the journal is
-    /// opened anew.
+    /// The disk failed during this write, so its outcome is unknown. Further writes fail until the journal is reopened.
     #[error("the disk failed under {file} ({cause}): whether this write is kept shows when the node is started again")]
     Unknown {
         /// The journal's file.
         file: Arc<str>,
-        /// What the system said.
+        /// The underlying I/O error.
         cause: Arc<str>,
     },
-    /// The disk failed earlier. Nothing was written now, and nothing will be until the journal is opened anew.
+    /// The disk failed earlier. Nothing was written, and writes fail until the journal is reopened.
     #[error(
         "the disk failed under {file} ({cause}): this node takes no writes until its disk is seen to and it is started again"
     )]
     Failed {
         /// The journal's file.
         file: Arc<str>,
-        /// What the system said.
+        /// The underlying I/O error.
         cause: Arc<str>,
     },
-    /// Something in the file is not what was written.
+    /// The file is corrupt.
     #[error(
         "{file} is damaged: {what}; see `larder journal check`, and take the file away only if what it holds may be lost"
     )]
     Damaged {
         /// The journal's file.
         file: Arc<str>,
-        /// What is wrong, and with which record.
+        /// A description of the damage and the affected record.
         what: Arc<str>,
     },
-    /// Another process has it open.
+    /// Another process has the journal open.
     #[error("{file} is open in another process: end that one, or give this one a data_dir of its own")]
     Locked {
         /// The journal's file.
         file: Arc<str>,
     },
-    /// The file is of another format.
+    /// The file has an unsupported format version.
     #[error("{file} has format {found}, and this version of Larder knows {known}: use the version that wrote it")]
     Format {
         /// The journal's file.
         file: Arc<str>,
-        /// What it has.
+        /// The file's format version.
         found: u32,
-        /// What this version reads and writes.
+        /// The format version that this release supports.
         known: u32,
     },
     /// The file can't be opened.
@@ -93,7 +92,7 @@ pub enum JournalError {
     Open {
         /// The journal's file.
         file: Arc<str>,
-        /// What the system said.
+        /// The underlying I/O error.
         cause: Arc<str>,
     },
     /// The journal was closed.
@@ -106,7 +105,7 @@ impl JournalError {
         Self::Invalid(what.into().into())
     }
 
-    /// Whether the same may succeed later, without anybody doing anything.
+    /// Returns true if a later retry may succeed without operator action.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self, Self::Busy | Self::Full { .. } | Self::NoRoom { .. })
@@ -124,7 +123,7 @@ impl From<JournalError> for Error {
             JournalError::Invalid(_) => Self::new(ErrorKind::Invalid, message),
             JournalError::Unknown { .. } => Self::new(ErrorKind::Indeterminate, message),
             JournalError::Closed => Self::new(ErrorKind::Draining, message),
-            // Writes have nowhere to go here: as if there were no room, and no word of when there will be.
+            // This node can't store writes. Report overload, but without a retry delay, since recovery time is unknown.
             _ => Self::new(ErrorKind::Overloaded, message),
         }
     }

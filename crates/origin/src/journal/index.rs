@@ -1,4 +1,4 @@
-//! [`JournalIndex`]: what is in the journal, counted, and which records are to be flushed, by age. In memory, after each commit.
+//! An in-memory index of the journal, updated after each commit. Tracks sizes and orders unflushed records by age.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -14,7 +14,7 @@ use larder_core::{
 
 use super::{record::RecordHeader, tables::Horizons};
 
-/// What a commit changed.
+/// A change to apply to the index after a commit.
 #[derive(Debug)]
 pub(super) enum IndexDelta {
     Added { id: RecordId, is_owned: bool, written_ms: u64, cost: u64 },
@@ -40,28 +40,28 @@ impl IndexDelta {
     }
 }
 
-/// What a group has in the journal.
+/// Journal statistics for one group.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct GroupStats {
-    /// Records that this node is to flush.
+    /// The number of records that this node must flush.
     pub records: u64,
-    /// Records that it keeps for another.
+    /// The number of replicas held for other nodes.
     pub copies: u64,
-    /// What both take, in bytes, [`RECORD_OVERHEAD`](super::RECORD_OVERHEAD) each included.
+    /// The size of all records and replicas, including [`RECORD_OVERHEAD`](super::RECORD_OVERHEAD) for each.
     pub bytes: u64,
-    /// Writes that were given up.
+    /// The number of abandoned writes.
     pub dead_letters: u64,
-    /// What those take that this node is to flush.
+    /// The size of the records that this node must flush.
     pub records_bytes: u64,
-    /// When the oldest record that this node is to flush was written, by the wall clock, in milliseconds since 1970.
+    /// The write time of the oldest record that this node must flush, in Unix milliseconds.
     pub oldest_ms: Option<u64>,
 }
 
 #[derive(Default)]
 struct GroupIndex {
-    /// All of them, those of a key by version.
+    /// All records and replicas, ordered by key, then version.
     ids: BTreeSet<RecordId>,
-    /// Those that this node is to flush.
+    /// The records that this node must flush, ordered by write time.
     owned_by_age: BTreeSet<(u64, RecordId)>,
     replicas: u64,
     bytes: u64,
@@ -69,13 +69,13 @@ struct GroupIndex {
     dead_letters: u64,
 }
 
-/// What is in the journal.
+/// The IDs and sizes of the journal's records, by group.
 #[derive(Default)]
 pub(super) struct JournalIndex {
     groups: HashMap<Arc<str>, GroupIndex>,
-    /// What records and dead letters take.
+    /// The total size of all records and dead letters.
     pub(super) bytes: u64,
-    /// What is on its way to the disk may take.
+    /// Bytes reserved for operations that have not committed yet.
     pub(super) reserved: u64,
     pub(super) horizons: Horizons,
 }
@@ -120,7 +120,7 @@ impl JournalIndex {
         }
     }
 
-    /// Takes another's counts. What is reserved stays so.
+    /// Replaces the contents with a rebuilt index, preserving reservations.
     pub(super) fn replace(&mut self, rebuilt: Self) {
         *self = Self { reserved: self.reserved, ..rebuilt };
     }
@@ -147,7 +147,7 @@ impl JournalIndex {
         ages.take(len_max).map(|(_, id)| id.clone()).collect()
     }
 
-    /// The records of a group in these slots that this node is to flush.
+    /// Returns the group's records in `slots` that this node must flush.
     pub(super) fn owned(&self, group: &str, slots: &SlotSet) -> Vec<RecordId> {
         let ages = self.groups.get(group).into_iter().flat_map(|group| &group.owned_by_age);
         ages.map(|(_, id)| id).filter(|id| slots.contains(id.place.slot)).cloned().collect()

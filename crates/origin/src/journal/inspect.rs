@@ -1,7 +1,7 @@
-//! [`inspect`]: looks at a journal that no node has open, and changes nothing.
+//! Read-only inspection of a journal that no node has open.
 //!
-//! A journal that was not closed has to be recovered before it can be read. That is done in memory here, over the file as
-//! it is: what a damaged one says is there to be looked at again.
+//! A journal that was not closed cleanly needs recovery before it can be read. Recovery runs on an in-memory overlay,
+//! so a damaged file is preserved for further analysis.
 
 use std::{collections::BTreeMap, fmt, io, path::Path, sync::Arc};
 
@@ -18,26 +18,26 @@ use super::{
 };
 use crate::storage::{ReadOnlyFile, StorageFile};
 
-/// Damaged things that a report names; the others it counts.
+/// The maximum number of damaged items listed in a report. Further ones are only counted.
 pub const DAMAGED_ITEMS_MAX: usize = 1000;
 
-/// What is met while a journal is read.
+/// An intact item found by [`inspect`].
 #[derive(Clone, Debug)]
 pub enum JournalItem {
-    /// A record.
+    /// An unflushed write.
     Record(Record),
-    /// A mark.
+    /// The version up to which a key is flushed.
     Mark(Mark),
-    /// A dead letter.
+    /// An abandoned write.
     DeadLetter(DeadLetter),
 }
 
-/// Something that is not what was written.
+/// A corrupt item found by [`inspect`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DamagedItem {
-    /// What and where, as far as that can be told.
+    /// The item's kind and key, as far as they can be decoded.
     pub what: String,
-    /// What is wrong with it.
+    /// A description of the damage.
     pub why: String,
 }
 
@@ -47,24 +47,24 @@ impl fmt::Display for DamagedItem {
     }
 }
 
-/// What a journal holds.
+/// A summary of a journal's contents, returned by [`inspect`].
 #[derive(Clone, Default, Debug)]
 pub struct Report {
-    /// The number of its last commit.
+    /// The number of the last commit.
     pub commit: u64,
-    /// Sound records.
+    /// The number of intact records.
     pub records: u64,
-    /// Sound marks.
+    /// The number of intact flush marks.
     pub marks: u64,
-    /// Sound dead letters.
+    /// The number of intact dead letters.
     pub dead_letters: u64,
-    /// The clock reading that is reserved.
+    /// The highest reserved timestamp.
     pub clock: HybridTime,
-    /// The members of the last view, if any were remembered.
+    /// The members of the last view, if any were persisted.
     pub members: Option<Vec<Arc<str>>>,
-    /// How many things are damaged.
+    /// The total number of damaged items.
     pub bad_count: u64,
-    /// The first [`DAMAGED_ITEMS_MAX`] of them.
+    /// The first [`DAMAGED_ITEMS_MAX`] damaged items.
     pub bad: Vec<DamagedItem>,
 }
 
@@ -77,13 +77,14 @@ impl Report {
     }
 }
 
-/// Reads the journal at `path` and calls `visit` with everything sound in it: records and marks by group, slot and key, dead
-/// letters by number. The file is left as it is.
+/// Calls `visit` for each intact item in the journal at `path`, without modifying the file. Records and marks are
+/// ordered by group, slot and key; dead letters by ID.
 ///
 /// # Errors
 ///
-/// [`JournalError::Locked`] if a node has it open, [`JournalError::Damaged`] if it can't be read at all, and what
-/// [`Journal::open`](super::Journal::open) has beside these. Records that are damaged are in the report.
+/// Returns [`JournalError::Locked`] if a node has the journal open, [`JournalError::Damaged`] if it is entirely
+/// unreadable, or another error of [`Journal::open`](super::Journal::open). Individual damaged records are listed in
+/// the report instead.
 ///
 /// # Examples
 ///
@@ -152,10 +153,10 @@ fn for_each_entry(
     Ok(())
 }
 
-/// Bytes that are written together in an overlay.
+/// The overlay's page size, in bytes.
 const PAGE_LEN: u64 = 4096;
 
-/// A file with changes over it that stay in memory: as many as a recovery makes, which are a few pages.
+/// A read-only file with an in-memory layer for writes. Recovery writes only a few pages.
 #[derive(Debug)]
 struct Overlay {
     base: ReadOnlyFile,
@@ -165,7 +166,7 @@ struct Overlay {
 #[derive(Debug)]
 struct OverlayChanges {
     len: u64,
-    /// From here on the file below does not show.
+    /// The visible length of the base file, reduced by truncation.
     base_len: u64,
     pages: BTreeMap<u64, Vec<u8>>,
 }
@@ -176,7 +177,7 @@ impl Overlay {
         Ok(Self { base, changes: Mutex::new(OverlayChanges { len, base_len: len, pages: BTreeMap::new() }) })
     }
 
-    /// A page as it was below, with zeroes where nothing was.
+    /// Reads a page of the base file, padded with zeroes.
     fn read_base_page(&self, changes: &OverlayChanges, page: u64) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(PAGE_LEN).unwrap_or_default()];
         let visible_len = changes.base_len.saturating_sub(page * PAGE_LEN).min(PAGE_LEN);
@@ -185,7 +186,7 @@ impl Overlay {
     }
 }
 
-/// The pages that `len` bytes at `at` touch: of each its number, where in it they begin, and how many they are.
+/// Splits a byte range at page boundaries. Yields `(page number, offset in page, length)`.
 fn split_into_pages(at: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
     let (mut at, mut left) = (at, len);
     std::iter::from_fn(move || {

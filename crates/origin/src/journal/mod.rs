@@ -1,13 +1,14 @@
-//! [`Journal`]: writes that were acknowledged and are not at their origin yet, on this node's disk.
+//! [`Journal`]: durable local storage for acknowledged writes that have not reached their origin yet.
 //!
-//! It holds *records* (a key's new value, or that it is deleted), *marks* (up to which version a key is flushed), *dead letters*
-//! (writes that were given up), and what a node must know after a restart: the clock reading it reserved, and the members of its last
-//! view. Everything that is changed is changed in a commit of redb, one at a time, and whoever asked is answered when that is on the
-//! disk. What is checked and what a failing disk does is told in `database` and `writer`, and how a journal that has filled its disk empties itself
-//! in `reserve`.
+//! The journal holds *records* (a put or delete of a key), *flush marks* (the version up to which a key is flushed) and
+//! *dead letters* (abandoned writes). It also stores the reserved timestamp and the members of the last view, which a
+//! node needs after a restart.
 //!
-//! **It knows nothing of groups' rules, of nodes or of the network**: who replicates a record, when it is flushed and who may read it is
-//! decided above. Rules B1 to B7 of the protocol are built on it.
+//! Changes are applied in serial redb commits, and callers get their result once the commit is on disk. See `database`
+//! and `writer` for integrity checks and disk failures, and `reserve` for recovery from a full disk.
+//!
+//! **The journal knows nothing about group settings, nodes or the network.** Higher layers decide how records are
+//! replicated, flushed and read (B1 to B7 in docs/protocol.md).
 
 mod database;
 mod error;
@@ -52,27 +53,30 @@ pub use larder_core::behind::{Appended, Holder, Mark, Record, RecordId, RecordKe
 pub use queries::PAGE_LEN_MAX;
 pub use record::{DeadLetter, RECORD_OVERHEAD, TEXT_LEN_MAX};
 
-/// Operations that wait for a commit: some commits' worth.
+/// The maximum number of operations waiting for a commit. Enough to fill several commits.
 pub const QUEUE_LEN_MAX: usize = 16_384;
 
-/// Bytes that wait for a commit, in memory beside what the journal holds.
+/// The maximum bytes queued in memory while waiting for a commit.
 pub const QUEUE_BYTES_MAX: u64 = 64 << 20;
 
-/// Reads under way at once. They mostly find in memory what they need.
+/// The maximum number of concurrent reads. Most are served from memory.
 const READS_MAX: usize = 16;
 
-/// The file in a node's data folder.
+/// The name of the journal file in a node's data directory.
 pub const FILE_NAME: &str = "journal.larder";
 
-/// How large a journal may become.
+/// Size limits for a journal.
 #[derive(Clone, Debug)]
 pub struct JournalConfig {
-    /// Bytes of records and dead letters, [`RECORD_OVERHEAD`] each included. The file may take about twice as much, and records
-    /// that are to be flushed some 300 bytes each of memory. Beyond it writers are refused.
+    /// The maximum bytes of records and dead letters, including [`RECORD_OVERHEAD`] for each. Writes beyond it are
+    /// rejected. The file can grow to about twice this size, and each record to be flushed uses about 300 bytes of
+    /// memory.
     pub bytes_max: u64,
-    /// Marks that are kept: one for each key that was flushed within [`mark_age_max`](Self::mark_age_max), some 100 bytes each.
+    /// The maximum number of flush marks. Each key flushed within [`mark_age_max`](Self::mark_age_max) has one mark of
+    /// about 100 bytes.
     pub marks_max: u64,
-    /// How long a mark is kept: longer than a copy of a record may be on its way, or in a node that is away.
+    /// How long a flush mark is retained. Should exceed the time a replica can spend in transit or on an unreachable
+    /// node.
     pub mark_age_max: Duration,
 }
 
@@ -82,21 +86,21 @@ impl Default for JournalConfig {
     }
 }
 
-/// Which part of the journal.
+/// Selects the part of the journal to read.
 #[derive(Clone, Debug)]
 pub enum Scope {
-    /// All of it.
+    /// The whole journal.
     All,
-    /// A group.
+    /// All keys of one group.
     Group(Arc<str>),
-    /// A slot of a group.
+    /// All keys in one slot of a group.
     Slot(Arc<str>, Slot),
-    /// A key of a group.
+    /// A single key of a group.
     Key(RecordKey),
 }
 
 impl Scope {
-    /// A key of a group.
+    /// Returns the scope of a single key.
     pub fn key(group: impl Into<Arc<str>>, key: Key) -> Self {
         Self::Key(RecordKey::new(group, key))
     }
@@ -111,28 +115,30 @@ impl Scope {
     }
 }
 
-/// What the journal has done since it was opened, and what is in it.
+/// The journal's current size, and counters since it was opened.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct JournalStats {
-    /// Commits, each with one sync.
+    /// The number of commits. Each commit syncs once.
     pub commits: u64,
-    /// Operations that were in them.
+    /// The number of operations committed.
     pub operations: u64,
-    /// Records that were written.
+    /// The number of records written.
     pub records_written: u64,
-    /// Bytes of those.
+    /// The total size of the records written.
     pub bytes_written: u64,
-    /// Operations that wait for their commit.
+    /// The number of operations waiting for a commit.
     pub waiting: u64,
-    /// What is in it, over all groups.
+    /// The journal's contents, summed over all groups.
     pub held: GroupStats,
-    /// Bytes of records and dead letters, of [`JournalConfig::bytes_max`].
+    /// The size of all records and dead letters, as counted against [`JournalConfig::bytes_max`].
     pub bytes: u64,
 }
 
-/// The journal of a node. Clones are the same journal; it is closed when the last one is gone, or by [`close`](Self::close).
+/// A cloneable handle to a node's journal. Dropping the last handle or calling [`close`](Self::close) closes the
+/// journal.
 ///
-/// Everything that changes it is done by its own thread, and is done even if who asked goes away. It needs a tokio runtime.
+/// A dedicated thread applies all changes, and completes them even if the caller is cancelled. Requires a tokio
+/// runtime.
 ///
 /// # Examples
 ///
@@ -152,10 +158,10 @@ pub struct JournalStats {
 /// let place = Place::new("users", Key::new("42")?);
 /// let version = Version::new(Reading::from_bits(1 << 16), 7);
 /// journal.append(Record::new(place.clone().at(version), Change::Put("Zaphod".into()))).await?;
-/// // From here on it outlasts the process and the machine.
+/// // The record now survives a crash or power failure.
 /// assert!(journal.newest(place.clone()).await?.is_some());
 ///
-/// // It is at the origin.
+/// // Mark the record as flushed to the origin.
 /// journal.settle(vec![Mark::new(place.clone(), version)]).await?;
 /// assert!(journal.records(Scope::All, None, 10).await?.is_empty());
 /// journal.close().await;
@@ -168,7 +174,7 @@ pub struct Journal {
     queue: mpsc::Sender<WriterMessage>,
     readers: Arc<BlockingPool>,
     bytes_max: u64,
-    /// As it was when the journal was opened, and reserved since.
+    /// The highest timestamp found on open or reserved since.
     floor: Arc<Mutex<HybridTime>>,
     members: Arc<Mutex<Option<Vec<Arc<str>>>>>,
 }
@@ -180,12 +186,12 @@ impl fmt::Debug for Journal {
 }
 
 impl Journal {
-    /// Opens the journal, and looks at every byte of it. One that isn't there is made.
+    /// Opens the journal and verifies all of its contents. Creates it if it does not exist.
     ///
     /// # Errors
     ///
-    /// [`JournalError::Locked`] if another process has it open; [`JournalError::Damaged`] if anything in it is not what was written: then
-    /// nothing of it is used, so that nobody goes on without what was acknowledged.
+    /// Returns [`JournalError::Locked`] if another process has it open, and [`JournalError::Damaged`] if any part is
+    /// corrupt. A damaged journal is rejected entirely, so that acknowledged writes are never lost silently.
     pub async fn open(storage: impl Storage, config: JournalConfig, clock: impl Clock) -> Result<Self, JournalError> {
         let name: Arc<str> = storage.name().into();
         let (sender, receiver) = oneshot::channel();
@@ -234,42 +240,44 @@ impl Journal {
         })
     }
 
-    /// Ends it: what waits is written, what comes later is refused, and the file is closed when this returns.
+    /// Commits queued operations, rejects new ones and waits for the file to close.
     pub async fn close(&self) {
         let (done, closed) = oneshot::channel();
         if self.queue.send(WriterMessage::Close(done)).await.is_ok() {
-            // The writer may have ended meanwhile, which is as well.
+            // An error means that the writer has already exited, which is fine.
             let _ = closed.await;
         }
     }
 
-    /// Takes a record down. When this returns it outlasts the machine.
+    /// Appends a record and returns once it is durable.
     ///
     /// # Errors
     ///
-    /// [`JournalError::Busy`], [`Full`](JournalError::Full) and [`NoRoom`](JournalError::NoRoom): it was not, try again.
-    /// [`Unknown`](JournalError::Unknown): nobody knows. [`Failed`](JournalError::Failed): it was not, and nothing will be.
+    /// - [`JournalError::Busy`], [`Full`](JournalError::Full), [`NoRoom`](JournalError::NoRoom): not written; retry
+    ///   later.
+    /// - [`Unknown`](JournalError::Unknown): the record may or may not have been written.
+    /// - [`Failed`](JournalError::Failed): not written, and all further writes will fail.
     pub async fn append(&self, record: Record) -> Result<Appended, JournalError> {
         let mut appended = self.append_all(vec![record]).await?;
         appended.pop().ok_or(JournalError::Closed)
     }
 
-    /// Takes records down, all in one commit. One that is there already is replaced: so its holder can change. That needs no room in the journal,
-    /// and is done also when it is full.
+    /// Appends records in one commit. An existing record is replaced, which allows its holder to change. Replacements
+    /// succeed even when the journal is full.
     ///
     /// # Errors
     ///
-    /// As [`append`](Self::append); all of them or none.
+    /// Same as [`append`](Self::append). Either all records are written or none.
     pub async fn append_all(&self, records: Vec<Record>) -> Result<Vec<Appended>, JournalError> {
         self.encode_and_append(records, HorizonPolicy::Enforce).await
     }
 
-    /// The same of records that are known to wait, or of which that will be known: they are taken down however old they are, and none is
-    /// [buried](Appended::Buried).
+    /// Like [`append_all`](Self::append_all), but never [dead-letters](Appended::Buried) a record for being older than
+    /// the horizon. Use it for records that are known to be unflushed, or whose status will be checked later.
     ///
     /// # Errors
     ///
-    /// As [`append_all`](Self::append_all).
+    /// Same as [`append_all`](Self::append_all).
     pub async fn append_of_any_age(&self, records: Vec<Record>) -> Result<Vec<Appended>, JournalError> {
         self.encode_and_append(records, HorizonPolicy::Ignore).await
     }
@@ -292,28 +300,28 @@ impl Journal {
         Ok(self.submit(JournalOp::Append(encoded, age)).await?.appended)
     }
 
-    /// Everything of these keys up to these versions is at the origin, or need not go there: their records go, their marks
-    /// stay. Gives back how many records went.
+    /// Marks each key as flushed up to the given version and removes its records up to that version. Returns the number
+    /// of records removed.
     ///
-    /// On a full disk this goes on, as does all that follows, with the room that is kept for it.
+    /// Like other operations that add no records, this works on a full disk by using reserved space.
     ///
     /// # Errors
     ///
-    /// As [`append`](Self::append). So for all that follow. After [`JournalError::NoRoom`] a part of what was asked may be done; the same may be
-    /// asked again.
+    /// Same as [`append`](Self::append). After [`JournalError::NoRoom`] the operation may be partly applied, and is
+    /// safe to retry.
     pub async fn settle(&self, mut marks: Vec<Mark>) -> Result<usize, JournalError> {
-        // In the order in which they stand in the file, and each key once, with the newest version.
+        // Sort into file order, and keep only the newest version of each key.
         marks.sort_unstable_by(|one, other| one.place.cmp(&other.place).then(other.version.cmp(&one.version)));
         marks.dedup_by(|later, kept| later.place == kept.place);
         Ok(self.submit(JournalOp::MarkFlushed(marks)).await?.affected)
     }
 
-    /// These writes are given up for these reasons, with what was gathered under them: they become dead letters, and their keys are
-    /// marked. Gives back the dead letters' numbers.
+    /// Turns the given records, and older records of the same keys, into dead letters, and sets the keys' flush marks.
+    /// Returns the IDs of the dead letters.
     ///
     /// # Errors
     ///
-    /// As [`append`](Self::append).
+    /// Same as [`append`](Self::append).
     pub async fn bury(&self, letters: Vec<(RecordId, Arc<str>)>) -> Result<Vec<u64>, JournalError> {
         let truncate = |reason: Arc<str>| match reason.char_indices().find(|(at, c)| at + c.len_utf8() > TEXT_LEN_MAX) {
             Some((at, _)) => reason[..at].into(),
@@ -323,25 +331,25 @@ impl Journal {
         Ok(self.submit(JournalOp::DeadLetter(letters)).await?.dead_letter_ids)
     }
 
-    /// Holds these records for another reason from now on. Gives back how many of them are here.
+    /// Changes the holder of the given records. Returns how many of them were found.
     ///
     /// # Errors
     ///
-    /// As [`append`](Self::append).
+    /// Same as [`append`](Self::append).
     pub async fn hold(&self, ids: Vec<RecordId>, holder: Holder) -> Result<usize, JournalError> {
         Ok(self.submit(JournalOp::SetHolder(ids, holder)).await?.affected)
     }
 
-    /// Drops records that others have, without marks. Gives back how many went.
+    /// Removes records that other nodes hold, without setting flush marks. Returns the number removed.
     ///
     /// # Errors
     ///
-    /// As [`append`](Self::append).
+    /// Same as [`append`](Self::append).
     pub async fn drop_records(&self, ids: Vec<RecordId>) -> Result<usize, JournalError> {
         Ok(self.submit(JournalOp::Drop(ids)).await?.affected)
     }
 
-    /// Drops a dead letter for good.
+    /// Permanently removes a dead letter.
     ///
     /// # Errors
     ///
@@ -350,11 +358,12 @@ impl Journal {
         self.submit(JournalOp::DropDeadLetter(id)).await.map(drop)
     }
 
-    /// Reserves the clock up to `reading`: after a restart [`clock_floor`](Self::clock_floor) is not below.
+    /// Reserves timestamps up to the given one, so that [`clock_floor`](Self::clock_floor) is at least that high after
+    /// a restart.
     ///
     /// # Errors
     ///
-    /// As [`append`](Self::append).
+    /// Same as [`append`](Self::append).
     pub async fn reserve_clock(&self, reading: HybridTime) -> Result<(), JournalError> {
         let reserved = self.submit(JournalOp::ReserveClock(reading)).await?.reserved.unwrap_or(reading);
         let mut floor = self.floor.lock();
@@ -362,17 +371,17 @@ impl Journal {
         Ok(())
     }
 
-    /// Where a clock has to go on above: the greatest reading that was reserved, or stood in the journal when it was opened.
+    /// Returns the highest timestamp that was reserved or found on open. The node's clock must resume above it.
     #[must_use]
     pub fn clock_floor(&self) -> HybridTime {
         *self.floor.lock()
     }
 
-    /// Remembers the members of the view.
+    /// Persists the members of the current view.
     ///
     /// # Errors
     ///
-    /// [`JournalError::Invalid`] if there are more than a cluster has.
+    /// Returns [`JournalError::Invalid`] if there are too many members or a name is too long.
     pub async fn remember_members(&self, members: Vec<Arc<str>>) -> Result<(), JournalError> {
         let is_long = |name: &Arc<str>| name.len() > TEXT_LEN_MAX;
         if members.len() > tables::MEMBERS_MAX || members.iter().any(is_long) {
@@ -383,68 +392,68 @@ impl Journal {
         Ok(())
     }
 
-    /// The members that were remembered last; nothing in a new journal.
+    /// Returns the most recently persisted members, or `None` for a new journal.
     #[must_use]
     pub fn members(&self) -> Option<Vec<Arc<str>>> {
         self.members.lock().clone()
     }
 
-    /// Forgets the marks that are too old. Marks that come do the same for some others, so that this is needed only where nothing
-    /// is flushed any more.
+    /// Removes expired flush marks. Adding a mark also removes a few expired ones, so this is only needed when no
+    /// flushes are happening.
     ///
     /// # Errors
     ///
-    /// As [`append`](Self::append).
+    /// Same as [`append`](Self::append).
     pub async fn forget_old_marks(&self) -> Result<(), JournalError> {
         self.submit(JournalOp::PruneMarks(usize::MAX)).await.map(drop)
     }
 
-    /// The greatest version whose mark was forgotten, of whatever group.
+    /// Returns the highest version whose flush mark has been discarded, across all groups.
     #[must_use]
     pub fn horizon(&self) -> Version {
         self.shared.index.lock().horizons.highest
     }
 
-    /// The greatest version whose mark may have been forgotten of a group, here or where it was [told](Self::raise_horizon) of. Of a record up
-    /// to it that comes from elsewhere nobody knows whether it was flushed.
+    /// Returns the group's horizon: the highest version whose flush mark may have been discarded, locally or [by a
+    /// peer](Self::raise_horizon). An incoming record at or below the horizon may or may not have been flushed.
     #[must_use]
     pub fn horizon_of(&self, group: &str) -> Version {
         self.shared.index.lock().horizons.for_group(group)
     }
 
-    /// Marks of a group were forgotten elsewhere, up to this version.
+    /// Records that another node has discarded the group's flush marks up to version `to`.
     ///
     /// # Errors
     ///
-    /// As [`append`](Self::append).
+    /// Same as [`append`](Self::append).
     pub async fn raise_horizon(&self, group: Arc<str>, to: Version) -> Result<(), JournalError> {
         self.submit(JournalOp::RaiseHorizon(group, to)).await.map(drop)
     }
 
-    /// The records of a group that this node is to flush, the oldest first.
+    /// Returns up to `len_max` of the group's records that this node must flush, oldest first.
     #[must_use]
     pub fn oldest(&self, group: &str, len_max: usize) -> Vec<RecordId> {
         self.shared.index.lock().oldest(group, len_max)
     }
 
-    /// The records of a group in these slots that this node is to flush, the oldest first.
+    /// Returns the group's records in `slots` that this node must flush, oldest first.
     #[must_use]
     pub fn owned(&self, group: &str, slots: &SlotSet) -> Vec<RecordId> {
         self.shared.index.lock().owned(group, slots)
     }
 
-    /// The version of a key's newest record, whatever it is held for. It is told from memory, as of the last commit.
+    /// Returns the version of a key's newest record or replica, as of the last commit. Does not read the disk.
     #[must_use]
     pub fn newest_version(&self, place: &RecordKey) -> Option<Version> {
         self.shared.index.lock().newest_version(place)
     }
 
-    /// The version of the key's newest record that is older than this one.
+    /// Returns the version of the record that precedes `id` for the same key.
     pub(crate) fn version_before(&self, id: &RecordId) -> Option<Version> {
         self.shared.index.lock().version_before(id)
     }
 
-    /// What it has done and what is in it.
+    /// Returns the journal's counters and current size.
     #[must_use]
     pub fn stats(&self) -> JournalStats {
         let shared = &*self.shared;
@@ -460,13 +469,13 @@ impl Journal {
         }
     }
 
-    /// What a group has in it.
+    /// Returns the statistics of one group.
     #[must_use]
     pub fn group_stats(&self, group: &str) -> GroupStats {
         self.shared.index.lock().group_stats(group)
     }
 
-    /// Why nothing is written any more, if that is so: the node has to say so and to be started anew.
+    /// Returns the fatal error that stopped all writes, if any. The node must report it and be restarted.
     #[must_use]
     pub fn failure(&self) -> Option<JournalError> {
         self.shared.failure.lock().clone()
@@ -492,7 +501,8 @@ impl Journal {
         })
     }
 
-    /// Reserves what an operation with so many bytes of records may add to the journal, and gives that back.
+    /// Reserves journal and queue capacity for an operation carrying `len` bytes of records. Returns the journal bytes
+    /// reserved.
     fn reserve_capacity(&self, op: &JournalOp, len: u64) -> Result<u64, JournalError> {
         let full_until = *self.shared.full_until.lock();
         let mut index = self.shared.index.lock();
@@ -503,7 +513,7 @@ impl Journal {
         if cost > 0 && index.bytes.saturating_add(index.reserved).saturating_add(cost) > self.bytes_max {
             return Err(JournalError::Full { bytes_max: self.bytes_max });
         }
-        // One that is longer than the whole queue goes through alone.
+        // An operation larger than the queue limit is accepted if the queue is empty.
         let waiting = self.shared.waiting_bytes.load(Relaxed);
         if waiting > 0 && waiting.saturating_add(len) > QUEUE_BYTES_MAX {
             return Err(JournalError::Busy);
@@ -515,7 +525,7 @@ impl Journal {
     }
 }
 
-/// Where a node's journal is.
+/// Returns the path of the journal in `data_dir`.
 #[must_use]
 pub fn path_in(data_dir: impl Into<PathBuf>) -> PathBuf {
     data_dir.into().join(FILE_NAME)

@@ -1,4 +1,4 @@
-//! [`JournalOp`]: what the journal can be told to do, and what it came to. How it is done is told in `tables`.
+//! Journal operations and their results. The `tables` module applies them.
 
 use std::sync::Arc;
 
@@ -13,16 +13,17 @@ use super::{
     record::{self, RECORD_OVERHEAD, table_keys},
 };
 
-/// Keys that a [part](JournalOp::split) of an operation is about.
+/// The maximum number of keys in one [part](JournalOp::split) of a split operation.
 const PART_LEN: usize = 64;
 
-/// Bytes of records that a part writes anew, unless it is about one: as many as nodes tell each other at once.
+/// The maximum bytes of records that one part rewrites, unless it has a single key. Matches the batch size between
+/// nodes.
 const PART_BYTES: u64 = 256 << 10;
 
-/// What redb writes anew on the way to a record: a page of each table that changes.
+/// The bytes that redb copies to write one record: a page for each table that changes.
 const PAGE_BYTES_PER_RECORD: u64 = 4 * 4096;
 
-/// A record, ready to be written.
+/// A record encoded for writing.
 #[derive(Clone, Debug)]
 pub(super) struct EncodedRecord {
     pub(super) id: RecordId,
@@ -39,18 +40,18 @@ impl EncodedRecord {
         Self { id: record.id.clone(), holder: record.holder.clone(), written_ms: record.written_ms, table_key, bytes }
     }
 
-    /// What it counts against the journal's size.
+    /// Returns the bytes counted against the journal's size limit.
     pub(super) fn cost(&self) -> u64 {
         cost(&self.table_key, &self.bytes)
     }
 }
 
-/// What a record at `table_key` counts against the journal's size.
+/// Returns the bytes that an entry counts against the journal's size limit.
 pub(super) fn cost(table_key: &[u8], bytes: &[u8]) -> u64 {
     (table_key.len() + bytes.len()) as u64 + RECORD_OVERHEAD
 }
 
-/// What the journal can be told to do, each in one commit.
+/// A change to the journal, applied in one commit.
 #[derive(Clone, Debug)]
 pub(super) enum JournalOp {
     Append(Vec<EncodedRecord>, HorizonPolicy),
@@ -61,7 +62,7 @@ pub(super) enum JournalOp {
     DropDeadLetter(u64),
     ReserveClock(HybridTime),
     SaveMembers(Vec<Arc<str>>),
-    /// Marks that are too old or too many, up to so many.
+    /// Removes up to this many expired or excess flush marks.
     PruneMarks(usize),
     RaiseHorizon(Arc<str>, Version),
 }
@@ -71,23 +72,24 @@ impl JournalOp {
         if let Self::Append(records, _) = self { records } else { &[] }
     }
 
-    /// Bytes of the records that it brings.
+    /// Returns the size of the operation's records, in bytes.
     pub(super) fn len(&self) -> u64 {
         self.records().iter().map(EncodedRecord::cost).sum()
     }
 
-    /// What it may add to the journal's size. A record that is there already is counted there: other nodes tell it again after a restart.
+    /// Returns how many bytes the operation may add to the journal. Excludes records that are already stored, which
+    /// peers resend after a restart.
     pub(super) fn cost(&self, index: &JournalIndex) -> u64 {
         self.records().iter().filter(|record| !index.contains(&record.id)).map(EncodedRecord::cost).sum()
     }
 
-    /// How much the file may grow for it. redb gives a long value a page whose length is a power of two.
+    /// Estimates how much the file may grow. redb rounds large values up to a power of two.
     pub(super) fn disk_space_needed(&self) -> u64 {
         2 * self.len() + self.records().len() as u64 * PAGE_BYTES_PER_RECORD
     }
 
-    /// The same in parts, each of which changes little in its commit. `stored_len` tells how long the records are that stand from one place to
-    /// another.
+    /// Splits the operation into parts that each need little disk space to commit. `stored_len` returns the size of the
+    /// records between two table keys.
     pub(super) fn split(&self, stored_len: impl Fn(&[u8], &[u8]) -> u64) -> Vec<Self> {
         fn split_by_count<T: Clone>(items: &[T], len: usize, part: impl Fn(Vec<T>) -> JournalOp) -> Vec<JournalOp> {
             items.chunks(len).map(|chunk| part(chunk.to_vec())).collect()
@@ -95,7 +97,7 @@ impl JournalOp {
         match self {
             Self::MarkFlushed(marks) => split_by_count(marks, PART_LEN, Self::MarkFlushed),
             Self::Drop(ids) => split_by_count(ids, PART_LEN, Self::Drop),
-            // These write whole records anew, and the first one those before it of its key.
+            // These two operations rewrite whole records. Dead-lettering also rewrites the key's older records.
             Self::DeadLetter(letters) => {
                 let len = |(id, _): &(RecordId, _)| stored_len(&table_keys::key(&id.place), &table_keys::record(id));
                 split_by_size(letters, len).map(|chunk| Self::DeadLetter(chunk.to_vec())).collect()
@@ -104,14 +106,14 @@ impl JournalOp {
                 let len = |id: &RecordId| stored_len(&table_keys::record(id), &table_keys::record(id));
                 split_by_size(ids, len).map(|chunk| Self::SetHolder(chunk.to_vec(), holder.clone())).collect()
             }
-            // The others are forgotten another time.
+            // The remaining marks are pruned later.
             Self::PruneMarks(count) => vec![Self::PruneMarks(PART_LEN.min(*count))],
             whole => vec![whole.clone()],
         }
     }
 }
 
-/// Cuts `items` so that no piece is about more than [`PART_LEN`] keys, or [`PART_BYTES`] unless it is about one.
+/// Splits a slice into chunks of at most [`PART_LEN`] keys and [`PART_BYTES`] bytes. A larger item gets its own chunk.
 fn split_by_size<T>(items: &[T], len: impl Fn(&T) -> u64) -> impl Iterator<Item = &[T]> {
     let (mut count, mut bytes) = (1, items.first().map_or(0, &len));
     items.chunk_by(move |_, next| {
@@ -125,20 +127,20 @@ fn split_by_size<T>(items: &[T], len: impl Fn(&T) -> u64) -> impl Iterator<Item 
     })
 }
 
-/// What becomes of records that are older than marks that were forgotten.
+/// How an append treats records at or below the group's horizon.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum HorizonPolicy {
-    /// They are buried.
+    /// Turn old records into dead letters.
     Enforce,
-    /// They are taken down as any: it is known that they wait, or will be.
+    /// Store old records too. The caller knows that they are unflushed, or will check later.
     Ignore,
 }
 
-/// What an operation, or all its parts, came to.
+/// The result of an operation, or the merged results of its parts.
 #[derive(Debug, Default)]
 pub(super) struct OpOutcome {
     pub(super) appended: Vec<Appended>,
-    /// Records or dead letters that it changed or removed.
+    /// The number of records or dead letters changed or removed.
     pub(super) affected: usize,
     pub(super) reserved: Option<HybridTime>,
     pub(super) dead_letter_ids: Vec<u64>,

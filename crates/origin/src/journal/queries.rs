@@ -1,4 +1,4 @@
-//! What can be asked of a [`Journal`]: each answer from one look at all of it, as it was after some commit.
+//! The read methods of [`Journal`]. Each reads one consistent snapshot.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -13,31 +13,31 @@ use super::{
     tables,
 };
 
-/// Records, marks or dead letters of one answer, however many were asked for.
+/// The maximum number of records, marks or dead letters returned by one call.
 pub const PAGE_LEN_MAX: usize = 1024;
 
-/// Bytes of one answer; at least one record comes whatever its size.
+/// The byte limit of one page of results. The first record is returned regardless of its size.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 
-/// How long a reader waits while the journal gives room back to a full disk, or is read anew after it found no room: a large one takes seconds.
+/// How long a reader waits while the journal is compacted or reopened on a full disk. A large journal takes seconds.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Journal {
-    /// The record of this version.
+    /// Returns the record with the given ID.
     ///
     /// # Errors
     ///
-    /// [`JournalError::Damaged`] if it is not what was written; [`JournalError::Busy`] if a full disk is seen to for more than some
-    /// seconds. So for all that read.
+    /// Returns [`JournalError::Damaged`] if the data is corrupt, or [`JournalError::Busy`] if recovery from a full disk
+    /// takes more than a few seconds.
     pub async fn record(&self, id: RecordId) -> Result<Option<Record>, JournalError> {
         Ok(self.records_of(vec![id]).await?.pop().flatten())
     }
 
-    /// The records of these versions, each in its place.
+    /// Returns the records with the given IDs, in the same order.
     ///
     /// # Errors
     ///
-    /// As [`record`](Self::record).
+    /// Same as [`record`](Self::record).
     pub async fn records_of(&self, ids: Vec<RecordId>) -> Result<Vec<Option<Record>>, JournalError> {
         self.read(move |snapshot| {
             let table = snapshot.table(tables::RECORDS)?;
@@ -51,11 +51,11 @@ impl Journal {
         .await
     }
 
-    /// The newest record of a key.
+    /// Returns the newest record of a key.
     ///
     /// # Errors
     ///
-    /// As [`record`](Self::record).
+    /// Same as [`record`](Self::record).
     pub async fn newest(&self, place: RecordKey) -> Result<Option<Record>, JournalError> {
         self.read(move |snapshot| {
             let table = snapshot.table(tables::RECORDS)?;
@@ -71,12 +71,14 @@ impl Journal {
         .await
     }
 
-    /// Records of this part, by group, slot and key, those of a key by version; from after the one given, up to `len_max` or
-    /// [`PAGE_LEN_MAX`], and some megabytes. None are left when none come.
+    /// Returns the page of records in `scope` that follows `after`, ordered by group, slot, key and version.
+    ///
+    /// A page is limited by `len_max` and [`PAGE_LEN_MAX`], and to a few megabytes. An empty page means that no records
+    /// are left.
     ///
     /// # Errors
     ///
-    /// As [`record`](Self::record).
+    /// Same as [`record`](Self::record).
     pub async fn records(
         &self,
         scope: Scope,
@@ -87,11 +89,12 @@ impl Journal {
         self.read_page(tables::RECORDS, scope, after, len_max, "a record", record::decode).await
     }
 
-    /// Records of a group in these slots, as [`records`](Self::records), and about so many bytes of them.
+    /// Returns a page of about `bytes_max` bytes of the group's records in `slots`. Paging works as in
+    /// [`records`](Self::records).
     ///
     /// # Errors
     ///
-    /// As [`record`](Self::record).
+    /// Same as [`record`](Self::record).
     pub async fn records_in(
         &self,
         group: Arc<str>,
@@ -104,11 +107,11 @@ impl Journal {
         self.read_page_in_slots(tables::RECORDS, (group, slots), after, budget, "a record", record::decode).await
     }
 
-    /// Marks of a group in these slots, likewise.
+    /// Returns the page of the group's flush marks in `slots` that follows `after`.
     ///
     /// # Errors
     ///
-    /// As [`record`](Self::record).
+    /// Same as [`record`](Self::record).
     pub async fn marks_in(
         &self,
         group: Arc<str>,
@@ -119,20 +122,20 @@ impl Journal {
         self.read_page_in_slots(tables::MARKS, (group, slots), after, budget, "a mark", record::decode_mark).await
     }
 
-    /// A key's mark.
+    /// Returns the flush mark of a key.
     ///
     /// # Errors
     ///
-    /// As [`record`](Self::record).
+    /// Same as [`record`](Self::record).
     pub async fn mark(&self, place: RecordKey) -> Result<Option<Mark>, JournalError> {
         Ok(self.marks(Scope::Key(place), None, 1).await?.pop())
     }
 
-    /// Marks of this part, as [`records`](Self::records).
+    /// Returns a page of the flush marks in `scope`. Paging works as in [`records`](Self::records).
     ///
     /// # Errors
     ///
-    /// As [`record`](Self::record).
+    /// Same as [`record`](Self::record).
     pub async fn marks(
         &self,
         scope: Scope,
@@ -143,11 +146,12 @@ impl Journal {
         self.read_page(tables::MARKS, scope, after, len_max, "a mark", record::decode_mark).await
     }
 
-    /// Dead letters with numbers above `after`, up to `len_max` or [`PAGE_LEN_MAX`], and some megabytes.
+    /// Returns a page of dead letters with IDs above `after`, limited by `len_max` and [`PAGE_LEN_MAX`], and to a few
+    /// megabytes.
     ///
     /// # Errors
     ///
-    /// As [`record`](Self::record).
+    /// Same as [`record`](Self::record).
     pub async fn dead_letters(&self, after: u64, len_max: usize) -> Result<Vec<DeadLetter>, JournalError> {
         let Some(first) = after.checked_add(1) else { return Ok(Vec::new()) };
         self.read(move |snapshot| {
@@ -170,11 +174,11 @@ impl Journal {
         .await
     }
 
-    /// The dead letter of this number.
+    /// Returns the dead letter with the given ID.
     ///
     /// # Errors
     ///
-    /// As [`record`](Self::record).
+    /// Same as [`record`](Self::record).
     pub async fn dead_letter(&self, id: u64) -> Result<Option<DeadLetter>, JournalError> {
         self.read(move |snapshot| {
             let stored = snapshot.table(tables::DEAD_LETTERS)?.get(id).map_err(|error| snapshot.read_error(error))?;
@@ -271,7 +275,8 @@ impl Journal {
                     let slot = slot_of(table_key.value()).ok_or(Corruption::TableKey);
                     let slot = snapshot.check_decoded(&place, slot)?;
                     if !slots.contains(slot) {
-                        // Nothing in between is looked at. No place is as short as a slot's.
+                        // Seek to the next requested slot. No table key equals a bare slot prefix, so the exclusive
+                        // bound skips nothing.
                         let Some(next) = slots.iter().find(|next| *next > slot) else { break 'from };
                         after = Some(table_keys::slot(&group, next));
                         continue 'from;
@@ -289,7 +294,7 @@ impl Journal {
     }
 }
 
-/// What there is room for in an answer.
+/// Tracks the count and size limits of one page of results.
 #[derive(Clone, Copy)]
 struct PageBudget {
     len_max: usize,
@@ -302,14 +307,14 @@ impl PageBudget {
         Self { len_max: len_max.min(PAGE_LEN_MAX), bytes_max: PAGE_BYTES_MAX, bytes: 0 }
     }
 
-    /// Whether anything goes beside so many, of which the last takes so many bytes.
+    /// Accounts for the page's `len`th item, of size `bytes`. Returns true if another item may follow.
     fn consume(&mut self, len: usize, bytes: usize) -> bool {
         self.bytes += bytes;
         len < self.len_max && self.bytes < self.bytes_max
     }
 }
 
-/// What stands at a place, for a message.
+/// Identifies a table entry in error messages.
 pub(super) struct EntryLabel<'a> {
     pub(super) kind: &'static str,
     pub(super) table_key: &'a [u8],
@@ -327,7 +332,7 @@ impl fmt::Display for EntryLabel<'_> {
 
 type EntryRange<'a> = redb::Range<'a, &'static [u8], &'static [u8]>;
 
-/// One look at all of the journal, as it was after some commit.
+/// A consistent, read-only snapshot of the journal.
 pub(super) struct JournalSnapshot {
     pub(super) txn: ReadTransaction,
     file: Arc<str>,
@@ -346,7 +351,7 @@ impl JournalSnapshot {
         self.txn.open_table(table).map_err(|error| self.read_error(error))
     }
 
-    /// What begins with `prefix` and stands after `after`.
+    /// Returns the entries whose keys start with `prefix` and sort after `after`.
     pub(super) fn range<'a>(
         &self,
         table: &'a ReadOnlyTable<&'static [u8], &'static [u8]>,
@@ -361,7 +366,7 @@ impl JournalSnapshot {
         ReadableTable::range::<&[u8]>(table, range).map_err(|error| self.read_error(error))
     }
 
-    /// How many bytes the records take that stand from one place to another.
+    /// Returns the total size of the records with table keys in `from..=to`.
     pub(super) fn records_len(&self, from: &[u8], to: &[u8]) -> Result<u64, JournalError> {
         let records = self.table(tables::RECORDS)?;
         let found = ReadableTable::range::<&[u8]>(&records, from..=to).map_err(|error| self.read_error(error))?;
@@ -389,7 +394,7 @@ impl JournalSnapshot {
 
 fn read_error(file: &Arc<str>, error: impl Into<redb::Error>) -> JournalError {
     match error.into() {
-        // A full disk was met, and is being seen to.
+        // The disk filled up, and the writer is reopening the database.
         redb::Error::PreviousIo => JournalError::Busy,
         error @ redb::Error::Corrupted(_) => {
             JournalError::Damaged { file: Arc::clone(file), what: error.to_string().into() }

@@ -1,7 +1,7 @@
-//! What records, marks and dead letters look like as bytes.
+//! The on-disk encoding of records, flush marks and dead letters.
 //!
-//! A place is what sorts: group, slot, length of the key, key, and for records the version, each so written that bytes sort as
-//! the things do. Everything stored ends with a CRC-32 of its place and itself, which is looked at whenever it is read.
+//! A table key consists of the group, slot, key length and key, plus the version for records. The encoding preserves
+//! sort order. Every stored value ends with a CRC-32 of its table key and contents, which is verified on each read.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,24 +14,24 @@ use larder_core::{
     version::HybridTime,
 };
 
-/// What a record takes beside its own bytes: its entry in the file's pages, and in the table of ages in memory.
+/// The bytes charged per record for its entries in the file's pages and the in-memory index.
 pub const RECORD_OVERHEAD: u64 = 256;
 
-/// The longest content type, idempotency key, name or reason, in bytes: more is nothing that people write.
+/// The maximum length of a content type, idempotency key, name or reason, in bytes. Ample for normal use.
 pub const TEXT_LEN_MAX: usize = 4096;
 
-/// The way in which things are written as bytes.
+/// The version of the basic encoding.
 const ENCODING: u8 = 1;
 
-/// The way in which records are written that have a ttl or tags. An older version, which would take those for a part of the value,
-/// does not read it: it refuses such a journal.
+/// The encoding version for records with a ttl or tags. Older releases reject it, instead of misreading those fields as
+/// part of the value.
 const ENCODING_EXTENDED: u8 = 2;
 
-/// What a version takes, in bytes, and what a checksum.
+/// The encoded sizes of a version and a checksum, in bytes.
 const VERSION_LEN: usize = 12;
 const CHECKSUM_LEN: usize = 4;
 
-/// What is longer than it can be written, if anything is.
+/// Returns the name of the first text field that exceeds [`TEXT_LEN_MAX`], if any.
 pub(super) fn find_oversized_field(record: &Record) -> Option<&'static str> {
     let content_type = match &record.change {
         Change::Put(value) => value.content_type(),
@@ -46,51 +46,51 @@ pub(super) fn find_oversized_field(record: &Record) -> Option<&'static str> {
     texts.find(|(_, text)| text.is_some_and(|text| text.len() > TEXT_LEN_MAX)).map(|(what, _)| what)
 }
 
-/// A write that was given up.
+/// An abandoned write, retained so that an operator can retry or drop it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeadLetter {
-    /// Its number, never given twice.
+    /// A unique ID that is never reused.
     pub id: u64,
-    /// What was to be written.
+    /// The abandoned record.
     pub record: Record,
-    /// Why it was not.
+    /// Why the write was abandoned.
     pub reason: Arc<str>,
-    /// When it was given up, by the wall clock, in milliseconds since 1970.
+    /// When the write was abandoned, in Unix milliseconds.
     pub buried_ms: u64,
 }
 
-/// Writes what sorts as it does.
+/// The order-preserving encoding of table keys.
 pub(super) mod table_keys {
     use super::*;
 
-    /// What all places of a group begin with. Names of groups have no zero.
+    /// Returns the prefix of a group's table keys. Group names never contain a zero byte.
     pub(in super::super) fn group(group: &str) -> Vec<u8> {
         [group.as_bytes(), &[0]].concat()
     }
 
-    /// What all places of a group's slot begin with.
+    /// Returns the prefix of the table keys in one slot of a group.
     pub(in super::super) fn slot(name: &str, slot: Slot) -> Vec<u8> {
         let mut bytes = group(name);
         bytes.extend_from_slice(&slot.number().to_be_bytes());
         bytes
     }
 
-    /// A key's place, and what those of its records begin with.
+    /// Returns the table key of a key's flush mark, which is also the prefix of its records.
     pub(in super::super) fn key(place: &RecordKey) -> Vec<u8> {
         let mut bytes = slot(&place.group, place.slot);
         let key = place.key.as_bytes();
-        // A key has 1,024 bytes at most.
+        // Keys are at most 1,024 bytes long.
         bytes.extend_from_slice(&u16::try_from(key.len()).unwrap_or(u16::MAX).to_be_bytes());
         bytes.extend_from_slice(key);
         bytes
     }
 
-    /// The place of the key of the record at this place.
+    /// Strips the version from a record's table key.
     pub(in super::super) fn strip_version(record: &[u8]) -> &[u8] {
         &record[..record.len() - VERSION_LEN]
     }
 
-    /// A record's place.
+    /// Returns the table key of a record.
     pub(in super::super) fn record(id: &RecordId) -> Vec<u8> {
         let mut bytes = key(&id.place);
         push_version(id.version, &mut bytes);
@@ -102,7 +102,7 @@ pub(super) mod table_keys {
         bytes.extend_from_slice(&version.incarnation().to_be_bytes());
     }
 
-    /// The first place after all those that begin with `prefix`; none if there can't be any.
+    /// Returns the exclusive upper bound of the table keys that start with `prefix`, or `None` if they are unbounded.
     pub(in super::super) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
         let mut end = prefix.to_vec();
         while let Some(last) = end.pop() {
@@ -114,7 +114,7 @@ pub(super) mod table_keys {
         None
     }
 
-    /// The name of the group that a place is of.
+    /// Decodes the group name from a table key.
     pub(in super::super) fn read_group(bytes: &[u8]) -> Option<&str> {
         let end = bytes.iter().position(|byte| *byte == 0)?;
         std::str::from_utf8(&bytes[..end]).ok()
@@ -140,7 +140,7 @@ const IS_COPY: u8 = 8;
 const HAS_TTL: u8 = 16;
 const HAS_TAGS: u8 = 32;
 
-/// A record's bytes at `place`.
+/// Encodes a record for storage under the given table key.
 pub(super) fn encode(place: &[u8], record: &Record) -> Vec<u8> {
     let (value, content_type) = match &record.change {
         Change::Put(value) => (Some(value), value.content_type()),
@@ -178,7 +178,7 @@ pub(super) fn encode(place: &[u8], record: &Record) -> Vec<u8> {
     append_checksum(place, bytes)
 }
 
-/// The record that stands at `place`, or what is wrong with it.
+/// Verifies and decodes a stored record.
 pub(super) fn decode(place: &[u8], bytes: &[u8]) -> Result<Record, Corruption> {
     let id = table_keys::read_record(place).ok_or(Corruption::TableKey)?;
     let mut fields = FieldReader(verify_checksum(place, bytes)?);
@@ -210,13 +210,13 @@ fn read_tags(numbers: &[u8]) -> Option<Tags> {
     numbers.iter().map(|number| Tag::new(u16::from_be_bytes(*number))).collect()
 }
 
-/// What is looked at of a record that goes, without making the record of it.
+/// The fields needed to remove a record from the index, without decoding its value.
 pub(super) struct RecordHeader {
     pub(super) is_owned: bool,
     pub(super) written_ms: u64,
 }
 
-/// The outline of the record that stands at `place`, or what is wrong with it.
+/// Verifies a stored record and decodes only its header.
 pub(super) fn decode_header(place: &[u8], bytes: &[u8]) -> Result<RecordHeader, Corruption> {
     let mut fields = FieldReader(verify_checksum(place, bytes)?);
     let header = (|| {
@@ -227,7 +227,7 @@ pub(super) fn decode_header(place: &[u8], bytes: &[u8]) -> Result<RecordHeader, 
     header.ok_or(Corruption::Content)
 }
 
-/// A mark's bytes at `place`.
+/// Encodes a flush mark for storage under the given table key.
 pub(super) fn encode_mark(place: &[u8], version: Version, written_ms: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(2 + 8 + VERSION_LEN + CHECKSUM_LEN);
     bytes.extend_from_slice(&[ENCODING, 0]);
@@ -236,21 +236,21 @@ pub(super) fn encode_mark(place: &[u8], version: Version, written_ms: u64) -> Ve
     append_checksum(place, bytes)
 }
 
-/// The mark that stands at `place`, or what is wrong with it.
+/// Verifies and decodes a stored flush mark.
 pub(super) fn decode_mark(place: &[u8], bytes: &[u8]) -> Result<Mark, Corruption> {
     let MarkValue { version, written_ms } = decode_mark_value(place, bytes)?;
     let place = table_keys::read_key(place).ok_or(Corruption::TableKey)?;
     Ok(Mark { place, version, written_ms })
 }
 
-/// What a mark says of its place.
+/// A flush mark without its key.
 #[derive(Clone, Copy)]
 pub(super) struct MarkValue {
     pub(super) version: Version,
     pub(super) written_ms: u64,
 }
 
-/// What the mark at `place` says, or what is wrong with it.
+/// Verifies a stored flush mark and decodes its version and write time.
 pub(super) fn decode_mark_value(place: &[u8], bytes: &[u8]) -> Result<MarkValue, Corruption> {
     let mut fields = FieldReader(verify_checksum(place, bytes)?);
     let mark_value = (|| {
@@ -260,7 +260,6 @@ pub(super) fn decode_mark_value(place: &[u8], bytes: &[u8]) -> Result<MarkValue,
     mark_value.ok_or(Corruption::Content)
 }
 
-/// A dead letter's bytes.
 pub(super) fn encode_dead_letter(letter: &DeadLetter) -> Vec<u8> {
     let place = table_keys::record(&letter.record.id);
     let mut bytes = vec![ENCODING, 0];
@@ -271,7 +270,7 @@ pub(super) fn encode_dead_letter(letter: &DeadLetter) -> Vec<u8> {
     append_checksum(&letter.id.to_be_bytes(), bytes)
 }
 
-/// The dead letter of this number, or what is wrong with it.
+/// Verifies and decodes the dead letter stored under `id`.
 pub(super) fn decode_dead_letter(id: u64, bytes: &[u8]) -> Result<DeadLetter, Corruption> {
     let mut fields = FieldReader(verify_checksum(&id.to_be_bytes(), bytes)?);
     let header = (|| {
@@ -282,14 +281,14 @@ pub(super) fn decode_dead_letter(id: u64, bytes: &[u8]) -> Result<DeadLetter, Co
     Ok(DeadLetter { id, record: decode(place, fields.0)?, reason: reason.into(), buried_ms })
 }
 
-/// Some bytes under a name.
+/// Appends a checksum that covers both the table key and `bytes`.
 pub(super) fn append_checksum(place: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
     let checksum = checksum(place, &bytes);
     bytes.extend_from_slice(&checksum.to_be_bytes());
     bytes
 }
 
-/// What was sealed.
+/// Verifies the trailing checksum and returns the bytes before it.
 pub(super) fn verify_checksum<'a>(place: &[u8], bytes: &'a [u8]) -> Result<&'a [u8], Corruption> {
     let (bytes, stored) = bytes.split_last_chunk().ok_or(Corruption::Content)?;
     if checksum(place, bytes) == u32::from_be_bytes(*stored) { Ok(bytes) } else { Err(Corruption::Checksum) }
@@ -302,7 +301,7 @@ fn checksum(place: &[u8], bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// What is wrong with something that was read.
+/// Why a stored entry could not be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum Corruption {
     #[error("its place is none")]
@@ -317,14 +316,14 @@ pub(super) fn push_text(text: &str, bytes: &mut Vec<u8>) {
     push_bytes(text.as_bytes(), bytes);
 }
 
-/// Cuts what is too long, which only a reason can be.
+/// Appends length-prefixed bytes, truncated to fit a `u16` length. Only a dead letter's reason could be that long.
 fn push_bytes(text: &[u8], bytes: &mut Vec<u8>) {
     let len = u16::try_from(text.len()).unwrap_or(u16::MAX);
     bytes.extend_from_slice(&len.to_be_bytes());
     bytes.extend_from_slice(&text[..usize::from(len)]);
 }
 
-/// What is left to read.
+/// A cursor that reads fields from encoded bytes.
 pub(super) struct FieldReader<'a>(pub(super) &'a [u8]);
 
 impl<'a> FieldReader<'a> {
@@ -338,7 +337,7 @@ impl<'a> FieldReader<'a> {
         self.take(N)?.try_into().ok()
     }
 
-    /// The flags after the encoding, if that is the one known.
+    /// Reads the encoding version and flags. Returns the flags if the encoding is the basic one.
     fn header(&mut self) -> Option<u8> {
         let [encoding, flags] = self.array()?;
         (encoding == ENCODING).then_some(flags)

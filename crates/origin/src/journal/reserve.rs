@@ -1,43 +1,47 @@
-//! [`DiskReserve`]: room on the disk that is kept for taking flushed writes off a journal that has filled it.
+//! Disk space reserved so that flushed records can be removed even when the disk is full.
 //!
-//! redb writes changed pages to new places, so that a commit needs room even if it only removes. On a disk that records have filled there is
-//! none, and the journal would stay full. Therefore a file beside it holds some room that no record may take, as CockroachDB's ballast
-//! file does. What a commit takes of it goes to the journal's file; it comes back from the disk, or from that file once it is compacted.
+//! redb is copy-on-write, so a commit needs free space even if it only deletes. Without a reserve, a journal that
+//! filled its disk would stay full. Like CockroachDB's ballast file, the reserve is a separate file that holds space
+//! which new records may not use. It shrinks when a commit needs the space, and grows back when the disk has space
+//! again or the journal is compacted.
 
 use std::{io, sync::Arc};
 
 use super::database::is_full;
 use crate::storage::StorageFile;
 
-/// How long it is on a large disk. Taking 2,000 flushed writes off a full journal was measured to need some 60 KiB in parts of 64 keys, and 7 MiB in
-/// one commit. Most is needed for making a dead letter of the largest value, 8 MiB unless more is configured: 16 MiB, as redb's pages are powers of
-/// two.
+/// The size of the reserve on a large disk.
+///
+/// Removing 2,000 flushed records was measured to need about 60 KiB in batches of 64 keys, or 7 MiB in one commit. The
+/// worst case is dead-lettering the largest value (8 MiB by default), which needs 16 MiB because redb rounds up to a
+/// power of two.
 const LEN_MAX: u64 = 32 << 20;
 
-/// The part of a smaller disk that it takes.
+/// On a small disk, the reserve is the disk size divided by this.
 const DISK_DIVISOR: u64 = 16;
 
-/// It is set aside and freed in steps of this part of it. Each is a call or two to the file system.
+/// The number of steps in which the reserve is allocated and freed. Each step costs one or two system calls.
 const STEPS: u64 = 16;
 
-/// With fewer steps left it is low: no record is added, as there might soon be no room for taking it off. On a large disk a dead letter of the largest
-/// value still has room.
+/// Appends are rejected when fewer steps than this remain, so that records can still be removed. On a large disk this
+/// leaves enough to dead-letter the largest value.
 const STEPS_MIN: u64 = 10;
 
-/// The least that is freed at a time.
+/// The minimum number of bytes freed at a time.
 const FREED_MIN: u64 = 64 << 10;
 
-/// The reserve of a journal's file. A journal that has none, as there never was room for it or the file system has no such thing, goes on without.
+/// Manages a journal's reserve file. The journal runs without one if there is no space for it or the file system can't
+/// preallocate.
 pub(super) struct DiskReserve {
     file: Arc<dyn StorageFile>,
     name: Arc<str>,
     step: u64,
-    /// There never was room for it, and the log says so.
+    /// Whether we have logged that there is no space to create the reserve.
     is_missing: bool,
 }
 
 impl DiskReserve {
-    /// The one that is beside the file, if it has one. It is [refilled](Self::refill) only when that is asked for.
+    /// Uses the file's existing reserve, if any. Allocates nothing until [`refill`](Self::refill) is called.
     pub(super) fn new(file: Arc<dyn StorageFile>, name: Arc<str>) -> Self {
         let mut reserve = Self { file, name, step: 0, is_missing: false };
         reserve.step =
@@ -45,17 +49,18 @@ impl DiskReserve {
         reserve
     }
 
-    /// How long it is now; `None` if there is none.
+    /// Returns the current size, or `None` if there is no reserve.
     pub(super) fn len(&self) -> Option<u64> {
         self.ok_or_warn(self.file.reserve_len()).flatten()
     }
 
-    /// Whether so much of it was used that it has to be refilled first.
+    /// Returns true if the reserve must be refilled before records are appended.
     pub(super) fn is_low(&self) -> bool {
         self.len().is_some_and(|len| len < self.step * STEPS_MIN)
     }
 
-    /// Whether the disk has room for so many more bytes. Without a reserve only a try can tell: then it is taken to have.
+    /// Checks whether the disk has `len` free bytes by briefly growing the reserve. Assumes that it does if there is no
+    /// reserve.
     pub(super) fn has_free_space(&self, len: u64) -> bool {
         let Some(current_len) = self.len() else { return true };
         match self.file.set_reserve_len(current_len + len) {
@@ -67,7 +72,7 @@ impl DiskReserve {
         }
     }
 
-    /// Sets aside what it lacks, as far as there is room.
+    /// Grows the reserve toward its full size, as far as free space allows.
     pub(super) fn refill(&mut self) {
         self.ok_or_warn(self.try_refill());
         let (file, bytes) = (&self.name, self.step * STEPS);
@@ -85,7 +90,7 @@ impl DiskReserve {
 
     fn try_refill(&self) -> io::Result<()> {
         let old = self.file.reserve_len()?;
-        // What there is no room for as a whole is not begun.
+        // A new reserve is created at full size or not at all.
         let steps_min = old.map_or(STEPS, |old| old / self.step.max(1) + 1);
         for steps in (steps_min.min(STEPS)..=STEPS).rev().filter(|_| self.step > 0) {
             match self.file.set_reserve_len(self.step * steps) {
@@ -106,7 +111,7 @@ impl DiskReserve {
     }
 }
 
-/// Frees enough of a file's reserve for a write of `len` bytes, as far as it goes; false if nothing is left.
+/// Shrinks the reserve to make space for a write of `len` bytes. Returns false if it was already empty.
 pub(super) fn free(file: &dyn StorageFile, len: u64) -> io::Result<bool> {
     let remaining = file.reserve_len()?.unwrap_or(0);
     if remaining > 0 {

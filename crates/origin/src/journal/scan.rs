@@ -1,4 +1,4 @@
-//! Opening a journal: all of it is read, so that nobody goes on without what was acknowledged.
+//! Opens a journal and scans all of it, so that the loss of an acknowledged write can't go unnoticed.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -15,10 +15,10 @@ use super::{
 };
 use crate::storage::Storage;
 
-/// A journal that was opened.
+/// An open, verified journal.
 pub(super) struct OpenedJournal {
     pub(super) database: JournalDatabase,
-    /// Of the last commit.
+    /// The number of the last commit.
     pub(super) last_commit: u64,
     pub(super) contents: ScanResult,
 }
@@ -34,15 +34,15 @@ pub(super) fn open(storage: &dyn Storage, name: &Arc<str>) -> Result<OpenedJourn
     Ok(OpenedJournal { database, last_commit: number, contents })
 }
 
-/// What is found in a journal when it is opened.
+/// The state rebuilt by scanning a journal.
 pub(super) struct ScanResult {
     pub(super) index: JournalIndex,
-    /// The greatest clock reading in it.
+    /// The highest timestamp in the journal.
     pub(super) clock_floor: HybridTime,
     pub(super) members: Option<Vec<Arc<str>>>,
 }
 
-/// Reads all of it. Whatever is not what was written is an error.
+/// Reads every entry and rebuilds the index. Fails on any corruption.
 pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Result<ScanResult, JournalError> {
     let snapshot = JournalSnapshot::new(database, Arc::clone(name))?;
     let metadata = tables::read_metadata(&snapshot.txn).map_err(|error| snapshot.read_error(error))?;
@@ -53,7 +53,8 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
     let mut floor = metadata.clock.max(metadata.horizons.highest.reading());
     let mut index = JournalIndex::default();
     index.horizons = metadata.horizons;
-    // What waits here was never flushed, and of a group's marks the oldest are forgotten first: so far one horizon for all can be its own.
+    // Upper bounds for deriving per-group horizons from a legacy shared one. A group's horizon need not exceed its
+    // oldest record, which was never flushed, or its oldest mark, since marks are discarded oldest first.
     let mut bounds: HashMap<Arc<str>, Version> = HashMap::new();
     let mut bound = |group: &Arc<str>, to: Version| {
         let bound = bounds.entry(Arc::clone(group)).or_insert(to);
@@ -103,7 +104,7 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
     Ok(ScanResult { index, clock_floor: floor, members: metadata.members })
 }
 
-/// Whether a table has as many entries as it says, which every commit counts.
+/// Checks that the scan found as many entries as the table's stored count.
 fn check_entry_count(
     snapshot: &JournalSnapshot,
     name: &Arc<str>,
@@ -147,7 +148,7 @@ mod tests {
         Journal::open(disk.clone(), config, TokioClock::new()).await.unwrap()
     }
 
-    /// Its one horizon was that of any group that had marks; of others nothing is known to be forgotten.
+    /// The legacy horizon applies to groups that still have marks. Other groups are not known to have lost any.
     #[tokio::test]
     async fn legacy_journal_with_a_shared_horizon_is_readable() {
         let disk = FakeDisk::new(1);

@@ -1,7 +1,7 @@
-//! The journal's tables, and what each operation changes in them.
+//! Defines the journal's tables and applies operations to them.
 //!
-//! An operation reads all that it needs before it changes anything: so one that finds something damaged fails alone, and the
-//! others of its commit go on.
+//! Each operation does its reads before its writes. If it finds a corrupt entry, it can therefore fail without
+//! affecting the other operations in the commit.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -24,45 +24,46 @@ use super::{
 
 type Bytes = &'static [u8];
 
-/// Records by place.
+/// Records, keyed by group, slot, key and version.
 pub(super) const RECORDS: TableDefinition<'static, Bytes, Bytes> = TableDefinition::new("records");
-/// Marks by their key's place.
+/// Flush marks, keyed by group, slot and key.
 pub(super) const MARKS: TableDefinition<'static, Bytes, Bytes> = TableDefinition::new("marks");
-/// The places of marks, each behind the time of its mark: which to forget first.
+/// An index of flush marks by write time, used to prune the oldest first.
 const MARK_AGES: TableDefinition<'static, Bytes, ()> = TableDefinition::new("mark_ages");
-/// Dead letters by number.
+/// Dead letters, keyed by ID.
 pub(super) const DEAD_LETTERS: TableDefinition<'static, u64, Bytes> = TableDefinition::new("dead_letters");
-/// What there is one of.
+/// Journal-wide metadata, keyed by the names below.
 const META: TableDefinition<'static, &str, Bytes> = TableDefinition::new("meta");
 
 /// The number of the last commit.
 const COMMIT: &str = "commit";
-/// The clock reading that is reserved.
+/// The highest reserved timestamp.
 const CLOCK: &str = "clock";
-/// The greatest version whose mark was forgotten, of whatever group.
+/// The highest version whose flush mark was pruned, across all groups.
 const HORIZON: &str = "horizon";
-/// Before a group's name: the greatest version whose mark was forgotten of that group.
+/// The key prefix of per-group horizons. The group's name follows it.
 const GROUP_HORIZON_PREFIX: &str = "horizon of ";
-/// The number of the last commit that knew of horizons of groups. Releases that know one [`HORIZON`] for all of them don't write it.
+/// The last commit that maintained per-group horizons. Older releases, which have only the shared [`HORIZON`], don't
+/// update it.
 const HORIZONS_AS_OF: &str = "horizons as of";
-/// The next dead letter's number.
+/// The ID of the next dead letter.
 const NEXT_DEAD_LETTER_ID: &str = "next_dead_letter";
 /// The last view's members.
 const MEMBERS: &str = "members";
 
-/// Members that are kept at most: as many as a cluster may have.
+/// The maximum number of persisted members. Equal to the cluster size limit.
 pub(super) const MEMBERS_MAX: usize = 4096;
 
-/// Marks that are forgotten for each that comes: more than one, so that those too many become fewer.
+/// How many flush marks may be pruned for each one added. More than one, so that a backlog shrinks.
 const PRUNED_PER_MARK: usize = 2;
 
-/// Makes the tables, so that reading never finds one missing.
+/// Creates all tables up front, so that readers never find one missing.
 pub(super) fn create(txn: &WriteTransaction) -> Result<(), redb::Error> {
     let mut tables = Tables::open(txn)?;
     tables.put_meta(COMMIT, 0_u64.to_be_bytes().to_vec())
 }
 
-/// Leaves the tables as a release does that has one horizon for all groups.
+/// Removes the per-group horizons to simulate a journal written by an older release.
 #[cfg(all(test, feature = "testing"))]
 pub(super) fn remove_group_horizons(txn: &WriteTransaction) -> Result<(), redb::Error> {
     let mut tables = Tables::open(txn)?;
@@ -70,29 +71,28 @@ pub(super) fn remove_group_horizons(txn: &WriteTransaction) -> Result<(), redb::
     Ok(())
 }
 
-/// The number of the last commit; nothing if it can't be read.
+/// Returns the number of the last commit, or `None` if it is missing or corrupt.
 pub(super) fn last_commit(txn: &ReadTransaction) -> Result<Option<u64>, redb::Error> {
     Ok(read_meta_entry(txn, COMMIT)?.ok().flatten().and_then(|bytes| FieldReader(&bytes).u64()))
 }
 
-/// What there is one of.
+/// The decoded contents of the metadata table.
 pub(super) struct JournalMetadata {
-    /// The clock reading that is reserved.
+    /// The highest reserved timestamp.
     pub(super) clock: HybridTime,
     pub(super) horizons: Horizons,
-    /// The last view's members, if any were remembered.
+    /// The members of the last view, if any were persisted.
     pub(super) members: Option<Vec<Arc<str>>>,
 }
 
-/// Up to which versions marks were forgotten.
+/// The versions up to which flush marks have been pruned.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Horizons {
-    /// Of one group or another.
+    /// The highest horizon of any group.
     pub(super) highest: Version,
-    /// Of each group.
     by_group: HashMap<Arc<str>, Version>,
-    /// The last commit was of a release that knows one for all groups. What it has forgotten may have been of any that has marks; the next
-    /// commit takes that down.
+    /// Whether the last commit came from an older release with one horizon for all groups. That horizon may apply to
+    /// any group with marks. The next commit persists per-group horizons.
     pub(super) is_legacy: bool,
 }
 
@@ -108,7 +108,7 @@ impl Horizons {
     }
 }
 
-/// Reads what there is one of, or says of what the checksum is wrong.
+/// Reads the metadata table. The inner error names the corrupt entry.
 pub(super) fn read_metadata(
     txn: &ReadTransaction,
 ) -> Result<Result<JournalMetadata, (&'static str, Corruption)>, redb::Error> {
@@ -151,11 +151,11 @@ fn read_meta_entry(
     Ok(record::verify_checksum(name.as_bytes(), stored.value()).map(|bytes| Some(bytes.to_vec())))
 }
 
-/// Why an operation did nothing.
+/// Why an operation could not be applied.
 pub(super) enum ApplyError {
-    /// It alone.
+    /// Only this operation failed.
     Operation(JournalError),
-    /// The whole commit.
+    /// The whole commit failed.
     Commit(redb::Error),
 }
 
@@ -174,11 +174,11 @@ pub(super) struct Tables<'a> {
     meta: Table<'a, &'static str, Bytes>,
 }
 
-/// What operations need to know beside the tables.
+/// The settings for applying an operation, and the index changes it produces.
 pub(super) struct ApplyContext<'a> {
     pub(super) file: &'a Arc<str>,
     pub(super) now_ms: u64,
-    /// Marks of before are forgotten.
+    /// Flush marks written before this time have expired.
     pub(super) mark_cutoff_ms: u64,
     pub(super) marks_max: u64,
     pub(super) deltas: &'a mut Vec<IndexDelta>,
@@ -204,7 +204,7 @@ impl<'a> Tables<'a> {
         })
     }
 
-    /// Takes down which commit this is, and `horizons` where it is the first that has one for each group.
+    /// Writes the commit number. Also writes `horizons`, which is set when upgrading from a shared horizon.
     pub(super) fn begin(&mut self, number: u64, horizons: Option<&Horizons>) -> Result<(), redb::Error> {
         for (group, horizon) in horizons.iter().flat_map(|horizons| &horizons.by_group) {
             self.put_horizon(&group_horizon_key(group), *horizon)?;
@@ -246,7 +246,7 @@ impl<'a> Tables<'a> {
             let flushed = self.get_mark(table_key, &record.id.place, context)?.map(|mark_value| mark_value.version);
             appended.push(match flushed {
                 Some(flushed) if flushed >= record.id.version => Appended::Settled,
-                // A record that is here already was never flushed, whatever is forgotten.
+                // A record that is already stored was never flushed, regardless of the horizon.
                 None if age == HorizonPolicy::Enforce
                     && record.id.version <= self.horizon(&record.id.place.group, context)?
                     && self.records.get(&record.table_key[..])?.is_none() =>
@@ -277,7 +277,7 @@ impl<'a> Tables<'a> {
         let replaced = self.records.insert(&encoded.table_key[..], &encoded.bytes[..])?;
         if let Some(old) = replaced.map(|old| old.value().to_vec()) {
             let old = record::decode(&encoded.table_key, &old).map(|record| (record, cost(&encoded.table_key, &old)));
-            // The new one takes the place of one that could not be read.
+            // If the old record is corrupt, just overwrite it.
             if let Ok((record, cost)) = old {
                 context.deltas.push(IndexDelta::removed(&record, cost));
             }
@@ -291,7 +291,7 @@ impl<'a> Tables<'a> {
         Ok(())
     }
 
-    /// Each key comes once.
+    /// Stores flush marks and removes the records they cover. Each key must appear only once in `marks`.
     fn mark_flushed(&mut self, marks: &[Mark], context: &mut ApplyContext<'_>) -> Result<OpOutcome, ApplyError> {
         let mut removed = Vec::with_capacity(marks.len());
         let mut old = Vec::with_capacity(marks.len());
@@ -319,7 +319,7 @@ impl<'a> Tables<'a> {
         Ok(OpOutcome { affected, ..OpOutcome::default() })
     }
 
-    /// Finds the records of a key up to a version: which, where, what each counts, and what is read of it.
+    /// Visits a key's records up to and including `version`, passing each one's ID, table key, cost and decoded form.
     fn for_each_record_up_to<T>(
         &self,
         place: &RecordKey,
@@ -344,14 +344,14 @@ impl<'a> Tables<'a> {
     }
 
     fn remove(&mut self, delta: IndexDelta, place: &[u8], context: &mut ApplyContext<'_>) -> Result<(), ApplyError> {
-        // One commit may settle a key twice.
+        // One commit may remove the same record twice.
         if self.records.remove(place)?.is_some() {
             context.deltas.push(delta);
         }
         Ok(())
     }
 
-    /// What a key's mark says, which stands at `table_key`.
+    /// Reads the flush mark stored under the given table key.
     fn get_mark(
         &self,
         table_key: &[u8],
@@ -363,7 +363,7 @@ impl<'a> Tables<'a> {
         Ok(Some(mark_value.map_err(|damage| context.damaged(&format_args!("the mark of {place}"), damage))?))
     }
 
-    /// Takes a mark down, in the place of the one that says `old`.
+    /// Stores a flush mark, unless the existing mark `old` is at least as new.
     fn put_mark(
         &mut self,
         mark: &Mark,
@@ -383,7 +383,7 @@ impl<'a> Tables<'a> {
         Ok(())
     }
 
-    /// Forgets marks that are too old or too many, up to `count` of them, the oldest first.
+    /// Removes up to `count` expired or excess flush marks, oldest first.
     fn prune_marks(&mut self, count: usize, context: &mut ApplyContext<'_>) -> Result<(), ApplyError> {
         let mut pruned: BTreeMap<Arc<str>, Version> = BTreeMap::new();
         for _ in 0..count {
@@ -412,7 +412,7 @@ impl<'a> Tables<'a> {
         Ok(())
     }
 
-    /// Marks of a group were forgotten up to a version, here or elsewhere.
+    /// Records that this node or a peer has pruned the group's flush marks up to version `to`.
     fn raise_horizon(
         &mut self,
         group: &Arc<str>,
@@ -456,7 +456,7 @@ impl<'a> Tables<'a> {
                 };
                 outcome.dead_letter_ids.push(self.add_dead_letter(record, reason, context)?);
             }
-            // So that copies elsewhere go as well. The same key may come twice.
+            // Set a flush mark so that replicas are removed too. Reread the old mark, because a key may appear twice.
             let old = self.get_mark(&table_key, &id.place, context)?;
             self.put_mark(&Mark::new(id.place.clone(), id.version), &table_key, old, context)?;
         }
@@ -556,7 +556,7 @@ impl<'a> Tables<'a> {
         Ok(OpOutcome::default())
     }
 
-    /// The greatest version whose mark may have been forgotten of a group.
+    /// Returns the highest version of the group whose flush mark may have been pruned.
     fn horizon(&self, group: &str, context: &ApplyContext<'_>) -> Result<Version, ApplyError> {
         self.get_meta_version(&group_horizon_key(group), context)
     }
@@ -583,12 +583,12 @@ impl<'a> Tables<'a> {
     }
 }
 
-/// Where the horizon of a group stands.
+/// Returns the metadata key of a group's horizon.
 fn group_horizon_key(group: &str) -> String {
     [GROUP_HORIZON_PREFIX, group].concat()
 }
 
-/// Where the age of a mark at `table_key` stands, which was written then.
+/// Returns a flush mark's key in [`MARK_AGES`].
 fn mark_age_key(written_ms: u64, table_key: &[u8]) -> Vec<u8> {
     [&written_ms.to_be_bytes(), table_key].concat()
 }

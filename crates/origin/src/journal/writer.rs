@@ -1,22 +1,22 @@
-//! The writer: one thread that makes one commit of all that waits.
+//! The writer thread, which batches queued operations into one commit (group commit).
 //!
-//! While a commit is on its way to the disk the next one's writes gather in the queue. A lone writer waits for its own sync
-//! alone. Where several write at the same time, but too few are there to make much of a sync, it is waited for more of them, for as long as commits
-//! take and no longer (what PostgreSQL calls `commit_delay` and `commit_siblings`). It is a thread and no task, because all that
-//! it does blocks.
+//! Operations queue up while the previous commit syncs. A single caller waits only for its own sync. If there are
+//! several concurrent callers but the batch is still small, the writer waits up to one commit's duration for more (like
+//! PostgreSQL's `commit_delay` and `commit_siblings`). It is a thread because all of its work blocks.
 //!
-//! # When the disk fails
+//! # Disk failures
 //!
-//! *A sync that failed* ends it. The system forgets what it could not write, so that the next sync would succeed over a hole
-//! ("fsyncgate"; Rebello and others, "Can Applications Recover from fsync Failures?", USENIX ATC 2020). The same goes for every
-//! other failure but one.
+//! *A failed sync* is fatal. The kernel drops the pages it could not write, so the next sync would succeed with data
+//! missing ("fsyncgate"; Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020). All other
+//! failures are fatal too, except for a full disk.
 //!
-//! *A full disk* fails a write before the sync. redb then refuses everything until it is opened anew, so it is, over the same open
-//! file. That is safe, as the file is one that a power failure at this point might have left, from which redb recovers: a commit
-//! writes pages that nothing refers to yet and then the head, whose two halves are checked. Nothing that was synced before
-//! was touched, and no sync has failed, so that nothing was forgotten. After that the number of the last commit tells whether
-//! this one is in all the same. If the system runs out of room only while it syncs (some file systems over a network do), that is
-//! a failed sync. What is done on a full disk from then on is told in `full`.
+//! *A full disk* fails a write before the sync. redb then rejects all operations, so the writer reopens the database on
+//! the same file handle. This is safe because a power failure could have left the file in the same state: a commit
+//! writes unreferenced pages first, then the header, whose two halves are checksummed. Synced data is untouched and no
+//! sync has failed. After reopening, the last commit number shows whether the commit succeeded anyway. See `full` for
+//! how the writer continues.
+//!
+//! Some network file systems report a full disk only during the sync. That counts as a failed sync.
 
 mod full_disk;
 
@@ -45,39 +45,39 @@ use super::{
 };
 use crate::storage::StorageFile;
 
-/// Operations of one commit: more gain nothing, as the sync is divided by thousands then, and all of them wait for it.
+/// The maximum number of operations per commit. Larger batches would add latency without amortizing the sync much
+/// further.
 const COMMIT_LEN_MAX: usize = 4096;
 
-/// Bytes of one commit. What redb holds in memory for one is some times as much.
+/// The maximum bytes per commit. redb uses several times this much memory during the commit.
 const COMMIT_BYTES_MAX: u64 = 16 << 20;
 
-/// Operations that are enough for a commit. It is waited for more only if there are fewer.
+/// The writer stops waiting for more operations once a batch has this many.
 const BATCH_LEN_TARGET: usize = 32;
 
-/// And only if there are as many: others write at the same time, and some of them are on their way.
+/// The writer waits for more operations only if a batch has at least this many, which suggests that more are coming.
 const COMMIT_SIBLINGS_MIN: usize = 4;
 
-/// The longest that is waited for more, however long commits take.
+/// The longest wait for more operations, regardless of how slow commits are.
 const COMMIT_DELAY_MAX: Duration = Duration::from_millis(2);
 
-/// How often it is looked meanwhile.
+/// How many times the writer polls the queue while waiting for more operations.
 const COMMIT_DELAY_POLLS: u32 = 8;
 
-/// The weight of the last commit in what commits are taken to take.
+/// The latest commit contributes 1/N of the moving average of commit times.
 const COMMIT_TIME_SMOOTHING: u32 = 4;
 
-/// An operation, and who waits for it.
+/// A queued operation and the channel for its result.
 pub(super) struct QueuedOp {
     pub(super) op: JournalOp,
-    /// Bytes of the records that it brings.
+    /// The size of the operation's records, in bytes.
     pub(super) len: u64,
-    /// What it may add to the journal.
+    /// The journal bytes reserved for the operation.
     pub(super) cost: u64,
     pub(super) done: oneshot::Sender<Result<OpOutcome, JournalError>>,
 }
 
 impl QueuedOp {
-    /// Whether it adds records.
     const fn adds_records(&self) -> bool {
         self.cost > 0
     }
@@ -88,20 +88,20 @@ pub(super) enum WriterMessage {
     Close(oneshot::Sender<()>),
 }
 
-/// What the writer shares with those who ask.
+/// State shared between the writer thread and the journal handles.
 pub(super) struct JournalState {
     pub(super) name: Arc<str>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) marks_max: u64,
     pub(super) mark_age_max: Duration,
-    /// None while it is opened anew, and after the end.
+    /// `None` while reopening and after closing.
     pub(super) database: RwLock<Option<Arc<JournalDatabase>>>,
     pub(super) index: Mutex<JournalIndex>,
-    /// Why nothing is written any more.
+    /// The fatal error that stopped all writes, if any.
     pub(super) failure: Mutex<Option<JournalError>>,
-    /// The disk was full a little ago: what needs room is not tried.
+    /// Appends are rejected until this time, because the disk was recently full.
     pub(super) full_until: Mutex<Option<Moment>>,
-    /// The database is there again.
+    /// Notifies readers when the database has been reopened.
     pub(super) reopened: watch::Sender<()>,
     pub(super) waiting: AtomicU64,
     pub(super) waiting_bytes: AtomicU64,
@@ -111,38 +111,39 @@ pub(super) struct JournalState {
     pub(super) bytes: AtomicU64,
 }
 
-/// The writer's thread.
+/// The state of the writer thread.
 pub(super) struct JournalWriter {
     shared: Arc<JournalState>,
     file: Arc<dyn StorageFile>,
     queue: mpsc::Receiver<WriterMessage>,
-    /// The last commit.
+    /// The number of the last commit.
     last_commit: u64,
-    /// On a full disk: when to open the file again.
+    /// When to retry opening the database on a full disk.
     closed_until: Option<Moment>,
-    /// How long commits take, the last ones more than those before.
+    /// An exponential moving average of commit times.
     average_commit_time: Duration,
-    /// There was no room for the last record that was to be added, or for the last seal.
+    /// Whether the last append or seal failed for lack of disk space.
     is_disk_full: bool,
-    /// The last commit has its seal.
+    /// Whether the last commit's seal was written.
     is_sealed: bool,
-    /// When a record may be tried again, after one that seemed to have room on a full disk and had none.
+    /// When to try appending again, after an append passed the free-space check but still hit a full disk.
     append_retry_at: Option<Moment>,
-    /// The file is compacted before a record is added when fewer bytes are in the journal.
+    /// Compact the file before an append if the journal holds fewer bytes than this.
     compact_below: u64,
     reserve: DiskReserve,
-    /// How long the reserve was when it was last refilled because it was low. There is nothing to gain before more of it is used.
+    /// The reserve's size after it last ran low and was refilled. Another attempt is pointless until it shrinks
+    /// further.
     reserve_len_after_refill: Option<u64>,
-    /// When it is next seen to whether the reserve lacks anything.
+    /// When to next check whether the reserve needs refilling.
     next_reserve_check: Moment,
 }
 
-/// What goes into one commit.
+/// The operations collected for one commit.
 #[derive(Default)]
 struct CommitBatch {
     jobs: Vec<QueuedOp>,
     bytes: u64,
-    /// Who wants the journal closed after it.
+    /// A request to close the journal after this commit.
     close: Option<oneshot::Sender<()>>,
 }
 
@@ -164,14 +165,14 @@ impl CommitBatch {
 
 type OpResults = Vec<Result<OpOutcome, JournalError>>;
 
-/// How a commit failed as a whole.
+/// Why an entire commit failed.
 enum CommitError {
     DiskFull,
     Fatal(Arc<str>),
 }
 
 impl JournalWriter {
-    /// `last_commit` is that of the last commit.
+    /// Creates a writer that continues after commit `last_commit`.
     pub(super) fn new(
         shared: Arc<JournalState>,
         file: Arc<dyn StorageFile>,
@@ -198,7 +199,7 @@ impl JournalWriter {
         }
     }
 
-    /// Works until everybody who could ask is gone, or says so.
+    /// Commits batches until the journal is closed or all handles are dropped.
     pub(super) fn run(mut self) {
         let mut close = None;
         while close.is_none() {
@@ -221,13 +222,13 @@ impl JournalWriter {
                 WriterMessage::Close(done) => drop(done.send(())),
             }
         }
-        // The last one to hold it closes the file.
+        // The file closes when its last reference is dropped.
         drop(self.shared.database.write().take());
         drop((self.file, self.reserve));
         close.map(|done| done.send(()));
     }
 
-    /// Adds what waits, and what comes within the time of a commit if that is worth it.
+    /// Adds queued operations to the batch. Under concurrent load, waits up to one commit's duration for more.
     #[expect(
         clippy::disallowed_methods,
         reason = "this thread has nothing else to do, and is not woken for each that comes"
@@ -287,7 +288,8 @@ impl JournalWriter {
         JournalError::NoRoom { file: Arc::clone(&self.shared.name) }
     }
 
-    /// One commit of everything, for which `cost` was reserved. An error is that of all operations: nothing became of them, or nobody knows.
+    /// Applies `ops`, for which `cost` bytes were reserved, in one commit. An outer error applies to all of them: they
+    /// failed, or their outcome is unknown.
     fn commit(&mut self, ops: &[&JournalOp], cost: u64, may_use_reserve: bool) -> Result<OpResults, JournalError> {
         let failure = self.shared.failure.lock().clone();
         if let Some(failure) = failure {
@@ -303,7 +305,7 @@ impl JournalWriter {
                 self.last_commit += 1;
                 let sealed = database.seal(self.last_commit);
                 self.record_commit(cost, deltas);
-                // Without room for its seal the commit is on the disk all the same, and the next one's seal says so of both.
+                // The commit is durable even if there was no space for its seal. The next seal covers both commits.
                 self.is_sealed = !sealed.as_ref().is_err_and(is_full);
                 if let (true, Err(error)) = (self.is_sealed, sealed) {
                     self.fail_permanently(&error.to_string().into());
@@ -316,7 +318,8 @@ impl JournalWriter {
                     && self.last_commit > before
                     && results.len() == ops.len()
                 {
-                    // It was whole, as redb only tidied up after it; and opening it has synced it. What it changed is counted already.
+                    // The commit completed and only redb's cleanup failed. Reopening has synced it and rebuilt the
+                    // index.
                     self.record_commit(cost, Vec::new());
                     return Ok(results);
                 }
@@ -331,7 +334,7 @@ impl JournalWriter {
         failure.unwrap_or_else(|| self.disk_full_error())
     }
 
-    /// The database, opened anew if the disk was full and it is time to.
+    /// Returns the database. If a full disk closed it, reopens it once the backoff has passed.
     fn database(&mut self) -> Option<Arc<JournalDatabase>> {
         let database = self.shared.database.read().clone();
         if database.is_some() {
@@ -343,7 +346,7 @@ impl JournalWriter {
         self.reopen()
     }
 
-    /// An operation that fails alone has changed nothing.
+    /// Runs one redb transaction. An operation that fails individually changes nothing.
     fn try_commit(
         &self,
         database: &JournalDatabase,
@@ -385,7 +388,7 @@ impl JournalWriter {
         }
     }
 
-    /// Ends all writing. Gives back what those are told whose commit it was.
+    /// Stops all further writes. Returns the error for the callers in the current commit.
     fn fail_permanently(&self, cause: &Arc<str>) -> JournalError {
         let file = Arc::clone(&self.shared.name);
         let failed = JournalError::Failed { file: Arc::clone(&file), cause: Arc::clone(cause) };
@@ -397,7 +400,7 @@ impl JournalWriter {
         JournalError::Unknown { file, cause: Arc::clone(cause) }
     }
 
-    /// Counts a commit and what it changed. What was reserved for it is so no more.
+    /// Updates the index and statistics after a commit, and releases its reserved bytes.
     fn record_commit(&self, cost: u64, deltas: Vec<IndexDelta>) {
         let shared = &*self.shared;
         let mut index = shared.index.lock();
@@ -424,7 +427,7 @@ impl JournalWriter {
         }
     }
 
-    /// Nothing became of these.
+    /// Fails `jobs` with `error` and releases their reserved bytes.
     fn fail_jobs(&self, jobs: Vec<QueuedOp>, error: &JournalError) {
         let reserved = jobs.iter().map(|job| job.cost).sum();
         let mut index = self.shared.index.lock();
@@ -438,12 +441,12 @@ impl JournalWriter {
     fn finish(&self, job: QueuedOp, result: Result<OpOutcome, JournalError>) {
         self.shared.waiting.fetch_sub(1, Relaxed);
         self.shared.waiting_bytes.fetch_sub(job.len, Relaxed);
-        // Who asked may have gone.
+        // The caller may have been cancelled.
         let _ = job.done.send(result);
     }
 }
 
-/// Says of which groups records were buried as they came.
+/// Logs how many records of each group became dead letters on arrival.
 fn log_dead_letters(records: &[EncodedRecord], appended: &[Appended]) {
     let mut dead_letters: BTreeMap<&str, usize> = BTreeMap::new();
     for (record, _) in records.iter().zip(appended).filter(|(_, outcome)| **outcome == Appended::Buried) {

@@ -1,5 +1,4 @@
-//! [`ObjectConnector`]: how requests reach an object store: over the connections that HTTP origins have, and not over a second client library with a
-//! TLS of its own.
+//! Sends `object_store` requests through the HTTP origin's client, avoiding a second HTTP library and TLS stack.
 
 use std::path::Path;
 
@@ -46,13 +45,13 @@ impl HttpConnector for ObjectConnector {
     }
 }
 
-/// An answer that blames neither a name nor who asks.
+/// An error response that `object_store` can't classify itself.
 #[derive(Debug)]
 pub(super) struct StatusError {
     pub(super) status: StatusCode,
-    /// The store will never take what it was sent.
+    /// Whether the store rejected the request permanently.
     pub(super) is_permanent: bool,
-    /// Where the bucket is, if it is in another region than the request was signed for.
+    /// The bucket's region, if the request was signed for a different one.
     region: Option<Box<str>>,
 }
 
@@ -73,23 +72,23 @@ impl std::fmt::Display for StatusError {
 }
 
 impl StatusError {
-    /// Whether the same request may be answered soon, as S3's `SlowDown` says.
+    /// Returns true if the request may succeed after a backoff, as with S3's `SlowDown`.
     pub(super) fn is_throttled(&self) -> bool {
         matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
     }
 }
 
-/// What a store calls a bucket that isn't there: S3 and Google, Microsoft.
+/// The error codes for a missing bucket: one for S3 and Google, one for Azure.
 const MISSING_BUCKET_CODES: [&str; 2] = ["NoSuchBucket", "ContainerNotFound"];
 
-/// What S3, and after it the others, call an object that they will never take. All else that they answer 400 to may be mended: a token that
-/// ran out, a region that is another.
+/// The error codes for an object that the store will never accept. Other 400 errors, such as an expired token or a
+/// wrong region, can be fixed.
 const INVALID_OBJECT_CODES: [&str; 4] = ["EntityTooLarge", "KeyTooLong", "MetadataTooLarge", "InvalidObjectName"];
 
-/// Where S3 says in which region a bucket is.
+/// The header in which S3 reports a bucket's region.
 const REGION_HEADER: &str = "x-amz-bucket-region";
 
-/// The longest error that is read, in bytes. They have some hundred.
+/// The maximum size of an error body, in bytes. They are usually a few hundred.
 const ERROR_LEN_MAX: usize = 64 << 10;
 
 #[async_trait]
@@ -101,7 +100,7 @@ impl HttpService for ObjectConnector {
             HttpError::new(kind, error)
         })?;
         let status = response.status();
-        // S3 sends who asks in a wrong region elsewhere without saying where, which no client can follow.
+        // For a request to the wrong region, S3 returns a redirect without a `Location`.
         let is_region_redirect =
             status.is_redirection() && status != StatusCode::NOT_MODIFIED && !response.headers().contains_key(LOCATION);
         if !status.is_client_error() && !status.is_server_error() && !is_region_redirect {
@@ -113,7 +112,7 @@ impl HttpService for ObjectConnector {
         let body = body.map_err(|error| HttpError::new_boxed(HttpErrorKind::Interrupted, error))?.to_bytes();
         let text = String::from_utf8_lossy(&body);
         let has_code = |codes: &[&str]| codes.iter().any(|code| text.contains(code));
-        // These the store's client has words for; of others it keeps the status to itself.
+        // `object_store` has error variants for these statuses. It hides all others, so we report those ourselves.
         let is_known = match status {
             StatusCode::NOT_FOUND => !has_code(&MISSING_BUCKET_CODES),
             StatusCode::UNAUTHORIZED
@@ -126,7 +125,7 @@ impl HttpService for ObjectConnector {
             return Ok(HttpResponse::from_parts(parts, body.into()));
         }
         let is_permanent = match status {
-            // The last is how WebDAV says that no file can have the name, as a folder has it or it is too long (RFC 4918, 9.7.2).
+            // WebDAV returns 405 if the name belongs to a directory or is too long (RFC 4918, 9.7.2).
             StatusCode::PAYLOAD_TOO_LARGE | StatusCode::URI_TOO_LONG | StatusCode::METHOD_NOT_ALLOWED => true,
             status => status.is_client_error() && has_code(&INVALID_OBJECT_CODES),
         };
@@ -138,7 +137,7 @@ impl HttpService for ObjectConnector {
     }
 }
 
-/// Whether text from a store can be shown as a region's name.
+/// Returns true if `text` looks like a region name and is safe to display.
 fn is_region(text: &str) -> bool {
     (1..=32).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }

@@ -1,4 +1,4 @@
-//! `Content-Encoding`: an object that is stored compressed is the value that it was before.
+//! Decompresses objects according to their `Content-Encoding`.
 
 use std::io::Read;
 
@@ -8,10 +8,10 @@ use larder_core::Error;
 
 use crate::too_large;
 
-/// What all that is gzip begins with (RFC 1952, section 2.3.1).
+/// The first two bytes of gzip data (RFC 1952, section 2.3.1).
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
-/// What has to be done to an object's bytes.
+/// A supported content encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ContentEncoding {
     Identity,
@@ -19,11 +19,7 @@ pub(super) enum ContentEncoding {
 }
 
 impl ContentEncoding {
-    /// Reads the header's value.
-    ///
-    /// # Errors
-    ///
-    /// If it is compressed by another encoding than gzip.
+    /// Parses a `Content-Encoding` value. Fails for compression formats other than gzip.
     pub(super) fn parse(header: Option<&str>) -> Result<Self, Error> {
         let header = header.unwrap_or_default();
         let has = |names: &[&str]| {
@@ -32,17 +28,18 @@ impl ContentEncoding {
         if has(&["br", "zstd", "deflate", "compress"]) {
             return Err(encoding_error(format_args!("is stored in the encoding {header:?}")));
         }
-        // Stores keep whatever they are told. `utf-8` and the like change nothing, and `aws-chunked` is how the object was sent.
+        // Stores accept any value here. Ignore labels such as `utf-8`, and `aws-chunked`, which only describes the
+        // upload.
         Ok(if has(&["gzip", "x-gzip"]) { Self::Gzip } else { Self::Identity })
     }
 
-    /// The value, of `len_max` bytes at most.
+    /// Decodes an object's bytes. Fails if they decompress to more than `len_max` bytes.
     pub(super) async fn decode(self, bytes: Bytes, len_max: usize) -> Result<Bytes, Error> {
         match self {
             Self::Identity => Ok(bytes),
-            // Some label what they never compressed.
+            // Some uploaders label uncompressed data as gzip.
             Self::Gzip if !bytes.starts_with(&GZIP_MAGIC) => Ok(bytes),
-            // It may take many milliseconds.
+            // Decompression can take many milliseconds, so run it off the async threads.
             Self::Gzip => tokio::task::spawn_blocking(move || unzip(&bytes, len_max)).await.map_err(Error::origin)?,
         }
     }

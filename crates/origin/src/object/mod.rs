@@ -1,4 +1,5 @@
-//! [`ObjectOrigin`]: an object a key, in S3 and what speaks like it, in Google's and Microsoft's stores, behind WebDAV, or in files.
+//! [`ObjectOrigin`]: stores each key as an object in an S3-compatible store, Google Cloud Storage, Azure, WebDAV or
+//! local files.
 
 mod connector;
 mod encoding;
@@ -22,13 +23,13 @@ use self::{
 };
 use crate::{ConfigError, too_large};
 
-/// How often a store is asked that answers that it is asked for too much: by the last time some 1.5 s have passed.
+/// The maximum number of attempts when the store throttles a request. The backoffs add up to at most 1.5 s.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// The longest wait before the second try. It doubles with each.
+/// The maximum backoff before the first retry. Doubles with each retry.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 
-/// Where an [`ObjectOrigin`] looks.
+/// The settings of an [`ObjectOrigin`].
 ///
 /// # Examples
 ///
@@ -50,62 +51,74 @@ pub struct ObjectConfig {
 }
 
 impl ObjectConfig {
-    /// `url` is one that the crate `object_store` knows: `s3://bucket/path`, `gs://bucket/path`, `az://container/path`,
-    /// `https://host/path` (WebDAV, or one of the former by its host), `file:///path` or `memory:///`.
+    /// Creates a configuration for a URL supported by the `object_store` crate: `s3://bucket/path`, `gs://bucket/path`,
+    /// `az://container/path`, `https://host/path` (WebDAV, unless the host is a known cloud store), `file:///path` or
+    /// `memory:///`.
     pub fn new(url: impl Into<String>) -> Self {
         Self { url: url.into(), options: Vec::new(), ca_file: None }
     }
 
-    /// Sets an option of the store by the name that it has in `object_store`, such as `aws_region`. Nothing is taken from the environment.
+    /// Sets an `object_store` option, such as `aws_region`. Environment variables are not read.
     #[must_use]
     pub fn option(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.options.push((name.into(), value.into()));
         self
     }
 
-    /// A PEM file with the certificates that the store is trusted by, in place of the system's.
+    /// Trusts the CA certificates in this PEM file instead of the system's.
     #[must_use]
     pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.ca_file = Some(path.into());
         self
     }
 
-    /// Whether an origin can be made of these settings, as far as they say it themselves: no file or folder is looked at, and nobody is asked.
+    /// Validates the settings without accessing files or the network.
     ///
     /// # Errors
     ///
-    /// Of the settings `url` and `options`.
+    /// Fails if `url` or `options` is invalid.
     pub fn check(&self) -> Result<(), ConfigError> {
         open::check(&self.url, &self.options)
     }
 }
 
-/// Options hold secrets, and URLs may: neither is shown.
+/// Omits the options and the URL, which may contain secrets.
 impl std::fmt::Debug for ObjectConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ObjectConfig").field("ca_file", &self.ca_file).finish_non_exhaustive()
     }
 }
 
-/// An object store that is asked for each key as the name of an object, below the path of its URL.
+/// An origin that maps each key to the object of that name under the URL's path.
 ///
-/// A key that no object can have as its name is nothing: one that is not UTF-8, is too long, or has control characters or a part `.` or
-/// `..`; behind WebDAV, in files and in memory also one with an empty part (`/a`, `a//b`, `a/`). A bucket or a folder that isn't there is a
-/// failure. What was loaded is asked for again by its ETag. An object with `Content-Encoding: gzip` is the value that it was before; `br`,
-/// `zstd`, `deflate` and `compress` are failures, and all else is given as it is. A store that answers 429 or 503, as S3 does to who asks
-/// for too much, is asked again for up to 1.5 s.
+/// Requires a tokio runtime with time and I/O enabled.
 ///
-/// As a [`Store`](larder_core::Store) it puts and deletes objects, and never sends again what may have been sent. Where the store keeps
-/// metadata and knows conditions (S3, `gs`, `az`, `memory`), an object bears the version that it was put under, as `larderversion`. A
-/// put then looks first: it is a conflict if the object is of a later version, and is done only if the object is still the same by its
-/// ETag. A delete looks too, but no store deletes on a condition: of a delete by a node that stood still just then, a later put may fall
-/// victim. Nor does what was deleted leave a version behind. So it doesn't [fence](larder_core::Store::fences). `file` and WebDAV
-/// compare nothing: of two nodes that write the later one wins.
+/// # Reads
 ///
-/// Tests hold that for S3, WebDAV, files and memory. What is said of Google's and Microsoft's stores follows from the crate `object_store`, and
-/// was not tried.
+/// - A key that is not a valid object name is not found. Names must be UTF-8, within the length limit, and free of
+///   control characters and `.` or `..` segments. WebDAV, file and memory stores also forbid empty segments (`/a`,
+///   `a//b`, `a/`).
+/// - A missing bucket or directory is an error.
+/// - Cached values are revalidated by ETag.
+/// - Objects with `Content-Encoding: gzip` are decompressed. `br`, `zstd`, `deflate` and `compress` are errors. Other
+///   encodings are ignored.
+/// - Throttled requests (429 or 503) are retried for up to 1.5 s.
 ///
-/// Needs a tokio runtime with time and I/O.
+/// # Writes
+///
+/// As a [`Store`](larder_core::Store), it puts and deletes objects, and never resends a request that may have been
+/// delivered.
+///
+/// If the store supports metadata and conditional puts (S3, `gs`, `az`, `memory`), each object carries its version in
+/// `larderversion`. A write first reads that version and reports a conflict if it is newer. A put then succeeds only if
+/// the ETag is unchanged.
+///
+/// Deletes are unconditional, so a node that pauses after the check can delete a newer object. A deleted object also
+/// loses its version. This origin therefore doesn't [fence](larder_core::Store::fences). With `file` and WebDAV,
+/// versions are not compared and the last write wins.
+///
+/// S3, WebDAV, file and memory stores are tested. Google Cloud Storage and Azure rely on `object_store` and are
+/// untested.
 ///
 /// # Examples
 ///
@@ -127,21 +140,21 @@ impl std::fmt::Debug for ObjectConfig {
 /// ```
 pub struct ObjectOrigin {
     store: Arc<dyn ObjectStore>,
-    /// What all names begin with.
+    /// The prefix of all object names.
     base: Path,
     naming: NamingScheme,
-    /// The folder, where objects are files.
+    /// The root directory, for a `file` store.
     directory: Option<Arc<std::path::Path>>,
-    /// Whether it keeps versions and puts on conditions.
+    /// Whether the store supports version metadata and conditional puts.
     has_conditional_put: bool,
 }
 
 impl ObjectOrigin {
-    /// Sets the origin up, without asking it anything yet. Looks at the folder if it is one, and blocks for as long as that takes.
+    /// Creates the origin without connecting. For a `file` store, blocks while checking the directory.
     ///
     /// # Errors
     ///
-    /// Of the settings `url`, `options` and `ca_file`.
+    /// Fails if `url`, `options` or `ca_file` is invalid.
     pub fn open(config: ObjectConfig) -> Result<Self, ConfigError> {
         let ObjectConfig { url, options, ca_file } = config;
         let opened = open::open(&url, &options, TrustRoots::Load(ca_file.as_deref()))?;
@@ -149,12 +162,12 @@ impl ObjectOrigin {
         Ok(Self { store, base, naming, directory, has_conditional_put })
     }
 
-    /// The name of a key's object, if there can be one.
+    /// Returns the object name for `key`, or `None` if the key is not a valid name.
     fn object_name(&self, key: &Key) -> Option<Path> {
         self.naming.object_name(&self.base, key)
     }
 
-    /// Asks for an object, and again where the store asks for time, as long as the answer comes before the deadline.
+    /// Gets an object, retrying throttled requests while the deadline allows.
     async fn get_with_retries(
         &self,
         name: &Path,
@@ -179,7 +192,7 @@ impl ObjectOrigin {
 
     async fn get(&self, request: LoadRequest) -> Result<Loaded, Error> {
         let Some(name) = self.object_name(&request.key) else { return Ok(Loaded::nothing()) };
-        // A validator that is none of an ETag's characters can't have come from here.
+        // A validator that is not a valid header value did not come from this origin.
         let validator = request.previous.as_ref().and_then(Value::validator).filter(|text| is_valid_header_value(text));
         let validator = validator.map(str::to_owned);
         let may_be_unchanged = validator.is_some();
@@ -212,11 +225,11 @@ impl ObjectOrigin {
         Ok(Loaded { found: Found::Value(value), ttl: None })
     }
 
-    /// Whether an error says that there is no such object, and no more than that.
+    /// Returns true if the error means only that the object does not exist.
     async fn is_not_found(&self, error: &object_store::Error) -> bool {
         match error {
             object_store::Error::NotFound { .. } => {}
-            // A name that no file can have, or a folder's.
+            // The name is not a valid file name, or refers to a directory.
             object_store::Error::InvalidPath { .. } => return true,
             error => match io_kind(error) {
                 Some(kind) if is_invalid_path(kind) => {}
@@ -245,18 +258,18 @@ impl Loader for ObjectOrigin {
     }
 }
 
-/// From a half of a wait to all of it, by the object's name: so requests that were turned away together don't come back together.
+/// Scales a backoff to between 50% and 100% by a hash of the object name, so that throttled requests don't all retry
+/// together.
 fn add_jitter(backoff: Duration, name: &Path) -> Duration {
     let hash = name.as_ref().bytes().fold(0_u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
     backoff / 2 + backoff / 2 * (hash % 1000) / 1000
 }
 
-/// Whether text can be sent as the value of a header.
 fn is_valid_header_value(text: &str) -> bool {
     http::HeaderValue::from_str(text).is_ok()
 }
 
-/// Reads an object of presumably `len` bytes, into a buffer of its own.
+/// Reads an object into a new buffer. `len` is the expected size.
 async fn read_body(
     mut stream: BoxStream<'static, object_store::Result<Bytes>>,
     len: usize,
@@ -273,14 +286,14 @@ async fn read_body(
     Ok(bytes.into_boxed_slice().into())
 }
 
-/// An error of the store, without its own words: those have names and URLs in them.
+/// Converts a store error, omitting its message, which contains object names and URLs.
 fn load_error(problem: &str, error: &object_store::Error) -> Error {
     let failed = Error::origin(format_args!("the object store {problem} ({}): see its log", describe_cause(error)));
-    // Other names can be signed.
+    // A signing failure affects only this key.
     if find_source::<SigningError>(error).is_some() { failed.about_one_key() } else { failed }
 }
 
-/// What lies behind an error, in few words.
+/// Returns a short description of an error's cause.
 fn describe_cause(error: &object_store::Error) -> String {
     if let Some(status_error) = find_source::<StatusError>(error) {
         return status_error.to_string();
@@ -302,7 +315,7 @@ fn describe_cause(error: &object_store::Error) -> String {
     }
 }
 
-/// The error in the chain of another that is of this type.
+/// Returns the first error of type `E` in the source chain.
 fn find_source<'a, E: std::error::Error + 'static>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a E> {
     let mut next = Some(error);
     while let Some(error) = next {
@@ -318,7 +331,7 @@ fn io_kind(error: &object_store::Error) -> Option<io::ErrorKind> {
     find_source::<io::Error>(error).map(io::Error::kind)
 }
 
-/// Whether no file can be there by the rules of the file system.
+/// Returns true if the error means that no file can exist at the path.
 fn is_invalid_path(kind: io::ErrorKind) -> bool {
     use io::ErrorKind as E;
     matches!(kind, E::InvalidFilename | E::InvalidInput | E::IsADirectory | E::NotADirectory)

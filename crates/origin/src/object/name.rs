@@ -1,7 +1,7 @@
-//! [`NamingScheme`]: how a key is the name of an object, also where the crate `object_store` has no word for it.
+//! Maps keys to object names, including names that the `object_store` crate can't represent.
 //!
-//! Stores know names with empty parts, such as `a//b` and `folder/`; `object_store` doesn't. So an empty part goes through it as [`EMPTY_SEGMENT`],
-//! and the request that it makes gets its real path, and with S3 a new signature, before it is sent.
+//! Cloud stores allow empty segments, as in `a//b` and `dir/`, but `object_store` does not. We pass [`EMPTY_SEGMENT`]
+//! in their place, then restore the real path (and re-sign, for S3) just before the request is sent.
 
 use std::sync::{Arc, OnceLock};
 
@@ -17,27 +17,27 @@ use object_store::{
     path::{Path, PathPart},
 };
 
-/// The longest name of an object, in bytes: that of S3, and of the others.
+/// The maximum length of an object name in S3 and the other cloud stores, in bytes.
 const NAME_LEN_MAX: usize = 1024;
 
-/// What stands for an empty part of a name: a character that Unicode has set aside and no text has. A key that has it alone in a part is
-/// nothing.
+/// The placeholder for an empty segment: a Unicode noncharacter. A key with exactly this segment is treated as not
+/// found.
 const EMPTY_SEGMENT: &str = "\u{10ffff}";
 
-/// The same in a request's path.
+/// [`EMPTY_SEGMENT`], percent-encoded.
 const EMPTY_SEGMENT_ENCODED: &str = "%F4%8F%BF%BF";
 
-/// Which names a store has.
+/// The kind of object names that a store accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NamingScheme {
-    /// Those of files.
+    /// File paths, which can't have empty segments.
     Paths,
-    /// Any text, in which `/` has no meaning to the store.
+    /// Arbitrary text, in which `/` has no special meaning.
     Flat,
 }
 
 impl NamingScheme {
-    /// The name of a key's object below `base`, if there can be one.
+    /// Returns the object name for `key` under `base`, or `None` if the key is not a valid name.
     pub(super) fn object_name(self, base: &Path, key: &Key) -> Option<Path> {
         let text = str::from_utf8(key.as_bytes()).ok()?;
         let (base, slash) = if base.as_ref().is_empty() { ("", "") } else { (base.as_ref(), "/") };
@@ -47,7 +47,7 @@ impl NamingScheme {
         let mut name = format!("{base}{slash}");
         for (number, part) in text.split('/').enumerate() {
             let part = match part {
-                // Left out of the name, it would be that of another key.
+                // Dropping the empty segment would collide with another key.
                 "" if self == Self::Paths => return None,
                 "" => EMPTY_SEGMENT,
                 EMPTY_SEGMENT => return None,
@@ -60,15 +60,15 @@ impl NamingScheme {
     }
 }
 
-/// Where the credentials of an S3 are, once it is built.
+/// The S3 credential provider, set once the store has been built.
 pub(super) type Signer = Arc<OnceLock<AwsCredentialProvider>>;
 
-/// Why a request was not sent.
+/// The request could not be re-signed, so it was not sent.
 #[derive(Debug, thiserror::Error)]
 #[error("a name with an empty part can't be signed for this store")]
 pub(super) struct SigningError;
 
-/// Gives a request its real path.
+/// Replaces the placeholders in a request's path with empty segments, and re-signs the request if needed.
 pub(super) async fn restore_empty_segments(request: &mut HttpRequest, signer: &Signer) -> Result<(), HttpError> {
     let path = request.uri().path();
     if !path.contains(EMPTY_SEGMENT_ENCODED) {
@@ -82,7 +82,7 @@ pub(super) async fn restore_empty_segments(request: &mut HttpRequest, signer: &S
     uri.path_and_query = Some(path);
     *request.uri_mut() = Uri::from_parts(uri).map_err(|_| failed(SigningError))?;
 
-    // A token is good for any path.
+    // Bearer tokens don't depend on the path.
     let Some(signed) = request.headers().get(AUTHORIZATION).filter(|value| !value.as_bytes().starts_with(b"Bearer "))
     else {
         return Ok(());
@@ -90,7 +90,7 @@ pub(super) async fn restore_empty_segments(request: &mut HttpRequest, signer: &S
     let region = parse_region(signed).ok_or_else(|| failed(SigningError))?.to_owned();
     let credentials = signer.get().ok_or_else(|| failed(SigningError))?.get_credential().await;
     let credentials = credentials.map_err(|error| HttpError::new(HttpErrorKind::Request, error))?;
-    // The body is as it was, and so is its hash, which the first signature was made with.
+    // The body is unchanged, so reuse the hash from the first signature.
     let hash =
         request.headers().get(PAYLOAD_HASH_HEADER).and_then(|hash| hash.to_str().ok()).unwrap_or_default().to_owned();
     request.headers_mut().remove(AUTHORIZATION);
@@ -107,9 +107,9 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
     Some(digits.chunks(2).map(|pair| pair.iter().fold(0, |byte, digit| byte << 4 | digit)).collect())
 }
 
-/// The region that a signature is for: `AWS4-HMAC-SHA256 Credential=ID/20260101/eu-central-1/s3/aws4_request, …`.
+/// Extracts the region from `AWS4-HMAC-SHA256 Credential=ID/20260101/eu-central-1/s3/aws4_request, …`.
 fn parse_region(signed: &HeaderValue) -> Option<&str> {
     let scope = signed.to_str().ok()?.strip_prefix("AWS4-HMAC-SHA256 ")?.split(',').next()?;
-    // An ID may have slashes.
+    // Count from the right, because the key ID may contain slashes.
     scope.rsplit('/').nth(2)
 }

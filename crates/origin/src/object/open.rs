@@ -1,4 +1,4 @@
-//! Which store a URL is of, and how it is set up.
+//! Builds an object store from a URL and options.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -30,12 +30,12 @@ pub(super) struct OpenedStore {
 
 type StoreOptions = [(String, String)];
 
-/// Whose certificates a store is trusted by.
+/// The CA certificates used to verify the store.
 #[derive(Clone, Copy)]
 pub(super) enum TrustRoots<'path> {
-    /// Those of this PEM file, or else the system's.
+    /// Load this PEM file, or the system's certificates if `None`.
     Load(Option<&'path std::path::Path>),
-    /// Nobody's: the store is never asked.
+    /// Load no certificates. Used when only validating settings.
     Skip,
 }
 
@@ -48,7 +48,7 @@ impl TrustRoots<'_> {
     }
 }
 
-/// Checks what can be known of a store without its files and folders.
+/// Validates a URL and options without accessing the file system.
 pub(super) fn check(url: &str, options: &StoreOptions) -> Result<(), ConfigError> {
     let (parsed, scheme, _) = parse(url)?;
     match scheme {
@@ -56,7 +56,7 @@ pub(super) fn check(url: &str, options: &StoreOptions) -> Result<(), ConfigError
             local_directory(&parsed)?;
             reject_options(options)
         }
-        // Its builder reads the files that options name.
+        // Check only the option names, because this builder reads files.
         ObjectStoreScheme::GoogleCloudStorage => {
             options.iter().try_for_each(|(name, _)| parse_option_name::<GoogleConfigKey>(name).map(drop))
         }
@@ -169,12 +169,13 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
     }
 }
 
-/// What is sent again unasked may come late, and undo a newer write: whoever asks decides.
+/// Disables automatic retries, because a delayed duplicate could overwrite a newer write. The caller decides when to
+/// retry.
 fn no_retries() -> RetryConfig {
     RetryConfig { max_retries: 0, ..RetryConfig::default() }
 }
 
-/// Connections to a store whose URL does not say by which means: TLS, unless an option names an endpoint without.
+/// Creates the connector for a cloud store. Uses TLS unless an option sets an `http://` endpoint.
 fn cloud_connector(options: &StoreOptions, roots: TrustRoots<'_>) -> Result<ObjectConnector, ConfigError> {
     let is_plain = options.iter().any(|(name, value)| name.contains("endpoint") && value.starts_with("http://"));
     roots.connector(!is_plain)
@@ -186,7 +187,8 @@ fn parse_option_name<K: std::str::FromStr>(name: &str) -> Result<K, ConfigError>
     name.to_ascii_lowercase().parse().map_err(|_| unknown())
 }
 
-/// Connections are Larder's own. That HTTP without TLS is allowed goes without saying where the endpoint is that.
+/// Rejects HTTP client options, because Larder manages the connections. Accepts `allow_http`, which an `http://`
+/// endpoint implies anyway.
 fn check_client_option(name: &str, key: &ClientConfigKey) -> Result<(), ConfigError> {
     match key {
         ClientConfigKey::AllowHttp => Ok(()),
@@ -195,6 +197,6 @@ fn check_client_option(name: &str, key: &ClientConfigKey) -> Result<(), ConfigEr
 }
 
 fn map_build_error<S>(result: object_store::Result<S>) -> Result<S, ConfigError> {
-    // The innermost cause names an option that is missing or wrong, and no value of any.
+    // The root cause names the missing or invalid option without revealing any values.
     result.map_err(|error| ConfigError::new("options", format!("don't make a store: {}", root_cause(&error))))
 }

@@ -1,4 +1,4 @@
-//! Writes: PUT and DELETE of the key's object, compared by version where the store can.
+//! Puts and deletes objects, checking versions if the store supports it.
 
 use futures_util::future::BoxFuture;
 use larder_core::{Change, Store, Update, UpdateError, Version};
@@ -15,15 +15,16 @@ use super::{
     name::SigningError,
 };
 
-/// The metadata that an object's version stands in. Microsoft's store takes letters only, and S3 none but small ones.
+/// The metadata field for an object's version. Azure allows only letters, and S3 only lowercase.
 const VERSION: Attribute = Attribute::Metadata(std::borrow::Cow::Borrowed("larderversion"));
 
-/// How often a put is tried whose object was changed between the look and the put. One key is written by one node as a rule.
+/// The maximum number of attempts when an object changes between the version check and the put. Races are rare, since a
+/// key normally has one writer.
 const PUT_ATTEMPTS_MAX: usize = 4;
 
-/// What is there of an object.
+/// The version metadata of an existing object.
 struct ExistingObject {
-    /// What it was put under, if Larder put it.
+    /// The version of the last put, if Larder wrote the object.
     version: Option<Version>,
     precondition: UpdateVersion,
 }
@@ -54,7 +55,7 @@ impl Store for ObjectOrigin {
 impl ObjectOrigin {
     async fn compare_and_write(&self, name: &Path, update: &Update) -> Result<(), UpdateError> {
         for _ in 0..PUT_ATTEMPTS_MAX {
-            // Nothing is changed by looking, whatever comes of it.
+            // Nothing has been written yet, so a failure here never leaves the outcome unknown.
             let existing =
                 self.fetch_metadata(name, update.deadline).await.map_err(|error| match update_error(&error) {
                     UpdateError::Unknown(cause) => UpdateError::Unreached(cause),
@@ -69,7 +70,7 @@ impl ObjectOrigin {
             };
             match self.write(name, update, mode).await {
                 Ok(()) => return Ok(()),
-                // Another change came in between: it may be a later one.
+                // Another write won the race and may be newer. Check again.
                 Err(Error::Precondition { .. } | Error::AlreadyExists { .. } | Error::NotModified { .. }) => {}
                 Err(error) => return Err(update_error(&error)),
             }
@@ -99,7 +100,7 @@ impl ObjectOrigin {
                 if self.has_conditional_put {
                     attributes.insert(VERSION, update.version.to_string().into());
                 }
-                // Files have none.
+                // Local files can't store a content type.
                 if let Some(content_type) = value.content_type().filter(|_| self.directory.is_none()) {
                     attributes.insert(Attribute::ContentType, content_type.to_owned().into());
                 }
@@ -115,7 +116,7 @@ impl ObjectOrigin {
     }
 }
 
-/// What an error says of a change.
+/// Classifies a failed write as refused, safe to retry, or of unknown outcome.
 fn update_error(error: &Error) -> UpdateError {
     let detail = describe_cause(error);
     let refused = || UpdateError::refused(format_args!("the object store refused the change ({detail}): see its log"));
@@ -127,18 +128,18 @@ fn update_error(error: &Error) -> UpdateError {
         ))
     };
     match error {
-        // Nothing that the change could be blamed for.
+        // The write itself is not at fault, so it may succeed later.
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } | Error::NotFound { .. } => unreached(),
         Error::InvalidPath { .. } | Error::NotSupported { .. } | Error::NotImplemented { .. } => refused(),
         _ => match find_source::<StatusError>(error) {
             Some(StatusError { is_permanent: true, .. }) => refused(),
-            // As stores say that know no conditions. They are all that a change needs beyond what every store has.
+            // Conditional puts are the only optional feature we use, so 501 means that the store lacks them.
             Some(StatusError { status: http::StatusCode::NOT_IMPLEMENTED, .. }) => {
                 UpdateError::unreached(format_args!(
                     "the object store did not take the change ({detail}): if it knows no If-Match, set aws_conditional_put to disabled in options"
                 ))
             }
-            // The server gave up waiting for the request, of which it may have had all.
+            // The server timed out, but it may have received the whole request.
             Some(StatusError { status: http::StatusCode::REQUEST_TIMEOUT, .. }) => unknown(),
             Some(StatusError { status, .. }) if status.is_client_error() || status.is_redirection() => unreached(),
             Some(_) => unknown(),

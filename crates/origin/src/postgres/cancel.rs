@@ -1,5 +1,5 @@
-//! Has the server end a query that nobody waits for any more, as libpq does: the client that asks for it waits until the other end has closed the
-//! connection. A PgBouncer whose client closes it first may end itself, with all that it does for others.
+//! Cancels abandoned queries. Like libpq, we wait for the server to close the cancel connection, because PgBouncer can
+//! crash if the client closes it first.
 
 use std::{
     io,
@@ -15,12 +15,12 @@ use tokio_postgres::{Client, Config, config::Host, tls::MakeTlsConnect};
 
 use super::tls::PostgresTls;
 
-/// Asks the server at `address`, where `client` is connected. If it can't be told, it finds out when the query has ended.
+/// Sends a cancel request for `client` to `address`. If this fails, the query runs to completion.
 pub(super) async fn cancel(client: &Client, address: &Config, mut tls: PostgresTls) -> io::Result<()> {
     let token = client.cancel_token();
     let (port, name) = match (address.get_ports(), address.get_hosts()) {
         ([port], [Host::Tcp(name)]) => (*port, name.as_str()),
-        // No pooler is needed on a socket of this machine, and tokio-postgres knows the way there.
+        // Unix sockets are unlikely to lead to a pooler, so use the default implementation.
         _ => return token.cancel_query(tls).await.map_err(io::Error::other),
     };
     let stream = match address.get_hostaddrs() {
@@ -31,7 +31,7 @@ pub(super) async fn cancel(client: &Client, address: &Config, mut tls: PostgresT
     token.cancel_query_raw(LingeringStream(stream), tls).await.map_err(io::Error::other)
 }
 
-/// A connection that is closed only after the other end has closed it.
+/// A stream whose shutdown waits for the other side to close first.
 struct LingeringStream<S>(S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for LingeringStream<S> {
@@ -53,7 +53,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringStream<S> {
         let mut rest = [0; 64];
         loop {
             let mut buffer = ReadBuf::new(&mut rest);
-            // A connection that breaks is closed, too.
+            // Treat a read error as a close.
             if ready!(Pin::new(&mut self.0).poll_read(cx, &mut buffer)).is_err() || buffer.filled().is_empty() {
                 return Pin::new(&mut self.0).poll_shutdown(cx);
             }

@@ -1,9 +1,9 @@
-//! What binds a password's exchange to the certificate that the server showed, so that nobody between can pass it on:
-//! `tls-server-end-point` of RFC 5929, the certificate's hash.
+//! `tls-server-end-point` channel binding (RFC 5929). It ties authentication to the hash of the server's certificate,
+//! so that a man in the middle can't relay it.
 
 use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 
-/// Algorithms that certificates are signed with, as they are encoded, and the hash of each. For MD5 and SHA-1 it is SHA-256.
+/// Maps DER-encoded signature algorithm OIDs to their hash functions. MD5 and SHA-1 map to SHA-256.
 const SIGNATURES: [(&[u8], &Algorithm); 9] = [
     (b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x04", &SHA256),
     (b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x05", &SHA256),
@@ -16,9 +16,9 @@ const SIGNATURES: [(&[u8], &Algorithm); 9] = [
     (b"\x2a\x86\x48\xce\x3d\x04\x03\x04", &SHA512),
 ];
 
-/// The hash of a certificate (DER) that the server has too; `None` where the RFC names none, as for Ed25519.
+/// Returns the binding hash of a DER certificate, or `None` if the RFC defines none, as for Ed25519.
 pub(super) fn certificate_hash(certificate: &[u8]) -> Option<Vec<u8>> {
-    // A certificate is what is signed, the algorithm, and the signature.
+    // A certificate is a sequence of the signed data, the algorithm and the signature.
     let (parts, _) = split_der_element(certificate)?;
     let (_signed, rest) = split_der_element(parts)?;
     let (algorithm, _) = split_der_element(rest)?;
@@ -27,13 +27,13 @@ pub(super) fn certificate_hash(certificate: &[u8]) -> Option<Vec<u8>> {
     Some(digest(hash, certificate).as_ref().to_vec())
 }
 
-/// The contents of the first element of DER, and what follows it.
+/// Returns the contents of the first DER element and the remaining bytes.
 fn split_der_element(der: &[u8]) -> Option<(&[u8], &[u8])> {
     let (&[_tag, first], rest) = der.split_first_chunk()?;
     if first < 0x80 {
         return rest.split_at_checked(first.into());
     }
-    // The length of the length.
+    // Long form: the low bits give the number of length bytes.
     let (len, rest) = rest.split_at_checked((first & 0x7f).into())?;
     let len = len.iter().try_fold(0_usize, |len, byte| len.checked_mul(256)?.checked_add(usize::from(*byte)))?;
     rest.split_at_checked(len)

@@ -1,4 +1,4 @@
-//! [`ColumnType`]: how the bytes of keys and values are written in the types of PostgreSQL.
+//! Converts keys and values to and from PostgreSQL's binary wire format.
 
 use std::{borrow::Cow, error::Error as StdError, fmt};
 
@@ -7,7 +7,7 @@ use tokio_postgres::types::{FromSql, IsNull, Kind, ToSql, Type};
 
 type BoxError = Box<dyn StdError + Send + Sync>;
 
-/// A type of PostgreSQL, as far as it makes a difference for bytes.
+/// The supported PostgreSQL types, grouped by encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ColumnType {
     Text,
@@ -21,10 +21,10 @@ pub(super) enum ColumnType {
 }
 
 impl ColumnType {
-    /// The types that there is a form for.
+    /// The list of supported types, for error messages.
     pub(super) const EXPECTED: &str = "text, varchar, bytea, json, jsonb, uuid or an integer";
 
-    /// The form of a type; `None` if there is none.
+    /// Classifies a PostgreSQL type. Returns `None` if it is unsupported.
     pub(super) fn from_type(sql_type: &Type) -> Option<Self> {
         Some(match *sql_type {
             Type::TEXT | Type::VARCHAR | Type::BPCHAR | Type::NAME | Type::UNKNOWN => Self::Text,
@@ -43,7 +43,7 @@ impl ColumnType {
         })
     }
 
-    /// The form of an array's elements.
+    /// Classifies the element type of an array type.
     pub(super) fn from_array_type(sql_type: &Type) -> Option<Self> {
         match sql_type.kind() {
             Kind::Array(sql_type) => Self::from_type(sql_type),
@@ -51,8 +51,8 @@ impl ColumnType {
         }
     }
 
-    /// Whether these bytes can be of the type. Of several ways to write a number only PostgreSQL's own fits, so that no two keys are
-    /// the same row. A UUID may be in upper case: many programs write it so.
+    /// Returns true if `bytes` is a valid value of this type. Integers must be in canonical form, so that different
+    /// keys never share a row. Uppercase UUIDs are accepted because many programs produce them.
     pub(super) fn can_hold(self, bytes: &[u8]) -> bool {
         let Ok(text) = str::from_utf8(bytes) else { return self == Self::Bytea };
         match self {
@@ -65,12 +65,12 @@ impl ColumnType {
         }
     }
 
-    /// Bytes that [fit](Self::can_hold) as PostgreSQL writes them.
+    /// Converts [valid](Self::can_hold) bytes to the form that PostgreSQL returns.
     pub(super) fn canonicalize(self, bytes: &[u8]) -> Cow<'_, [u8]> {
         if self == Self::Uuid { bytes.to_ascii_lowercase().into() } else { bytes.into() }
     }
 
-    /// Writes bytes that [fit](Self::can_hold) as the type travels.
+    /// Encodes [valid](Self::can_hold) bytes in the wire format.
     fn encode(self, bytes: &[u8], out: &mut BytesMut) -> Result<(), BoxError> {
         match self {
             Self::Text | Self::Json | Self::Bytea => out.put_slice(bytes),
@@ -86,7 +86,7 @@ impl ColumnType {
         Ok(())
     }
 
-    /// Reads what came over the wire: text as it is, numbers and UUIDs as PostgreSQL writes them.
+    /// Decodes the wire format. Integers and UUIDs become their canonical text.
     fn decode(self, wire: &[u8]) -> Result<Cow<'_, [u8]>, BoxError> {
         Ok(match self {
             Self::Text | Self::Json | Self::Bytea => wire.into(),
@@ -99,10 +99,10 @@ impl ColumnType {
     }
 }
 
-/// What stands before the text of a `jsonb`.
+/// The version byte that precedes `jsonb` text on the wire.
 const JSONB_VERSION: u8 = 1;
 
-/// The number that a UUID with hyphens stands for.
+/// Parses a hyphenated UUID.
 fn parse_uuid(text: &str) -> Option<u128> {
     let number = u128::from_str_radix(&text.replace('-', ""), 16).ok()?;
     format_uuid(number).eq_ignore_ascii_case(text).then_some(number)
@@ -113,14 +113,15 @@ fn format_uuid(number: u128) -> String {
     [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]].join("-")
 }
 
-/// Bytes to be bound, of a form that they fit. Keys and values may be secrets: only their length is shown.
+/// A statement parameter, already validated for its type. `Debug` shows only the length, because the bytes may be
+/// secret.
 pub(super) struct BindParameter<'bytes> {
     pub(super) column_type: ColumnType,
     pub(super) bytes: &'bytes [u8],
 }
 
 impl<'bytes> BindParameter<'bytes> {
-    /// What is bound as an array.
+    /// Builds an array parameter.
     pub(super) fn array(column_type: ColumnType, elements: &[&'bytes [u8]]) -> Vec<Self> {
         elements.iter().map(|bytes| Self { column_type, bytes }).collect()
     }
@@ -145,7 +146,7 @@ impl ToSql for BindParameter<'_> {
     tokio_postgres::types::to_sql_checked!();
 }
 
-/// A column of a row, as callers get it.
+/// A decoded column value.
 pub(super) struct ColumnValue<'row>(pub(super) Cow<'row, [u8]>);
 
 impl<'row> FromSql<'row> for ColumnValue<'row> {

@@ -1,7 +1,7 @@
-//! [`PostgresChanges`]: rows that others change, as the database tells them by `NOTIFY`. What a notification says is in `notification.rs`.
+//! [`PostgresChanges`]: a feed of external row changes, reported by `NOTIFY`. `notification.rs` parses the payloads.
 //!
-//! They come over a connection of its own, which is asked all the time whether it is alive: one that has gone silent would look like a table
-//! that nobody changes.
+//! The feed uses a dedicated connection and pings it regularly, because a dead connection looks the same as a table
+//! that never changes.
 
 use std::{
     path::{Path, PathBuf},
@@ -34,22 +34,24 @@ use super::{
 };
 use crate::{ConfigError, PostgresConfig, root_cause};
 
-/// How often the connection is asked whether it is alive, and how long the answer may take.
+/// The interval between pings, and the timeout of each.
 const PING_INTERVAL: Duration = Duration::from_millis(2_400);
 
 const _: () = assert!(2 * PING_INTERVAL.as_millis() <= SILENCE_MAX.as_millis());
 
-/// What to do about a pooler, which passes on no notifications.
+/// The error for a transaction pooler, which doesn't forward notifications.
 const POOLER_ERROR: &str = "the URL leads to a pooler that lends connections for a transaction each, and so tells no changes: set listen_url to the server itself";
 
-/// How many notifications may wait to be looked at. While more do, the server keeps them.
+/// The maximum number of queued notifications. Beyond this, the server buffers them.
 const QUEUED_NOTIFICATIONS_MAX: usize = 4_096;
 
-/// The longest name of a channel, in bytes: PostgreSQL cuts longer ones.
+/// The maximum length of a channel name, in bytes. PostgreSQL truncates longer names.
 const CHANNEL_LEN_MAX: usize = 63;
 
-/// The notifications of one channel of a PostgreSQL database: each names what was changed. One without a text: everything; an object such as
-/// `{"keys":["42"],"tags":["team:red"]}`: these; any other text: that key.
+/// A change feed that listens on a PostgreSQL notification channel.
+///
+/// An empty payload invalidates the whole group. A JSON object such as `{"keys":["42"],"tags":["team:red"]}`
+/// invalidates those keys and tags. Any other payload is treated as a single key.
 ///
 /// # Examples
 ///
@@ -73,12 +75,12 @@ pub struct PostgresChanges {
 }
 
 impl PostgresChanges {
-    /// Those of `channel` at the database of this configuration. `channel` is its exact name, as `pg_notify` is given it; PostgreSQL makes names in
-    /// `NOTIFY` and `LISTEN` statements lower-case unless they stand in quotes.
+    /// Creates a feed for `channel` in the configured database. The name is case-sensitive, as in `pg_notify`. Note
+    /// that `NOTIFY` and `LISTEN` statements lowercase unquoted names.
     ///
     /// # Errors
     ///
-    /// Of the settings `url`, `ca_file` and `listen`.
+    /// Fails if `url`, `ca_file` or `listen` is invalid.
     pub fn new(config: &PostgresConfig, channel: impl Into<String>) -> Result<Self, ConfigError> {
         let channel = channel.into();
         Self::check(&channel, None)?;
@@ -86,11 +88,11 @@ impl PostgresChanges {
         Ok(Self { servers: parse_servers(&config.url, ca_file.as_deref())?, ca_file, channel })
     }
 
-    /// Whether a channel can be heard at `url`, as far as the settings say it themselves: no file is read, and nobody is asked.
+    /// Validates a channel name and URL without accessing files or the network.
     ///
     /// # Errors
     ///
-    /// Of the settings `listen` and `listen_url`.
+    /// Fails if `listen` or `listen_url` is invalid.
     pub fn check(channel: &str, url: Option<&str>) -> Result<(), ConfigError> {
         if channel.is_empty() || channel.len() > CHANNEL_LEN_MAX || channel.contains('\0') {
             return Err(ConfigError::new("listen", "must be the name of a channel, 1 to 63 bytes long"));
@@ -98,11 +100,11 @@ impl PostgresChanges {
         url.map_or(Ok(()), |url| PostgresUrl::parse(url).map(drop).map_err(|error| listen_url_error(&error)))
     }
 
-    /// The same, heard at another URL: that of the server itself, where the configuration's leads to a pooler.
+    /// Listens at a different URL. Use this to connect directly to the server when the configured URL is a pooler.
     ///
     /// # Errors
     ///
-    /// Of the setting `listen_url`.
+    /// Fails if `listen_url` is invalid.
     pub fn at(self, url: &str) -> Result<Self, ConfigError> {
         let servers = parse_servers(url, self.ca_file.as_deref()).map_err(|error| listen_url_error(&error))?;
         Ok(Self { servers, ..self })
@@ -148,7 +150,7 @@ impl ChangeFeed for PostgresChanges {
                         None => break "the server has closed the connection".to_owned(),
                     }
                 };
-                // Nobody listens any more where that can't be told.
+                // Sending fails only if the stream was dropped.
                 drop(sender.send(Err(close_reason)).await);
             });
             let reader = ReaderGuard(reader.abort_handle());
@@ -173,7 +175,7 @@ impl ChangeFeed for PostgresChanges {
     }
 }
 
-/// Reads a connection until it is dropped.
+/// Aborts the connection's reader task when dropped.
 struct ReaderGuard(AbortHandle);
 
 impl Drop for ReaderGuard {
@@ -182,7 +184,7 @@ impl Drop for ReaderGuard {
     }
 }
 
-/// Ends when the server does not answer any more.
+/// Pings the server until it stops responding, then returns the error.
 async fn ping_until_failure(client: Client) -> LoadError {
     loop {
         sleep(PING_INTERVAL).await;

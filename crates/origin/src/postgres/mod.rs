@@ -1,4 +1,4 @@
-//! [`PostgresOrigin`]: a row a key, in a PostgreSQL database.
+//! [`PostgresOrigin`]: stores each key as a row in a PostgreSQL database.
 
 mod cancel;
 mod channel_binding;
@@ -32,14 +32,14 @@ use self::{
 };
 use crate::{ConfigError, too_large};
 
-/// Connections at once unless set otherwise. A database does the more the fewer ask it at a time; ten for each of ten nodes are what
-/// PostgreSQL takes as it comes.
+/// The default pool size. Databases perform better with few connections, and ten nodes with ten each fit PostgreSQL's
+/// default limit.
 const CONNECTIONS_MAX: usize = 10;
 
-/// Keys in one batch unless set otherwise; see [`SqliteConfig`](crate::SqliteConfig) for why.
+/// The default batch size, chosen for the same reasons as in [`SqliteConfig`](crate::SqliteConfig).
 const BATCH_LEN_MAX: usize = 100;
 
-/// Where a [`PostgresOrigin`] looks, and how it asks.
+/// The connection settings and SQL statements of a [`PostgresOrigin`].
 ///
 /// # Examples
 ///
@@ -67,20 +67,20 @@ pub struct PostgresConfig {
 }
 
 impl PostgresConfig {
-    /// `url` is that of a database as libpq takes it, `postgres://user:password@host:port/database?…` or words such as
-    /// `host=/run/postgresql dbname=users`.
+    /// Creates a configuration. `url` is a libpq connection string, such as
+    /// `postgres://user:password@host:port/database?…` or `host=/run/postgresql dbname=users`.
     ///
-    /// With `sslmode=require` and `verify-full` the connection is by TLS, with `disable` it is not, and with `prefer` it is if the server has
-    /// it; the server's certificate and its name are checked in any case, but for `verify-ca`, which leaves the name unchecked. Unless the
-    /// URL says otherwise it is `disable` for sockets and for addresses of this machine, else `prefer`. `channel_binding=require` binds the
-    /// password's exchange to the certificate.
+    /// `sslmode=require` and `verify-full` always use TLS, `disable` never does, and `prefer` does if the server
+    /// supports it. The server's certificate and host name are always verified, except that `verify-ca` skips the name.
+    /// The default is `disable` for Unix sockets and loopback addresses, and `prefer` otherwise.
+    /// `channel_binding=require` binds authentication to the certificate.
     ///
-    /// Of several hosts the first that can be reached is used; `target_session_attrs=read-write` finds the one that takes writes. A pooler
-    /// that lends its connections for a transaction each, such as PgBouncer, is noticed, and nothing is left prepared there.
+    /// With several hosts, the first reachable one is used; `target_session_attrs=read-write` selects the primary.
+    /// Transaction poolers such as PgBouncer are detected, and no prepared statements are left on them.
     ///
-    /// `select` gets the key as `$1` and returns one column, the value; of several rows the first counts. Either may be text, bytes
-    /// (`bytea`), JSON, an integer or a UUID: numbers as PostgreSQL writes them, UUIDs with hyphens, in any case. A key that can't be of
-    /// the type of `$1` is nothing, such as `x` or `042` where an integer is asked for, or bytes that are not UTF-8 where text is.
+    /// `select` takes the key as `$1` and returns the value as its only column. Only the first row is used. Keys and
+    /// values may be text, `bytea`, JSON, integers in canonical form, or hyphenated UUIDs in either case. A key that is
+    /// invalid for the type of `$1` is not found: for example `x` or `042` for an integer, or invalid UTF-8 for text.
     pub fn new(url: impl Into<String>, select: impl Into<Box<str>>) -> Self {
         Self {
             url: url.into(),
@@ -104,78 +104,79 @@ impl PostgresConfig {
         self
     }
 
-    /// A statement for many keys at once: it gets them as `$1`, an array, and returns two columns, key and value, in any order of
-    /// rows.
+    /// Sets the statement for batch loads. It takes an array of keys as `$1` and returns key and value columns, in any
+    /// row order.
     ///
-    /// A key that no row has is asked for by `select`, which has the last word: a column of `char(n)` returns `42` and blanks where
-    /// `42` was asked for.
+    /// Keys missing from the result are looked up with `select`, because the database may return a key in a different
+    /// form. For example, a `char(n)` column pads `42` with spaces.
     #[must_use]
     pub fn select_many(mut self, statement: impl Into<Box<str>>) -> Self {
         self.sql.select_many = Some(statement.into());
         self
     }
 
-    /// A statement that writes a value: it gets the key as `$1`, the value as `$2` and, if it names it, the version as `$3`.
+    /// Sets the statement that writes a value. It takes the key as `$1`, the value as `$2` and optionally the version
+    /// as `$3`.
     ///
-    /// The version is text of 24 hexadecimal digits, later ones greater. A statement that names it *fences*: it must write only
-    /// what is not older than what is there, and if it changed no row that is taken for a conflict. Let it take the version that is
-    /// there once more (`>=`), so that a write can be repeated; see the example above.
+    /// The version is a string of 24 hexadecimal digits that sorts in version order. A statement that uses it *fences*:
+    /// it must not overwrite a newer version, and changing no rows counts as a conflict. Compare with `>=` so that
+    /// writes can be retried, as in the [`PostgresConfig`] example.
     #[must_use]
     pub fn upsert(mut self, statement: impl Into<Box<str>>) -> Self {
         self.sql.upsert = Some(statement.into());
         self
     }
 
-    /// A statement that deletes a value: it gets the key as `$1` and, if it names it, the version as `$3`. One that fences and changed
-    /// no row is a conflict only if `select` then finds a value.
+    /// Sets the statement that deletes a value. It takes the key as `$1` and optionally the version as `$3`. A fenced
+    /// delete that changes no rows is a conflict only if `select` still finds a value.
     ///
-    /// A row that is deleted forgets its version. Where a write that was overtaken by a deletion must not bring the value back, keep
-    /// the row, such as with `UPDATE users SET body = NULL, version = $3 WHERE id = $1 AND version <= $3`.
+    /// Deleting a row loses its version, so a delayed older write could restore the value. To prevent that, keep the
+    /// row: `UPDATE users SET body = NULL, version = $3 WHERE id = $1 AND version <= $3`.
     #[must_use]
     pub fn delete(mut self, statement: impl Into<Box<str>>) -> Self {
         self.sql.delete = Some(statement.into());
         self
     }
 
-    /// A statement that writes many values: as [`upsert`](Self::upsert), with three arrays that belong together by their places, such
-    /// as
+    /// Sets the statement for batch writes. Like [`upsert`](Self::upsert), but its parameters are parallel arrays:
     ///
     /// ```sql
     /// INSERT INTO users (id, body, version) SELECT * FROM unnest($1::text[], $2::text[], $3::text[]) ON CONFLICT (id) DO UPDATE
     /// SET body = excluded.body, version = excluded.version WHERE excluded.version >= users.version
     /// ```
     ///
-    /// If one of the batch is refused or a conflict, nothing of it is kept and each is written alone, so that none holds up another.
+    /// If any write is refused or conflicts, the batch is rolled back and split up, so that the other writes still
+    /// succeed.
     #[must_use]
     pub fn upsert_many(mut self, statement: impl Into<Box<str>>) -> Self {
         self.sql.upsert_many = Some(statement.into());
         self
     }
 
-    /// How many keys `select_many` and `upsert_many` get at once; 100 unless set, at least 1.
+    /// Sets the maximum batch size for `select_many` and `upsert_many`. Defaults to 100; must be at least 1.
     #[must_use]
     pub const fn batch_len_max(mut self, len: usize) -> Self {
         self.batch_len_max = len;
         self
     }
 
-    /// How many connections there are at most; 10 unless set, at least 1. What finds none free waits.
+    /// Sets the maximum number of connections. Defaults to 10; must be at least 1. Requests wait when all are in use.
     #[must_use]
     pub const fn connections_max(mut self, connections: usize) -> Self {
         self.connections_max = connections;
         self
     }
 
-    /// Whether an origin can be made of these settings, as far as they say it themselves: no file is read, and nobody is asked.
+    /// Validates the settings without accessing files or the network.
     ///
     /// # Errors
     ///
-    /// Of the settings `url`, `upsert_many`, `batch_len_max` and `connections_max`.
+    /// Fails if `url`, `upsert_many`, `batch_len_max` or `connections_max` is invalid.
     pub fn check(&self) -> Result<(), ConfigError> {
         self.parse_url().map(drop)
     }
 
-    /// The servers, if the settings go together.
+    /// Validates the settings and parses the URL.
     fn parse_url(&self) -> Result<PostgresUrl, ConfigError> {
         if self.batch_len_max == 0 {
             return Err(ConfigError::new("batch_len_max", "is 0: give it at least 1"));
@@ -193,22 +194,24 @@ impl PostgresConfig {
     }
 }
 
-/// The URL may hold secrets: it is not shown.
+/// Omits the URL, which may contain secrets.
 impl std::fmt::Debug for PostgresConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PostgresConfig").field("sql", &self.sql).finish_non_exhaustive()
     }
 }
 
-/// A PostgreSQL database that is asked for each key with a statement of its own.
+/// An origin that loads values from PostgreSQL with configurable SQL statements.
 ///
-/// NULL, or no row, is nothing. Connections are made when they are first needed, with the statements prepared, and kept. Where tables have
-/// changed since, the statements are prepared anew and run again. A query whose load is given up is cancelled at the server, and its
-/// connection ended. A value over the limit is refused once it has come. Needs a tokio runtime with time and I/O.
+/// NULL or no row means not found. Connections are opened on demand and pooled with their prepared statements. After a
+/// schema change, statements are prepared again and retried. Dropping a load cancels its query on the server and closes
+/// the connection. Oversized values are rejected after they are received. Requires a tokio runtime with time and I/O
+/// enabled.
 ///
-/// With `upsert` or `delete` it is a [`Store`](larder_core::Store) too ([`takes_writes`](Self::takes_writes)). Each change is a transaction
-/// of its own. An error that the server tells of a statement, such as a constraint's, is a refusal: the statement is undone. What
-/// became of a change is unknown if the connection breaks, or if the server itself fails or stops.
+/// With `upsert` or `delete` set, it also works as a [`Store`](larder_core::Store) (see
+/// [`takes_writes`](Self::takes_writes)). Each write is its own transaction. A statement error, such as a constraint
+/// violation, rolls the write back and refuses it. The outcome is unknown if the connection breaks or the server fails
+/// or stops.
 ///
 /// # Examples
 ///
@@ -241,11 +244,11 @@ pub struct PostgresOrigin {
 }
 
 impl PostgresOrigin {
-    /// Sets the origin up, without asking it anything yet: see [`check`](Self::check).
+    /// Creates the origin without connecting. Use [`check`](Self::check) to test it.
     ///
     /// # Errors
     ///
-    /// Of the settings `url`, `ca_file`, `upsert_many`, `batch_len_max` and `connections_max`.
+    /// Fails if `url`, `ca_file`, `upsert_many`, `batch_len_max` or `connections_max` is invalid.
     pub fn new(config: PostgresConfig) -> Result<Self, ConfigError> {
         let target = config.parse_url()?;
         let tls = PostgresTls::new(&target.security, config.ca_file.as_deref())?;
@@ -257,12 +260,13 @@ impl PostgresOrigin {
         })
     }
 
-    /// Connects to the database and checks the statements against its tables; `false` if it can't be reached now. Then they are checked
-    /// with the first connection, and what is wrong with them fails loads.
+    /// Connects and validates the statements against the schema. Returns `false` if the database is unreachable.
+    /// Validation then happens on the first connection, and invalid statements make loads fail.
     ///
     /// # Errors
     ///
-    /// Of the settings `url`, if the server doesn't let us in, `select`, `select_many`, `upsert`, `delete` and `upsert_many`.
+    /// Fails if the server rejects the login in `url`, or if `select`, `select_many`, `upsert`, `delete` or
+    /// `upsert_many` is invalid.
     pub async fn check(&self) -> Result<bool, ConfigError> {
         match self.pool.acquire_verified().await {
             Ok(connection) => connection.release(),
@@ -272,7 +276,7 @@ impl PostgresOrigin {
         Ok(true)
     }
 
-    /// Whether it has a statement that writes. Without one, every change is refused.
+    /// Returns true if `upsert` or `delete` is set. Otherwise all writes are refused.
     #[must_use]
     pub const fn takes_writes(&self) -> bool {
         self.sql.upsert.is_some() || self.sql.delete.is_some()
@@ -344,13 +348,13 @@ impl Loader for PostgresOrigin {
     }
 }
 
-/// What a query found, or why it failed.
 type QueryResult<T> = Result<T, tokio_postgres::Error>;
 
-/// Where a column can't have one of the keys, sees whether it can by now: nothing else would tell that an `int` has become a `bigint`.
+/// Prepares the statements again if a key doesn't fit its column. This is the only way to notice that an `int` was
+/// widened to `bigint`.
 async fn refresh_types_for_keys(connection: &mut PooledConnection, keys: &[&Key]) -> Result<(), Error> {
     if !keys.iter().all(|key| connection.prepared().select.key_type.can_hold(key.as_bytes())) {
-        // If the server refuses to say it, they are nothing, as before.
+        // If this fails, the keys that don't fit are still treated as not found.
         let _reprepared = connection.reprepare(None).await;
     }
     if connection.is_poisoned() {
@@ -359,7 +363,7 @@ async fn refresh_types_for_keys(connection: &mut PooledConnection, keys: &[&Key]
     Ok(())
 }
 
-/// The value of `key`, `None` if there is none.
+/// Runs `select` for `key` and returns the value, if any.
 async fn select_one(connection: &PooledConnection, key: &Key) -> QueryResult<Option<Bytes>> {
     let select = &connection.prepared().select;
     if !select.key_type.can_hold(key.as_bytes()) {
@@ -369,18 +373,18 @@ async fn select_one(connection: &PooledConnection, key: &Key) -> QueryResult<Opt
     rows.first().map_or(Ok(None), |row| copy_column(row, 0))
 }
 
-/// A row's value. What the connection has read is part of a larger buffer.
+/// Copies a column out of the connection's larger read buffer.
 fn copy_column(row: &Row, index: usize) -> QueryResult<Option<Bytes>> {
     Ok(row.try_get::<_, Option<ColumnValue<'_>>>(index)?.map(|ColumnValue(value)| Bytes::copy_from_slice(&value)))
 }
 
-/// The values of all keys, in their order.
+/// Returns the values of `keys`, in order.
 async fn select_all(connection: &PooledConnection, keys: &[&Key]) -> QueryResult<Vec<Option<Bytes>>> {
     let mut found = match &connection.prepared().select_many {
         Some(select_many) => select_batch(connection.client(), select_many, keys).await?,
         None => vec![None; keys.len()],
     };
-    // All of those that no row has are on their way at once.
+    // Look up the keys that the batch missed, pipelining the queries.
     let missing = keys.iter().zip(&mut found).filter(|(_, found)| found.is_none());
     let lookups = missing.map(async |(key, found)| {
         *found = Some(select_one(connection, key).await?);
@@ -390,7 +394,7 @@ async fn select_all(connection: &PooledConnection, keys: &[&Key]) -> QueryResult
     Ok(found.into_iter().map(Option::flatten).collect())
 }
 
-/// What `select_many` has rows for, in the order of the keys.
+/// Runs `select_many` and returns one result per key: `None` for no row, `Some(None)` for NULL.
 async fn select_batch(
     client: &Client,
     select_many: &PreparedSelect,
@@ -398,7 +402,8 @@ async fn select_batch(
 ) -> QueryResult<Vec<Option<Option<Bytes>>>> {
     let key_type = select_many.key_type;
     let valid_keys = keys.iter().map(|key| key.as_bytes()).filter(|key| key_type.can_hold(key));
-    // A row's value, once there is one. A key that nobody asked for is the database's own spelling of one that was.
+    // Maps each requested key to its first row. A row with any other key is the database's spelling of a requested key,
+    // and is ignored.
     let mut found: HashMap<_, Option<Option<Bytes>>> =
         valid_keys.map(|key| (key_type.canonicalize(key), None)).collect();
     if !found.is_empty() {
@@ -421,7 +426,7 @@ fn into_loaded(value: Option<Bytes>, len_max: usize) -> Result<Loaded, Error> {
     }
 }
 
-/// The server's words may hold anything: its log has them.
+/// Converts a query error. Omits the server's message, which may contain sensitive data and is in the server's log.
 fn load_error(error: &tokio_postgres::Error) -> Error {
     match error.as_db_error() {
         Some(db_error) => {
@@ -429,7 +434,7 @@ fn load_error(error: &tokio_postgres::Error) -> Error {
             let error = Error::origin(format_args!(
                 "the PostgreSQL origin's query failed (SQLSTATE {code}): see its statements and its log"
             ));
-            // 22: a value that can't be; 23: a constraint. Other rows are well.
+            // Classes 22 (data exception) and 23 (constraint violation) affect only this row.
             if ["22", "23"].contains(&&code[..2]) { error.about_one_key() } else { error }
         }
         None => Error::origin(format_args!(

@@ -1,21 +1,21 @@
-//! What a notification says: which keys or tags were changed.
+//! Parses `NOTIFY` payloads into changed keys and tags.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use larder_core::{Key, changes::Changed};
 use serde_json::{Map, Value};
 
-/// Reads the text of a notification. None: everything was changed. An object as `POST …/invalidate` takes it names keys, tags or everything; any
-/// other text is a key.
+/// Parses a payload. An empty one means that everything changed. A JSON object has the same format as `POST
+/// …/invalidate`. Any other text is a key.
 pub(super) fn parse(text: &str) -> Vec<Changed> {
     if text.is_empty() {
         return vec![Changed::Everything];
     }
     let object = text.starts_with('{').then(|| serde_json::from_str(text).ok()).flatten();
-    // A key may look like an object, too.
+    // JSON that is not a valid invalidation may still be a key.
     object.and_then(|object| parse_object(&object)).unwrap_or_else(|| key_change(text.as_bytes()).into_iter().collect())
 }
 
-/// `None`: the object names nothing, or something else too.
+/// Parses a JSON invalidation. Returns `None` if it is empty or has an unknown or invalid field.
 fn parse_object(object: &Map<String, Value>) -> Option<Vec<Changed>> {
     let mut changes = Vec::new();
     for (name, value) in object {
@@ -42,7 +42,7 @@ fn parse_object(object: &Map<String, Value>) -> Option<Vec<Changed>> {
     (!object.is_empty()).then_some(changes)
 }
 
-/// What can't be a key is in no cache.
+/// Returns `None` for an invalid key, which can't have been cached.
 fn key_change(bytes: &[u8]) -> Option<Changed> {
     Key::copy_from(bytes).ok().map(Changed::Key)
 }
@@ -61,7 +61,7 @@ mod tests {
             (r#"{"keys_b64":["/w=="]}"#, vec![key(b"\xff")]),
             (r#"{"tags":["team:red"]}"#, vec![Changed::Tag(b"team:red"[..].into())]),
             (r#"{"all":true}"#, vec![Changed::Everything]),
-            // Keys that look like it.
+            // Keys that merely look like JSON.
             ("{42}", vec![key(b"{42}")]),
             (r#"{"id":1}"#, vec![key(br#"{"id":1}"#)]),
             ("{}", vec![key(b"{}")]),

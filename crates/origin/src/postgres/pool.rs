@@ -1,4 +1,4 @@
-//! [`PostgresPool`]: a bounded number of connections to one database, each with the statements prepared.
+//! A bounded pool of PostgreSQL connections, each with its statements prepared.
 
 use std::{
     sync::{
@@ -27,51 +27,51 @@ use super::{
 };
 use crate::{ConfigError, root_cause};
 
-/// How long a connection has to show that it is alive: a round trip, and time for a busy server.
+/// The timeout of a liveness check: one round trip, plus slack for a busy server.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the server is given to hear that a query is not wanted any more. Its connection counts until then.
+/// The timeout of a cancel request. The connection counts against the pool limit until then.
 const CANCEL_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// For how long an idle connection is taken for alive. After that it is asked first: a change that was sent over one that is gone
-/// would be one of which nobody knows what became.
+/// A connection idle for longer than this is pinged before use, because a write sent on a dead connection has an
+/// unknown outcome.
 const PING_AFTER_IDLE: Duration = Duration::from_millis(500);
 
-/// Connections to one database, made when they are first needed. Clones are the same pool.
+/// A pool of connections to one database, opened on demand. Clones share the pool.
 #[derive(Clone)]
 pub(super) struct PostgresPool(Arc<PostgresPoolState>);
 
 struct PostgresPoolState {
     servers: PostgresServers,
     sql: SqlStatements,
-    /// Whether a session was seen to lose the names of statements, though it looked like one of the server's own.
+    /// Set when a connection that looked direct lost its named statements. Disables named statements from then on.
     are_names_unreliable: AtomicBool,
     idle: Mutex<Vec<(PreparedConnection, Instant)>>,
     permits: Arc<Semaphore>,
 }
 
-/// A connection with the statements prepared. Clones are the same one.
+/// A connection with its prepared statements. Clones share the connection.
 #[derive(Clone)]
 struct PreparedConnection {
     raw: Arc<RawConnection>,
     prepared: Arc<PreparedStatements>,
-    /// Whether the server knows the statements by name.
+    /// Whether this connection uses named prepared statements.
     uses_names: bool,
 }
 
 /// A client, and the task that reads and writes its socket.
 struct RawConnection {
     client: Client,
-    /// Where it is connected to.
+    /// The server's address, needed for cancel requests.
     address: Config,
     driver: AbortHandle,
 }
 
-/// Why there is no connection. Nothing was asked of the database.
+/// A failure to obtain a connection. The caller's query was not sent.
 pub(super) enum ConnectError {
-    /// The server is away, or not ready.
+    /// The server is unreachable or not ready.
     Unavailable(String),
-    /// It doesn't let us in, or a statement is mistaken.
+    /// The server rejected the login, or a statement is invalid.
     Misconfigured(ConfigError),
 }
 
@@ -87,12 +87,12 @@ impl PostgresPool {
         }))
     }
 
-    /// A connection that nobody else uses, as soon as there is one.
+    /// Waits for a connection and returns it for exclusive use.
     pub(super) async fn acquire(&self) -> Result<PooledConnection, ConnectError> {
         self.acquire_with_ping_after(PING_AFTER_IDLE).await
     }
 
-    /// The same, with one that has just been seen to be alive.
+    /// Like [`acquire`](Self::acquire), but always pings an idle connection first.
     pub(super) async fn acquire_verified(&self) -> Result<PooledConnection, ConnectError> {
         self.acquire_with_ping_after(Duration::ZERO).await
     }
@@ -108,10 +108,10 @@ impl PostgresPool {
         Ok(PooledConnection { pool: self.clone(), connection, is_poisoned: false, permit: Some(permit) })
     }
 
-    /// An idle connection that is alive.
+    /// Takes a live idle connection, discarding dead ones.
     async fn take_idle(&self, ping_after: Duration) -> Option<PreparedConnection> {
         loop {
-            // The one that was used last is the least likely to be closed by the server.
+            // The most recently used connection is the least likely to have been closed by the server.
             let (connection, since) = self.0.idle.lock().pop()?;
             if connection.raw.client.is_closed() {
                 continue;
@@ -131,7 +131,7 @@ impl PostgresPoolState {
         self.servers.connect_to_any(|address| Box::pin(async move { self.open(&address).await })).await
     }
 
-    /// Stops naming statements on new connections if the error says that sessions lose the names.
+    /// Disables named statements for new connections if `error` shows that the names are unreliable.
     fn record_error(&self, error: Option<&PostgresError>) {
         if error.is_some_and(is_statement_name_error) {
             self.are_names_unreliable.store(true, Ordering::Relaxed);
@@ -141,10 +141,10 @@ impl PostgresPoolState {
     async fn open(&self, address: &Config) -> Result<PreparedConnection, ConnectError> {
         let connected = address.connect(self.servers.tls()).await;
         let (client, driver) = connected.map_err(|error| connect_error(&error))?;
-        // What ends it, its client is told.
+        // The driver's error can be ignored, because the client's queries fail too.
         let driver = tokio::spawn(async move { driver.await.is_ok() }).abort_handle();
         let raw = Arc::new(RawConnection { client, address: address.clone(), driver });
-        // To prepare a statement the server may have to wait for a client that has locked its table.
+        // Preparing can block on a table lock, so cancel it on the server if this future is dropped.
         let mut guard = CancelGuard { target: Some((Arc::clone(&raw), self.servers.tls(), None)) };
         let is_session = is_direct_connection(&raw.client).await.map_err(|error| connect_error(&error));
         let connection = match is_session {
@@ -181,11 +181,11 @@ impl From<PrepareError> for ConnectError {
 
 pub(super) fn connect_error(error: &PostgresError) -> ConnectError {
     match error.as_db_error() {
-        // 28: who we are; 3D: the database's name; 42: our rights.
+        // SQLSTATE classes: 28 is authentication, 3D is an unknown database, 42 is privileges.
         Some(db_error) if ["28", "3D", "42"].contains(&&db_error.code().code()[..2]) => {
             ConnectError::Misconfigured(ConfigError::new("url", format!("doesn't let us in: {}", db_error.message())))
         }
-        // PgBouncer takes `options` only if it is told to, and has no transactions where it pools statements.
+        // PgBouncer rejects `options` by default, and rejects transactions in statement pooling mode.
         Some(db_error)
             if ["startup parameter", "statement pooling"].iter().any(|phrase| db_error.message().contains(phrase)) =>
         {
@@ -207,7 +207,7 @@ pub(super) fn connect_error(error: &PostgresError) -> ConnectError {
 }
 
 impl ConnectError {
-    /// What those hear who asked for a key. The server's own words are for the operator.
+    /// Returns the message for clients. It omits the server's own text, which is for operators only.
     pub(super) fn client_message(&self) -> String {
         match self {
             Self::Unavailable(reason) => {
@@ -232,14 +232,14 @@ impl From<ConnectError> for UpdateError {
     }
 }
 
-/// A connection for one piece of work. Dropped before it is [given back](Self::release), what it does is cancelled at the
-/// server and the connection ended.
+/// A connection checked out of the pool. Dropping it without calling [`release`](Self::release) cancels its query on
+/// the server and closes it.
 pub(super) struct PooledConnection {
     pool: PostgresPool,
     connection: PreparedConnection,
-    /// Whether a transaction may be open that was begun to prepare statements. What is written in it would never be committed.
+    /// Whether a failed prepare may have left a transaction open. Writes in that transaction would never commit.
     is_poisoned: bool,
-    /// `None` once the work is done.
+    /// `None` once the connection has been released.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -252,14 +252,14 @@ impl PooledConnection {
         &self.connection.prepared
     }
 
-    /// Prepares the statements anew, as tables have changed or names are gone, and says whether it could: after an error that
-    /// [is outdated](super::statement::is_stale_statement), or for a key that its column can't have, as it may have been widened.
+    /// Prepares the statements again and returns true on success. Call this after a [stale statement
+    /// error](super::statement::is_stale_statement), or when a key doesn't fit a column that may have been widened.
     pub(super) async fn reprepare(&mut self, error: Option<&PostgresError>) -> bool {
         let pool = &self.pool.0;
         pool.record_error(error);
         let PreparedConnection { raw, uses_names: is_session, .. } = &self.connection;
         let result = match timeout(CONNECT_TIME_MAX, pool.prepare(Arc::clone(raw), *is_session)).await {
-            // What tokio-postgres knows of types is kept with a connection, and may be outdated as well.
+            // tokio-postgres caches type information per connection. It may be stale too, so reconnect.
             Ok(Err(ConnectError::Unavailable(_))) | Err(_) => {
                 self.is_poisoned = true;
                 let connected = pool.connect().await;
@@ -271,12 +271,14 @@ impl PooledConnection {
         result.map(|connection| self.connection = connection).is_ok()
     }
 
-    /// Whether nothing may be written over it any more: it could not be [renewed](Self::reprepare), nor could another take its place.
+    /// Returns true if the connection is unsafe to write on, because both [preparing again](Self::reprepare) and
+    /// reconnecting failed.
     pub(super) const fn is_poisoned(&self) -> bool {
         self.is_poisoned
     }
 
-    /// The work is done, and went well. A connection that is [spoilt](Self::is_poisoned) ends, with its transaction and what it still waits for.
+    /// Returns the connection to the pool. A [poisoned](Self::is_poisoned) one is closed instead, aborting its
+    /// transaction and pending queries.
     pub(super) fn release(mut self) {
         if self.is_poisoned {
             return;
@@ -289,9 +291,9 @@ impl PooledConnection {
         }
     }
 
-    /// The work is done, and ended in this error.
+    /// Returns the connection to the pool if it is still usable after `error`, and closes it otherwise.
     pub(super) fn release_after_error(mut self, error: &PostgresError) {
-        // After any other the server ends the connection.
+        // The connection survives only errors of severity ERROR.
         if error.as_db_error().is_some_and(|db_error| db_error.parsed_severity() == Some(Severity::Error)) {
             self.release();
         } else {
@@ -299,7 +301,7 @@ impl PooledConnection {
         }
     }
 
-    /// The work ended in this error, in the middle of a transaction.
+    /// Closes the connection after an error that may have left a transaction open.
     pub(super) fn close_after_error(self, error: &PostgresError) {
         self.pool.0.record_error(Some(error));
     }
@@ -313,8 +315,7 @@ impl Drop for PooledConnection {
     }
 }
 
-/// A connection over which the server does something that somebody waits for. Dropped before that has ended, it is cancelled at the server, and then
-/// the connection ends. Its permit lasts as long.
+/// On drop, cancels the running query on the server, then closes the connection and releases its permit.
 struct CancelGuard {
     target: Option<(Arc<RawConnection>, PostgresTls, Option<OwnedSemaphorePermit>)>,
 }
@@ -326,8 +327,8 @@ impl Drop for CancelGuard {
             return;
         }
         runtime.spawn(async move {
-            // The server goes on with a query whose connection is gone: it has to be told. If it can't be, the connection
-            // ends all the same.
+            // The server keeps running a query after its client disconnects, so cancel it explicitly. Close the
+            // connection even if that fails.
             let _result = timeout(CANCEL_TIME_MAX, cancel(&raw.client, &raw.address, tls)).await;
             drop((raw, permit));
         });

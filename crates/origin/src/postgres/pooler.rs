@@ -1,7 +1,7 @@
-//! Whether a connection goes to the server itself, or to a pooler that lends it a session of the server for each transaction.
+//! Detects whether a connection goes directly to the server or through a transaction pooler.
 //!
-//! A prepared statement belongs to the session. Behind a pooler the next query may run in another session, in which the name is unknown, or
-//! belongs to another client's statement: the query would return that statement's rows.
+//! Prepared statements belong to a session, and a pooler may run each query in a different session. The statement's
+//! name may be unknown there, or may refer to another client's statement and return the wrong rows.
 
 use std::{convert::Infallible, future::Ready, future::ready};
 
@@ -10,11 +10,11 @@ use tokio_postgres::{Client, Error, SimpleQueryMessage, tls::TlsConnect};
 
 use super::tls::PostgresTlsStream;
 
-/// What a request to cancel ends in: its length, its code, the process and its secret, four bytes each.
+/// The size of a cancel request: four bytes each for the length, code, process ID and secret.
 const CANCEL_LEN: usize = 16;
 
-/// Whether the server process that runs this connection's queries is the one that was announced when the connection began. A pooler can't
-/// know at that time which process it will be, and announces a made-up number.
+/// Returns true if the backend's process ID matches the one announced at startup. A pooler doesn't know the backend yet
+/// at startup, so it announces a made-up ID.
 pub(super) async fn is_direct_connection(client: &Client) -> Result<bool, Error> {
     let messages = client.simple_query("SELECT pg_backend_pid()").await?;
     let backend_pid = messages.iter().find_map(|message| match message {
@@ -24,18 +24,18 @@ pub(super) async fn is_direct_connection(client: &Client) -> Result<bool, Error>
     Ok(backend_pid.is_some() && backend_pid == announced_pid(client).await)
 }
 
-/// The process that was announced to the client. The client's API shows it only in the request to cancel a query, so such a request is
-/// written to memory.
+/// Returns the process ID announced at startup. tokio-postgres exposes it only in cancel requests, so we write one to a
+/// buffer and parse it.
 async fn announced_pid(client: &Client) -> Option<i32> {
     let mut request = Vec::new();
-    // A client that uses TLS asks for it first, and is told yes.
+    // Reply `S` (accepted) in case the client requests TLS first.
     let server = tokio::io::join(&b"S"[..], &mut request);
     client.cancel_token().cancel_query_raw(server, PassthroughTls).await.ok()?;
     let [.., a, b, c, d, _, _, _, _] = *request.last_chunk::<CANCEL_LEN>()?;
     Some(i32::from_be_bytes([a, b, c, d]))
 }
 
-/// In place of TLS, for the request that is only written to memory.
+/// A no-op TLS connector for the in-memory cancel request.
 struct PassthroughTls;
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsConnect<S> for PassthroughTls {

@@ -1,4 +1,4 @@
-//! [`PostgresServers`]: the hosts that a URL names, and how one of them is reached.
+//! Connects to one of the hosts listed in a PostgreSQL URL.
 
 use std::{
     net::SocketAddr,
@@ -15,14 +15,14 @@ use tokio_postgres::{Config, config::Host};
 
 use super::{pool::ConnectError, tls::PostgresTls, url::PostgresUrl};
 
-/// How long a connection may take to come about, with its statements prepared. Within a `hard_timeout` of 10 s there must be time left
-/// for the load. Several hosts share it, and the addresses of a host share what it has.
+/// The timeout for connecting and preparing statements. It must leave time for the load within a `hard_timeout` of 10
+/// s. It is divided among the hosts, and then among each host's addresses.
 pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The hosts of one database, in the order in which they are tried.
 pub(super) struct PostgresServers {
     target: PostgresUrl,
-    /// How many connections have been made, where each begins with the next host.
+    /// The round-robin counter that picks the first host to try when load balancing.
     next_host: AtomicUsize,
     tls: PostgresTls,
 }
@@ -32,12 +32,12 @@ impl PostgresServers {
         Self { target, next_host: AtomicUsize::new(0), tls }
     }
 
-    /// What makes connections to them secure.
+    /// Returns the TLS connector for these hosts.
     pub(super) fn tls(&self) -> PostgresTls {
         self.tls.clone()
     }
 
-    /// Opens something at the first host that accepts the connection. If none does, returns the error of one of them.
+    /// Calls `open` for each address until one succeeds. If all fail, returns one of the errors.
     pub(super) async fn connect_to_any<'a, T>(
         &'a self,
         open: impl Fn(Config) -> BoxFuture<'a, Result<T, ConnectError>> + Send,
@@ -70,20 +70,20 @@ impl PostgresServers {
     }
 }
 
-/// The deadline of the next attempt, if `len` attempts are left and share the time until `deadline` evenly.
+/// Returns the next attempt's deadline, dividing the remaining time evenly among `len` attempts.
 fn attempt_deadline(deadline: Instant, len: usize) -> Instant {
     let now = Instant::now();
     now + deadline.saturating_duration_since(now) / u32::try_from(len).unwrap_or(u32::MAX).max(1)
 }
 
-/// Keeps the error to report: a mistake in the configuration rather than a server that is away, as only the operator can mend it.
+/// Chooses the error to report. Configuration errors take priority, because they need operator action.
 fn record_failure(failure: &mut Option<ConnectError>, error: ConnectError) {
     if failure.is_none() || matches!(error, ConnectError::Misconfigured(_)) {
         *failure = Some(error);
     }
 }
 
-/// The same host once for each address that its name resolves to, so that each gets its own share of the time.
+/// Returns one configuration per resolved address of `host`, so that each address gets its own timeout.
 async fn resolve(host: &Config) -> std::io::Result<Vec<Config>> {
     let ([Host::Tcp(name)], [], [port]) = (host.get_hosts(), host.get_hostaddrs(), host.get_ports()) else {
         return Ok(vec![host.clone()]);

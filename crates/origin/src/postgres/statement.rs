@@ -1,4 +1,4 @@
-//! The statements of the configuration, prepared on one connection and checked there.
+//! Prepares and validates the configured statements on a connection.
 
 use std::future::pending;
 
@@ -13,7 +13,7 @@ use tokio_postgres::{
 use super::column_type::{BindParameter, ColumnType};
 use crate::ConfigError;
 
-/// The statements of the configuration.
+/// The SQL text of the configured statements.
 #[derive(Clone, Debug)]
 pub(super) struct SqlStatements {
     pub(super) select: Box<str>,
@@ -25,16 +25,15 @@ pub(super) struct SqlStatements {
 
 /// Why statements could not be prepared.
 pub(super) enum PrepareError {
-    /// One is mistaken.
+    /// A statement is invalid.
     Invalid(ConfigError),
-    /// Another client of a pooler has left a statement with this session, under the name that one of these would have; or this one has
-    /// left one with another session.
+    /// Behind a pooler, a statement name is already used by another client, or our statement is in a different session.
     NameConflict,
-    /// The server or the way to it failed.
+    /// The server or the network failed.
     Failed(Error),
 }
 
-/// The statements as one connection has them.
+/// The statements prepared for one connection.
 pub(super) struct PreparedStatements {
     pub(super) select: PreparedSelect,
     pub(super) select_many: Option<PreparedSelect>,
@@ -43,27 +42,27 @@ pub(super) struct PreparedStatements {
     pub(super) upsert_many: Option<PreparedWrite>,
 }
 
-/// A statement that finds values.
+/// A prepared statement that loads values.
 pub(super) struct PreparedSelect {
     statement: StatementHandle,
     pub(super) key_type: ColumnType,
 }
 
-/// A statement that changes something.
+/// A prepared statement that writes or deletes values.
 pub(super) struct PreparedWrite {
     statement: StatementHandle,
     pub(super) key_type: ColumnType,
-    /// That of the value; for a statement that takes none, that of what is bound in its place.
+    /// The type of `$2`. For a delete, this is an unused placeholder.
     pub(super) value_type: ColumnType,
-    /// That of the version, if the statement names it. Then it fences.
+    /// The type of `$3`, if the statement uses the version and therefore fences.
     pub(super) version_type: Option<ColumnType>,
 }
 
-/// How the server is asked to run a statement. Either way it is one round trip.
+/// How a statement is sent to the server. Both forms take one round trip.
 enum StatementHandle {
-    /// By the name that its session keeps it under: it is understood and planned already.
+    /// By name. The session has already parsed and planned it.
     Named(Statement),
-    /// By its text, and the types of its parameters.
+    /// As SQL text with parameter types.
     Unnamed { sql: Box<str>, types: Vec<Type> },
 }
 
@@ -75,8 +74,10 @@ impl StatementHandle {
         Self::Unnamed { sql: sql.into(), types: statement.params().to_vec() }
     }
 
-    /// A statement that writes parameters into columns. If a column changes from `bytea` to `text`, PostgreSQL converts a parameter that
-    /// was declared as `bytea` to its hexadecimal form, such as `\x416461`, without an error. So the server infers these types anew each time.
+    /// Creates the handle for an upsert, letting the server infer `bytea` parameters on each run.
+    ///
+    /// Otherwise, if a column changed from `bytea` to `text`, PostgreSQL would silently store the value in hexadecimal,
+    /// such as `\x416461`.
     fn for_upsert(sql: &str, statement: Statement, use_names: bool) -> Self {
         let is_bytea = |sql_type: &Type| *sql_type == Type::BYTEA;
         if !statement.params().iter().any(is_bytea) {
@@ -118,14 +119,14 @@ fn zip_with_types<'all>(
     parameters.iter().copied().zip(types.iter().cloned()).collect()
 }
 
-/// Whether an error may come from tables that have changed since the statement was prepared, or from a name that is gone. The server
-/// has undone the statement, so that it can be run again.
+/// Returns true if the error may be caused by a schema change or a lost statement name. The server has rolled the
+/// statement back, so it is safe to retry.
 pub(super) fn is_stale_statement(error: &Error) -> bool {
     match error.as_db_error() {
-        // A pooler whose server broke off says 08P01 too, and doesn't know what became of the statement.
+        // A pooler also reports 08P01 when it loses the server, and then the outcome is unknown.
         Some(db_error) if db_error.parsed_severity() != Some(Severity::Error) => false,
-        // 0A: the plan's result type changed; 26: the name is unknown; 42: types and names don't match. The others: a parameter's bytes are
-        // not of the type that its column has by now.
+        // 0A: the result type changed; 26: unknown statement name; 42: type or name mismatch. The other cases mean that
+        // a parameter no longer matches its column's type.
         Some(db_error) => {
             db_error.code().code().get(..2).is_some_and(|class| ["0A", "26", "42"].contains(&class))
                 || ["08P01", "22P03"].contains(&db_error.code().code())
@@ -135,18 +136,18 @@ pub(super) fn is_stale_statement(error: &Error) -> bool {
     }
 }
 
-/// Whether an error says that a session doesn't keep the names of statements, or has those of others.
+/// Returns true if the error reports a missing or duplicate prepared statement name.
 pub(super) fn is_statement_name_error(error: &Error) -> bool {
     error.as_db_error().is_some_and(|db_error| ["26000", "42P05"].contains(&db_error.code().code()))
 }
 
-/// A type that the server is to find out.
+/// Returns the placeholder that makes the server infer a parameter's type.
 fn unspecified_type() -> Type {
     Type::new(String::new(), 0, Kind::Simple, String::new())
 }
 
 impl SqlStatements {
-    /// Whether every statement that writes names the version.
+    /// Returns true if there are write statements and all of them use the version.
     pub(super) fn fences(&self) -> bool {
         let mut writes = [&self.upsert, &self.delete, &self.upsert_many].into_iter().flatten().peekable();
         writes.peek().is_some() && writes.all(|sql| uses_parameter(sql, "$3"))
@@ -154,7 +155,7 @@ impl SqlStatements {
 }
 
 impl PreparedStatements {
-    /// Prepares and checks all of them, in few round trips where no type is strange.
+    /// Prepares and validates all statements. Takes only a few round trips unless they use custom types.
     async fn new(client: &Client, sql: &SqlStatements, use_names: bool) -> Result<Self, PrepareError> {
         let selects = async {
             let select = PreparedSelect::new(client, "select", &sql.select, false, use_names).await?;
@@ -189,13 +190,13 @@ impl PreparedStatements {
         Ok(Self { select, select_many, upsert, delete, upsert_many })
     }
 
-    /// Prepares them on a direct connection, where the server keeps them under their names.
+    /// Prepares named statements on a direct connection.
     pub(super) async fn in_session(client: &Client, sql: &SqlStatements) -> Result<Self, PrepareError> {
         Self::new(client, sql, true).await
     }
 
-    /// Checks them behind a pooler, and learns the types of their parameters. The pooler lends a session only for the length of a transaction,
-    /// so all of it happens in one, which also removes the names again.
+    /// Validates the statements through a pooler and learns their parameter types. Uses a single transaction to stay in
+    /// one session, and leaves no named statements behind.
     pub(super) async fn in_transaction(client: &Client, sql: &SqlStatements) -> Result<Self, PrepareError> {
         for skip_count in NAMES_TO_SKIP {
             client.batch_execute("BEGIN").await.map_err(PrepareError::Failed)?;
@@ -205,7 +206,7 @@ impl PreparedStatements {
                 client.batch_execute(end).await.map_err(PrepareError::Failed)?;
                 return prepared;
             }
-            // The transaction has failed: the server refuses these, but they use up names.
+            // Skip some names. These prepares fail in the aborted transaction, but still advance the name counter.
             let _refused = join_all((0..skip_count).map(|_| client.prepare("SELECT"))).await;
             client.batch_execute("ROLLBACK").await.map_err(PrepareError::Failed)?;
         }
@@ -213,9 +214,9 @@ impl PreparedStatements {
     }
 }
 
-/// How many names are skipped after each attempt that met a taken one. tokio-postgres counts names up from `s0` in each process, and other
-/// processes may have left statements under the same names in the pooler's sessions. If all attempts fail, the next connection continues
-/// counting where this one stopped.
+/// How many statement names to skip after each name collision. tokio-postgres numbers statements from `s0` in every
+/// process, so other processes may have left the same names in the pooler's sessions. If all attempts fail, the next
+/// connection continues from the current counter.
 const NAMES_TO_SKIP: [usize; 4] = [16, 128, 1_024, 4_096];
 
 /// Prepares a statement whose parameters have these types.
@@ -226,11 +227,10 @@ async fn prepare(client: &Client, setting: &'static str, sql: &str, types: &[Typ
     };
     let Some(db_error) = error.as_db_error() else { return Err(PrepareError::Failed(error)) };
     match db_error.code().code() {
-        // An earlier statement has failed the transaction. All are awaited together, and end with that statement's error.
+        // An earlier statement aborted the transaction. Wait, so that the join reports that statement's error instead.
         "25P02" => pending().await,
         "26000" | "42P05" => Err(PrepareError::NameConflict),
-        // What is wrong with a statement is in the classes 42 (syntax, names) and 0A (what PostgreSQL can't do), and in 22 for
-        // constants.
+        // Invalid statements yield class 42 (syntax, names), 0A (unsupported feature) or 22 (bad constant).
         code if ["0A", "22", "42"].contains(&&code[..2]) => {
             invalid_statement(setting, format!("{}, in {sql:?}", db_error.message()))
         }
@@ -242,7 +242,7 @@ fn invalid_statement<T>(setting: &'static str, message: String) -> Result<T, Pre
     Err(PrepareError::Invalid(ConfigError::new(setting, message)))
 }
 
-/// The form of a parameter or a column, which `label` names.
+/// Classifies the type of a parameter or column, and fails if it is unsupported.
 fn check_type(setting: &'static str, label: &str, sql_type: &Type, is_array: bool) -> Result<ColumnType, PrepareError> {
     let column_type = if is_array { ColumnType::from_array_type(sql_type) } else { ColumnType::from_type(sql_type) };
     let expected =
@@ -277,18 +277,18 @@ impl PreparedSelect {
         Ok(Self { statement: StatementHandle::new(sql, statement, use_names), key_type: key })
     }
 
-    /// The rows of one key.
+    /// Runs the statement for one key.
     pub(super) async fn run(&self, client: &Client, key: &[u8]) -> Result<Vec<Row>, Error> {
         self.statement.query(client, &BindParameter { column_type: self.key_type, bytes: key }).await
     }
 
-    /// Those of many, for a statement that takes many.
+    /// Runs the statement with an array of keys.
     pub(super) async fn run_many(&self, client: &Client, keys: &[&[u8]]) -> Result<Vec<Row>, Error> {
         self.statement.query(client, &BindParameter::array(self.key_type, keys)).await
     }
 }
 
-/// What a statement that writes gets beside the version.
+/// The parameters that a write statement takes in addition to the version.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WriteSignature {
     Key,
@@ -305,7 +305,7 @@ impl PreparedWrite {
         use_names: bool,
     ) -> Result<Option<Self>, PrepareError> {
         let Some(sql) = sql else { return Ok(None) };
-        // PostgreSQL has to be told the type of what a statement leaves out before its $3.
+        // A delete doesn't use $2, so PostgreSQL can't infer its type.
         let types: &[Type] = if signature == WriteSignature::Key { &[unspecified_type(), Type::TEXT] } else { &[] };
         let statement = prepare(client, setting, sql, types).await?;
         let uses_value = uses_parameter(sql, "$2");
@@ -338,7 +338,7 @@ impl PreparedWrite {
         }))
     }
 
-    /// Runs it, and says how many rows it changed.
+    /// Runs the statement and returns the number of rows changed.
     pub(super) async fn run(&self, client: &Client, key: &[u8], value: &[u8], version: Version) -> Result<u64, Error> {
         let version = version.to_string();
         let key = BindParameter { column_type: self.key_type, bytes: key };
@@ -347,7 +347,7 @@ impl PreparedWrite {
         self.run_with(client, &key, &value, &version).await
     }
 
-    /// Runs one for many, with what belongs together in the same place.
+    /// Runs a batch statement with parallel arrays and returns the number of rows changed.
     pub(super) async fn run_many(
         &self,
         client: &Client,
@@ -383,7 +383,7 @@ impl WriteSignature {
     }
 }
 
-/// Whether a statement has this parameter.
+/// Returns true if `sql` contains the placeholder `parameter`, such as `$3`.
 fn uses_parameter(sql: &str, parameter: &str) -> bool {
     let digit = |next: char| next.is_ascii_digit();
     sql.match_indices(parameter).any(|(at, _)| !sql[at + parameter.len()..].starts_with(digit))

@@ -1,4 +1,4 @@
-//! Writes: a statement a change, or one for many.
+//! Single and batched writes to PostgreSQL.
 
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{Change, Key, Store, Update, UpdateError, halves::Halves};
@@ -12,12 +12,12 @@ use super::{
 };
 use crate::root_cause;
 
-/// What became of a change, if no error did.
+/// The outcome of a write that caused no database error.
 #[derive(Clone, Copy)]
 enum PostgresWriteOutcome {
     Done,
     Conflict,
-    /// The server was not asked, for this reason.
+    /// Refused locally, without being sent to the server.
     Refused(&'static str),
 }
 
@@ -30,7 +30,7 @@ impl PostgresOrigin {
         let mut connection = self.pool.acquire().await?;
         refresh_types_for_updates(&mut connection, std::slice::from_ref(&update)).await;
         if connection.is_poisoned() {
-            // What its columns can have is not known any more.
+            // The column types could not be refreshed, so the write can't be validated.
             return Err(unreachable_error());
         }
         let mut outcome = apply_update(&connection, &update).await;
@@ -58,12 +58,12 @@ impl PostgresOrigin {
         }
         let mut results: Vec<Option<Result<(), UpdateError>>> = updates.iter().map(|_| None).collect();
         if let Err(error) = apply_in_batches(&connection, &updates, &mut results).await {
-            // The transaction may still be open: PostgreSQL would refuse the next write over this connection.
+            // The transaction may still be open, which would make the next write on this connection fail.
             connection.close_after_error(&error);
             let not_sent = || Err(UpdateError::unreached("the PostgreSQL origin was not asked, as it failed before"));
             return results.into_iter().map(|result| result.unwrap_or_else(not_sent)).collect();
         }
-        // Each is a transaction of its own, and all of them are on their way at once.
+        // Pipeline the remaining writes, each in its own transaction.
         let others = updates.iter().zip(&results).filter(|(_, result)| result.is_none());
         let others: Vec<&Update> = others.map(|(update, _)| update).collect();
         let mut outcome = join_all(others.iter().map(|update| apply_update(&connection, update))).await;
@@ -76,7 +76,7 @@ impl PostgresOrigin {
                 others.iter().zip(&mut outcome).filter(|(_, outcome)| outcome.as_ref().is_err_and(is_stale_statement));
             join_all(retries.map(async |(update, outcome)| *outcome = apply_update(&connection, update).await)).await;
         }
-        // What broke the connection broke it for all of them.
+        // Prefer a connection error, since any one of those makes the connection unusable.
         let errors = outcome.iter().filter_map(|outcome| outcome.as_ref().err());
         release_connection(connection, errors.max_by_key(|error| error.as_db_error().is_none()));
         let mut outcome = outcome.iter().map(to_update_result);
@@ -84,15 +84,15 @@ impl PostgresOrigin {
     }
 }
 
-/// Makes many changes with few statements. What has no answer then is to be made one by one, unless there is an error: after that the
-/// connection is in no known state.
+/// Applies updates in batches and fills in their results. The caller must apply the rest individually, unless this
+/// returns an error, which leaves the connection in an unknown state.
 async fn apply_in_batches(
     connection: &PooledConnection,
     updates: &[Update],
     results: &mut [Option<Result<(), UpdateError>>],
 ) -> Result<(), Error> {
     let Some(write) = &connection.prepared().upsert_many else { return Ok(()) };
-    // Those of them that one statement can make.
+    // Only puts that fit the column types can be batched.
     let fits = |update: &Update| {
         matches!(update.change, Change::Put(_)) && type_mismatch(write, &update.key, &update.change).is_none()
     };
@@ -103,7 +103,7 @@ async fn apply_in_batches(
         let batch = UpsertBatch::from_updates(indices.iter().map(|&index| &updates[index]));
         let error = match batch.apply(connection.client(), write).await {
             Ok(true) => None,
-            // One of them held up the others, and nothing changed.
+            // One update failed and the batch was rolled back. Split it and retry.
             Ok(false) => {
                 halves.failed(part);
                 continue;
@@ -128,7 +128,7 @@ fn release_connection(connection: PooledConnection, error: Option<&Error>) {
     }
 }
 
-/// Makes one change, in a transaction of its own.
+/// Applies one update in its own transaction.
 async fn apply_update(connection: &PooledConnection, update: &Update) -> Result<PostgresWriteOutcome, Error> {
     let Some(write) = statement_for(connection.prepared(), &update.change) else {
         return Ok(PostgresWriteOutcome::Refused(match update.change {
@@ -138,7 +138,7 @@ async fn apply_update(connection: &PooledConnection, update: &Update) -> Result<
     };
     let value: &[u8] = if let Change::Put(value) = &update.change { value } else { &[] };
     match type_mismatch(write, &update.key, &update.change) {
-        // No row can have such a key.
+        // No row can have this key, so there is nothing to delete.
         Some(_) if update.change == Change::Delete => return Ok(PostgresWriteOutcome::Done),
         Some(reason) => return Ok(PostgresWriteOutcome::Refused(reason)),
         None => {}
@@ -147,13 +147,12 @@ async fn apply_update(connection: &PooledConnection, update: &Update) -> Result<
     if changed > 0 || write.version_type.is_none() {
         return Ok(PostgresWriteOutcome::Done);
     }
-    // That there is nothing to delete is no conflict. Whatever happened between the two statements: if nothing is there now, the
-    // key is as a deletion leaves it.
+    // Deleting a missing row is not a conflict. A race between the two statements is harmless: if the key is absent
+    // now, the delete's goal is met.
     let is_absent = update.change == Change::Delete && select_one(connection, &update.key).await?.is_none();
     Ok(if is_absent { PostgresWriteOutcome::Done } else { PostgresWriteOutcome::Conflict })
 }
 
-/// What makes such a change.
 const fn statement_for<'prepared>(
     prepared: &'prepared PreparedStatements,
     change: &Change,
@@ -164,19 +163,19 @@ const fn statement_for<'prepared>(
     }
 }
 
-/// Where a column can't have one of the keys or values, sees whether it can by now.
+/// Prepares the statements again if a key or value doesn't fit its column, in case the column was widened.
 async fn refresh_types_for_updates(connection: &mut PooledConnection, updates: &[Update]) {
     let has_type_mismatch = |update: &Update| {
         let write = statement_for(connection.prepared(), &update.change);
         write.is_some_and(|write| type_mismatch(write, &update.key, &update.change).is_some())
     };
     if updates.iter().any(has_type_mismatch) {
-        // If it can't be seen, they are refused, as before.
+        // If this fails, the updates that don't fit are still refused.
         let _renewed = connection.reprepare(None).await;
     }
 }
 
-/// Why the server need not be asked.
+/// Returns an error message if the key or value doesn't fit its column's type.
 fn type_mismatch(write: &PreparedWrite, key: &Key, change: &Change) -> Option<&'static str> {
     match change {
         _ if !write.key_type.can_hold(key.as_bytes()) => Some("can't have such a key in a column of its type"),
@@ -187,7 +186,7 @@ fn type_mismatch(write: &PreparedWrite, key: &Key, change: &Change) -> Option<&'
     }
 }
 
-/// Changes that one statement makes.
+/// The parameter arrays for one `upsert_many` statement.
 #[derive(Default)]
 struct UpsertBatch<'updates> {
     keys: Vec<&'updates [u8]>,
@@ -208,14 +207,15 @@ impl<'updates> UpsertBatch<'updates> {
         batch
     }
 
-    /// Makes all of them or none, and says whether it did, if one of them may be to blame. After an error that is nobody's fault among them
-    /// nothing changed; any other leaves it unknown.
+    /// Applies the batch atomically. Returns false if it was rolled back and a single update may be the cause. After an
+    /// error, the outcome is unknown unless [`rejection_cause`] classifies the error.
     async fn apply(&self, client: &Client, write: &PreparedWrite) -> Result<bool, Error> {
         let run = || write.run_many(client, &self.keys, &self.values, &self.versions);
         if write.version_type.is_none() {
             return none_if_rejected(run().await).map(|changed| changed.is_some());
         }
-        // Only the number of rows tells that there was a conflict, and then those that were none must not be made twice.
+        // Only the row count reveals a conflict. Use a transaction so that the other rows can be rolled back and aren't
+        // written twice.
         client.batch_execute("BEGIN").await?;
         let changed = match none_if_rejected(run().await) {
             Err(error) if rejection_cause(&error).is_some() => {
@@ -232,7 +232,7 @@ impl<'updates> UpsertBatch<'updates> {
     }
 }
 
-/// The result of a statement, `None` if it proves that nothing changed and one of the changes may be to blame.
+/// Maps an error to `Ok(None)` if it proves that nothing changed and a single update may have caused it.
 fn none_if_rejected<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
         Ok(result) => Ok(Some(result)),
@@ -245,57 +245,58 @@ fn none_if_rejected<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     }
 }
 
-/// What is to blame where nothing changed.
+/// Why the server rejected a write without applying it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RejectionCause {
-    /// The change: it would fare no better later.
+    /// The write is invalid, so retrying won't help.
     InvalidWrite,
-    /// What others do to the same rows, or how busy the server is: it may be made later, and others may be made now.
+    /// Contention or load. This write may succeed later, and others may succeed now.
     Transient,
-    /// The server, which takes no change now.
+    /// The server currently accepts no writes.
     Server,
 }
 
-/// Why a statement that ended so has changed nothing, if that is certain: the server refused it and lives on, so that its transaction
-/// is undone.
+/// Returns the cause if the error proves that the write was rolled back or never sent. Returns `None` if the outcome is
+/// unknown.
 fn rejection_cause(error: &Error) -> Option<RejectionCause> {
     let Some(detail) = error.as_db_error() else {
-        // The server was not asked.
+        // A serialization error occurs before anything is sent.
         return error.to_string().starts_with("error serializing parameter").then_some(RejectionCause::InvalidWrite);
     };
-    // Of a plan whose types have changed it says no more than of what it can't do.
+    // A stale cached plan has the same SQLSTATE as an unsupported feature, so check the routine name.
     let is_outdated = detail.routine() == Some("RevalidateCachedQuery");
     let fault = || if is_outdated { Some(RejectionCause::Server) } else { classify_sqlstate(detail.code().code()) };
     (detail.parsed_severity() == Some(Severity::Error)).then(fault).flatten()
 }
 
-/// What an SQLSTATE blames.
+/// Classifies an SQLSTATE. Returns `None` if the write's outcome is unknown.
 fn classify_sqlstate(code: &str) -> Option<RejectionCause> {
     match code {
-        // A transaction of which the server doesn't know how it ended.
+        // Statement completion unknown.
         "40003" => None,
-        // A query that is cancelled, as by the server's limit of its time.
+        // Query cancelled, for example by `statement_timeout`.
         "57014" => Some(RejectionCause::Transient),
-        // A server that only reads, as one does that waits to take over; and one that doesn't let us in.
+        // A read-only server, such as a standby, or insufficient privileges.
         "25006" | "42501" => Some(RejectionCause::Server),
-        // Names of statements that a pooler's session doesn't know, or has from others.
+        // A missing or duplicate statement name behind a pooler.
         "26000" | "42P05" => Some(RejectionCause::Server),
         _ => match code.get(..2)? {
             // Conflicts between transactions; locks.
             "40" | "55" => Some(RejectionCause::Transient),
-            // Disk, memory, connections; who may come in.
+            // Insufficient resources; failed authorization.
             "53" | "28" => Some(RejectionCause::Server),
-            // 0A what can't be done, 20 to 2D data, constraints and states of transactions, 3x and 42 names and syntax, 44 views, 54
-            // limits, P0 what functions raise.
+            // 0A: unsupported features; 20 to 2D: data, constraints and transaction state; 3x and 42: names and syntax;
+            // 44: views; 54: limits; P0: errors raised by functions.
             "0A" | "20" | "21" | "22" | "23" | "25" | "26" | "27" | "2B" | "2D" | "34" | "3D" | "3F" | "42" | "44"
             | "54" | "P0" => Some(RejectionCause::InvalidWrite),
-            // 08 connections, 58 and XX what fails below the database, and all others.
+            // 08 (connection errors), 58 and XX (system and internal errors), and all other classes.
             _ => None,
         },
     }
 }
 
-/// What is told of a change. The server's words may hold anything: its log has them.
+/// Converts a write's outcome for the caller. Omits the server's message, which may contain sensitive data and is in
+/// the server's log.
 fn to_update_result(
     outcome: &Result<PostgresWriteOutcome, impl std::borrow::Borrow<Error>>,
 ) -> Result<(), UpdateError> {
@@ -344,7 +345,7 @@ impl Store for PostgresOrigin {
 mod tests {
     use super::*;
 
-    /// Else a server that is full, or reads only for a while, would make a dead letter of every write behind.
+    /// Otherwise a full or temporarily read-only server would turn every write-behind record into a dead letter.
     #[test]
     fn sqlstates_are_classified_as_invalid_transient_or_server_errors() {
         for (code, expected) in [

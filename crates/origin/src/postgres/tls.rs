@@ -1,4 +1,4 @@
-//! TLS to the server, by rustls: what a `tokio_postgres` client asks of a connector, and no more.
+//! A minimal rustls connector for `tokio_postgres`.
 
 use std::{
     io,
@@ -25,20 +25,19 @@ use tokio_rustls::{TlsConnector, client::TlsStream as Encrypted};
 use super::{channel_binding, url::PostgresTlsOptions};
 use crate::{ConfigError, tls};
 
-/// What PostgreSQL wants to hear from clients that begin with TLS at once.
+/// The ALPN protocol that PostgreSQL requires for direct TLS connections.
 const ALPN_PROTOCOL: &[u8] = b"postgresql";
 
-/// Makes connections secure.
+/// Creates TLS connections to PostgreSQL.
 #[derive(Clone)]
 pub(super) struct PostgresTls {
     connector: TlsConnector,
-    /// Whether the password's exchange is bound to the certificate. Only where that is asked for: a proxy that ends TLS before the
-    /// server would fail it.
+    /// Whether to use channel binding. Opt-in, because it fails behind a proxy that terminates TLS.
     uses_channel_binding: bool,
 }
 
 impl PostgresTls {
-    /// `ca_file` counts more than the URL's own.
+    /// Creates a connector. `ca_file` overrides the URL's `sslrootcert`.
     pub(super) fn new(security: &PostgresTlsOptions, ca_file: Option<&Path>) -> Result<Self, ConfigError> {
         let as_url_error = |error: ConfigError| match (error.setting(), ca_file) {
             ("ca_file", None) => {
@@ -64,7 +63,7 @@ impl PostgresTls {
     }
 }
 
-/// Trusts a certificate whatever name it is for, as `sslmode=verify-ca` has it.
+/// Verifies the certificate chain but not the host name, for `sslmode=verify-ca`.
 #[derive(Debug)]
 struct CaOnlyVerifier(Arc<WebPkiServerVerifier>);
 
@@ -78,7 +77,7 @@ impl ServerCertVerifier for CaOnlyVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self.0.verify_server_cert(certificate, intermediates, name, ocsp, now) {
-            // The name is looked at last: everything else about the certificate is well.
+            // The name is checked last, so all other checks have passed.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => Ok(ServerCertVerified::assertion()),
@@ -119,7 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> MakeTlsConnect<S> for P
     }
 }
 
-/// Makes a connection to one host secure. A host whose name can't be checked fails only once TLS is really used.
+/// Performs the TLS handshake with one host. An invalid host name is an error only if TLS is actually used.
 pub(super) struct HostTlsConnector {
     tls: PostgresTls,
     host: String,
@@ -142,10 +141,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> TlsConnect<S> for HostT
     }
 }
 
-/// A connection that needs no more to be secure.
+/// An established stream with its channel binding data.
 pub(super) struct PostgresTlsStream<S> {
     pub(super) stream: S,
-    /// What the password's exchange is bound to.
+    /// The hash of the server's certificate, if channel binding is used.
     pub(super) binding: Option<Vec<u8>>,
 }
 

@@ -1,4 +1,4 @@
-//! [`PostgresUrl`]: what a database's URL says, as people paste it from libpq, from hosts of databases and from other tools.
+//! Parses PostgreSQL connection strings as produced by libpq, hosting providers and other tools.
 
 use std::{borrow::Cow, iter::Peekable, net::IpAddr, path::PathBuf, str::Chars};
 
@@ -10,37 +10,37 @@ use tokio_postgres::{
 
 use crate::{ConfigError, tls::TlsUsage};
 
-/// What the server shows in its list of connections, unless the URL says otherwise.
+/// The default `application_name`, shown in the server's list of connections.
 const APPLICATION_NAME: &str = "larder";
 
-/// The longest name of a parameter that an error repeats. What is longer may be a part of a password.
+/// The longest parameter name that an error message may quote. A longer one may be part of a password.
 const SHOWN_LEN_MAX: usize = 32;
 
-/// Which servers a URL names, and how they are reached.
+/// The hosts and TLS settings from a connection string.
 #[derive(Debug)]
 pub(super) struct PostgresUrl {
-    /// One host each, in the order in which they are tried.
+    /// One configuration per host, in the order they are tried.
     pub(super) hosts: Vec<Config>,
-    /// Whether connections begin with the hosts in turn, not each with the first.
+    /// Whether new connections rotate among the hosts instead of always trying the first.
     pub(super) is_load_balanced: bool,
     pub(super) security: PostgresTlsOptions,
 }
 
-/// How a connection is made secure.
+/// The TLS settings from a connection string.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct PostgresTlsOptions {
     pub(super) mode: TlsUsage,
-    /// Whether the certificate has to be for the host's name too, not only from somebody who is trusted.
+    /// Whether to verify the host name as well as the certificate chain.
     pub(super) checks_name: bool,
-    /// Whether the password's exchange is bound to the certificate.
+    /// Whether to bind authentication to the server's certificate.
     pub(super) uses_channel_binding: bool,
-    /// Whether TLS begins at once, without asking the server for it.
+    /// Whether to start the TLS handshake immediately, without negotiating it first.
     pub(super) is_direct: bool,
-    /// The file of `sslrootcert`.
+    /// The path given by `sslrootcert`.
     pub(super) ca_file: Option<PathBuf>,
 }
 
-/// How `sslmode` has TLS used.
+/// The values of the `sslmode` parameter.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LibpqSslMode {
     Disable,
@@ -50,13 +50,13 @@ enum LibpqSslMode {
     VerifyFull,
 }
 
-/// What has been read of a URL.
+/// Accumulates the parameters of a connection string during parsing.
 #[derive(Default)]
 struct UrlParser {
-    /// What is tokio-postgres's own affair, as words.
+    /// Parameters passed on to tokio-postgres, in `key='value'` form.
     passthrough: String,
     user: Option<String>,
-    /// It need not be text.
+    /// Stored as bytes, because a password need not be UTF-8.
     password: Option<Vec<u8>>,
     fallback_name: Option<String>,
     hosts: Vec<String>,
@@ -76,7 +76,7 @@ fn not_a_url() -> ConfigError {
 }
 
 impl PostgresUrl {
-    /// Reads a URL, or libpq's other form, `host=… dbname=…`.
+    /// Parses a URL or a libpq keyword/value string (`host=… dbname=…`).
     pub(super) fn parse(url: &str) -> Result<Self, ConfigError> {
         let mut parser = UrlParser::default();
         match ["postgres://", "postgresql://"].iter().find_map(|scheme| url.strip_prefix(scheme)) {
@@ -101,7 +101,7 @@ impl UrlParser {
             return Err(url_error("has an @ in its user or password: write it as %40"));
         }
         for host in hosts.split(',').filter(|_| !hosts.is_empty()) {
-            // An address of IPv6 has colons of its own.
+            // IPv6 addresses are bracketed because they contain colons.
             let (host, port) = match host.strip_prefix('[').and_then(|host| host.split_once(']')) {
                 Some((address, rest)) => (address, rest.strip_prefix(':')),
                 None => host.split_once(':').map_or((host, None), |(host, port)| (host, Some(port))),
@@ -114,7 +114,7 @@ impl UrlParser {
         }
         for parameter in parameters.split('&').filter(|parameter| !parameter.is_empty()) {
             let (name, value) = parameter.split_once('=').ok_or_else(not_a_url)?;
-            // They count more than what stands before them, as in `postgres://user@localhost/users?host=/cloudsql/…`.
+            // Query parameters override the host and port, as in `postgres://user@localhost/users?host=/cloudsql/…`.
             match name {
                 "host" => self.hosts.clear(),
                 "port" => self.ports.clear(),
@@ -201,7 +201,7 @@ impl UrlParser {
             | "sslnegotiation" => {
                 self.pass_through(name, value)?;
             }
-            // They say what is so anyway: no Kerberos, no compression, UTF-8; and that there is a pooler, which is noticed.
+            // Safe to ignore: we always use UTF-8 without Kerberos or compression, and detect poolers automatically.
             "gssencmode" if value != "require" => {}
             "client_encoding" if ["utf8", "utf-8", "auto"].contains(&&*value.to_ascii_lowercase()) => {}
             "sslcompression" | "sslsni" | "pgbouncer" => {}
@@ -210,7 +210,7 @@ impl UrlParser {
         Ok(())
     }
 
-    /// Adds what tokio-postgres knows itself, if it can read it.
+    /// Validates a parameter and saves it for tokio-postgres.
     fn pass_through(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
         let pair = format!("{name}='{}' ", value.replace('\\', r"\\").replace('\'', r"\'"));
         if pair.parse::<Config>().is_err() {
@@ -240,7 +240,7 @@ impl UrlParser {
         {
             return Err(url_error("must have as many ports and as many of hostaddr as it has hosts, or none"));
         }
-        // Without a host, only with addresses, there is no name to ask for over TLS: it has to be wanted.
+        // With only `hostaddr` there is no name to verify, so TLS must be requested explicitly.
         let is_local = self.hosts.iter().all(|host| is_local_host(host));
         let mode = self.mode.unwrap_or(if is_local { LibpqSslMode::Disable } else { LibpqSslMode::Prefer });
         let (ssl_mode, wanted) = match mode {
@@ -279,7 +279,7 @@ impl UrlParser {
     }
 }
 
-/// What to do about a parameter that PostgreSQL's URLs don't have, or that has no use here.
+/// Returns the error for an unsupported parameter, with advice on what to use instead.
 fn unsupported_parameter(name: &str) -> ConfigError {
     let advice = match name {
         "schema" | "currentSchema" | "search_path" => {
@@ -291,7 +291,7 @@ fn unsupported_parameter(name: &str) -> ConfigError {
         "service" | "servicefile" | "passfile" => "write what stands in that file into the URL",
         _ => "take it out",
     };
-    // A part of a password that has a ? or & in it is no name to show.
+    // If a password contains an unescaped ? or &, this name may be part of it and must not be shown.
     let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
     let shown = if is_name && name.len() <= SHOWN_LEN_MAX { name } else { "with an odd name" };
     url_error(format!("has a parameter {shown} that means nothing here: {advice}"))
@@ -305,7 +305,7 @@ fn decode(text: &str) -> Result<Cow<'_, str>, ConfigError> {
     percent_decode_str(text).decode_utf8().map_err(|_| not_a_url())
 }
 
-/// A value of libpq's other form, which may stand in quotes.
+/// Parses one value of a keyword/value string, which may be quoted.
 fn parse_value(input: &mut Peekable<Chars<'_>>) -> Option<String> {
     let is_quoted = input.next_if_eq(&'\'').is_some();
     let mut value = String::new();

@@ -1,9 +1,9 @@
-//! [`RedisChanges`]: keys that other programs change, as Redis reports them by client tracking.
+//! [`RedisChanges`]: a feed of external key changes, based on Redis client tracking.
 //!
-//! Tracking in broadcast mode needs no server setting and reports `FLUSHALL`. Keyspace notifications do neither, and a server that has them
-//! turned off looks like one whose keys never change.
+//! Unlike keyspace notifications, broadcast tracking reports `FLUSHALL` and needs no server setting. A server with
+//! notifications turned off would look like one whose keys never change.
 //!
-//! `primaries.rs` finds the servers, `tracker.rs` keeps a connection to one of them, and `inbox.rs` queues the changes from all.
+//! `primaries.rs` finds the servers, `tracker.rs` maintains a connection to each, and `inbox.rs` queues their changes.
 
 mod inbox;
 mod primaries;
@@ -30,16 +30,16 @@ use self::{
 use super::RedisConfig;
 use crate::ConfigError;
 
-/// How often Sentinels or a cluster are asked for their primaries. A change at a new primary shows this much later.
+/// How often to poll Sentinel or the cluster for primaries. Changes on a new primary can be noticed this much later.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most servers that one feed connects to: the size that Redis Cluster is designed for.
+/// The maximum number of servers per feed. Redis Cluster is designed for up to this many.
 const SERVERS_MAX: usize = 1_000;
 
-/// The changes to the keys of a [`RedisOrigin`](super::RedisOrigin), at a single server, behind Sentinels or in a cluster.
+/// A change feed for a [`RedisOrigin`](super::RedisOrigin). Works with a single server, Sentinel or Redis Cluster.
 ///
-/// Needs Redis 6 or later, and the right `+client|tracking`. Redis reports Larder's own writes too, and keys with the same prefix in
-/// its other databases. A flush and a change of primaries are reported as [`Changed::Everything`].
+/// Requires Redis 6 or later and the `+client|tracking` permission. Redis also reports Larder's own writes, and keys
+/// with the same prefix in other databases. A flush or a change of primaries is reported as [`Changed::Everything`].
 ///
 /// # Examples
 ///
@@ -62,17 +62,17 @@ pub struct RedisChanges {
 }
 
 impl RedisChanges {
-    /// Sets the feed up for the servers and the prefix of `config`, without connecting yet.
+    /// Creates a feed for the servers and key prefix in `config`, without connecting.
     ///
     /// # Errors
     ///
-    /// Of the settings `url`, `sentinel`, `ca_file`, `cert_file` and `key_file`.
+    /// Fails if `url`, `sentinel`, `ca_file`, `cert_file` or `key_file` is invalid.
     pub fn new(config: &RedisConfig) -> Result<Self, ConfigError> {
         Ok(Self { discovery: Arc::new(Discovery::from_config(config)?), prefix: config.prefix.as_str().into() })
     }
 }
 
-/// The URL may hold secrets: it is not shown.
+/// Omits the URL, which may contain secrets.
 impl std::fmt::Debug for RedisChanges {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RedisChanges").field("prefix", &self.prefix).finish_non_exhaustive()
@@ -107,7 +107,7 @@ impl ChangeFeed for RedisChanges {
 struct Subscription {
     feed: RedisChanges,
     inbox: Arc<Inbox>,
-    /// By the server's address.
+    /// One tracker per server, keyed by address.
     trackers: BTreeMap<String, KeyTracker>,
 }
 
@@ -117,7 +117,7 @@ impl Subscription {
         let mut index = 0;
         loop {
             sleep(DISCOVERY_INTERVAL).await;
-            // A cluster's nodes are asked in turn, because a node that is cut off never learns of its successor.
+            // Rotate among the cluster's nodes, because a partitioned node never learns that it was replaced.
             index = (index + 1) % self.trackers.len().max(1);
             let tracker = self.trackers.values().nth(index).ok_or("the Redis origin has no primary")?;
             let found = self.feed.discovery.refresh(tracker).await?;

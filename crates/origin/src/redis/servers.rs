@@ -1,4 +1,4 @@
-//! [`RedisServers`]: where a connection is made to, which is one server, the primary that Sentinels name, or a cluster.
+//! Connects to a single Redis server, the primary reported by Sentinel, or a cluster.
 
 use std::{
     fs,
@@ -19,19 +19,20 @@ use tokio::time::timeout;
 use super::RedisConfig;
 use crate::ConfigError;
 
-/// How long a connection may take to come about. Within a `hard_timeout` of 10 s there must be time left for the load.
+/// The connect timeout. It must leave time for the load within a `hard_timeout` of 10 s.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long one node of a cluster may take to be connected to: the time must do for another one.
+/// The connect timeout per cluster node, short enough to try a second node.
 const NODE_CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How often a command is sent again within a cluster, after a redirection, a broken connection, or while a slot has no primary: some 2 s long.
+/// The maximum retries of a cluster command after a redirect, a broken connection or a missing primary. They take about
+/// 2 s in total.
 const CLUSTER_RETRIES_MAX: u32 = 8;
 
-/// The longest wait between them, in milliseconds.
+/// The maximum backoff between cluster retries, in milliseconds.
 const CLUSTER_BACKOFF_MAX_MS: u64 = 500;
 
-/// The port of a Sentinel that names none.
+/// The default Sentinel port.
 const SENTINEL_PORT: u16 = 26379;
 
 pub(super) enum RedisServers {
@@ -39,12 +40,12 @@ pub(super) enum RedisServers {
     Sentinels(Box<SentinelClient>),
     Cluster {
         client: Box<ClusterClient>,
-        /// The nodes that the URL names, with their certificates.
+        /// The nodes listed in the URL, with their certificates.
         seeds: Vec<ConnectionInfo>,
     },
 }
 
-/// A connection that all share.
+/// A multiplexed connection shared by all requests.
 #[derive(Clone)]
 pub(super) enum RedisConnection {
     Single(MultiplexedConnection),
@@ -119,7 +120,7 @@ impl RedisServers {
     }
 
     pub(super) async fn connect(&mut self) -> Result<RedisConnection, RedisError> {
-        // Whoever asks knows how long to wait.
+        // Callers apply their own timeouts.
         let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
         let connecting = async {
             match self {
@@ -137,7 +138,7 @@ impl RedisServers {
     }
 }
 
-/// The URLs of the servers that one URL names: `redis://user@a:1,b:2/0` is `redis://user@a:1/0` and `redis://user@b:2/0`.
+/// Splits a multi-host URL: `redis://user@a:1,b:2/0` becomes `redis://user@a:1/0` and `redis://user@b:2/0`.
 fn split_url(url: &str, default_port: Option<u16>) -> Vec<String> {
     let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| !scheme.ends_with("unix")) else {
         return vec![url.to_owned()];
@@ -184,7 +185,7 @@ fn build_sentinel_client(
     builder.build()
 }
 
-/// Reads the files with certificates, if any is named.
+/// Reads the configured certificate and key files, if any.
 fn load_certificates(config: &RedisConfig) -> Result<Option<TlsCertificates>, ConfigError> {
     let read =
         |setting, path: &Option<PathBuf>, label| path.as_deref().map(|path| read_pem(setting, path, label)).transpose();
@@ -201,7 +202,7 @@ fn load_certificates(config: &RedisConfig) -> Result<Option<TlsCertificates>, Co
     Ok(is_configured.then_some(TlsCertificates { client_tls, root_cert }))
 }
 
-/// Reads a PEM file that has such a part.
+/// Reads a PEM file and checks that it contains the expected section label.
 fn read_pem(setting: &'static str, path: &Path, label: &str) -> Result<Vec<u8>, ConfigError> {
     let fail = |reason: &dyn std::fmt::Display| {
         ConfigError::new(setting, format!("{} is no PEM file to read: {reason}", path.display()))

@@ -1,4 +1,4 @@
-//! [`SqliteReadPool`]: read-only connections to one database, each on a thread of its own while it works.
+//! A pool of read-only SQLite connections. Each query runs on a blocking thread.
 
 use std::{
     sync::{
@@ -15,23 +15,21 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, limits::Limit};
 use super::file::{FileConnection, SqliteFile};
 use crate::{blocking::BlockingPool, too_large};
 
-/// Connections at once. Reads scale with cores, and each connection costs up to 2 MiB of page cache.
+/// The maximum number of read connections. Reads scale with cores, and each connection uses up to 2 MiB of page cache.
 const CONNECTIONS_MAX: usize = 8;
 
-/// How long a read or a write waits for a writer's lock. For a read it is not cut short when the load is given up: whoever takes the thread next would
-/// wait for the same lock.
+/// How long a read or write waits for another writer's lock. A cancelled load keeps waiting, since the next load on its
+/// thread would block on the same lock anyway.
 pub(super) const LOCK_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// After how many instructions of SQLite's virtual machine a query looks whether it is still wanted: well under a
-/// millisecond of work.
+/// How many SQLite VM instructions run between cancellation checks. They take well under a millisecond.
 pub(super) const INSTRUCTIONS_PER_CANCEL_CHECK: i32 = 10_000;
 
-/// The longest string or blob that a statement may handle, in bytes, where the group's limit on values is lower. It bounds the memory
-/// of a query that meets a huge value; the values that a statement only handles in passing, and the keys of a batch, must
-/// have room in it.
+/// The lower bound for SQLite's string and blob size limit, in bytes. The limit caps memory use on huge values, but
+/// must fit intermediate values and a batch's keys even if the group's value limit is small.
 const LENGTH_LIMIT_MIN: usize = 16 * 1024 * 1024;
 
-/// A bounded number of connections, opened when they are first needed.
+/// A bounded pool of read-only connections, opened on demand.
 pub(super) struct SqliteReadPool {
     database: SqliteFile,
     idle: Arc<Mutex<Vec<FileConnection>>>,
@@ -39,10 +37,10 @@ pub(super) struct SqliteReadPool {
 }
 
 impl SqliteReadPool {
-    /// Opens a first connection.
+    /// Creates the pool and opens its first connection.
     pub(super) fn open(database: &str) -> rusqlite::Result<Self> {
         let (database, first) = SqliteFile::open_first(database, OpenFlags::SQLITE_OPEN_READ_ONLY, LOCK_TIME_MAX)?;
-        // Opening reads nothing yet; this reads the file's header.
+        // SQLite opens files lazily. Read the header now to detect an invalid file.
         first.connection.pragma_query_value(None, "schema_version", |_| Ok(()))?;
         Ok(Self { database, idle: Arc::new(Mutex::new(vec![first])), threads: BlockingPool::new(CONNECTIONS_MAX) })
     }
@@ -71,10 +69,10 @@ impl SqliteReadPool {
             let connection = &mut opened.connection;
             let length_max = value_len_max.max(LENGTH_LIMIT_MIN);
             connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, i32::try_from(length_max).unwrap_or(i32::MAX))?;
-            // Not `sqlite3_interrupt`: that stops nothing which has not begun yet, and might stop the next load.
+            // Avoid `sqlite3_interrupt`: it misses queries that haven't started and could hit the next load instead.
             connection.progress_handler(INSTRUCTIONS_PER_CANCEL_CHECK, Some(move || cancelled.load(Relaxed)))?;
             let result = work(connection);
-            // One that failed is opened anew, whatever was wrong with it.
+            // Discard the connection after any error.
             if result.is_ok() {
                 database.record_wal_files(&opened);
                 idle.lock().push(opened);
@@ -85,7 +83,7 @@ impl SqliteReadPool {
     }
 }
 
-/// An idle connection to the file that is there, or a new one. Those to a file that was replaced end here.
+/// Takes an idle connection or opens a new one. Closes connections whose file has been replaced.
 fn take_or_open(database: &SqliteFile, idle: &Mutex<Vec<FileConnection>>) -> rusqlite::Result<FileConnection> {
     loop {
         let popped = idle.lock().pop();
@@ -96,7 +94,7 @@ fn take_or_open(database: &SqliteFile, idle: &Mutex<Vec<FileConnection>>) -> rus
     }
 }
 
-/// Tells the queries of what is dropped.
+/// Sets a cancellation flag when dropped, which interrupts the running query.
 pub(super) struct InterruptGuard(pub(super) Arc<AtomicBool>);
 
 impl Drop for InterruptGuard {
@@ -105,7 +103,7 @@ impl Drop for InterruptGuard {
     }
 }
 
-/// What SQLite says, without the statement, which is none of a client's business.
+/// Returns SQLite's error message without the SQL text, which clients should not see.
 pub(super) fn error_message(error: &rusqlite::Error) -> String {
     match error {
         rusqlite::Error::SqliteFailure(_, Some(message)) | rusqlite::Error::SqlInputError { msg: message, .. } => {
@@ -115,10 +113,10 @@ pub(super) fn error_message(error: &rusqlite::Error) -> String {
     }
 }
 
-/// Why a query has no answer.
+/// A failed read query.
 pub(super) struct QueryError {
     pub(super) error: rusqlite::Error,
-    /// Whether it is for what one row has, and the statement works for others.
+    /// Whether the data in one row caused the error, so that other keys are unaffected.
     is_row_specific: bool,
 }
 
@@ -129,10 +127,10 @@ impl From<rusqlite::Error> for QueryError {
 }
 
 impl QueryError {
-    /// The failure of a statement that was already running.
+    /// Classifies an error that occurred while reading rows.
     pub(super) fn while_running(connection: &Connection, sql: &str, error: rusqlite::Error) -> Self {
-        // What functions say of their values, such as "malformed JSON". SQLite says the same of a table that has gone meanwhile; but then the
-        // statement can't be prepared any more.
+        // SQL functions use these codes for bad data, such as "malformed JSON". A dropped table gives the same code,
+        // but then the statement also fails to prepare.
         let may_be_bad_data = matches!(error.sqlite_error_code(), Some(ErrorCode::Unknown | ErrorCode::TypeMismatch));
         Self { is_row_specific: may_be_bad_data && connection.prepare(sql).is_ok(), error }
     }

@@ -1,4 +1,4 @@
-//! [`SqliteFile`]: opens connections to one database, and notices when another file has taken the place of the open one.
+//! Opens SQLite connections and detects when the database file is replaced.
 
 use std::{
     borrow::Cow,
@@ -14,44 +14,44 @@ use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use rusqlite::{Connection, OpenFlags, ffi};
 
-/// What the names of a log and of its index have behind that of the database.
+/// The file name suffixes of the write-ahead log and its index.
 const WAL_SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 
-/// Why a file is not opened.
+/// The error for a replaced database whose old write-ahead log still exists.
 pub(super) const STALE_WAL_ERROR: &str = "another file took the database's place, and the old one's log still lies beside it: \
     delete the files that have -wal and -shm behind the database's name";
 
-/// What SQLite is to open, and how.
+/// The location and open options of an SQLite database.
 #[derive(Clone)]
 pub(super) struct SqliteFile {
     url: Arc<str>,
     flags: OpenFlags,
     lock_time_max: Duration,
-    /// The database's file, as it was named. There is none for one in memory.
+    /// The path as configured, with symlinks unresolved. `None` for an in-memory database.
     file: Option<Arc<Path>>,
     last: Arc<Mutex<Option<LastUsedFiles>>>,
 }
 
-/// The file that was used last, and its logs.
+/// Identifies the most recently used database file and its WAL files.
 struct LastUsedFiles {
     file: FileId,
     logs: [Option<WalFileId>; WAL_SUFFIXES.len()],
 }
 
-/// A connection, and the file that it was made to.
+/// A connection and the identity of the file it opened.
 pub(super) struct FileConnection {
     pub(super) connection: Connection,
     file: Option<FileId>,
 }
 
-/// The number of a device and of a file on it.
+/// A file's device and inode numbers.
 type FileId = (u64, u64);
 
-/// The same, and when the file was made: the number of one that was deleted may be given to the next.
+/// A [`FileId`] plus the creation time, because inode numbers are reused.
 type WalFileId = (FileId, Option<SystemTime>);
 
 impl SqliteFile {
-    /// Opens a first connection. Each waits for another's lock for `lock_time_max`.
+    /// Opens the first connection. `lock_time_max` is the busy timeout for all connections.
     pub(super) fn open_first(
         url: &str,
         flags: OpenFlags,
@@ -59,7 +59,8 @@ impl SqliteFile {
     ) -> rusqlite::Result<(Self, FileConnection)> {
         let flags = flags | OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI;
         let mut database = Self { url: url.into(), flags, lock_time_max, file: None, last: Arc::default() };
-        // Only SQLite knows whether there is a file, and the file has to be looked at before it is opened: see `open`.
+        // Open twice: only SQLite knows whether the URL refers to a file, and `open` needs the file's identity
+        // beforehand.
         let found = database.open()?;
         database.file =
             found.connection.path().filter(|path| !path.is_empty()).map(|found| unresolved_path(url, found));
@@ -68,12 +69,12 @@ impl SqliteFile {
     }
 
     pub(super) fn open(&self) -> rusqlite::Result<FileConnection> {
-        // A file that comes in between is taken for a later one, and the connection is made once too often; the other way round the old
-        // file would be served for ever.
+        // Identify the file before opening it. If it is replaced in between, we merely reconnect once more. In the
+        // opposite order, we would serve the old file forever.
         let file = self.file_id();
         let connection = Connection::open_with_flags(&*self.url, self.flags)?;
         connection.busy_timeout(self.lock_time_max)?;
-        // Nothing is read yet. SQLite would take the log for the new file's, and make one broken database of both.
+        // Check before the first read. Otherwise SQLite would apply the old WAL to the new file and corrupt it.
         if self.has_stale_wal(&connection) {
             let error = ffi::Error::new(ffi::SQLITE_CANTOPEN);
             return Err(rusqlite::Error::SqliteFailure(error, Some(STALE_WAL_ERROR.to_owned())));
@@ -81,15 +82,14 @@ impl SqliteFile {
         Ok(FileConnection { connection, file })
     }
 
-    /// Whether the path leads to another file than when the connection was made, or to none. SQLite itself goes on with a file that was
-    /// deleted.
+    /// Returns true if the connection's file has been replaced or deleted. SQLite itself would keep using the old file.
     pub(super) fn is_replaced(&self, opened: &FileConnection) -> bool {
         opened.file.is_some() && opened.file != self.file_id()
     }
 
-    /// Remembers the logs of the file that a connection has just used.
+    /// Records which WAL files belong to the file that a connection has just used.
     pub(super) fn record_wal_files(&self, opened: &FileConnection) {
-        // Only if the file is still there after that, they are its own.
+        // Identify the WAL files first. They belong to this database only if it is still in place afterwards.
         let logs = wal_file_ids(&opened.connection);
         if let Some(file) = opened.file
             && !self.is_replaced(opened)
@@ -98,7 +98,7 @@ impl SqliteFile {
         }
     }
 
-    /// Whether a new connection is to another file than the last one, but finds the logs of that.
+    /// Returns true if the database was replaced but the previous file's WAL is still present.
     fn has_stale_wal(&self, connection: &Connection) -> bool {
         self.last.lock().as_ref().is_some_and(|last| {
             let is_other = self.file_id() != Some(last.file);
@@ -115,7 +115,7 @@ fn file_id(path: &Path) -> Option<FileId> {
     fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
-/// The logs that a connection finds, or would.
+/// Identifies the WAL files next to the connection's database, if they exist.
 fn wal_file_ids(connection: &Connection) -> [Option<WalFileId>; WAL_SUFFIXES.len()] {
     WAL_SUFFIXES.map(|log| {
         let metadata = fs::metadata(format!("{}{log}", connection.path()?)).ok()?;
@@ -123,7 +123,8 @@ fn wal_file_ids(connection: &Connection) -> [Option<WalFileId>; WAL_SUFFIXES.len
     })
 }
 
-/// The path that a URL names. What SQLite has `found` there is behind the symbolic links, which may lead elsewhere later.
+/// Returns the path in `url`. SQLite's own path, `found`, has symlinks resolved, so it would miss a later symlink
+/// change.
 fn unresolved_path(url: &str, found: &str) -> Arc<Path> {
     let path: Cow<'_, [u8]> = match url.strip_prefix("file:") {
         None => url.as_bytes().into(),
@@ -134,6 +135,6 @@ fn unresolved_path(url: &str, found: &str) -> Arc<Path> {
         }
     };
     let (path, found) = (Path::new(OsStr::from_bytes(&path)), Path::new(found));
-    // Should SQLite read the URL in another way, it is right.
+    // If SQLite interprets the URL differently, use its path.
     Arc::from(if file_id(path) == file_id(found) { path } else { found })
 }

@@ -1,4 +1,4 @@
-//! [`KeyColumn`]: whether keys are text or blobs, which SQLite never takes for equal.
+//! Decides whether to bind keys as text or blobs. SQLite never considers the two equal.
 
 use std::sync::Arc;
 
@@ -10,17 +10,18 @@ use rusqlite::{
     types::ValueRef,
 };
 
-/// What the column has that keys are compared with.
+/// The type of the column that keys are compared with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum KeyColumn {
-    /// Text, or what SQLite makes of it, such as integers; blobs only where a key is no text.
+    /// Text, or a type that SQLite converts text to, such as integer. Only non-UTF-8 keys are bound as blobs.
     Text,
-    /// Blobs: it is declared so. It may have text all the same.
+    /// Declared as `BLOB`, although rows may still contain text.
     Blob,
 }
 
 impl KeyColumn {
-    /// Looks at the column that `select` compares the key with. If that is none but an expression, the statement sees to it itself.
+    /// Detects the type of the column that `select` compares the key with. For an expression, assumes text and leaves
+    /// conversion to the statement.
     pub(super) fn detect(connection: &mut Connection, select: &str) -> rusqlite::Result<Self> {
         let Some(column) = find_key_column(select) else { return Ok(Self::Text) };
         let tables = tables_with_column(connection, select, column)?;
@@ -34,7 +35,7 @@ impl KeyColumn {
         Ok(if is_blob { Self::Blob } else { Self::Text })
     }
 
-    /// What stands for a key, one after the other until something is found. A new row has the first.
+    /// Returns the representations of `key` to try, in order. New rows use the first.
     pub(super) fn representations(self, key: &Key) -> impl Iterator<Item = ValueRef<'_>> {
         let bytes = key.as_bytes();
         let is_text = str::from_utf8(bytes).is_ok();
@@ -43,7 +44,7 @@ impl KeyColumn {
     }
 }
 
-/// The name of the column that a statement compares its one parameter with by `=`, if it is that simple.
+/// Returns the column name in a simple `column = $1` or `$1 = column` comparison, if there is one.
 fn find_key_column(select: &str) -> Option<&str> {
     let at = select.find(['$', '?', ':', '@'])?;
     let (before, rest) = select.split_at(at);
@@ -53,7 +54,7 @@ fn find_key_column(select: &str) -> Option<&str> {
     }
     let compared = after.trim_start().strip_prefix('=')?;
     let compared = compared.strip_prefix('=').unwrap_or(compared).trim_start();
-    // Up to where a name with its table's can't go on.
+    // Find the end of the possibly qualified and quoted name.
     let end =
         compared.find(|char: char| !is_identifier_char(char) && !r#"."`[]"#.contains(char)).unwrap_or(compared.len());
     let is_call = compared[end..].trim_start().starts_with('(');
@@ -75,7 +76,7 @@ fn is_identifier_char(char: char) -> bool {
     char.is_ascii_alphanumeric() || char == '_'
 }
 
-/// The tables of which a statement reads a column of this name, as SQLite itself understands it.
+/// Returns the tables from which `select` reads `column`, as reported by SQLite's authorizer.
 fn tables_with_column(connection: &mut Connection, select: &str, column: &str) -> rusqlite::Result<Vec<String>> {
     let tables = Arc::new(Mutex::new(Vec::new()));
     let (found, name) = (Arc::clone(&tables), column.to_owned());

@@ -1,4 +1,4 @@
-//! [`SqliteOrigin`]: a row a key.
+//! [`SqliteOrigin`]: stores each key as a row in an SQLite database.
 
 mod connections;
 mod file;
@@ -29,11 +29,10 @@ use self::{
 };
 use crate::{ConfigError, too_large};
 
-/// Keys in one batch unless set otherwise. More gain little: the cost of a query is already divided by a hundred. A batch
-/// holds its values in memory together.
+/// The default batch size. Larger batches barely reduce the per-key cost, and hold more values in memory at once.
 const BATCH_LEN_MAX: usize = 100;
 
-/// Where an [`SqliteOrigin`] looks, and how it asks.
+/// The database path and SQL statements of an [`SqliteOrigin`].
 ///
 /// # Examples
 ///
@@ -58,13 +57,14 @@ pub struct SqliteConfig {
 }
 
 impl SqliteConfig {
-    /// `url` is the path of the database file, with `sqlite:` or `sqlite://` before it or not; or a `file:` URI with
-    /// SQLite's parameters, such as `file:users.db?immutable=1`.
+    /// Creates a configuration. `url` is a file path, optionally prefixed with `sqlite:` or `sqlite://`, or a `file:`
+    /// URI such as `file:users.db?immutable=1`.
     ///
-    /// `select` gets the key as `$1` and returns one column, the value; of several rows the first counts. The key is
-    /// bound as text if it is UTF-8, else as a blob; it is compared as SQLite compares: a column of integers finds `42`
-    /// under the keys `42` and `042`. Where it is compared by `=` with a column that is declared as `BLOB`, it is bound as a blob, and as text
-    /// only if that finds no row.
+    /// `select` takes the key as `$1` and returns the value as its only column. Only the first row is used.
+    ///
+    /// The key is bound as text if it is UTF-8, and as a blob otherwise. SQLite's comparison rules apply, so both `42`
+    /// and `042` match the integer 42. A key compared by `=` with a `BLOB` column is tried as a blob first, then as
+    /// text.
     pub fn new(url: impl Into<String>, select: impl Into<String>) -> Self {
         Self {
             url: url.into(),
@@ -77,11 +77,11 @@ impl SqliteConfig {
         }
     }
 
-    /// A statement for many keys at once: it gets them as `$1`, a JSON array of strings, and returns two columns, key and
-    /// value, in any order of rows.
+    /// Sets the statement for batch loads. It takes the keys as a JSON array of strings in `$1` and returns key and
+    /// value columns, in any row order.
     ///
-    /// A key that no row has is asked for by `select`, which has the last word: a column of integers returns `42` where
-    /// `042` was asked for. So are keys that are not UTF-8, which JSON can't hold. A column of blobs is found together by
+    /// Keys missing from the result are looked up with `select`, because the database may return a key in a different
+    /// form, such as `42` for `042`. Keys that are not UTF-8 always use `select`. To match a blob column, use
     /// `CAST(asked.value AS BLOB)`.
     #[must_use]
     pub fn select_many(mut self, statement: impl Into<String>) -> Self {
@@ -89,14 +89,16 @@ impl SqliteConfig {
         self
     }
 
-    /// A statement that writes a value: it gets the key as `$1`, the value as `$2` and, if it names it, the version as `$3`.
+    /// Sets the statement that writes a value. It takes the key as `$1`, the value as `$2` and optionally the version
+    /// as `$3`.
     ///
-    /// The key is bound as for `select`; the value as text if it is UTF-8 without NUL, else as a blob. What a statement must have one
-    /// way it can `CAST($2 AS BLOB)`; a column of numbers changes text that looks like one, as SQLite does.
+    /// The key is bound as for `select`. The value is bound as text if it is UTF-8 without NUL, and as a blob
+    /// otherwise; use `CAST($2 AS BLOB)` to force a type. SQLite converts numeric-looking text stored in a numeric
+    /// column.
     ///
-    /// The version is text of 24 hexadecimal digits, later ones greater. A statement that names it *fences*: it must write only
-    /// what is not older than what is there, and if it changed no row that is taken for a conflict. Let it take the version that is
-    /// there once more (`>=`), so that a write can be repeated:
+    /// The version is a string of 24 hexadecimal digits that sorts in version order. A statement that uses it *fences*:
+    /// it must not overwrite a newer version, and changing no rows counts as a conflict. Compare with `>=` so that
+    /// writes can be retried:
     ///
     /// ```sql
     /// INSERT INTO users (id, body, version) VALUES ($1, $2, $3)
@@ -108,60 +110,63 @@ impl SqliteConfig {
         self
     }
 
-    /// A statement that deletes a value: it gets the key as `$1` and, if it names it, the version as `$3`. One that fences and changed
-    /// no row is a conflict only if `select` then finds a value.
+    /// Sets the statement that deletes a value. It takes the key as `$1` and optionally the version as `$3`. A fenced
+    /// delete that changes no rows is a conflict only if `select` still finds a value.
     ///
-    /// A row that is deleted forgets its version. Where a write that was overtaken by a deletion must not bring the value back, keep
-    /// the row, such as with `UPDATE users SET body = NULL, version = $3 WHERE id = $1 AND version <= $3`.
+    /// Deleting a row loses its version, so a delayed older write could restore the value. To prevent that, keep the
+    /// row: `UPDATE users SET body = NULL, version = $3 WHERE id = $1 AND version <= $3`.
     #[must_use]
     pub fn delete(mut self, statement: impl Into<String>) -> Self {
         self.delete = Some(statement.into());
         self
     }
 
-    /// A statement that writes many values: as [`upsert`](Self::upsert), with three JSON arrays of strings that belong together by
-    /// their places, such as
+    /// Sets the statement for batch writes. Like [`upsert`](Self::upsert), but its parameters are parallel JSON arrays
+    /// of strings:
     ///
     /// ```sql
     /// INSERT INTO users (id, body, version) SELECT value, $2 ->> key, $3 ->> key FROM json_each($1) WHERE true
     /// ON CONFLICT (id) DO UPDATE SET body = excluded.body, version = excluded.version WHERE excluded.version >= users.version
     /// ```
     ///
-    /// What JSON can't hold, keys that are blobs, and keys and values that are not UTF-8 or have a NUL, is written by `upsert` in the same
-    /// transaction. If one of the batch is refused or a conflict, nothing of it is kept and each is written alone, so that none holds up another.
+    /// Blob keys, and keys or values that are not UTF-8 or contain NUL, are written with `upsert` in the same
+    /// transaction. If any write is refused or conflicts, the batch is rolled back and split up, so that the other
+    /// writes still succeed.
     #[must_use]
     pub fn upsert_many(mut self, statement: impl Into<String>) -> Self {
         self.upsert_many = Some(statement.into());
         self
     }
 
-    /// How many keys `select_many` and `upsert_many` get at once; 100 unless set, at least 1.
+    /// Sets the maximum batch size for `select_many` and `upsert_many`. Defaults to 100; must be at least 1.
     #[must_use]
     pub const fn batch_len_max(mut self, len: usize) -> Self {
         self.batch_len_max = len;
         self
     }
 
-    /// What SQLite is to open.
+    /// Returns the path or URI to pass to SQLite.
     fn database(&self) -> &str {
         let url = self.url.as_str();
         url.strip_prefix("sqlite://").or_else(|| url.strip_prefix("sqlite:")).unwrap_or(url)
     }
 }
 
-/// An SQLite database that is asked for each key with a statement of its own.
+/// An origin that loads values from SQLite with configurable SQL statements.
 ///
-/// The value is text or a blob, as it is; a number is its text, as `CAST(… AS TEXT)` has it. NULL, or no row, is nothing.
+/// Text and blobs are returned unchanged, and numbers as by `CAST(… AS TEXT)`. NULL or no row means not found.
 ///
-/// The file must exist. For loads it is opened for reading alone. Up to 8 loads run at once, each on a thread and a connection of its
-/// own; the others wait. A query whose load is given up is interrupted. A writer's lock is waited for up to 5 s. Rows may
-/// change at any time. So may the file: one that is renamed over it, or that a symbolic link is pointed at, is opened by the next
-/// request. In WAL mode a file that is renamed over it finds the old one's log there: end what else has the database open, and after the
-/// renaming delete the files that have `-wal` and `-shm` behind its name. Until then requests fail, and say so. Needs a tokio runtime.
+/// The file must exist. Up to 8 loads run concurrently, each with its own thread and read-only connection. Dropping a
+/// load interrupts its query. Loads wait up to 5 s for a writer's lock. Requires a tokio runtime.
 ///
-/// With `upsert` or `delete` it is a [`Store`](larder_core::Store) too ([`takes_writes`](Self::takes_writes)). Changes are made one after another, each in a
-/// transaction, on one connection more. One that is given up is undone, unless it was just being committed. What SQLite says before a commit
-/// is a refusal; a failed commit, or an I/O error at any time, leaves it unknown what changed.
+/// Rows may change at any time. If the file is replaced by a rename or a symlink change, the next request opens the new
+/// file. In WAL mode, stop other users of the database before the rename, and delete the old `-wal` and `-shm` files
+/// after it. Requests fail with an explanation until they are deleted.
+///
+/// With `upsert` or `delete` set, it also works as a [`Store`](larder_core::Store) (see
+/// [`takes_writes`](Self::takes_writes)). Writes run one transaction at a time on an additional connection. A dropped
+/// write is rolled back unless it is already committing. An error before the commit refuses the write. A failed commit
+/// or any I/O error leaves the outcome unknown.
 ///
 /// # Examples
 ///
@@ -202,18 +207,18 @@ pub struct SqliteOrigin {
     writes: Option<SqliteWriteContext>,
 }
 
-/// The statement that finds a value.
+/// The statement that loads one value.
 struct SelectStatement {
     sql: Box<str>,
     key_column: KeyColumn,
 }
 
 impl SqliteOrigin {
-    /// Opens the database and checks the statements against its tables; blocks for as long as that takes.
+    /// Opens the database and validates the statements against its schema. This call blocks.
     ///
     /// # Errors
     ///
-    /// Of the settings `url`, `select`, `select_many`, `upsert`, `delete`, `upsert_many` and `batch_len_max`.
+    /// Fails if `url`, `select`, `select_many`, `upsert`, `delete`, `upsert_many` or `batch_len_max` is invalid.
     pub fn open(config: SqliteConfig) -> Result<Self, ConfigError> {
         if config.batch_len_max == 0 {
             return Err(ConfigError::new("batch_len_max", "is 0: give it at least 1"));
@@ -243,7 +248,7 @@ impl SqliteOrigin {
         })
     }
 
-    /// Whether it has a statement that writes. Without one, every change is refused.
+    /// Returns true if `upsert` or `delete` is set. Otherwise all writes are refused.
     #[must_use]
     pub const fn takes_writes(&self) -> bool {
         self.writes.is_some()
@@ -256,7 +261,7 @@ impl std::fmt::Debug for SqliteOrigin {
     }
 }
 
-/// What a load brings; SQLite's own errors are told beside it, as they end a whole batch.
+/// The result for one key. SQLite errors are returned separately, because they fail the whole batch.
 type KeyResult = Result<Loaded, Error>;
 
 impl Loader for SqliteOrigin {
@@ -315,7 +320,7 @@ fn load(
     Ok(Ok(Loaded::nothing()))
 }
 
-/// Asks `select_many` for the keys that JSON can hold, and returns what it has rows for.
+/// Runs `select_many` for the UTF-8 keys and returns the rows found.
 fn load_batch<'requests>(
     connection: &Connection,
     select_many: &str,
@@ -332,7 +337,7 @@ fn load_batch<'requests>(
     let mut found = HashMap::with_capacity(requested.len());
     while let Some(row) = rows.next().map_err(|error| QueryError::while_running(connection, select_many, error))? {
         let key = column_bytes(connection, row.get_ref(0)?)?;
-        // A key that nobody asked for is the database's own spelling of one that was: `42` for `042`.
+        // Skip keys that the database returned in a different form, such as `42` for `042`.
         let Some(request) = key.and_then(|key| requested.get(str::from_utf8(&key).ok()?)) else { continue };
         if let Entry::Vacant(entry) = found.entry(request.key.as_bytes()) {
             entry.insert(to_loaded(connection, row.get_ref(1)?, request.value_len_max)?);
@@ -349,14 +354,14 @@ fn to_loaded(connection: &Connection, value: ValueRef<'_>, len_max: usize) -> ru
     })
 }
 
-/// The bytes of a column, `None` if it is NULL.
+/// Returns a column's bytes, or `None` for NULL.
 fn column_bytes<'row>(connection: &Connection, column: ValueRef<'row>) -> rusqlite::Result<Option<Cow<'row, [u8]>>> {
     Ok(match column {
         ValueRef::Null => None,
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => Some(bytes.into()),
         ValueRef::Integer(number) => Some(number.to_string().into_bytes().into()),
         ValueRef::Real(number) => {
-            // SQLite's own text of it, which is not Rust's.
+            // Let SQLite format the number, because Rust formats floats differently.
             let text: String = connection.query_row("SELECT CAST(?1 AS TEXT)", [number], |row| row.get(0))?;
             Some(text.into_bytes().into())
         }

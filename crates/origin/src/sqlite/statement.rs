@@ -1,5 +1,4 @@
-//! The statements of the configuration: checked against the tables when the database is opened, and bound by the names of their
-//! parameters.
+//! Validates the configured statements when the database is opened, and binds their parameters by name.
 
 use rusqlite::{
     Connection, Statement,
@@ -9,7 +8,7 @@ use rusqlite::{
 use super::connections::error_message;
 use crate::ConfigError;
 
-/// Checks that a statement is one, reads only, takes `$1` alone and returns these columns.
+/// Checks that `sql` is a valid read-only statement that takes only `$1` and returns the expected number of columns.
 pub(super) fn check_read(
     connection: &Connection,
     setting: &'static str,
@@ -21,7 +20,7 @@ pub(super) fn check_read(
     if !statement.readonly() {
         return fail(format!("must only read: {sql:?}"));
     }
-    // `?`, `?1` and `$1` are the same to SQLite where there is but one.
+    // With a single parameter, `?`, `?1` and `$1` are equivalent.
     let is_first = statement.parameter_name(1).is_none_or(|name| name.get(1..) == Some("1"));
     if statement.parameter_count() != 1 || !is_first {
         return fail(format!("must take one parameter, $1: {sql:?}"));
@@ -52,14 +51,14 @@ fn prepare<'connection>(
     })
 }
 
-/// A statement that changes something.
+/// A validated statement that writes or deletes values.
 pub(super) struct WriteStatement {
     sql: Box<str>,
-    /// Whether it names the version, so that no rows changed means that there is a newer one.
+    /// Whether the statement uses the version. If so, changing no rows means that a newer version exists.
     pub(super) fences: bool,
 }
 
-/// What stands for the parameters of a [`WriteStatement`].
+/// The values to bind to a [`WriteStatement`].
 pub(super) struct WriteParameters<'update> {
     pub(super) key: ValueRef<'update>,
     /// The value, for a statement that takes one.
@@ -68,7 +67,7 @@ pub(super) struct WriteParameters<'update> {
 }
 
 impl WriteStatement {
-    /// Checks that a statement is one, writes, takes those of `$1`, `$2` and `$3` that it has to, and returns nothing.
+    /// Checks that `sql` is a valid write statement that takes the required parameters and returns no columns.
     pub(super) fn check(
         connection: &Connection,
         setting: &'static str,
@@ -93,7 +92,7 @@ impl WriteStatement {
         Ok(Self { fences: uses(3), sql: sql.into() })
     }
 
-    /// Runs it, and says how many rows it changed.
+    /// Runs the statement and returns the number of rows changed.
     pub(super) fn run(&self, connection: &Connection, parameters: &WriteParameters<'_>) -> rusqlite::Result<usize> {
         let mut statement = connection.prepare_cached(&self.sql)?;
         for index in 1..=statement.parameter_count() {
@@ -108,7 +107,7 @@ impl WriteStatement {
     }
 }
 
-/// Which of `$1` to `$3` the parameter is. SQLite takes `$3` for a name, and numbers names in the order in which it meets them.
+/// Maps a parameter index to 1, 2 or 3. SQLite treats `$3` as a name, and assigns indices in order of appearance.
 fn placeholder_number(statement: &Statement<'_>, index: usize) -> Option<u8> {
     let name = statement.parameter_name(index)?;
     let number = name.get(1..)?.parse().ok()?;

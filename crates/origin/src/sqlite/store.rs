@@ -1,4 +1,4 @@
-//! Writes: a statement a change, or one for many.
+//! Single and batched writes to SQLite.
 
 use std::sync::Arc;
 
@@ -18,21 +18,21 @@ use super::{
 };
 use crate::ConfigError;
 
-/// How changes are made.
+/// The write connection and its statements.
 pub(super) struct SqliteWriteContext {
     writer: SqliteWriter,
     statements: Arc<SqliteStatements>,
 }
 
 struct SqliteStatements {
-    /// Finds a value, to tell a newer one from none at all.
+    /// Used to distinguish a conflict from a missing row.
     select: Arc<SelectStatement>,
     upsert: Option<WriteStatement>,
     delete: Option<WriteStatement>,
     upsert_many: Option<WriteStatement>,
 }
 
-/// What became of a change.
+/// The outcome of a write that caused no database error.
 #[derive(Clone, Copy)]
 enum SqliteWriteOutcome {
     Done,
@@ -53,7 +53,7 @@ impl From<SqliteWriteOutcome> for Result<(), UpdateError> {
 }
 
 impl SqliteWriteContext {
-    /// Checks the statements that write; `None` if there is none.
+    /// Opens the write connection and validates the write statements. Returns `None` if none are configured.
     pub(super) fn open(config: &SqliteConfig, select: &Arc<SelectStatement>) -> Result<Option<Self>, ConfigError> {
         let SqliteConfig { upsert, delete, upsert_many, .. } = config;
         if upsert.is_none() && upsert_many.is_some() {
@@ -111,18 +111,18 @@ impl SqliteStatements {
         let version = update.version.to_string();
         let run = |key| write.run(connection, &WriteParameters { key, value, version: &version });
         let forms = self.stored_representations(connection, &update.key)?;
-        // A load finds the first. Were that alone deleted, it would find the next.
+        // A delete must remove both the blob row and the text row, or loads would fall back to the other one.
         let len = if update.change == Change::Delete { forms.len() } else { 1 };
         let changed = forms.into_iter().take(len).try_fold(0, |changed, key| run(key).map(|more| changed + more))?;
         let is_done = changed > 0
             || !write.fences
-            // That there is nothing to delete is no conflict.
+            // Deleting a missing row is not a conflict.
             || update.change == Change::Delete && self.is_absent(connection, &update.key)?;
         Ok(if is_done { SqliteWriteOutcome::Done } else { SqliteWriteOutcome::Conflict })
     }
 
-    /// What stands for a key in the rows that are there, or in a new one if there is none. A column of blobs may have keys as text, and a second
-    /// row for the same key would hide the first from some statements and not from others.
+    /// Returns the representations of `key` that have rows, or the default if none do. A blob column may hold text
+    /// keys, and adding a second row would hide the first from some statements.
     fn stored_representations<'key>(
         &self,
         connection: &Connection,
@@ -147,12 +147,12 @@ impl SqliteStatements {
     }
 
     fn is_absent(&self, connection: &Connection, key: &Key) -> rusqlite::Result<bool> {
-        // Of a value that is there, its length says enough.
+        // A size limit of 0 avoids copying the value. Only its existence matters.
         let found = load(connection, &self.select, key, 0).map_err(|failed| failed.error)?;
         Ok(found.is_ok_and(|loaded| loaded.found == Found::Nothing))
     }
 
-    /// Makes all of them; `None` if they have to be made one by one, to see which of them is a conflict.
+    /// Applies a batch. Returns `None` if the updates must be applied separately, for example to find a conflict.
     fn apply_batch(
         &self,
         connection: &Connection,
@@ -183,7 +183,8 @@ impl SqliteStatements {
     }
 }
 
-/// The key and value of a put that JSON can hold. It can hold a NUL; but where SQLite reads text, that ends it.
+/// Returns a put's key and value if both can be passed as JSON strings. NUL is excluded because SQLite treats it as the
+/// end of text.
 fn as_json_strings(update: &Update) -> Option<(&str, &str)> {
     let Change::Put(value) = &update.change else { return None };
     Some((as_text(update.key.as_bytes())?, as_text(value)?))
@@ -205,7 +206,7 @@ impl SqliteOrigin {
     async fn write(&self, update: Update) -> Result<(), UpdateError> {
         let SqliteWriteContext { writer, statements } = self.writes()?;
         let statements = Arc::clone(statements);
-        // A conflict changed nothing, so that it makes no difference whether its transaction is made or undone.
+        // A conflict changes nothing, so committing it is harmless.
         let outcome = writer.transact(move |connection| statements.apply(connection, &update).map(Some)).await?;
         outcome.map_or(Ok(()), Result::from)
     }
@@ -222,9 +223,9 @@ impl SqliteOrigin {
                     let outcome = outcome.into_iter().map(|outcome| Some(outcome.into()));
                     results[part].iter_mut().zip(outcome).for_each(|(result, outcome)| *result = outcome);
                 }
-                // One of them is refused or a conflict, and held the others up: nothing changed yet.
+                // One update was refused or conflicted, and the batch was rolled back. Split it and retry.
                 Ok(None) | Err(TransactionError::Rejected(_)) => halves.failed(part),
-                // None of them could be made now. Or nobody knows which of them are made, so that making them again could only hide it.
+                // Don't split: either no write can succeed now, or the outcome is unknown and a retry would hide that.
                 Err(failed) => results[part].fill_with(|| Some(Err(failed.clone().into()))),
             }
         }

@@ -1,4 +1,4 @@
-//! [`SqliteWriter`]: the one connection that writes, in transactions that are made as a whole or not at all.
+//! Runs write transactions on a single SQLite connection.
 
 use std::{
     sync::{
@@ -19,33 +19,33 @@ use super::{
 };
 use crate::blocking::BlockingPool;
 
-/// Connections that write. SQLite has one writer at a time, so that more would only wait for each other.
+/// The number of write connections. SQLite allows only one writer at a time.
 const WRITERS_MAX: usize = 1;
 
-/// How long one try waits for the lock of another process. Then whoever gave up is gone, and the next in the queue has its try;
-/// all tries together wait as long as a read does.
+/// How long one attempt waits for another process's lock. Short attempts let cancelled writes exit and queued writes
+/// take a turn. The total wait is [`LOCK_TIME_MAX`], as for reads.
 const LOCK_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long to wait between tries, for the locks that SQLite doesn't wait for itself.
+/// The delay between attempts, needed for locks that SQLite's busy timeout doesn't cover.
 const LOCK_BACKOFF: Duration = Duration::from_millis(5);
 
-/// A connection that writes, opened when it is first needed.
+/// Owns the write connection and reopens it when needed.
 pub(super) struct SqliteWriter {
     database: SqliteFile,
     idle: Arc<Mutex<Option<FileConnection>>>,
     threads: BlockingPool,
 }
 
-/// Why a transaction was not made, or may not have been.
+/// Why a transaction failed or has an unknown outcome.
 #[derive(Clone, Debug)]
 pub(super) enum TransactionError {
     /// Another process has the lock. Nothing changed.
     Locked(String),
-    /// Nothing changed, and no change is to blame for it: there is no room or no memory, or the file may not be written.
+    /// The disk is full, memory is exhausted or the file is not writable. Nothing changed.
     Unavailable(String),
-    /// Nothing changed.
+    /// The write was rejected and rolled back.
     Rejected(String),
-    /// Nobody knows what changed.
+    /// The transaction may or may not have committed.
     Unknown(String),
 }
 
@@ -66,8 +66,8 @@ impl SqliteWriter {
         Ok(result)
     }
 
-    /// Runs `work` in a transaction on a thread of its own, and again while another process has the lock. The transaction is made if
-    /// `work` answers, and undone if it answers nothing or the future is dropped before it is made.
+    /// Runs `work` in a transaction on a blocking thread, retrying while another process holds the lock. Commits if
+    /// `work` returns `Some`. Rolls back otherwise, or if the future is dropped before the commit.
     pub(super) async fn transact<T: Send + 'static>(
         &self,
         work: impl Fn(&Connection) -> rusqlite::Result<Option<T>> + Send + Sync + 'static,
@@ -90,10 +90,10 @@ impl SqliteWriter {
                     .map_err(classify_error)?;
                 let result = transact(connection, |connection| {
                     let output = work(connection)?;
-                    // It may have waited for the lock for longer than anybody waited for it.
+                    // Roll back if the caller gave up, for example while we waited for the lock.
                     Ok(output.filter(|_| !cancelled.load(Relaxed)))
                 });
-                // What is wrong with it, if anything is, ends with it.
+                // Reuse the connection only if it is in a known good state.
                 if connection.is_autocommit() && !matches!(result, Err(TransactionError::Unknown(_))) {
                     database.record_wal_files(&opened);
                     *idle.lock() = Some(opened);
@@ -109,7 +109,7 @@ impl SqliteWriter {
     }
 }
 
-/// The idle connection if it is to the file that is there, else a new one.
+/// Takes the idle connection, or opens a new one if there is none or the file was replaced.
 fn take_or_open(database: &SqliteFile, idle: &Mutex<Option<FileConnection>>) -> rusqlite::Result<FileConnection> {
     let idle = idle.lock().take();
     idle.filter(|opened| !database.is_replaced(opened)).map_or_else(|| database.open(), Ok)
@@ -119,19 +119,19 @@ fn transact<T>(
     connection: &Connection,
     work: impl FnOnce(&Connection) -> rusqlite::Result<Option<T>>,
 ) -> Result<Option<T>, TransactionError> {
-    // The lock is taken first, so that nothing is done that it could still be missing for.
+    // Acquire the write lock up front, so that no work is wasted if it is unavailable.
     connection.execute_batch("BEGIN IMMEDIATE").map_err(classify_error)?;
     let output = match work(connection) {
         Ok(Some(output)) => output,
         other => {
-            // A statement may have ended the transaction by itself. One that does not end now ends with its connection.
+            // Ignore errors: the transaction has either ended already or will end when the connection closes.
             let _ended = connection.execute_batch("ROLLBACK");
             return other.map_err(classify_error);
         }
     };
     match connection.execute_batch("COMMIT") {
         Ok(()) => Ok(Some(output)),
-        // Readers are in the way, or a constraint that is checked last: what was written is still to be undone.
+        // Blocked by readers or a deferred constraint. The transaction is still open and must be rolled back.
         Err(error) if is_locked(&error) || error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => {
             match connection.execute_batch("ROLLBACK") {
                 Ok(()) => Err(classify_error(error)),
@@ -146,7 +146,7 @@ fn is_locked(error: &rusqlite::Error) -> bool {
     matches!(error.sqlite_error_code(), Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked))
 }
 
-/// The outcome of a transaction that was given up before it was made. What failed below SQLite proves nothing.
+/// Classifies the error of an uncommitted transaction. I/O errors and corruption leave the outcome unknown.
 #[expect(clippy::needless_pass_by_value, reason = "takes it as `map_err` gives it")]
 fn classify_error(error: rusqlite::Error) -> TransactionError {
     let detail = client_message(&error);
@@ -162,7 +162,8 @@ fn classify_error(error: rusqlite::Error) -> TransactionError {
     }
 }
 
-/// What SQLite has for the error's number: the text of an error may come from a trigger, and hold anything.
+/// Returns SQLite's generic text for the error code. The actual message may come from a trigger and contain sensitive
+/// data.
 fn client_message(error: &rusqlite::Error) -> String {
     if error_message(error) == STALE_WAL_ERROR {
         return STALE_WAL_ERROR.to_owned();
@@ -196,7 +197,7 @@ mod tests {
 
     use super::*;
 
-    /// Else a disk that is full would make a dead letter of every write behind.
+    /// Otherwise a full disk would turn every write-behind record into a dead letter.
     #[test]
     fn errors_not_caused_by_the_write_are_retryable() {
         for (code, is_retryable) in [

@@ -1,4 +1,4 @@
-//! [`DiskStorage`]: a file of the file system.
+//! [`DiskStorage`]: storage backed by the real file system.
 
 use std::{
     ffi::OsString,
@@ -13,11 +13,11 @@ use rustix::{fs::FallocateFlags, io::Errno};
 
 use super::{Fill, Storage, StorageFile};
 
-/// A file at a path. Its folder is made if it isn't there.
+/// Storage in a file on disk. Missing parent directories are created.
 ///
-/// A second file beside it, of the same name with `.lock` appended, is locked while it is open: the file itself is exchanged
-/// when it is created, and a lock would stay with the one that went. The lock ends with the process, however that ends. The
-/// [reserve](StorageFile::reserve_len) is a third one, with `.reserve` appended.
+/// While the file is open, a sibling `.lock` file is locked. The data file can't hold the lock itself, because it is
+/// created by a rename. The lock is released even if the process crashes. The [reserve](StorageFile::reserve_len) is a
+/// sibling `.reserve` file.
 ///
 /// # Examples
 ///
@@ -41,12 +41,12 @@ pub struct DiskStorage {
 }
 
 impl DiskStorage {
-    /// The file at `path`.
+    /// Creates storage for the file at `path`, without opening it.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
     }
 
-    /// Its path.
+    /// Returns the file's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -89,7 +89,7 @@ impl Storage for DiskStorage {
 #[derive(Debug)]
 struct DiskFile {
     file: File,
-    /// Where its reserve is, if it has one.
+    /// The path of the reserve file, which may not exist.
     reserve: PathBuf,
     _lock: Option<File>,
 }
@@ -112,9 +112,10 @@ impl StorageFile for DiskFile {
         if len > old
             && let Err(error) = preallocate(&self.file, old, len - old)
         {
-            // A part may have been allotted, and is given back.
+            // Release any partial allocation.
             self.file.set_len(old)?;
-            // The file doubles when it grows. It is not full before the disk is: without room for all of that it takes what it is written to.
+            // The file grows by doubling. If that much can't be preallocated, extend it sparsely so that the remaining
+            // disk space is still usable.
             if !matches!(error, Errno::NOSPC | Errno::DQUOT | Errno::OPNOTSUPP | Errno::NOSYS) {
                 return Err(error.into());
             }
@@ -123,7 +124,7 @@ impl StorageFile for DiskFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        // The length counts as data: without it what was appended could not be read.
+        // `sync_data` also persists the length, since it is needed to read appended data.
         self.file.sync_data()
     }
 
@@ -139,10 +140,10 @@ impl StorageFile for DiskFile {
         let reserve = OpenOptions::new().write(true).create(true).truncate(false).open(&self.reserve)?;
         if old.is_some_and(|old| len < old) {
             reserve.set_len(len)?;
-            // Some file systems free what was cut off only when the cut is on the disk.
+            // Some file systems free the space only after the truncation is synced.
             return reserve.sync_all();
         }
-        // From the beginning, as a copy of a data folder may have holes there.
+        // Allocate from offset 0, because a copied data directory may contain sparse files.
         let grown = match preallocate(&reserve, 0, len) {
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => write_zeroes(&reserve, old.unwrap_or(0), len),
             result => result.map_err(io::Error::from),
@@ -162,7 +163,8 @@ impl StorageFile for DiskFile {
     }
 }
 
-/// Has the file system set room aside, so that it is full when a file grows and not when it is written to. Not every one can.
+/// Preallocates space, so that a full disk is detected when a file grows instead of when it is written. Not all file
+/// systems support this.
 fn preallocate(file: &File, at: u64, len: u64) -> rustix::io::Result<()> {
     rustix::fs::fallocate(file, FallocateFlags::empty(), at, len)
 }
@@ -178,7 +180,7 @@ fn write_zeroes(file: &File, from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// A file that is looked at and never written to, while nobody else has it open.
+/// A file opened read-only, with exclusive access.
 #[derive(Debug)]
 pub(crate) struct ReadOnlyFile {
     file: File,
@@ -186,7 +188,7 @@ pub(crate) struct ReadOnlyFile {
 }
 
 impl ReadOnlyFile {
-    /// Opens `path`. A folder without a lock file belongs to nobody, and none is made.
+    /// Opens and locks `path`. A missing lock file means that the file is not in use, and none is created.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let lock = match File::open(lock_path(path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -229,7 +231,7 @@ fn parent_directory(path: &Path) -> PathBuf {
     }
 }
 
-/// Makes `directory` and those above it, and has each new one's name outlast the machine.
+/// Creates a directory and its missing parents, syncing each new entry so that it survives a crash.
 fn create_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());

@@ -1,6 +1,6 @@
-//! [`FakeDisk`]: a disk in memory that forgets, tears and reorders what was not synced, and fails as disks do.
+//! [`FakeDisk`]: an in-memory disk that injects faults and drops, tears and reorders unsynced writes.
 //!
-//! All chance comes from a seed. Clones are the same disk. It holds one file, as [`Storage`] does.
+//! All randomness comes from a seed. Clones share the same disk, which holds one file, like any [`Storage`].
 
 use std::{io, sync::Arc};
 
@@ -8,13 +8,13 @@ use parking_lot::{Condvar, Mutex};
 
 use super::{Fill, Storage, StorageFile};
 
-/// What a disk writes in one piece: of a torn write whole sectors are old and whole sectors are new.
+/// The unit of atomic writes. After a torn write, each sector is entirely old or entirely new.
 const SECTOR: usize = 512;
 
-/// What a file system allots in one piece.
+/// The unit of space allocation.
 const BLOCK: usize = 4096;
 
-/// A disk in memory.
+/// An in-memory disk that simulates crashes, failed syncs and running out of space.
 ///
 /// # Examples
 ///
@@ -43,25 +43,25 @@ struct SharedFakeDisk {
 #[derive(Debug)]
 struct FakeDiskState {
     random: fastrand::Rng,
-    /// What a program sees; `None` as long as there is no file.
+    /// The contents that reads return, or `None` before the file is created.
     visible: Option<Vec<u8>>,
-    /// What is on the disk for certain.
+    /// The contents guaranteed to survive a crash.
     durable: Vec<u8>,
-    /// What was done since the last sync.
+    /// The changes since the last sync.
     unsynced: Vec<UnsyncedChange>,
     is_locked: bool,
-    /// Files that were opened before the last crash are of an earlier one.
+    /// Incremented on each crash or kill, which invalidates older file handles.
     boots: u64,
     syncs: u64,
-    /// This sync fails, counted from the first one.
+    /// The zero-based index of the sync that will fail.
     failing_sync: Option<u64>,
-    /// Writes and syncs until the power fails.
+    /// The number of writes and syncs left before a simulated power failure.
     ops_until_crash: Option<u64>,
-    /// Which blocks of the file take room.
+    /// For each block of the file, whether it occupies disk space.
     allocated: Vec<bool>,
-    /// How long the reserve is; `None` if there is none.
+    /// The size of the reserve, if there is one.
     reserve_len: Option<usize>,
-    /// Blocks that the file and the reserve may have at most.
+    /// The disk's capacity in blocks, shared by the file and the reserve.
     blocks_max: Option<usize>,
     is_sparse: bool,
     is_gated: bool,
@@ -74,13 +74,13 @@ enum UnsyncedChange {
 }
 
 impl FakeDisk {
-    /// An empty disk; `seed` decides what becomes of what was not synced.
+    /// Creates an empty disk. `seed` determines which unsynced writes survive a crash.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self::build(seed, None)
     }
 
-    /// A disk that has this file.
+    /// Creates a disk whose file contains `image`.
     #[must_use]
     pub fn from_image(seed: u64, image: Vec<u8>) -> Self {
         Self::build(seed, Some(image))
@@ -106,19 +106,18 @@ impl FakeDisk {
         Self(Arc::new(SharedFakeDisk { state: Mutex::new(state), gate: Condvar::new() }))
     }
 
-    /// The power fails: of what was not synced any part is kept, in any order, writes torn between sectors; and every
-    /// open file is gone.
+    /// Simulates a power failure. A random subset of the unsynced sectors survives, and open files become invalid.
     pub fn crash(&self) {
         self.0.state.lock().crash();
         self.0.gate.notify_all();
     }
 
-    /// The power fails after `count` more writes, changes of the length and syncs.
+    /// Schedules a power failure after `count` more writes, resizes and syncs.
     pub fn crash_after(&self, count: u64) {
         self.0.state.lock().ops_until_crash = Some(count);
     }
 
-    /// The process ends and the machine goes on: the file stays as it is seen, and every open one is gone.
+    /// Simulates killing the process. Unsynced writes stay visible, but open files become invalid.
     pub fn kill(&self) {
         let mut state = self.0.state.lock();
         state.boots += 1;
@@ -127,52 +126,55 @@ impl FakeDisk {
         self.0.gate.notify_all();
     }
 
-    /// The file as it is seen now.
+    /// Returns the file's current contents, including unsynced writes.
     #[must_use]
     pub fn image(&self) -> Option<Vec<u8>> {
         self.0.state.lock().visible.clone()
     }
 
-    /// Syncs so far.
+    /// Returns the number of syncs so far.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.0.state.lock().syncs
     }
 
-    /// The sync after `count` more fails, once. As on Linux: what it was to write is lost in part and counts as written, so
-    /// that the next sync succeeds and tells nothing of it ("fsyncgate": Rebello and others, "Can Applications Recover from
-    /// fsync Failures?", USENIX ATC 2020).
+    /// Makes one sync fail after `count` more have succeeded.
+    ///
+    /// As on Linux, some of the data is lost, and the next sync succeeds without reporting it ("fsyncgate": Rebello et
+    /// al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
     pub fn fail_sync_after(&self, count: u64) {
         let mut state = self.0.state.lock();
         state.failing_sync = Some(state.syncs + count);
     }
 
-    /// Leaves room for so many more bytes, counted in whole blocks; `None` for any number. A file takes its room when it grows, if there is
-    /// enough; on a [sparse](Self::sparse) disk, and otherwise, when it is written to.
+    /// Sets the free space, rounded down to whole blocks. `None` means unlimited.
+    ///
+    /// Space is allocated when the file grows. If there is not enough, or the disk is [sparse](Self::sparse), it is
+    /// allocated on write.
     pub fn set_free_space(&self, bytes: Option<usize>) {
         let mut state = self.0.state.lock();
         state.blocks_max = bytes.map(|bytes| state.used_blocks() + bytes / BLOCK);
     }
 
-    /// How long the reserve is; `None` if there is none.
+    /// Returns the size of the reserve, if there is one.
     #[must_use]
     pub fn reserve_len(&self) -> Option<usize> {
         self.0.state.lock().reserve_len
     }
 
-    /// The same disk, with files that take room only when they are written to.
+    /// Makes the disk allocate space only on write.
     #[must_use]
     pub fn sparse(self) -> Self {
         self.0.state.lock().is_sparse = true;
         self
     }
 
-    /// Syncs wait until [`open_gate`](Self::open_gate), or until the file is gone.
+    /// Blocks syncs until [`open_gate`](Self::open_gate) is called or the file becomes invalid.
     pub fn close_gate(&self) {
         self.0.state.lock().is_gated = true;
     }
 
-    /// Lets the syncs go on.
+    /// Unblocks syncs.
     pub fn open_gate(&self) {
         self.0.state.lock().is_gated = false;
         self.0.gate.notify_all();
@@ -193,7 +195,7 @@ impl FakeDiskState {
         }
     }
 
-    /// The power may fail before something more is changed.
+    /// Counts one operation, and crashes if a power failure is due.
     fn count_down_to_crash(&mut self) {
         match &mut self.ops_until_crash {
             Some(0) => self.crash(),
@@ -204,7 +206,7 @@ impl FakeDiskState {
 
     fn lose_unsynced(&mut self) {
         let lengths = self.unsynced.iter().filter(|change| matches!(change, UnsyncedChange::SetLen(_))).count();
-        // Lengths are of the file system's own journal, which keeps their order.
+        // The file system journals length changes, so they persist in order.
         let mut lengths_kept = self.random.usize(..=lengths);
         for change in std::mem::take(&mut self.unsynced) {
             match change {
@@ -246,7 +248,7 @@ impl FakeDiskState {
         }
     }
 
-    /// Blocks that the file and the reserve take.
+    /// Returns the number of blocks used by the file and the reserve.
     fn used_blocks(&self) -> usize {
         self.allocated.iter().filter(|is_allocated| **is_allocated).count()
             + self.reserve_len.unwrap_or(0).div_ceil(BLOCK)
@@ -256,7 +258,7 @@ impl FakeDiskState {
         self.blocks_max.map_or(usize::MAX, |blocks_max| blocks_max.saturating_sub(self.used_blocks()))
     }
 
-    /// Allots what `len` bytes at `at` need, and gives back how many of them there is room for.
+    /// Allocates blocks for a byte range and returns how many of the bytes fit.
     fn allocate(&mut self, at: usize, len: usize) -> usize {
         let mut free = self.free_blocks();
         for block in at / BLOCK..(at + len).div_ceil(BLOCK) {
@@ -331,7 +333,7 @@ impl Storage for FakeDisk {
         };
         let file = Arc::new(FakeFile { disk: self.clone(), boot, has_lock: true });
         if is_new {
-            // A crash before it has its name leaves no file.
+            // Fill a temporary file first, so that a crash leaves no partial file.
             let unnamed = Self::new(0);
             let new: Arc<dyn StorageFile> = Arc::new(FakeFile { disk: unnamed.clone(), boot: 0, has_lock: false });
             fill(&new)?;
@@ -418,7 +420,7 @@ impl StorageFile for FakeFile {
         self.with_state(|state| state.set_reserve_len(usize::try_from(len).map_err(io::Error::other)?))
     }
 
-    /// It is a large one, which others fill.
+    /// Models a large disk that other programs fill up.
     fn disk_len(&self) -> io::Result<u64> {
         Ok(u64::MAX)
     }

@@ -1,7 +1,7 @@
-//! [`Storage`]: the seam to a disk, as narrow as the journal needs it: one file.
+//! [`Storage`]: the journal's interface to a single file on disk.
 //!
-//! [`DiskStorage`] is the real one. The fake (feature `testing`) forgets, tears and reorders what was not synced, and fails
-//! in the ways that disks do, from a seed. No buffer is in between: what a call says is done is what the system was told.
+//! [`DiskStorage`] uses the real file system. The fake (feature `testing`) injects seeded faults and drops, tears and
+//! reorders unsynced writes. Calls are unbuffered and go straight to the operating system.
 
 mod disk;
 #[cfg(feature = "testing")]
@@ -12,97 +12,100 @@ use std::{fmt, io, sync::Arc};
 pub use disk::DiskStorage;
 pub(crate) use disk::ReadOnlyFile;
 
-/// Fills a file that is being created.
+/// A callback that writes the initial contents of a new file.
 pub type Fill<'a> = &'a mut dyn FnMut(&Arc<dyn StorageFile>) -> io::Result<()>;
 
-/// A place for one file.
+/// Opens or creates a single file.
 pub trait Storage: fmt::Debug + Send + Sync + 'static {
-    /// What messages call the file.
+    /// Returns the file's name for use in messages.
     fn name(&self) -> String;
 
-    /// Opens the file for its only user, for as long as what is given back is held. One that isn't there is created: `fill`
-    /// writes and syncs it, and it takes its name in one step when that is done. So a file that is there was filled.
+    /// Opens the file with exclusive access until the returned handle is dropped.
+    ///
+    /// A missing file is created atomically: it gets its name only after `fill` has written and synced it. An existing
+    /// file is therefore always initialized.
     ///
     /// # Errors
     ///
-    /// [`io::ErrorKind::WouldBlock`] if somebody else has it open; what the system says, otherwise.
+    /// Returns [`io::ErrorKind::WouldBlock`] if the file is already open, or the underlying I/O error.
     fn open(&self, fill: Fill<'_>) -> io::Result<Arc<dyn StorageFile>>;
 }
 
 /// An open file. Positions and lengths are in bytes.
 ///
-/// What was written is sure to outlast the machine only once a [`sync`](Self::sync) that began later has succeeded. One that
-/// failed says that nobody knows what is on the disk, and that no later one will tell.
+/// A write is durable only after a later [`sync`](Self::sync) succeeds. After a failed sync the contents on disk are
+/// unknown, even if another sync succeeds.
 pub trait StorageFile: fmt::Debug + Send + Sync + 'static {
-    /// How long it is.
+    /// Returns the file's length.
     ///
     /// # Errors
     ///
-    /// What the system says; so do all the others.
+    /// Returns the underlying I/O error.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether it has no bytes.
+    /// Returns true if the file is empty.
     ///
     /// # Errors
     ///
-    /// As [`len`](Self::len).
+    /// Returns the underlying I/O error.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// Fills `into` with the bytes from `at` on. That there are fewer is an error.
+    /// Fills `into` with the bytes at offset `at`. Reading past the end is an error.
     ///
     /// # Errors
     ///
-    /// As [`len`](Self::len).
+    /// Returns the underlying I/O error.
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()>;
 
-    /// Writes `bytes` at `at`. [`io::ErrorKind::StorageFull`] leaves any part of them written.
+    /// Writes `bytes` at offset `at`. After [`io::ErrorKind::StorageFull`], they may be partly written.
     ///
     /// # Errors
     ///
-    /// As [`len`](Self::len).
+    /// Returns the underlying I/O error.
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Cuts it, or lengthens it with zeroes. Where the file system can and has enough room, there is room for all of it from then on;
-    /// otherwise a write may find the disk full.
+    /// Truncates the file or extends it with zeroes. Preallocates the space if possible; otherwise later writes may
+    /// find the disk full.
     ///
     /// # Errors
     ///
-    /// As [`len`](Self::len).
+    /// Returns the underlying I/O error.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Returns when everything written before, and the length, will outlast the machine.
+    /// Makes all previous writes and the file's length durable.
     ///
     /// # Errors
     ///
-    /// As [`len`](Self::len).
+    /// Returns the underlying I/O error.
     fn sync(&self) -> io::Result<()>;
 
-    /// How long the file's reserve is: room on the same disk that is kept free for writes to the file. `None` if there is none.
+    /// Returns the size of the reserve, which is disk space set aside for writes to this file, or `None` if there is no
+    /// reserve.
     ///
     /// # Errors
     ///
-    /// As [`len`](Self::len).
+    /// Returns the underlying I/O error.
     fn reserve_len(&self) -> io::Result<Option<u64>> {
         Ok(None)
     }
 
-    /// Makes the reserve so long. What it loses is free on the disk when this returns. [`io::ErrorKind::StorageFull`] leaves it as it was;
-    /// [`io::ErrorKind::Unsupported`] says that there can be none.
+    /// Resizes the reserve. Released space is available as soon as this returns.
     ///
     /// # Errors
     ///
-    /// As [`len`](Self::len).
+    /// Returns the underlying I/O error. [`io::ErrorKind::StorageFull`] leaves the reserve unchanged, and
+    /// [`io::ErrorKind::Unsupported`] means that reserves are not supported.
     fn set_reserve_len(&self, _len: u64) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// How large the disk is, with all that is on it.
+    /// Returns the total capacity of the disk.
     ///
     /// # Errors
     ///
-    /// As [`len`](Self::len); [`io::ErrorKind::Unsupported`] if nobody knows.
+    /// Returns [`io::ErrorKind::Unsupported`] if the capacity is unknown, or the underlying I/O error.
     fn disk_len(&self) -> io::Result<u64> {
         Err(io::ErrorKind::Unsupported.into())
     }

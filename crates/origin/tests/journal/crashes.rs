@@ -1,4 +1,4 @@
-//! Power that fails at any moment, on a disk that forgets, tears and reorders what was not synced.
+//! Injects power failures at random points, on a disk that drops, tears and reorders unsynced writes.
 
 use std::collections::BTreeMap;
 
@@ -7,28 +7,28 @@ use tokio::task::JoinSet;
 
 use super::*;
 
-/// Seeds that are tried, in parts that run side by side.
+/// The number of seeds, and the number of parallel tests they are split across.
 const SEEDS: u64 = 1000;
 const SHARDS: u64 = 4;
 
-/// What was asked of a journal, and what came of it.
+/// The operations sent to the journal, and which of them were acknowledged.
 #[derive(Default)]
 struct History {
-    /// Everything that was ever appended, acknowledged or not.
+    /// Every attempted append, acknowledged or not.
     attempted: BTreeMap<RecordId, Record>,
     acknowledged: Vec<RecordId>,
-    /// Up to where keys were asked to be settled, and were.
+    /// The highest attempted and acknowledged flush marks of each key.
     attempted_marks: BTreeMap<RecordKey, Version>,
     acknowledged_marks: BTreeMap<RecordKey, Version>,
 }
 
-/// What one caller did.
+/// One operation, and whether it was acknowledged.
 enum Event {
     Append(Box<Record>, bool),
     Settle(RecordKey, Version, bool),
 }
 
-/// Some callers work until the power fails.
+/// Runs concurrent callers until they finish or the power fails.
 async fn run_workload(journal: &Journal, history: &mut History, round: u64, random: &mut fastrand::Rng) {
     let mut callers = JoinSet::new();
     for caller in 0..6_u64 {
@@ -85,7 +85,7 @@ async fn run_workload(journal: &Journal, history: &mut History, round: u64, rand
     }
 }
 
-/// What is in the journal is what it has to be.
+/// Checks the journal's contents against the history.
 async fn check(journal: &Journal, history: &History) {
     let found = all_records(journal).await;
     assert!(found.is_sorted_by_key(|record| (record.id.place.slot, record.id.version)));
@@ -117,11 +117,11 @@ async fn crash_and_recover(seed: u64) -> usize {
         check(&journal, &history).await;
         disk.crash_after(random.u64(..80));
         run_workload(&journal, &mut history, round, &mut random).await;
-        // If there were not enough writes for it.
+        // Crash now in case the workload finished before the scheduled failure.
         disk.crash();
         journal.close().await;
     }
-    // It fails once more while the journal is recovered.
+    // Crash once more during recovery.
     disk.crash_after(random.u64(..20));
     if let Ok(journal) = open(disk.clone()).await {
         journal.close().await;

@@ -1,10 +1,10 @@
-//! Files that were cut or that rotted: recovered, or refused loudly, and never silently short.
+//! A truncated or corrupt journal must either open intact or be rejected. It must never lose data silently.
 
 use larder_origin::{journal::Mark, storage::fake::FakeDisk};
 
 use super::*;
 
-/// Images of a journal, and what was acknowledged in it: closed well, and killed after its last commit.
+/// Returns two journal images, one closed cleanly and one killed after its last commit, and their acknowledged records.
 async fn images() -> (Vec<Vec<u8>>, Vec<Record>) {
     let disk = FakeDisk::new(1);
     let journal = open(disk.clone()).await.unwrap();
@@ -22,7 +22,7 @@ async fn images() -> (Vec<Vec<u8>>, Vec<Record>) {
     (vec![disk.image().unwrap(), killed], acknowledged)
 }
 
-/// Whether the file was refused; if not, all that was acknowledged is there.
+/// Returns true if the image fails to open. Otherwise asserts that all acknowledged data is present.
 async fn is_refused(image: Vec<u8>, acknowledged: &[Record], damage: &str) -> bool {
     let Ok(journal) = open(FakeDisk::from_image(1, image)).await else { return true };
     assert_eq!(all_records(&journal).await, acknowledged, "{damage}: silently short");
@@ -55,7 +55,7 @@ async fn file_with_a_flipped_bit_is_rejected_or_intact() {
     let (images, acknowledged) = images().await;
     for image in images {
         let mut random = fastrand::Rng::with_seed(7);
-        // Every byte that says where something is, and samples of the rest.
+        // Test every byte of the headers and seals, and a sample of the rest.
         let headers = [0..16, 1024..1036, 2048..2060, 4096..4096 + 320];
         let mut bytes: Vec<usize> = headers.into_iter().flatten().collect();
         bytes.extend((0..300).map(|_| random.usize(4096..image.len())));
@@ -71,7 +71,7 @@ async fn file_with_a_flipped_bit_is_rejected_or_intact() {
     }
 }
 
-/// Disks lose whole sectors, and writes that they have acknowledged.
+/// Real disks can lose whole sectors and acknowledged writes.
 #[tokio::test]
 async fn file_with_a_zeroed_or_stale_sector_is_rejected_or_intact() {
     const SECTOR_LEN: usize = 512;
@@ -123,7 +123,7 @@ async fn file_rolled_back_to_an_earlier_commit_is_rejected() {
     let earlier = disk.image().unwrap();
     journal.append(record("b", 2)).await.unwrap();
     let mut later = disk.image().unwrap();
-    // All of redb's part as it was a commit ago, and the seals as they are.
+    // Roll redb's pages back by one commit, but keep the current seals.
     later.truncate(earlier.len());
     later[4096..].copy_from_slice(&earlier[4096..]);
     let error = open(FakeDisk::from_image(1, later)).await.unwrap_err();

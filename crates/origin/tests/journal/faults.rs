@@ -1,4 +1,4 @@
-//! Disks that fail while the node goes on.
+//! Tests disk failures while the journal is running.
 
 use std::{fs, os::unix::fs::MetadataExt};
 
@@ -103,14 +103,14 @@ async fn full_disk_fails_appends_fast_and_still_serves_reads() {
     assert_eq!(disk.syncs(), syncs, "who asks at once is answered from memory");
     assert_eq!(journal.newest(group_key("k")).await.unwrap().unwrap().id, id("k", number));
     disk.set_free_space(None);
-    // What needs no room is tried at any rate.
+    // Operations that add no records ignore the backoff.
     journal.settle(vec![Mark::new(group_key("k"), version(number))]).await.unwrap();
     clock.advance(Duration::from_secs(1));
     journal.append(large_record("k", number + 1)).await.unwrap();
     assert_eq!(ids(&journal).await, [id("k", number + 1)]);
 }
 
-/// Appends records of this size until the disk is full, and gives back what was acknowledged.
+/// Appends `len`-byte values until the disk is full. Returns the acknowledged IDs.
 async fn fill(journal: &Journal, len: usize, from: u64) -> Vec<RecordId> {
     let mut acknowledged = Vec::new();
     for number in from.. {
@@ -169,7 +169,7 @@ async fn all_operations_except_appends_work_on_a_full_disk() {
     journal.remember_members(vec!["a".into()]).await.unwrap();
     journal.raise_horizon("users".into(), version(1)).await.unwrap();
     journal.forget_old_marks().await.unwrap();
-    // These write all values anew, which is more than the reserve has at once.
+    // These operations rewrite every value, which exceeds the reserve if done in one commit.
     assert_eq!(journal.hold(pending.clone(), Holder::CopyFor("b".into())).await.unwrap(), pending.len());
     let letters = pending.iter().map(|id| (id.clone(), "no".into())).collect();
     let letters = journal.bury(letters).await.unwrap();
@@ -200,7 +200,7 @@ async fn power_failure_while_draining_a_full_disk_loses_nothing() {
         disk.crash();
         let journal = open(disk).await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let left = ids(&journal).await.len();
-        // Nobody was told of the last one.
+        // The last operation may be unacknowledged, so either outcome is valid.
         assert!(
             (pending.len() - attempted..=pending.len() + 1 - attempted).contains(&left),
             "seed {seed}: {left} left"
@@ -219,7 +219,7 @@ async fn reserve_file_is_fully_allocated_and_not_mistaken_for_a_journal() {
     let original = fs::metadata(&reserve).unwrap();
     assert!(original.blocks() * 512 >= original.len() && original.len() > 0, "{original:?}");
     assert!(matches!(inspect(&reserve, |_| {}), Err(JournalError::Damaged { .. })));
-    // As a crash on a full disk leaves it, and as a copy that leaves out zeroes.
+    // Simulate a reserve left short by a crash on a full disk, and one made sparse by copying.
     for holes in [false, true] {
         let left = fs::File::options().write(true).open(&reserve).unwrap();
         left.set_len(if holes { 0 } else { original.len() / 3 }).unwrap();

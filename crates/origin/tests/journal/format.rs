@@ -1,4 +1,4 @@
-//! Journals that earlier releases wrote.
+//! Tests compatibility with journals written by earlier releases.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use larder_origin::{
 
 use super::*;
 
-/// The first release that wrote format 1 made it: with two marks at most, so that it forgot two.
+/// A journal written by the first format 1 release. It was limited to two flush marks, so two were pruned.
 const FORMAT_1: &[u8] = include_bytes!("format_1/journal.larder");
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn original_format_1_journal_is_readable_and_writable() {
         assert_eq!((&letters[0].record.id, &*letters[0].reason), (&id("refused", 14), "no such table"));
         assert_eq!(journal.clock_floor(), HybridTime::from_bits(100));
         assert_eq!(journal.members().unwrap(), [Arc::<str>::from("n1"), Arc::from("n2")]);
-        // What this release writes stands beside it.
+        // New records must coexist with the old ones.
         if run == 0 {
             let new = Record { written_ms: 1_750_000_000_000, ..record("new", 16) };
             journal.append(new.clone()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Journals that have filled their quota or their disk: they go on with what is in them, and empty themselves.
+//! Tests that a journal keeps working and drains after it fills its quota or its disk.
 
 use std::{io, sync::atomic::AtomicBool, task::Poll};
 
@@ -10,13 +10,13 @@ use larder_origin::{
 
 use super::*;
 
-/// A disk that says how often a journal was opened on it and how many syncs have begun, and whose file system may copy on write.
+/// A disk that counts journal opens and syncs, and can simulate a full copy-on-write file system.
 #[derive(Clone, Debug)]
 struct ObservedDisk {
     disk: FakeDisk,
     openings: Arc<AtomicU64>,
     syncs: Arc<AtomicU64>,
-    /// There is no room for writing the file's first page anew, nor for making it longer, until some of the reserve is freed.
+    /// While set, rewriting the header and growing the file both fail. Freeing reserve space clears it.
     is_full: Arc<AtomicBool>,
 }
 
@@ -53,7 +53,7 @@ impl StorageFile for ObservedFile {
     }
 
     fn read(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        // What the file is stands there, and is read whenever it is opened.
+        // The header at offset 0 is read once per open.
         self.observer.openings.fetch_add(u64::from(at == 0), Relaxed);
         self.file.read(at, into)
     }
@@ -99,7 +99,7 @@ fn record_of_size(number: u64, len: usize) -> Record {
     Record { change: Change::Put(Value::new(vec![b'x'; len])), ..record(&format!("k{number}"), number) }
 }
 
-/// Appends records of this size until one is refused, and gives back what was acknowledged.
+/// Appends `len`-byte values until one is rejected. Returns the acknowledged records.
 async fn fill(journal: &Journal, len: usize) -> Vec<Record> {
     let mut acknowledged = Vec::new();
     for number in 1.. {
@@ -116,7 +116,7 @@ fn mark(record: &Record) -> Mark {
     Mark::new(record.id.place.clone(), record.id.version)
 }
 
-/// After a start of all nodes each tells the others again what they have (rules B4 and B6).
+/// After a cluster restart, nodes resend records that their peers already have (B4, B6).
 #[tokio::test]
 async fn full_journal_accepts_existing_records_and_rejects_new_ones() {
     for is_disk_full in [false, true] {
@@ -137,7 +137,7 @@ async fn full_journal_accepts_existing_records_and_rejects_new_ones() {
             assert_eq!(if holder == Holder::Owner { stats.records } else { stats.copies }, records.len() as u64);
         }
         assert_eq!(journal.stats().bytes, before.bytes);
-        // One that it has does not bring another in.
+        // Batching a new record with an existing one does not bypass the limit.
         journal.append_of_any_age(vec![records[0].clone(), record_of_size(9999, 1000)]).await.unwrap_err();
         journal.settle(records.iter().map(mark).collect()).await.unwrap();
         assert!(ids(&journal).await.is_empty());
@@ -160,9 +160,9 @@ async fn rejected_appends_on_a_full_disk_do_not_reopen_the_journal() {
         }
     }
     assert!(refused >= 25, "{refused} refused");
-    // One after each that the last of the room was enough for.
+    // Allow one reopen after each append that still fit.
     assert!(storage.openings() - openings <= accepted, "{} openings", storage.openings() - openings);
-    // Others make room: it is found within a second.
+    // The journal notices externally freed space within a second.
     let openings = storage.openings();
     disk.set_free_space(Some(1 << 20));
     clock.advance(Duration::from_secs(1));
@@ -199,7 +199,7 @@ async fn reads_wait_while_the_journal_is_compacted() {
     append.await.unwrap().unwrap();
 }
 
-/// btrfs and ZFS write what changes to new places, also the journal's first page.
+/// On btrfs and ZFS, even overwriting the journal's header needs free space.
 #[tokio::test]
 async fn full_disk_is_not_fatal_on_a_copy_on_write_file_system() {
     for has_reserve in [true, false] {
@@ -212,7 +212,7 @@ async fn full_disk_is_not_fatal_on_a_copy_on_write_file_system() {
         assert_eq!(disk.reserve_len().is_some(), has_reserve);
         journal.append(record("a", 1)).await.unwrap();
         storage.is_full.store(true, Relaxed);
-        // It is on the disk by the time the seal is written.
+        // The append succeeds, because the commit is durable before the seal is written.
         journal.append(record("a", 2)).await.unwrap();
         assert!(journal.failure().is_none());
         assert_eq!(journal.settle(vec![Mark::new(group_key("a"), version(1))]).await.unwrap(), 1);
@@ -262,7 +262,7 @@ async fn missing_reserve_is_created_once_space_is_available() {
     disk.set_free_space(None);
     clock.advance(Duration::from_secs(60));
     journal.append(record("a", 2)).await.unwrap();
-    // It is seen to between commits.
+    // The reserve is checked between commits, so wait for one more.
     journal.append(record("a", 3)).await.unwrap();
     assert!(disk.reserve_len().is_some_and(|len| len > 0));
 }

@@ -1,4 +1,4 @@
-//! Processes that are killed for real, on a real disk.
+//! Kills real processes while they write to a journal on a real disk.
 
 use std::{
     collections::BTreeSet,
@@ -13,12 +13,12 @@ use larder_origin::{
 
 use super::*;
 
-/// Names the folder of the journal, for the child, and the round.
+/// The environment variable that passes the round and the journal's directory to the child.
 const CHILD_ENV: &str = "LARDER_TEST_JOURNAL";
 const ROUNDS: u64 = 20;
 const CALLERS: u64 = 8;
 
-/// Not a test by itself: what the next test kills.
+/// The entry point of the child process that the test below kills. Does nothing when run on its own.
 #[tokio::test]
 async fn child() {
     let Ok(task) = std::env::var(CHILD_ENV) else { return };
@@ -45,12 +45,13 @@ async fn append_forever(journal: Journal, round: u64, caller: u64) {
     }
 }
 
-/// To the parent, past the test's own capture of what it prints. Once that is gone nobody listens.
+/// Writes a line to the parent, bypassing the test harness's output capture. Ignores errors, since the parent may have
+/// exited.
 fn report(line: &str) {
     let _ = std::io::stdout().write_all(format!("@{line}\n").as_bytes());
 }
 
-/// What the children said.
+/// The operations reported by the child processes.
 #[derive(Default)]
 struct ChildReports {
     appended: BTreeSet<(u64, u64)>,
@@ -73,7 +74,7 @@ impl ChildReports {
     }
 }
 
-/// Kills the child also if the test fails.
+/// Kills the child even if the test fails.
 struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {
@@ -98,7 +99,7 @@ async fn acknowledged_writes_survive_a_killed_process() {
         loop {
             let mut line = String::new();
             lines.read_line(&mut line).unwrap();
-            // A line that was cut was not said.
+            // Ignore a line that the kill cut short.
             if !line.ends_with('\n') {
                 break;
             }

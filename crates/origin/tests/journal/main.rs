@@ -1,4 +1,4 @@
-//! The journal: what it keeps, what it refuses, and what it makes of disks that fail.
+//! Integration tests for the journal: normal operation, limits and disk failures.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
 
@@ -24,7 +24,7 @@ use larder_origin::{
     storage::Storage,
 };
 
-/// A clock that a test moves.
+/// A clock that tests advance manually.
 #[derive(Clone, Default)]
 struct ManualClock(Arc<AtomicU64>);
 
@@ -65,7 +65,7 @@ fn record(key: &str, number: u64) -> Record {
     Record::new(id(key, number), Change::Put(value))
 }
 
-/// Everything in it, in its order.
+/// Returns all records in the journal's order.
 async fn all_records(journal: &Journal) -> Vec<Record> {
     let mut all: Vec<Record> = Vec::new();
     loop {

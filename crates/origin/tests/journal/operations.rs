@@ -1,4 +1,4 @@
-//! What the journal keeps, finds and counts on a disk that is well.
+//! Tests journal operations on a healthy disk.
 
 use std::sync::{Arc, OnceLock};
 
@@ -51,7 +51,7 @@ async fn records_are_filtered_by_scope_and_paginated() {
     let page = journal.records(Scope::Key(group_key("a")), Some(id("a", 1)), 10).await.unwrap();
     assert_eq!(page.len(), 1);
     assert_eq!(page[0].id, id("a", 2));
-    // Places of the same beginning are others'.
+    // A key with the same prefix is outside the scope.
     journal.append(record("aa", 1)).await.unwrap();
     assert_eq!(count(Scope::Key(group_key("a"))).await, 2);
 }
@@ -67,10 +67,10 @@ async fn flush_mark_removes_and_blocks_records_up_to_its_version() {
 
     let journal = open(disk).await.unwrap();
     assert_eq!(journal.mark(group_key("a")).await.unwrap().unwrap().version, version(2));
-    // A copy that was long on its way.
+    // A delayed replica of a flushed record is ignored.
     assert_eq!(journal.append(record("a", 2)).await.unwrap(), Appended::Settled);
     assert_eq!(journal.append(record("a", 4)).await.unwrap(), Appended::Stored);
-    // A mark that comes late does not take the newer one's place.
+    // A delayed older mark does not replace the newer one.
     journal.settle(vec![Mark::new(group_key("a"), version(1))]).await.unwrap();
     assert_eq!(journal.mark(group_key("a")).await.unwrap().unwrap().version, version(2));
 }
@@ -99,7 +99,7 @@ async fn marks_are_pruned_and_records_below_the_horizon_become_dead_letters() {
     journal.forget_old_marks().await.unwrap();
     assert!(journal.marks(Scope::All, None, 10).await.unwrap().is_empty());
     assert_eq!(journal.horizon(), version(5));
-    // What is here was never flushed, however old it is: it may change its holder.
+    // A stored record is known to be unflushed, so its holder can change even below the horizon.
     let replica = record("k1", 3).held_as(Holder::CopyFor("n2".into()));
     assert_eq!(journal.append(replica).await.unwrap(), Appended::Stored);
 }
@@ -266,7 +266,7 @@ async fn cancelled_append_is_still_committed() {
     assert_eq!(ids(&journal).await.len(), 2);
 }
 
-/// A disk whose syncs take as long as it takes every caller to have asked again.
+/// A disk whose syncs block until every caller has an operation pending.
 #[derive(Clone, Debug)]
 struct PacedDisk {
     disk: FakeDisk,
@@ -330,7 +330,7 @@ async fn concurrent_writers_share_a_commit() {
             tokio::spawn(async move {
                 for number in 0..APPENDS {
                     if number == APPENDS - 1 {
-                        // It does not come again: nobody is to wait for it.
+                        // This is the caller's last append, so syncs must stop waiting for it.
                         pace.callers.fetch_sub(1, Relaxed);
                     }
                     journal.append(record(&format!("k{caller}"), number + 1)).await.unwrap();

@@ -1,4 +1,4 @@
-//! What the server tells of changes.
+//! Tests the `NOTIFY` change feed.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ async fn next(changes: &mut Changes) -> Result<Changed, String> {
     next.expect("it ends with an error").map_err(|error| error.to_string())
 }
 
-/// The trigger is the one of the guide.
+/// Uses the trigger from the user guide.
 #[tokio::test]
 async fn trigger_reports_external_row_changes() {
     if !needs("postgres") {
@@ -44,7 +44,7 @@ async fn trigger_reports_external_row_changes() {
     for id in ["1", "2", "1", "3", "2"] {
         assert_eq!(next(&mut changes).await, Ok(Changed::Key(key(id))));
     }
-    // What Larder writes is in the cache already.
+    // The trigger skips Larder's own writes, which are already cached.
     admin.run("SET application_name = 'larder'; INSERT INTO users VALUES (4, 'd'); RESET application_name");
     admin.run("TRUNCATE users");
     assert_eq!(next(&mut changes).await, Ok(Changed::Everything));

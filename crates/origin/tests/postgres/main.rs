@@ -1,4 +1,4 @@
-//! The PostgreSQL origin, against a real server.
+//! Tests the PostgreSQL origin against a real server.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by its panic")]
 
@@ -48,11 +48,11 @@ fn value(value: &'static str) -> Found {
     Found::Value(value.into())
 }
 
-/// A server with these tables, and an origin on it.
+/// A test server and an origin connected to it.
 struct PostgresFixture {
     origin: PostgresOrigin,
     admin: Admin,
-    /// What stands before the server, if anything does.
+    /// The pooler in front of the server, if any.
     _pooler: Option<PgBouncer>,
     server: Server,
 }
@@ -81,20 +81,20 @@ impl PostgresFixture {
         Self { origin, admin, _pooler: pooler, server }
     }
 
-    /// Text and integers as they are in most tables.
+    /// Creates a typical table with integer keys and text values.
     fn users(configure: impl FnOnce(PostgresConfig) -> PostgresConfig) -> Self {
         let tables =
             "CREATE TABLE users (id int PRIMARY KEY, body text); INSERT INTO users VALUES (42, 'Ada'), (7, 'Bo')";
         Self::with_config(tables, SELECT, configure)
     }
 
-    /// The queries of the origin that run at the server.
+    /// Returns the number of the origin's queries running on the server.
     fn active_queries(&self) -> u64 {
         let sql = "SELECT 1 FROM pg_stat_activity WHERE application_name = $1 AND state = 'active'";
         self.admin.run_with(sql, vec![Box::new("larder")])
     }
 
-    /// The connections of the origin.
+    /// Returns the number of the origin's open connections.
     fn connections(&self) -> u64 {
         let sql = "SELECT 1 FROM pg_stat_activity WHERE application_name = $1";
         self.admin.run_with(sql, vec![Box::new("larder")])
@@ -103,7 +103,7 @@ impl PostgresFixture {
 
 const SELECT: &str = "SELECT body FROM users WHERE id = $1";
 
-/// A table whose rows may hang or fail.
+/// A table whose rows can make a load hang or fail.
 struct PostgresReadFixture(PostgresFixture);
 
 impl PostgresReadFixture {
@@ -149,7 +149,7 @@ impl LoaderFixture for PostgresReadFixture {
 loader_contract!(needs "postgres", contract, PostgresReadFixture::new(60, false));
 loader_contract!(needs "pgbouncer", contract_behind_a_pooler, PostgresReadFixture::new(60, true));
 
-/// A table of keys, values and versions whose trigger has what a test says happen to those who write a key.
+/// A table of keys, values and versions, with a trigger that injects write faults for chosen keys.
 struct PostgresWriteFixture(PostgresFixture);
 
 const SELECT_WRITTEN: &str = "SELECT value FROM written WHERE key = $1";
@@ -166,17 +166,17 @@ const FENCED_UPSERT_MANY: &str = "INSERT INTO written SELECT * FROM unnest($1::b
 const FENCED_DELETE: &str = "DELETE FROM written WHERE key = $1 AND version <= $3";
 
 impl PostgresWriteFixture {
-    /// With keys that are text.
+    /// Uses text keys and single writes.
     fn plain() -> Self {
         Self::new("text", false, |config| config.upsert(UPSERT).delete(DELETE))
     }
 
-    /// The same, in batches.
+    /// Uses text keys and batched writes.
     fn in_batches() -> Self {
         Self::new("text", false, |config| config.upsert(UPSERT).delete(DELETE).upsert_many(UPSERT_MANY))
     }
 
-    /// With keys that are bytes.
+    /// Uses `bytea` keys and fenced, batched writes.
     fn fenced() -> Self {
         Self::fenced_with_pooler(false)
     }
@@ -314,7 +314,7 @@ async fn a_batch_is_one_statement() {
     if !needs("postgres") {
         return;
     }
-    // The single statements fail for every key, so that only the others can have answered.
+    // The single-key statements always fail, so any success must come from the batch statements.
     let fails = "SELECT json_build_object($1::text, 1 / (length($1::text) - length($1::text)))";
     let postgres =
         PostgresFixture::with_config("CREATE TABLE written (key text PRIMARY KEY, value bytea)", fails, |config| {
@@ -330,7 +330,7 @@ async fn a_batch_is_one_statement() {
     assert_eq!(load_many(&postgres.origin, &["b", "a"]).await, [value("2"), value("1")]);
 }
 
-/// A sequence counts what is undone as well: so many statements the server was asked for.
+/// Counts statements with a sequence, which is not affected by rollbacks.
 #[tokio::test]
 async fn poison_writes_are_isolated_in_few_statements() {
     if !needs("postgres") {
@@ -358,7 +358,7 @@ async fn poison_writes_are_isolated_in_few_statements() {
     assert_eq!(within, 1, "more statements than that for two of a hundred");
 }
 
-/// The database itself failed, within the transaction of a batch.
+/// The database reports an I/O error inside the batch's transaction.
 #[tokio::test]
 async fn failed_batch_does_not_affect_later_writes() {
     if !needs("postgres") {
@@ -425,7 +425,7 @@ async fn write_rejected_before_commit_changes_nothing() {
     let of = PostgresConfig::new(written.0.server.url(), "SELECT value FROM of WHERE key = $1")
         .upsert("INSERT INTO of VALUES ($1, $2)");
     let of = PostgresOrigin::new(of).unwrap();
-    // Checked at the commit.
+    // This constraint is deferred until the commit.
     refused(of.update(put(&key("k"), "missing", 1)).await, "23503");
     written.0.admin.run("DROP TABLE of");
     refused(of.update(put(&key("k"), "missing", 1)).await, "42P01");
@@ -539,7 +539,7 @@ async fn requests_fail_while_the_server_is_down_and_recover_afterwards() {
         server.restart();
         assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("k"));
         assert!(join_all((0..5).map(|_| load(&origin, "k"))).await.iter().all(Result::is_ok));
-        // Its connections break while nobody uses them.
+        // Break the pooled connections while they are idle.
         server.stop();
     }
 }
@@ -571,7 +571,7 @@ async fn there_are_never_more_connections_than_configured() {
     );
     let origin = Arc::new(postgres.origin);
     assert!(origin.check().await.unwrap());
-    // What a transaction sees of others' activity stays as it was.
+    // Lock from a separate connection, because `pg_stat_activity` is frozen within a transaction.
     let locker = postgres.server.admin();
     locker.run("BEGIN; LOCK gate");
     let loads: Vec<_> = (0..20)

@@ -1,4 +1,4 @@
-//! The origin behind a real PgBouncer that lends its connections for a transaction each.
+//! Tests the origin behind a real PgBouncer in transaction pooling mode.
 
 use std::{
     fs,
@@ -23,26 +23,26 @@ use crate::{
     value,
 };
 
-/// The connections to the server that it hands out in turn.
+/// The number of server connections that the pooler rotates through.
 const SERVER_CONNECTIONS: usize = 3;
 
-/// As many as it has unless it is told otherwise.
+/// PgBouncer's default pool size.
 pub(crate) const DEFAULT_POOL_SIZE: usize = 20;
 
-/// Where Debian has it, which is not in everybody's `PATH`.
+/// PgBouncer's location on Debian, which is not in every user's `PATH`.
 const DEBIAN_PATH: &str = "/usr/sbin/pgbouncer";
 
-/// What it says once it takes connections.
+/// The log message that signals readiness.
 const READY: &str = "process up";
 
-/// A PgBouncer. It is ended when this is dropped.
+/// A PgBouncer process, killed on drop.
 pub(crate) struct PgBouncer {
     child: Child,
     pub(crate) address: SocketAddr,
 }
 
 impl PgBouncer {
-    /// One that has so many connections to a server, and hands them out in turn.
+    /// Starts a pooler that rotates through `connections` connections to `server`.
     pub(crate) fn start(server: &Server, connections: usize) -> Self {
         let address = free_address();
         let config = format!(
@@ -64,7 +64,7 @@ impl PgBouncer {
         fs::write(&file, config.lines().map(str::trim_start).collect::<Vec<_>>().join("\n")).unwrap();
         let mut command = Command::new(if Path::new(DEBIAN_PATH).exists() { DEBIAN_PATH } else { "pgbouncer" });
         command.arg(file).current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-        // As root it doesn't run.
+        // PgBouncer refuses to run as root.
         if let Some((user, group)) = user() {
             command.uid(user).gid(group);
         }
@@ -82,14 +82,13 @@ impl PgBouncer {
 
 impl Drop for PgBouncer {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ended = self.child.kill();
         self.child.wait().unwrap();
     }
 }
 
-/// A server behind a pooler that has all of its connections to it: no two transactions of a client that follow each other have the
-/// same.
+/// A server behind a pooler with a fully opened pool, so that consecutive transactions use different sessions.
 pub(crate) struct PooledServer {
     pub(crate) pooler: PgBouncer,
     pub(crate) server: Server,
@@ -112,7 +111,7 @@ impl PooledServer {
         PostgresOrigin::new(configure(PostgresConfig::new(self.url(), SELECT_WRITTEN))).unwrap()
     }
 
-    /// Runs statements on each of its connections to the server.
+    /// Runs `sql` on every server connection in the pool.
     async fn run_on_all_sessions(&self, sql: &str) {
         let clients = (0..SERVER_CONNECTIONS).map(async |_| {
             let (client, driver) = tokio_postgres::connect(&self.url(), NoTls).await?;
@@ -120,7 +119,7 @@ impl PooledServer {
             client.batch_execute("BEGIN").await?;
             Ok::<_, tokio_postgres::Error>(client)
         });
-        // Each has one of them until its transaction ends.
+        // Each client holds a server connection until its transaction ends.
         let clients = try_join_all(clients).await.unwrap();
         let sql = format!("{sql}; COMMIT");
         try_join_all(clients.iter().map(|client| client.batch_execute(&sql))).await.unwrap();
@@ -136,7 +135,7 @@ async fn loads_succeed_on_any_pooled_session() {
         return;
     }
     let pooler = PooledServer::start(TABLES).await;
-    // As many nodes ask.
+    // Simulate several nodes.
     let many = "SELECT key, value FROM written WHERE key = ANY($1)";
     let nodes = [(); 3].map(|()| pooler.origin(|config| config.connections_max(5).select_many(many)));
     for origin in &nodes {
@@ -172,8 +171,8 @@ async fn writes_succeed_on_any_pooled_session() {
     assert_eq!(load_many(&origin, &["k0", "k8", "k9"]).await, [value("single"), value("in a batch"), Found::Nothing]);
 }
 
-/// Statements are prepared in a transaction there. Where that is broken off and no other connection comes about, the transaction stays open,
-/// and what is written in it is never committed.
+/// Behind a pooler, statements are prepared in a transaction. If preparing times out and reconnecting fails, that
+/// transaction stays open, and a write inside it would never commit.
 #[tokio::test]
 async fn write_after_an_interrupted_prepare_is_committed() {
     if !needs("pgbouncer") {
@@ -186,7 +185,7 @@ async fn write_after_an_interrupted_prepare_is_committed() {
     assert!(origin.check().await.unwrap());
     let admin = pooler.server.admin();
     admin.run("BEGIN; LOCK TABLE numbered IN ACCESS EXCLUSIVE MODE");
-    // Whether the column can have such a key by now is asked, and not answered.
+    // The non-numeric key makes the origin prepare its statements again, which blocks on the lock.
     let batch = vec![put(&key("no number"), "v", 1), put(&key("1"), "v", 1)];
     let (loaded, results) = join(load(&origin, "no number"), origin.update_many(batch)).await;
     assert!(loaded.is_err(), "nobody knows whether there is such a key");
@@ -196,7 +195,7 @@ async fn write_after_an_interrupted_prepare_is_committed() {
     assert_eq!(admin.run_with("SELECT FROM numbered WHERE value = $1", vec![Box::new("kept")]), 1);
 }
 
-/// Statements of other clients stay with the pooler's connections, under the very names that ours would have.
+/// Other clients can leave prepared statements in the pooler's sessions, under the names that we would use.
 #[tokio::test]
 async fn leftover_statement_names_do_not_prevent_startup() {
     if !needs("pgbouncer") {
@@ -213,7 +212,7 @@ async fn leftover_statement_names_do_not_prevent_startup() {
     origin.update(put(&key("k0"), "w", 1)).await.unwrap();
 }
 
-/// What such a type is has to be asked of the server, with statements too.
+/// Looking up a custom type runs additional prepared statements.
 #[tokio::test]
 async fn extension_and_domain_types_work_behind_a_pooler() {
     if !needs("pgbouncer") {
@@ -252,7 +251,7 @@ async fn invalid_statement_is_reported_behind_a_pooler() {
         assert_eq!(error.setting(), "upsert");
         assert!(error.message().contains("relation \"writen\" does not exist"), "{error}");
     }
-    // What was begun there is over.
+    // The failed checks must not leave transactions open.
     assert_eq!(load(&pooler.origin(|config| config), "k1").await.unwrap(), Loaded::value("v1"));
 }
 

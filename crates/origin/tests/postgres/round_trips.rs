@@ -1,4 +1,4 @@
-//! What a get costs on the way to the server.
+//! Counts the network round trips of a load.
 
 use std::{
     path::PathBuf,
@@ -21,14 +21,14 @@ use crate::{
     server::{Server, free_address},
 };
 
-/// Where a relay goes on to.
+/// The destination of a relay.
 #[derive(Clone)]
 enum Upstream {
     Socket(PathBuf),
     Address(std::net::SocketAddr),
 }
 
-/// Passes on what the client and the server of each connection say, and counts how often the client began to speak.
+/// Starts a proxy that counts round trips. Returns its URL and the counter.
 async fn relay(upstream: Upstream) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind((free_address().ip(), 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -74,7 +74,8 @@ async fn forward(
     }
 }
 
-/// The fewest of several gets: a connection that was idle for a while is asked first whether it is alive.
+/// Returns the fewest round trips seen for a single load and a batch. Taking the minimum excludes pings of idle
+/// connections.
 async fn min_round_trips(upstream: Upstream) -> [usize; 2] {
     let (url, round_trips) = relay(upstream).await;
     let config = PostgresConfig::new(url, "SELECT $1::text").select_many("SELECT k, k FROM unnest($1::text[]) AS k");
@@ -110,7 +111,7 @@ async fn a_get_is_one_round_trip_behind_a_pooler_too() {
     assert_eq!(min_round_trips(Upstream::Address(pooler.pooler.address)).await, [1, 1]);
 }
 
-/// What is understood and planned once costs the server less each time.
+/// Named statements save the server from parsing and planning each query.
 #[tokio::test]
 async fn statements_stay_prepared_only_on_direct_connections() {
     if !needs("pgbouncer") {

@@ -1,4 +1,4 @@
-//! A real PostgreSQL, as a process with its data in a temporary folder.
+//! Runs a real PostgreSQL server with its data in a temporary directory.
 
 use std::{
     fs,
@@ -23,22 +23,22 @@ use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio_postgres::{NoTls, types::ToSql};
 
-/// Where there is memory to write to: disks of busy machines are slow.
+/// A memory-backed directory, because disks are slow on busy machines.
 const TMPFS_DIR: &str = "/dev/shm";
 
-/// Where Debian has the programs, a folder for each version.
+/// The location of PostgreSQL on Debian, with one subdirectory per version.
 const DEBIAN_DIR: &str = "/usr/lib/postgresql";
 
-/// Whom the server may run as if the tests run as root, as which it refuses to.
+/// The users to try if the tests run as root, which PostgreSQL does not allow.
 const USERS: [&str; 2] = ["postgres", "nobody"];
 
-/// What it says once it takes connections.
+/// The log message that signals readiness.
 const READY: &str = "database system is ready to accept connections";
 
-/// How much of what it said is shown after a test that failed.
+/// The number of log lines printed after a failed test.
 const SHOWN_LINES_MAX: usize = 30;
 
-/// A PostgreSQL server with one database, in which the user `larder` may do anything. It is stopped when this is dropped.
+/// A PostgreSQL server with one database and the superuser `larder`. Stopped on drop.
 pub(crate) struct Server {
     folder: TempDir,
     address: Option<SocketAddr>,
@@ -48,14 +48,14 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// One that is reached by a socket in its folder.
+    /// Starts a server that listens on a Unix socket.
     pub(crate) fn start() -> Self {
         let mut server = Self::stopped();
         server.restart();
         server
     }
 
-    /// One that is reached over TCP too, and wants passwords there.
+    /// Starts a server that also listens on TCP, where it requires passwords.
     pub(crate) fn start_with_tcp(settings: &[&str], files: &[(&str, &str)]) -> Self {
         let mut server = Self::stopped();
         server.address = Some(free_address());
@@ -70,7 +70,7 @@ impl Server {
         server
     }
 
-    /// One on the disk that keeps what it has acknowledged, as it does unless it is told otherwise.
+    /// Starts a disk-backed server with PostgreSQL's default durability settings.
     pub(crate) fn start_synced() -> Self {
         let mut server = Self::stopped_in(tempfile::tempdir().unwrap());
         server.settings = ["fsync=on", "full_page_writes=on", "shared_buffers=128MB"].map(str::to_owned).into();
@@ -78,7 +78,7 @@ impl Server {
         server
     }
 
-    /// One that is not started yet.
+    /// Sets up a server without starting it.
     pub(crate) fn stopped() -> Self {
         Self::stopped_in(tempfile::tempdir_in(TMPFS_DIR).or_else(|_| tempfile::tempdir()).unwrap())
     }
@@ -90,22 +90,22 @@ impl Server {
         server
     }
 
-    /// Where its socket is.
+    /// Returns the directory that contains the socket.
     pub(crate) fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Where it is reached by its socket.
+    /// Returns the connection string for the Unix socket.
     pub(crate) fn url(&self) -> String {
         format!("host={} user=larder dbname=postgres", self.folder.path().display())
     }
 
-    /// Where it is reached over TCP.
+    /// Returns the TCP address.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address.unwrap()
     }
 
-    /// Starts it where it was, with the data that it had, and waits until it answers.
+    /// Starts the server with its previous address and data, and waits until it is ready.
     pub(crate) fn restart(&mut self) {
         let folder = self.folder.path().to_str().unwrap().to_owned();
         let (host, port) = self.address.map_or((String::new(), 5432), |it| (it.ip().to_string(), it.port()));
@@ -114,7 +114,7 @@ impl Server {
             format!("port={port}"),
             format!("unix_socket_directories={folder}"),
         ];
-        // As small and as forgetful as it can be.
+        // Minimize resource use and disable durability.
         settings.extend(
             [
                 "fsync=off",
@@ -151,14 +151,14 @@ impl Server {
         });
     }
 
-    /// Has it drop all connections and stop.
+    /// Stops the server immediately, dropping all connections.
     pub(crate) fn stop(&mut self) {
         let mut child = self.child.take().expect("it runs");
         kill_process(Pid::from_raw(child.id().cast_signed()).unwrap(), Signal::QUIT).unwrap();
         child.wait().unwrap();
     }
 
-    /// Sends a signal to it and to all who work for its connections.
+    /// Sends a signal to the server and all of its child processes.
     pub(crate) fn signal_all(&self, signal: Signal) {
         let server = self.child.as_ref().expect("it runs").id();
         let workers = fs::read_to_string(format!("/proc/{server}/task/{server}/children")).unwrap();
@@ -167,7 +167,7 @@ impl Server {
         }
     }
 
-    /// Runs statements as its administrator, and waits until they are done.
+    /// Opens a blocking superuser connection.
     pub(crate) fn admin(&self) -> Admin {
         Admin::connect(&self.url(), self.address)
     }
@@ -185,13 +185,13 @@ impl Drop for Server {
         if thread::panicking() {
             let log = self.log.lock().unwrap();
             let end = log[log.len().saturating_sub(SHOWN_LINES_MAX)..].join("\n");
-            // Who can't be told it can't be helped.
+            // Best effort: there is nowhere to report a failure.
             let _shown = writeln!(std::io::stderr(), "── what postgres said ──\n{end}");
         }
     }
 }
 
-/// A statement, its parameters, and who waits for the rows that it changed or found.
+/// A statement, its parameters, and the channel for its row count.
 type AdminRequest = (String, Vec<Box<dyn ToSql + Sync + Send>>, mpsc::Sender<u64>);
 
 /// A connection on a thread of its own, so that tests can use it without awaiting.
@@ -214,7 +214,7 @@ impl Admin {
                         client.execute(&sql, &parameters.collect::<Vec<_>>()).await
                     };
                     let rows = rows.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
-                    // Who doesn't wait any more needs no answer.
+                    // The caller may have stopped waiting.
                     let _result = reply.send(rows);
                 }
             });
@@ -227,7 +227,7 @@ impl Admin {
         self.run_with(sql, Vec::new());
     }
 
-    /// Runs one with parameters, and says how many rows it changed or found.
+    /// Runs one statement with parameters. Returns the number of rows changed or selected.
     pub(crate) fn run_with(&self, sql: &str, parameters: Vec<Box<dyn ToSql + Sync + Send>>) -> u64 {
         let (send, receive) = mpsc::channel();
         self.0.send((sql.to_owned(), parameters, send)).unwrap();
@@ -235,7 +235,7 @@ impl Admin {
     }
 }
 
-/// A program of PostgreSQL's latest version here, to be run as somebody it agrees to.
+/// Returns a command for a program of the newest installed PostgreSQL, run as a non-root user.
 fn program(name: &str) -> Command {
     let versions = fs::read_dir(DEBIAN_DIR).into_iter().flatten().flatten().map(|entry| entry.path());
     let latest = versions.max_by_key(|path| path.file_name()?.to_str()?.parse::<u32>().ok());
@@ -247,7 +247,7 @@ fn program(name: &str) -> Command {
     command
 }
 
-/// Whom the server runs as; `None`: as whom the tests run.
+/// Returns the UID and GID to run the server as, or `None` for the current user.
 pub(crate) fn user() -> Option<(u32, u32)> {
     if !geteuid().is_root() {
         return None;
@@ -261,7 +261,7 @@ pub(crate) fn user() -> Option<(u32, u32)> {
     Some(USERS.iter().find_map(|name| ids(name)).expect("there is a user to run postgres as"))
 }
 
-/// Makes a file, or a folder and all below, whom the server runs as own it.
+/// Recursively makes the server's user the owner of `path`.
 fn chown_to_server_user(path: &Path) {
     let Some((user, group)) = user() else { return };
     chown(path, Some(user), Some(group)).unwrap();
@@ -270,7 +270,7 @@ fn chown_to_server_user(path: &Path) {
     }
 }
 
-/// An empty database, made once for all tests: that takes longer than most of them.
+/// Returns an empty data directory that all tests copy, because `initdb` takes longer than most tests.
 fn template() -> PathBuf {
     let template = Path::new(env!("CARGO_TARGET_TMPDIR")).join("postgres-template");
     if template.exists() {
@@ -289,7 +289,7 @@ fn template() -> PathBuf {
     fs::write(data.join("pg_hba.conf"), hba_rules).unwrap();
     let output = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     copy(&data, &output.path().join("data"));
-    // Another test may have been faster; then its template is as good.
+    // If another test won the race, use its template.
     let _first = fs::rename(output.path().join("data"), &template);
     template
 }
@@ -307,7 +307,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// A free port of a loopback address that no other process and no other call has, so that nobody takes it meanwhile.
+/// Returns a free port on a loopback address specific to this process and call, so that other tests can't take it.
 pub(crate) fn free_address() -> SocketAddr {
     static CALLS: AtomicU8 = AtomicU8::new(1);
     let [_, _, high, low] = std::process::id().to_be_bytes();

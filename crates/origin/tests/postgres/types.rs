@@ -1,4 +1,4 @@
-//! Keys and values whose types have several spellings, or change while the origin is open.
+//! Tests keys with several spellings, and column types that change while the origin is running.
 
 use futures_util::future::join_all;
 use larder_core::{Found, Loaded, Store, testing::needs::needs, testing::store::put};
@@ -28,7 +28,7 @@ async fn a_uuid_is_found_in_upper_case_too() {
 
 const TABLES: &str = "CREATE TABLE t (k int PRIMARY KEY, v text); INSERT INTO t VALUES (42, 'Ada')";
 
-/// Has types change under an origin with several connections, and sees that no get and no write fails for it.
+/// Changes column types while the origin has several open connections, and checks that no load or write fails.
 async fn change_types(origin: &PostgresOrigin, admin: &Admin) {
     assert!(join_all((0..5).map(|_| load(origin, "42"))).await.iter().all(Result::is_ok));
     let alter_type = |column: &str, sql_type: &str, using: &str| {
@@ -45,7 +45,7 @@ async fn change_types(origin: &PostgresOrigin, admin: &Admin) {
     alter_type("v", "bytea", "convert_to(v, 'UTF8')");
     assert_loads("42", "Ada").await;
     origin.update(put(&key("42"), "Bo", 1)).await.unwrap();
-    // PostgreSQL would turn bytes into text by itself, as `\x4379`.
+    // PostgreSQL would silently convert a `bytea` parameter to the text `\x4379`.
     alter_type("v", "text", "convert_from(v, 'UTF8')");
     origin.update(put(&key("42"), "Cy", 2)).await.unwrap();
     assert_loads("42", "Cy").await;
@@ -53,7 +53,7 @@ async fn change_types(origin: &PostgresOrigin, admin: &Admin) {
     assert_loads("42", "\"Cy\"").await;
     origin.update(put(&key("42"), "[1]", 3)).await.unwrap();
     assert_loads("42", "[1]").await;
-    // More keys fit than before.
+    // Widen the key column.
     alter_type("k", "bigint", "k");
     admin.run("INSERT INTO t VALUES (3000000000, '[2]')");
     assert_loads("3000000000", "[2]").await;

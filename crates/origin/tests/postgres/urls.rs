@@ -1,4 +1,4 @@
-//! URLs as people paste them, against real servers.
+//! Tests typical connection strings against real servers.
 
 use std::net::TcpListener;
 
@@ -84,7 +84,7 @@ async fn target_session_attrs_selects_the_writable_host() {
         standby.folder().display(),
         primary.folder().display(),
     );
-    // The setting may be known only after a while.
+    // Wait for the reloaded setting to take effect.
     let is_read_only = "SELECT FROM pg_settings WHERE name = $1 AND setting = 'on'";
     while standby.admin().run_with(is_read_only, vec![Box::new("default_transaction_read_only")]) == 0 {}
     let select = "SELECT current_setting('unix_socket_directories') || $1";

@@ -1,4 +1,4 @@
-//! The changes that real servers report by client tracking.
+//! Tests the client tracking change feed against real servers.
 
 use futures_util::StreamExt;
 use larder_core::{
@@ -169,7 +169,7 @@ async fn feed_tracks_existing_new_and_promoted_cluster_primaries() {
     assert_eq!(next(&mut changes).await, Ok(Changed::Everything));
     assert_reported(&added, "c", &mut changes).await;
 
-    // The only node that the URL names dies.
+    // Stop the only working node listed in the URL.
     seed.stop();
     assert!(next(&mut changes).await.is_err());
     replica.exec("CLUSTER FAILOVER TAKEOVER");

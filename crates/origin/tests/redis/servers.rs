@@ -1,4 +1,4 @@
-//! Several Redis servers that work together, and TLS.
+//! Tests Redis Cluster, Sentinel and TLS.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -16,7 +16,7 @@ use super::{
     free_address, key, load,
 };
 
-/// How long anything may take that servers settle among themselves in some seconds.
+/// A generous timeout for cluster changes that normally take a few seconds.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn wait_until(description: &str, condition: impl Fn() -> bool) {
@@ -28,7 +28,7 @@ pub(super) async fn wait_until(description: &str, condition: impl Fn() -> bool) 
     timeout(TIMEOUT, poll).await.unwrap_or_else(|_| panic!("{description} takes too long"));
 }
 
-/// A cluster whose nodes own these ranges of slots, and all know each other.
+/// Starts a cluster with the given slot ranges and waits until all nodes know each other.
 pub(super) async fn start_cluster<const N: usize>(slots: [Option<&str>; N]) -> [RedisServer; N] {
     let nodes = slots.map(|slots| {
         let bus = free_address().port();
@@ -38,7 +38,8 @@ pub(super) async fn start_cluster<const N: usize>(slots: [Option<&str>; N]) -> [
         }
         (node, bus)
     });
-    // With equal epochs the nodes would raise theirs at any later moment, and might undo a slot's move.
+    // Assign distinct epochs. Otherwise nodes resolve the collision at an arbitrary time, which can undo a slot
+    // migration.
     for (epoch, (node, _)) in (1..).zip(&nodes) {
         node.exec(&format!("CLUSTER SET-CONFIG-EPOCH {epoch}"));
     }
@@ -63,7 +64,7 @@ async fn cluster_keys_are_routed_to_their_nodes() {
     }
     let nodes = start_cluster(["0 5000", "5001 10000", "10001 16383"].map(Some)).await;
 
-    // One that answers is enough.
+    // One reachable seed is enough.
     let url = format!("redis://:{SECRET}@{},{}", free_address(), nodes[0].address());
     let origin = RedisOrigin::new(RedisConfig::new(url).prefix("p:").cluster()).unwrap();
     let names: Vec<String> = (0..50).map(|number| format!("key-{number}")).collect();
@@ -103,12 +104,12 @@ async fn origin_follows_a_sentinel_failover() {
 
     let run_on_sentinel = |args: &[&[u8]]| sentinel.try_run::<redis::Value>(args);
     wait_until("a failover", || run_on_sentinel(&[b"SENTINEL", b"FAILOVER", b"main"]).is_ok()).await;
-    // Who changes its role closes all connections.
+    // A server closes all connections when its role changes, so tolerate errors.
     let has_role = |server: &RedisServer, role: &str| {
         server.try_run::<String>(&[b"INFO", b"replication"]).is_ok_and(|info| info.contains(role))
     };
     wait_until("another primary", || has_role(&second, "role:master") && has_role(&first, "role:slave")).await;
-    // What is under way while the connection ends is unknown, and made again.
+    // A write in flight when the connection closes has an unknown outcome, so retry it.
     put_with_retries(&origin, "second").await;
     assert_eq!(stored(&second).as_deref(), Some("second"));
     assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("second"));

@@ -1,6 +1,8 @@
-//! What writes behind come to at an origin, as one suite: from a journal through a flusher to the store, and what is found there then.
+//! The write-behind contract suite: records go from a journal through a flusher to an origin, whose contents are then
+//! checked.
 //!
-//! `behind_contract!` makes a test of each behaviour below. An origin is arranged as for its own writes, which it passes first.
+//! `behind_contract!` generates one test for each behaviour below. It uses the same fixture as the store contract,
+//! which the origin must pass first.
 
 use std::time::Duration;
 use std::{future::pending, sync::Arc};
@@ -26,16 +28,17 @@ use tokio::{
 
 const GROUP: &str = "g";
 
-/// Longer than anything here takes.
+/// Longer than any step of these tests should take.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long an origin may take for a batch: what hangs is waited for so long.
+/// How long the flusher waits for the origin to write a batch.
 const BATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 type BatchResults = Vec<Result<(), UpdateError>>;
 type BatchRequest = (Vec<Update>, oneshot::Sender<BatchResults>);
 
-/// A store that has what is asked of it answered elsewhere: an arrangement may be of one thread, and a flusher is of all.
+/// A store that forwards updates over a channel. The flusher needs a thread-safe store, but a fixture may be tied to
+/// one thread.
 struct ChannelStore {
     len_max: usize,
     sender: mpsc::UnboundedSender<BatchRequest>,
@@ -59,7 +62,7 @@ impl Store for ChannelStore {
     }
 }
 
-/// Has a store answer what is asked, for ever.
+/// Applies incoming batches to `store` and sends back the results. Never returns.
 async fn serve(store: &dyn Store, mut requests: mpsc::UnboundedReceiver<BatchRequest>) {
     let reply = |(mut updates, mut reply): BatchRequest| async move {
         let results = async {
@@ -72,7 +75,7 @@ async fn serve(store: &dyn Store, mut requests: mpsc::UnboundedReceiver<BatchReq
             results = results => results,
             () = reply.closed() => return,
         };
-        // Whoever asked may have given up just now.
+        // The flusher may have just timed out.
         let _sent = reply.send(results);
     };
     let mut in_flight = FuturesUnordered::new();
@@ -84,14 +87,14 @@ async fn serve(store: &dyn Store, mut requests: mpsc::UnboundedReceiver<BatchReq
     }
 }
 
-/// A journal and what flushes it.
+/// A journal and its flusher.
 struct FlushFixture {
     journal: Journal,
     flush: Flush,
 }
 
 impl FlushFixture {
-    /// Takes a change down.
+    /// Appends a change to the journal and notifies the flusher.
     async fn write(&self, key: &Key, change: Change, sequence: u64) {
         let id = RecordKey::new(GROUP, key.clone()).at(version(sequence));
         self.journal.append(Record::new(id.clone(), change)).await.unwrap();
@@ -102,7 +105,7 @@ impl FlushFixture {
         self.write(key, Change::Put(Value::new(value.to_vec())), sequence).await;
     }
 
-    /// Brings all to the origin, and gives the keys of what was refused for good.
+    /// Flushes every record and returns the keys that the origin rejected permanently.
     async fn flush_all(&self) -> Vec<Key> {
         assert_eq!(self.flush.drain(Instant::now() + TEST_TIMEOUT).await, 0, "all has come to its end");
         self.dead_letter_keys().await
@@ -123,7 +126,7 @@ impl FlushFixture {
     }
 }
 
-/// Has `work` write behind to the origin.
+/// Runs `work` with a new journal that flushes to `origin`.
 async fn behind(origin: &impl StoreFixture, work: impl AsyncFnOnce(&FlushFixture)) {
     let dir = tempfile::tempdir().unwrap();
     let storage = DiskStorage::new(path_in(dir.path()));
@@ -154,7 +157,8 @@ async fn load_from_origin(origin: &impl StoreFixture, key: &Key) -> Option<Vec<u
     }
 }
 
-/// The newest of each key gets there, whatever its bytes, deletes too. What the origin can't hold is given up and keeps nothing back.
+/// The newest put or delete of each key reaches the origin, whatever bytes the key contains. A key that the origin
+/// cannot store becomes a dead letter and does not block the others.
 pub(crate) async fn newest_change_of_each_key_reaches_origin(origin: &impl StoreFixture) {
     behind(origin, async |behind| {
         let (keys, deleted) = (edge_case_keys(), key("gone"));
@@ -176,7 +180,7 @@ pub(crate) async fn newest_change_of_each_key_reaches_origin(origin: &impl Store
     .await;
 }
 
-/// What is refused becomes a dead letter, and all that was gathered with it gets there.
+/// A rejected record becomes a dead letter, and the rest of its batch reaches the origin.
 pub(crate) async fn only_rejected_record_becomes_dead_letter(origin: &impl StoreFixture) {
     let (refused, others) = (key("refused"), (0..20).map(|number| key(&format!("beside-{number}"))));
     let others: Vec<Key> = others.collect();
@@ -196,7 +200,7 @@ pub(crate) async fn only_rejected_record_becomes_dead_letter(origin: &impl Store
     .await;
 }
 
-/// What the origin can't take for now is tried again, and not given up.
+/// A record that fails temporarily is retried and does not become a dead letter.
 pub(crate) async fn temporary_failure_is_retried(origin: &impl StoreFixture) {
     let unavailable = key("kept-out");
     if !origin.fail_temporarily(&unavailable) {
@@ -210,7 +214,7 @@ pub(crate) async fn temporary_failure_is_retried(origin: &impl StoreFixture) {
     .await;
 }
 
-/// What hangs is given up for a while, and all that was gathered with it gets there.
+/// A write that hangs times out and stays pending, while the rest of its batch reaches the origin.
 pub(crate) async fn hanging_write_does_not_block_others(origin: &impl StoreFixture) {
     let (hanging, others) = (key("hanging"), [key("one"), key("two"), key("three")]);
     if !origin.hang(&hanging) {
@@ -229,7 +233,7 @@ pub(crate) async fn hanging_write_does_not_block_others(origin: &impl StoreFixtu
     .await;
 }
 
-/// Makes a module of tests, one for each behaviour above, as [`store_contract!`](larder_core::store_contract) does.
+/// Generates a module with one test for each behaviour above, like [`store_contract!`](larder_core::store_contract).
 macro_rules! behind_contract {
     ($name:ident, $arrange:expr) => {
         crate::behind::behind_contract!(@behaviours $name, $arrange, true);

@@ -1,4 +1,4 @@
-//! An origin whose values are files below a folder, arranged for the suites of loads and of writes.
+//! A fixture for the loader and store contract suites, for origins that store values as files in a directory.
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt, path::Path};
 
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 pub(crate) struct FileFixture<O> {
     pub(crate) origin: O,
     pub(crate) dir: TempDir,
-    /// Whether a file can have this as a part of its path.
+    /// Returns whether the origin accepts the given path component.
     is_valid_component: fn(&[u8]) -> bool,
 }
 
@@ -57,7 +57,7 @@ impl<O: Loader + Store> store::StoreFixture for FileFixture<O> {
         &self.origin
     }
 
-    /// By a folder in its place, unless there is a file.
+    /// Makes writes fail by creating a directory at the key's path, unless the path already exists.
     fn reject(&self, key: &Key) -> bool {
         let path = self.dir.path().join(OsStr::from_bytes(key.as_bytes()));
         !path.exists() && fs::create_dir(path).is_ok()

@@ -1,4 +1,4 @@
-//! A server that shows a request as it came over the wire, and answers with whatever bytes a test wants.
+//! A mock HTTP server that records raw requests and replies with arbitrary bytes.
 
 use std::{
     net::SocketAddr,
@@ -16,7 +16,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// A request, byte for byte.
+/// A request exactly as it was received.
 #[derive(Clone, Debug)]
 pub(crate) struct RawRequest {
     head: String,
@@ -24,12 +24,11 @@ pub(crate) struct RawRequest {
 }
 
 impl RawRequest {
-    /// What stands before the target.
     pub(crate) fn method(&self) -> &str {
         self.request_line().0
     }
 
-    /// What stands between the method and ` HTTP/1.1`.
+    /// Returns the raw path and query from the request line.
     pub(crate) fn target(&self) -> &str {
         self.request_line().1
     }
@@ -39,34 +38,34 @@ impl RawRequest {
         line.split_once(' ').unwrap()
     }
 
-    /// What came after the head, as long as `Content-Length` says.
+    /// Returns the body, as delimited by `Content-Length`.
     pub(crate) fn body(&self) -> &[u8] {
         &self.body
     }
 
-    /// The values of a header, in the order in which they came.
+    /// Returns all values of a header, in the order received.
     pub(crate) fn header(&self, name: &str) -> Vec<&str> {
         let fields = self.head.lines().skip(1).filter_map(|line| line.split_once(": "));
         fields.filter(|(field, _)| field.eq_ignore_ascii_case(name)).map(|(_, value)| value).collect()
     }
 }
 
-/// What becomes of a request.
+/// How the server responds to a request.
 pub(crate) enum MockResponse {
-    /// These bytes; the connection lives on.
+    /// Sends the bytes and keeps the connection open.
     Keep(Vec<u8>),
-    /// The first bytes; the second ones when the client has had time to work on them.
+    /// Sends the first part, lets the client process it, then sends the second.
     Late(Vec<u8>, Vec<u8>),
-    /// These bytes, then the end of the connection.
+    /// Sends the bytes and closes the connection.
     Close(Vec<u8>),
-    /// These bytes, then the second ones until the client goes.
+    /// Sends the first part, then repeats the second until the client disconnects.
     Repeat(Vec<u8>, &'static [u8]),
-    /// These bytes, then nothing until the client goes.
+    /// Sends the bytes, then stalls until the client disconnects.
     Hang(Vec<u8>),
 }
 
 impl MockResponse {
-    /// A response with a `Content-Length`, and a connection that lives on; `head` is a status and headers.
+    /// Builds a keep-alive response with a `Content-Length`. `head` contains the status and any headers.
     pub(crate) fn new(head: &str, body: impl AsRef<[u8]>) -> Self {
         let body = body.as_ref();
         let mut bytes = format!("HTTP/1.1 {head}\r\nContent-Length: {}\r\n\r\n", body.len()).into_bytes();
@@ -74,7 +73,7 @@ impl MockResponse {
         Self::Keep(bytes)
     }
 
-    /// The same, with a body that comes some time after the head.
+    /// Delays the body until after the client has processed the headers.
     pub(crate) fn late(self) -> Self {
         let Self::Keep(mut head) = self else { panic!("it has no body to be late") };
         let end = head.windows(4).position(|bytes| bytes == b"\r\n\r\n").unwrap() + 4;
@@ -89,7 +88,7 @@ struct ServerLog {
     connections: AtomicUsize,
 }
 
-/// A server on a free port of this machine, until it is dropped.
+/// A mock server on a free loopback port. Stops accepting connections when dropped.
 pub(crate) struct Server {
     addr: SocketAddr,
     log: Arc<ServerLog>,
@@ -137,17 +136,16 @@ impl Server {
         self.addr
     }
 
-    /// The requests that came, in order.
+    /// Returns the requests received so far, in order.
     pub(crate) fn requests(&self) -> Vec<RawRequest> {
         self.log.requests.lock().unwrap().clone()
     }
 
-    /// How many connections were made.
+    /// Returns the number of connections accepted.
     pub(crate) fn connections(&self) -> usize {
         self.log.connections.load(SeqCst)
     }
 
-    /// Waits until a connection has ended.
     pub(crate) async fn wait_for_disconnect(&self) {
         self.disconnects.acquire().await.unwrap().forget();
     }
@@ -179,7 +177,7 @@ async fn serve(
             MockResponse::Keep(bytes) => stream.write_all(&bytes).await?,
             MockResponse::Late(head, body) => {
                 stream.write_all(&head).await?;
-                // On a runtime of one thread the client runs in between.
+                // Yield so that the client can run on a single-threaded runtime.
                 for _ in 0..1_000 {
                     tokio::task::yield_now().await;
                 }
@@ -197,7 +195,7 @@ async fn serve(
             }
             MockResponse::Hang(bytes) => {
                 stream.write_all(&bytes).await?;
-                // The client asks nothing further: this ends when it is gone.
+                // The client sends nothing more, so this waits until it disconnects.
                 stream.read_u8().await?;
             }
         }

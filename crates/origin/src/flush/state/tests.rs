@@ -19,7 +19,7 @@ fn slot(key: &Key) -> Slot {
     Slot::of("users", key.as_bytes())
 }
 
-/// A flusher, and a time that passes when a test says so.
+/// A flusher with a manually advanced clock.
 struct FlusherHarness {
     flusher: Flusher,
     now: Instant,
@@ -39,13 +39,13 @@ impl FlusherHarness {
         self.flusher.take(self.now)
     }
 
-    /// The next batch, as soon as it is due.
+    /// Advances the clock to the next due batch and takes it.
     fn next(&mut self) -> Batch {
         self.now = self.now.max(self.flusher.wake_at().expect("something is due"));
         self.take().expect("what is due is given")
     }
 
-    /// Answers, and takes down what is to be.
+    /// Reports the batch's outcomes and confirms its settlements.
     fn complete(&mut self, batch: &Batch, outcome: impl Fn(&Key) -> Outcome) -> Vec<Settlement> {
         let outcomes = batch.items.iter().map(|(key, _)| outcome(key)).collect();
         let settlements = self.flusher.answered(self.now, batch.id, outcomes);
@@ -53,7 +53,7 @@ impl FlusherHarness {
         settlements
     }
 
-    /// Flushes all that is due, and says what that was.
+    /// Flushes all due keys and returns their names, sorted.
     fn flush_due(&mut self) -> Vec<String> {
         let mut flushed = Vec::new();
         while let Some(batch) = self.take() {
@@ -160,7 +160,7 @@ fn failed_key_backs_off_while_other_keys_proceed() {
     assert!(waits.iter().all(|wait| *wait <= RETRY_MAX) && waits.iter().any(|wait| *wait > RETRY_MAX / 4), "{waits:?}");
 }
 
-/// What fails at the same time at several nodes is not tried again at the same time.
+/// Nodes that fail at the same time must not retry at the same time.
 #[test]
 fn retry_delays_are_spread_over_the_full_range() {
     let wait = |seed: u64, failures: usize| {
@@ -249,9 +249,9 @@ fn outage_does_not_split_every_batch() {
         first += usize::from(harness.now == end - Duration::from_secs(59));
     }
     assert_eq!(first, 100, "each batch was tried when it was due");
-    // Each of 100 batches some 10 times within a minute, and some batches in parts.
+    // About 10 attempts for each of the 100 batches, plus a few bisections.
     assert!(requests < 2500, "{requests}");
-    // Back again, everything comes through, mostly in batches.
+    // Once the origin recovers, all keys are flushed, mostly in whole batches.
     let mut requests = 0;
     while !harness.flusher.is_empty() {
         let batch = harness.next();
@@ -346,7 +346,7 @@ fn regained_slot_is_flushed_again() {
     assert_eq!(harness.flusher.len(), 1);
 }
 
-/// What may happen.
+/// One action in the property test.
 #[derive(Clone, Debug)]
 enum FlushTestStep {
     Record(u8),
@@ -372,15 +372,15 @@ fn steps() -> impl Strategy<Value = Vec<FlushTestStep>> {
     proptest::collection::vec(step, 1..200)
 }
 
-/// An origin, a ledger and what was asked of them, beside a flusher.
+/// A model of the origin and the ledger that checks the flusher's invariants.
 #[derive(Default)]
 struct FlushModel {
     next: u64,
-    /// The newest version of each key that was recorded.
+    /// The newest recorded version of each key.
     newest: BTreeMap<Key, Version>,
-    /// What is settled of each key.
+    /// The last settled version of each key.
     settled: BTreeMap<Key, Version>,
-    /// What was sent last for each key.
+    /// The last version of each key that was sent to the origin.
     sent: BTreeMap<Key, Version>,
     in_flight: Vec<Batch>,
     settling: Vec<Settlement>,
@@ -410,7 +410,7 @@ impl FlushModel {
         let outcome = |(key, _): &(Key, Version)| match self.failure_mode {
             1 => Outcome::Unknown,
             2 => Outcome::Unreached,
-            // The whole request fails for one.
+            // One poison key fails the whole batch.
             3 if has_poison => Outcome::Unknown,
             _ if self.poison.contains(key) => Outcome::Refused("poison".into()),
             _ => Outcome::Flushed,
@@ -466,7 +466,7 @@ proptest! {
                 FlushTestStep::Respond(_) | FlushTestStep::Settle(_) => {}
             }
         }
-        // From now on the origin is well, and has its reasons only against poison.
+        // From here on, the origin accepts every write.
         model.failure_mode = 3;
         model.poison.clear();
         let mut rounds = 0;

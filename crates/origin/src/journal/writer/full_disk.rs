@@ -1,12 +1,12 @@
-//! What the writer does on a full disk, so that a journal that has filled it empties itself.
+//! Lets the journal drain after it has filled its disk.
 //!
-//! Only what adds no records is done, each operation in small commits that may use the [reserve](super::super::reserve): so what is flushed is
-//! taken off, and makes room in the file. Once half of what was in it is gone, the file is compacted, which gives the disk its room back, and
-//! the reserve what it lacks.
+//! On a full disk the writer rejects appends. It runs other operations in small commits that may use the
+//! [reserve](super::super::reserve), so flushed records can still be removed. Once half of the contents are gone, it
+//! compacts the file, which frees disk space to refill the reserve.
 //!
-//! A record that finds no room costs a look at the whole file, which is closed meanwhile. So none is tried before the file was
-//! compacted, or others have made room: [`DISK_FULL_BACKOFF`] after the last one that was refused the reserve is made longer by as much as it may need, and
-//! then as long as it was.
+//! A failed append is expensive: the database must be closed and rescanned. So the writer retries only after a
+//! compaction or when the disk has free space. [`DISK_FULL_BACKOFF`] after the last rejection, it probes for space by
+//! briefly growing the reserve by the amount the append may need.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,25 +23,25 @@ use super::{
     JournalWriter, QueuedOp,
 };
 
-/// How long nothing is appended after a disk was full, and how often a file that can't be opened for that is tried again: opening it
-/// reads the whole of it.
+/// How long to wait before retrying an append or a reopen on a full disk. Reopening reads the whole file.
 const DISK_FULL_BACKOFF: Duration = Duration::from_secs(1);
 
-/// A record that found no room on a disk that was full before is tried again after so many times as long as that took: readers wait for it.
+/// After a retried append fails again, back off for this multiple of the time it took, because each attempt blocks
+/// readers.
 const APPEND_BACKOFF_FACTOR: u32 = 16;
 
-/// What a commit may need beside what it writes for each record.
+/// The disk space that a commit may need in addition to its records.
 const COMMIT_OVERHEAD_BYTES: u64 = 64 << 10;
 
-/// After a full disk the file has its room in places that redb does not prefer, until it is compacted. That moves what is in it, and so is done
-/// when only this part of it is left.
+/// Compact once the contents have shrunk by this factor. Compaction is needed because the freed pages are not the ones
+/// redb prefers to allocate, and is delayed because it has to move the live data.
 const COMPACT_SHRINK_FACTOR: u64 = 2;
 
-/// How often it is seen to whether the reserve lacks anything. On some file systems that writes as much as it lacks.
+/// How often to try refilling the reserve. On some file systems each attempt writes all the missing bytes.
 pub(super) const RESERVE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl JournalWriter {
-    /// There was no room for something.
+    /// Enters full-disk mode and sets the compaction threshold.
     pub(super) fn mark_disk_full(&mut self) {
         if !self.is_disk_full {
             tracing::warn!(file = %self.shared.name, "the journal's disk is full: writes are refused until there is room");
@@ -50,7 +50,7 @@ impl JournalWriter {
         }
     }
 
-    /// Refuses what adds records, and does the rest in small commits that may use the reserve.
+    /// Rejects appends, and runs the other operations in small commits that may use the reserve.
     pub(super) fn process_batch_on_full_disk(&mut self, jobs: Vec<QueuedOp>) {
         let (appends, others): (Vec<_>, Vec<_>) = jobs.into_iter().partition(QueuedOp::adds_records);
         if !appends.is_empty() {
@@ -66,7 +66,7 @@ impl JournalWriter {
             let is_stuck = matches!(result, Err(JournalError::NoRoom { .. }));
             self.acknowledge(vec![job], vec![result]);
             if is_stuck {
-                // The others would have no room either, and the file is read anew after each that fails.
+                // The remaining jobs would fail too, and each failure rescans the file.
                 break;
             }
         }
@@ -76,7 +76,7 @@ impl JournalWriter {
     fn split_op(&mut self, op: &JournalOp) -> Vec<JournalOp> {
         let snapshot =
             self.database().and_then(|database| JournalSnapshot::new(&database, Arc::clone(&self.shared.name)).ok());
-        // Where it can't be told the commit says why.
+        // If the size can't be read, assume the worst. The commit will report the error.
         op.split(|from, to| {
             snapshot.as_ref().and_then(|snapshot| snapshot.records_len(from, to).ok()).unwrap_or(u64::MAX)
         })
@@ -87,7 +87,7 @@ impl JournalWriter {
         self.commit(&[part], 0, true)?.pop().unwrap_or_else(|| Err(self.disk_full_error()))
     }
 
-    /// What the reserve lacks is in the file, in pages that are free now: compacting it gives them back.
+    /// Refills a low reserve. If the disk has no space, compacts the journal to release its free pages first.
     fn refill_low_reserve(&mut self) {
         if !self.reserve.is_low() || self.reserve.len() == self.reserve_len_after_refill {
             return;
@@ -99,7 +99,7 @@ impl JournalWriter {
         self.reserve_len_after_refill = self.reserve.len();
     }
 
-    /// Whether there is room for these, so that a record can be added again.
+    /// Returns true if there is enough disk space to resume appends with `jobs`. May compact the file.
     pub(super) fn can_resume_appends(&mut self, jobs: &[QueuedOp]) -> bool {
         let now = self.shared.clock.now();
         let full_until = *self.shared.full_until.lock();
@@ -113,17 +113,17 @@ impl JournalWriter {
         }
         self.reserve.refill();
         let bytes_needed = jobs.iter().map(|job| job.op.disk_space_needed()).sum::<u64>() + COMMIT_OVERHEAD_BYTES;
-        // What was cut off the file has room for some.
+        // Assume that compaction freed enough space for a few records.
         !self.reserve.is_low() && (is_compacted || self.reserve.has_free_space(bytes_needed))
     }
 
-    /// A record was tried on a full disk, and found no room all the same.
+    /// Backs off after a retried append hit a full disk again.
     pub(super) fn back_off_appends(&mut self, started: Moment) {
         let now = self.shared.clock.now();
         self.append_retry_at = Some(now + now.since(started) * APPEND_BACKOFF_FACTOR);
     }
 
-    /// Has the reserve made, or refilled, once there is room for what it lacks.
+    /// Periodically creates or refills the reserve, as space allows.
     pub(super) fn maintain_reserve(&mut self, now: Moment) {
         if now >= self.next_reserve_check {
             self.reserve.refill();
@@ -131,7 +131,7 @@ impl JournalWriter {
         }
     }
 
-    /// Cuts off what the file does not need; false if it is being read, or failed.
+    /// Shrinks the file. Returns false if readers are using it or compaction failed.
     fn compact(&mut self) -> bool {
         let Some(mut database) = self.shared.database.write().take() else { return false };
         let compacted = Arc::get_mut(&mut database).map(JournalDatabase::compact);
@@ -149,7 +149,7 @@ impl JournalWriter {
         compacted.is_some() && fatal.is_none()
     }
 
-    /// Opens the file anew after the disk was full, which tells what became of the last commit.
+    /// Reopens the database after a full disk, which reveals whether the last commit succeeded.
     pub(super) fn reopen_after_disk_full(&mut self, database: Arc<JournalDatabase>) -> Option<Arc<JournalDatabase>> {
         database.faults().retire();
         *self.shared.database.write() = None;

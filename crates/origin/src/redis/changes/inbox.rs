@@ -1,4 +1,4 @@
-//! [`Inbox`]: the queue between the connections, which can't wait, and the one reader of their changes.
+//! Queues changes from the Redis connections, whose callbacks can't block, for a single reader.
 
 use std::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use larder_core::{LoadError, changes::Changed};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, task::coop::consume_budget};
 
-/// The most changes that wait: 16 MiB of the longest keys. More are replaced by one change of everything.
+/// The maximum number of queued changes (up to 16 MiB of keys). On overflow they collapse into [`Changed::Everything`].
 const PENDING_MAX: usize = 16_384;
 
 #[derive(Default)]
@@ -18,7 +18,7 @@ pub(super) struct Inbox {
 #[derive(Default)]
 struct InboxState {
     pending: VecDeque<Changed>,
-    /// Why changes may be missing after the pending ones.
+    /// The error to report after the pending changes have been read.
     failure: Option<String>,
 }
 
@@ -37,7 +37,7 @@ impl Inbox {
         self.arrived.notify_one();
     }
 
-    /// Ends the changes. The first reason is kept.
+    /// Ends the stream with an error. Only the first error is reported.
     pub(super) fn fail(&self, reason: String) {
         self.state.lock().failure.get_or_insert(reason);
         self.arrived.notify_one();

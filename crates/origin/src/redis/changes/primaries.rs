@@ -1,4 +1,4 @@
-//! [`Discovery`]: finds the servers that take writes. Each reports only its own keys, so all of them have to be tracked.
+//! Discovers the Redis primaries. Each reports only its own keys, so all of them must be tracked.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +12,16 @@ use tokio::time::timeout;
 use super::tracker::{KeyTracker, RESPONSE_TIMEOUT, command_error, connect};
 use crate::{ConfigError, RedisConfig, redis::servers::RedisServers};
 
-/// Servers by their addresses.
+/// Primary servers, keyed by address.
 pub(super) type Primaries = BTreeMap<String, ConnectionInfo>;
 
 pub(super) enum Discovery {
     Standalone(Box<ConnectionInfo>),
     Sentinels(tokio::sync::Mutex<Box<SentinelClient>>),
     Cluster {
-        /// The nodes that the URL names.
+        /// The nodes listed in the URL.
         seeds: Vec<ConnectionInfo>,
-        /// The primaries that were found last. They are asked when no seed answers.
+        /// The most recently discovered primaries, used as a fallback if no seed responds.
         last: Mutex<Primaries>,
     },
 }
@@ -35,7 +35,7 @@ impl Discovery {
         })
     }
 
-    /// Finds the primaries, at least one.
+    /// Returns the current primaries. The result is never empty.
     pub(super) async fn find(&self) -> Result<Primaries, String> {
         match self {
             Self::Standalone(server) => Ok([by_address((**server).clone())].into()),
@@ -56,11 +56,12 @@ impl Discovery {
         }
     }
 
-    /// Finds them again, in a cluster over the connection of `node`. `None`: there is no news.
+    /// Rediscovers the primaries, using the given tracker's connection in a cluster. Returns `None` if there is no new
+    /// information.
     pub(super) async fn refresh(&self, node: &KeyTracker) -> Result<Option<Primaries>, String> {
         match self {
             Self::Standalone(_) => Ok(None),
-            // While the Sentinels are away, loads stay with the primary too, and its tracker notices if it fails.
+            // While the Sentinels are unreachable, loads keep using the same primary, and its tracker detects failures.
             Self::Sentinels(_) => Ok(self.find().await.ok()),
             Self::Cluster { last, .. } => {
                 let found = slot_owners(&node.server, node.connection.clone()).await?;
@@ -75,7 +76,7 @@ fn by_address(server: ConnectionInfo) -> (String, ConnectionInfo) {
     (server.addr().to_string(), server)
 }
 
-/// Asks these nodes of a cluster at once, and takes the first answer. The error has each distinct reason.
+/// Queries the cluster nodes concurrently and returns the first success. If all fail, lists the distinct errors.
 async fn query_any_node(nodes: &[ConnectionInfo]) -> Result<Primaries, String> {
     let mut responses: FuturesUnordered<_> = nodes.iter().map(query_node).collect();
     let mut reasons = Vec::new();
@@ -93,7 +94,7 @@ async fn query_node(node: &ConnectionInfo) -> Result<Primaries, String> {
     slot_owners(node, connect(node, AsyncConnectionConfig::new()).await?).await
 }
 
-/// The primaries that own slots, in the view of the node `node`.
+/// Returns the primaries that own slots, according to the given node.
 async fn slot_owners(node: &ConnectionInfo, mut connection: MultiplexedConnection) -> Result<Primaries, String> {
     let ranges = redis::cmd("CLUSTER").arg("SLOTS").query_async::<Vec<Value>>(&mut connection).await;
     let ranges = ranges.map_err(|error| match error.code() {
@@ -105,7 +106,8 @@ async fn slot_owners(node: &ConnectionInfo, mut connection: MultiplexedConnectio
     owners.filter(|owners| !owners.is_empty()).ok_or_else(|| unusable.to_owned())
 }
 
-/// Reads `[first slot, last slot, [host, port, …], replicas…]`. The owner gets the credentials and certificates of `node`.
+/// Parses `[first slot, last slot, [host, port, …], replicas…]`. The result inherits the queried node's credentials and
+/// certificates.
 fn parse_slot_owner(node: &ConnectionInfo, range: &Value) -> Option<ConnectionInfo> {
     let [name, Value::Int(number), ..] = range.as_sequence()?.get(2)?.as_sequence()? else { return None };
     let mut address = node.addr().clone();
@@ -117,7 +119,7 @@ fn parse_slot_owner(node: &ConnectionInfo, range: &Value) -> Option<ConnectionIn
         // The cluster is set to announce host names, and this node has none.
         Value::BulkString(name) if name == b"?" => return None,
         Value::BulkString(name) if !name.is_empty() => *host = String::from_utf8(name.clone()).ok()?,
-        // No name stands for the host that was asked.
+        // A missing name means the same host as the queried node.
         _ => {}
     }
     Some(node.clone().set_addr(address))

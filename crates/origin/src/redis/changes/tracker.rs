@@ -18,10 +18,11 @@ use crate::{
     root_cause,
 };
 
-/// How often the server is pinged: a dead connection looks like keys that never change. It is below the shortest idle `timeout`, 1 s.
+/// How often to ping the server, since a dead connection looks the same as having no changes. Below Redis's minimum
+/// idle `timeout` of 1 s.
 const PING_INTERVAL: Duration = Duration::from_millis(800);
 
-/// How long a server may take to accept a connection, and to answer. As long as is allowed, since giving up invalidates the whole group.
+/// The connect and response timeout. It is as long as possible, because a timeout invalidates the whole group.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 const _: () = assert!(PING_INTERVAL.as_millis() + RESPONSE_TIMEOUT.as_millis() <= SILENCE_MAX.as_millis());
@@ -29,7 +30,7 @@ const _: () = assert!(PING_INTERVAL.as_millis() + RESPONSE_TIMEOUT.as_millis() <
 /// The advice for old servers and for proxies.
 const UNSUPPORTED: &str = "listen needs Redis 6 or later with client tracking, and no proxy before it";
 
-/// Dropping it closes the connection.
+/// Tracks key changes on one Redis server. Dropping it closes the connection.
 pub(super) struct KeyTracker {
     pub(super) server: ConnectionInfo,
     pub(super) connection: MultiplexedConnection,
@@ -37,7 +38,7 @@ pub(super) struct KeyTracker {
 }
 
 impl KeyTracker {
-    /// Once this has returned, `inbox` gets every change of a key with `prefix` at the server, or fails.
+    /// Starts tracking keys with `prefix`. After this returns, `inbox` receives either every change or an error.
     pub(super) async fn start(
         server: &ConnectionInfo,
         prefix: &Arc<str>,
@@ -65,7 +66,8 @@ impl KeyTracker {
     }
 }
 
-/// Connects with RESP3, which carries reports and answers on one connection: an answered ping then proves that no report was lost.
+/// Connects with RESP3, which sends invalidations and replies on the same connection. A ping reply therefore proves
+/// that no invalidation was lost.
 pub(super) async fn connect(
     server: &ConnectionInfo,
     config: AsyncConnectionConfig,
@@ -75,7 +77,7 @@ pub(super) async fn connect(
         Client::open(server.clone().set_redis_settings(settings)).map_err(|error| connect_error_message(&error))?;
     let config = config.set_connection_timeout(Some(RESPONSE_TIMEOUT)).set_response_timeout(Some(RESPONSE_TIMEOUT));
     client.get_multiplexed_async_connection_with_config(&config).await.map_err(|error| {
-        // The server's own words are left out: for an unknown HELLO they repeat the password.
+        // Omit the server's message, because the error for an unknown HELLO command echoes the password.
         if error.kind() == ErrorKind::RESP3NotSupported || matches!(error.code(), Some("ERR" | "NOPROTO")) {
             return format!("the Redis origin rejected HELLO 3: it may have too many clients, and {UNSUPPORTED}");
         }
@@ -83,7 +85,7 @@ pub(super) async fn connect(
     })
 }
 
-/// The message for a failed command, which is named as ACL rules name it.
+/// Returns the error message for a failed command. `command` is its name in ACL rules.
 pub(super) fn command_error(command: &str, error: &RedisError) -> String {
     match error.code() {
         Some("NOPERM") => format!("the Redis origin's user lacks a right that listen needs: grant it +{command}"),
@@ -96,14 +98,14 @@ fn deliver(report: &[Value], prefix: &str, inbox: &Inbox) {
     let [Value::Array(names)] = report else { return inbox.push(Changed::Everything) };
     for name in names {
         let Value::BulkString(name) = name else { return inbox.push(Changed::Everything) };
-        // A name that is no valid key was never cached.
+        // A name that is not a valid key can't have been cached.
         if let Some(Ok(key)) = name.strip_prefix(prefix.as_bytes()).map(Key::copy_from) {
             inbox.push(Changed::Key(key));
         }
     }
 }
 
-/// Fails the inbox when the server stops answering. An error such as `BUSY` is an answer.
+/// Fails the inbox when the server stops responding. An error reply such as `BUSY` counts as a response.
 async fn ping(mut connection: MultiplexedConnection, address: String, inbox: Arc<Inbox>) {
     loop {
         sleep(PING_INTERVAL).await;
