@@ -1,8 +1,9 @@
-//! What a write costs that is acknowledged from disks, and how fast it goes on to the origin: nodes in one process that ask each other
-//! over gRPC on loopback, each with a journal of its own, all on one disk.
+//! Measures write-behind latency and flush throughput. The nodes run in one process and talk gRPC over loopback. Each
+//! has its own journal, and all journals share one disk.
 //!
-//! `cargo xtask bench behind`, or `cargo bench --package larder --bench behind -- PART…` for some of `put`, `callers` and `flush`. What is
-//! compared takes turns, and a ratio is the median of those within each round. `TMPDIR` says which disk it is.
+//! Run `cargo xtask bench behind`, or `cargo bench --package larder --bench behind -- PART…` to choose among `put`,
+//! `callers` and `flush`. Compared variants are interleaved, and each ratio is the median of the per-round ratios.
+//! `TMPDIR` selects the disk.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods, reason = "a benchmark")]
 
@@ -46,19 +47,19 @@ const CALLERS: usize = 64;
 const RUN_DURATION: Scaled<Duration> = Scaled::new(Duration::from_secs(2), Duration::from_millis(100));
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 
-/// Keys from here on are not measured.
+/// The index of the first warm-up key, far above the measured keys.
 const WARM_UP_KEY_START: u64 = 1 << 40;
 
-/// So many puts are done before anything is measured, which comes to keys of most slots.
+/// The number of puts, spread over the slots, to run before measuring.
 const WARM_UP_PUTS: Scaled<u64> = Scaled::new(1_000, 20);
 
-/// Longer than it takes to fill a journal.
+/// Long enough that no flush starts while the benchmark fills the journal.
 const LONG_WRITE_DELAY: Duration = Duration::from_secs(3_600);
 const FLUSH_RECORDS: Scaled<usize> = Scaled::new(20_000, 500);
 const FLUSH_ROUNDS: Scaled<usize> = Scaled::new(5, 1);
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// What is measured, and its name.
+/// A benchmark's name and function.
 type Benchmark = (&'static str, fn(&Runtime));
 
 fn main() {
@@ -84,7 +85,7 @@ fn put(runtime: &Runtime) {
     for round in 0..ROUNDS.get() {
         let samples = runtime.block_on(async {
             let (requester, keys, journal) = (bench.groups[0].clone(), keys.clone(), journal.clone());
-            // On a thread of the runtime, where a program's tasks are.
+            // Measure on a worker thread, where an application's tasks would run.
             let measured = tokio::spawn(async move {
                 [
                     commit_latency(&journal, round).await,
@@ -108,7 +109,7 @@ fn put(runtime: &Runtime) {
     println!("put / (3 commits + hop) {}", rounds.ratio(2, 3));
 }
 
-/// What one commit to a journal takes that nobody else writes to.
+/// Returns the median latency of a commit to an otherwise idle journal.
 async fn commit_latency(journal: &Journal, round: usize) -> Duration {
     let mut latencies = Vec::with_capacity(PUTS.get());
     for number in 0..PUTS.get() {
@@ -156,7 +157,7 @@ fn callers(runtime: &Runtime) {
             let (puts, elapsed) = runtime.block_on(run_concurrent_puts(&bench.groups[0]));
             let done: Vec<JournalStats> = bench.stats();
             let commits = done.iter().zip(&before).map(|(done, before)| (done.commits - before.commits) as f64);
-            // Each put is in two journals, where there are two.
+            // With more than one node, each put is written to two journals.
             let records = done.iter().zip(&before).map(|(done, before)| done.records_written - before.records_written);
             busiest.extend(records.zip(commits.clone()).map(|(records, commits)| records as f64 / commits));
             shares.push(puts as f64 / commits.sum::<f64>() * nodes.min(2) as f64);
@@ -171,7 +172,7 @@ fn callers(runtime: &Runtime) {
     }
 }
 
-/// How much is put, in which time.
+/// Runs concurrent puts and returns their count and the elapsed time.
 async fn run_concurrent_puts(group: &Group) -> (u64, Duration) {
     let started = Instant::now();
     let mut callers = JoinSet::new();
@@ -221,7 +222,7 @@ fn flush_to<O: Origin>(runtime: &Runtime) {
     }
 }
 
-/// Changes a second.
+/// Writes batches directly to the origin and returns the changes per second.
 async fn direct_write_rate(origin: &impl Origin) -> f64 {
     let store = origin.store();
     let deadline = tokio::time::Instant::now() + FLUSH_TIME_MAX;
@@ -232,7 +233,7 @@ async fn direct_write_rate(origin: &impl Origin) -> f64 {
         idempotency_key: None,
         deadline,
     };
-    // As most programs do that write behind, neither in the order of keys.
+    // Both variants write keys in random order, as most write-behind workloads do.
     let mut numbers: Vec<usize> = (0..FLUSH_RECORDS.get()).collect();
     fastrand::Rng::with_seed(1).shuffle(&mut numbers);
     let batches = numbers.chunks(store.update_batch_len_max());
@@ -244,7 +245,7 @@ async fn direct_write_rate(origin: &impl Origin) -> f64 {
     FLUSH_RECORDS.get() as f64 / started.elapsed().as_secs_f64()
 }
 
-/// Changes a second.
+/// Fills a journal, flushes it, and returns the changes flushed per second.
 async fn flush_rate(origin: &impl Origin, nodes: usize) -> f64 {
     let bench = Bench::start(nodes, LONG_WRITE_DELAY, || origin.store()).await;
     let mut keys: Vec<String> = bench.cluster.keys_owned_by(0).take(FLUSH_RECORDS.get()).collect();
@@ -268,7 +269,7 @@ async fn flush_rate(origin: &impl Origin, nodes: usize) -> f64 {
     pending as f64 / elapsed.as_secs_f64()
 }
 
-/// What is flushed to: a table that is empty at first, and takes no older version.
+/// A flush target: an initially empty table that rejects older versions.
 trait Origin {
     const NAME: &str;
     type Store: Store;
@@ -280,7 +281,7 @@ const SELECT: &str = "SELECT body FROM users WHERE id = $1";
 const UPSERT: &str = "INSERT INTO users VALUES ($1, $2, $3)";
 const DELETE: &str = "DELETE FROM users WHERE id = $1 AND version <= $3";
 
-/// In a file that is synced as usual.
+/// A SQLite file with the default sync settings.
 struct Sqlite {
     dir: TempDir,
 }
@@ -306,7 +307,7 @@ impl Origin for Sqlite {
     }
 }
 
-/// Beside this process, in files that are synced as usual.
+/// A local PostgreSQL server that syncs to disk as usual.
 struct Postgres(server::Server);
 
 impl Origin for Postgres {
@@ -322,7 +323,7 @@ impl Origin for Postgres {
     }
 }
 
-/// Beside this process, with its data in memory and never synced.
+/// A local PostgreSQL server that keeps its data in memory and never syncs.
 struct PostgresInMemory(server::Server);
 
 impl Origin for PostgresInMemory {
@@ -386,7 +387,7 @@ impl Bench {
         bench
     }
 
-    /// Slots are not written at once: members have to be heard first.
+    /// Retries puts until they succeed. A slot accepts writes only after the other members have responded.
     async fn wait_until_writable(&self) {
         let deadline = Instant::now() + TIMEOUT;
         for number in 0..WARM_UP_PUTS.get() {
@@ -405,7 +406,7 @@ async fn open_journal(dir: &Path) -> Journal {
     Journal::open(DiskStorage::new(path_in(dir)), JournalConfig::default(), SystemClock).await.unwrap()
 }
 
-/// An origin that takes everything at once.
+/// An origin that accepts every update immediately.
 struct NullStore;
 
 impl Store for NullStore {

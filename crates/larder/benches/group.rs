@@ -1,9 +1,9 @@
-//! What a group adds to its store: a hit in process beside the bare look-up of the same keys, on one thread.
+//! Measures a group's overhead by comparing a local hit with a direct store lookup, on one thread.
 //!
-//! `cargo xtask bench group`. Both hold the same keys and values and are asked for them in the same order, drawn
-//! beforehand; rounds take turns. The bare look-up is handed its `now`; the group reads the clock, checks the owner and
-//! counts. In between stands the look-up that reads the clock: a processor runs bare look-ups into one another, so that
-//! they wait for memory together, and reading its clock stops that.
+//! Run `cargo xtask bench group`. Both hold the same entries and read the same pregenerated key sequence, in
+//! interleaved rounds. The direct lookup gets a fixed `now`, while the group reads the clock, checks ownership and
+//! updates counters. A third variant adds only the clock read, which matters because it stops the CPU from overlapping
+//! the cache misses of consecutive lookups.
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
@@ -88,7 +88,7 @@ fn filled_store(keys: &[String]) -> MemoryStore {
     store
 }
 
-/// A group of a node that is alone.
+/// Starts a standalone node and loads `keys` into a group.
 async fn filled_group(keys: &[String]) -> (Node, Group) {
     let node = Node::builder().start().await.unwrap();
     let loader = loader_fn(|key: Key| async move { Ok::<_, Infallible>(Some(value(key.as_bytes()))) });

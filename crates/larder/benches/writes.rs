@@ -1,8 +1,8 @@
-//! What a write costs, and what copies of hot keys are worth: nodes in one process that ask each other over gRPC on loopback.
+//! Measures the cost of writes and the benefit of hot copies. The nodes run in one process and talk gRPC over loopback.
 //!
-//! `cargo xtask bench writes`, or `cargo bench --package larder --bench writes -- PART…` for some of `put`, `hot`, `tag`,
-//! `flash` and `reads`. What is compared takes turns, and a ratio is the median of those within each round. All nodes share the threads of one
-//! runtime, so that rates are those of the askers and the asked together.
+//! Run `cargo xtask bench writes`, or `cargo bench --package larder --bench writes -- PART…` to choose among `put`,
+//! `hot`, `tag`, `flash` and `reads`. Compared variants are interleaved, and each ratio is the median of the per-round
+//! ratios. All nodes share one runtime, so rates include the work of both requesters and owners.
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
@@ -37,7 +37,7 @@ use support::{Cluster, GROUP, Rounds, TIMEOUT, VALUE_LEN, key, median, median_du
 
 const ROUNDS: Scaled<usize> = Scaled::new(7, 1);
 
-/// Keys that one node owns and another asks for.
+/// The number of keys that one node owns and another requests.
 const KEYS: Scaled<usize> = Scaled::new(10_000, 500);
 const SINGLE_CALLER_OPS: Scaled<usize> = Scaled::new(5_000, 100);
 const CALLERS: usize = 64;
@@ -48,20 +48,20 @@ const HOT_PUTS: Scaled<usize> = Scaled::new(300, 5);
 const TAGGED: Scaled<usize> = Scaled::new(1_000_000, 5_000);
 const TAG: &[u8] = b"all";
 const INVALIDATIONS: Scaled<usize> = Scaled::new(20, 3);
-/// One in so many of the tagged entries is looked at before and after.
+/// Every nth tagged entry is checked before and after the invalidation.
 const SAMPLE_STRIDE: usize = 1_009;
 
 const FLASH_KEYS: u64 = 100_000;
 const FLASH_ROUNDS: Scaled<usize> = Scaled::new(5, 1);
 const FLASH_CALLERS: usize = 16;
-/// Each caller asks once in this time: 4,000 gets a second and node.
+/// The interval between one caller's gets, which gives 4,000 gets per second per node.
 const FLASH_INTERVAL: Duration = Duration::from_millis(4);
 const FLASH_STEP: Duration = Duration::from_millis(500);
 const FLASH_STEPS: Scaled<usize> = Scaled::new(8, 2);
-/// Times the mean of the nodes.
+/// The target for the owner's load, as a multiple of the mean load per node.
 const FLASH_THRESHOLD: f64 = 1.5;
 
-/// What is measured, and its name.
+/// A benchmark's name and function.
 type Benchmark = (&'static str, fn(&Runtime));
 
 fn main() {
@@ -76,7 +76,7 @@ fn main() {
     }
 }
 
-// A put beside a get
+// Put versus get
 
 #[derive(Clone, Copy)]
 enum Op {
@@ -120,7 +120,7 @@ fn put(runtime: &Runtime) {
 
 async fn single_caller_p50(op: Op, requester: &Group, keys: &Arc<[String]>) -> Duration {
     let (requester, keys) = (requester.clone(), keys.clone());
-    // On a thread of the runtime, where a program's tasks are.
+    // Measure on a worker thread, where an application's tasks would run.
     let task = tokio::spawn(async move {
         let (mut order, value) = (Keys::new(Distribution::Uniform, keys.len() as u64, 1), value());
         let mut latencies = Vec::with_capacity(SINGLE_CALLER_OPS.get());
@@ -135,7 +135,7 @@ async fn single_caller_p50(op: Op, requester: &Group, keys: &Arc<[String]>) -> D
     median_duration(task.await.unwrap())
 }
 
-/// Operations a second.
+/// Returns the operations per second across all callers.
 async fn concurrent_rate(op: Op, requester: &Group, keys: &Arc<[String]>) -> f64 {
     let mut callers = JoinSet::new();
     let started = Instant::now();
@@ -155,7 +155,7 @@ async fn concurrent_rate(op: Op, requester: &Group, keys: &Arc<[String]>) -> f64
     done as f64 / started.elapsed().as_secs_f64()
 }
 
-// A put of a hot key beside one of a cold key
+// Put of a hot key versus put of a cold key
 
 fn hot(runtime: &Runtime) {
     runtime.block_on(async {
@@ -197,7 +197,8 @@ fn hot(runtime: &Runtime) {
     });
 }
 
-/// The p50 of puts of cold keys and of the hot one, by turns, in µs. `others` are those that don't own them; the first is asked.
+/// Alternates puts of cold keys and the hot key, and returns the p50 of each in µs. `others` are the two non-owners,
+/// and the puts go through the first.
 async fn put_latencies(others: &[Group; 2], hot: &str, cold: &[String]) -> [f64; 2] {
     let (others, hot, cold) = (others.clone(), hot.to_owned(), cold.to_owned());
     let putting = tokio::spawn(async move {
@@ -216,7 +217,7 @@ async fn put_latencies(others: &[Group; 2], hot: &str, cold: &[String]) -> [f64;
     putting.await.unwrap()
 }
 
-/// Asks until each of `groups` has a copy.
+/// Reads `key` until each of `groups` has a hot copy.
 async fn make_hot(groups: &[Group], key: &str) {
     for group in groups {
         let until_hot = async {
@@ -228,7 +229,7 @@ async fn make_hot(groups: &[Group], key: &str) {
     }
 }
 
-/// How many gets between two looks at what else there is to do.
+/// The number of gets to run before yielding to other tasks.
 const GETS_PER_YIELD: usize = 32;
 
 async fn get_some(group: &Group, key: &str, count: usize) {
@@ -240,7 +241,7 @@ async fn get_some(group: &Group, key: &str, count: usize) {
     }
 }
 
-/// How many gets a millisecond a reader can do.
+/// Returns the maximum number of gets per millisecond for one reader.
 async fn peak_get_rate(group: Group, key: String) -> usize {
     let (started, mut done) = (Instant::now(), 0);
     while started.elapsed() < RUN_DURATION.get() {
@@ -259,7 +260,7 @@ async fn gets_at_half_load(group: Group, key: String, gets_per_ms: usize, should
     }
 }
 
-// A tag with a million entries behind it
+// Invalidating a tag shared by a million entries
 
 fn tag(runtime: &Runtime) {
     runtime.block_on(async {
@@ -282,7 +283,7 @@ fn tag(runtime: &Runtime) {
             filling.join_all().await;
             let items: usize = groups.iter().map(|group| group.core().store_stats().items() as usize).sum();
             assert_eq!((items, sample_presence(&groups, &keys).await.0), (TAGGED.get(), true), "all are there");
-            // Each node is asked in its turn.
+            // Issue the invalidation from a different node each round.
             let group = groups[round % groups.len()].clone();
             let invalidating = tokio::spawn(async move {
                 let started = Instant::now();
@@ -314,7 +315,7 @@ async fn put_tagged(group: Group, keys: Arc<[String]>) {
     }
 }
 
-/// Whether all, and whether any, of a part of the keys are found at any node.
+/// Reads a sample of the keys from every node. Returns `(all_found, any_found)`.
 async fn sample_presence(groups: &[Group], keys: &[Arc<[String]>]) -> (bool, bool) {
     let (mut all, mut any) = (true, false);
     for key in keys.iter().flat_map(|keys| keys.iter()).step_by(SAMPLE_STRIDE) {
@@ -327,7 +328,7 @@ async fn sample_presence(groups: &[Group], keys: &[Arc<[String]>]) -> (bool, boo
     (all, any)
 }
 
-// A flash key
+// A flash crowd on one key
 
 fn flash(runtime: &Runtime) {
     let mut rounds: [Vec<FlashResult>; 2] = Default::default();
@@ -364,11 +365,11 @@ fn seconds(time: f64) -> String {
 }
 
 struct FlashResult {
-    /// For each half second, what the owner answered over the mean of the nodes.
+    /// The owner's load divided by the mean load per node, for each half-second step.
     shares: Vec<f64>,
-    /// After how many half seconds it is below the bar for good.
+    /// The number of steps after which the owner's load stays below the threshold.
     below_after: Option<usize>,
-    /// Part of all gets that were answered with a copy.
+    /// The fraction of gets served from a hot copy.
     hot_hits: f64,
 }
 
@@ -376,7 +377,7 @@ async fn flash_round(hot_lease: Duration) -> FlashResult {
     let cluster = Cluster::start(5, |_, node| node).await;
     let groups = loaded_groups(&cluster, &GroupConfig { hot_lease, ..GroupConfig::default() });
     let owner = cluster.owner_of(&key(0));
-    // Gets that each node answered itself. The others are among the requests to the nodes that it asked.
+    // Gets that each node served locally. Forwarded gets are counted as server requests at the owner.
     let answered: Vec<Arc<AtomicU64>> = groups.iter().map(|_| Arc::default()).collect();
     let totals = || -> Vec<u64> {
         let requests = groups.iter().map(|group| group.core().stats().server_requests.of(Protocol::Grpc).sum());
@@ -414,14 +415,14 @@ async fn flash_round(hot_lease: Duration) -> FlashResult {
     }
     callers.shutdown().await;
     let last_above = shares.iter().rposition(|share| *share >= FLASH_THRESHOLD);
-    // The half second at whose end it is known.
+    // Count to the end of the first step that stays below the threshold.
     let below_after = last_above.map_or(1, |step| step + 2);
     let sum = |counter: fn(&Group) -> u64| groups.iter().map(counter).sum::<u64>() as f64;
     let hot_hits = sum(|group| group.core().stats().hits_hot.sum()) / sum(|group| group.core().stats().gets());
     FlashResult { below_after: (below_after <= FLASH_STEPS.get()).then_some(below_after), shares, hot_hits }
 }
 
-// Reads of a group that nobody writes
+// Read-only workload
 
 fn reads(runtime: &Runtime) {
     let (_cluster, owner, requester, keys) = runtime.block_on(async {
@@ -453,7 +454,7 @@ fn reads(runtime: &Runtime) {
     );
 }
 
-// Groups, on all nodes
+// Opening a group on every node
 
 fn plain_groups(cluster: &Cluster, config: &GroupConfig) -> Vec<Group> {
     cluster.nodes.iter().map(|node| node.plain_group(GROUP).config(config.clone()).open().unwrap()).collect()

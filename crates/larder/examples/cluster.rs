@@ -1,4 +1,4 @@
-//! Three nodes over gRPC: each key is loaded by its owner, once, whoever is asked.
+//! Three nodes over gRPC. Each key is loaded once, by its owner, no matter which node receives the request.
 //!
 //! `cargo run -p larder --example cluster`
 

@@ -1,4 +1,4 @@
-//! A cache in a program: a slow source, a hundred callers at once, one load.
+//! An embedded cache: a hundred concurrent callers share one load from a slow source.
 //!
 //! `cargo run -p larder --example embed`
 

@@ -1,4 +1,4 @@
-//! Values of one's own type, and an old one while the source is down.
+//! Caches values of a custom type, and serves a stale value while the source is down.
 //!
 //! `cargo run -p larder --example typed`
 

@@ -1,9 +1,9 @@
-//! [`SystemClock`]: the machine's clocks.
+//! [`SystemClock`], the clock used in production.
 
 use larder_core::{Clock, Moment};
 use rustix::time::{ClockId, clock_gettime};
 
-/// The clocks of the machine that this runs on.
+/// The operating system's monotonic and wall clocks.
 ///
 /// ```
 /// use larder::{Clock, SystemClock};
@@ -15,7 +15,7 @@ use rustix::time::{ClockId, clock_gettime};
 #[derive(Clone, Copy, Default, Debug)]
 pub struct SystemClock;
 
-/// A lease must not outlive a machine's sleep: where there is a clock that counts sleep in, it is that one.
+/// Leases must expire even while the machine is suspended, so use a clock that counts suspended time where one exists.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
@@ -25,13 +25,13 @@ impl Clock for SystemClock {
     #[inline]
     fn now(&self) -> Moment {
         let time = clock_gettime(CLOCK);
-        // Neither part is ever negative: the clock begins at the machine's start.
+        // Neither field can be negative, because the clock starts at boot.
         Moment::from_nanos(time.tv_sec.cast_unsigned() * 1_000_000_000 + time.tv_nsec.cast_unsigned())
     }
 
     fn wall_ms(&self) -> u64 {
         let time = clock_gettime(ClockId::Realtime);
-        // A wall clock before 1970 counts as 1970: versions are compared with each other and still grow.
+        // Clamp times before 1970 to zero. Versions are only compared with each other, and they still increase.
         u64::try_from(time.tv_sec).map_or(0, |secs| secs * 1_000 + time.tv_nsec.cast_unsigned() / 1_000_000)
     }
 }

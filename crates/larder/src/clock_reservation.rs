@@ -1,4 +1,5 @@
-//! Keeps a node's clock reserved in its journal, so that a restart goes on above every version that it gave (rule V2).
+//! Reserves timestamps in the journal before they are used, so that a restarted node issues only versions above all its
+//! earlier ones (V2).
 
 use std::time::Duration;
 
@@ -6,22 +7,23 @@ use larder_core::{Error, Node, lock::LOCK_TTL_MAX, version::HybridTime};
 use larder_origin::journal::{Journal, JournalError};
 use tokio::time::sleep;
 
-/// How far ahead of the wall clock the node's is reserved. By so much it may run ahead after a restart, which has to stay well below the
-/// minute that other nodes bear.
+/// How far past the wall clock to reserve. A restarted node's clock can run ahead by this much, so it must stay well
+/// below the 60 s that peers tolerate.
 const WALL_CLOCK_MARGIN: Duration = Duration::from_secs(10);
 
-/// How far ahead of the node's clock, where that runs ahead of the wall already and only counts: room for millions of versions. No more, or a
-/// node that is started again and again would run further ahead each time.
+/// How far past the hybrid clock to reserve when that clock is already ahead of the wall clock. This covers millions of
+/// versions. A larger margin would push the clock further ahead on each quick restart.
 const HYBRID_CLOCK_MARGIN: Duration = Duration::from_millis(100);
 
-/// When it is reserved anew: while there is as much left as a busy disk takes for many a commit. So hardly a write waits for it.
+/// How often the reservation is renewed. The remaining margin covers many commits on a busy disk, so writes rarely wait
+/// for a renewal.
 const RENEW_AFTER: Duration = Duration::from_secs(5);
 
-/// The pause after a disk had no room, or too much to do.
+/// The backoff after the disk was full or overloaded.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Has the node go on above all that is in the journal. From here on no version goes out that is not reserved: that is what [`renew_reservation`] is
-/// for. `is_fixed`: its members never change.
+/// Advances the node's clock past every timestamp in the journal. The node then issues only reserved versions, so
+/// [`renew_reservation`] must run. `is_fixed` means that the membership is static.
 pub(crate) fn restore_clock(node: &Node, journal: &Journal, is_fixed: bool) {
     let (standing, floor) = (node.identity(), journal.clock_floor());
     if is_fixed {
@@ -39,8 +41,8 @@ pub(crate) fn restore_clock(node: &Node, journal: &Journal, is_fixed: bool) {
     standing.reserve().begin();
 }
 
-/// For how long a lock may be held yet that an earlier run granted, which reserved the clock up to `floor`. No fence is given that is not
-/// reserved.
+/// Returns how much longer a lock from an earlier run may be held. That run granted no lock after `floor`, the end of
+/// its reservation, because fencing tokens must be reserved too.
 fn earlier_locks_remaining(floor: HybridTime, now_ms: u64) -> Duration {
     if floor == HybridTime::default() {
         return Duration::ZERO;
@@ -49,7 +51,7 @@ fn earlier_locks_remaining(floor: HybridTime, now_ms: u64) -> Duration {
     Duration::from_millis(end_ms.saturating_sub(now_ms)).min(LOCK_TTL_MAX)
 }
 
-/// Reserves the clock ahead, until the journal takes nothing any more.
+/// Renews the reservation until the journal is closed or fails permanently.
 pub(crate) async fn renew_reservation(node: Node, journal: Journal) {
     let standing = node.identity();
     let reserve = standing.reserve();
@@ -68,7 +70,7 @@ pub(crate) async fn renew_reservation(node: Node, journal: Journal) {
                 RETRY_AFTER
             }
             Err(error) => {
-                // Nothing will be written there any more, and so nothing anywhere (rule B7).
+                // The journal is closed or has failed permanently, so the node must stop accepting writes (B7).
                 if !matches!(error, JournalError::Closed) {
                     tracing::error!(%error, "this node takes no writes any more");
                 }

@@ -1,4 +1,4 @@
-//! [`Group`]: what a program asks for values.
+//! [`Group`], the handle for reading and writing values, and its builder.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,16 +13,17 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::typed::TypedGroup;
 
-/// Keys with one origin and one set of rules, spread over all nodes. Cheap to clone.
+/// A set of keys that share an origin and a configuration, distributed across all nodes. Cheap to clone.
 #[derive(Clone)]
 pub struct Group(larder_core::Group);
 
 impl Group {
-    /// The value of `key`; `None` if there is none. Waits for 10 s at most; [`lookup`](Self::lookup) takes a time.
+    /// Returns the value of `key`, or `None` if it does not exist. Times out after 10 s; use [`lookup`](Self::lookup)
+    /// for a different timeout.
     ///
     /// # Errors
     ///
-    /// [`Error`] can be asked what went wrong, and whether to try again.
+    /// The [`Error`] reports the kind of failure and whether a retry may succeed.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Value>, Error> {
         let key = key.as_ref();
         if let Some(answer) = self.0.get_now(key) {
@@ -31,8 +32,7 @@ impl Group {
         Ok(self.0.fetch(key, TIMEOUT_DEFAULT).await?.value)
     }
 
-    /// The value of `key` with what is known of it: version, age, ttl left, and how it was come by. Waits for `timeout` at
-    /// most.
+    /// Returns the value of `key` with its version, age, remaining TTL and source. Waits at most `timeout`.
     ///
     /// # Errors
     ///
@@ -41,11 +41,11 @@ impl Group {
         self.0.get(key, timeout).await
     }
 
-    /// The values of several keys, each in its place, fetched together.
+    /// Fetches several keys in one batch and returns their values in the order of `keys`.
     ///
     /// # Errors
     ///
-    /// If there are more than 1,000 keys; else each key has its own result.
+    /// Fails if there are more than 1,000 keys. Otherwise each key has its own result.
     pub async fn get_many<K: AsRef<[u8]>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -55,8 +55,8 @@ impl Group {
         Ok(answers.into_iter().map(|answer| answer.map(|answer| answer.value)).collect())
     }
 
-    /// Puts a value, into the origin too if the group [writes to it](GroupBuilder::write_through). When this returns, every node
-    /// answers with it.
+    /// Stores a value, and writes it to the origin if the group is [configured to](GroupBuilder::write_through). Once
+    /// this returns, every node serves the new value.
     ///
     /// # Errors
     ///
@@ -65,8 +65,8 @@ impl Group {
         self.0.put(key, value.into(), None, Condition::Always, TIMEOUT_DEFAULT).await.map(drop)
     }
 
-    /// Deletes a value, at the origin too if the group [writes to it](GroupBuilder::write_through). In a group with an origin that
-    /// it does not write to this is [`invalidate`](Self::invalidate).
+    /// Deletes a value, also from the origin if the group [writes to it](GroupBuilder::write_through). With a read-only
+    /// origin, this is the same as [`invalidate`](Self::invalidate).
     ///
     /// # Errors
     ///
@@ -75,8 +75,8 @@ impl Group {
         self.0.delete(key, Condition::Always, TIMEOUT_DEFAULT).await.map(drop)
     }
 
-    /// Drops what is cached for `key` on every node: it is loaded anew when it is next asked for. In a group without an origin it is
-    /// gone.
+    /// Removes `key` from the cache on every node, so that the next get reloads it. In a group without an origin, this
+    /// deletes the value.
     ///
     /// # Errors
     ///
@@ -85,7 +85,7 @@ impl Group {
         self.0.invalidate(key, TIMEOUT_DEFAULT).await
     }
 
-    /// Drops every value that bears one of these [tags](Value::with_tags) on every node, however many there are.
+    /// Invalidates all values that have any of these [tags](Value::with_tags), on every node.
     ///
     /// # Errors
     ///
@@ -95,7 +95,7 @@ impl Group {
         self.0.invalidate_tags(&tags, TIMEOUT_DEFAULT).await
     }
 
-    /// Drops every value of the group on every node, however many there are.
+    /// Invalidates all values in the group, on every node.
     ///
     /// # Errors
     ///
@@ -104,21 +104,21 @@ impl Group {
         self.0.invalidate_all(TIMEOUT_DEFAULT).await
     }
 
-    /// The same group for values of a type of one's own, as JSON. The loader of a typed group is made by
+    /// Returns a handle to this group that stores values of type `T` as JSON. Create the matching loader with
     /// [`typed_loader_fn`](crate::typed_loader_fn).
     #[must_use]
     pub fn typed<T: Serialize + DeserializeOwned>(&self) -> TypedGroup<T> {
         TypedGroup::new(self.clone())
     }
 
-    /// The group's inside: counters, settings, and gets with all there is to say.
+    /// Returns the underlying core group, which exposes counters, settings and lower-level operations.
     #[must_use]
     pub fn core(&self) -> &larder_core::Group {
         &self.0
     }
 }
 
-/// Settings of a group that is about to be opened. What isn't set is as in [`GroupConfig::default`].
+/// Configures and opens a [`Group`]. Defaults come from [`GroupConfig::default`].
 #[must_use = "a group does nothing until it is opened"]
 pub struct GroupBuilder<'a> {
     node: &'a larder_core::Node,
@@ -128,7 +128,7 @@ pub struct GroupBuilder<'a> {
     writes: Option<WriteMode>,
 }
 
-/// Where writes go beside the cache.
+/// How writes reach the origin.
 enum WriteMode {
     Through(Arc<dyn Store>),
     Behind(Arc<dyn Store>, Duration),
@@ -139,50 +139,51 @@ impl<'a> GroupBuilder<'a> {
         Self { node, name, config: GroupConfig::default(), loader, writes: None }
     }
 
-    /// Bytes for keys, values and bookkeeping.
+    /// Sets the memory budget for keys, values and bookkeeping.
     pub fn capacity(mut self, capacity: ByteSize) -> Self {
         self.config.capacity_bytes = capacity.as_u64();
         self
     }
 
-    /// Which entry goes when there is no room.
+    /// Sets the eviction policy.
     pub fn policy(mut self, policy: Policy) -> Self {
         self.config.policy = policy;
         self
     }
 
-    /// How long a value is fresh, from the start of its load. Not set: until it is evicted or invalidated.
+    /// Sets how long a value stays fresh, counted from the start of its load. By default, a value stays fresh until it
+    /// is evicted or invalidated.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.config.ttl = Some(ttl);
         self
     }
 
-    /// How long "not found" is remembered; zero: never.
+    /// Sets how long a "not found" result is cached. Zero disables negative caching.
     pub fn negative_ttl(mut self, ttl: Duration) -> Self {
         self.config.negative_ttl = ttl;
         self
     }
 
-    /// For how long past its ttl a value is served while it is loaded anew behind (RFC 5861).
+    /// Sets how long an expired value may be served while it is reloaded in the background (RFC 5861).
     pub fn stale_while_revalidate(mut self, window: Duration) -> Self {
         self.config.stale_while_revalidate = window;
         self
     }
 
-    /// For how long past its ttl a value is served when its load fails (RFC 5861).
+    /// Sets how long an expired value may be served if reloading it fails (RFC 5861).
     pub fn stale_if_error(mut self, window: Duration) -> Self {
         self.config.stale_if_error = window;
         self
     }
 
-    /// How long a load may take.
+    /// Sets the time limit for one load.
     pub fn hard_timeout(mut self, timeout: Duration) -> Self {
         self.config.hard_timeout = timeout;
         self
     }
 
-    /// Writes what is put and deleted to `store` before that is acknowledged: by the owner of its key, one change of a key after the
-    /// other. [`store_fn`](crate::store_fn) makes one of a closure.
+    /// Writes each put and delete to `store` before acknowledging it. The key's owner applies changes to that key one
+    /// at a time. Use [`store_fn`](crate::store_fn) to create a store from a closure.
     ///
     /// ```
     /// use std::{collections::HashMap, sync::{Arc, Mutex}};
@@ -213,29 +214,33 @@ impl<'a> GroupBuilder<'a> {
         self
     }
 
-    /// Acknowledges what is put and deleted once it is in the [journals](crate::NodeBuilder::journal) of two nodes, and writes it to
-    /// `store` later: changes of a key are gathered for `delay`, and the newest is written, as often as it takes. Until then it is what
-    /// is answered. What `store` [refuses](crate::UpdateError::Refused) for good becomes a dead letter in the journal.
+    /// Acknowledges each put and delete once it is in the [journals](crate::NodeBuilder::journal) of two nodes, and
+    /// writes it to `store` later.
     ///
-    /// In a cluster every node opens the group in the same way.
+    /// Changes to a key are coalesced for `delay`. The newest is then written, with retries until it succeeds, and
+    /// reads return it in the meantime. A change that `store` [rejects permanently](crate::UpdateError::Refused)
+    /// becomes a dead letter in the journal.
+    ///
+    /// Every node in a cluster must open the group in the same way.
     pub fn write_behind(mut self, store: impl Store, delay: Duration) -> Self {
         self.writes = Some(WriteMode::Behind(Arc::new(store), delay));
         self
     }
 
-    /// Whether loads are made under a lock: one load of a key in the whole cluster, also while nodes disagree on who owns it.
+    /// Sets whether loads acquire a cluster-wide lock, which prevents duplicate loads even while nodes disagree about a
+    /// key's owner.
     pub fn load_lock(mut self, load_lock: LoadLock) -> Self {
         self.config.load_lock = load_lock;
         self
     }
 
-    /// How many loads may be under way at once at this node.
+    /// Sets the maximum number of concurrent loads on this node.
     pub fn origin_concurrency(mut self, loads: usize) -> Self {
         self.config.origin_concurrency = loads;
         self
     }
 
-    /// All settings at once.
+    /// Replaces the whole configuration.
     pub fn config(mut self, config: GroupConfig) -> Self {
         self.config = config;
         self
@@ -245,7 +250,8 @@ impl<'a> GroupBuilder<'a> {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the name can't be one or is taken, or a setting is impossible.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the name is invalid or already in use, or a setting is
+    /// invalid.
     pub fn open(self) -> Result<Group, Error> {
         let Self { node, name, config, loader, writes } = self;
         let opened = match (loader, writes) {

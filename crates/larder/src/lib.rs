@@ -1,9 +1,9 @@
-//! Larder is a distributed read-through cache. Every key has one owner among the nodes; whatever the number of nodes and
-//! callers, a key is loaded from its origin once.
+//! Larder is a distributed read-through cache. Each key is owned by one node and is loaded from its origin once, no
+//! matter how many nodes and callers request it.
 //!
-//! # A cache in a program
+//! # Embedding a cache
 //!
-//! A [`Node`] has [groups](Group), a group has a loader, and [`Group::get`] is all that most programs need:
+//! A [`Node`] has [groups](Group), and each group has a loader. Most programs only need [`Group::get`]:
 //!
 //! ```
 //! use std::time::Duration;
@@ -21,23 +21,27 @@
 //! # Ok(()) }
 //! ```
 //!
-//! However many tasks ask for `"42"` at the same moment, the loader runs once. One that gives up takes nobody along, and a
-//! loader that panics is an error for those who waited and for nobody else.
+//! The loader runs once, even if many tasks request `"42"` concurrently. Cancelling one task does not affect the
+//! others. If the loader panics, only the tasks waiting for that load get an error.
 //!
-//! # More nodes
+//! # Running a cluster
 //!
-//! Give each node a name and a [membership](cluster): the list of all nodes and where they are. A key that belongs to
-//! another node is then asked of that node, so that each key is kept once and loaded once. `cluster::Static` is a list
-//! that the program gives and may replace while it runs.
+//! Give each node a name and a [membership](cluster), which lists all nodes and their addresses. Requests are then
+//! forwarded to the key's owner, so each key is stored once and loaded once. `cluster::Static` is a list that your
+//! program supplies and can replace at runtime.
 //!
-//! # Where to read on
+//! # Further reading
 //!
-//! [`typed_loader_fn`] and [`Group::typed`] for values of one's own type. [`Group::lookup`] for version, age and how an
-//! answer was come by. `larder::origin` (feature `origins`; `postgres` and `redis` add one each) for ready-made loaders. [`GroupBuilder`] for what a group can be told: ttl, stale
-//! windows, limits. [`Error`] for what can go wrong. The core's [tour](larder_core) for how it works.
+//! - [`typed_loader_fn`] and [`Group::typed`]: values of your own type.
+//! - [`Group::lookup`]: a value's version, age and source.
+//! - `larder::origin`: ready-made loaders (features `origins`, `postgres` and `redis`).
+//! - [`GroupBuilder`]: group settings such as TTL, stale windows and limits.
+//! - [`Error`]: the ways a request can fail.
+//! - [`larder_core`]: a tour of the internals.
 
 #![forbid(unsafe_code)]
-// Both panic when their reader has gone or their disk is full, and take a part of the node along: log with `tracing`.
+// Printing panics on a closed pipe or a full disk, which would kill one of the node's tasks. Log with `tracing`
+// instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod clock;

@@ -1,4 +1,4 @@
-//! [`loader_fn`]: a closure as a loader.
+//! [`loader_fn`], which turns a closure into a loader.
 
 use std::{error::Error as StdError, future::Future, marker::PhantomData};
 
@@ -11,8 +11,9 @@ pub struct LoaderFn<F, V> {
     value: PhantomData<fn() -> V>,
 }
 
-/// Makes a loader of a closure from a key to `Result<Option<V>, E>`, where `V` can be made into a [`Value`]: bytes, a
-/// string. `None` is "not found". The error's text reaches whoever asked for the key.
+/// Creates a loader from an async closure that maps a key to `Result<Option<V>, E>`. `V` is any type that converts into
+/// a [`Value`], such as bytes or a string. `None` means "not found". An error's message is passed on to the callers
+/// that requested the key.
 ///
 /// ```
 /// use larder::{Key, loader_fn};

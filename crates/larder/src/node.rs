@@ -1,5 +1,5 @@
-//! [`Node`] and its [builder](NodeBuilder): the core's node with the machine's clocks, a membership that it follows, and
-//! the tasks that it needs.
+//! [`Node`] and its [builder](NodeBuilder), which combine a core node with the system clock, a membership and
+//! background tasks.
 
 use std::{
     sync::{Arc, Mutex},
@@ -19,14 +19,14 @@ use tokio::task::JoinSet;
 
 use crate::{GroupBuilder, SystemClock};
 
-/// How often expired entries are looked for, so that their bytes come back without a get.
+/// How often expired entries are swept, so that their memory is freed even if they are never read again.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How many entries of a group one sweep looks at: some tens of microseconds of work.
+/// The maximum number of entries that one sweep examines per group. This takes tens of microseconds.
 const SWEEP_ENTRIES_MAX: usize = 4096;
 
-/// A member of the cluster, or a cache of one. Everything it owns ends with it; two of them in one process have nothing in
-/// common.
+/// A cluster member or a standalone cache. Dropping it stops its background tasks. Nodes in the same process share no
+/// state.
 ///
 /// ```
 /// use larder::{Key, Node, loader_fn};
@@ -41,34 +41,34 @@ const SWEEP_ENTRIES_MAX: usize = 4096;
 pub struct Node {
     core: larder_core::Node,
     locks: Locks,
-    /// Ended when the node is dropped.
+    /// Background tasks, aborted when the node is dropped.
     _tasks: JoinSet<()>,
 }
 
 impl Node {
-    /// Settings of a node that is about to be started.
+    /// Returns a builder with the default settings.
     pub fn builder() -> NodeBuilder {
         NodeBuilder::default()
     }
 
-    /// A group of keys that `loader` loads, to be set up and opened.
+    /// Returns a builder for a group that loads missing keys with `loader`.
     pub fn group(&self, name: impl Into<String>, loader: impl Loader) -> GroupBuilder<'_> {
         GroupBuilder::new(&self.core, name.into(), Some(Arc::new(loader)))
     }
 
-    /// A group without an origin, which holds what is put into it.
+    /// Returns a builder for a group without an origin, which holds only the values put into it.
     pub fn plain_group(&self, name: impl Into<String>) -> GroupBuilder<'_> {
         GroupBuilder::new(&self.core, name.into(), None)
     }
 
-    /// The members as this node sees them, and what each owns.
+    /// Returns this node's current view of the members and the slots they own.
     #[must_use]
     pub fn view(&self) -> Arc<View> {
         self.core.view()
     }
 
-    /// The lock of this name, to be [acquired](Acquire::acquire). The nodes of the cluster keep it, unless the
-    /// [builder](NodeBuilder::locks) was given another service.
+    /// Prepares to [acquire](Acquire::acquire) the named lock. The cluster's nodes manage locks unless the
+    /// [builder](NodeBuilder::locks) was given another lock service.
     ///
     /// ```
     /// use std::time::Duration;
@@ -84,20 +84,21 @@ impl Node {
         self.locks.lock(name)
     }
 
-    /// What [`lock`](Self::lock) takes locks by: the service for who holds them by their tokens, what is counted, and what is held.
+    /// Returns the lock client behind [`lock`](Self::lock). It exposes the token-based lock service, counters and the
+    /// locks currently held.
     #[must_use]
     pub fn locks(&self) -> &Locks {
         &self.locks
     }
 
-    /// The node's inside, as servers of its protocols need it.
+    /// Returns the underlying core node, which the protocol servers need.
     #[must_use]
     pub fn core(&self) -> &larder_core::Node {
         &self.core
     }
 }
 
-/// Settings of a node that is about to be started. Nothing needs to be set: the default is a cluster of one.
+/// Configures and starts a [`Node`]. All settings are optional, and the default is a single-node cluster.
 #[must_use = "a node does nothing until it is started"]
 pub struct NodeBuilder {
     name: Arc<str>,
@@ -138,99 +139,104 @@ impl Default for NodeBuilder {
 }
 
 impl NodeBuilder {
-    /// The node's name; in a cluster, its name among the members.
+    /// Sets the node's name, which identifies it in the member list.
     pub fn name(mut self, name: impl Into<Arc<str>>) -> Self {
         self.name = name.into();
         self
     }
 
-    /// Where clients reach the node's HTTP API, `host:port`, if it has one: the other nodes are told.
+    /// Sets the `host:port` of the node's HTTP API, which is advertised to the other nodes.
     pub fn http(mut self, http: impl Into<Arc<str>>) -> Self {
         self.http = http.into();
         self
     }
 
-    /// The name of the node's cluster. Over gRPC it refuses nodes that name another, such as one that got a dead member's address.
+    /// Sets the cluster name. Over gRPC, the node rejects peers from other clusters, such as one that has taken over a
+    /// dead member's address.
     pub fn cluster(mut self, name: impl Into<Arc<str>>) -> Self {
         self.cluster = name.into();
         self
     }
 
-    /// Who is in the cluster. Not set: this node alone.
+    /// Sets the source of the member list. By default, this node is the only member.
     pub fn membership(mut self, membership: impl Membership) -> Self {
         self.membership = Some(Arc::new(membership));
         self
     }
 
-    /// How keys are placed; the same on every node.
+    /// Sets how keys are assigned to nodes. Must be the same on every node.
     pub fn ring(mut self, ring: Ring) -> Self {
         self.ring = ring;
         self
     }
 
-    /// How other members are reached. Not set: over [gRPC](larder_peer::grpc), which they answer with
+    /// Sets the transport for requests to peers. The default is [gRPC](larder_peer::grpc), which requires peers to run
     /// [`larder_peer::grpc::serve()`].
     pub fn transport(mut self, transport: impl Transport) -> Self {
         self.transport = Some(Arc::new(transport));
         self
     }
 
-    /// The clocks. Not set: the machine's.
+    /// Sets the clock. Defaults to the system clock.
     pub fn clock(mut self, clock: impl Clock) -> Self {
         self.clock = Arc::new(clock);
         self
     }
 
-    /// Tells this run of the node from its earlier ones and from all other nodes; a membership in which nodes register
-    /// themselves must be told the same. Not set: drawn by chance.
+    /// Sets the ID that distinguishes this run of the node from earlier runs and from other nodes. If nodes register
+    /// themselves, pass the same ID to the membership. Random by default.
     pub fn incarnation(mut self, incarnation: u32) -> Self {
         self.incarnation = Some(incarnation);
         self
     }
 
-    /// The start of everything that chance decides, for runs that are to be repeated. Not set: the machine's chance.
+    /// Seeds the node's random number generator, for reproducible runs. Random by default.
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
     }
 
-    /// The journal in which the node reserves its clock ahead, so that its versions and the fences of locks that it keeps grow after a restart
-    /// too, whatever the wall clock says by then: for nodes whose groups write to their origins, or that keep locks. Not set: it is
-    /// reserved nowhere. The journal stays the caller's to close, once the node is gone.
+    /// Sets the journal in which the node reserves timestamps in advance. Versions and fencing tokens then keep
+    /// increasing across restarts, even if the wall clock goes back.
+    ///
+    /// Use this for nodes that write to an origin or manage locks. By default, no timestamps are reserved. The caller
+    /// must close the journal after dropping the node.
     #[cfg(feature = "journal")]
     pub fn clock_journal(mut self, journal: larder_origin::journal::Journal) -> Self {
         self.clock_journal = Some(journal);
         self
     }
 
-    /// Where the node takes writes down that their origins get later, for groups that [write
-    /// behind](GroupBuilder::write_behind): `larder::origin::behind::Behind` (feature `journal`) keeps them in a journal on disk. Not
-    /// set: there can be no such groups.
+    /// Sets where the node persists writes until they reach the origin. Required for
+    /// [write-behind](GroupBuilder::write_behind) groups. `larder::origin::behind::Behind` (feature `journal`) stores
+    /// them on disk.
     pub fn journal(mut self, journal: impl Records) -> Self {
         self.journal = Some(Arc::new(journal));
         self
     }
 
-    /// Who keeps locks. Not set: the nodes of the cluster themselves ([`ClusterLocks`]).
+    /// Sets the lock service. By default, the cluster's own nodes manage locks ([`ClusterLocks`]).
     pub fn locks(mut self, service: impl LockService) -> Self {
         self.locks = Some(Arc::new(service));
         self
     }
 
-    /// Says that this is the first start of a cluster, or that its last one is longer ago than a lock can last: nobody can hold a lock that
-    /// an earlier run granted. The node then grants locks at once. Without it, it grants none for a minute after its start, unless who had
-    /// them before says which there are. A node without a membership, which nobody but its program knows, grants them at once.
+    /// Declares that no lock from an earlier run can still be held, because the cluster is new or was down for longer
+    /// than the maximum lock TTL. The node then grants locks immediately.
+    ///
+    /// Otherwise it grants none for the first minute, unless the previous owner reports which locks are held. A node
+    /// without a membership is private to its program and always grants locks immediately.
     pub fn first_start(mut self) -> Self {
         self.is_first_start = true;
         self
     }
 
-    /// Starts the node: it follows its membership from now on and answers what it is asked.
+    /// Starts the node, which then follows membership changes and serves requests.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a member's address can't be one.
-    // Waiting for a first view or a first claim is part of starting for other memberships than those there are today.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a member's address is invalid.
+    // No current membership needs to wait here, but another might wait for its first view or claim.
     #[expect(clippy::unused_async, reason = "starting waits for the cluster where there is something to wait for")]
     pub async fn start(self) -> Result<Node, Error> {
         let Self {
@@ -273,7 +279,7 @@ impl NodeBuilder {
         let service: Arc<dyn LockService> = match (locks, seed) {
             (Some(service), _) => service,
             (None, None) => Arc::new(ClusterLocks::new(core.clone(), secure_token_generator())),
-            // A run that is to be repeated has no secrets.
+            // A seeded run must be reproducible, so its lock tokens are predictable.
             (None, Some(_)) => {
                 let rng = Mutex::new(rng.fork());
                 let next_token = move || Ok(rng.lock().map_or(0, |mut rng| rng.u128(..)));
@@ -301,7 +307,7 @@ fn random_seed() -> u64 {
     fastrand::u64(..)
 }
 
-/// What locks' tokens are drawn from: chance that nobody can guess from what it gave before.
+/// Returns a cryptographically secure generator for lock tokens.
 fn secure_token_generator() -> impl Fn() -> Result<u128, Error> + Send + Sync {
     let random = SystemRandom::new();
     move || {

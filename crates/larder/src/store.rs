@@ -1,4 +1,4 @@
-//! [`store_fn`]: a closure as a store.
+//! [`store_fn`], which turns a closure into a store.
 
 use std::future::Future;
 
@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 /// A store that calls a closure; see [`store_fn`].
 pub struct StoreFn<F>(F);
 
-/// Makes a store of a closure from an [`Update`] to `Result<(), UpdateError>`. An error that says
-/// [`UpdateError::Refused`] promises that nothing changed; whoever is not sure answers [`UpdateError::Unknown`].
+/// Creates a store from an async closure that applies an [`Update`]. Return [`UpdateError::Refused`] only if the origin
+/// is certainly unchanged. If the outcome is uncertain, return [`UpdateError::Unknown`].
 ///
 /// ```
 /// use larder::{Change, UpdateError, store_fn};
@@ -41,8 +41,8 @@ where
     }
 }
 
-/// As [`store_fn`], for a closure that takes the key and the value of a type of one's own, which is JSON in the cache; `None`: it is
-/// deleted.
+/// Like [`store_fn`], but also passes the closure the value, decoded from JSON into `T`. The value is `None` for a
+/// delete.
 ///
 /// ```
 /// #[derive(serde::Deserialize)]
@@ -65,7 +65,7 @@ where
             Change::Put(value) => serde_json::from_slice(value).map(Some),
             Change::Delete => Ok(None),
         };
-        // Nothing is asked of the origin with a value that isn't one.
+        // Do not call the origin if the value failed to decode.
         let decoded = value.map(|value| update(change, value));
         async move {
             match decoded {

@@ -1,4 +1,4 @@
-//! [`TypedGroup`]: a group of values of one's own type, as JSON.
+//! [`TypedGroup`], which stores values of a custom type as JSON.
 
 use std::{error::Error as StdError, future::Future, marker::PhantomData};
 
@@ -7,7 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{Group, loader_fn};
 
-/// A [`Group`] whose values are `T`s. They are JSON on every wire and in every store, so that other programs can read them.
+/// A [`Group`] with values of type `T`. Values are stored and sent as JSON, so other programs can read them.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
@@ -38,43 +38,43 @@ impl<T: Serialize + DeserializeOwned> TypedGroup<T> {
         Self { group, value: PhantomData }
     }
 
-    /// The value of `key`; `None` if there is none.
+    /// Returns the value of `key`, or `None` if it does not exist.
     ///
     /// # Errors
     ///
-    /// As [`Group::get`]; [`ErrorKind::Origin`] also if what the origin or a writer left there is not a `T`.
+    /// See [`Group::get`]. Also returns [`ErrorKind::Origin`] if the value cannot be decoded as a `T`.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<T>, Error> {
         self.group.get(key).await?.as_ref().map(decode).transpose()
     }
 
-    /// Puts a value, as [`Group::put`].
+    /// Encodes `value` as JSON and stores it with [`Group::put`].
     ///
     /// # Errors
     ///
-    /// As [`Group::put`]; [`ErrorKind::Invalid`] if the value has no JSON form.
+    /// See [`Group::put`]. Also returns [`ErrorKind::Invalid`] if the value cannot be encoded as JSON.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: &T) -> Result<(), Error> {
         let value = encode(value)
             .map_err(|error| Error::new(ErrorKind::Invalid, format!("the value can't be written as JSON: {error}")))?;
         self.group.put(key, value).await
     }
 
-    /// Deletes a value, as [`Group::delete`].
+    /// Deletes a value, like [`Group::delete`].
     ///
     /// # Errors
     ///
-    /// As [`Group::delete`].
+    /// See [`Group::delete`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
         self.group.delete(key).await
     }
 
-    /// The group under it.
+    /// Returns the underlying untyped group.
     #[must_use]
     pub fn group(&self) -> &Group {
         &self.group
     }
 }
 
-/// As [`loader_fn`](crate::loader_fn), for a closure that answers with values of a type of one's own.
+/// Like [`loader_fn`](crate::loader_fn), but the closure returns a `T`, which is encoded as JSON.
 pub fn typed_loader_fn<F, Fut, T, E>(load: F) -> impl Loader
 where
     F: Fn(Key) -> Fut + Send + Sync + 'static,

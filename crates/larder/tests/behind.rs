@@ -1,4 +1,4 @@
-//! Writes that outlast their process before the origin has them, by what programs embed.
+//! Tests, through the library API, that unflushed writes survive a restart.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
 
@@ -65,7 +65,7 @@ async fn acknowledged_writes_are_served_and_flushed_after_restart() {
 async fn flush_all_can_be_called_again_after_more_writes() {
     let (dir, rows) = (tempfile::tempdir().unwrap(), Rows::default());
     let (_node, users, behind) = start(dir.path(), &rows).await;
-    // Time that is up at once, so that what is written next comes after it.
+    // Use a zero timeout so that the next write comes after this flush's deadline.
     assert_eq!(behind.flush_all(Duration::ZERO).await, 0);
     users.put("42", "Ada").await.unwrap();
     assert_eq!(behind.flush_all(Duration::from_secs(10)).await, 0);

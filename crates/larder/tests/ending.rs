@@ -1,4 +1,4 @@
-//! A program that drops its handles of a node gets back all that the node had: the memory of its values, and its tasks.
+//! Tests that dropping all handles to a node frees its memory and stops its tasks.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
 
@@ -16,8 +16,8 @@ use tokio::{net::TcpListener, sync::watch, task::JoinSet, time::timeout};
 /// Far longer than anything here takes on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The clock of one node or several. Every part of a node holds its clock: each group with its values, each link, lock and task. So when the clock
-/// is gone all of them are.
+/// A clock that detects leaks. Every group, link, lock and task holds its node's clock, so the clock is dropped only
+/// after all of them are.
 #[derive(Clone)]
 struct TrackedClock(#[expect(dead_code, reason = "its drop is what is waited for")] watch::Sender<()>);
 
@@ -66,7 +66,7 @@ async fn dropping_all_handles_frees_the_node() {
     let (clock, nodes) = tracked_clock();
     let node = Node::builder().clock(clock).start().await.unwrap();
     let plain = filled_group(&node).await;
-    // The locks of its loads are kept by the node itself.
+    // This group's load locks are managed by the node itself.
     let loaded = node.group("loaded", loader_fn(load)).load_lock(LoadLock::Strict).open().unwrap();
     assert!(loaded.get("k").await.unwrap().is_some());
     node.lock("job").acquire().await.unwrap().release().await.unwrap();
@@ -100,7 +100,7 @@ async fn node_and_group_handles_keep_each_other_usable() {
     assert!(node.plain_group("plain").open().is_err(), "it is open still");
     let group = node.core().group("plain").unwrap();
     assert!(group.get_now(b"7").is_some());
-    // The node that a group shows is as good as any.
+    // A node handle obtained from a group keeps the node alive too.
     let core = group.node().clone();
     drop((node, group));
     let group = core.group("plain").unwrap();

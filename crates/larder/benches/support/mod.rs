@@ -1,4 +1,4 @@
-//! Nodes in one process that ask each other over gRPC on loopback, their keys, and figures of several rounds.
+//! Benchmark helpers: an in-process cluster over loopback gRPC, test keys, and statistics across rounds.
 
 use std::{future::pending, time::Duration};
 
@@ -21,7 +21,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Nodes that `build` adds to what they all have: by their places, up to five.
+    /// Starts `count` nodes, at most five. `build` receives each node's index and can customize its builder.
     pub(crate) async fn start(count: usize, build: impl Fn(usize, NodeBuilder) -> NodeBuilder) -> Self {
         let mut listeners = Vec::new();
         for name in NAMES.into_iter().take(count) {
@@ -47,7 +47,7 @@ impl Cluster {
         Self { nodes, _servers: servers }
     }
 
-    /// Which node owns a key.
+    /// Returns the index of the node that owns `key`.
     pub(crate) fn owner_of(&self, key: &str) -> usize {
         let owner = self.nodes[0].core().place(GROUP, key.as_bytes()).owner.unwrap();
         self.nodes.iter().position(|node| *node.core().name() == owner).unwrap()
@@ -58,7 +58,7 @@ impl Cluster {
     }
 }
 
-/// Twenty bytes.
+/// Returns a 20-byte key.
 pub(crate) fn key(index: u64) -> String {
     format!("user:{index:015}")
 }
@@ -78,7 +78,7 @@ pub(crate) fn median(samples: impl IntoIterator<Item = f64>) -> f64 {
     samples[samples.len() / 2]
 }
 
-/// What several rounds of so many measurements came to.
+/// The results of several rounds, with `N` measurements per round.
 pub(crate) struct Rounds<const N: usize>(Vec<[f64; N]>);
 
 impl<const N: usize> Rounds<N> {
@@ -94,7 +94,7 @@ impl<const N: usize> Rounds<N> {
         median(self.0.iter().map(|round| round[column]))
     }
 
-    /// The ratio of two of them, within each round: median, least and greatest.
+    /// Formats the median, minimum and maximum of the per-round ratio of two measurements.
     pub(crate) fn ratio(&self, numerator: usize, denominator: usize) -> String {
         let ratios = self.0.iter().map(|round| round[numerator] / round[denominator]);
         let (least, greatest) = (ratios.clone().fold(f64::INFINITY, f64::min), ratios.clone().fold(0.0, f64::max));
