@@ -1,8 +1,7 @@
-//! What the daemon adds to the HTTP library under it: a hit over HTTP beside a bare axum handler that returns the same
-//! bytes.
+//! Measures the daemon's HTTP overhead by comparing a cache hit with a bare axum handler that returns the same bytes.
 //!
-//! `cargo xtask bench http`. `wrk` asks both by turns, with one thread and 64 connections, each on a process of its own kind:
-//! the daemon as `larder serve` starts it, the handler in this process, both with a thread a core.
+//! Run `cargo xtask bench http`. `wrk` alternates between the two, with one thread and 64 connections. The daemon runs
+//! as `larder serve` and the handler runs in this process, each with one thread per core.
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
@@ -49,7 +48,7 @@ fn main() {
     println!("ratio {:.2}", spreads[1].median / spreads[0].median);
 }
 
-/// One round of `wrk`.
+/// Runs one round of `wrk` and returns the request rate.
 fn gets_per_second(server: SocketAddr) -> f64 {
     let url = format!("http://{server}{PATH}");
     let output = Command::new("wrk").args(["-t1", "-c64", "-d", ROUND_SECONDS.get(), &url]).output().unwrap();
@@ -59,7 +58,7 @@ fn gets_per_second(server: SocketAddr) -> f64 {
     rate.and_then(|rate| rate.trim().parse().ok()).unwrap()
 }
 
-/// `larder serve` on free ports; dropping it ends it.
+/// A `larder serve` process on free ports, killed on drop.
 struct Daemon {
     process: Child,
     listen: SocketAddr,
@@ -77,7 +76,7 @@ impl Daemon {
         Self { process, listen }
     }
 
-    /// Puts the value, as soon as the daemon takes connections.
+    /// Waits until the daemon accepts connections, then stores the test value.
     fn put(&self) {
         let started = Instant::now();
         let mut stream = loop {

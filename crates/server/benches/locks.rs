@@ -1,9 +1,9 @@
-//! Locks by each service beside what people do with that service without Larder: loops of `etcdctl lock` and of `redis-cli`.
+//! Compares Larder's lock backends with using the same services directly through `etcdctl lock` and `redis-cli`.
 //!
-//! `cargo xtask bench locks`, or `cargo bench --package larder-server --bench locks -- SERVICE…` for some of `cluster`, `etcd`, `consul` and
-//! `redis`. A turn is from when a contender wants the lock until it has freed it, with nothing done in between. Each way to take turns has the
-//! same contenders, over the same server; ways alternate, and what is printed is of all rounds together. Ways that start a process for
-//! each turn are marked: of their turn, starting it is the most.
+//! Run `cargo xtask bench locks`, or `cargo bench --package larder-server --bench locks -- SERVICE…` to choose among
+//! `cluster`, `etcd`, `consul` and `redis`. A "turn" is one acquire followed immediately by a release. All variants use
+//! the same server and number of contenders. They run interleaved, and the results combine all rounds. Variants marked
+//! `*` spawn a process per turn, which dominates their time.
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
@@ -36,10 +36,10 @@ const WAIT: Duration = Duration::from_secs(60);
 const START_TIME_MAX: Duration = Duration::from_secs(30);
 const NAME: &str = "bench";
 
-/// What is measured, and its name.
+/// A benchmark's name and function.
 type Benchmark = (&'static str, fn(&Runtime));
 
-/// One turn after the other.
+/// Acquires and releases the lock once.
 type LockCycle<'a> = Box<dyn Fn() + Send + Sync + 'a>;
 
 struct Variant<'a> {
@@ -55,7 +55,7 @@ fn main() {
     println!("turns of a lock, {rounds} rounds of {round:?} a way; * starts a process for each turn");
     for (name, part) in parts {
         let is_selected = selected.is_empty() || selected.iter().any(|selected| selected == name);
-        // Each but the cluster itself is a program of its own.
+        // Every backend except `cluster` needs an external server.
         if is_selected && (name == "cluster" || needs(name)) {
             part(&runtime);
         }
@@ -109,7 +109,7 @@ fn redis(runtime: &Runtime) {
     );
 }
 
-/// Guards in this process.
+/// Returns the variant that locks in-process, through the library.
 fn library_variant(runtime: &Runtime, locks: Locks) -> Variant<'_> {
     let cycle = move || {
         runtime.block_on(async {
@@ -120,7 +120,7 @@ fn library_variant(runtime: &Runtime, locks: Locks) -> Variant<'_> {
     Variant { name: "guards", cycle: Box::new(cycle) }
 }
 
-/// A daemon that keeps its locks by somebody.
+/// A daemon configured with one of the lock backends.
 struct Daemon {
     child: Child,
     clients: String,
@@ -141,7 +141,7 @@ impl Daemon {
         let clients =
             lines.map(Result::unwrap).find_map(|line| Some(line.trim().strip_prefix("clients")?.trim().to_owned()));
         let daemon = Self { child, clients: clients.unwrap(), _dir: dir };
-        // Who keeps the locks may not be up yet.
+        // The lock backend may still be starting.
         let deadline = Instant::now() + START_TIME_MAX;
         while !daemon.lock(&["--wait", "0s"]).status().unwrap().success() {
             assert!(Instant::now() < deadline, "no lock is to be had");
@@ -173,7 +173,7 @@ fn run_to_completion(command: &mut Command) {
     assert!(command.stdin(Stdio::null()).stdout(Stdio::null()).status().unwrap().success(), "{command:?}");
 }
 
-/// Has each way take turns, and prints what came of it.
+/// Benchmarks each variant and prints its throughput and latency.
 fn compare(service: &str, variants: &[Variant<'_>]) {
     println!("\n{service:<26} contenders    turns/s    p50 ms    p99 ms    max ms");
     for contenders in CONTENDERS {
@@ -195,7 +195,7 @@ fn compare(service: &str, variants: &[Variant<'_>]) {
     }
 }
 
-/// How long each turn took, of this many contenders.
+/// Runs `contenders` threads for one round and returns the duration of every lock cycle.
 fn run_round(cycle: &LockCycle<'_>, contenders: usize, deadline: Instant) -> Vec<Duration> {
     let contend = || {
         let mut times = Vec::new();

@@ -1,5 +1,4 @@
-//! The whole system, drawn in code: makes a daemon of a configuration. This is the only place that names the parts that a daemon
-//! is made of.
+//! Builds a daemon from a configuration. This is the only module that chooses the concrete components.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -51,24 +50,24 @@ use run::DrainBudget;
 pub(crate) use origins::missing_resource;
 pub use origins::{Origin, origin};
 
-/// The sockets of a daemon, bound before anything else is done: a port that is taken is the first thing to know.
+/// A daemon's sockets. They are bound first, so that startup fails early if a port is in use.
 pub struct Listeners {
-    /// For clients, and for nodes that speak HTTP.
+    /// Serves clients, and peers that use the HTTP transport.
     pub clients: TcpListener,
-    /// For nodes and clients that speak gRPC. Not there where the configured transport is HTTP.
+    /// Serves gRPC peers and clients. `None` if the transport is HTTP.
     pub peers: Option<TcpListener>,
-    /// For health, metrics and administration.
+    /// Serves health checks, metrics and the admin API.
     pub admin: TcpListener,
-    /// For gossip, where that is how members are found.
+    /// The gossip socket, if discovery uses gossip.
     pub gossip: Option<UdpSocket>,
 }
 
 impl Listeners {
-    /// Binds the addresses of the configuration.
+    /// Binds the configured addresses.
     ///
     /// # Errors
     ///
-    /// If one can't be bound.
+    /// Fails if an address cannot be bound.
     pub async fn bind(config: &Config) -> Result<Self, Failure> {
         let Config { node, cluster, .. } = config;
         let bind_error = |address: SocketAddr, key: &str, error: io::Error| {
@@ -92,11 +91,11 @@ impl Listeners {
         Ok(Self { clients, peers, admin, gossip })
     }
 
-    /// Where the sockets are.
+    /// Returns the addresses that the sockets are bound to.
     ///
     /// # Errors
     ///
-    /// If the system doesn't tell.
+    /// Fails if the operating system cannot report an address.
     pub fn addresses(&self) -> io::Result<Addresses> {
         let peers = self.peers.as_ref().map(TcpListener::local_addr).transpose()?;
         let gossip = self.gossip.as_ref().map(UdpSocket::local_addr).transpose()?;
@@ -104,20 +103,20 @@ impl Listeners {
     }
 }
 
-/// Where a daemon listens.
+/// The addresses that a daemon listens on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Addresses {
-    /// For clients.
+    /// The address of the client HTTP API.
     pub clients: SocketAddr,
-    /// For nodes and clients that speak gRPC.
+    /// The gRPC address for peers and clients.
     pub peers: Option<SocketAddr>,
-    /// For gossip.
+    /// The UDP address for gossip.
     pub gossip: Option<SocketAddr>,
-    /// For administration.
+    /// The address of the admin API.
     pub admin: SocketAddr,
 }
 
-/// A group, and what tells of changes that others make at its origin.
+/// A group and the feed of external changes to its origin.
 type GroupFeed = (larder::core::Group, Arc<dyn ChangeFeed>);
 
 /// A node with its groups, its API and its sockets, ready to [`run`](Self::run).
@@ -134,17 +133,18 @@ pub struct Daemon {
     draining: watch::Sender<bool>,
     drain_budget: DrainBudget,
     reload: Reload,
-    /// Where the node keeps what must survive, if anything must.
+    /// The node's durable state, if the configuration needs any.
     journal: Option<Journal>,
-    /// What brings writes from there to their origins, if any go behind.
+    /// Flushes journaled writes to their origins, if any group uses write-behind.
     behind: Option<Behind>,
 }
 
-/// Makes a daemon of a configuration, which `read` reads anew when that is asked for. At the first start of a cluster nobody can hold a lock.
+/// Builds a daemon from `config`. The daemon calls `read` to reload its configuration. `is_first_start` declares that
+/// no lock from an earlier run can still be held.
 ///
 /// # Errors
 ///
-/// If the members can't be, such as for a name that another live node has, or an origin can't be opened.
+/// Fails if an origin cannot be opened or the node cannot join, for example because a live node has the same name.
 pub async fn assemble(
     config: &Config,
     listeners: Listeners,
@@ -155,8 +155,8 @@ pub async fn assemble(
     Ok(Daemon { reload: daemon.reload.reading(read), ..daemon })
 }
 
-/// As [`assemble`], but for who may be told to stop meanwhile: a registry that is away is waited for. Once `stop` ends, so does this, with
-/// `None`, and the node is no member any more.
+/// Like [`assemble`], but cancellable, since startup waits for an unreachable registry. If `stop` completes first, the
+/// node leaves the cluster and this returns `None`.
 ///
 /// # Errors
 ///
@@ -172,7 +172,7 @@ pub async fn assemble_unless(
     Ok(daemon.map(|daemon| Daemon { reload: daemon.reload.reading(read), ..daemon }))
 }
 
-/// As [`assemble`], with each origin as `wrap_loader` makes it of the one that the configuration names, and a configuration that stays.
+/// Like [`assemble`], but wraps each origin's loader with `wrap_loader`. The configuration cannot be reloaded.
 ///
 /// # Errors
 ///
@@ -200,7 +200,7 @@ async fn assemble_parts(
     let http = config.node.advertised(addresses.clients);
     let address = addresses.peers.map_or_else(|| http.clone(), |peers| config.node.advertised(peers));
     let name: Arc<str> = match (config.cluster.discovery, &config.node.name) {
-        // There members are named by their addresses.
+        // DNS discovery names members by their addresses.
         (Discovery::Dns, None) => address.as_str().into(),
         _ => config.node.name(addresses.peers.unwrap_or(config.node.peer).port()).into(),
     };
@@ -214,8 +214,8 @@ async fn assemble_parts(
         ..Member::new(name.clone(), address)
     };
 
-    // All that can fail here or at an origin comes before anybody hears of this node: the others wait for who has announced itself. The
-    // journal, because the node's clock goes on above what is in there.
+    // Do everything that can fail before announcing this node, because peers wait for an announced node. The journal is
+    // needed first because the node's clock must start above the timestamps in it.
     let seed = rng.u64(..);
     let prepare = async {
         let (journal, origins) = (open_journal(config).await?, open_origins(config, wrap_loader).await?);
@@ -243,7 +243,7 @@ async fn assemble_parts(
     if let Some(behind) = &behind {
         builder = builder.journal(behind.clone());
     }
-    // No seed: what it decides by chance is nobody's to know, tokens of locks above all.
+    // Do not set a seed, because that would make lock tokens predictable.
     builder = builder.membership(membership.clone()).incarnation(incarnation);
     if let Some(service) = service {
         builder = builder.locks(service);
@@ -260,7 +260,7 @@ async fn assemble_parts(
     let joined = Box::pin(join(&*membership, config.node.drain_timeout, start, stop)).await;
     let Ok(Some((node, feeds))) = joined else {
         if let Some(journal) = journal {
-            // One that can't be closed in time is checked at the next start.
+            // If closing times out, the journal is checked at the next start.
             let _in_time = timeout(config.node.drain_timeout, journal.close()).await;
         }
         return joined.map(|_| None).map_err(to_failure);
@@ -298,8 +298,8 @@ async fn assemble_parts(
     }))
 }
 
-/// Tells the others that this node joins them, and starts it. Where that fails, or `stop` ends first, it leaves again, within `leave_time_max`: else
-/// the others would wait for it until its lease or its silence has run out.
+/// Announces that this node is joining, then starts it. On failure, or if `stop` completes first, the node leaves
+/// within `leave_time_max`. Otherwise peers would wait until its lease expired or they detected its failure.
 async fn join<T>(
     membership: &dyn Membership,
     leave_time_max: Duration,
@@ -320,7 +320,7 @@ async fn join<T>(
     joined
 }
 
-/// The origins of all groups, each as `wrap_loader` makes it.
+/// Opens each group's origin and wraps its loader with `wrap_loader`.
 async fn open_origins(
     config: &Config,
     wrap_loader: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
@@ -338,7 +338,7 @@ async fn open_origins(
     Ok(origins)
 }
 
-/// Opens the groups, and gives back those whose origins tell what others change.
+/// Opens all groups and returns those whose origin has a change feed.
 fn open_groups(
     config: &Config,
     node: &larder::Node,
@@ -362,7 +362,7 @@ fn open_groups(
     Ok(feeds)
 }
 
-/// The journal in the data folder, where a group writes to its origin or the node keeps locks.
+/// Opens the journal in the data directory, if a group writes to its origin or the node manages locks.
 async fn open_journal(config: &Config) -> Result<Option<Journal>, Failure> {
     let Some(dir) = config.data_dir() else { return Ok(None) };
     let storage = DiskStorage::new(journal::path_in(dir));
@@ -370,8 +370,8 @@ async fn open_journal(config: &Config) -> Result<Option<Journal>, Failure> {
     opened.map(Some).map_err(|error| Failure::failed(format!("node.data_dir: {error}")))
 }
 
-/// What knows who is in the cluster, and the list that it is, if somebody writes it. Nodes that register themselves do so as `me`,
-/// once they announce something.
+/// Creates the configured membership. For static discovery, also returns the list so that a reload can update it.
+/// Self-registering backends register `me` on the first announcement.
 async fn membership(
     config: &Config,
     me: Member,
@@ -382,7 +382,7 @@ async fn membership(
     let Config { node, cluster, .. } = config;
     let membership: Arc<dyn Membership> = match cluster.discovery {
         Discovery::None => {
-            // This is the only list there is, so that nothing needs to tell this run of the node from another.
+            // A standalone node has no peers that need to tell its incarnations apart.
             Arc::new(Static::new([Member { incarnation: 0, ..me }]).map_err(to_failure)?)
         }
         Discovery::Static => {
@@ -415,7 +415,7 @@ async fn membership(
     Ok((membership, None))
 }
 
-/// Who keeps locks, where the nodes don't.
+/// Creates the external lock service, or returns `None` if the cluster manages its own locks.
 fn lock_service(cluster: &ClusterConfig, seed: u64) -> Result<Option<Arc<dyn LockService>>, larder::Error> {
     let clock = SystemClock;
     Ok(match cluster.locks {
@@ -434,7 +434,7 @@ fn lock_service(cluster: &ClusterConfig, seed: u64) -> Result<Option<Arc<dyn Loc
     })
 }
 
-/// The note of what locks a node may have out that nobody else knows of.
+/// Opens the lock expiry file if this is a standalone node that manages its own locks.
 fn open_lock_expiry_file(config: &Config, name: &str) -> Result<Option<LockExpiryFile>, Failure> {
     let Config { cluster, .. } = config;
     if cluster.locks != LockBackend::Cluster || cluster.discovery != Discovery::None {
@@ -445,13 +445,13 @@ fn open_lock_expiry_file(config: &Config, name: &str) -> Result<Option<LockExpir
     LockExpiryFile::open(dir, name).map(Some).map_err(read_error)
 }
 
-/// Locks that the node keeps, none of which is granted before it is noted.
+/// Wraps the node's lock service so that it updates the expiry file before granting a lock.
 fn locks_with_expiry_file(node: &larder::Node, expiry_file: Arc<LockExpiryFile>) -> Locks {
     let service = ExpiryRecordingLocks::new(node.locks().service().clone(), expiry_file);
     Locks::at(node.core().name().clone(), service, SystemClock)
 }
 
-/// The members that the configuration lists.
+/// Returns the members listed in the configuration.
 pub(crate) fn static_members(config: &Config) -> impl Iterator<Item = Member> {
     config.cluster.members.iter().map(|it| match config.node.transport {
         Transport::Grpc => Member::new(it.name.as_str(), it.address.as_str()),
@@ -488,7 +488,7 @@ fn consul_scope(cluster: &config::ClusterConfig) -> ConsulScope {
     }
 }
 
-/// The address behind a host and a port at which others reach what is bound there.
+/// Resolves `host` to the address that peers should use to reach the socket at `bound`.
 async fn resolve_advertised(host: &str, bound: SocketAddr) -> Result<SocketAddr, Failure> {
     let not_found =
         |reason: &str| Failure::failed(format!("can't look up {host}: {reason}; set node.advertise to an IP address"));
@@ -502,26 +502,26 @@ fn new_rng() -> fastrand::Rng {
 }
 
 impl Daemon {
-    /// The node, for programs that hold one in their own process.
+    /// Returns the node, for programs that run the daemon in-process.
     #[must_use]
     pub fn node(&self) -> &larder::Node {
         &self.node
     }
 
-    /// Where it listens.
+    /// Returns the addresses that the daemon listens on.
     #[must_use]
     pub fn addresses(&self) -> Addresses {
         self.addresses
     }
 
-    /// What takes up a configuration that has changed, while it runs.
+    /// Returns a handle for reloading the configuration while the daemon runs.
     #[must_use]
     pub fn reload(&self) -> Reload {
         self.reload.clone()
     }
 }
 
-/// A static member over HTTP: its address is where its clients are served, too.
+/// Creates a static member for the HTTP transport, where peers and clients use the same address.
 fn http_member(config: &config::MemberConfig) -> Member {
     let address = config.address.as_str();
     let http = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
@@ -538,7 +538,7 @@ mod tests {
 
     use super::*;
 
-    /// Who is told what this node does.
+    /// A membership that records this node's announcements.
     #[derive(Default)]
     struct FakeMembership {
         events: Mutex<Vec<&'static str>>,

@@ -1,6 +1,6 @@
-//! The command line: what can be asked, and how a command's end becomes the process's.
+//! Defines the command line and maps each command's result to an exit code.
 //!
-//! What the commands do is in [`commands`].
+//! The commands are implemented in [`commands`].
 
 use std::{env, ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::{
 #[derive(Parser, Debug)]
 #[command(name = "larder", version, after_help = EXIT_CODES)]
 pub struct Cli {
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -29,14 +29,14 @@ pub struct Cli {
 const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed, 2 wrong usage, 3 key not found, 4 could not reach a node, 5 lock not acquired; \
     lock otherwise exits as its command does.";
 
-/// What `larder` can do.
+/// The subcommands of `larder`.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Runs a node until it is told to stop.
+    /// Runs a node until it is stopped.
     Serve(ServeArgs),
-    /// Runs a whole cluster, an origin and a load on this machine.
+    /// Runs a cluster, an origin and a load generator on this machine.
     Demo(DemoArgs),
-    /// Validates a configuration and prints every mistake with its line.
+    /// Validates a configuration and prints every error with its line.
     Check(CheckArgs),
     /// Writes a key's value to stdout.
     Get(KeyArgs),
@@ -44,27 +44,27 @@ pub enum Command {
     Set(SetArgs),
     /// Removes a key.
     Rm(KeyArgs),
-    /// Drops what is cached of keys, of tags or of a group, on every node; the origin is left alone.
+    /// Invalidates cached entries by key, tag or group on every node, without changing the origin.
     Invalidate(InvalidateArgs),
-    /// Says which node owns a key.
+    /// Shows which node owns a key.
     Owner(OwnerArgs),
     /// Runs a command while a lock is held.
     Lock(LockArgs),
     /// Shows the cluster, its groups and the locks that are held.
     Status(StatusArgs),
-    /// Measures how many gets a node answers, and how long they take.
+    /// Measures a node's get throughput and latency.
     Bench(BenchArgs),
-    /// Looks at the write-behind journal of a node that does not run.
+    /// Inspects the write-behind journal of a stopped node.
     #[command(subcommand)]
     Journal(JournalCommand),
-    /// Has a node go on without members that don't come back, and says which acknowledged writes that gives up.
+    /// Forces a node to continue without lost members, and reports which acknowledged writes may be lost.
     Takeover(TakeoverArgs),
-    /// Looks at the writes that a node gave up, tries them again, drops them.
+    /// Lists, retries or drops writes that could not be flushed to the origin.
     #[command(subcommand)]
     DeadLetters(DeadLettersCommand),
 }
 
-/// Runs the command that the process was started with.
+/// Parses the process's arguments and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
     let result = match Cli::parse().command {
@@ -101,56 +101,57 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// What goes into the logs.
+/// Logging options.
 #[derive(Args, Clone, Debug)]
 pub struct LogArgs {
-    /// What is logged: error, warn, info, debug, trace, or a filter such as info,larder_peer=debug.
+    /// The log level: error, warn, info, debug, trace, or a filter such as info,larder_peer=debug.
     #[arg(long = "log", value_name = "LEVEL", env = "LARDER_LOG", default_value = "info")]
     pub level: String,
-    /// How it looks.
+    /// The format of log lines.
     #[arg(long = "log-format", value_name = "FORMAT", value_enum, default_value_t)]
     pub format: LogFormat,
 }
 
-/// `larder serve`.
+/// Arguments of `larder serve`.
 #[derive(Args, Clone, Debug)]
 pub struct ServeArgs {
-    /// The configuration; without one, there is one group `default` that holds what is set.
+    /// The configuration file. Without one, the node has a single group named `default`.
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     pub config: Option<PathBuf>,
     /// The origin of the group `default`: http://HOST/PATH/{key}, sqlite:FILE?select=STATEMENT or directory:PATH.
     #[arg(long, value_name = "URL", value_parser = Override::origin)]
     pub origin: Option<Override>,
-    /// Where clients are served (node.listen).
+    /// The address to listen on for clients (node.listen).
     #[arg(long, value_name = "ADDR")]
     pub listen: Option<String>,
-    /// Where other nodes are served (node.peer).
+    /// The address to listen on for other nodes (node.peer).
     #[arg(long, value_name = "ADDR")]
     pub peer: Option<String>,
-    /// Where health and metrics are served (node.admin).
+    /// The address to listen on for health checks and metrics (node.admin).
     #[arg(long, value_name = "ADDR")]
     pub admin: Option<String>,
-    /// Where a node of the cluster gossips that this one is to join (cluster.seeds, with discovery "gossip"). May be repeated.
+    /// The gossip address of a node in the cluster to join (cluster.seeds, with discovery "gossip"). May be repeated.
     #[arg(long, value_name = "ADDR")]
     pub join: Vec<String>,
-    /// Says that this cluster is new, or stood still for a minute: nobody can hold a lock that an earlier run granted. Without it a node that
-    /// finds nobody who knows grants no cluster locks in its first minute, unless the list of members is static and each has a node.data_dir.
+    /// Declares that the cluster is new or was down for at least a minute, so no earlier lock can still be held.
+    /// Otherwise, a node that cannot learn the held locks from a peer grants no cluster locks for its first minute,
+    /// unless membership is static and every member has a node.data_dir.
     #[arg(long)]
     pub first_start: bool,
-    /// Sets any key of the configuration by its dotted path. May be repeated; the last one counts.
+    /// Sets any configuration key by its dotted path. May be repeated; the last value wins.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub set: Vec<Override>,
-    /// What goes into the logs.
+    /// Logging options.
     #[command(flatten)]
     pub log: LogArgs,
 }
 
 impl ServeArgs {
-    /// The configuration that the file and the flags make.
+    /// Loads the configuration file and applies the flags on top of it.
     ///
     /// # Errors
     ///
-    /// Every mistake in them.
+    /// Returns every error found in the file and the flags.
     pub fn load(&self) -> Result<Config, ValidationErrors> {
         let flags = [
             ("--listen", "node.listen", &self.listen),
@@ -168,27 +169,27 @@ impl ServeArgs {
     }
 }
 
-/// `larder demo`.
+/// Arguments of `larder demo`.
 #[derive(Args, Debug)]
 pub struct DemoArgs {
-    /// How many nodes.
+    /// The number of nodes.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub nodes: u16,
-    /// How long the load runs.
+    /// How long to generate load.
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = positive_duration)]
     pub duration: Duration,
-    /// How many keys the load asks for.
+    /// The number of distinct keys to request.
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub keys: u32,
-    /// What goes into the logs.
+    /// Logging options.
     #[command(flatten)]
     pub log: LogArgs,
 }
 
-/// `larder check`.
+/// Arguments of `larder check`.
 #[derive(Args, Debug)]
 pub struct CheckArgs {
-    /// The configuration.
+    /// The configuration file.
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     pub config: PathBuf,
     /// Sets any key of the configuration by its dotted path, as `serve` would.
@@ -196,208 +197,209 @@ pub struct CheckArgs {
     pub set: Vec<Override>,
 }
 
-/// The variable that names the node to ask, and which one it is without.
+/// The environment variable that selects the node to connect to.
 const NODE_ENV: &str = "LARDER_NODE";
 const NODE_DEFAULT: &str = "http://127.0.0.1:5273";
 
-/// Which node is asked.
+/// Selects the node to connect to.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
-    /// The node to ask: where it serves clients.
+    /// The client address of the node to connect to.
     #[arg(long = "node", value_name = "URL", env = NODE_ENV, default_value = NODE_DEFAULT)]
     pub url: NodeUrl,
 }
 
-/// A key of a group, at a node: `larder get`, `larder rm`.
+/// Arguments that identify a key, as used by `larder get` and `larder rm`.
 #[derive(Args, Debug)]
 pub struct KeyArgs {
-    /// The group.
+    /// The group name.
     #[arg(value_parser = group)]
     pub group: String,
-    /// The key: any bytes, 1 to 1024 of them.
+    /// The key: 1 to 1024 arbitrary bytes.
     #[arg(value_parser = key_parser())]
     pub key: Key,
-    /// Which node is asked.
+    /// The node to connect to.
     #[command(flatten)]
     pub node: NodeArgs,
 }
 
-/// `larder set`.
+/// Arguments of `larder set`.
 #[derive(Args, Debug)]
 pub struct SetArgs {
-    /// Which key.
+    /// The key to set.
     #[command(flatten)]
     pub key: KeyArgs,
-    /// The value; without one, or with -, it is read from stdin.
+    /// The value. Read from stdin if omitted or given as -.
     pub value: Option<OsString>,
 }
 
-/// `larder invalidate`.
+/// Arguments of `larder invalidate`.
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("what").args(["keys", "tags", "all"]).required(true).multiple(true)))]
 pub struct InvalidateArgs {
-    /// The group.
+    /// The group name.
     #[arg(value_parser = group)]
     pub group: String,
-    /// The keys: any bytes, 1 to 1024 of them.
+    /// The keys to invalidate: 1 to 1024 arbitrary bytes each.
     #[arg(value_name = "KEY", value_parser = key_parser())]
     pub keys: Vec<Key>,
-    /// A tag: whatever bears it goes. May be repeated.
+    /// Invalidates all entries with this tag. May be repeated.
     #[arg(long = "tag", value_name = "TAG")]
     pub tags: Vec<String>,
-    /// All of the group.
+    /// Invalidates the whole group.
     #[arg(long)]
     pub all: bool,
-    /// Which node is asked.
+    /// The node to connect to.
     #[command(flatten)]
     pub node: NodeArgs,
 }
 
-/// `larder owner`.
+/// Arguments of `larder owner`.
 #[derive(Args, Debug)]
 pub struct OwnerArgs {
-    /// Which key.
+    /// The key to look up.
     #[command(flatten)]
     pub key: KeyArgs,
-    /// Prints the node's JSON.
+    /// Prints the node's JSON response.
     #[arg(long)]
     pub json: bool,
 }
 
-/// `larder lock`.
+/// Arguments of `larder lock`.
 #[derive(Args, Debug)]
 pub struct LockArgs {
-    /// The lock's name: any bytes, 1 to 1024 of them.
+    /// The lock's name: 1 to 1024 arbitrary bytes.
     #[arg(value_parser = lock_name_parser())]
     pub name: LockName,
-    /// How long the lock lasts if this command vanishes: 100ms to 60s. It is renewed three times within.
+    /// How long the lock lasts if this process dies: 100ms to 60s. It is renewed three times per TTL.
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = lock_ttl)]
     pub ttl: Duration,
-    /// How long the lock is waited for while another has it: up to 60s; 0s: not at all.
+    /// How long to wait if the lock is held: up to 60s. With 0s, fails immediately.
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = lock_wait)]
     pub wait: Duration,
-    /// Which node is asked.
+    /// The node to connect to.
     #[command(flatten)]
     pub node: NodeArgs,
-    /// What is run while the lock is held, with its arguments. It finds the lock's number in LARDER_FENCE.
+    /// The command to run while the lock is held, with its arguments. It receives the fencing token in LARDER_FENCE.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
 }
 
-/// `larder status`.
+/// Arguments of `larder status`.
 #[derive(Args, Debug)]
 pub struct StatusArgs {
-    /// Which node is asked.
+    /// The node to connect to.
     #[command(flatten)]
     pub node: NodeArgs,
-    /// Prints JSON: `{"cluster": …, "groups": …, "locks": …}`, as the node gave them.
+    /// Prints the node's responses as JSON: `{"cluster": …, "groups": …, "locks": …}`.
     #[arg(long)]
     pub json: bool,
 }
 
-/// `larder journal`.
+/// The subcommands of `larder journal`.
 #[derive(Subcommand, Debug)]
 pub enum JournalCommand {
-    /// Lists the writes that are not at their origin, and those that were given up.
+    /// Lists unflushed writes and dead letters.
     List(JournalArgs),
-    /// Reads all of it and says what is damaged.
+    /// Reads the whole journal and reports any corruption.
     Check(JournalArgs),
 }
 
-/// Which journal.
+/// Arguments of the `larder journal` subcommands.
 #[derive(Args, Debug)]
 pub struct JournalArgs {
-    /// The node's data folder (node.data_dir).
+    /// The node's data directory (node.data_dir).
     #[arg(long, value_name = "DIR", value_parser = path_parser())]
     pub data_dir: PathBuf,
-    /// Prints JSON: an object a line.
+    /// Prints one JSON object per line.
     #[arg(long)]
     pub json: bool,
 }
 
-/// `larder dead-letters`.
+/// The subcommands of `larder dead-letters`.
 #[derive(Subcommand, Debug)]
 pub enum DeadLettersCommand {
-    /// Lists them, the oldest first.
+    /// Lists the dead letters, oldest first.
     List(DeadLettersArgs),
-    /// Prints one as JSON, with its value in Base64.
+    /// Prints a dead letter as JSON, with its value in Base64.
     Show(DeadLetterArgs),
-    /// Writes one anew, as any write of its key.
+    /// Resubmits a dead letter as a new write to its key.
     Retry(DeadLetterArgs),
-    /// Drops one for good.
+    /// Deletes a dead letter permanently.
     Drop(DeadLetterArgs),
 }
 
-/// Which node's operators are served where.
+/// Selects the node whose admin API to connect to.
 #[derive(Args, Clone, Debug)]
 pub struct AdminArgs {
-    /// The node to ask: where it serves operators (node.admin).
+    /// The admin address of the node to connect to (node.admin).
     #[arg(long = "admin", value_name = "URL", env = "LARDER_ADMIN", default_value = "http://127.0.0.1:5276")]
     pub url: NodeUrl,
 }
 
-/// `larder takeover`.
+/// Arguments of `larder takeover`.
 #[derive(Args, Debug)]
 pub struct TakeoverArgs {
-    /// Which node is asked.
+    /// The node to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
 }
 
-/// The dead letters of a node.
+/// Arguments of `larder dead-letters list`.
 #[derive(Args, Debug)]
 pub struct DeadLettersArgs {
-    /// Which node is asked.
+    /// The node to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// Prints JSON: an object a line.
+    /// Prints one JSON object per line.
     #[arg(long)]
     pub json: bool,
 }
 
-/// One of them.
+/// Arguments that identify one dead letter.
 #[derive(Args, Debug)]
 pub struct DeadLetterArgs {
-    /// Its number.
+    /// The ID shown by `larder dead-letters list`.
     #[arg(value_name = "ID")]
     pub id: u64,
-    /// Which node is asked.
+    /// The node to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
 }
 
-/// `larder bench`.
+/// Arguments of `larder bench`.
 #[derive(Args, Debug)]
 pub struct BenchArgs {
-    /// The node to ask as a client: where it serves clients [env: LARDER_NODE=] [default: http://127.0.0.1:5273].
+    /// The client address of the node to benchmark [env: LARDER_NODE=] [default: http://127.0.0.1:5273].
     #[arg(long, value_name = "URL", conflicts_with = "peer")]
     pub node: Option<NodeUrl>,
-    /// The node to ask as another node would, over gRPC: its node.peer. Of keys that other members own those are asked.
+    /// Benchmarks the gRPC peer protocol at this address (node.peer). Keys owned by other members are requested from
+    /// their owners.
     #[arg(long, value_name = "ADDR")]
     pub peer: Option<String>,
-    /// The group.
+    /// The group name.
     #[arg(long, value_name = "G", value_parser = group)]
     pub group: String,
-    /// How many keys are asked for: PREFIX0, PREFIX1 and so on.
+    /// The number of distinct keys: PREFIX0, PREFIX1 and so on.
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub keys: u64,
-    /// What the keys begin with.
+    /// The prefix of every key.
     #[arg(long, value_name = "PREFIX", default_value = "key:")]
     pub prefix: String,
-    /// How gets are spread over the keys: zipf:0.99 (a few are popular, PREFIX0 the most) or uniform.
+    /// The key distribution: zipf:0.99 (skewed, with PREFIX0 the most popular) or uniform.
     #[arg(long, value_name = "DIST", default_value = "zipf:0.99")]
     pub dist: Distribution,
-    /// Writes all keys first, with values of so many bytes (100, 4KiB). Without it nothing is written.
+    /// Writes all keys first, with values of this size (100, 4KiB). By default nothing is written.
     #[arg(long, value_name = "B", value_parser = value_len)]
     pub value_size: Option<usize>,
-    /// How many gets are under way at most, each by a caller of its own.
+    /// The maximum number of concurrent gets.
     #[arg(long, value_name = "N", default_value = "64", value_parser = callers)]
     pub concurrency: usize,
-    /// Starts so many gets a second, whatever became of those before, and counts how long they took from when they were due
-    /// (an open loop). Without it each caller asks again as soon as it has its answer (a closed loop).
+    /// Starts this many gets per second and measures latency from each get's scheduled start (open loop). By default,
+    /// each caller sends its next get when the previous one completes (closed loop).
     #[arg(long, value_name = "N", value_parser = rate)]
     pub rate: Option<f64>,
-    /// For how long.
+    /// How long to run.
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = positive_duration)]
     pub duration: Duration,
     /// Prints one JSON object.
@@ -406,15 +408,15 @@ pub struct BenchArgs {
 }
 
 impl BenchArgs {
-    /// The node to ask as a client.
+    /// Returns the node's URL from `--node`, `LARDER_NODE` or the default, in that order.
     ///
     /// # Errors
     ///
-    /// If none is given, and `LARDER_NODE` is no node's address.
+    /// Fails if `--node` is absent and `LARDER_NODE` is not a valid address.
     pub fn node(&self) -> Result<NodeUrl, String> {
         match &self.node {
             Some(node) => Ok(node.clone()),
-            // No NodeArgs: clap would have the variable conflict with --peer.
+            // `NodeArgs` is not used because clap would report the variable as conflicting with --peer.
             None => env::var(NODE_ENV).as_deref().unwrap_or(NODE_DEFAULT).parse(),
         }
     }
@@ -424,12 +426,12 @@ fn group(text: &str) -> Result<String, larder_core::Error> {
     larder_core::check_group_name(text).map(|()| text.to_owned())
 }
 
-/// A key is bytes, and so is an argument.
+/// Parses a key from the argument's raw bytes, which need not be UTF-8.
 fn key_parser() -> impl TypedValueParser<Value = Key> {
     clap::builder::OsStringValueParser::new().try_map(|text| Key::new(text.into_encoded_bytes()))
 }
 
-/// A lock's name is bytes too.
+/// Parses a lock name from the argument's raw bytes.
 fn lock_name_parser() -> impl TypedValueParser<Value = LockName> {
     clap::builder::OsStringValueParser::new().try_map(|text| LockName::new(text.into_encoded_bytes()))
 }
@@ -465,13 +467,13 @@ fn duration(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// A path, with `~/` in it as in the configuration: shells leave it standing in `--config=~/larder.toml`.
+/// Parses a path and expands a leading `~/`, which shells do not expand in `--config=~/larder.toml`.
 fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
     clap::builder::PathBufValueParser::new()
         .try_map(|path| config::expand_home(path.into_os_string()).map(PathBuf::from))
 }
 
-/// The longest values that are written for a benchmark: longer ones no group takes.
+/// The maximum value size for a benchmark. No group accepts larger values.
 const VALUE_LEN_MAX: u64 = 1 << 30;
 
 fn value_len(text: &str) -> Result<usize, String> {
@@ -486,7 +488,7 @@ fn callers(text: &str) -> Result<usize, String> {
     callers.ok_or_else(|| format!("expected a whole number from 1 to {CALLERS_MAX}"))
 }
 
-/// The most gets a second that are tried for: more than the machines there are can send.
+/// The maximum target rate in gets per second, beyond what any machine can send.
 const RATE_MAX: f64 = 1e8;
 
 fn rate(text: &str) -> Result<f64, String> {

@@ -1,17 +1,18 @@
-//! The Larder daemon and its commands, as a library: the binary `larder` is its [`cli::main`].
+//! The Larder daemon and its commands. The `larder` binary just calls [`cli::main`].
 //!
-//! - [`assemble`]: the whole system, drawn in code.
-//! - [`config`]: the configuration, with every mistake named by its key and line.
-//! - [`cli`]: the command line.
-//! - [`commands`]: what each command does.
-//! - [`http`]: HTTP, as clients and operators meet it.
-//! - [`lock_note`]: what a node that is alone knows after a restart of the locks that it granted.
-//! - [`logging`]: where the logs go.
-//! - `memory`, `output`, `reach`: what the machine grants, how lines are written without a wait, and whether others reach this node.
-//! - [`reload`]: what becomes of a configuration that changes while the node runs.
+//! - [`assemble`]: builds a daemon from its components.
+//! - [`config`]: parses the configuration and reports each error with its key and line.
+//! - [`cli`]: defines the command line.
+//! - [`commands`]: implements each command.
+//! - [`http`]: serves the client and admin HTTP APIs.
+//! - [`lock_note`]: lets a standalone node know after a restart whether locks may still be held.
+//! - [`logging`]: sets up logging.
+//! - `memory`, `output`, `reachability`: memory limits, non-blocking output, and checks of the advertised address.
+//! - [`reload`]: applies configuration changes at runtime.
 
 #![forbid(unsafe_code)]
-// Both panic when their reader has gone or their disk is full, and take a part of the node along: log with `tracing`.
+// Printing panics on a closed pipe or a full disk, which would kill one of the node's tasks. Log with `tracing`
+// instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod assemble;

@@ -1,10 +1,11 @@
-//! [`ExpiryRecordingLocks`]: cluster locks at a node that is alone, and the note by which it knows after a restart whether anybody may hold one.
+//! Lets a standalone node know after a restart whether any lock may still be held.
 //!
-//! A node that starts can't know which locks an earlier run of it granted, and so grants none for as long as a lock can last. In a cluster other nodes
-//! know, mostly. One that is alone writes down until when a lock may be held, before it grants any; at a start without such a note,
-//! or with one that is over, it grants them at once.
+//! A starting node does not know which locks its previous run granted, so it grants none until they must have expired.
+//! In a cluster, peers can usually report the held locks. A standalone node instead uses [`ExpiryRecordingLocks`] to
+//! write an upper bound on lock expiry to a file before each grant. If that file is missing at startup, or its time has
+//! passed, the node grants locks immediately.
 //!
-//! The note is a time and nothing else: no lock outlives the node that keeps it.
+//! The file contains only a timestamp. The locks themselves do not survive a restart.
 
 use std::{
     fs::{self, File},
@@ -22,25 +23,25 @@ use larder_core::{
 };
 use tokio::{sync::Mutex, task::spawn_blocking};
 
-/// For how long a note holds at least when it is relied on: whoever waits for as long as may be, and is granted the longest lock then.
+/// How far in the future the recorded expiry must be before a request proceeds: the longest wait plus the longest TTL.
 const COVERAGE_MIN: Duration = Duration::from_secs(LOCK_WAIT_MAX.as_secs() + LOCK_TTL_MAX.as_secs());
 
-/// For how much longer a note is written: so often a note costs a sync to disk, while locks are in use.
+/// Extra time added to the recorded expiry, so that the file is synced at most once per this interval.
 const COVERAGE_MARGIN: Duration = Duration::from_secs(60);
 
-/// Where a node notes until when its locks may be held.
+/// A file that records the time by which all locks granted by a node will have expired.
 pub struct LockExpiryFile {
     path: PathBuf,
-    /// Until when, in milliseconds of the wall clock; 0: there is none.
+    /// The recorded expiry in wall-clock milliseconds, or 0 if there is no file.
     until_ms: Mutex<u64>,
 }
 
 impl LockExpiryFile {
-    /// The note of the node of this name in a folder. Nothing is written yet.
+    /// Reads the expiry file of `node` in `dir`, if it exists. Does not create the file.
     ///
     /// # Errors
     ///
-    /// If there is one and it can't be read.
+    /// Fails if the file exists but cannot be read.
     ///
     /// # Examples
     ///
@@ -54,7 +55,7 @@ impl LockExpiryFile {
     pub fn open(dir: &Path, node: &str) -> io::Result<Self> {
         let path = dir.join(format!("locks-{node}"));
         let until_ms = match fs::read_to_string(&path) {
-            // What can't be read as a time may have been any.
+            // If the file is corrupt, assume that locks are still held.
             Ok(text) => text.trim().parse().unwrap_or(u64::MAX),
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
             Err(error) => return Err(error),
@@ -62,21 +63,22 @@ impl LockExpiryFile {
         Ok(Self { path, until_ms: Mutex::new(until_ms) })
     }
 
-    /// Whether nobody can hold a lock that an earlier run granted. To be asked at the start.
+    /// Returns whether all locks from earlier runs have expired. Call this at startup.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.until_ms.try_lock().is_ok_and(|until_ms| *until_ms <= SystemClock.wall_ms())
     }
 
-    /// Nobody holds a lock, and none will be granted any more: the next start need not wait.
+    /// Removes the file so that the next start need not wait. Call this only when no lock is held and no more will be
+    /// granted.
     pub fn remove(&self) {
-        // Where this fails, the next start waits all the same.
+        // A failure only makes the next start wait unnecessarily.
         let _ignored = fs::remove_file(&self.path);
     }
 
-    /// Sees to it that what is granted from now on is noted.
+    /// Extends the recorded expiry, if needed, to cover any lock requested now.
     async fn extend_if_needed(&self) -> Result<(), Error> {
-        // Held while it is written: who comes meanwhile needs it too.
+        // Hold the mutex during the write, because concurrent requests must wait for it too.
         let mut until_ms = self.until_ms.lock().await;
         let now = SystemClock.wall_ms();
         let ahead = until_ms.saturating_sub(now);
@@ -97,7 +99,7 @@ impl LockExpiryFile {
     }
 }
 
-/// Puts a new note in the place of the old one, in one step and for good.
+/// Replaces the file atomically and durably.
 fn write(path: &Path, until_ms: u64) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(dir)?;
@@ -113,14 +115,14 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Locks by a service, none of which is granted before it is noted.
+/// A lock service wrapper that updates the expiry file before granting or renewing a lock.
 pub struct ExpiryRecordingLocks<S> {
     service: S,
     expiry_file: Arc<LockExpiryFile>,
 }
 
 impl<S: LockService> ExpiryRecordingLocks<S> {
-    /// Notes what this service grants.
+    /// Wraps `service` so that the given file covers every lock it grants.
     pub fn new(service: S, expiry_file: Arc<LockExpiryFile>) -> Self {
         Self { service, expiry_file }
     }

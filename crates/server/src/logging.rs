@@ -1,4 +1,5 @@
-//! Logs: structured, on stderr, for people unless JSON is asked for. A line that nobody takes is lost, and holds nobody up.
+//! Structured logging to stderr, as text or JSON. Logging never blocks: a line that cannot be written immediately is
+//! dropped.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -13,13 +14,13 @@ use tracing_subscriber::{EnvFilter, fmt};
 
 use crate::{commands::Failure, output::Output};
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Human,
-    /// A JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -27,7 +28,7 @@ pub enum LogFormat {
 ///
 /// # Errors
 ///
-/// If `level` is neither, or logs are already sent somewhere.
+/// Fails if `level` is invalid or logging is already initialized.
 pub fn start(level: &str, format: LogFormat) -> Result<(), Failure> {
     let filter = EnvFilter::builder()
         .parse(level)
@@ -43,7 +44,8 @@ pub fn start(level: &str, format: LogFormat) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Has panics told there, too. The standard library's own hook waits until stderr takes what it says, and the thread with it.
+/// Reports panics through the non-blocking stderr writer. The default hook would block the thread if stderr is not
+/// being read.
 fn install_panic_hook(stderr: Arc<Output>) {
     panic::set_hook(Box::new(move |panic| {
         let (thread, trace) = (thread::current(), Backtrace::capture());

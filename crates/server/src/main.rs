@@ -1,6 +1,7 @@
 //! The binary `larder`.
 
-/// Its size classes are those that the store counts an entry's cost by, so that a cache takes what it was given.
+/// The store computes an entry's cost from jemalloc's size classes, so with this allocator memory use matches the
+/// configured capacity.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -1,4 +1,4 @@
-//! How much memory the machine and its cgroups grant this process, and whether the groups' capacities fit in there.
+//! Checks that the groups' capacities fit within the machine's memory and the process's cgroup limits.
 
 use std::{
     fmt, fs,
@@ -9,11 +9,11 @@ use bytesize::ByteSize;
 
 use crate::config::Config;
 
-/// The most memory that this process may use, and who says so.
+/// A limit on this process's memory, and its source.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct MemoryLimit {
     bytes: u64,
-    /// The file that says it.
+    /// The file that the limit was read from.
     file: PathBuf,
 }
 
@@ -23,12 +23,13 @@ impl fmt::Display for MemoryLimit {
     }
 }
 
-/// Why the node would be killed once its groups are full, if it would: in one sentence, with the figures and what to do.
+/// Returns a warning if the groups' total capacity exceeds the memory limit, which would get the node killed once they
+/// fill up.
 pub(crate) fn capacity_warning(config: &Config) -> Option<String> {
     capacity_warning_at(Path::new("/"), config)
 }
 
-/// The same with the system's files below `root`.
+/// Like [`capacity_warning`], but reads the system files under `root`.
 fn capacity_warning_at(root: &Path, config: &Config) -> Option<String> {
     let wanted = config.groups.values().fold(0_u64, |sum, group| sum.saturating_add(group.capacity));
     let grant = effective_limit(root).filter(|grant| wanted > grant.bytes)?;
@@ -40,7 +41,7 @@ fn capacity_warning_at(root: &Path, config: &Config) -> Option<String> {
     ))
 }
 
-/// The least of what the machine has and what each cgroup around this process allows. `None` where no file tells.
+/// Returns the lowest of the machine's memory and all enclosing cgroup limits, or `None` if none can be read.
 fn effective_limit(root: &Path) -> Option<MemoryLimit> {
     let machine = root.join("proc/meminfo");
     let total = fs::read_to_string(&machine).ok().and_then(|text| {
@@ -51,13 +52,13 @@ fn effective_limit(root: &Path) -> Option<MemoryLimit> {
     machine.into_iter().chain(cgroup_limits(root)).min_by_key(|grant| grant.bytes)
 }
 
-/// The limits of this process's cgroup and of those around it, of both versions: systems may have one, the other, or both.
+/// Returns the limits of this process's cgroup and its ancestors. Checks cgroup v1 and v2, since a system may use both.
 fn cgroup_limits(root: &Path) -> Vec<MemoryLimit> {
-    // Absent where the system has no cgroups.
+    // The file is missing on systems without cgroups.
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let mut limits = Vec::new();
     for line in groups.lines() {
-        // HIERARCHY:CONTROLLERS:PATH; version 2 has no controllers there.
+        // Each line is HIERARCHY:CONTROLLERS:PATH. For cgroup v2, CONTROLLERS is empty.
         let mut parts = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
         let (dir, name) = match controllers {
@@ -65,11 +66,11 @@ fn cgroup_limits(root: &Path) -> Vec<MemoryLimit> {
             _ if controllers.split(',').any(|it| it == "memory") => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             _ => continue,
         };
-        // In a container the path may be the host's, of which only the top is to be seen here: what isn't there is passed over.
+        // A container may see the host's path while only the top level is mounted, so skip missing files.
         let path: PathBuf = Path::new(path).components().filter(|part| matches!(part, Component::Normal(_))).collect();
         for ancestor in path.ancestors() {
             let file = root.join(dir).join(ancestor).join(name);
-            // Version 2 says "max" where there is no limit, version 1 a number beyond any machine's memory.
+            // Without a limit, v2 contains "max" and v1 contains a number larger than any machine's memory.
             let bytes = fs::read_to_string(&file).ok().and_then(|text| text.trim().parse().ok());
             limits.extend(bytes.map(|bytes| MemoryLimit { bytes, file }));
         }
@@ -83,10 +84,10 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    /// A file's path and what is in it.
+    /// A file's path and contents.
     type FakeFile = (&'static str, &'static str);
 
-    /// A machine with 4 GiB and these files.
+    /// Creates a fake root directory that reports 4 GiB of memory and contains `files`.
     fn fake_root(files: &[FakeFile]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for (path, text) in [&[("proc/meminfo", "MemTotal:        4194304 kB\nMemFree: 1 kB\n")][..], files].concat() {
@@ -125,7 +126,7 @@ mod tests {
                 GIB,
                 "sys/fs/cgroup/memory/docker/1/memory.limit_in_bytes",
             ),
-            // As a container sees it.
+            // Inside a container, only the top level is visible.
             (
                 &[v1, ("sys/fs/cgroup/memory/memory.limit_in_bytes", "1073741824\n")],
                 GIB,

@@ -1,6 +1,6 @@
-//! [`Output`]: stdout and stderr as a node writes them, which must not wait for whoever reads them.
+//! [`Output`], a non-blocking writer for stdout and stderr.
 //!
-//! A log reader that has died, one that stands still, a full disk: a line that can't be written at once is lost, and nothing else happens.
+//! If the reader has died or stalled, or the disk is full, the line is dropped and the node keeps running.
 
 use std::{
     fs::{File, OpenOptions},
@@ -18,16 +18,16 @@ use std::{
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
-/// How long a line waits for a reader at the other end of a socket, such as systemd's journal: a socket can't be opened a second time to be
-/// written without any wait.
+/// The write timeout when output goes to a socket, such as systemd's journal. Unlike a pipe, a socket cannot be
+/// reopened in non-blocking mode.
 const SOCKET_WAIT_MAX: Duration = Duration::from_millis(1);
 
-/// Where a process's lines go. Writing to it always succeeds.
+/// A best-effort line writer that drops output instead of blocking or failing.
 pub(crate) struct Output(Mutex<LineSink>);
 
 struct LineSink {
     writer: Box<dyn Write + Send>,
-    /// The last line was written in part only.
+    /// Whether the last line was only partly written.
     is_truncated: bool,
 }
 
@@ -41,16 +41,16 @@ impl Output {
     }
 
     fn from_fd(fd: BorrowedFd<'_>) -> Self {
-        // Without a descriptor there is nowhere to write to.
+        // Discard the output if the descriptor is unusable.
         let writer = open_nonblocking(fd).unwrap_or_else(|_| Box::new(io::sink()));
         Self(Mutex::new(LineSink { writer, is_truncated: false }))
     }
 
-    /// Writes whole lines, or as much of them as goes out at once.
+    /// Writes as much of `lines` as possible without blocking, and drops the rest.
     pub(crate) fn write_lines(&self, lines: &[u8]) {
         let mut output = self.0.lock();
         if output.is_truncated {
-            // What comes next must not look like the end of the cut line.
+            // Terminate the truncated line so that the next one does not look like its continuation.
             if output.try_write(b"\n") == 0 {
                 return;
             }
@@ -62,14 +62,14 @@ impl Output {
 }
 
 impl LineSink {
-    /// How many of the bytes were written.
+    /// Writes without blocking and returns the number of bytes written.
     fn try_write(&mut self, bytes: &[u8]) -> usize {
         let mut written = 0;
         while written < bytes.len() {
             match self.writer.write(&bytes[written..]) {
                 Ok(len @ 1..) => written += len,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // The disk is full, or the reader has gone or does not read.
+                // The disk is full, or the reader has exited or stalled.
                 Ok(0) | Err(_) => break,
             }
         }
@@ -88,8 +88,10 @@ impl Write for &Output {
     }
 }
 
-/// The same file, pipe, terminal or socket, written without waiting for a reader. Other processes that write there, such as the shell, keep
-/// descriptors that do wait: whether a descriptor waits is a property that all its copies share, hence a pipe is opened once more.
+/// Returns a writer for `fd` that does not block on a slow reader.
+///
+/// Duplicated descriptors share the non-blocking flag, so setting it would affect other processes such as the shell.
+/// Pipes and terminals are reopened instead.
 fn open_nonblocking(fd: BorrowedFd<'_>) -> io::Result<Box<dyn Write + Send>> {
     let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
     let file = File::from(fd.try_clone_to_owned()?);
@@ -101,7 +103,8 @@ fn open_nonblocking(fd: BorrowedFd<'_>) -> io::Result<Box<dyn Write + Send>> {
     }
     if kind.is_fifo() || kind.is_char_device() {
         let flags = (OFlags::NONBLOCK | OFlags::NOCTTY).bits().cast_signed();
-        // It fails where the reader has gone, so that nothing waits for it, and on systems without this folder.
+        // Reopening fails on systems without /proc, or if the reader has exited, in which case writes cannot block
+        // anyway.
         if let Ok(reopened) = OpenOptions::new().write(true).custom_flags(flags).open(path) {
             return Ok(Box::new(reopened));
         }

@@ -1,7 +1,7 @@
-//! Whether other nodes can reach this one where it tells them that it is, as far as its own machine can know.
+//! Checks, as far as is possible locally, that peers can reach this node at its advertised address.
 //!
-//! The configuration's own rules judge IP addresses. Here are host names, which have to be looked up: many machines map their own name to a
-//! loopback address, Debian and Ubuntu to 127.0.1.1.
+//! Configuration validation covers IP addresses. This module covers host names, which must be resolved. Many machines
+//! map their own name to a loopback address, such as 127.0.1.1 on Debian and Ubuntu.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
@@ -10,13 +10,13 @@ use crate::{
     config::{Config, Discovery},
 };
 
-/// Refuses a host name in `node.advertise` that leads nobody to this node. It may wait for a name server.
+/// Rejects a `node.advertise` host name at which peers could not reach this node. May block on DNS.
 ///
 /// # Errors
 ///
-/// The name, what it stands for, and what to set instead.
+/// The error gives the name, the address it resolves to, and the setting to change.
 pub(crate) fn check(config: &Config) -> Result<(), Failure> {
-    // A name that can't be looked up may be known to the others only.
+    // Accept a name that does not resolve here, since peers may still be able to resolve it.
     let resolve = |host: &str| (host, 0).to_socket_addrs().map(|found| found.map(|it| it.ip()).collect());
     check_with_resolver(|host| resolve(host).unwrap_or_default(), config)
 }
@@ -42,7 +42,8 @@ fn check_with_resolver(resolve: impl Fn(&str) -> Vec<IpAddr>, config: &Config) -
                 format!("set {key} = \"{}\", where others reach it", SocketAddr::new(*external, bound.port()))
             }
             None if is_loopback => format!("set node.advertise = \"{ip}\""),
-            // By gossip the others are told what the name is here. Elsewhere they get the name, and look it up themselves.
+            // Gossip advertises the locally resolved address. Other backends advertise the name, which peers resolve
+            // themselves.
             None if key == "cluster.gossip" && host != "localhost" => {
                 let example = if ip.is_unspecified() { String::new() } else { format!(", \"{ip}\"") };
                 format!(
@@ -58,13 +59,14 @@ fn check_with_resolver(resolve: impl Fn(&str) -> Vec<IpAddr>, config: &Config) -
     Ok(())
 }
 
-/// The address of those behind a node's name that others are told, for a socket that is bound there.
+/// Picks the address to advertise from `found`, preferring one that matches `bound` in address family and in being
+/// loopback.
 pub(crate) fn best_address(bound: SocketAddr, found: impl IntoIterator<Item = SocketAddr>) -> Option<SocketAddr> {
     let rank = |it: &SocketAddr| {
         let fits = bound.is_ipv6() || it.is_ipv4();
         (fits, it.ip().is_loopback() == bound.ip().is_loopback())
     };
-    // Of equals the first: the system sorts them.
+    // On a tie keep the first, since the resolver sorts addresses by preference.
     found.into_iter().reduce(|one, other| if rank(&other) > rank(&one) { other } else { one })
 }
 
@@ -72,7 +74,7 @@ pub(crate) fn best_address(bound: SocketAddr, found: impl IntoIterator<Item = So
 mod tests {
     use super::*;
 
-    /// What is said of a node that others are told to reach at `web1`.
+    /// Returns the error, if any, for a node whose advertised name `web1` resolves to `ips`.
     fn check_error(ips: &[&str], lines: &str) -> Option<String> {
         let config = format!("[security]\ninsecure = true\n[node]\nadvertise = 'web1'\n{lines}");
         let config = Config::parse(&config, &[]).unwrap_or_else(|mistakes| panic!("{mistakes}"));
@@ -107,13 +109,13 @@ mod tests {
         let cases: [(&[&str], &str); 6] = [
             (&["10.0.0.1"], all),
             (&["127.0.1.1", "10.0.0.1"], all),
-            // Nobody knows it here.
+            // The name does not resolve locally.
             (&[], all),
-            // The others look the name up themselves.
+            // Peers resolve the name themselves.
             (&["127.0.1.1"], "peer = '0.0.0.0:5274'\n[cluster]\ndiscovery = 'etcd'"),
             // All nodes are on this machine.
             (&["127.0.0.1"], "[cluster]\ndiscovery = 'gossip'"),
-            // Nobody is told.
+            // The name is never advertised.
             (&["10.0.0.1"], "[cluster]\ndiscovery = 'none'"),
         ];
         for (ips, lines) in cases {

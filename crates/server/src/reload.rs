@@ -1,6 +1,7 @@
-//! [`Reload`]: reads the configuration anew, changes what can change while the node runs, and names the rest.
+//! [`Reload`] rereads the configuration, applies the changes that can take effect at runtime, and reports those that
+//! need a restart.
 //!
-//! Which keys those are is said where the keys are defined: `live` in `config/keys.rs`. Here is what a change of one means.
+//! Reloadable keys are marked `live` in `config/keys.rs`.
 
 use std::sync::Arc;
 
@@ -15,14 +16,15 @@ use crate::{
     http::Api,
 };
 
-/// What another list of members can only be taken up with: they say which entry is this node's own, and what an address is.
+/// Keys that determine how the member list is interpreted. If one of them changes, a new member list needs a restart
+/// too.
 const MEMBER_LIST_DEPENDENCIES: [&str; 5] =
     ["cluster.discovery", "cluster.ring", "node.name", "node.peer", "node.transport"];
 
-/// Reads the configuration as it was read at the start.
+/// Reads the configuration from the same sources as at startup.
 type ReadConfigFn = dyn Fn() -> Result<Config, Failure> + Send + Sync;
 
-/// What came of reading the configuration anew.
+/// The result of reloading the configuration.
 ///
 /// ```
 /// use larder_server::reload::Reloaded;
@@ -32,13 +34,13 @@ type ReadConfigFn = dyn Fn() -> Result<Config, Failure> + Send + Sync;
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Reloaded {
-    /// The keys that have changed and hold from now on.
+    /// The changed keys that are now in effect.
     pub changed: Vec<String>,
-    /// The keys that have changed and hold once the node is started again.
+    /// The changed keys that take effect only after a restart.
     pub needs_restart: Vec<String>,
 }
 
-/// Takes up what changes in the configuration. Clones are the same one.
+/// Applies configuration changes to a running node. Clones share the same state.
 ///
 /// # Examples
 ///
@@ -60,17 +62,17 @@ pub struct Reload {
     running: Arc<Mutex<ReloadTarget>>,
 }
 
-/// What runs, and the configuration that it runs by.
+/// The active configuration and the components that a reload updates.
 struct ReloadTarget {
     config: Config,
-    /// The list of members, if it is a written one.
+    /// The member list, if discovery is static.
     list: Option<Static>,
     api: Api,
 }
 
 impl Reload {
-    /// For what runs by `config`: a list of members, if somebody writes it, and the groups of an API. Until it is told how to read
-    /// a configuration, the same is read again.
+    /// Creates a reloader for the static member list, if any, and the groups of `api`. Reloading changes nothing until
+    /// a source is set with [`reading`](Self::reading).
     #[must_use]
     pub fn new(config: Config, list: Option<Static>, api: Api) -> Self {
         let unchanged = config.clone();
@@ -78,19 +80,19 @@ impl Reload {
         Self { read: Arc::new(move || Ok(unchanged.clone())), running: Arc::new(Mutex::new(running)) }
     }
 
-    /// The same, with the configuration read in this way.
+    /// Sets the function that reads the new configuration.
     #[must_use]
     pub fn reading(self, read: impl Fn() -> Result<Config, Failure> + Send + Sync + 'static) -> Self {
         Self { read: Arc::new(read), ..self }
     }
 
-    /// Reads the configuration and takes it up. It waits for files.
+    /// Reads the configuration and applies it. Blocks on file I/O.
     ///
     /// # Errors
     ///
-    /// All mistakes in it; nothing has changed then.
+    /// Returns all errors in the new configuration, and leaves the active one unchanged.
     pub fn reload(&self) -> Result<Reloaded, Failure> {
-        // Held from here on: of two at once, the one that changes things later has read them later.
+        // Lock before reading, so that a concurrent reload cannot overwrite a newer configuration with an older one.
         let mut running = self.running.lock();
         running.apply(&(self.read)()?)
     }

@@ -1,4 +1,4 @@
-//! The commands as a shell sees them: what they ask of a node, what they print, and how they exit.
+//! Black-box tests of the CLI: the requests it sends, its output and its exit codes.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
 
@@ -12,14 +12,14 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-/// What a node was asked.
+/// A request received by a fake node.
 #[derive(Debug, PartialEq, Eq)]
 struct ReceivedRequest {
     line: String,
     body: Vec<u8>,
 }
 
-/// A node that gives each answer once, byte for byte, and then is gone.
+/// A server that sends each canned response once, verbatim, and then stops.
 struct FakeNode {
     address: SocketAddr,
     server_thread: JoinHandle<Vec<ReceivedRequest>>,
@@ -41,12 +41,12 @@ impl FakeNode {
         Self { address, server_thread: asked }
     }
 
-    /// Gives one answer with this status, type and body.
+    /// Starts a node that sends one response with this status, media type and body.
     fn with_response(status: u16, media_type: &str, body: &[u8]) -> Self {
         Self::with_responses(vec![encode_response(status, media_type, body)])
     }
 
-    /// Answers with the problem of this type.
+    /// Starts a node that responds with a problem of this type.
     fn with_problem(status: u16, problem: &str) -> Self {
         let body = format!(r#"{{"type":"{problem}","title":"The title.","detail":"The detail."}}"#);
         Self::with_response(status, "application/problem+json", body.as_bytes())
@@ -193,7 +193,7 @@ fn unreachable_node_exits_with_code_4() {
         );
         assert_fails(&output, 4, &message);
     }
-    // It hangs up instead of answering.
+    // The node closes the connection without responding.
     assert_eq!(run_against(&FakeNode::with_responses(vec![vec![]]), &["get", "g", "k"]).status.code(), Some(4));
 }
 
@@ -217,7 +217,7 @@ fn set_takes_its_value_from_the_command_line_or_from_stdin() {
         let mut command = larder();
         command.args(args).env("LARDER_NODE", node.address.to_string()).stdin(Stdio::piped());
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        // A command that takes its value from the command line may be gone before stdin is written.
+        // A command that takes its value from an argument may exit before stdin is written.
         let _ = child.stdin.take().unwrap().write_all(stdin);
         assert_prints(&child.wait_with_output().unwrap(), "");
         assert_eq!(
@@ -297,7 +297,7 @@ fn usage_errors_exit_without_contacting_a_node() {
     assert_eq!(larder().arg("--version").output().unwrap().status.code(), Some(0));
 }
 
-/// Writes a configuration into a folder of its own.
+/// Writes a configuration file to a new temporary directory.
 fn write_config(text: &str) -> (tempfile::TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("larder.toml");
@@ -361,7 +361,7 @@ const GROUPS: &str =
 
 const LOCKS: &str = r#"{"locks":[{"name":"nightly","node":"b","fence":7,"ttl_left_ms":9000,"waiters":2}]}"#;
 
-/// A node that answers the questions of `status`, whichever comes first.
+/// Starts a node that serves the three requests of `status`, in any order.
 fn start_status_node() -> FakeNode {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -404,7 +404,7 @@ fn status_json_prints_the_nodes_responses() {
     assert_eq!(json["locks"]["locks"][0]["fence"], 7);
 }
 
-/// A data folder with a journal: two records, a mark and a dead letter.
+/// Creates a journal with two records, a flush mark and a dead letter.
 async fn create_journal(dir: &std::path::Path) {
     use larder::{
         core::{Change, version::HybridTime},
@@ -425,7 +425,7 @@ async fn create_journal(dir: &std::path::Path) {
     journal.append_all(vec![record(b"42", 1), copy, record(b"bad", 3)]).await.unwrap();
     journal.bury(vec![(record(b"bad", 3).id, "no such table".into())]).await.unwrap();
     journal.settle(vec![Mark::new(record(b"done", 4).id.place, record(b"done", 4).id.version)]).await.unwrap();
-    // Not closed: as a node that was killed leaves it.
+    // Leave the journal unclosed, as a killed node would.
     std::mem::forget(journal);
 }
 
@@ -442,7 +442,7 @@ async fn journal_command_reads_a_journal_only_if_no_node_has_it_open() {
         format!("larder: {} is open: end the node that runs on it, or ask it for its dead letters\n", path.display());
     assert_fails(&run_journal_command(dir.path(), &["check"]), 1, &message);
 
-    // What a killed node leaves: the file as it is, and a lock that nobody holds.
+    // A copy looks like the journal of a killed node: unclosed, but not locked.
     let copy = tempfile::tempdir().unwrap();
     let copied = copy.path().join("journal.larder");
     fs::copy(&path, &copied).unwrap();
@@ -566,7 +566,7 @@ fn check_warns_about_a_missing_redis_certificate() {
     assert!(stderr.contains("serve would not start: cluster.redis_ca: /no/ca.pem can't be read"), "{stderr}");
 }
 
-/// A node of its own process, which ends with the test.
+/// A `larder serve` process that is killed on drop.
 struct ServerProcess {
     process: std::process::Child,
     client_address: String,

@@ -1,4 +1,4 @@
-//! Origins of a configuration's making.
+//! Creates origins from their configuration.
 
 use std::{fs::File, io, sync::Arc};
 
@@ -12,14 +12,14 @@ use larder::{
 
 use crate::config::OriginConfig;
 
-/// What a group's values come from, and where its writes go.
+/// The interfaces through which a group reads, writes and watches its origin.
 #[derive(Clone, Default)]
 pub struct Origin {
-    /// None where the group is a plain cache.
+    /// Loads values. `None` for a group without an origin.
     pub loader: Option<Arc<dyn Loader>>,
-    /// The same origin, where it takes writes; those that have statements do only if one of them writes.
+    /// Writes values, if the origin supports it. SQL origins need a configured write statement.
     pub store: Option<Arc<dyn Store>>,
-    /// What tells of changes that others make there, if the configuration has it listened to.
+    /// Reports external changes to the origin, if listening is configured.
     pub changes: Option<Arc<dyn ChangeFeed>>,
 }
 
@@ -30,11 +30,11 @@ impl Origin {
     }
 }
 
-/// Makes an origin, with its statements checked as far as it can be reached.
+/// Creates an origin, and validates its SQL statements if the database is reachable.
 ///
 /// # Errors
 ///
-/// What is wrong with which of its settings.
+/// The error names the invalid setting and the problem with it.
 pub async fn origin(origin: &OriginConfig) -> Result<Origin, ConfigError> {
     Ok(match origin {
         OriginConfig::None => Origin::default(),
@@ -63,8 +63,9 @@ pub async fn origin(origin: &OriginConfig) -> Result<Origin, ConfigError> {
     })
 }
 
-/// What an origin lacks on this machine: a file, a folder, certificates. No server is asked, and no database opened: SQLite would leave files
-/// beside it that belong to the user who ran the check.
+/// Returns an error message if a file, directory or certificate that the origin needs is missing on this machine.
+///
+/// Contacts no server and opens no database, because SQLite would leave files owned by the user who ran the check.
 pub(crate) fn missing_resource(origin: &OriginConfig) -> Option<String> {
     let result = match origin {
         OriginConfig::None => Ok(()),
@@ -72,7 +73,7 @@ pub(crate) fn missing_resource(origin: &OriginConfig) -> Option<String> {
         OriginConfig::Http(origin) => HttpOrigin::new(origin.settings()).map(drop),
         OriginConfig::Sqlite(origin) => {
             let file = origin.database();
-            // SQLite's own URLs and names are for it to understand.
+            // Skip SQLite URIs and special names such as `:memory:`.
             let is_path = !file.starts_with("file:") && !file.starts_with(':');
             let read_error = |error: io::Error| format!("url: {file} can't be read: {error}");
             return is_path.then(|| File::open(&file).map_err(read_error).err()).flatten();

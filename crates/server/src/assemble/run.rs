@@ -1,4 +1,4 @@
-//! What a daemon does once it is assembled: it serves, and stops within `drain_timeout`.
+//! Runs an assembled daemon, and shuts it down within `drain_timeout`.
 
 use std::{
     convert::Infallible,
@@ -17,37 +17,39 @@ use tokio::{
 use super::Daemon;
 use crate::http::{self, Operations};
 
-/// How long the last steps, telling the others and closing the journal, may take where all of the time has been used, or there is none: both
-/// take milliseconds where nothing is wrong, and cost the others seconds if they are left out.
+/// The minimum time allowed for leaving the cluster and for closing the journal, even if the drain timeout has passed.
+/// Both normally take milliseconds, while skipping them costs peers seconds.
 const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
 
-/// How the time that a node has to stop is shared out. What a step leaves goes to the next ones.
+/// How the drain timeout is divided among the shutdown steps. Unused time carries over to later steps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct DrainBudget {
-    /// All of it: `node.drain_timeout`. What is not said below is for the requests under way.
+    /// `node.drain_timeout`. Time not allotted below goes to in-flight requests.
     total: Duration,
-    /// For its writes that are not at their origins yet: half of it first of all, half in the end.
+    /// Time for flushing write-behind records: half at the start of the drain and half at the end.
     flush: Duration,
-    /// For handing its slots over.
+    /// Time for handing slots over to their new owners.
     hand_over: Duration,
-    /// For telling the others that it has left, and for the last requests of operators.
+    /// Time for leaving the cluster and finishing admin requests.
     leave: Duration,
 }
 
 impl DrainBudget {
-    /// For a node that registers itself with the others or doesn't, and may have writes that are not at their origins.
+    /// Divides `total` among the steps that apply to this node.
     pub(super) fn new(total: Duration, is_registered: bool, writes_behind: bool) -> Self {
         let part = |applies: bool, divisor: u32| if applies { total / divisor } else { Duration::ZERO };
-        // Where nodes don't register themselves, nobody hears that this one is about to leave.
+        // A node that does not register itself cannot announce that it is draining, so it skips these steps.
         let (hand_over, leave) = (part(is_registered, 2), part(is_registered, 10));
         Self { total, flush: part(writes_behind, 4), hand_over, leave }
     }
 }
 
 impl Daemon {
-    /// Tells the others that it serves, and serves until `shutdown`, or until an operator has it leave. Then it says so to the
-    /// others and on `/readyz`, hands its slots over, takes no more connections of clients, finishes what runs, and leaves, all
-    /// within `drain_timeout`. Answers with how many connections it had to cut off.
+    /// Announces the node as serving and runs until `shutdown` completes or an operator requests a drain.
+    ///
+    /// Then, within `drain_timeout`, it reports the drain to peers and on `/readyz`, hands over its slots, stops
+    /// accepting clients, finishes in-flight requests and leaves. Returns the number of connections that were closed
+    /// forcibly.
     pub async fn run(self, shutdown: impl Future<Output = ()>) -> usize {
         let Self {
             node,
@@ -71,13 +73,14 @@ impl Daemon {
             feed_tasks.spawn(async move { match group.follow_changes(changes, locks).await {} });
         }
         let drain_start = OnceLock::new();
-        // When all of the time has passed but for this much.
+        // The drain deadline, less the time reserved for later steps.
         let until = |reserved: Duration| *drain_start.get_or_init(Instant::now) + budget.total.saturating_sub(reserved);
         let last_step_until = |reserved: Duration| until(reserved).max(Instant::now() + LAST_STEP_TIME_MIN);
-        // Each is told, once the listeners are to close, until when requests may take: those of clients and nodes, and those of operators.
+        // Each channel tells listeners to close and carries the deadline for their requests. `closing` is for clients
+        // and peers, `ending` for the admin listener.
         let (closing, ending) = (watch::Sender::new(None), watch::Sender::new(None));
         let operations = Operations { draining: draining.clone(), reload, journal: journal.clone() };
-        // Operators are answered to the end: that is how they learn that this node is leaving.
+        // The admin listener closes last, so that operators can see the node draining.
         let admin = http::serve_until(
             listeners.admin,
             api.admin(operations),
@@ -85,7 +88,7 @@ impl Daemon {
             wait_for_deadline(ending.subscribe()),
         );
         let drain_started = |mut draining: watch::Receiver<bool>| async move {
-            // The sender is there until all is served.
+            // This cannot fail, because the sender outlives the listeners.
             drop(draining.wait_for(|draining| *draining).await);
         };
         let (closes, ends) = (wait_for_deadline(closing.subscribe()), wait_for_deadline(closing.subscribe()));
@@ -99,7 +102,7 @@ impl Daemon {
             };
             tokio::select! {
                 () = grpc::serve_node(listener, node.core().clone(), locks, move || readiness.is_ready(), stop) => {}
-                // Whoever was not answered by then asks the stand-in.
+                // Peers with requests still pending at the deadline fall back to the stand-in.
                 () = async { sleep_until(ends.await).await } => {}
             }
         };
@@ -111,14 +114,15 @@ impl Daemon {
                 }
                 drain_start.get_or_init(Instant::now);
                 draining.send_replace(true);
-                // Another node takes over what changes at the origins while this one still has all that it heard.
+                // Release the change feeds now, so that another node takes them over while this node is still up to
+                // date.
                 feed_tasks.abort_all();
                 if let Some(behind) = &behind {
                     behind.flush_all(budget.flush / 2).await;
                 }
                 let handed_over = async {
                     node.core().handed_over().await;
-                    // Whoever takes a slot over has what was not flushed of it, too, a moment later.
+                    // Unflushed records reach a slot's new owner shortly after the slot itself.
                     let now = Instant::now();
                     node.core().drain_records(now, now + budget.hand_over).await;
                 };
@@ -129,11 +133,11 @@ impl Daemon {
                 closing.send_replace(Some(until));
                 until
             };
-            // In a box, or the whole would be a large future.
+            // Boxed to keep the enclosing future small.
             Box::pin(http::serve_until(listeners.clients, api.clients(), limits, stop)).await
         };
         let served = async {
-            // Telling may take as long as whom to tell is away; it ends with what it would be told for.
+            // An announcement blocks while the registry is unreachable, so cancel it when serving ends.
             let served = async { tokio::join!(clients, peers) };
             let (cut_off, ()) = tokio::select! {
                 served = served => served,
@@ -150,7 +154,8 @@ impl Daemon {
         };
         let (cut_off, _) = tokio::join!(served, admin);
         if let Some(behind) = behind {
-            // What was taken meanwhile. What is under way then may be waited for, but no longer: it is in the journal.
+            // Flush the writes accepted during the drain. The wait is bounded, since unflushed records are safe in the
+            // journal.
             let unflushed = behind.flush_all(budget.flush / 4).await;
             if unflushed > 0 {
                 tracing::warn!(
@@ -173,16 +178,16 @@ impl Daemon {
     }
 }
 
-/// Waits until it is known when all has to end.
+/// Waits until a shutdown deadline is published, and returns it.
 async fn wait_for_deadline(mut ending: watch::Receiver<Option<Instant>>) -> Instant {
     match ending.wait_for(Option::is_some).await.map(|at| *at) {
         Ok(Some(at)) => at,
-        // The sender lives as long as who waits here.
+        // Not reached, because the sender outlives this future.
         _ => pending().await,
     }
 }
 
-/// Tells the others what the node does: that it serves, and once it drains, that.
+/// Announces the node as serving, and then as draining once the drain starts.
 async fn announce_states(membership: &dyn Membership, drain_started: impl Future<Output = ()>) -> Infallible {
     let announce = async |state| {
         if let Err(error) = membership.announce(state).await {

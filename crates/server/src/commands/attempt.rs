@@ -1,16 +1,17 @@
-//! [`Attempt`]: turns a node's refusal into a command's error, which states the fact first and the advice after it.
+//! [`Attempt`] turns a node's error response into a command error that states what failed, then what to do.
 //!
-//! A node words its advice for HTTP clients. Here it is replaced where a command, a flag or a setting of the group helps more.
+//! A node's advice is written for HTTP clients. It is replaced here when a command, flag or group setting is more
+//! helpful.
 
 use larder_core::Key;
 use serde_json::Value;
 
 use super::{Failure, NodeUrl, client::get_json};
 
-/// The most groups that an error lists: about one line.
+/// The maximum number of groups listed in an error, about one line's worth.
 const GROUPS_SHOWN_MAX: usize = 10;
 
-/// What a command asked of a node.
+/// Describes the operation that a command attempted, for use in error messages.
 pub(super) struct Attempt {
     subject: String,
     /// The past participle of the change, such as "removed"; `None` for a read.
@@ -26,7 +27,8 @@ impl Attempt {
         Self { subject: subject.into(), change: Some(participle) }
     }
 
-    /// Puts the fact before a node's refusal. Other failures, such as an unreachable node, begin with their own fact.
+    /// Prefixes a node's error response with the operation that failed. Other failures, such as an unreachable node,
+    /// are returned unchanged.
     pub(super) fn explain(&self, failure: Failure) -> Failure {
         let Some((status, problem)) = &failure.refusal else { return failure };
         let fact = match self.change {
@@ -39,7 +41,7 @@ impl Attempt {
         Failure::new(failure.exit, format!("{} {fact}: {}", self.subject, failure.message))
     }
 
-    /// Awaits a request about `group`. A refusal gets the fact, and advice that fits the group.
+    /// Awaits `request`. If the node rejects it, adds the failed operation and advice specific to `group`.
     pub(super) async fn run_in_group<T>(
         &self,
         node: &NodeUrl,
@@ -52,7 +54,7 @@ impl Attempt {
         }
     }
 
-    /// As [`explain`](Self::explain), with advice that fits `group`.
+    /// Like [`explain`](Self::explain), with advice specific to `group`.
     pub(super) async fn explain_for_group(&self, node: &NodeUrl, group: &str, mut failure: Failure) -> Failure {
         if let Some((_, problem)) = &failure.refusal
             && let Some(advice) = advice(node, group, problem).await
@@ -63,7 +65,7 @@ impl Attempt {
     }
 }
 
-/// `GROUP/KEY`, escaped: a key may hold anything, and is shown on a terminal.
+/// Formats `GROUP/KEY` for a terminal, escaping the key because it may contain any bytes.
 pub(super) fn key_name(group: &str, key: &Key) -> String {
     match str::from_utf8(key.as_bytes()) {
         Ok(text) => format!("{group}/{}", text.escape_debug()),
@@ -71,17 +73,18 @@ pub(super) fn key_name(group: &str, key: &Key) -> String {
     }
 }
 
-/// One setting of a group; `None` if the node doesn't tell it.
+/// Fetches one setting of a group, or returns `None` if it is unavailable.
 pub(super) async fn fetch_setting(node: &NodeUrl, group: &str, name: &str) -> Option<Value> {
     fetch_groups(node).await?.iter().find(|listed| listed["name"] == group)?["settings"].get(name).cloned()
 }
 
-/// Best effort: the command has failed already, and only its advice depends on the answer.
+/// Fetches the group list. Errors are ignored, because the list only improves the message of a command that has already
+/// failed.
 async fn fetch_groups(node: &NodeUrl) -> Option<Vec<Value>> {
     get_json(node, "/v1/groups").await.ok()?["groups"].as_array().cloned()
 }
 
-/// `None`: the node's own words stand.
+/// Returns command-line advice for `problem`, or `None` to keep the node's message.
 async fn advice(node: &NodeUrl, group: &str, problem: &str) -> Option<String> {
     Some(match problem {
         "not-found" => match fetch_setting(node, group, "has_origin").await.and_then(|has| has.as_bool()) {

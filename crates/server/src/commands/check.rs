@@ -1,4 +1,4 @@
-//! `larder check`: is this configuration right?
+//! `larder check`: validates a configuration.
 
 use std::{
     fs::File,
@@ -13,12 +13,12 @@ use crate::{
     memory, reachability,
 };
 
-/// Prints every mistake with its line, or what the configuration makes. What this machine lacks, such as a file or memory, is told on stderr and is
-/// no mistake: the configuration may be another machine's.
+/// Prints every error with its line, or a summary if the configuration is valid. Missing files and insufficient memory
+/// are only warnings on stderr, because the configuration may be meant for another machine.
 ///
 /// # Errors
 ///
-/// If there are mistakes, or the file can't be read.
+/// Fails if the file is invalid or cannot be read.
 pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     let path = args.config.as_path();
     let config = Config::load(Some(path), &args.set).map_err(|errors| Failure::invalid_config(Some(path), &errors))?;
@@ -27,13 +27,13 @@ pub fn run(args: &CheckArgs) -> Result<(), Failure> {
     let (path, groups) = (path.display(), groups.join(", "));
     print(format!("{path} is right; its groups: {groups}\n").as_bytes())?;
     for warning in startup_warnings(&config).into_iter().chain(memory::capacity_warning(&config)) {
-        // If stderr is closed, nobody wants to know.
+        // Drop the warning if stderr is closed.
         let _ = writeln!(io::stderr(), "larder: warning: on this machine, {warning}");
     }
     Ok(())
 }
 
-/// What a node would not start without.
+/// Returns a warning for each missing file or directory that would prevent startup.
 fn startup_warnings(config: &Config) -> Vec<String> {
     let Config { node, cluster, groups, .. } = config;
     let to_warning = |warning: String| format!("serve would not start: {warning}");

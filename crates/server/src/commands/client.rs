@@ -1,6 +1,6 @@
-//! A node's HTTP API, as the commands ask it.
+//! The HTTP client that commands use to talk to a node.
 //!
-//! It speaks through hyper and not through reqwest, whose URLs turn a key like `..` or `%2e%2e` into another path.
+//! It uses hyper because reqwest normalizes URLs, which would turn a key like `..` or `%2e%2e` into a different path.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -19,19 +19,19 @@ use serde::Deserialize;
 use super::{Exit, Failure};
 use crate::config::is_valid_authority;
 
-/// How long a connection may take: longer than a lost packet, shorter than patience.
+/// Long enough to survive a lost packet, but short enough for interactive use.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an answer may take to begin, and each part of it to follow: a node answers within 10 s unless asked otherwise.
+/// The timeout for the response headers and for each body chunk. It exceeds the node's default request timeout of 10 s.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The longest answer that is read as JSON; a thousand members and as many groups fit.
+/// The maximum size of a JSON response, enough for a thousand members and a thousand groups.
 const JSON_BYTES_MAX: usize = 16 << 20;
 
-/// What stays as it is in a path (RFC 3986, "unreserved"); everything else is percent-encoded.
+/// The bytes to percent-encode in a path: all except the "unreserved" characters of RFC 3986.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Where a node serves clients: `http://HOST:PORT`, or `HOST:PORT`.
+/// A node's HTTP address: `http://HOST:PORT` or `HOST:PORT`.
 ///
 /// # Examples
 ///
@@ -70,7 +70,7 @@ impl fmt::Display for NodeUrl {
     }
 }
 
-/// An error as a node tells it (RFC 9457).
+/// The body of a node's error response (RFC 9457).
 #[derive(Deserialize)]
 pub(super) struct ErrorResponse {
     pub(super) r#type: String,
@@ -80,10 +80,10 @@ pub(super) struct ErrorResponse {
 }
 
 impl ErrorResponse {
-    /// What happened and what to do, worded to follow a colon.
+    /// Returns the error text, adjusted to follow a colon in a longer message.
     pub(super) fn into_message(self) -> String {
         let mut text = if self.detail.is_empty() { self.title } else { self.detail };
-        // Other first words may be names, such as Redis or If-Match.
+        // Lowercase only these words, since others may be names such as Redis or If-Match.
         if ["A ", "No ", "The ", "There ", "This ", "Too "].iter().any(|word| text.starts_with(word)) {
             text[..1].make_ascii_lowercase();
         }
@@ -91,35 +91,32 @@ impl ErrorResponse {
     }
 }
 
-/// The path of a key's value.
 pub(super) fn key_path(group: &str, key: &Key) -> String {
     format!("/v1/groups/{group}/keys/{}", encode(key.as_bytes()))
 }
 
-/// The path of a key's owner.
 pub(super) fn owner_path(group: &str, key: &Key) -> String {
     format!("/v1/cluster/owner/{group}/{}", encode(key.as_bytes()))
 }
 
-/// The path of a lock.
 pub(super) fn lock_path(name: &LockName) -> String {
     format!("/v1/locks/{}", encode(name.as_bytes()))
 }
 
 fn encode(bytes: &[u8]) -> String {
     match bytes {
-        // These name other paths to many a proxy (RFC 3986, section 5.2.4).
+        // Many proxies would remove these as dot segments (RFC 3986, section 5.2.4).
         b"." => "%2E".to_owned(),
         b".." => "%2E%2E".to_owned(),
         bytes => percent_encode(bytes, RESERVED).to_string(),
     }
 }
 
-/// A client of one node, which keeps its connections for the next requests.
+/// An HTTP client for one node. Reuses connections.
 pub(super) struct NodeClient {
     http: Client<HttpConnector, Full<Bytes>>,
     node: NodeUrl,
-    /// What names another one.
+    /// The command-line flag that selects the node, for error messages.
     flag: &'static str,
 }
 
@@ -131,12 +128,12 @@ impl NodeClient {
         Self { http: Client::builder(TokioExecutor::new()).build(connector), node, flag: "--node" }
     }
 
-    /// A client of where a node serves operators.
+    /// Creates a client for a node's admin listener.
     pub(super) fn for_admin(node: NodeUrl) -> Self {
         Self { flag: "--admin", ..Self::new(node) }
     }
 
-    /// Waits for an answer to begin, whatever it is and however long that takes.
+    /// Sends a request and waits for the response headers, with no timeout or status check.
     ///
     /// # Errors
     ///
@@ -151,11 +148,11 @@ impl NodeClient {
         self.http.request(request).await.map_err(|error| self.unreachable(&root_cause(&error)))
     }
 
-    /// Waits for an answer to begin.
+    /// Sends a request and waits for the response headers, with a timeout.
     ///
     /// # Errors
     ///
-    /// If the node can't be reached, or its answer is an error.
+    /// Fails if the node is unreachable or responds with an error status.
     pub(super) async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Response<Incoming>, Failure> {
         let response = match tokio::time::timeout(RESPONSE_TIMEOUT, self.send(method, path, body)).await {
             Ok(response) => response?,
@@ -164,16 +161,16 @@ impl NodeClient {
         if response.status().is_success() { Ok(response) } else { Err(response_failure(response, self.flag).await) }
     }
 
-    /// Asks for JSON.
+    /// Sends a GET request and parses the response as JSON.
     ///
     /// # Errors
     ///
-    /// As for [`request`](Self::request), and if something else comes.
+    /// Fails like [`request`](Self::request), or if the response is not JSON.
     pub(super) async fn get_json(&self, path: &str) -> Result<serde_json::Value, Failure> {
         self.request_json(Method::GET, path, Bytes::new()).await
     }
 
-    /// As [`get_json`](Self::get_json), with an order.
+    /// Like [`get_json`](Self::get_json), with any method and body.
     pub(super) async fn request_json(
         &self,
         method: Method,
@@ -192,11 +189,11 @@ impl NodeClient {
     }
 }
 
-/// Asks a node once, and waits for its answer to begin.
+/// Sends one request on a new connection and waits for the response headers.
 ///
 /// # Errors
 ///
-/// If the node can't be reached, or its answer is an error.
+/// Fails if the node is unreachable or responds with an error status.
 pub(super) async fn send_request(
     node: &NodeUrl,
     method: Method,
@@ -206,7 +203,7 @@ pub(super) async fn send_request(
     NodeClient::new(node.clone()).request(method, path, body).await
 }
 
-/// Asks a node for JSON once.
+/// Fetches JSON from a node on a new connection.
 pub(super) async fn get_json(node: &NodeUrl, path: &str) -> Result<serde_json::Value, Failure> {
     NodeClient::new(node.clone()).get_json(path).await
 }
@@ -223,7 +220,7 @@ pub(super) async fn read_body(response: Response<Incoming>) -> Result<Bytes, Fai
     }
 }
 
-/// What lies at the bottom of an error, which says it best: "Connection refused".
+/// Returns the message of the innermost error, such as "Connection refused", which is usually the most useful.
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
@@ -232,12 +229,12 @@ fn root_cause(error: &dyn std::error::Error) -> String {
     error.to_string()
 }
 
-/// The error that an answer tells; `None` if it is no Larder node's.
+/// Parses an error response. Returns `None` if it is not in Larder's format.
 pub(super) async fn read_problem(response: Response<Incoming>) -> Option<ErrorResponse> {
     serde_json::from_slice(&read_body(response).await.ok()?).ok()
 }
 
-/// `flag` is the one that named the node.
+/// Converts an error response into a failure. `flag` is the command-line flag that selected the node.
 async fn response_failure(response: Response<Incoming>, flag: &str) -> Failure {
     let status = response.status();
     let Some(problem) = read_problem(response).await else {
@@ -257,7 +254,7 @@ async fn response_failure(response: Response<Incoming>, flag: &str) -> Failure {
     Failure { exit, message, refusal }
 }
 
-/// The advice when a listener doesn't know a command's path: most likely it is the node's other listener.
+/// Returns the advice for an unknown path, which usually means that the client and admin ports were mixed up.
 pub(super) fn wrong_port_advice(flag: &str) -> String {
     let key = if flag == "--admin" { "node.admin" } else { "node.listen" };
     format!("that address does not serve this command; give {flag} the address of {key}")

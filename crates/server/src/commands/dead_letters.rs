@@ -1,4 +1,4 @@
-//! `larder dead-letters`: the writes that a node gave up, and what is to become of them.
+//! `larder dead-letters`: inspects, retries or drops writes that a node could not flush.
 
 use bytes::Bytes;
 use http::Method;
@@ -7,14 +7,14 @@ use serde_json::Value;
 use super::{Failure, attempt::Attempt, client::NodeClient, format_timestamp, print, run_single_threaded};
 use crate::cli::{DeadLetterArgs, DeadLettersArgs};
 
-/// Letters that are asked for at once.
+/// The number of dead letters fetched per request.
 const PAGE_LEN: usize = 1000;
 
-/// Prints the dead letters of a node, one a line.
+/// Prints a node's dead letters, one per line.
 ///
 /// # Errors
 ///
-/// If the node can't be asked.
+/// Fails if the request to the node fails.
 pub fn list(args: &DeadLettersArgs) -> Result<(), Failure> {
     run_single_threaded(async {
         let node = NodeClient::for_admin(args.admin.url.clone());
@@ -37,29 +37,30 @@ pub fn list(args: &DeadLettersArgs) -> Result<(), Failure> {
 ///
 /// # Errors
 ///
-/// If there is no such letter, or the node can't be asked.
+/// Fails if the dead letter does not exist or the node is unreachable.
 pub fn show(args: &DeadLetterArgs) -> Result<(), Failure> {
     let letter = run_single_threaded(async { client(args).get_json(&path(args.id)).await })
         .map_err(|failure| Attempt::read(name(args.id)).explain(failure))?;
     print(format!("{letter:#}\n").as_bytes())
 }
 
-/// Makes the write anew, as of now.
+/// Resubmits a dead letter as a new write.
 ///
 /// # Errors
 ///
-/// If there is no such letter, the key was written since, the write fails again, or the node can't be asked.
+/// Fails if the dead letter does not exist, the key has been written since, the write fails again, or the node is
+/// unreachable.
 pub fn retry(args: &DeadLetterArgs) -> Result<(), Failure> {
     let path = format!("{}/retry", path(args.id));
     run_single_threaded(async { client(args).request(Method::POST, &path, Bytes::new()).await.map(drop) })
         .map_err(|failure| Attempt::change(name(args.id), "retried").explain(failure))
 }
 
-/// Drops one for good.
+/// Deletes a dead letter permanently.
 ///
 /// # Errors
 ///
-/// If there is no such letter, or the node can't be asked.
+/// Fails if the dead letter does not exist or the node is unreachable.
 pub fn drop_letter(args: &DeadLetterArgs) -> Result<(), Failure> {
     run_single_threaded(async { client(args).request(Method::DELETE, &path(args.id), Bytes::new()).await.map(drop) })
         .map_err(|failure| Attempt::change(name(args.id), "dropped").explain(failure))
@@ -77,7 +78,7 @@ fn path(id: u64) -> String {
     format!("/v1/dead-letters/{id}")
 }
 
-/// A letter in one line.
+/// Formats a dead letter as one line.
 fn format_letter(letter: &Value) -> String {
     let text = |name: &str| letter[name].as_str().unwrap_or("-");
     let at = |name: &str| letter[name].as_u64().map_or_else(|| "-".to_owned(), format_timestamp);

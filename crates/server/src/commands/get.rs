@@ -1,4 +1,4 @@
-//! `larder get`: a key's value, byte for byte.
+//! `larder get`: prints a key's value unmodified.
 
 use std::io::{self, IsTerminal};
 
@@ -14,11 +14,11 @@ use super::{
 };
 use crate::cli::KeyArgs;
 
-/// Writes the value to stdout as it arrives; a terminal gets a line break after it.
+/// Streams the value to stdout, and appends a newline if stdout is a terminal.
 ///
 /// # Errors
 ///
-/// If there is no such key or group, or the node can't be asked.
+/// Fails if the key or group does not exist or the node is unreachable.
 pub fn run(args: &KeyArgs) -> Result<(), Failure> {
     run_single_threaded(async {
         let path = key_path(&args.group, &args.key);

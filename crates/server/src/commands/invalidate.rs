@@ -1,4 +1,4 @@
-//! `larder invalidate`: drops what is cached on every node, and leaves the origin alone.
+//! `larder invalidate`: removes cached entries from every node without changing the origin.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::Method;
@@ -12,11 +12,11 @@ use super::{
 };
 use crate::cli::InvalidateArgs;
 
-/// Drops it, whether or not it was there.
+/// Invalidates the selected entries. Succeeds even if none were cached.
 ///
 /// # Errors
 ///
-/// If the node refuses or can't be asked.
+/// Fails if the node rejects the request or is unreachable.
 pub fn run(args: &InvalidateArgs) -> Result<(), Failure> {
     let InvalidateArgs { group, keys, tags, all, node } = args;
     let subject = match (&keys[..], &tags[..]) {

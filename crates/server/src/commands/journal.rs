@@ -1,4 +1,4 @@
-//! `larder journal`: what is in the write-behind journal of a node that does not run. It changes nothing.
+//! `larder journal`: inspects the write-behind journal of a stopped node without modifying it.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use larder::origin::journal::{self, DeadLetter, Holder, JournalError, JournalItem, Record, Report};
@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 use super::{Failure, format_timestamp, print};
 use crate::cli::JournalArgs;
 
-/// What is gathered before it is written.
+/// How much output to buffer before writing to stdout.
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 
-/// Prints records and dead letters, one a line.
+/// Prints records and dead letters, one per line.
 ///
 /// # Errors
 ///
-/// If the journal can't be read, or something in it is damaged.
+/// Fails if the journal is unreadable or corrupt.
 pub fn list(args: &JournalArgs) -> Result<(), Failure> {
     let (mut text, mut failed) = (String::new(), None);
     let report = inspect(args, |item| {
@@ -49,11 +49,11 @@ pub fn list(args: &JournalArgs) -> Result<(), Failure> {
     ensure_intact(args, &report)
 }
 
-/// Prints what it holds, or what is damaged.
+/// Prints a summary of the journal's contents and any corruption.
 ///
 /// # Errors
 ///
-/// If the journal can't be read, or something in it is damaged.
+/// Fails if the journal is unreadable or corrupt.
 pub fn check(args: &JournalArgs) -> Result<(), Failure> {
     let report = inspect(args, |_| {})?;
     if args.json {
@@ -97,7 +97,7 @@ fn ensure_intact(args: &JournalArgs, report: &Report) -> Result<(), Failure> {
     Err(Failure::failed(format!("{summary}\n{}", bad.join("\n"))))
 }
 
-/// A record in one line, without its value.
+/// Formats a record as one line, without its value.
 fn format_record(record: &Record) -> String {
     let Record { id, change, holder, written_ms, .. } = record;
     let change = match change {
@@ -139,7 +139,7 @@ fn record_json(record: &Record) -> Value {
     object
 }
 
-/// A key as the HTTP API writes it.
+/// Returns the JSON field name and value for a key. Like the HTTP API, uses Base64 if the key is not UTF-8.
 fn key_field(key: &Key) -> (&'static str, String) {
     match std::str::from_utf8(key.as_bytes()) {
         Ok(text) => ("key", text.to_owned()),

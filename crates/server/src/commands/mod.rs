@@ -1,4 +1,4 @@
-//! What each command does, one a file, and how it may end.
+//! The command implementations, one per file, and their shared error type.
 
 use std::{
     fmt, io,
@@ -31,22 +31,22 @@ pub mod takeover;
 
 pub use client::NodeUrl;
 
-/// How a command ends that does not end well; the numbers are the process's exit codes.
+/// The exit code of a failed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Exit {
-    /// It failed.
+    /// A general failure.
     Failed = 1,
-    /// It was asked for something that can't be: an unknown group too.
+    /// Invalid arguments, including an unknown group.
     Usage = 2,
     /// There is no such key.
     NotFound = 3,
     /// No node could be reached.
     Unreachable = 4,
-    /// The lock was not to be had.
+    /// The lock could not be acquired.
     NotAcquired = 5,
 }
 
-/// Why a command did not do what it was asked.
+/// A command's error, with a message and an exit code.
 ///
 /// # Examples
 ///
@@ -66,22 +66,22 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// An end with this exit code; `message` is a sentence that says what to do.
+    /// Creates a failure. `message` should be one sentence that tells the user what to do.
     pub fn new(exit: Exit, message: impl Into<String>) -> Self {
         Self { exit, message: message.into(), refusal: None }
     }
 
-    /// It failed.
+    /// Creates a general failure (exit code 1).
     pub fn failed(message: impl Into<String>) -> Self {
         Self::new(Exit::Failed, message)
     }
 
-    /// It was asked for something that can't be.
+    /// Creates a usage error (exit code 2).
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
     }
 
-    /// Its configuration has `errors`: wrong usage if all of them are in flags.
+    /// Creates a failure that lists configuration errors. It is a usage error if all of them come from flags.
     #[must_use]
     pub fn invalid_config(config: Option<&Path>, errors: &ValidationErrors) -> Self {
         let describe = |error: &ValidationError| match (config, error.place) {
@@ -99,18 +99,18 @@ impl Failure {
         self.exit
     }
 
-    /// Tells it on stderr.
+    /// Prints the message to stderr and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         use io::Write;
 
-        // If stderr is closed, the exit code still tells.
+        // If stderr is closed, the exit code still signals the failure.
         for line in self.message.lines() {
             let _ = writeln!(io::stderr(), "larder: {line}");
         }
         ExitCode::from(self.exit as u8)
     }
 
-    /// The same for a node, which must end also where nobody reads what it says.
+    /// Like [`report`](Self::report), but never blocks, so that a daemon exits even if its stderr is not being read.
     pub(crate) fn report_nonblocking(&self) -> ExitCode {
         let lines: String = self.message.lines().map(|line| format!("larder: {line}\n")).collect();
         Output::stderr().write_lines(lines.as_bytes());
@@ -126,7 +126,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// Runs a command that only waits: for one node's answer.
+/// Runs an I/O-bound command on a single-threaded runtime.
 fn run_single_threaded<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -135,7 +135,7 @@ fn run_single_threaded<T>(future: impl Future<Output = Result<T, Failure>>) -> R
         .block_on(future)
 }
 
-/// Runs a command that has work for all cores.
+/// Runs a command on a runtime with one thread per core.
 fn run_multi_threaded<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -144,13 +144,13 @@ fn run_multi_threaded<T>(future: impl Future<Output = Result<T, Failure>>) -> Re
         .block_on(future)
 }
 
-/// A time by the wall clock, in milliseconds since 1970, as people write it.
+/// Formats a Unix timestamp in milliseconds as RFC 3339.
 fn format_timestamp(ms: u64) -> String {
     let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms));
     time.map_or_else(|| ms.to_string(), |time| humantime::format_rfc3339_millis(time).to_string())
 }
 
-/// Writes to stdout. Who reads it may have seen enough: a closed pipe is no failure.
+/// Writes to stdout. Ignores a closed pipe, since a reader such as `head` may exit early.
 fn print(bytes: &[u8]) -> Result<(), Failure> {
     use io::Write;
 

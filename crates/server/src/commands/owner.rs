@@ -1,4 +1,4 @@
-//! `larder owner`: a key's place in the cluster.
+//! `larder owner`: shows which node owns a key.
 
 use serde::Deserialize;
 
@@ -10,22 +10,22 @@ use super::{
 };
 use crate::cli::OwnerArgs;
 
-/// A key's place, as the node tells it.
+/// The response to `GET /v1/cluster/owner/{group}/{key}`.
 #[derive(Deserialize)]
 struct OwnerResponse {
     /// None on golang/groupcache's ring, which has no slots.
     slot: Option<u16>,
-    /// None while no member takes keys.
+    /// `None` while no member is eligible to own keys.
     owner: Option<String>,
-    /// None where a node is alone.
+    /// `None` in a single-node cluster.
     stand_in: Option<String>,
 }
 
-/// Prints the key's slot, its owner, and who answers while the owner can't be reached.
+/// Prints the key's owner, stand-in and slot.
 ///
 /// # Errors
 ///
-/// If there is no such group, or the node can't be asked.
+/// Fails if the group does not exist or the node is unreachable.
 pub fn run(args: &OwnerArgs) -> Result<(), Failure> {
     let key = &args.key;
     let path = owner_path(&key.group, &key.key);

@@ -11,11 +11,11 @@ use super::{
 };
 use crate::cli::KeyArgs;
 
-/// Removes the key, whether or not it was there.
+/// Removes the key. Succeeds even if it does not exist.
 ///
 /// # Errors
 ///
-/// If the node refuses or can't be asked.
+/// Fails if the node rejects the request or is unreachable.
 pub fn run(args: &KeyArgs) -> Result<(), Failure> {
     let path = key_path(&args.group, &args.key);
     let request = send_request(&args.node.url, Method::DELETE, &path, Bytes::new());

@@ -1,4 +1,4 @@
-//! `larder serve`: a node, until it is told to stop.
+//! `larder serve`: runs a node until it is stopped.
 
 use std::{io, process, time::Duration};
 
@@ -19,14 +19,14 @@ use crate::{
     reload::{Reload, Reloaded},
 };
 
-/// How long the process waits in the end for what can't be cancelled, such as an answer of the system's name service.
+/// How long to wait at exit for blocking calls that cannot be cancelled, such as DNS lookups.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Runs a node.
 ///
 /// # Errors
 ///
-/// If its configuration has mistakes, or it can't start.
+/// Fails if the configuration is invalid or the node cannot start.
 pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     let config = load_config(args)?;
     logging::start(&args.log.level, args.log.format)?;
@@ -54,7 +54,7 @@ async fn serve(config: &Config, args: ServeArgs) -> Result<(), Failure> {
     let signals = ShutdownSignals::listen().map_err(signal_error)?;
     let hangup = signal(SignalKind::hangup()).map_err(signal_error)?;
     let (stop, stopped) = watch::channel(false);
-    // From here on, because a start may take as long as a registry is away.
+    // Handle signals before startup, which blocks for as long as the registry is unreachable.
     tokio::spawn(signals.handle(stop));
     let wait_for_stop = |mut stopped: watch::Receiver<bool>| async move {
         // The sender is only dropped with the runtime.
@@ -77,7 +77,7 @@ async fn serve(config: &Config, args: ServeArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Says on stdout where the node is, a line each that a script can read: ports may have been chosen by the system.
+/// Prints the listening addresses to stdout, one per line, so that scripts can discover ports chosen by the system.
 fn print_addresses(name: &str, Addresses { clients, peers, gossip, admin }: Addresses) {
     let mut text = format!("larder: node {name} is serving\n  clients  http://{clients}\n");
     if let Some(peers) = peers {
@@ -87,12 +87,12 @@ fn print_addresses(name: &str, Addresses { clients, peers, gossip, admin }: Addr
         text += &format!("  gossip   {gossip}\n");
     }
     text += &format!("  admin    http://{admin}\n");
-    // Who doesn't read it doesn't want to know.
+    // Do not block if stdout is not being read.
     Output::stdout().write_lines(text.as_bytes());
     tracing::info!(node = name, %clients, %admin, "serving");
 }
 
-/// Takes the configuration up anew at each signal. What signals can't be told is in the log.
+/// Reloads the configuration on each SIGHUP and logs the result.
 async fn reload_on_hangup(mut hangup: Signal, reload: Reload) {
     while hangup.recv().await.is_some() {
         let reload = reload.clone();
@@ -106,7 +106,7 @@ async fn reload_on_hangup(mut hangup: Signal, reload: Reload) {
     }
 }
 
-/// What asks a process to stop.
+/// Listens for SIGTERM and SIGINT.
 struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
@@ -117,7 +117,7 @@ impl ShutdownSignals {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    /// The first signal asks for a good end, the second one ends the process at once.
+    /// Starts a graceful shutdown on the first signal and exits immediately on the second.
     async fn handle(mut self, stop: watch::Sender<bool>) {
         self.next().await;
         tracing::info!("stopping; a second signal ends this at once");

@@ -1,4 +1,4 @@
-//! `larder set`: gives a key a value.
+//! `larder set`: stores a value.
 
 use std::io::{self, Read};
 
@@ -13,17 +13,18 @@ use super::{
 };
 use crate::cli::{KeyArgs, SetArgs};
 
-/// The longest value that is read from stdin: no group takes a longer one.
+/// The maximum size of a value read from stdin. No group accepts larger values.
 const VALUE_BYTES_MAX: u64 = 1 << 30;
 
-/// The longest body that a node reads to its end after refusing it. With a longer one the connection may break before the refusal arrives.
+/// The largest body that a node still reads completely after rejecting the request. With a larger body, the connection
+/// may close before the error response arrives.
 const DRAINED_BYTES_MAX: u64 = 64 << 10;
 
 /// Sets the value from the command line or from stdin.
 ///
 /// # Errors
 ///
-/// If the node refuses it or can't be asked, or stdin can't be read.
+/// Fails if stdin cannot be read, or the node rejects the value or is unreachable.
 pub fn run(args: SetArgs) -> Result<(), Failure> {
     let value = match args.value {
         Some(value) if value != "-" => Bytes::from(value.into_encoded_bytes()),

@@ -10,7 +10,7 @@ use crate::cli::StatusArgs;
 ///
 /// # Errors
 ///
-/// If the node can't be asked.
+/// Fails if a request to the node fails.
 pub fn run(args: &StatusArgs) -> Result<(), Failure> {
     let (cluster, groups, locks) = run_single_threaded(async {
         let node = &args.node.url;
@@ -47,7 +47,7 @@ fn members_table(cluster: &Value) -> Table {
     table
 }
 
-/// A column of the groups' table and where its number stands in the node's answer.
+/// The columns of the groups table, each with the JSON pointer to its value in the node's response.
 const COUNTERS: [(&str, &str); 9] = [
     ("gets", "/counters/gets"),
     ("hits", "/counters/hits/main"),
@@ -70,12 +70,12 @@ fn counters_table(groups: &Value) -> Table {
     table
 }
 
-/// The locks that are held.
+/// Returns a table of the held locks, or `None` if there are none.
 fn locks_table(locks: &Value) -> Option<Table> {
     let locks = locks["locks"].as_array().filter(|locks| !locks.is_empty())?;
     let mut table = table(&["lock", "node", "fence", "ttl left ms", "waiters"], &["fence", "ttl left ms", "waiters"]);
     for lock in locks {
-        // A name may hold anything, and stands on a terminal here.
+        // Escape the name, since it may contain terminal control characters.
         let name = match &lock["name"] {
             Value::String(name) => name.escape_debug().to_string(),
             _ => format!("{} (Base64)", text(&lock["name_b64"])),
@@ -86,7 +86,7 @@ fn locks_table(locks: &Value) -> Option<Table> {
     Some(table)
 }
 
-/// An empty table with these columns, those of numbers aligned to the right.
+/// Creates an empty table in which the columns listed in `numbers` are right-aligned.
 fn table(columns: &[&str], numbers: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(columns);
@@ -100,7 +100,7 @@ fn table(columns: &[&str], numbers: &[&str]) -> Table {
     table
 }
 
-/// A JSON value as people write it; nothing is a dash.
+/// Formats a JSON value for display. Null and the empty string become a dash.
 fn text(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),

@@ -1,4 +1,4 @@
-//! `larder takeover`: has a node go on without members that don't come back.
+//! `larder takeover`: forces a node to continue without members that will not return.
 
 use bytes::Bytes;
 use http::Method;
@@ -6,11 +6,11 @@ use http::Method;
 use super::{Failure, attempt::Attempt, client::NodeClient, print, run_single_threaded};
 use crate::cli::TakeoverArgs;
 
-/// Prints in one sentence what is given up.
+/// Requests the takeover and prints the node's summary of which writes may be lost.
 ///
 /// # Errors
 ///
-/// If the node can't be asked.
+/// Fails if the request to the node fails.
 pub fn run(args: &TakeoverArgs) -> Result<(), Failure> {
     let client = NodeClient::for_admin(args.admin.url.clone());
     let response = run_single_threaded(client.request_json(Method::POST, "/v1/takeover", Bytes::new()))

@@ -1,15 +1,16 @@
-//! [`Difference`]: a key that two configurations have different values for.
+//! Compares two configurations key by key during a reload.
 
-/// A key that two configurations have different values for. [`Config::take_live`](super::Config::take_live) finds them.
+/// A key whose value differs between two configurations, as returned by
+/// [`Config::take_live`](super::Config::take_live).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Difference {
-    /// The key by its dotted path; a group that only one of them has is named as a whole.
+    /// The key's dotted path. An added or removed group is reported once, under the group's path.
     pub key: String,
-    /// Whether it may change while the node runs.
+    /// Whether the change can take effect without a restart.
     pub live: bool,
 }
 
-/// The differences that are found, and the key that is being looked at.
+/// Collects differences while tracking the path of the key being compared.
 pub(super) struct Differences<'a> {
     path: String,
     live: bool,
@@ -21,13 +22,13 @@ impl<'a> Differences<'a> {
         Self { path: String::new(), live: false, found }
     }
 
-    /// Those at the key `name` below this one.
+    /// Returns a collector for the child key `name`.
     pub(super) fn at(&mut self, name: &str, live: bool) -> Differences<'_> {
         let dot = if self.path.is_empty() { "" } else { "." };
         Differences { path: format!("{}{dot}{name}", self.path), live, found: self.found }
     }
 
-    /// Notes this key, and takes its new value over where that may be, unless it has it.
+    /// Records a difference if the values differ, and applies the new value if the key is reloadable.
     pub(super) fn compare_and_apply<T: PartialEq + Clone>(&mut self, old: &mut T, new: &T) {
         if old == new {
             return;
@@ -38,7 +39,7 @@ impl<'a> Differences<'a> {
         }
     }
 
-    /// Notes this key.
+    /// Records that the current key differs.
     pub(super) fn record(&mut self) {
         self.found.push(Difference { key: self.path.clone(), live: self.live });
     }

@@ -1,6 +1,6 @@
-//! [`Document`]: a configuration as it was written, each value with its place.
+//! [`Document`], the unvalidated configuration with the source location of each value.
 //!
-//! It joins the file with what flags set, and knows nothing of the keys that exist.
+//! It merges the file with command-line overrides and does not know which keys are valid.
 
 use std::{collections::BTreeMap, fmt, ops::Range};
 
@@ -14,31 +14,31 @@ use super::{
     typography,
 };
 
-/// How deep a document may go. The deepest key stands at depth 5 (`groups.users.origin.headers.accept`).
+/// The maximum nesting depth. The deepest valid key has depth 5 (`groups.users.origin.headers.accept`).
 const DEPTH_MAX: usize = 8;
 
-/// How many characters of a wrong value are shown.
+/// The maximum number of characters of an invalid value to quote in an error.
 const SHOWN_CHARS_MAX: usize = 60;
 
 /// A table of values.
 pub(super) type Table = BTreeMap<String, Entry>;
 
-/// A value and where it was written.
+/// A value and its source location.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) location: Location,
     pub(super) value: Value,
 }
 
-/// A value as it was written.
+/// A raw, unvalidated value.
 #[derive(Clone, Debug)]
 pub(super) enum Value {
     Table(Table),
     Array(Vec<Entry>),
     Text(String),
-    /// Text without TOML's quotes: the key that it is for decides what it is.
+    /// Unquoted text from a flag or a default. Its type depends on the key.
     Plain(String),
-    /// The same from an environment variable or a file, `source`; never shown.
+    /// Unquoted text read from the environment variable or file in `source`. Never displayed, since it may be a secret.
     Fetched {
         text: String,
         source: String,
@@ -46,19 +46,19 @@ pub(super) enum Value {
     Integer(i64),
     Float(f64),
     Boolean(bool),
-    /// What no key takes: a date, or an integer beyond 64 bits.
+    /// A value that no key accepts, such as a date or an integer beyond 64 bits.
     Other(&'static str),
 }
 
 impl Value {
-    /// Text that came without TOML's types, as TOML's scalar if it is one.
+    /// Parses untyped text as a TOML value, if it is one.
     pub(super) fn parse_toml(text: &str) -> Option<Self> {
         let value = DeValue::parse(text).ok()?;
         Some(convert(value.get_ref(), &|_| Location::Unwritten, 0))
     }
 }
 
-/// What was found, in a message.
+/// Describes the value for an error message.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -78,7 +78,7 @@ impl fmt::Display for Value {
     }
 }
 
-/// A value that a flag of the command line gives a key.
+/// A configuration value set by a command-line flag.
 ///
 /// # Examples
 ///
@@ -98,13 +98,13 @@ pub struct Override {
 }
 
 impl Override {
-    /// Sets `key`, by its dotted path, to `value`, TOML or plain text. Mistakes in it name `flag`.
+    /// Sets the dotted path `key` to `value`, which may be TOML or plain text. Errors are attributed to `flag`.
     pub fn new(flag: &'static str, key: impl Into<String>, value: impl Into<String>) -> Self {
         Self { flag, key: key.into(), value: value.into() }
     }
 }
 
-/// `KEY=VALUE` of `--set`.
+/// Parses the `KEY=VALUE` argument of `--set`.
 impl std::str::FromStr for Override {
     type Err = String;
 
@@ -116,14 +116,14 @@ impl std::str::FromStr for Override {
     }
 }
 
-/// A configuration as it was written.
+/// A parsed but unvalidated configuration.
 #[derive(Debug)]
 pub(super) struct Document {
     pub(super) root: Entry,
 }
 
 impl Document {
-    /// Reads TOML; of text that is broken, whatever can be made out.
+    /// Parses TOML, recovering as much as possible after syntax errors.
     pub(super) fn parse(text: &str, mistakes: &mut ValidationErrors) -> Self {
         let lines = LineIndex::new(text);
         let (table, errors) = DeTable::parse_recoverable(text);
@@ -138,7 +138,7 @@ impl Document {
         Self { root }
     }
 
-    /// Sets what a flag gives.
+    /// Applies a command-line override.
     pub(super) fn set(&mut self, flag: &Override, errors: &mut ValidationErrors) {
         let location = Location::Flag(flag.flag);
         let names: Vec<&str> = flag.key.split('.').collect();
@@ -163,7 +163,7 @@ impl Document {
         entry.set_location(location);
     }
 
-    /// Makes the group `name`, unless there is a group.
+    /// Adds an empty group called `name` if no group is configured.
     pub(super) fn add_group_if_none(&mut self, name: &str) {
         let empty = || Entry { location: Location::Unwritten, value: Value::Table(Table::new()) };
         if let Value::Table(root) = &mut self.root.value
@@ -174,7 +174,7 @@ impl Document {
         }
     }
 
-    /// What was written for `key`.
+    /// Returns the entry at the dotted path `key`.
     pub(super) fn get(&self, key: &str) -> Option<&Entry> {
         key.split('.').try_fold(&self.root, |entry, name| match &entry.value {
             Value::Table(table) => table.get(name),
@@ -182,7 +182,7 @@ impl Document {
         })
     }
 
-    /// Where `key` was written, or else the innermost table that it would stand in.
+    /// Returns the location of `key`, or of its nearest enclosing table if the key is absent.
     pub(super) fn location_of(&self, key: &str) -> Location {
         match (self.get(key), key.rsplit_once('.')) {
             (Some(entry), _) => entry.location,
@@ -193,7 +193,7 @@ impl Document {
 }
 
 impl Entry {
-    /// Gives everything within the same place.
+    /// Sets the location of this entry and all its descendants.
     pub(super) fn set_location(&mut self, location: Location) {
         self.location = location;
         match &mut self.value {
@@ -205,7 +205,7 @@ impl Entry {
 }
 
 impl Entry {
-    /// Makes it an element of the array that was written as the text of `array`.
+    /// Gives an array element the location and source of the text it was parsed from, so that secrets stay hidden.
     pub(super) fn inherit_source(&mut self, array: &Self) {
         self.set_location(array.location);
         if let (Value::Text(text), Value::Fetched { source, .. }) = (&self.value, &array.value) {
@@ -214,18 +214,18 @@ impl Entry {
     }
 }
 
-/// What is wrong where text is not TOML, and what to do, if it is one of the things that happen to copied text.
+/// Returns a hint if a syntax error looks like a copy-and-paste artifact.
 fn paste_hint(text: &str, line: usize, span: &Range<usize>) -> Option<String> {
     let trimmed = text.lines().nth(line - 1)?.trim_start_matches([' ', '\t']);
     if trimmed.starts_with("```") {
         return Some("the line belongs to the page that this was copied from: delete it".to_owned());
     }
-    // Where a line begins with a character that can't be seen, the error is found behind it.
+    // The parser reports a leading invisible character at a later position, so check the start of the line too.
     let first = trimmed.chars().next();
     typography::first_lookalike_hint(span_text(text, span)).or_else(|| first.and_then(typography::lookalike_hint))
 }
 
-/// What an error is about: the text in its span, or the character that it points at.
+/// Returns the text in `span`, or the character at its start if the span is empty.
 fn span_text<'a>(text: &'a str, span: &Range<usize>) -> &'a str {
     let rest = text.get(span.start..).unwrap_or_default();
     let first = rest.chars().next().map_or(0, char::len_utf8);
@@ -235,7 +235,7 @@ fn span_text<'a>(text: &'a str, span: &Range<usize>) -> &'a str {
 fn convert_table(table: &DeTable<'_>, location: &dyn Fn(Range<usize>) -> Location, depth: usize) -> Value {
     let convert_entry = |(key, value): (&Spanned<_>, &Spanned<DeValue<'_>>)| {
         let key: &Spanned<std::borrow::Cow<'_, str>> = key;
-        // A table's own span may be that of another header; its key stands where it was first named.
+        // Use the key's span, because a table's own span may point at a different header.
         let entry = Entry { location: location(key.span()), value: convert(value.get_ref(), location, depth + 1) };
         (key.get_ref().to_string(), entry)
     };
@@ -264,7 +264,7 @@ fn convert(value: &DeValue<'_>, location: &dyn Fn(Range<usize>) -> Location, dep
     }
 }
 
-/// Where each line of a text begins.
+/// The byte offset of the start of each line.
 pub(super) struct LineIndex(Vec<usize>);
 
 impl LineIndex {
@@ -272,7 +272,7 @@ impl LineIndex {
         Self(std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect())
     }
 
-    /// The line, counted from 1, of the byte at `offset`.
+    /// Returns the 1-based number of the line that contains `offset`.
     pub(super) fn line(&self, offset: usize) -> usize {
         self.0.partition_point(|start| *start <= offset).max(1)
     }

@@ -1,19 +1,20 @@
-//! The text of a file, however an editor saved it: UTF-8 or UTF-16, with or without a byte order mark.
+//! Decodes text files saved as UTF-8 or UTF-16, with or without a byte order mark.
 //!
-//! What these bytes can't be is refused: a code page such as Windows-1252 can only be guessed, and a wrong guess is a wrong password.
+//! Other encodings are rejected. A code page such as Windows-1252 could only be guessed, and a wrong guess would
+//! corrupt passwords.
 
 use std::char::{REPLACEMENT_CHARACTER, decode_utf16};
 
-/// Why bytes are no text.
+/// The error for bytes that are not valid text.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct DecodeError {
-    /// All text before the place that can't be read.
+    /// The text decoded before the invalid bytes.
     pub(super) before: String,
-    /// What is wrong there and what to do, after "expected UTF-8 text, but".
+    /// The problem and its fix, worded to follow "expected UTF-8 text, but".
     pub(crate) why: String,
 }
 
-/// The text in `bytes`, without a byte order mark. Lines may end as they do on any system.
+/// Decodes `bytes` and strips any byte order mark. Accepts LF, CRLF and CR line endings.
 pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, DecodeError> {
     let text = match *bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
@@ -22,12 +23,12 @@ pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, DecodeError> {
         }
         [0xff, 0xfe, ..] => utf16(&bytes[2..], u16::from_le_bytes)?,
         [0xfe, 0xff, ..] => utf16(&bytes[2..], u16::from_be_bytes)?,
-        // No text has a zero byte but UTF-16: of each of its first letters, which are of TOML, JSON or a secret and so of ASCII, one byte is zero.
+        // TOML, JSON and secrets start with an ASCII character, so a zero in the first two bytes means UTF-16.
         [1..=0xff, 0, ..] => utf16(&bytes, u16::from_le_bytes)?,
         [0, 1..=0xff, ..] => utf16(&bytes, u16::from_be_bytes)?,
         _ => utf8(bytes)?,
     };
-    // Where no line ends as on Unix or Windows, they end as on the first Macs.
+    // Convert classic Mac OS line endings (CR only).
     Ok(if text.contains('\r') && !text.contains('\n') { text.replace('\r', "\n") } else { text })
 }
 
@@ -45,7 +46,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, DecodeError> 
     let (pairs, odd) = bytes.as_chunks();
     let mut text = String::with_capacity(pairs.len());
     let units = pairs.iter().map(|pair| unit(*pair));
-    // Half a character at the end is one that can't be read.
+    // Treat a trailing odd byte as an invalid character.
     let end = (!odd.is_empty()).then_some(REPLACEMENT_CHARACTER);
     for ch in decode_utf16(units).map(|ch| ch.unwrap_or(REPLACEMENT_CHARACTER)).chain(end) {
         if ch == REPLACEMENT_CHARACTER {
@@ -61,7 +62,6 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, DecodeError> 
 mod tests {
     use super::*;
 
-    /// The bytes of UTF-16.
     fn encode_utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(bytes).collect()
     }

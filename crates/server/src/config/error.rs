@@ -1,23 +1,23 @@
-//! [`ValidationErrors`]: everything that is wrong with a configuration, found in one pass.
+//! [`ValidationErrors`] collects all errors in a configuration in one pass.
 //!
-//! A mistake names its key, where it was written and what was expected. It never repeats what an environment variable
-//! or a file held, since that may be a secret.
+//! Each error gives the key, its location and the expected value. It never quotes the contents of an environment
+//! variable or referenced file, which may be a secret.
 
 use std::{cmp::Ordering, fmt};
 
 use super::{document::Value, typography};
 
-/// The most mistakes that are kept: a file that isn't a configuration at all must not fill the memory or the screen.
+/// The maximum number of errors reported, so that an unrelated file cannot flood memory or the screen.
 pub const ERRORS_MAX: usize = 200;
 
-/// Where a value was written.
+/// The source location of a configuration value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Location {
-    /// By a flag of the command line, such as `--set`.
+    /// A command-line flag, such as `--set`.
     Flag(&'static str),
-    /// In the configuration file, on this line, counted from 1.
+    /// A line of the configuration file, starting at 1.
     Line(usize),
-    /// Nowhere: it is the default, or it concerns the file as a whole.
+    /// No location: the value is a default, or the error concerns the whole file.
     Unwritten,
 }
 
@@ -31,7 +31,7 @@ impl fmt::Display for Location {
     }
 }
 
-/// One mistake in a configuration.
+/// One error in a configuration.
 ///
 /// # Examples
 ///
@@ -46,11 +46,11 @@ impl fmt::Display for Location {
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ValidationError {
-    /// Where it was made.
+    /// The flag or line that caused the error.
     pub place: Location,
-    /// The key by its dotted path; empty if it concerns no key.
+    /// The key's dotted path, or empty if the error is not about a key.
     pub key: String,
-    /// What was expected.
+    /// A description of the problem and the expected value.
     pub message: String,
 }
 
@@ -66,7 +66,7 @@ impl fmt::Display for ValidationError {
     }
 }
 
-/// All mistakes of a configuration, flags first, then line by line. Never empty when it stands in an `Err`.
+/// All errors in a configuration: those in flags first, then by line. Never empty when returned in an `Err`.
 ///
 /// # Examples
 ///
@@ -80,19 +80,20 @@ impl fmt::Display for ValidationError {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ValidationErrors {
     errors: Vec<ValidationError>,
-    /// The lines that TOML can't read. What stands there is half read at best, and what seems to be missing may stand there.
+    /// Lines with TOML syntax errors. Further errors on these lines, and all missing-key errors, are suppressed because
+    /// they may be spurious.
     syntax_error_lines: Vec<usize>,
 }
 
 impl ValidationErrors {
-    /// The only mistake, one that concerns no key.
+    /// Creates a list with one error that is not about a specific key.
     pub(super) fn single(place: Location, message: impl Into<String>) -> Self {
         let mut errors = Self::default();
         errors.push(place, String::new(), message.into());
         errors
     }
 
-    /// Adds that a line is not TOML. One broken place often gives several errors; the first says it best.
+    /// Records a syntax error. Keeps only the first on each line, since later ones usually follow from it.
     pub(super) fn add_syntax_error(&mut self, line: usize, message: impl FnOnce() -> String) {
         if !self.syntax_error_lines.contains(&line) && self.syntax_error_lines.len() < ERRORS_MAX {
             self.syntax_error_lines.push(line);
@@ -100,7 +101,6 @@ impl ValidationErrors {
         }
     }
 
-    /// Whether there are lines that are not TOML.
     pub(super) fn has_syntax_errors(&self) -> bool {
         !self.syntax_error_lines.is_empty()
     }
@@ -111,7 +111,7 @@ impl ValidationErrors {
         }
     }
 
-    /// Adds that `key` is missing from the table at `place`.
+    /// Records that a required key is missing, unless a syntax error may have hidden it.
     pub(super) fn add_missing(&mut self, place: Location, key: String, expected: &str) {
         if self.syntax_error_lines.is_empty() {
             self.push(place, key, format!("this key is missing: expected {expected}"));
@@ -128,9 +128,9 @@ impl ValidationErrors {
         }
     }
 
-    /// Adds that something else was expected at `key` than `found`.
+    /// Records an "expected …, but found …" error for `key`.
     pub(super) fn add_mismatch(&mut self, place: Location, key: &str, expected: &str, found: &Value) {
-        // What an environment variable or a file held may be a secret, of which nothing is told.
+        // Give no hint for referenced values, since it could reveal part of a secret.
         let hint = match found {
             Value::Text(text) | Value::Plain(text) => typography::first_lookalike_hint(text),
             _ => None,
@@ -139,7 +139,7 @@ impl ValidationErrors {
         self.add(place, key, format!("expected {expected}, but found {found}{hint}"));
     }
 
-    /// Says whether there is a mistake in `key` itself, in something below it or in something that it stands in.
+    /// Returns whether there is an error in `key`, one of its descendants or one of its ancestors.
     pub(super) fn affects(&self, key: &str) -> bool {
         let within = |inner: &str, outer: &str| {
             inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
@@ -154,24 +154,24 @@ impl ValidationErrors {
         });
     }
 
-    /// Each mistake.
+    /// Iterates over the errors.
     pub fn iter(&self) -> impl Iterator<Item = &ValidationError> {
         self.errors.iter()
     }
 
-    /// How many there are.
+    /// Returns the number of errors.
     #[must_use]
     pub fn len(&self) -> usize {
         self.errors.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no errors.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.errors.is_empty()
     }
 
-    /// Whether it is the command line that is wrong, and not the file.
+    /// Returns whether every error comes from the command line rather than the file.
     #[must_use]
     pub fn are_all_in_flags(&self) -> bool {
         self.errors.iter().all(|error| matches!(error.place, Location::Flag(_)))
@@ -190,7 +190,7 @@ impl fmt::Display for ValidationErrors {
 
 impl std::error::Error for ValidationErrors {}
 
-/// The candidate that `name` was most likely meant to be: few letters differ, in relation to its length.
+/// Returns the candidate closest to `name` by edit distance, if it is close enough to suggest a typo.
 pub(super) fn nearest<'a>(name: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let allowed = (name.chars().count() / 3).max(1);
     candidates

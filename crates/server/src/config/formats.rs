@@ -1,4 +1,4 @@
-//! The shapes of text that keys ask for: names, hosts, members, keys.
+//! Validators for string values such as names, hosts, members and gossip keys.
 
 use std::fmt;
 
@@ -57,7 +57,7 @@ pub(super) const DELETE: Text = Text {
 pub(super) const DATABASE: Text =
     Text { expected: "the path of a database file, such as \"users.db\"", is_valid: is_database };
 
-/// Discovery by DNS names members by their addresses, hence the colon and the brackets.
+/// Colons and brackets are allowed because DNS discovery names members by their addresses.
 fn is_node_name(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:[]".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed)
@@ -73,7 +73,7 @@ fn is_label(text: &str) -> bool {
     text.len() <= NAME_BYTES_MAX && !text.chars().any(char::is_control)
 }
 
-/// A scheme, a host and most often a port, and nothing else.
+/// Accepts an HTTP(S) URL that has only a host and an optional port.
 fn is_bare_url(text: &str) -> bool {
     text.parse::<http::Uri>().is_ok_and(|uri| {
         let is_bare = uri.path_and_query().is_none_or(|path| path == "/") && !text.contains('@');
@@ -81,7 +81,8 @@ fn is_bare_url(text: &str) -> bool {
     })
 }
 
-/// Whether it has a host, and a port that there can be if there is a colon. Clients would take another port for one beyond 65535.
+/// Returns whether `authority` has a host and, if it has a port, a valid one. HTTP clients would silently use a
+/// different port for one above 65535.
 pub(crate) fn is_valid_authority(authority: &http::uri::Authority) -> bool {
     let host = authority.host();
     let is_host_alone = authority.as_str().rsplit_once('@').map_or(authority.as_str(), |(_, host)| host) == host;
@@ -109,7 +110,7 @@ fn uses_parameter(sql: &str, parameter: &str) -> bool {
     sql.match_indices(parameter).any(|(at, _)| !sql[at + parameter.len()..].starts_with(digit))
 }
 
-/// Whether `text` is a host and a port that can be reached: `web1:5274`, `10.0.0.1:5274`, `[::1]:5274`.
+/// Returns whether `text` is a host with a nonzero port, such as `web1:5274`, `10.0.0.1:5274` or `[::1]:5274`.
 pub(super) fn is_host_and_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
@@ -122,13 +123,13 @@ pub(super) fn is_host_and_port(text: &str) -> bool {
 /// A member of a static cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemberConfig {
-    /// Its name, unique in the cluster.
+    /// The member's name, unique in the cluster.
     pub name: String,
-    /// Where it is reached, as it was written: `host:port`, or a URL with `ring = "groupcache"`.
+    /// The member's address as configured: `host:port`, or a URL with `ring = "groupcache"`.
     pub address: String,
 }
 
-/// `name=address`.
+/// Parses a member written as `name=address`.
 pub(super) struct MemberEntry;
 
 impl Describe for MemberEntry {
@@ -143,7 +144,7 @@ impl Scalar for MemberEntry {
     fn parse(&self, value: &Value) -> Result<MemberConfig, ValueError> {
         let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
         match text.split_once('=') {
-            // Which shape the address must have depends on the ring: see rules.rs.
+            // The address format depends on the ring, so rules.rs checks it.
             Some((name, address)) if is_node_name(name) && !address.is_empty() => {
                 Ok(MemberConfig { name: name.to_owned(), address: address.to_owned() })
             }
@@ -152,7 +153,7 @@ impl Scalar for MemberEntry {
     }
 }
 
-/// The secret of a cluster that gossips. It is never shown.
+/// The shared secret for gossip. Redacted in `Debug` output.
 ///
 /// # Examples
 ///
@@ -170,7 +171,7 @@ impl Scalar for MemberEntry {
 pub struct GossipKey([u8; KEY_LEN]);
 
 impl GossipKey {
-    /// The secret.
+    /// Returns the raw key bytes.
     #[must_use]
     pub fn reveal(&self) -> [u8; KEY_LEN] {
         self.0
@@ -183,7 +184,7 @@ impl fmt::Debug for GossipKey {
     }
 }
 
-/// A [`GossipKey`] in base64.
+/// Parses a [`GossipKey`] from base64.
 pub(super) struct GossipKeyText;
 
 impl Describe for GossipKeyText {
@@ -196,7 +197,7 @@ impl Scalar for GossipKeyText {
     type Value = GossipKey;
 
     fn parse(&self, value: &Value) -> Result<GossipKey, ValueError> {
-        // What is wrong with it may be one letter, so that it is not shown.
+        // Do not quote an invalid key, since it may differ from the real one by a single character.
         let invalid = || ValueError::Custom(format!("expected {}", self.expected()));
         let Value::Text(text) = value else { return Err(invalid()) };
         let bytes = BASE64_STANDARD.decode(text.trim()).map_err(|_| invalid())?;
@@ -204,7 +205,7 @@ impl Scalar for GossipKeyText {
     }
 }
 
-/// A [`DnsName`].
+/// Parses a [`DnsName`].
 pub(super) struct DnsNameText;
 
 impl Describe for DnsNameText {

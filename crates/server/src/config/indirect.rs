@@ -1,17 +1,17 @@
-//! `env:NAME` and `file:PATH`: values that stand elsewhere, so that no secret need stand in the configuration.
+//! Resolves `env:NAME` and `file:PATH` references, which keep secrets out of the configuration file.
 
 use std::{env, fs::File, io::Read};
 
 use super::{document::Value, encoding, path::expand_home};
 
-/// The longest text taken from a file: keys and tokens are short, and a wrong path must not fill the memory.
+/// The maximum size of a referenced file. Secrets are short, and a wrong path must not exhaust memory.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// What `value` stands for: itself, unless it is text that names another place.
+/// Resolves an `env:` or `file:` reference. Returns `None` if `value` is not a reference.
 ///
 /// # Errors
 ///
-/// A sentence that says what is missing.
+/// Fails with a user-facing message if the variable or file cannot be read.
 pub(super) fn resolve(value: &Value) -> Result<Option<Value>, String> {
     let (Value::Text(text) | Value::Plain(text)) = value else { return Ok(None) };
     let fetched = if let Some(name) = text.strip_prefix("env:") {
@@ -25,7 +25,7 @@ pub(super) fn resolve(value: &Value) -> Result<Option<Value>, String> {
 }
 
 fn read_env(name: &str) -> Result<String, String> {
-    // `env::var` takes any name, but these can't be set.
+    // `env::var` accepts these names, but no variable can have them.
     if name.is_empty() || name.contains(['=', '\0']) {
         return Err(format!("expected the name of an environment variable after \"env:\", but found {name:?}"));
     }
@@ -36,7 +36,7 @@ fn read_env(name: &str) -> Result<String, String> {
     }
 }
 
-/// The file's text without the line break at its end, which editors and `echo` leave there.
+/// Reads a file and strips the trailing newline that editors and `echo` add.
 fn read_file(path: &str) -> Result<String, String> {
     let mut bytes = Vec::new();
     let file = expand_home(path.into())?;
@@ -46,7 +46,7 @@ fn read_file(path: &str) -> Result<String, String> {
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(format!("the file {path:?} is too long: {FILE_BYTES_MAX} bytes is the most"));
     }
-    // Which byte is wrong is not told: it may be one of a secret.
+    // Do not report the invalid byte, since it may be part of a secret.
     let mut text =
         encoding::decode(bytes).map_err(|_| format!("the file {path:?} does not hold UTF-8 text: save it as UTF-8"))?;
     let end = text.strip_suffix('\n').map_or(text.len(), |line| line.strip_suffix('\r').unwrap_or(line).len());

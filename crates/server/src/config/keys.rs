@@ -1,6 +1,6 @@
-//! The keys: what a configuration may say, in one place.
+//! Defines the configuration keys.
 //!
-//! Each comment here is also the key's meaning in `docs/configuration.md`.
+//! Each key's doc comment is also its description in `docs/configuration.md`.
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -25,35 +25,35 @@ use super::{
     section::{Default, Key, Optional, Presence, Reader, Section, section},
 };
 
-/// The most seeds: a few are enough for any cluster that gossips.
+/// The maximum number of gossip seeds. A few are enough for any cluster.
 const SEEDS_MAX: usize = 64;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// As durations are written: `"1y"` is 365.25 days.
+/// 365.25 days, which is how `"1y"` is parsed.
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
 const PEM_FILE: FilePath = FilePath { expected: "the path of a PEM file" };
 
-/// A window or a time-out that may be switched off with `"0s"`.
+/// A duration that can be disabled with `"0s"`.
 const fn up_to(max: Duration) -> DurationRange {
     DurationRange { min: Duration::ZERO, max }
 }
 
-/// A time that must pass.
+/// A duration that must be positive.
 const fn from_1ms_to(max: Duration) -> DurationRange {
     DurationRange { min: Duration::from_millis(1), max }
 }
 
 section! {
-    /// A whole configuration.
+    /// The complete configuration of a node.
     pub struct Config {
-        /// This node: its name, its listeners, and how it runs.
+        /// This node's name, listeners and runtime settings.
         node: NodeConfig = Nested::<NodeConfig>::new(), Default("{}");
-        /// Who else is in the cluster, and who owns what.
+        /// Cluster membership, key placement and locks.
         cluster: ClusterConfig = Nested::<ClusterConfig>::new(), Default("{}");
-        /// Who may reach the listeners.
+        /// Access to the listeners.
         security: SecurityConfig = Nested::<SecurityConfig>::new(), Default("{}");
-        /// The groups by name. Without any there is one, `default`, as an empty `[groups.default]` would make it.
+        /// The groups by name. If none is configured, the node creates a group `default` with default settings.
         groups: BTreeMap<String, GroupConfig> = NameMap {
             suffix: ".NAME",
             names: formats::GROUP_NAME,
@@ -63,94 +63,100 @@ section! {
     }
 }
 
-/// Whether what is put and deleted goes to the origin, and when.
+/// Whether and when puts and deletes are written to the origin.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WriteMode {
-    /// It does not.
+    /// Never write to the origin.
     None,
-    /// Before it is acknowledged.
+    /// Write to the origin before acknowledging.
     Through,
-    /// Once it is acknowledged, and two nodes' disks have it.
+    /// Acknowledge once two nodes have the write on disk, and write to the origin later.
     Behind,
 }
 
-/// How nodes talk to each other.
+/// The protocol used between nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Transport {
-    /// Larder's own protocol: many requests in each message.
+    /// Larder's own protocol, which batches many requests per message.
     Grpc,
     /// golang/groupcache's protocol for reads, the client API for writes.
     Http,
 }
 
 section! {
-    /// This node: its name, its listeners, and how it runs.
+    /// This node's name, listeners and runtime settings.
     pub struct NodeConfig {
         /// The node's name, unique in the cluster.
         name: Option<String> = formats::NODE_NAME, Optional("the host's name and the port of `peer`, as in `web1-5274`; with `discovery = \"dns\"`, the address of `peer` as others reach it");
-        /// Where clients are served: the HTTP API, and the groupcache-compatible path for peers.
+        /// The listen address for the client HTTP API and the groupcache-compatible peer path.
         listen: SocketAddr = ListenAddress, Default("127.0.0.1:5273");
-        /// Where other nodes are served by gRPC, and clients: `larder.v1.Cache`. Nothing listens here while `transport` is `"http"`.
+        /// The gRPC listen address for other nodes and for `larder.v1.Cache` clients. Unused if `transport` is
+        /// `"http"`.
         peer: SocketAddr = ListenAddress, Default("127.0.0.1:5274");
-        /// Where health, metrics and administration are served.
+        /// The listen address for health checks, metrics and the admin API.
         admin: SocketAddr = ListenAddress, Default("127.0.0.1:5276");
-        /// The host at which others reach this node, as `GET /v1/cluster` gives it. Best an IP address: machines often map their own name to
-        /// loopback.
+        /// The host that other nodes use to reach this one, as shown by `GET /v1/cluster`. Prefer an IP address,
+        /// because machines often resolve their own name to loopback.
         advertise: Option<String> = formats::HOST, Optional("each listener's own address, or the host's name where that is `0.0.0.0` or `[::]`");
-        /// How nodes talk to each other; the same on every node. `"grpc"` is Larder's own protocol. `"http"` is golang/groupcache's protocol for reads and the client API for writes; it is the one that `ring = "groupcache"` needs.
+        /// The protocol between nodes; must be the same on all of them. `"grpc"` is Larder's own protocol. `"http"`
+        /// uses golang/groupcache's protocol for reads and the client API for writes, and is required by `ring =
+        /// "groupcache"`.
         transport: Transport = Choice(&[Keyword("grpc", Transport::Grpc), Keyword("http", Transport::Http)]), Default("grpc");
-        /// The folder for what must survive: the journal of writes that are not at their origins yet, and how far the node's clock has gone. Each
-        /// node needs one of its own, on a disk of its own. It is used where a group writes to its origin, where nodes keep locks themselves, and
-        /// with gossip, for where the other members are.
+        /// The directory for durable state: unflushed writes, the node's clock reservation and, with gossip, the other
+        /// members' addresses. Each node needs its own directory on its own disk. Used if a group writes to its origin,
+        /// the nodes manage locks, or discovery is gossip.
         data_dir: Option<PathBuf> = FilePath { expected: "the path of a folder" }, Optional("`larder-data` if a group is written behind; else nothing is kept, and should the wall clock be turned back while the node is down, its versions and the fences of its locks go back with it");
-        /// This node's share of the keys, in relation to the other nodes' weights. Static members all weigh 1.
+        /// This node's share of the keys, relative to the other nodes' weights. Static members all have weight 1.
         weight: u32 = IntegerRange { min: 1_u32, max: 1000 }, Default("1");
-        /// Where the node stands, for people to read.
+        /// A label for the node's location. Informational only.
         zone: String = formats::LABEL, Default("");
-        /// The most bytes of keys and values that this node hands over, hottest first, each time that others take slots over from it. With 0B nothing is handed over or asked for: slots begin empty, and in groups without an origin what was in them is lost.
+        /// The maximum bytes of keys and values that this node sends to new owners per handoff, hottest first. 0B
+        /// disables both sending and requesting: slots start empty, and groups without an origin lose the values in
+        /// them.
         handoff: usize = SizeRange { min: 0_usize, max: 1 << 44 }, Default("1GiB"), live;
-        /// How long a node that was told to stop may take to hand over its slots, finish what runs, and leave.
+        /// How long a stopping node may take to hand over its slots, finish in-flight requests and leave.
         drain_timeout: Duration = up_to(HOUR), Default("10s");
-        /// How many threads do the work; 0 is one for each core.
+        /// The number of worker threads; 0 means one per core.
         workers: usize = IntegerRange { min: 0_usize, max: 1024 }, Default("0");
     }
 }
 
-/// How the members of the cluster are found.
+/// How cluster members are discovered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Discovery {
-    /// Not at all: the node is alone.
+    /// No discovery: the node runs standalone.
     None,
-    /// They are the list in `members`.
+    /// Members are listed in `members`.
     Static,
-    /// They are what a DNS name has.
+    /// Members are resolved from a DNS name.
     Dns,
-    /// They tell each other.
+    /// Members find each other by gossip.
     Gossip,
-    /// They register themselves in etcd.
+    /// Members register in etcd.
     Etcd,
-    /// They register themselves with agents of Consul.
+    /// Members register with Consul agents.
     Consul,
 }
 
-/// Who keeps locks.
+/// The service that manages locks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LockBackend {
-    /// The nodes themselves.
+    /// The cluster's own nodes.
     Cluster,
-    /// etcd.
+    /// The etcd cluster in `cluster.etcd`.
     Etcd,
-    /// Consul.
+    /// The Consul agent in `cluster.consul`.
     Consul,
-    /// Redis.
+    /// The Redis server in `cluster.redis`.
     Redis,
 }
 
 section! {
-    /// Who else is in the cluster, and who owns what.
+    /// Cluster membership, key placement and locks.
     pub struct ClusterConfig {
-        /// How members are found: `"none"` is a node on its own, `"static"` takes the list in `members`, `"dns"` looks `dns_name` up,
-        /// with `"gossip"` nodes tell each other, with `"etcd"` and `"consul"` they register themselves there.
+        /// How members are discovered. `"none"` runs a standalone node, `"static"` uses the list in `members`, `"dns"`
+        /// resolves `dns_name`, and `"gossip"` learns members from other nodes. With `"etcd"` or `"consul"`, nodes
+        /// register in that service.
         discovery: Discovery = Choice(&[
             Keyword("none", Discovery::None),
             Keyword("static", Discovery::Static),
@@ -159,167 +165,176 @@ section! {
             Keyword("etcd", Discovery::Etcd),
             Keyword("consul", Discovery::Consul),
         ]), Default("none");
-        /// Over gRPC, nodes refuse those that name another cluster. Set it with `"static"` and `"dns"` where a dead member's address may go to a node
-        /// of another cluster. Nodes without a name are accepted, so it can be set node by node.
+        /// The cluster's name. Over gRPC, nodes reject peers with a different one. Set it with `"static"` or `"dns"` if
+        /// a node of another cluster could get a dead member's address. Nodes without a cluster name are accepted, so
+        /// it can be rolled out one node at a time.
         name: String = formats::LABEL, Default("");
-        /// Every member, this node too: its own entry is the one with its name. The address is the other's `peer`, or its
-        /// `listen` where `transport` is `"http"`; with `ring = "groupcache"` it is the URL exactly as the Go peers write it.
+        /// All members, including this node, which finds its entry by name. Each address is that member's `peer`, or
+        /// its `listen` if `transport` is `"http"`. With `ring = "groupcache"`, it is the URL exactly as the Go peers
+        /// write it.
         members: Vec<MemberConfig> = List { element: MemberEntry, len_max: MEMBERS_MAX }, Default("[]"), live;
-        /// The name to look members up under: `HOST:PORT`, whose addresses (A, or AAAA where there is no A) are the members, at that port; or
-        /// the name of SRV records, such as `_larder._tcp.example.com`. A member's name is its address.
+        /// The DNS name that lists the members: either `HOST:PORT`, which uses A records (AAAA if there are none), or
+        /// an SRV name such as `_larder._tcp.example.com`. Members are named by their addresses.
         dns_name: Option<DnsName> = DnsNameText, Optional("needed with `discovery = \"dns\"`");
-        /// How often the name is looked up.
+        /// How often `dns_name` is resolved.
         dns_interval: Duration = DurationRange { min: Duration::from_millis(100), max: HOUR }, Default("5s");
-        /// Where gossip is heard (UDP). `node.advertise` is the host that others are told.
+        /// The UDP listen address for gossip. The advertised host is `node.advertise`.
         gossip: SocketAddr = ListenAddress, Default("127.0.0.1:5275");
-        /// Nodes to begin the gossip with: where some of them hear it, two or three for a large cluster. This node may be among them. A name
-        /// may have several addresses, and is looked up anew each time.
+        /// The gossip addresses of nodes to contact first; two or three are enough for a large cluster. May include
+        /// this node. A host name may have several addresses and is resolved on each use.
         seeds: Vec<String> = List { element: formats::SEED, len_max: SEEDS_MAX }, Default("[]");
-        /// The cluster's secret, 32 bytes in base64: gossip is encrypted and authenticated with it. `head -c 32 /dev/urandom | base64`
-        /// makes one.
+        /// The shared secret that encrypts and authenticates gossip: 32 bytes in base64. Generate one with `head -c 32
+        /// /dev/urandom | base64`.
         gossip_key: Option<GossipKey> = GossipKeyText, Optional("whoever reaches `gossip` can read it and join; only taken on loopback, or if `security.insecure`");
-        /// URLs of etcd's members. One at a time is used; one that fails is left for the next.
+        /// The etcd endpoint URLs. The node uses one at a time and fails over to the next.
         etcd: Vec<String> = List { element: formats::ETCD, len_max: ETCD_ENDPOINTS_MAX }, Default(r#"["http://127.0.0.1:2379"]"#);
-        /// What this cluster's keys in etcd begin with, to tell it from other clusters there.
+        /// The prefix of this cluster's keys in etcd, which separates it from other clusters.
         etcd_prefix: String = formats::ETCD_PREFIX, Default("/larder/");
-        /// etcd's user; `""` is none.
+        /// The etcd user name; `""` disables authentication.
         etcd_user: String = formats::LABEL, Default("");
-        /// The user's password.
+        /// The password of `etcd_user`.
         etcd_password: Secret = SecretText, Default("");
-        /// A PEM file with the certificates that an `https` etcd is trusted by.
+        /// A PEM file with the CA certificates for verifying an `https` etcd.
         etcd_ca: Option<PathBuf> = PEM_FILE, Optional("those that the system trusts");
-        /// A PEM file with the certificate that this node shows to etcd.
+        /// A PEM file with the client certificate for etcd.
         etcd_cert: Option<PathBuf> = PEM_FILE, Optional("it shows none");
-        /// A PEM file with that certificate's key.
+        /// A PEM file with the private key for `etcd_cert`.
         etcd_key: Option<PathBuf> = PEM_FILE, Optional("it has none");
-        /// The URL of an agent of Consul, best of the one on this machine.
+        /// The URL of a Consul agent, preferably the local one.
         consul: String = formats::CONSUL, Default("http://127.0.0.1:8500");
-        /// The service in Consul that this cluster's nodes are instances of.
+        /// The Consul service that this cluster's nodes register under.
         consul_service: String = formats::CONSUL_SERVICE, Default("larder");
-        /// A token that may write the service and read its health, and for locks write sessions and the keys below `SERVICE/locks/`; `""` is none.
+        /// A Consul token that can write the service and read its health; `""` means none. For locks, it must also be
+        /// able to write sessions and the keys under `SERVICE/locks/`.
         consul_token: Secret = SecretText, Default("");
-        /// A PEM file with the certificates that an `https` agent of Consul is trusted by.
+        /// A PEM file with the CA certificates for verifying an `https` Consul agent.
         consul_ca: Option<PathBuf> = PEM_FILE, Optional("those that the system trusts");
-        /// A PEM file with the certificate that this node shows to Consul.
+        /// A PEM file with the client certificate for Consul.
         consul_cert: Option<PathBuf> = PEM_FILE, Optional("it shows none");
-        /// A PEM file with that certificate's key.
+        /// A PEM file with the private key for `consul_cert`.
         consul_key: Option<PathBuf> = PEM_FILE, Optional("it has none");
-        /// The datacenter of Consul that this cluster is in, which has to be the agent's; `""` is the agent's.
+        /// The Consul datacenter, which must match the agent's; `""` uses the agent's.
         consul_datacenter: String = formats::LABEL, Default("");
-        /// The admin partition (Consul Enterprise), which has to be the agent's; `""` is the agent's.
+        /// The admin partition (Consul Enterprise), which must match the agent's; `""` uses the agent's.
         consul_partition: String = formats::LABEL, Default("");
-        /// The namespace (Consul Enterprise); `""` is that of the token.
+        /// The namespace (Consul Enterprise); `""` uses the token's.
         consul_namespace: String = formats::LABEL, Default("");
-        /// The shortest session that the agents of Consul take, as their own `session_ttl_min` has it: shorter locks by Consul are made so long.
+        /// The Consul agents' `session_ttl_min` setting. Shorter lock TTLs are raised to this value.
         consul_session_ttl_min: Duration = from_1ms_to(LOCK_TTL_MAX), Default("10s");
-        /// With etcd or Consul: a node that can't renew its entry for so long is out, and knows it. etcd counts in whole seconds and takes
-        /// 2 as a rule, if less is asked for.
+        /// With etcd or Consul, a node that cannot renew its registration for this long is removed and considers itself
+        /// removed. etcd uses whole seconds and usually enforces a minimum of 2.
         lease_ttl: Duration = DurationRange { min: LEASE_TTL_MIN, max: LEASE_TTL_MAX }, Default("5s");
-        /// Who keeps locks; the same on every node. `"cluster"` is the nodes themselves, `"etcd"` and `"consul"` are those that are named above, with their
-        /// prefix, service and credentials, `"redis"` is the one below. What each promises is in [locks.md](locks.md).
+        /// The lock backend; must be the same on every node. `"cluster"` uses the nodes themselves. `"etcd"`,
+        /// `"consul"` and `"redis"` use that service's settings in this table. See [locks.md](locks.md) for the
+        /// guarantees of each.
         locks: LockBackend = Choice(&[
             Keyword("cluster", LockBackend::Cluster),
             Keyword("etcd", LockBackend::Etcd),
             Keyword("consul", LockBackend::Consul),
             Keyword("redis", LockBackend::Redis),
         ]), Default("cluster");
-        /// With `locks = "redis"`: the server. It may hold a user and a password; `rediss://` is TLS.
+        /// The server URL for `locks = "redis"`. May include a user and password; `rediss://` enables TLS.
         redis: Secret = RedisUrl { schemes: &["redis://", "rediss://", "redis+unix://", "unix://"] }, Default("redis://127.0.0.1:6379");
-        /// A PEM file with the certificates that a `rediss://` server is trusted by.
+        /// A PEM file with the CA certificates for verifying a `rediss://` server.
         redis_ca: Option<PathBuf> = PEM_FILE, Optional("those that the system trusts");
-        /// A PEM file with the certificate that this node shows to Redis.
+        /// A PEM file with the client certificate for Redis.
         redis_cert: Option<PathBuf> = PEM_FILE, Optional("it shows none");
-        /// A PEM file with that certificate's key.
+        /// A PEM file with the private key for `redis_cert`.
         redis_key: Option<PathBuf> = PEM_FILE, Optional("it has none");
-        /// Who owns what: `"slots"` is Larder's own placement, `"groupcache"` is golang/groupcache's ring, for clusters with Go peers.
+        /// How keys are assigned to nodes. `"slots"` is Larder's own placement. `"groupcache"` is golang/groupcache's
+        /// ring, for clusters with Go peers.
         ring: Ring = Choice(&[Keyword("slots", Ring::Slots), Keyword("groupcache", Ring::Groupcache)]), Default("slots");
     }
 }
 
 section! {
-    /// Who may reach the listeners.
+    /// Access to the listeners.
     pub struct SecurityConfig {
-        /// Whether listeners may stand beyond loopback without TLS and tokens. Whoever reaches them can read, write and stop the node.
+        /// Allows listening on non-loopback addresses without TLS and tokens. Anyone who can connect can then read,
+        /// write and stop the node.
         insecure: bool = Boolean, Default("false");
     }
 }
 
 section! {
-    /// A group of keys with an origin and limits of its own. Its name begins with a lower-case letter or a digit; lower-case letters,
-    /// digits, `_` and `-` may follow, 64 in all.
+    /// A group of keys with its own origin and limits. Its name has up to 64 lower-case letters, digits, `_` and `-`,
+    /// and starts with a letter or digit.
     pub struct GroupConfig {
-        /// How many bytes of keys, values and bookkeeping a node keeps of this group, its own and hot copies together. All groups have to fit into the
-        /// machine's memory, or what its cgroup allows.
+        /// The group's memory budget per node for keys, values and bookkeeping, including hot copies. All groups
+        /// together must fit in the machine's memory or cgroup limit.
         capacity: u64 = SizeRange { min: 1024_u64, max: 1 << 44 }, Default("256MiB");
-        /// What is evicted first when the group is full.
+        /// The eviction policy.
         policy: Policy = Choice(&[Keyword("s3-fifo", Policy::S3Fifo), Keyword("lru", Policy::Lru)]), Default("s3-fifo");
         /// How long a value is fresh, counted from when its load began.
         ttl: Option<Duration> = from_1ms_to(YEAR), Optional("until it is evicted or invalidated"), live;
-        /// By how much of itself `ttl`, or the origin's own, is shortened at random for each value, so that values that came together don't expire
-        /// together. A ttl that a client gives is exact.
+        /// The maximum fraction by which each value's TTL (`ttl` or the origin's) is randomly shortened, so that values
+        /// loaded together don't expire together. TTLs set by clients are exact.
         ttl_jitter: f64 = Fraction { max: 1.0 }, Default("0.1"), live;
-        /// How long "not found" is remembered; `"0s"` is not at all.
+        /// How long "not found" is cached; `"0s"` disables this.
         negative_ttl: Duration = up_to(YEAR), Default("5s"), live;
-        /// How long after its ttl a value is still served while it is loaded again (RFC 5861).
+        /// How long an expired value may be served while it is reloaded (RFC 5861).
         stale_while_revalidate: Duration = up_to(YEAR), Default("0s"), live;
-        /// How long after its ttl a value is still served when the origin fails (RFC 5861).
+        /// How long an expired value may be served if the origin fails (RFC 5861).
         stale_if_error: Duration = up_to(YEAR), Default("0s"), live;
-        /// After which share of its ttl a value in use is loaded again in the background; 0.8 is after 80%, 0.0 is never.
+        /// The fraction of its TTL after which a value in use is reloaded in the background; 0.8 means 80%, and 0.0
+        /// disables this.
         refresh_ahead: f64 = Fraction { max: 0.99 }, Default("0.0"), live;
-        /// A stale copy is served if the origin has not answered by then; `"0s"` is never. Shorter than `hard_timeout`.
+        /// How long to wait for the origin before serving a stale copy; `"0s"` disables this. Must be less than
+        /// `hard_timeout`.
         soft_timeout: Duration = up_to(HOUR), Default("0s"), live;
-        /// How long the origin may take.
+        /// The time limit for a request to the origin.
         hard_timeout: Duration = from_1ms_to(HOUR), Default("10s");
-        /// How long another node may keep a copy of a hot key; `"0s"` is never.
+        /// How long a non-owner may cache a copy of a hot key; `"0s"` disables hot copies.
         hot_lease: Duration = up_to(HOT_LEASE_MAX), Default("1s");
-        /// What a get may answer while links are cut or the members change: `"strong"` is linearizable for each key, and an error where that
-        /// can't be kept; it needs discovery `"etcd"` or `"consul"`.
+        /// The guarantee during partitions and membership changes. `"strong"` is linearizable per key and returns an
+        /// error when it cannot guarantee that; it requires discovery `"etcd"` or `"consul"`.
         consistency: Consistency = Choice(&[Keyword("eventual", Consistency::Eventual), Keyword("strong", Consistency::Strong)]), Default("eventual");
-        /// Whether what is put and deleted is written to the origin: `"through"` is before it is acknowledged, `"behind"` once it is acknowledged and
-        /// on the disks of two nodes (docs/journal.md), which needs eventual consistency and `transport = "grpc"`.
+        /// Whether puts and deletes are written to the origin. `"through"` writes before acknowledging. `"behind"`
+        /// acknowledges once two nodes have the write on disk and flushes it later (docs/journal.md); it requires
+        /// eventual consistency and `transport = "grpc"`.
         write: WriteMode = Choice(&[
             Keyword("none", WriteMode::None),
             Keyword("through", WriteMode::Through),
             Keyword("behind", WriteMode::Behind),
         ]), Default("none");
-        /// Write-behind: how long changes to a key are gathered, of which the newest is written.
+        /// With write-behind, how long changes to a key are coalesced before the newest is written.
         write_delay: Duration = up_to(HOUR), Default("1s");
-        /// How long HTTP clients, and caches in between, may keep a value (`Cache-Control: max-age`); no longer than its ttl lasts and an HTTP
-        /// origin allows. `"0s"` is `no-cache`.
+        /// How long HTTP clients and proxies may cache a value (`Cache-Control: max-age`), capped by its remaining TTL
+        /// and by an HTTP origin's own limit. `"0s"` sends `no-cache`.
         downstream_max_age: Duration = up_to(YEAR), Default("0s"), live;
-        /// The longest value.
+        /// The maximum size of a value.
         max_value: usize = SizeRange { min: 1_usize, max: 1 << 30 }, Default("8MiB"), live;
-        /// How many loads may be under way at once, on each node.
+        /// The maximum number of concurrent loads per node.
         origin_concurrency: usize = IntegerRange { min: 1_usize, max: 65_536 }, Default("64"), live;
-        /// The same for the whole cluster, divided among its nodes; 0 is no such limit.
+        /// The maximum number of concurrent loads in the whole cluster, divided among its nodes; 0 means no limit.
         origin_budget: usize = IntegerRange { min: 0_usize, max: 1_000_000 }, Default("0"), live;
-        /// Whether each load is made under the key's lock, so that nodes that disagree on the members load a key once: `"on"` loads all the same while whoever
-        /// keeps the locks is away, `"strict"` answers 503 then.
+        /// Whether each load acquires a lock on its key, which prevents duplicate loads while nodes disagree on
+        /// membership. If the lock service is unavailable, `"on"` loads anyway and `"strict"` responds with 503.
         load_lock: LoadLock = Choice(&[Keyword("off", LoadLock::Off), Keyword("on", LoadLock::On), Keyword("strict", LoadLock::Strict)]), Default("off");
-        /// Where values come from.
+        /// The source that missing values are loaded from.
         origin: OriginConfig = OriginTable, Default("{ kind = \"none\" }");
     }
 }
 
-/// The data folder of nodes that need one and were not told which.
+/// The default data directory, for nodes that need one.
 pub(crate) const DATA_DIR: &str = "larder-data";
 
 impl Config {
-    /// Where the node keeps what must survive, if anything must.
+    /// Returns the journal's directory, or `None` if this configuration uses no journal.
     #[must_use]
     pub fn data_dir(&self) -> Option<PathBuf> {
         let has = |mode| self.groups.values().any(|group| group.write == mode);
         if has(WriteMode::Behind) {
             return Some(self.node.data_dir.clone().unwrap_or_else(|| DATA_DIR.into()));
         }
-        // Fences have to grow over a restart as versions have to.
+        // Fencing tokens, like versions, must keep increasing across restarts.
         let keeps_locks = self.cluster.locks == LockBackend::Cluster;
         self.node.data_dir.clone().filter(|_| keeps_locks || has(WriteMode::Through))
     }
 }
 
 impl GroupConfig {
-    /// The settings as the core takes them; those that are not in it are the daemon's own.
+    /// Converts to the core's group settings, leaving out those that only the daemon uses.
     ///
     /// # Examples
     ///

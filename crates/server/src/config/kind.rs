@@ -1,4 +1,4 @@
-//! [`ValueKind`]: what a key may hold, how it is read, and how it is described to people.
+//! The types of configuration values. Each [`ValueKind`] parses a value and describes the input it expects.
 
 use std::{
     collections::BTreeMap,
@@ -17,61 +17,61 @@ use super::{
     units::{self, DurationError},
 };
 
-/// What messages and the reference say of a kind.
+/// Describes a value type for error messages and the generated reference.
 pub(super) trait Describe {
-    /// The end of "expected …".
+    /// Returns a phrase that completes "expected …".
     fn expected(&self) -> String;
 
-    /// The tables of keys below it, each with the rest of its path and its comment.
+    /// Returns the nested tables, if this type has any.
     fn tables(&self) -> Vec<SubTable> {
         Vec::new()
     }
 }
 
-/// A table of keys below a key.
+/// The description of a nested table, for the generated reference.
 pub(super) struct SubTable {
-    /// What follows the key's path in the table's path.
+    /// Appended to the parent key's path to form the table's path.
     pub(super) suffix: &'static str,
-    /// What tells it from other tables of the same path: the origin's kind.
+    /// The origin kind, which distinguishes tables that share a path.
     pub(super) variant: Option<&'static str>,
     pub(super) about: &'static [&'static str],
     pub(super) keys: &'static [Key],
 }
 
-/// What a key may hold.
+/// The type of a configuration value, with its parser.
 pub(super) trait ValueKind: Describe {
-    /// What it is read into.
+    /// The parsed value.
     type Output: PartialEq + Clone;
 
-    /// Reads it, or names the mistakes.
+    /// Parses `entry` and records any errors.
     fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output>;
 
-    /// Notes where `new` differs from `old`, as a whole unless it has keys of its own, and takes over what may change while the
-    /// node runs.
+    /// Records how `new` differs from `old` and applies the reloadable changes. By default, compares the value as a
+    /// whole.
     fn take_live(&self, old: &mut Self::Output, new: &Self::Output, differences: &mut Differences<'_>) {
         differences.compare_and_apply(old, new);
     }
 }
 
-/// A kind that is one value: it may stand elsewhere (`env:`, `file:`).
+/// A type that holds a single value, which may be given as an `env:` or `file:` reference.
 pub(super) trait Scalar: Describe {
-    /// What it is read into.
+    /// The parsed value.
     type Value: PartialEq + Clone;
 
-    /// Takes a value of TOML's own types.
+    /// Validates and converts a typed TOML value.
     fn parse(&self, value: &Value) -> Result<Self::Value, ValueError>;
 
-    /// Whether this text is the value itself, though it begins as one that stands elsewhere.
+    /// Returns whether the text is a literal value even though it looks like a reference.
     fn is_literal(&self, _text: &str) -> bool {
         false
     }
 }
 
-/// Why a value was not taken.
+/// The reason why a value was rejected.
 pub(super) enum ValueError {
-    /// It is not what the kind describes.
+    /// The value does not match the type. Reported as "expected …, but found …".
     Unexpected,
-    /// For the reason that the sentence gives.
+    /// Reported with this message.
     Custom(String),
 }
 
@@ -101,7 +101,7 @@ impl<S: Scalar> ValueKind for S {
                 errors.add(entry.location, path, reason);
                 None
             }
-            // The reason may repeat the value, which may be a secret.
+            // Do not use a custom message for a referenced value, because it might quote a secret.
             Err(_) => {
                 let expected = self.expected();
                 match unquoted(self, value) {
@@ -118,7 +118,7 @@ impl<S: Scalar> ValueKind for S {
     }
 }
 
-/// Takes text without TOML's types as whichever of them the kind wants.
+/// Parses untyped text as a TOML value first, and as a string if that fails.
 fn parse_untyped<S: Scalar>(kind: &S, text: &str) -> Result<S::Value, ValueError> {
     if let Some(typed) = Value::parse_toml(text)
         && let Ok(parsed) = kind.parse(&typed)
@@ -128,7 +128,7 @@ fn parse_untyped<S: Scalar>(kind: &S, text: &str) -> Result<S::Value, ValueError
     kind.parse(&Value::Text(text.to_owned()))
 }
 
-/// The text of a value that would be right if it stood in the file without quotation marks.
+/// Returns a string's contents if they would be valid without the quotation marks.
 fn unquoted<'a, S: Scalar>(kind: &S, value: &'a Value) -> Option<&'a str> {
     let Value::Text(text) = value else { return None };
     let typed = Value::parse_toml(text).filter(|typed| !matches!(typed, Value::Text(_)))?;
@@ -155,7 +155,7 @@ impl Scalar for Boolean {
     }
 }
 
-/// A whole number within limits.
+/// An integer in an inclusive range.
 pub(super) struct IntegerRange<T> {
     pub(super) min: T,
     pub(super) max: T,
@@ -177,7 +177,7 @@ impl<T: Clone + TryFrom<i64> + PartialOrd + fmt::Display> Scalar for IntegerRang
     }
 }
 
-/// A share of the whole, from 0 to `max`.
+/// A fraction from 0 to `max`.
 pub(super) struct Fraction {
     pub(super) max: f64,
 }
@@ -209,7 +209,7 @@ impl Scalar for Fraction {
     }
 }
 
-/// A length of time within limits, written as people write it.
+/// A duration such as `5m`, in an inclusive range.
 pub(super) struct DurationRange {
     pub(super) min: Duration,
     pub(super) max: Duration,
@@ -241,7 +241,7 @@ impl Scalar for DurationRange {
     }
 }
 
-/// A number of bytes within limits, written as people write it.
+/// A byte size such as `64KiB`, in an inclusive range.
 pub(super) struct SizeRange<T> {
     pub(super) min: T,
     pub(super) max: T,
@@ -265,7 +265,7 @@ impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64>> Scalar for SizeRange<T>
     }
 }
 
-/// Text of a certain shape.
+/// A string that is validated by a predicate.
 pub(super) struct Text {
     pub(super) expected: &'static str,
     pub(super) is_valid: fn(&str) -> bool,
@@ -311,10 +311,10 @@ impl Scalar for ListenAddress {
     }
 }
 
-/// One of a few words.
+/// One of a fixed set of keywords.
 pub(super) struct Choice<T: 'static>(pub(super) &'static [Keyword<T>]);
 
-/// A word of a [`Choice`], and what it stands for.
+/// A keyword of a [`Choice`] and the value it maps to.
 pub(super) struct Keyword<T>(pub(super) &'static str, pub(super) T);
 
 impl<T> Choice<T> {
@@ -347,7 +347,7 @@ impl<T: Copy + PartialEq> Scalar for Choice<T> {
     }
 }
 
-/// `"a"`, `"a" or "b"`, `"a", "b" or "c"`.
+/// Formats a list of alternatives, such as `"a", "b" or "c"`.
 pub(super) fn one_of(words: impl Iterator<Item = &'static str>) -> String {
     let quoted: Vec<String> = words.map(|word| format!("{word:?}")).collect();
     match quoted.split_last() {
@@ -357,7 +357,7 @@ pub(super) fn one_of(words: impl Iterator<Item = &'static str>) -> String {
     }
 }
 
-/// An array, each element of one kind.
+/// An array whose elements all have the same type.
 pub(super) struct List<K> {
     pub(super) element: K,
     pub(super) len_max: usize,
@@ -404,7 +404,7 @@ impl<K: ValueKind> ValueKind for List<K> {
     }
 }
 
-/// A table of keys that make a [`Section`].
+/// A table that is parsed into a [`Section`].
 pub(super) struct Nested<S>(PhantomData<S>);
 
 impl<S> Nested<S> {
@@ -439,9 +439,9 @@ impl<S: Section> ValueKind for Nested<S> {
     }
 }
 
-/// A table whose keys are names that the user gives, each with a value of one kind.
+/// A table with user-chosen keys, whose values all have the same type.
 pub(super) struct NameMap<K> {
-    /// What stands for the name in the reference.
+    /// The placeholder for the name in the generated reference.
     pub(super) suffix: &'static str,
     pub(super) names: Text,
     pub(super) values: K,

@@ -1,8 +1,8 @@
-//! The configuration: a TOML file and flags in, plain typed structs out, or every mistake by its key and line.
+//! Parses a TOML file and command-line flags into typed structs, and reports every error with its key and line.
 //!
-//! `keys.rs` is the one definition of what a configuration may say; with `origin.rs` it feeds the parser, the defaults and
-//! `docs/configuration.md`. What each key may hold is a kind (`kind.rs`), what several keys must agree on is a rule
-//! (`rules.rs`). Nothing here knows what is done with the settings: that is the assembly's affair.
+//! `keys.rs` and `origin.rs` define all keys. The parser, the defaults and `docs/configuration.md` are derived from
+//! them. `kind.rs` validates individual values, and `rules.rs` checks constraints between keys. Acting on the settings
+//! is left to the `assemble` module.
 
 use std::{fs, io::Read, path::Path};
 
@@ -47,15 +47,15 @@ pub(crate) use path::expand_home;
 pub use reference::reference;
 pub(crate) use units::{DurationError, parse_duration};
 
-/// The longest configuration: a thousand groups with every key written out fit.
+/// The maximum file size, enough for a thousand groups with every key set.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 impl Config {
-    /// Reads the file at `path`, if there is one, and what flags override in it.
+    /// Reads the file at `path`, if given, and applies `overrides`.
     ///
     /// # Errors
     ///
-    /// Every mistake, in the file's order.
+    /// Returns all errors, ordered by line.
     ///
     /// # Examples
     ///
@@ -71,11 +71,11 @@ impl Config {
         Self::parse(&text, overrides)
     }
 
-    /// Reads a configuration from its text, and what flags override in it.
+    /// Parses a configuration from `text` and applies `overrides`.
     ///
     /// # Errors
     ///
-    /// Every mistake, in the text's order.
+    /// Returns all errors, ordered by line.
     ///
     /// # Examples
     ///
@@ -105,7 +105,7 @@ impl Config {
         config.filter(|_| errors.is_empty()).ok_or(errors)
     }
 
-    /// Takes over what `new` has other values for and may change while the node runs. Names all keys that differ.
+    /// Copies the reloadable settings from `new`. Returns all keys that differ, including those that need a restart.
     ///
     /// # Examples
     ///

@@ -1,11 +1,11 @@
-//! What a node is called and where others reach it, when the configuration leaves it open.
+//! Defaults for a node's name and advertised address.
 
 use std::net::SocketAddr;
 
 use super::keys::NodeConfig;
 
 impl NodeConfig {
-    /// The node's name: as configured, else the host's name and `peer_port`, the port that the peer listener has (or would have).
+    /// Returns the configured node name, or else the host name followed by `peer_port`, the port of the peer listener.
     ///
     /// # Examples
     ///
@@ -22,7 +22,7 @@ impl NodeConfig {
         self.name.clone().unwrap_or_else(|| format!("{}-{peer_port}", host_name()))
     }
 
-    /// Where others reach the listener that was bound to `bound`: `host:port`.
+    /// Returns the `host:port` to advertise for a listener bound to `bound`.
     ///
     /// # Examples
     ///
@@ -45,7 +45,7 @@ impl NodeConfig {
     }
 }
 
-/// The host's name, as far as it can stand in a node's name.
+/// Returns the host name, with characters that are invalid in a node name replaced by `-`.
 fn host_name() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let is_allowed = |ch: char| ch.is_ascii_alphanumeric() || matches!(ch, '.' | '-' | '_');

@@ -1,4 +1,4 @@
-//! [`OriginConfig`]: where a group's values come from, and the short form of `--origin`.
+//! [`OriginConfig`], the settings of a group's origin, and the parser for the `--origin` shorthand.
 
 use std::{
     collections::BTreeMap,
@@ -18,19 +18,19 @@ use super::{
     section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
 };
 
-/// The most headers that are sent to an origin.
+/// The maximum number of custom headers for an HTTP origin.
 const HEADERS_MAX: usize = 64;
 
-/// The most options of an object store: more than any has.
+/// The maximum number of object store options, more than any store supports.
 const OPTIONS_MAX: usize = 64;
 
-/// The group that `--origin` is for.
+/// The group that `--origin` configures.
 pub(super) const DEFAULT_GROUP: &str = "default";
 
-/// Where a group's values come from.
+/// The source that a group loads its values from.
 #[derive(Clone, PartialEq, Debug)]
 pub enum OriginConfig {
-    /// From nowhere: the group is a plain cache.
+    /// No origin: the group holds only the values put into it.
     None,
     /// A web server.
     Http(HttpOriginConfig),
@@ -38,7 +38,7 @@ pub enum OriginConfig {
     Sqlite(SqliteOriginConfig),
     /// A PostgreSQL database.
     Postgres(PostgresOriginConfig),
-    /// A folder of files.
+    /// A directory of files.
     Directory(DirectoryOriginConfig),
     /// An object store.
     Object(ObjectOriginConfig),
@@ -46,7 +46,7 @@ pub enum OriginConfig {
     Redis(RedisOriginConfig),
 }
 
-/// The kinds of origin; what a kind's table holds is in [`OriginTable::read`].
+/// The value of an origin's `kind` key. [`OriginTable::read`] maps each kind to its settings.
 #[derive(Clone, Copy, PartialEq)]
 enum OriginKind {
     None,
@@ -69,144 +69,153 @@ const KIND: Choice<OriginKind> = Choice(&[
 ]);
 
 section! {
-    /// A web server: GET of `url`. 200 is the value, 404 and 410 are "not found", anything else is a failure. Redirects are not followed.
-    /// Writes are PUT and DELETE of the same URL, with `Larder-Version` (24 hexadecimal digits, later ones greater) and `Idempotency-Key`: 2xx is
-    /// done, 409 and 412 say that the server has a newer version, other 4xx but 408 that nothing changed, and 401, 403, 407, 423,
-    /// 425 and 429 that it may be made later; anything else leaves it open.
+    /// A web server. A load is a GET of `url`: 200 returns the value, 404 and 410 mean "not found", and any other
+    /// status is a failure. Redirects are not followed. Writes are PUT and DELETE requests to the same URL, with
+    /// `Larder-Version` (24 hexadecimal digits, increasing) and `Idempotency-Key`. For a write, 2xx means success, and
+    /// 409 and 412 mean that the server has a newer version. Any other 4xx except 408 means that nothing changed; of
+    /// these, 401, 403, 407, 423, 425 and 429 may be retried. After any other status, the outcome is unknown.
     pub struct HttpOriginConfig {
-        /// The URL of a value; `{key}` in its path or query stands for the key, percent-encoded. A user and password in it are sent
-        /// as basic authentication.
+        /// The URL template. `{key}` in the path or query is replaced by the percent-encoded key. A user and password
+        /// in the URL are sent as basic authentication.
         url: Secret = KeyUrl, Required;
-        /// Whether the origin's `Cache-Control` decides on the ttl (`max-age`, `no-store`; else `Expires`), and on how long a value is served past it
-        /// (`stale-while-revalidate`, `stale-if-error`; `must-revalidate` and `proxy-revalidate` forbid it, and so does `s-maxage` where they
-        /// are not named).
+        /// Whether the origin's `Cache-Control` sets the TTL (`max-age`, `no-store`, or else `Expires`) and the stale
+        /// windows (`stale-while-revalidate`, `stale-if-error`). `must-revalidate` and `proxy-revalidate` forbid stale
+        /// values, as does `s-maxage` unless a stale window is given.
         respect_cache_control: bool = Boolean, Default("false");
-        /// Headers that go with each request, such as `headers = { authorization = "env:ORIGIN_TOKEN" }`.
+        /// Headers to send with each request, such as `headers = { authorization = "env:ORIGIN_TOKEN" }`.
         headers: BTreeMap<String, Secret> = NameMap {
             suffix: "",
             names: Text { expected: "the name of a header", is_valid: is_header_name },
             values: HeaderValue,
             len_max: HEADERS_MAX,
         }, Default("{}");
-        /// A PEM file with the certificates that an `https` origin is trusted by.
+        /// A PEM file with the CA certificates for verifying an `https` origin.
         ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
-        /// A PEM file with the certificate that the node shows to an `https` origin.
+        /// A PEM file with the client certificate for an `https` origin.
         cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("it shows none");
-        /// A PEM file with that certificate's key.
+        /// A PEM file with the private key for `cert_file`.
         key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("it shows none");
     }
 }
 
 section! {
-    /// An SQLite database. NULL or no row is "not found".
+    /// An SQLite database. NULL or a missing row means "not found".
     pub struct SqliteOriginConfig {
-        /// The database's file; `sqlite:` may stand before it. Or a URI of SQLite's own with parameters, such as `file:users.db?immutable=1`.
+        /// The path of the database file, optionally prefixed with `sqlite:`, or an SQLite URI such as
+        /// `file:users.db?immutable=1`.
         url: String = DatabaseUrl, Required;
-        /// The statement that finds a value, such as `SELECT body FROM users WHERE id = $1`.
+        /// The query that loads a value, such as `SELECT body FROM users WHERE id = $1`.
         select: String = formats::SQL, Required;
-        /// The statement that finds many at once: `$1` is a JSON array of keys, and each row is a key as it was asked for and its value, such as
+        /// The query that loads a batch. `$1` is a JSON array of keys, and each row must contain a key exactly as
+        /// requested and its value, as in
         /// `SELECT asked.value, users.body FROM json_each($1) AS asked JOIN users ON users.id = asked.value`.
         select_many: Option<String> = formats::SQL, Optional("`select` is run for each key");
-        /// The statement that writes a value. If it names `$3` it fences: it must write nothing older than what is there, and 0 rows changed is a
-        /// conflict.
+        /// The statement that writes a value. Using `$3` (the version) enables fencing: the statement must not
+        /// overwrite a newer version, and changing no rows counts as a conflict.
         upsert: Option<String> = formats::UPSERT, Optional("no values are written");
         /// The statement that writes many values: `$1`, `$2` and `$3` are JSON arrays, such as
         /// `SELECT value, $2 ->> key, $3 ->> key FROM json_each($1)`.
         upsert_many: Option<String> = formats::UPSERT, Optional("`upsert` is run for each value");
-        /// The statement that deletes a value; with `$3` it fences too.
+        /// The statement that deletes a value. Using `$3` enables fencing.
         delete: Option<String> = formats::DELETE, Optional("no values are deleted");
     }
 }
 
 section! {
-    /// A PostgreSQL database. NULL or no row is "not found", and so is a key that a column of the type of `$1` can't have. Keys and values are
-    /// text, `bytea`, JSON, integers or UUIDs. A UUID in upper case finds the same row, but is another key: write keys in lower case.
+    /// A PostgreSQL database. NULL, a missing row, or a key that is invalid for the type of `$1` means "not found".
+    /// Keys and values may be text, `bytea`, JSON, integers or UUIDs. Use lower-case UUIDs: an upper-case one finds the
+    /// same row but is cached as a different key.
     pub struct PostgresOriginConfig {
-        /// The database, as libpq takes it, also behind a pooler such as PgBouncer; of several hosts the first that can be reached. Over TLS
-        /// the server's certificate and its name are checked, with `sslmode=verify-ca` not the name. Without `sslmode` in it, TLS is used if
-        /// the server has it, and not on this machine.
+        /// A libpq connection string, which may point to a pooler such as PgBouncer. With several hosts, the first
+        /// reachable one is used. TLS verifies the server's certificate and name; `sslmode=verify-ca` skips the name.
+        /// Without `sslmode`, TLS is used if the server supports it and is not local.
         url: Secret = PostgresUrl, Required;
-        /// The statement that finds a value, such as `SELECT body FROM users WHERE id = $1`.
+        /// The query that loads a value, such as `SELECT body FROM users WHERE id = $1`.
         select: String = formats::SQL, Required;
-        /// The statement that finds many at once: `$1` is an array of keys, and each row is a key and its value, such as
+        /// The query that loads a batch. `$1` is an array of keys, and each row must contain a key and its value, as in
         /// `SELECT id, body FROM users WHERE id = ANY($1)`.
         select_many: Option<String> = formats::SQL, Optional("`select` is run for each key");
-        /// The statement that writes a value. If it names `$3` it fences: it must write nothing older than what is there, and 0 rows changed is a
-        /// conflict.
+        /// The statement that writes a value. Using `$3` (the version) enables fencing: the statement must not
+        /// overwrite a newer version, and changing no rows counts as a conflict.
         upsert: Option<String> = formats::UPSERT, Optional("no values are written");
         /// The statement that writes many values: `$1`, `$2` and `$3` are arrays, such as `unnest($1::text[], $2::text[], $3::text[])`.
         upsert_many: Option<String> = formats::UPSERT, Optional("`upsert` is run for each value");
-        /// The statement that deletes a value; with `$3` it fences too.
+        /// The statement that deletes a value. Using `$3` enables fencing.
         delete: Option<String> = formats::DELETE, Optional("no values are deleted");
-        /// The most connections of a node.
+        /// The maximum number of connections per node.
         connections: usize = IntegerRange { min: 1_usize, max: 1_000 }, Default("10");
-        /// The channel of notifications that name rows which others have changed, exactly as `pg_notify` is given it: they are invalidated on every node at
-        /// once. docs/guide.md has the trigger.
+        /// The notification channel that reports changed rows, exactly as passed to `pg_notify`. The reported keys are
+        /// invalidated on every node immediately. See docs/guide.md for the trigger.
         listen: Option<String> = formats::LABEL, Optional("changes by others show when the ttl has passed");
-        /// The server itself, for `listen`, where `url` leads to a pooler that passes on no notifications.
+        /// A direct connection for `listen`, needed if `url` points to a pooler that does not forward notifications.
         listen_url: Option<Secret> = PostgresUrl, Optional("`url`");
-        /// A PEM file with the certificates that the server is trusted by, in place of those that `sslrootcert` in `url` names.
+        /// A PEM file with the CA certificates for verifying the server. Overrides `sslrootcert` in `url`.
         ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
     }
 }
 
 section! {
-    /// A folder with one file for each key; what lies outside it is "not found". Writes rename a new file over the old one.
+    /// A directory with one file per key. Paths outside it are "not found". Writes rename a new file over the old one.
     pub struct DirectoryOriginConfig {
-        /// The folder.
+        /// The path of the directory.
         path: PathBuf = FilePath { expected: "the path of a folder" }, Required;
     }
 }
 
 section! {
-    /// An object store: a key is the name of an object below the URL's path. Where the store keeps metadata and knows conditions, objects bear
-    /// the version that they were put under as `larderversion`, and a put that is older than what is there is a conflict. Where S3's like knows
-    /// no `If-Match`, say so by `aws_conditional_put = "disabled"`. An object with `Content-Encoding: gzip` is the value that
-    /// it was before. Google's and Microsoft's stores are spoken to by the crate object_store, and were not tried.
+    /// An object store. Each key names an object under the URL's path. If the store supports metadata and conditional
+    /// writes, each object's version is stored as `larderversion`, and writing an older version is a conflict. For
+    /// S3-compatible stores without `If-Match`, set `aws_conditional_put = "disabled"`. Objects with `Content-Encoding:
+    /// gzip` are decompressed. Google's and Microsoft's stores are supported through the object_store crate but are
+    /// untested.
     pub struct ObjectOriginConfig {
-        /// The store: `s3://bucket/path` (S3 and what speaks like it), `gs://bucket/path`, `az://container/path`, `https://host/path` (WebDAV), or
-        /// `file:///path` for files, which here is no file that the URL stands in. `memory:///` is for trying things out: it ends with the node.
+        /// The store's URL: `s3://bucket/path` (S3 and compatible stores), `gs://bucket/path`, `az://container/path`,
+        /// `https://host/path` (WebDAV), or `file:///path` for local files (not treated as a `file:` reference).
+        /// `memory:///` is for experiments and is lost when the node stops.
         url: Secret = StoreUrl, Required;
-        /// What the store needs to know, by the names of the crate object_store, such as `options = { aws_region = "eu-central-1",
-        /// aws_access_key_id = "env:S3_KEY_ID", aws_secret_access_key = "env:S3_SECRET" }`; `aws_endpoint` for what speaks like S3. Nothing
-        /// else is taken from the environment.
+        /// Options for the object_store crate, such as `options = { aws_region = "eu-central-1", aws_access_key_id =
+        /// "env:S3_KEY_ID", aws_secret_access_key = "env:S3_SECRET" }`. Set `aws_endpoint` for S3-compatible stores. No
+        /// other environment variables are read.
         options: BTreeMap<String, Secret> = NameMap {
             suffix: "",
             names: Text { expected: "the name of an option", is_valid: is_option_name },
             values: SecretText,
             len_max: OPTIONS_MAX,
         }, Default("{}");
-        /// A PEM file with the certificates that the store is trusted by.
+        /// A PEM file with the CA certificates for verifying the store.
         ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
     }
 }
 
 section! {
-    /// Redis or Valkey: GET, SET and DEL of strings, for which the user needs the rights (`~PREFIX* +get +set +del`). It doesn't fence.
+    /// Redis or Valkey. Uses GET, SET and DEL on strings, so the user needs the permissions `~PREFIX* +get +set +del`.
+    /// Does not support fencing.
     pub struct RedisOriginConfig {
-        /// The server; `rediss://` is TLS. With `cluster` or `sentinel` it may name several, as in `redis://user:password@a:6379,b:6379/0`.
+        /// The server's URL; `rediss://` enables TLS. With `cluster` or `sentinel` it may list several hosts, as in
+        /// `redis://user:password@a:6379,b:6379/0`.
         url: Secret = RedisUrl { schemes: &["redis://", "rediss://", "redis+unix://", "unix://"] }, Required;
-        /// What stands before each key there.
+        /// The prefix added to each key in Redis.
         prefix: String = formats::LABEL, Default("\"\"");
-        /// Whether keys that other programs change are invalidated on every node at once. Needs Redis 6 or later; docs/guide.md names the rights.
+        /// Whether keys changed by other programs are invalidated on every node immediately. Requires Redis 6 or later;
+        /// see docs/guide.md for the permissions.
         listen: bool = Boolean, Default("false");
-        /// Whether the servers are nodes of a Redis Cluster. Those that `url` leaves out are found by the others.
+        /// Whether the servers form a Redis Cluster. Nodes not listed in `url` are discovered automatically.
         cluster: bool = Boolean, Default("false");
-        /// What Sentinels call the primary. The servers of `url` are then the Sentinels, on port 26379 unless it says another; its user, password
-        /// and database are the primary's.
+        /// The primary's name in Sentinel. If set, the hosts in `url` are Sentinels (default port 26379), while its
+        /// user, password and database apply to the primary.
         sentinel: Option<String> = formats::LABEL, Optional("`url` names the server itself");
         /// The password of the Sentinels themselves.
         sentinel_password: Option<Secret> = SecretText, Optional("they have none");
-        /// A PEM file with the certificates that the servers are trusted by.
+        /// A PEM file with the CA certificates for verifying the servers.
         ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
-        /// A PEM file with the certificate that the servers are shown, and its chain.
+        /// A PEM file with the client certificate and its chain.
         cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("none is shown");
-        /// A PEM file with the key of `cert_file`.
+        /// A PEM file with the private key for `cert_file`.
         key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("needed with `cert_file`");
     }
 }
 
-/// The table `origin` of a group.
+/// Parses a group's `origin` table.
 pub(super) struct OriginTable;
 
 impl Describe for OriginTable {
@@ -244,7 +253,7 @@ impl ValueKind for OriginTable {
             errors.add_missing(entry.location, kind_path, &KIND.expected());
             return None;
         };
-        // Without a kind nobody can say which keys are right.
+        // The valid keys depend on the kind, so stop if it is invalid.
         let kind = KIND.read(&kind_path, &kind, errors)?;
         let location = entry.location;
         let origin = match kind {
@@ -259,7 +268,7 @@ impl ValueKind for OriginTable {
             OriginKind::Object => OriginConfig::Object(Reader::section(path, location, &table, errors)?),
             OriginKind::Redis => OriginConfig::Redis(Reader::section(path, location, &table, errors)?),
         };
-        // Where a key could not be read, its default may be what is wrong.
+        // Skip this check after a parse error, because it would run on substituted defaults.
         if !errors.affects(path)
             && let Err(error) = origin.check()
         {
@@ -270,7 +279,7 @@ impl ValueKind for OriginTable {
     }
 }
 
-/// Text that must not be shown: `Debug` hides it.
+/// A string that is redacted in `Debug` output.
 ///
 /// # Examples
 ///
@@ -285,12 +294,12 @@ impl ValueKind for OriginTable {
 pub struct Secret(String);
 
 impl Secret {
-    /// Hides `text`.
+    /// Wraps `text` as a secret.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
-    /// The text.
+    /// Returns the secret in plain text.
     #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
@@ -303,7 +312,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Any text that must not be shown, such as a password.
+/// Parses any string, such as a password, into a [`Secret`].
 pub(super) struct SecretText;
 
 impl Describe for SecretText {
@@ -344,7 +353,7 @@ impl Scalar for KeyUrl {
         if scheme && path_and_query.contains("{key}") {
             return Ok(Secret::new(text));
         }
-        // What stands before an `@` may be a password, which is not shown.
+        // Do not quote a URL that may contain a password.
         Err(if text.contains('@') {
             ValueError::Custom(format!("expected {}", self.expected()))
         } else {
@@ -353,7 +362,7 @@ impl Scalar for KeyUrl {
     }
 }
 
-/// What SQLite is to open: the path of a file, or a URI.
+/// The path or URI of an SQLite database.
 struct DatabaseUrl;
 
 impl Describe for DatabaseUrl {
@@ -369,17 +378,18 @@ impl Scalar for DatabaseUrl {
         formats::DATABASE.parse(value)
     }
 
-    /// `file:` begins an SQLite URI, and here a value that stands in a file. Parameters belong to the former, and a database holds no URL.
+    /// Both SQLite URIs and file references start with `file:`. Treat the text as a URI if it has parameters or points
+    /// to a database.
     fn is_literal(&self, text: &str) -> bool {
         text.strip_prefix("file:").is_some_and(|path| path.contains('?') || is_sqlite(path))
     }
 }
 
-/// Whether a file is an SQLite database, by how it begins.
+/// Returns whether the file starts with the SQLite header.
 fn is_sqlite(path: &str) -> bool {
     const MAGIC: &[u8; 16] = b"SQLite format 3\0";
     let mut header = [0; MAGIC.len()];
-    // Of a pipe, what is read here would be missing later.
+    // Only probe regular files, because reading from a pipe would consume its data.
     let is_file = fs::metadata(path).is_ok_and(|metadata| metadata.is_file());
     is_file && File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok() && &header == MAGIC
 }
@@ -399,7 +409,7 @@ impl Scalar for PostgresUrl {
     fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
         let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
         let has_scheme = ["postgres://", "postgresql://"].iter().any(|scheme| text.starts_with(scheme));
-        // libpq's other form, in which every part has a name.
+        // Also accept libpq's keyword/value format.
         if has_scheme || text.contains("host=") || text.contains("hostaddr=") {
             return Ok(Secret::new(text));
         }
@@ -448,14 +458,14 @@ impl Scalar for StoreUrl {
     }
 }
 
-/// Which there are is for the store to say.
+/// Checks only the syntax. The store decides which options exist.
 fn is_option_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 /// The URL of a Redis server. It may hold a password, and is never shown.
 pub(super) struct RedisUrl {
-    /// What it may begin with.
+    /// The allowed URL schemes.
     pub(super) schemes: &'static [&'static str],
 }
 
@@ -498,7 +508,7 @@ impl Scalar for HeaderValue {
     }
 }
 
-/// Headers that tell where the request and its body end are not the configuration's to set.
+/// Accepts valid header names, except those that control the connection or message framing.
 fn is_header_name(name: &str) -> bool {
     let reserved = ["connection", "content-length", "host", "te", "trailer", "transfer-encoding", "upgrade"];
     http::HeaderName::from_bytes(name.as_bytes()).is_ok_and(|name| !reserved.contains(&name.as_str()))
@@ -517,7 +527,7 @@ impl Override {
     ///
     /// # Errors
     ///
-    /// A sentence that names the forms that there are.
+    /// Fails with a message that lists the supported forms.
     pub fn origin(url: &str) -> Result<Self, String> {
         let quoted = |text: &str| toml::Value::from(text).to_string();
         let table = if url.starts_with("http://") || url.starts_with("https://") {
@@ -534,7 +544,7 @@ impl Override {
             return Err(format!(
                 "expected http://HOST/PATH/{{key}}, sqlite:FILE?select=STATEMENT, postgres://USER@HOST/DATABASE?select=STATEMENT, \
                  redis://HOST:PORT/DATABASE or directory:PATH, but found {}",
-                // What stands before an `@` may be a password.
+                // Do not quote a URL that may contain a password.
                 if url.contains('@') { "something else".to_owned() } else { format!("{url:?}") }
             ));
         };
@@ -542,7 +552,7 @@ impl Override {
     }
 }
 
-/// The database and the statement, which has no parameter of the URL behind it.
+/// Splits a PostgreSQL URL into the connection string and the `select` statement, which must be the last parameter.
 fn split_postgres_url(url: &str) -> Option<(&str, &str)> {
     let has_scheme = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
     let (at, name) = url.match_indices("select=").find(|(at, _)| url[..*at].ends_with(['?', '&']))?;

@@ -1,5 +1,5 @@
-//! Paths as people write them: [`FilePath`], and `~/` at the beginning of any path. A shell puts the home folder there, but no shell reads
-//! a configuration, nor `--config=~/larder.toml`.
+//! Parses [`FilePath`] values and expands a leading `~/`. Shells do not expand it in a configuration file or in
+//! `--config=~/larder.toml`.
 
 use std::{
     env,
@@ -13,7 +13,7 @@ use super::{
     kind::{Describe, Scalar, ValueError},
 };
 
-/// The path of a file or folder.
+/// The path of a file or directory.
 pub(super) struct FilePath {
     pub(super) expected: &'static str,
 }
@@ -36,14 +36,14 @@ impl Scalar for FilePath {
     }
 }
 
-/// `text` as a path, with the home folder of the user that the program runs as in the place of `~`.
+/// Replaces a leading `~` with the current user's home directory.
 ///
-/// Where the working directory has a folder that is really called `~`, that one is meant: earlier versions made such folders, and a journal may be
-/// in one.
+/// If the working directory contains a directory literally named `~`, the path is left unchanged, because an existing
+/// journal may be stored there.
 ///
 /// # Errors
 ///
-/// A sentence that says what to do, if there is no home folder.
+/// Fails with a user-facing message if there is no home directory.
 pub(crate) fn expand_home(text: OsString) -> Result<OsString, String> {
     if !text.as_bytes().starts_with(b"~") || Path::new("~").is_dir() {
         return Ok(text);

@@ -1,5 +1,5 @@
-//! `docs/configuration.md`, from the keys themselves: `reference.md` holds the prose, and a line `<!-- keys: PATH -->` in it
-//! becomes the tables of that path.
+//! Generates `docs/configuration.md` from the key definitions. `reference.md` is the template, in which each `<!--
+//! keys: PATH -->` line is replaced by the tables for that path.
 
 use super::document::Value;
 use super::{
@@ -16,7 +16,7 @@ struct ReferenceTable {
     table: SubTable,
 }
 
-/// The text of `docs/configuration.md`.
+/// Generates the contents of `docs/configuration.md`.
 #[must_use]
 pub fn reference() -> String {
     let tables = tables();
@@ -33,7 +33,7 @@ pub fn reference() -> String {
     text
 }
 
-/// The path of a key that works, wherever it stands.
+/// Searches all tables for a key called `name` and returns its full path.
 pub(super) fn path_of_key(name: &str) -> Option<String> {
     tables().iter().find_map(|ReferenceTable { path, table }| {
         let found = table.keys.iter().any(|key| key.name == name);
@@ -42,7 +42,7 @@ pub(super) fn path_of_key(name: &str) -> Option<String> {
     })
 }
 
-/// Each key that has a default, with its table and the default in TOML, but for those of origins.
+/// Returns the table, name and TOML default of every key that has a default, except origin keys.
 #[cfg(test)]
 pub(super) fn defaults() -> Vec<(String, &'static str, String)> {
     let tables = tables().into_iter().filter(|table| table.table.variant.is_none());
@@ -54,7 +54,7 @@ pub(super) fn defaults() -> Vec<(String, &'static str, String)> {
     .collect()
 }
 
-/// Every table of keys.
+/// Returns all configuration tables, including nested ones.
 fn tables() -> Vec<ReferenceTable> {
     let mut tables = Vec::new();
     collect_tables("", Config::KEYS, &mut tables);
@@ -110,18 +110,18 @@ impl DefaultColumn {
     }
 }
 
-/// A default as one would write it.
+/// Formats a default value as TOML, quoting it if necessary.
 fn to_toml(text: &str) -> String {
     if Value::parse_toml(text).is_some() { text.to_owned() } else { format!("\"{text}\"") }
 }
 
-/// The lines of a comment as one.
+/// Joins the lines of a doc comment into one line.
 fn join_lines(lines: &[&str]) -> String {
     let lines: Vec<&str> = lines.iter().map(|line| line.trim()).collect();
     lines.join(" ")
 }
 
-/// Text that can stand in a table.
+/// Escapes text for a Markdown table cell.
 fn escape_cell(text: &str) -> String {
     text.replace('|', "\\|")
 }

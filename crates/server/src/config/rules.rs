@@ -1,6 +1,6 @@
-//! The rules between keys: what no key can know on its own.
+//! Checks constraints that involve more than one key.
 //!
-//! A rule is silent where a key of its own could not be read, so that one mistake gives one message.
+//! A rule is skipped if one of its keys failed to parse, so that each problem is reported only once.
 
 use std::{
     collections::BTreeMap,
@@ -21,16 +21,16 @@ use super::{
     origin::OriginConfig,
 };
 
-/// A document that is being checked against the rules.
+/// Checks a configuration against the rules and collects the violations.
 struct RuleChecker<'a> {
     config: &'a Config,
     document: &'a Document,
-    /// Those made in reading the document.
+    /// Errors found while parsing individual keys.
     parse_errors: &'a ValidationErrors,
     violations: ValidationErrors,
 }
 
-/// What breaks a rule, where the keys could be read.
+/// Returns all rule violations among the keys that parsed successfully.
 pub(super) fn check(config: &Config, document: &Document, parse_errors: &ValidationErrors) -> ValidationErrors {
     let mut rules = RuleChecker { config, document, parse_errors, violations: ValidationErrors::default() };
     rules.check_listeners();
@@ -53,7 +53,7 @@ pub(super) fn check(config: &Config, document: &Document, parse_errors: &Validat
 }
 
 impl RuleChecker<'_> {
-    /// Whether all of the keys could be read.
+    /// Returns whether all of `keys` parsed without errors.
     fn all_parsed(&self, keys: &[&str]) -> bool {
         !keys.iter().any(|key| self.parse_errors.affects(key))
     }
@@ -262,7 +262,8 @@ impl RuleChecker<'_> {
         }
     }
 
-    /// Whether the others reach this node at the IP address that they are told. Host names are looked up elsewhere, by the node that starts.
+    /// Checks that peers can reach the advertised IP address. Host names are resolved and checked separately at
+    /// startup.
     fn check_advertised_ip(&mut self) {
         let Config { node, cluster, .. } = self.config;
         if !self.all_parsed(&["cluster", "node"]) {
@@ -296,7 +297,7 @@ impl RuleChecker<'_> {
         }
     }
 
-    /// etcd and Consul.
+    /// Checks the etcd and Consul settings.
     fn check_registries(&mut self) {
         let cluster = &self.config.cluster;
         if !self.all_parsed(&["cluster"]) {
@@ -335,7 +336,7 @@ impl RuleChecker<'_> {
         }
         let redis = &self.config.cluster.redis;
         if self.config.cluster.locks == LockBackend::Redis && RedisConfig::new(redis.reveal()).check().is_err() {
-            // What is wrong with it is not said, because it may hold a password.
+            // Omit the parse error, because it might quote a password.
             self.report(
                 "cluster.redis",
                 "that is no URL of a Redis server: expected one such as \"redis://127.0.0.1:6379/0\"",
@@ -347,7 +348,7 @@ impl RuleChecker<'_> {
         }
     }
 
-    /// Whether the nodes are to keep locks and can't.
+    /// Returns whether cluster locks are selected but the transport does not support them.
     fn are_locks_unsupported(&self) -> bool {
         let Config { node, cluster, .. } = self.config;
         let is_standalone = cluster.discovery == Discovery::None;
@@ -479,7 +480,7 @@ impl RuleChecker<'_> {
         }
     }
 
-    /// Adds a mistake in an element of `cluster.members`.
+    /// Reports an error in one element of `cluster.members`.
     fn report_member(&mut self, index: usize, message: String) {
         let key = "cluster.members";
         let location = match self.document.get(key).map(|entry| &entry.value) {
@@ -490,12 +491,12 @@ impl RuleChecker<'_> {
     }
 }
 
-/// Only this machine reaches it.
+/// Returns whether `address` is a loopback address, including an IPv4-mapped one.
 fn is_loopback(address: &SocketAddr) -> bool {
     address.ip().to_canonical().is_loopback()
 }
 
-/// golang/groupcache adds its path to the URL as it is, so it has none of its own and no slash at its end.
+/// golang/groupcache appends its path directly to a peer's URL, so the URL must have no path or trailing slash.
 fn is_peer_url(text: &str) -> bool {
     let authority = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     authority.is_some_and(|authority| {

@@ -1,7 +1,7 @@
-//! [`section!`]: one definition of a table of keys.
+//! The [`section!`] macro, which defines a table of configuration keys.
 //!
-//! A section is a struct whose fields are the keys. Of the one definition come the struct, its reading with every mistake
-//! named, the defaults and the reference in `docs/configuration.md`. What a key may hold is a [`ValueKind`](super::kind::ValueKind).
+//! One definition generates the struct, its parser, its defaults and its entry in `docs/configuration.md`. Each key's
+//! type is a [`ValueKind`](super::kind::ValueKind).
 
 use super::{
     difference::Differences,
@@ -11,18 +11,18 @@ use super::{
     reference,
 };
 
-/// What the reference and the messages need to know of a key.
+/// A key's metadata, used for error messages and the generated reference.
 pub(super) struct Key {
     pub(super) name: &'static str,
-    /// The lines of its comment.
+    /// The lines of the key's doc comment.
     pub(super) meaning: &'static [&'static str],
     pub(super) kind: &'static dyn Describe,
     pub(super) shown: DefaultColumn,
-    /// Whether it may change while the node runs.
+    /// Whether the key can be reloaded without a restart.
     pub(super) live: bool,
 }
 
-/// What holds when a key is absent, as the reference shows it.
+/// The contents of the "default" column in the generated reference.
 #[derive(Clone, Copy)]
 pub(super) enum DefaultColumn {
     Default(&'static str),
@@ -30,19 +30,19 @@ pub(super) enum DefaultColumn {
     Required,
 }
 
-/// What holds when a key is absent.
+/// Determines how a missing key is handled.
 pub(super) trait Presence<K: ValueKind> {
-    /// What the section's field holds.
+    /// The type of the struct field.
     type Field;
 
-    /// The field, or nothing if there is none for want of a required key.
+    /// Reads the field. Returns `None` if a required key is missing or invalid.
     fn take(&self, kind: &K, name: &str, reader: &mut Reader<'_>) -> Option<Self::Field>;
 
-    /// Notes where `new` differs from `old`, and takes over what may change while the node runs.
+    /// Records how `new` differs from `old` and applies the reloadable changes.
     fn take_live(&self, kind: &K, old: &mut Self::Field, new: &Self::Field, found: &mut Differences<'_>);
 }
 
-/// If absent, this text, as `--set` would take it.
+/// A key with a default value, written as for `--set`.
 pub(super) struct Default(pub(super) &'static str);
 
 impl Default {
@@ -69,7 +69,7 @@ impl<K: ValueKind> Presence<K> for Default {
     }
 }
 
-/// May be absent, which means what the text says.
+/// An optional key. The text documents the behaviour when it is absent.
 pub(super) struct Optional(pub(super) &'static str);
 
 impl Optional {
@@ -90,7 +90,7 @@ impl<K: ValueKind> Presence<K> for Optional {
     }
 }
 
-/// Must be there.
+/// A key that must be present.
 pub(super) struct Required;
 
 impl Required {
@@ -115,21 +115,21 @@ impl<K: ValueKind> Presence<K> for Required {
     }
 }
 
-/// A table of keys, as a struct.
+/// A struct that is parsed from a configuration table.
 pub(super) trait Section: Clone + PartialEq {
-    /// Its keys, in the order of the fields.
+    /// The section's keys, in field order.
     const KEYS: &'static [Key];
-    /// The lines of its comment.
+    /// The lines of the struct's doc comment.
     const ABOUT: &'static [&'static str];
 
-    /// Reads each key. Nothing only if a required one can't be had.
+    /// Reads every key. Returns `None` only if a required key is missing or invalid.
     fn read(reader: &mut Reader<'_>) -> Option<Self>;
 
-    /// Notes where `new` differs, and takes over what may change while the node runs.
+    /// Records how `new` differs and applies the reloadable changes.
     fn take_live(&mut self, new: &Self, found: &mut Differences<'_>);
 }
 
-/// A table that is being read into a [`Section`].
+/// Reads one table into a [`Section`].
 pub(super) struct Reader<'a> {
     path: &'a str,
     location: Location,
@@ -138,7 +138,7 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Reads `table`, which was written at `location` as `path`, into a section.
+    /// Parses the table at `path` into a section and reports any unknown keys.
     pub(super) fn section<S: Section>(
         path: &'a str,
         location: Location,
@@ -150,7 +150,7 @@ impl<'a> Reader<'a> {
         S::read(&mut reader)
     }
 
-    /// Checks that there is nothing in `table`.
+    /// Reports every key in `table` as unknown.
     pub(super) fn expect_empty(path: &'a str, location: Location, table: &'a Table, errors: &'a mut ValidationErrors) {
         Self { path, location, table, errors }.reject_unknown_keys(&[]);
     }
@@ -164,7 +164,7 @@ impl<'a> Reader<'a> {
         kind.read(&self.path_of(name), entry, self.errors)
     }
 
-    /// Names the keys that don't exist.
+    /// Reports each key in the table that is not in `keys`.
     fn reject_unknown_keys(&mut self, keys: &[Key]) {
         for (name, entry) in self.table {
             if !keys.iter().any(|key| key.name == name) {
@@ -191,8 +191,8 @@ fn table_label(path: &str) -> String {
     if path.is_empty() { "the file".to_owned() } else { format!("[{path}]") }
 }
 
-/// Defines a [`Section`]: `/// meaning`, `key: Type = kind, presence;` for each key, with `, live` behind it if it may change while
-/// the node runs.
+/// Defines a [`Section`]. Write each key as a doc comment followed by `key: Type = kind, presence;`. Append `, live` if
+/// the key can be reloaded without a restart.
 macro_rules! section {
     (
         $(#[doc = $about:literal])+
@@ -219,7 +219,7 @@ macro_rules! section {
             const ABOUT: &'static [&'static str] = &[$($about),+];
 
             fn read(reader: &mut Reader<'_>) -> Option<Self> {
-                // Every key is read before any that is missing ends it, so that every mistake is found.
+                // Read all keys before returning early, so that every error is reported.
                 $(let $key = $presence.take(&$kind, stringify!($key), reader);)*
                 Some(Self { $($key: $key?,)* })
             }

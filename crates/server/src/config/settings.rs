@@ -1,5 +1,5 @@
-//! What each origin is given of the configuration. The origins themselves say whether they can work with it: a node that starts and
-//! `larder check` so judge alike.
+//! Converts the configuration into each origin's own settings. The origins validate these themselves, so `larder check`
+//! and startup agree.
 
 use std::path::PathBuf;
 
@@ -15,10 +15,10 @@ use super::{
 };
 
 impl OriginConfig {
-    /// Whether the origin can work with these settings, as far as they say it themselves: no file is opened, and no server is asked.
+    /// Validates the settings without opening files or contacting servers.
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         match self {
-            // All that can be wrong with them is in their files.
+            // These origins have nothing to validate without opening files.
             Self::None | Self::Sqlite(_) | Self::Directory(_) => Ok(()),
             Self::Http(origin) => origin.settings().check(),
             Self::Postgres(origin) => {
@@ -45,7 +45,7 @@ impl HttpOriginConfig {
 }
 
 impl SqliteOriginConfig {
-    /// What SQLite is to open. Where there is no home folder, `~/` stays, which no database is below.
+    /// Returns the path or URI to open. `~/` is left unexpanded if there is no home directory.
     pub(crate) fn database(&self) -> String {
         let url = ["sqlite://", "sqlite:"].iter().find_map(|scheme| self.url.strip_prefix(scheme)).unwrap_or(&self.url);
         let path = expand_home(url.into()).ok().and_then(|path| path.into_string().ok());
@@ -71,7 +71,7 @@ impl PostgresOriginConfig {
         with_file(postgres, &self.ca_file, PostgresConfig::ca_file).connections_max(self.connections)
     }
 
-    /// What tells of changes that others make, if it is to be listened to.
+    /// Creates the change feed if `listen` is configured.
     pub(crate) fn changes(&self) -> Result<Option<PostgresChanges>, ConfigError> {
         let Some(channel) = &self.listen else { return Ok(None) };
         let changes = PostgresChanges::new(&self.settings(), channel.as_str())?;
@@ -108,7 +108,7 @@ impl RedisOriginConfig {
     }
 }
 
-/// The settings with a statement, if there is one.
+/// Applies the setter if the string is configured.
 fn with_text<C>(settings: C, statement: &Option<String>, set: fn(C, String) -> C) -> C {
     match statement {
         Some(statement) => set(settings, statement.clone()),
@@ -116,7 +116,7 @@ fn with_text<C>(settings: C, statement: &Option<String>, set: fn(C, String) -> C
     }
 }
 
-/// The settings with the path of a file, if there is one.
+/// Applies the setter if the path is configured.
 fn with_file<C>(settings: C, path: &Option<PathBuf>, set: fn(C, PathBuf) -> C) -> C {
     match path {
         Some(path) => set(settings, path.clone()),

@@ -1,4 +1,4 @@
-//! What a configuration comes to.
+//! Tests for parsing valid configurations, and shared helpers.
 
 mod defaults;
 mod encodings;
@@ -12,7 +12,7 @@ use larder_core::Ring;
 
 use super::*;
 
-/// The mistakes in `text`, one a line.
+/// Returns the errors in `text`, one per line.
 fn error_text(text: &str) -> String {
     Config::parse(text, &[]).unwrap_err().to_string()
 }
@@ -171,7 +171,7 @@ fn configurations_in_the_manual_are_valid() {
     for example in pages.iter().flat_map(|page| page.split("```toml\n").skip(1)) {
         let example = example.split("```").next().unwrap();
         let example = example.replace("env:POD_IP", "10.0.0.1");
-        // A key for gossip is a password for the rest.
+        // A valid gossip key also works as any other secret.
         let secrets = example.split('"').filter(|part| part.starts_with("env:"));
         let secret = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
         let text = secrets.fold(example.clone(), |text, variable| text.replace(variable, secret));

@@ -1,6 +1,6 @@
-//! Characters that word processors, chats and web pages put in the place of those that a configuration is written with. They look the same.
+//! Detects lookalike characters that word processors, chat apps and web pages substitute for ASCII.
 
-/// What is wrong with a character, and what to write instead; `None`: nothing is.
+/// Returns advice for replacing a lookalike character, or `None` for any other character.
 pub(crate) fn lookalike_hint(ch: char) -> Option<String> {
     let code = u32::from(ch);
     Some(match ch {
@@ -27,7 +27,7 @@ pub(crate) fn lookalike_hint(ch: char) -> Option<String> {
     })
 }
 
-/// The cure for the first such character in `text`.
+/// Returns advice for the first lookalike character in `text`.
 pub(super) fn first_lookalike_hint(text: &str) -> Option<String> {
     text.chars().find_map(lookalike_hint)
 }

@@ -1,19 +1,19 @@
-//! Durations and sizes as people write them, but for units that are taken for one another.
+//! Parses human-readable durations and rejects ambiguous units.
 
 use std::time::Duration;
 
-/// Why text is no duration.
+/// The error from parsing a duration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DurationError {
-    /// It has a unit that people read in two ways; the text says which, and what to write.
+    /// The unit is ambiguous. The message lists the alternatives.
     Ambiguous(&'static str),
-    /// It is something else.
+    /// The text is not a duration.
     Invalid,
 }
 
-/// Reads a duration such as `250ms`, `5m` or `1h 30m`, in small or capital letters.
+/// Parses a duration such as `250ms`, `5m` or `1h 30m`, ignoring case.
 ///
-/// `M` is refused: to some programs, this one's earlier versions among them, it is a month, and to people who write `5M` mostly a minute.
+/// Rejects `M`, which some programs read as months although users usually mean minutes.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, DurationError> {
     let mut words = text.split(|ch: char| !ch.is_alphabetic());
     if words.any(|word| word == "M") {
@@ -21,7 +21,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, DurationError> {
             "\"M\" may be minutes or months: write \"5m\" for minutes, \"5months\" for months",
         ));
     }
-    // The Greek letter looks like the sign for a millionth.
+    // Accept the Greek letter mu in place of the identical-looking micro sign.
     let text = text.to_lowercase().replace('\u{3bc}', "\u{b5}");
     humantime::parse_duration(&text).map_err(|_| DurationError::Invalid)
 }

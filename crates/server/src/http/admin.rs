@@ -1,4 +1,4 @@
-//! The API for operators: health, readiness, metrics, and what they have done.
+//! The admin API: health, readiness, metrics, and operations such as drain and reload.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::reload::Reload;
 
-/// What operators can have done.
+/// The handles through which the admin API controls the daemon.
 ///
 /// ```
 /// use larder_server::{config::Config, http::{Api, ApiConfig, Operations}, reload::Reload};
@@ -35,15 +35,15 @@ use crate::reload::Reload;
 /// # Ok(()) }
 /// ```
 pub struct Operations {
-    /// Set, it has the node leave.
+    /// Setting this to `true` starts a drain.
     pub draining: watch::Sender<bool>,
-    /// Takes up a configuration that has changed.
+    /// Reloads the configuration.
     pub reload: Reload,
-    /// Where writes are that were given up, if there is such a place.
+    /// The journal that holds the dead letters, if the node has one.
     pub journal: Option<Journal>,
 }
 
-/// Answers operators' requests.
+/// Handles requests to the admin listener.
 #[derive(Clone)]
 pub struct Admin {
     pub(super) api: Arc<ApiState>,

@@ -1,4 +1,4 @@
-//! [`Api`]: what a node answers over HTTP, for clients and for operators.
+//! [`Api`], which handles a node's client and admin HTTP requests.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -35,19 +35,19 @@ use super::{
     write::HttpWrite,
 };
 
-/// What an [`Api`] is made of.
+/// The components needed to create an [`Api`].
 pub struct ApiConfig {
-    /// The node, its groups open: those opened later are not served.
+    /// The node to serve. Groups opened after the API is created are not served.
     pub node: Node,
-    /// What locks are taken by.
+    /// The lock client behind `/v1/locks`.
     pub locks: Locks,
-    /// By group, how long clients may keep values at most; zero, as for groups that are not here, is `no-cache`.
+    /// How long clients may cache values, by group. Zero or a missing entry means `no-cache`.
     pub max_ages: HashMap<String, Duration>,
-    /// Whether the node is leaving.
+    /// Whether the node is draining.
     pub draining: watch::Receiver<bool>,
 }
 
-/// A node's HTTP API. Clones are the same one.
+/// A node's HTTP API. Clones share the same state.
 ///
 /// # Examples
 ///
@@ -76,15 +76,15 @@ pub(super) struct ApiState {
     locks: LockApi,
 }
 
-/// A group as it is served.
+/// A group and its HTTP-specific settings.
 pub(super) struct ServedGroup {
     pub(super) group: Group,
-    /// How long clients may keep its values at most.
+    /// How long clients may cache the group's values.
     max_age: ArcSwap<Duration>,
 }
 
 impl Api {
-    /// The API of a node.
+    /// Creates the API for the node's currently open groups.
     #[must_use]
     pub fn new(config: ApiConfig) -> Self {
         let ApiConfig { node, locks, max_ages, draining } = config;
@@ -100,30 +100,30 @@ impl Api {
         Self(Arc::new(ApiState { node, draining, metrics, groups, uploads: UploadLimiter::default(), peers, locks }))
     }
 
-    /// What answers clients, and other nodes that speak HTTP.
+    /// Returns the handler for clients and for peers that use the HTTP transport.
     #[must_use]
     pub fn clients(&self) -> Clients {
         Clients(self.0.clone())
     }
 
-    /// Whether the node is ready to serve, as `/readyz` tells it.
+    /// Returns whether the node is ready to serve, as reported by `/readyz`.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.0.check_ready().is_ok()
     }
 
-    /// What answers operators.
+    /// Returns the handler for the admin listener.
     #[must_use]
     pub fn admin(&self, operations: Operations) -> Admin {
         Admin { api: self.0.clone(), operations: Arc::new(operations) }
     }
 
-    /// Bounds what the node hands over at a time, as [`Node::limit_handoffs`] has it.
+    /// Limits the size of each handoff. See [`Node::limit_handoffs`].
     pub fn limit_handoffs(&self, bytes: usize) {
         self.0.node.limit_handoffs(bytes);
     }
 
-    /// Changes the settings of a group, and how long clients may keep its values at most; one that isn't served has none.
+    /// Updates a group's settings and how long clients may cache its values. Does nothing if the group is not served.
     ///
     /// # Errors
     ///
@@ -137,7 +137,7 @@ impl Api {
 }
 
 impl ApiState {
-    /// Whether the node should be asked anything: it is a serving member, and not about to leave.
+    /// Checks that the node can serve requests, and returns the reason if it cannot.
     pub(super) fn check_ready(&self) -> Result<(), Problem> {
         if *self.draining.borrow() {
             return Err(Problem::new(ErrorKind::Draining, "The node is leaving: send requests to another one."));
@@ -163,7 +163,7 @@ impl ApiState {
     }
 }
 
-/// Answers clients' requests.
+/// Handles requests to the client listener.
 #[derive(Clone)]
 pub struct Clients(Arc<ApiState>);
 
@@ -172,7 +172,7 @@ impl Handler for Clients {
         let (parts, mut body) = request.into_parts();
         let answer = match route::match_client_route(&parts.method, &parts.uri) {
             Ok(ClientRoute::Get(target)) => self.get(target, &parts.headers).await,
-            // In a box, so that a get doesn't carry the room that the others need.
+            // Boxed so that the other routes do not enlarge the future of every get.
             Ok(route) => Box::pin(self.dispatch(route, &parts, &mut body)).await,
             Err(problem) => Err(problem),
         };
@@ -203,7 +203,7 @@ impl Clients {
                 let served = self.group(target.group)?;
                 let key = route::decode(target.key)?;
                 Key::check(&key)?;
-                // Who stands in has to be worked out first, perhaps: where nobody is served.
+                // Finding the stand-in may require computing a placement table, so do it off the worker threads.
                 let (task_node, group, key) = (node.clone(), served.group.name().clone(), key.into_owned());
                 let target = spawn_blocking(move || task_node.place(&group, &key)).await;
                 let target = target.map_err(|error| Problem::new(ErrorKind::Overloaded, error.to_string()))?;
@@ -255,7 +255,7 @@ impl Clients {
         let served = self.group(target.group)?;
         let deadline = Instant::now() + headers::timeout(request)?;
         let write = self.prepare_write(served, target, request, deadline)?;
-        // Another node says what its client, or a program that it is part of, made of it.
+        // The forwarding node has already interpreted its client's headers, so take a forwarded write literally.
         let (ttl, content_type) = if write.is_forwarded {
             let media_type = request.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
             (conditions::ttl(request)?, media_type)
@@ -264,7 +264,7 @@ impl Clients {
         };
         let (through, behind) = (served.group.writes_through(), served.group.writes_behind());
         if served.group.has_origin() && !through && !behind {
-            // Said before the body is read, and by the core for writes that come another way.
+            // Reject before reading the body. The core makes the same check for writes from other sources.
             return Err(Problem::new(
                 ErrorKind::ReadOnly,
                 "The group has an origin: change the value there, or DELETE the key to drop its copies.",
@@ -318,7 +318,7 @@ impl Clients {
         let idempotency_key = conditions::idempotency_key(request)?;
         let key = Key::new(route::decode(target.key)?.into_owned())?;
         let precondition = conditions::precondition(request)?;
-        // Passed on once at most: the node that passed it took this one for the owner.
+        // A write is forwarded at most once, to the node that the sender believes is the owner.
         let is_forwarded = request.contains_key(headers::PASSED_ON);
         let (peers, group) = (&*self.0.peers, &served.group);
         Ok(HttpWrite { peers, group, key, precondition, idempotency_key, deadline, is_forwarded })
@@ -329,7 +329,7 @@ pub(super) fn time_remaining(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
-/// A name that no group could have is a mistake of another kind than one that none has.
+/// Returns `unknown-group` for a well-formed name and `bad-request` for a malformed one.
 fn unknown_group(name: &[u8]) -> Problem {
     let name = String::from_utf8_lossy(name);
     match larder_core::check_group_name(&name) {

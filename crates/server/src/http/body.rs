@@ -1,4 +1,4 @@
-//! Bodies: an answer's, which are at hand whole; and a request's, which take time and room to come.
+//! Response bodies, and reading request bodies within a deadline and a memory budget.
 
 use std::{
     convert::Infallible,
@@ -18,31 +18,31 @@ use tokio::{
 
 use super::problem::Problem;
 
-/// The most bytes of requests' longer bodies that are held at once, those that are still coming included. Clients beyond it
-/// wait, within their deadlines. Enough for 32 values of the default `max_value`; without it, ten thousand connections
-/// could bring as many.
+/// The memory budget for all large request bodies, including partly received ones. Further uploads wait, up to their
+/// deadlines. It fits 32 values of the default `max_value`. Without it, each of ten thousand connections could hold
+/// one.
 pub(super) const UPLOAD_LEN_MAX: usize = 256 << 20;
 
-/// Up to which length a body takes no room and waits for nobody: those of lock renewals, invalidations and small values must not wait behind
-/// uploads that take their time. The same as over gRPC. Such bodies are bounded by the number of connections, to 80 MiB in all.
+/// Bodies up to this size bypass the upload budget, so that lock renewals, invalidations and small values never queue
+/// behind slow uploads. gRPC uses the same threshold. The connection limit bounds these bodies to 80 MiB in total.
 pub(super) const SHORT_LEN_MAX: usize = LONG_MESSAGE_LEN;
 
-/// What [`UPLOAD_LEN_MAX`] is counted in, in bytes: a semaphore can't count single ones.
+/// The number of bytes of [`UPLOAD_LEN_MAX`] that one semaphore permit represents.
 const UPLOAD_UNIT_LEN: usize = 1 << 10;
 
-/// An answer's body.
+/// A response body.
 #[derive(Debug)]
 pub enum Body {
-    /// Its bytes. They go to the socket without being copied.
+    /// In-memory bytes, written to the socket without copying.
     Whole(Full<Bytes>),
-    /// A message to another node.
+    /// A groupcache response to a peer.
     Peer(groupcache::Body),
-    /// What its client was granted, and what takes that back if these bytes don't get as far as the connection.
+    /// A lock grant, with a guard that releases the lock if the body never reaches the connection.
     Granted(Box<(Full<Bytes>, Option<Delivery>)>),
 }
 
 impl Body {
-    /// A body that brings a lock to who asked for it.
+    /// Creates a body that delivers a lock grant to the client.
     pub(super) fn granted(bytes: Vec<u8>, delivery: Delivery) -> Self {
         Self::Granted(Box::new((Full::new(bytes.into()), Some(delivery))))
     }
@@ -70,7 +70,7 @@ impl HttpBody for Body {
             Self::Peer(body) => Pin::new(body).poll_frame(cx),
             Self::Granted(granted) => {
                 let (body, delivery) = &mut **granted;
-                // The connection takes it, and writes it at once.
+                // hyper writes a frame right after polling it, so the grant counts as delivered.
                 if let Some(delivery) = delivery.take() {
                     delivery.delivered();
                 }
@@ -96,7 +96,7 @@ impl HttpBody for Body {
     }
 }
 
-/// Reads requests' bodies, within a limit on all longer ones together.
+/// Reads request bodies while limiting the total memory of large ones.
 #[derive(Debug)]
 pub(super) struct UploadLimiter(Semaphore);
 
@@ -107,13 +107,15 @@ impl Default for UploadLimiter {
 }
 
 impl UploadLimiter {
-    /// Reads `body` whole and hands it to `then`; its room, if it is long, is given back when that is done.
+    /// Reads all of `body` and passes it to `then`. A large body counts against the budget until `then` completes.
     ///
     /// # Errors
     ///
-    /// Those of `then`; else `too-large` if it is longer than `len_max`, before it is read where its length is told;
-    /// `overloaded` if there was no room for it by `deadline`, `timed-out` if it had not come by then, `bad-request` if it
-    /// broke off.
+    /// - `too-large` if the body exceeds `len_max`. A declared length is checked before reading.
+    /// - `overloaded` if the budget is still exhausted at `deadline`.
+    /// - `timed-out` if the body has not arrived by `deadline`.
+    /// - `bad-request` if the body is truncated.
+    /// - Any error from `then`.
     pub(super) async fn read<R>(
         &self,
         body: &mut Incoming,
@@ -129,7 +131,7 @@ impl UploadLimiter {
         let _permit = match declared_len {
             Some(len) if len <= SHORT_LEN_MAX => None,
             Some(len) => Some(self.reserve(len, deadline).await?),
-            // Whether it is long is seen when it comes.
+            // The length is unknown, so reserve the maximum once the body turns out to be large.
             None if upload.read_beyond(SHORT_LEN_MAX).await? => Some(self.reserve(len_max, deadline).await?),
             None => None,
         };
@@ -138,10 +140,10 @@ impl UploadLimiter {
         then(upload.bytes.into_boxed_slice().into()).await
     }
 
-    /// Room for a body of this length, once there is some.
+    /// Waits until `len` bytes of the budget are free and reserves them.
     async fn reserve(&self, len: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, Problem> {
         let units = len.min(UPLOAD_LEN_MAX).div_ceil(UPLOAD_UNIT_LEN);
-        // It fits: there are far fewer units than the type holds.
+        // The conversion cannot fail, because the budget is far below `u32::MAX` units.
         let acquired = self.0.acquire_many(u32::try_from(units).unwrap_or(u32::MAX));
         match timeout_at(deadline, acquired).await {
             Ok(Ok(permit)) => Ok(permit),
@@ -150,18 +152,18 @@ impl UploadLimiter {
     }
 }
 
-/// A body that is on its way.
+/// A request body that is being received.
 struct Upload<'a> {
     body: &'a mut Incoming,
-    /// What has come of it, in memory of its own: what hyper hands out are parts of its buffers, and one small value that is kept would keep
-    /// a whole buffer.
+    /// A copy of the bytes received so far. hyper returns slices of its buffers, so caching a small value without
+    /// copying would pin a whole buffer.
     bytes: Vec<u8>,
     len_max: usize,
     deadline: Instant,
 }
 
 impl Upload<'_> {
-    /// Reads on, to the body's end or until there are more than `len` bytes, and says whether there are.
+    /// Reads until the body ends or more than `len` bytes have arrived. Returns `true` in the second case.
     async fn read_beyond(&mut self, len: usize) -> Result<bool, Problem> {
         let Self { body, bytes, len_max, deadline } = self;
         let read = async {

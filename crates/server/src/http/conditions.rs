@@ -1,5 +1,5 @@
-//! What a request's headers ask for: conditions (RFC 9110, section 13.1), a ttl (RFC 9111, section 5.2.2), tags, and an idempotency
-//! key.
+//! Parses request headers: preconditions (RFC 9110, section 13.1), TTL (RFC 9111, section 5.2.2), tags and the
+//! idempotency key.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,16 +13,16 @@ use larder_core::{
 
 use super::problem::Problem;
 
-/// On which condition a key is written.
+/// The precondition of a write.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Precondition {
-    /// One that the key's owner judges by itself.
+    /// A condition that the key's owner can evaluate directly.
     Simple(Condition),
-    /// One that several versions meet.
+    /// A condition that more than one version can satisfy.
     Versions(VersionFilter),
 }
 
-/// What `If-Match` and `If-None-Match` say of the version that a key may have.
+/// The versions that a request's `If-Match` and `If-None-Match` headers allow.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct VersionFilter {
     if_match: Option<EntityTags>,
@@ -30,12 +30,13 @@ pub(super) struct VersionFilter {
 }
 
 impl VersionFilter {
-    /// Whether only versions that they name are allowed: once the key has another, it never has one of them again.
+    /// Returns whether only explicitly listed versions are allowed. A mismatch is then final, because a key never
+    /// returns to an earlier version.
     pub(super) fn is_explicit_list(&self) -> bool {
         matches!((&self.if_match, &self.if_none_match), (Some(EntityTags::Listed(_)), None))
     }
 
-    /// Whether they allow a write of a key that has this version; `None`: it has no value.
+    /// Returns whether a key at `version` may be written. `None` means that the key has no value.
     pub(super) fn allows(&self, version: Option<Version>) -> bool {
         let names = |tags: &EntityTags, allow_weak| version.is_some_and(|version| tags.matches(version, allow_weak));
         // RFC 9110, section 8.8.3.2: If-Match compares strongly, If-None-Match weakly.
@@ -47,9 +48,9 @@ impl VersionFilter {
 /// The value of `If-Match` or `If-None-Match`.
 #[derive(PartialEq, Eq, Debug)]
 enum EntityTags {
-    /// `*`.
+    /// The wildcard `*`.
     Any,
-    /// A list. Those that are no versions are left out: no value here ever had them.
+    /// A list of ETags. Those that are not Larder versions can never match and are omitted.
     Listed(Vec<ListedVersion>),
 }
 
@@ -68,7 +69,7 @@ impl EntityTags {
     }
 
     fn parse(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Self>, Problem> {
-        // Several lines of a header are one list (RFC 9110, section 5.2).
+        // Repeated header lines form one list (RFC 9110, section 5.2).
         let lines: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
         let tags = match &lines[..] {
             [] => return Ok(None),
@@ -84,7 +85,8 @@ impl EntityTags {
     }
 }
 
-/// The versions in a list of entity tags, which may hold commas themselves; `None` if it is no such list, or empty.
+/// Extracts the versions from a list of ETags, which may themselves contain commas. Returns `None` if the list is
+/// malformed or empty.
 fn parse_etag_list(mut list: &[u8]) -> Option<Vec<ListedVersion>> {
     let (mut versions, mut is_empty) = (Vec::new(), true);
     loop {
@@ -106,14 +108,14 @@ fn parse_etag_list(mut list: &[u8]) -> Option<Vec<ListedVersion>> {
     }
 }
 
-/// The condition of a write: what `If-Match` and `If-None-Match` say.
+/// Parses a write's `If-Match` and `If-None-Match` headers.
 pub(super) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
     let if_match = EntityTags::parse(headers, &header::IF_MATCH)?;
     let if_none_match = EntityTags::parse(headers, &header::IF_NONE_MATCH)?;
     Ok(match (&if_match, &if_none_match) {
         (None, None) => Precondition::Simple(Condition::Always),
         (None, Some(EntityTags::Any)) => Precondition::Simple(Condition::IfAbsent),
-        // It can be judged without asking anybody.
+        // No version can match, so fail without contacting the owner.
         (Some(EntityTags::Listed(tags)), _) if tags.iter().all(|tag| tag.is_weak) => {
             let detail = "No value has such an ETag, or it is a weak one, which If-Match never takes: read the key and try again.";
             return Err(Problem::new(ErrorKind::VersionMismatch, detail));
@@ -125,7 +127,7 @@ pub(super) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
     })
 }
 
-/// Judges `If-Match` of a read that found a value. A value from a Go node has no version, and matches only `*`.
+/// Evaluates `If-Match` for a read that found a value. A value from a Go node has no version and matches only `*`.
 pub(super) fn check_match(headers: &HeaderMap, version: Option<Version>) -> Result<(), Problem> {
     match EntityTags::parse(headers, &header::IF_MATCH)? {
         None | Some(EntityTags::Any) => Ok(()),
@@ -137,18 +139,19 @@ pub(super) fn check_match(headers: &HeaderMap, version: Option<Version>) -> Resu
     }
 }
 
-/// Whether `If-None-Match` of a read names the version that the client would get.
+/// Returns whether a read's `If-None-Match` matches the current version.
 pub(super) fn is_not_modified(headers: &HeaderMap, version: Option<Version>) -> bool {
     let is_match = |tag: &[u8]| {
         let tag = tag.strip_prefix(b"W/").unwrap_or(tag);
-        // Compared as text: the hexadecimal digits of our versions are lower-case, and another's tags are not ours.
+        // A text comparison is enough, because Larder's ETags are always lower-case hexadecimal.
         tag == b"*" || version.is_some_and(|version| headers::etag(version).as_bytes() == tag)
     };
     let mut values = headers.get_all(header::IF_NONE_MATCH).iter();
     values.any(|value| value.as_bytes().split(|byte| *byte == b',').any(|tag| is_match(tag.trim_ascii())))
 }
 
-/// The ttl that a client wants for a value; `None`: as the group has it. A value that an origin keeps as well may have none here.
+/// Returns the TTL that a client requested, or `None` for the group's default. A zero TTL is allowed only if an origin
+/// also stores the value.
 pub(super) fn client_ttl(headers: &HeaderMap, has_origin: bool) -> Result<Option<Duration>, Problem> {
     match ttl(headers)? {
         Some(ttl) if ttl.is_zero() && is_added_by_browser(headers) => Ok(None),
@@ -159,7 +162,8 @@ pub(super) fn client_ttl(headers: &HeaderMap, has_origin: bool) -> Result<Option
     }
 }
 
-/// Whether a browser added a ttl of 0 by itself. It means that caches on the way are to ask the node, and nothing of the value.
+/// Returns whether a browser added `max-age=0` automatically. That only asks proxies to revalidate and is not meant as
+/// the value's TTL.
 ///
 /// `fetch` with `cache: "no-cache"` adds `Cache-Control: max-age=0` and nothing else where a script set no `Cache-Control` (Fetch Standard,
 /// HTTP-network-or-cache fetch). Browsers add `Origin` to every request that is neither GET nor HEAD, and most add `Sec-Fetch-Mode` too.
@@ -170,7 +174,7 @@ fn is_added_by_browser(headers: &HeaderMap) -> bool {
     is_alone && is_browser && !headers.contains_key(headers::TTL_MS)
 }
 
-/// The ttl that a write asks for: `Larder-Ttl-Ms`, else `Cache-Control: max-age`.
+/// Parses a write's TTL from `Larder-Ttl-Ms`, or else from `Cache-Control: max-age`.
 pub(super) fn ttl(headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
     if headers.contains_key(headers::TTL_MS) {
         let ttl =
@@ -195,7 +199,7 @@ pub(super) fn ttl(headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
     Ok(max_age)
 }
 
-/// The tags of a value that is written: names with commas between them.
+/// Parses the comma-separated `Larder-Tags` header.
 pub(super) fn tags(headers: &HeaderMap) -> Result<Tags, Problem> {
     let mut tags = Tags::NONE;
     let values = headers.get_all(headers::TAGS).iter();
@@ -209,7 +213,7 @@ pub(super) fn tags(headers: &HeaderMap) -> Result<Tags, Problem> {
     Ok(tags)
 }
 
-/// What tells a repetition of a write from another one.
+/// Parses `Idempotency-Key`, which identifies retries of the same write.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Arc<str>>, Problem> {
     let Some(value) = single_header(headers, &headers::IDEMPOTENCY_KEY)? else { return Ok(None) };
     let text = value.to_str().ok().filter(|text| (1..=IDEMPOTENCY_KEY_LEN_MAX).contains(&text.len()));
@@ -219,7 +223,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Arc<str>>, P
     text.map(|text| Some(Arc::from(text))).ok_or_else(invalid)
 }
 
-/// Seconds, in quotes or without; as many as a number holds stand for more (RFC 9111, section 1.2.2).
+/// Parses an optionally quoted number of seconds, saturating on overflow (RFC 9111, section 1.2.2).
 fn parse_seconds(value: &[u8]) -> Option<u64> {
     let value = value.trim_ascii();
     let digits = value.strip_prefix(b"\"").and_then(|value| value.strip_suffix(b"\"")).unwrap_or(value);
@@ -227,7 +231,7 @@ fn parse_seconds(value: &[u8]) -> Option<u64> {
     (!digits.is_empty() && digits.iter().all(u8::is_ascii_digit)).then(|| digits.iter().fold(0, add))
 }
 
-/// The only value of a header; `None` without it.
+/// Returns a header's value, or `None` if it is absent. Fails if the header is repeated.
 fn single_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Problem> {
     let mut values = headers.get_all(name).iter();
     match (values.next(), values.next()) {

@@ -1,13 +1,13 @@
-//! What the headers of a request say of its body, and which bodies are not what they seem.
+//! Validates the `Content-*` headers of a request.
 
 use http::{HeaderMap, Method, header, request::Parts};
 
 use super::problem::{Problem, ProblemKind};
 
-/// The media type that curl, wget and many libraries name unless they are told another, whatever they send.
+/// The media type that curl, wget and many libraries send by default, regardless of the content.
 const CLIENT_DEFAULT_TYPE: &str = "application/x-www-form-urlencoded";
 
-/// Refuses a body that would be taken for something else than it is: in a content coding, which no value keeps, or a part of a value.
+/// Rejects encoded or partial bodies, which would otherwise be stored as if they were the plain, complete value.
 pub(super) fn check(parts: &Parts) -> Result<(), Problem> {
     if is_encoded(&parts.headers) {
         return Err(Problem::new(
@@ -30,7 +30,7 @@ fn is_encoded(headers: &HeaderMap) -> bool {
     codings.map(<[u8]>::trim_ascii).any(|coding| !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity"))
 }
 
-/// The media type that a client gives a value; `None` if it gives none, or names one without meaning it.
+/// Returns the value's media type, or `None` if the header is absent or is just the client's default.
 pub(super) fn media_type(headers: &HeaderMap) -> Option<&str> {
     let media_type = headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
     (!media_type.trim_ascii().eq_ignore_ascii_case(CLIENT_DEFAULT_TYPE)).then_some(media_type)

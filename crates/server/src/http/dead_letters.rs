@@ -1,7 +1,7 @@
-//! Dead letters: writes that the origin refused for good, for operators to look at, to try again and to drop.
+//! Admin endpoints to list, retry and drop dead letters, which are writes that the origin rejected permanently.
 //!
-//! They are in the journal of the node that gave them up. Trying one again is an ordinary write, carried out by whoever owns the
-//! key by now; the letter goes once that is acknowledged.
+//! A dead letter stays in the journal of the node that tried to flush it. A retry is an ordinary write through the
+//! key's current owner, and the dead letter is removed once that write is acknowledged.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::StatusCode;
@@ -22,31 +22,31 @@ use super::{
     problem::{Problem, ProblemKind},
 };
 
-/// How many letters an answer has if nobody says how many.
+/// The default page size.
 const PAGE_LEN: usize = 100;
 
-/// Answers about the dead letters of a node.
+/// Handles requests under `/v1/dead-letters`.
 pub(super) struct DeadLetterApi<'a> {
     pub(super) node: &'a Node,
-    /// Not there where nothing is written behind: then there are none.
+    /// `None` if the node has no journal, and therefore no dead letters.
     pub(super) journal: Option<&'a Journal>,
 }
 
 impl DeadLetterApi<'_> {
-    /// `GET /v1/dead-letters`.
+    /// Handles `GET /v1/dead-letters`.
     pub(super) async fn list(&self, query: Option<&str>) -> Result<Response, Problem> {
         let (after, len_max) = parse_page(query.unwrap_or_default())?;
         let letters = match self.journal {
             Some(journal) => journal.dead_letters(after, len_max).await.map_err(larder_core::Error::from)?,
             None => Vec::new(),
         };
-        // Many large letters make a page short: only one without any is the last.
+        // Large values can make a page short, so only an empty page marks the end.
         let next = letters.last().map(|letter| letter.id);
         let letters: Vec<Value> = letters.iter().map(letter_json).collect();
         Ok(json(&json!({ "dead_letters": letters, "next": next })))
     }
 
-    /// `GET /v1/dead-letters/{id}`.
+    /// Handles `GET /v1/dead-letters/{id}`.
     pub(super) async fn show(&self, id: u64) -> Result<Response, Problem> {
         let (letter, _) = self.find(id).await?;
         let mut object = letter_json(&letter);
@@ -57,7 +57,7 @@ impl DeadLetterApi<'_> {
         Ok(json(&object))
     }
 
-    /// `POST /v1/dead-letters/{id}/retry`.
+    /// Handles `POST /v1/dead-letters/{id}/retry`.
     pub(super) async fn retry(&self, id: u64) -> Result<Response, Problem> {
         let Some(journal) = self.journal else { return Err(not_found(id)) };
         match retry_dead_letter(journal, id, self.node, TIMEOUT_DEFAULT).await? {
@@ -72,7 +72,7 @@ impl DeadLetterApi<'_> {
         }
     }
 
-    /// `DELETE /v1/dead-letters/{id}`.
+    /// Handles `DELETE /v1/dead-letters/{id}`.
     pub(super) async fn drop(&self, id: u64) -> Result<Response, Problem> {
         let (_, journal) = self.find(id).await?;
         match journal.drop_dead_letter(id).await {
@@ -99,7 +99,7 @@ fn not_found(id: u64) -> Problem {
     Problem::new(ProblemKind::UnknownDeadLetter, detail)
 }
 
-/// A letter as it is listed: all but its value.
+/// Converts a dead letter to JSON, without its value.
 fn letter_json(letter: &DeadLetter) -> Value {
     let DeadLetter { id, record, reason, buried_ms } = letter;
     let value = match &record.change {
@@ -128,7 +128,7 @@ fn letter_json(letter: &DeadLetter) -> Value {
     object
 }
 
-/// Which letters a query asks for: after which one, and how many.
+/// Parses the pagination parameters `after` and `n`.
 fn parse_page(query: &str) -> Result<(u64, usize), Problem> {
     let (mut after, mut len_max) = (0, PAGE_LEN);
     for part in query.split('&').filter(|part| !part.is_empty()) {

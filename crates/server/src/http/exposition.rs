@@ -1,11 +1,11 @@
-//! [`MetricsFormat`]: the formats in which Prometheus reads metrics.
+//! Chooses and converts between the two Prometheus exposition formats.
 //!
-//! OpenMetrics is what the library writes. The older text format is what `promtool` and many other programs read; the two differ in how the
-//! families of counters are named, and in how the text ends.
+//! The metrics library writes OpenMetrics, but `promtool` and many other programs read the older text format. The two
+//! differ in the names of counter families and in the `# EOF` marker.
 
 use http::{HeaderMap, header};
 
-/// A format of metrics.
+/// A wire format for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MetricsFormat {
     /// OpenMetrics 1.0.0.
@@ -14,16 +14,16 @@ pub(super) enum MetricsFormat {
     Text,
 }
 
-/// How much a client wants something, and how exactly it named that.
+/// The quality value and specificity of a media range in `Accept`.
 type Preference = (f32, u8);
 
 impl MetricsFormat {
-    /// The format that `Accept` prefers (RFC 9110, section 12.5.1): OpenMetrics unless a client asks for text.
+    /// Selects the format from `Accept` (RFC 9110, section 12.5.1). Defaults to OpenMetrics.
     pub(super) fn negotiate(headers: &HeaderMap) -> Self {
         let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
         let ranges: Vec<&str> = accepted.flat_map(|value| value.split(',')).collect();
         let text = preference(&ranges, "text", "plain");
-        // A quality of 0 says that it is not wanted at all.
+        // A quality of 0 means "not acceptable".
         let is_text = text.0 > 0.0 && text > preference(&ranges, "application", "openmetrics-text");
         if is_text { Self::Text } else { Self::OpenMetrics }
     }
@@ -35,7 +35,7 @@ impl MetricsFormat {
         }
     }
 
-    /// Metrics that were written as OpenMetrics, in this format.
+    /// Converts OpenMetrics text to this format.
     pub(super) fn convert(self, open_metrics: String) -> String {
         match self {
             Self::OpenMetrics => open_metrics,
@@ -44,7 +44,7 @@ impl MetricsFormat {
     }
 }
 
-/// What the most exact of the ranges that hold a media type says of it; of several that are equally exact, the best.
+/// Returns the preference of the most specific range that matches `main/sub`. Ties go to the highest quality.
 fn preference(ranges: &[&str], main: &str, sub: &str) -> Preference {
     let mut best: Preference = (0.0, 0);
     for range in ranges {
@@ -68,12 +68,12 @@ fn preference(ranges: &[&str], main: &str, sub: &str) -> Preference {
 }
 
 fn as_text(open_metrics: &str) -> String {
-    // Some names get longer.
+    // Leave room for the `_total` suffixes.
     let mut text = String::with_capacity(open_metrics.len() + open_metrics.len() / 8);
     let mut description = "";
     for line in open_metrics.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
-            // How the family is named here depends on the next line.
+            // Defer the HELP line, because the name depends on the TYPE line that follows.
             description = help.split_once(' ').map_or("", |(_, description)| description);
         } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|family| family.split_once(' ')) {
             let suffix = if kind == "counter" { "_total" } else { "" };

@@ -1,38 +1,40 @@
-//! A strict look at a request's head, before the HTTP library parses it.
+//! Rejects requests with ambiguous framing before hyper parses them.
 //!
-//! Two programs that read the same bytes as different requests can be played off against each other: request smuggling
-//! (RFC 9112, section 11.2). Where the RFC leaves a choice, hyper takes what it can make sense of; what it took is gone
-//! before anybody can ask. So this looks first, and refuses whatever another program might read in another way: both
-//! `Content-Length` and `Transfer-Encoding`, either of them twice, lines that end without a carriage return, a fragment
-//! in the target, a missing or second `Host`.
+//! If two programs parse the same bytes as different requests, an attacker can smuggle one past them (RFC 9112, section
+//! 11.2). hyper is lenient where the RFC allows it and does not expose the raw headers afterwards. This module
+//! therefore inspects them first and rejects:
 //!
-//! It parses nothing but that. Whether a head is well-formed at all remains hyper's to say, and its reading is the only
-//! one that counts: a head that passes here unseen is refused there.
+//! - both `Content-Length` and `Transfer-Encoding`, or either of them twice,
+//! - lines that end without a carriage return,
+//! - a fragment in the target,
+//! - a missing or repeated `Host`.
+//!
+//! All other validation is left to hyper, which remains the authoritative parser.
 
-/// What follows a head.
+/// How a request's body is delimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Framing {
     /// A body of this many bytes.
     Length(u64),
-    /// A body in chunks.
+    /// A body with chunked transfer encoding.
     Chunked,
 }
 
-/// What the first bytes of a request amount to.
+/// The result of scanning the start of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum HeaderScan {
-    /// No whole head yet. The first `scanned` bytes need not be looked at again.
+    /// The headers are incomplete. The next scan can skip the first `scanned` bytes.
     Partial { scanned: usize },
-    /// A head of `len` bytes, fit to be parsed.
+    /// The headers are complete and unambiguous, and end after `len` bytes.
     Complete { len: usize, framing: Framing },
-    /// Not to be answered, for this reason.
+    /// The request must be rejected for the given reason.
     Rejected(&'static str),
 }
 
-/// The longest `Content-Length`, in digits: any number of so many fits into 64 bits.
+/// The maximum number of digits in `Content-Length`. Any 19-digit number fits in a `u64`.
 const LENGTH_DIGITS_MAX: usize = 19;
 
-/// Looks at `bytes`, the first `scanned` of which an earlier look has seen.
+/// Scans `bytes` for a complete header section, resuming at offset `scanned`.
 pub(super) fn scan_headers(bytes: &[u8], scanned: usize) -> HeaderScan {
     let mut line = scanned;
     while let Some(len) = bytes[line..].iter().position(|byte| *byte == b'\n') {
@@ -46,7 +48,7 @@ pub(super) fn scan_headers(bytes: &[u8], scanned: usize) -> HeaderScan {
     HeaderScan::Partial { scanned: line }
 }
 
-/// Looks at a whole head, up to and including its empty line.
+/// Validates a complete header section, including its final empty line.
 fn check_complete(head: &[u8]) -> HeaderScan {
     match parse_framing(head) {
         Ok(framing) => HeaderScan::Complete { len: head.len(), framing },
@@ -64,7 +66,7 @@ fn parse_framing(head: &[u8]) -> Result<Framing, &'static str> {
     for line in lines {
         let Some(colon) = line.iter().position(|byte| *byte == b':') else { continue };
         let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
-        // The lengths of the names tell most of them apart without a comparison.
+        // Matching on the length first skips most string comparisons.
         match name.len() {
             4 if name.eq_ignore_ascii_case(b"host") => hosts += 1,
             14 if name.eq_ignore_ascii_case(b"content-length") => {
@@ -92,7 +94,7 @@ fn parse_framing(head: &[u8]) -> Result<Framing, &'static str> {
     }
 }
 
-/// Digits and nothing else: no sign, no list, no space between.
+/// Parses a length that consists only of digits, with no sign, commas or spaces.
 fn parse_length(value: &[u8]) -> Option<u64> {
     if !(1..=LENGTH_DIGITS_MAX).contains(&value.len()) {
         return None;

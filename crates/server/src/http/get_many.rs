@@ -1,4 +1,4 @@
-//! `get-many`: the values of several keys in one request.
+//! The `get-many` endpoint, which reads several keys in one request.
 
 use std::{collections::HashSet, hash::Hash};
 
@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 
 use super::{json, problem::Problem};
 
-/// The longest request, in bytes: a thousand keys of a thousand bytes, each byte written as six characters.
+/// The maximum request size: enough for 1,000 keys of 1 KiB with every byte escaped as six characters.
 pub(super) const REQUEST_LEN_MAX: usize = 8 << 20;
 
-/// What a client asks for.
+/// The JSON body of a `get-many` request.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct GetManyRequest {
@@ -27,7 +27,8 @@ impl GetManyRequest {
         Ok(Self { keys: deduplicate(keys), keys_b64: deduplicate(keys_b64) })
     }
 
-    /// The keys' bytes, in the order in which [`encode_response`](Self::encode_response) takes the answers.
+    /// Returns the decoded keys, in the order in which [`encode_response`](Self::encode_response) expects their
+    /// results.
     pub(super) fn keys(&self) -> Result<Vec<Vec<u8>>, Problem> {
         let texts = self.keys.iter().map(|key| Ok(key.clone().into_bytes()));
         let encoded = self.keys_b64.iter().map(|key| {
@@ -36,7 +37,7 @@ impl GetManyRequest {
         texts.chain(encoded).collect()
     }
 
-    /// The answer's body.
+    /// Serializes the results into the response body.
     pub(super) fn encode_response(&self, answers: &[Result<Answer, Error>]) -> Vec<u8> {
         self.encode_response_within(GET_MANY_VALUES_LEN_MAX, answers)
     }
@@ -47,18 +48,18 @@ impl GetManyRequest {
         let texts = GroupedResults::new(&self.keys, texts, &mut remaining);
         let encoded = (!self.keys_b64.is_empty()).then(|| GroupedResults::new(&self.keys_b64, encoded, &mut remaining));
         let response = GetManyResponse { texts, encoded };
-        // Maps of strings: there is nothing in it that could fail to be written as JSON.
+        // Serialization cannot fail, because the response contains only strings.
         serde_json::to_vec(&response).unwrap_or_default()
     }
 }
 
-/// Each key once: an answer has one place for it.
+/// Removes duplicate keys, since each can appear only once in the response.
 fn deduplicate<K: Clone + Eq + Hash>(keys: Vec<K>) -> Vec<K> {
     let mut seen = HashSet::with_capacity(keys.len());
     keys.into_iter().filter(|key| seen.insert(key.clone())).collect()
 }
 
-/// Answers, sorted by what became of their keys.
+/// Results grouped into found, missing and failed keys.
 #[derive(Default)]
 struct GroupedResults<'a> {
     values: Vec<(&'a str, &'a Value)>,
@@ -88,7 +89,7 @@ impl<'a> GroupedResults<'a> {
 
 struct GetManyResponse<'a> {
     texts: GroupedResults<'a>,
-    /// Only told to who asked so.
+    /// Present only if the request used `keys_b64`.
     encoded: Option<GroupedResults<'a>>,
 }
 
@@ -108,7 +109,7 @@ impl Serialize for GetManyResponse<'_> {
     }
 }
 
-/// Pairs as a map, each value shown in its way.
+/// Serializes key-value pairs as a map, formatting each value with `F`.
 struct AsMap<'a, V, F>(&'a [(&'a str, V)], F);
 
 impl<'a, V, D: std::fmt::Display, F: Fn(&'a V) -> D> Serialize for AsMap<'a, V, F> {
@@ -121,7 +122,7 @@ impl<'a, V, D: std::fmt::Display, F: Fn(&'a V) -> D> Serialize for AsMap<'a, V, 
     }
 }
 
-/// What is displayed, as a string; written without being gathered first.
+/// Serializes a `Display` value as a string without an intermediate buffer.
 struct AsString<D>(D);
 
 impl<D: std::fmt::Display> Serialize for AsString<D> {

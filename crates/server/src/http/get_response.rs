@@ -1,4 +1,4 @@
-//! A get's answer as HTTP tells it: the value, and in its headers what is known of it (RFC 9110, RFC 9111, RFC 9211).
+//! Builds the HTTP response to a get, including its caching headers (RFC 9110, RFC 9111, RFC 9211).
 
 use std::{borrow::Cow, time::Duration};
 
@@ -12,24 +12,26 @@ use super::{
     problem::{Problem, ProblemKind},
 };
 
-/// How a value was come by (RFC 9211).
+/// The header that reports a hit or a miss (RFC 9211).
 const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
-/// In the place of a status that no header can hold; there is none such.
+/// Used if a cache status is not a valid header value, which should not happen.
 const FALLBACK_STATUS: HeaderValue = HeaderValue::from_static("larder");
 
 const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 
-/// How much a ttl may lose as it and the age are told in whole milliseconds, and read from two clocks. A ttl of 5 s is not to become 4 s by that.
+/// Added before truncating a TTL to seconds. Age and TTL come from different clocks and are rounded to milliseconds,
+/// which could otherwise turn 5 s into 4 s.
 const ROUNDING_SLACK: Duration = Duration::from_millis(10);
 
-/// How many headers an answer with a value has at most, so that room for them is made once.
+/// The maximum number of headers on a value, so that the map is allocated only once.
 const HEADERS_MAX: usize = 8;
 
-/// The answer to a client that sent `request`; the group allows clients to keep values for `max_age`.
+/// Converts `answer` into a response and evaluates the request's conditions. `max_age` is the group's limit on
+/// client-side caching.
 pub(super) fn response(answer: Answer, request: &HeaderMap, max_age: Duration, clock: &dyn Clock) -> Response {
     let status = cache_status(&answer);
     let age = answer.age(clock);
@@ -38,7 +40,7 @@ pub(super) fn response(answer: Answer, request: &HeaderMap, max_age: Duration, c
         response.headers_mut().insert(CACHE_STATUS, status);
         return response;
     };
-    // A 404 goes before the conditions, and If-Match before If-None-Match (RFC 9110, section 13.2).
+    // A 404 takes precedence over conditions, and If-Match over If-None-Match (RFC 9110, section 13.2).
     if request.contains_key(header::IF_MATCH)
         && let Err(problem) = conditions::check_match(request, version)
     {
@@ -54,7 +56,7 @@ pub(super) fn response(answer: Answer, request: &HeaderMap, max_age: Duration, c
     if let Some(remaining) = ttl_left {
         outgoing.insert(headers::TTL_MS, headers::millis(remaining));
     }
-    // The end of a copy is that of its lease; until when its owner keeps the value is among what the origin allows.
+    // A hot copy's `ttl_left` is only its lease. The owner's TTL is already included in `value.reuse()`.
     let ttl_left = ttl_left.filter(|_| outcome != Outcome::Hit(Tier::Hot));
     outgoing.insert(header::CACHE_CONTROL, cache_control(max_age, age, ttl_left, value.reuse()));
     outgoing.insert(CACHE_STATUS, status);
@@ -68,8 +70,8 @@ pub(super) fn response(answer: Answer, request: &HeaderMap, max_age: Duration, c
     response
 }
 
-/// What clients are told of how long they may keep a value: `max_age` from now on, but no longer than its ttl lasts and its origin allows.
-/// `max-age` counts from the start of the load, as `HorizonPolicy` does.
+/// Builds a `Cache-Control` header that allows caching for `max_age` from now, capped by the remaining TTL and the
+/// origin's limit. Like `HorizonPolicy`, the `max-age` directive counts from the start of the load.
 fn cache_control(max_age: Duration, age: Duration, ttl_left: Option<Duration>, reuse: Reuse) -> HeaderValue {
     if reuse.no_store {
         return NO_STORE;
@@ -100,7 +102,7 @@ mod tests {
 
     use super::*;
 
-    /// A clock that stands a hundred seconds after 1970.
+    /// A clock fixed at 100 seconds after the Unix epoch.
     struct FixedClock;
 
     impl Clock for FixedClock {
@@ -181,7 +183,7 @@ mod tests {
         assert_eq!(respond(Outcome::Hit(Tier::Main), None, &request).status(), 404);
     }
 
-    /// What a client is told of a value that is 7.5 s old where the group allows 30 s.
+    /// Returns the `Cache-Control` header for a value that is 7.5 s old, in a group that allows 30 s.
     fn cache_control_of(outcome: Outcome, ttl_left: Option<u64>, reuse: Reuse) -> String {
         let answer = answer(Some(Value::from("x").with_reuse(reuse)), outcome);
         let answer = Answer { ttl_left: ttl_left.map(Duration::from_millis), ..answer };

@@ -1,11 +1,10 @@
-//! [`GuardedSocket`]: a connection's socket, as the HTTP library gets to see it.
+//! [`GuardedSocket`] wraps a socket to add the validation and timeouts that hyper lacks.
 //!
-//! It does what hyper leaves out. Requests are handed on one whole head at a time, each [vetted](super::framing) before.
-//! And there are two waits where hyper knows one: a request's head must come soon once it has begun, and on a new
-//! connection at once; between requests there is more patience. The same patience ends a connection whose client
-//! doesn't read its answers.
+//! It passes a request's headers to hyper only when they are complete and validated (`framing.rs`). It enforces two
+//! timeouts. The header timeout starts when the connection opens or the first byte of a later request arrives. The
+//! longer idle timeout applies between requests, and while a client is not reading its response.
 //!
-//! How long a request's body may take is not its affair: whoever reads the body has a deadline.
+//! The handler that reads a request's body is responsible for that body's deadline.
 
 use std::{
     io,
@@ -27,57 +26,60 @@ use super::{
     framing::{self, Framing, HeaderScan},
 };
 
-/// What hyper is given in place of a head that is refused: nothing that could be a request, so that it answers 400 and
-/// closes the connection.
+/// Invalid input that replaces a rejected request, so that hyper responds with 400 and closes the connection.
 const INVALID_REQUEST: &[u8] = b"\0\r\n\r\n";
 
-/// How long to wait, after the last answer, for a client to stop sending what nobody will read. Without the wait the
-/// kernel would answer those bytes with a reset, and the client might never see why it was refused (RFC 9112, section
-/// 9.6). A client reads an answer within a round trip or two.
+/// How long to keep discarding input after the last response. Closing with unread data makes the kernel send a reset,
+/// which can stop the client from seeing the response (RFC 9112, section 9.6). Clients need only a round trip or two to
+/// read it.
 const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long a client that closed its sending half may still wait for the answer to its last request. It looks the same
-/// as one that has gone altogether, and hyper drops the request of that one at once: too hard on who sends a request by
-/// a pipe. A second is enough for a hit and for most loads, and a load that nobody waits for ends soon all the same.
+/// How long a request keeps running after the client half-closes the connection.
+///
+/// A half-close looks like a disconnect, so hyper would cancel the request immediately, which breaks clients that pipe
+/// in a request. One second covers hits and most loads, and abandoned loads still end soon.
 const HALF_CLOSED_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// What comes next on the connection.
+/// The part of a request that the connection expects next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadStage {
-    /// A head.
+    /// The request line and headers.
     Headers,
-    /// So many bytes of a body.
+    /// This many more bytes of a body.
     Body(u64),
-    /// Bytes of no concern: what follows is the connection's last request, or its head is too long and hyper says so.
+    /// All further input goes to hyper unchecked. Either this is the connection's last request, or hyper will reject
+    /// its headers as too long.
     Passthrough,
-    /// Nothing: a head was refused, or patience ended.
+    /// No more input, because a request was rejected or a timeout expired.
     Closed,
 }
 
-/// What a connection's socket and those who answer its requests tell each other.
+/// State shared between a connection's socket wrapper and its request handler.
 #[derive(Default)]
 pub(super) struct ConnectionProgress {
-    /// A request is being worked on.
+    /// Whether a request is being handled.
     is_busy: AtomicBool,
-    /// How many requests with bodies were handed to those who answer.
+    /// The number of requests with a body that have been passed to the handler.
     bodies_started: AtomicU64,
-    /// How many of those bodies have come whole.
+    /// The number of bodies that have been received completely.
     bodies_received: AtomicU64,
 }
 
 impl ConnectionProgress {
-    /// Notes that a request with a body is about to be answered, and numbers it. The next one's head may be read before this one is answered.
+    /// Registers a request with a body and returns its sequence number. A number is needed because the next request's
+    /// headers may be read before this one is answered.
     pub(super) fn begin_body(&self) -> u64 {
         self.bodies_started.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Whether part of a body is still to come. Unless somebody reads it, no further request can be read.
+    /// Returns whether the given body has not fully arrived. The next request cannot be read until it has been
+    /// consumed.
     pub(super) fn is_body_incomplete(&self, number: u64) -> bool {
         self.bodies_received.load(Ordering::Relaxed) < number
     }
 }
 
-/// Says, while it lives, that a request is being worked on.
+/// Marks the connection as handling a request until dropped.
 pub(super) struct BusyGuard<'a>(&'a ConnectionProgress);
 
 impl<'a> BusyGuard<'a> {
@@ -93,48 +95,49 @@ impl Drop for BusyGuard<'_> {
     }
 }
 
-/// Says of a request whether its client will send no more: mostly it has gone. Requests that may be read about again have none; those that do
-/// something (POST) have one among their extensions.
+/// Notifies a handler that the client has stopped sending, which usually means that it disconnected. Only POST requests
+/// carry this extension.
 #[derive(Clone)]
 pub(super) struct ClientEof(watch::Receiver<bool>);
 
 impl ClientEof {
-    /// What tells it.
+    /// Creates the notification and the sender that triggers it.
     pub(super) fn new() -> (watch::Sender<bool>, Self) {
         let (sender, receiver) = watch::channel(false);
         (sender, Self(receiver))
     }
 
-    /// Waits until the client will send no more.
+    /// Waits until the client closes its sending half.
     pub(super) async fn wait(mut self) {
-        // Without its sender there is no connection any more.
+        // A dropped sender also means that the connection has closed.
         drop(self.0.wait_for(|ended| *ended).await);
     }
 }
 
-/// A connection's socket that hands on whole, vetted heads, and knows when to stop waiting.
+/// A socket wrapper that validates request headers and enforces timeouts.
 pub(super) struct GuardedSocket<'a, Io> {
     io: Io,
     stage: ReadStage,
-    /// Bytes that were read and not handed on.
+    /// Bytes read from the socket but not yet passed to hyper.
     buffer: BytesMut,
-    /// How many of them are for handing on.
+    /// The number of buffered bytes that are ready to pass to hyper.
     ready_len: usize,
-    /// How many of them, in part of a head, were looked at.
+    /// The number of bytes of the incomplete headers that have been scanned.
     scanned: usize,
     head_len_max: usize,
     header_timeout: Duration,
     idle_timeout: Duration,
-    /// Nothing has been handed on yet.
+    /// Whether the connection is still waiting for its first request.
     is_new: bool,
-    /// The client will send no more.
+    /// Whether the client has stopped sending.
     is_eof: bool,
-    /// Who else is told of that.
+    /// Notifies handlers when the client stops sending.
     eof_sender: watch::Sender<bool>,
     progress: &'a ConnectionProgress,
-    /// From when waiting is counted: something was written, or a head began to arrive.
+    /// The start of the current timeout: the last write, or the first byte of the headers.
     waiting_since: Instant,
-    /// Rings no later than patience ends. Moved when it rings and not at each request, because that is cheaper.
+    /// Fires at or before the timeout. It is rearmed when it fires, which is cheaper than resetting it on every
+    /// request.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -164,12 +167,12 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
         }
     }
 
-    /// Closes the connection, so that the client gets to read the last answer.
+    /// Closes the connection, discarding unread input first so that the client can read the last response.
     pub(super) async fn close(mut self, failed: bool) {
         let has_unread =
             failed || matches!(self.stage, ReadStage::Body(_) | ReadStage::Passthrough) || !self.buffer.is_empty();
         let lingering = async {
-            // An error here says that the connection is gone already.
+            // An error means that the connection is already closed.
             if self.io.shutdown().await.is_err() || self.is_eof || !has_unread {
                 return;
             }
@@ -179,11 +182,11 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
         let _ = tokio::time::timeout(LINGER_TIME_MAX, lingering).await;
     }
 
-    /// Decides what of the held bytes may be handed on. With nothing decided, more must be read.
+    /// Determines how many buffered bytes are ready for hyper. If none are, more must be read.
     fn scan_buffer(&mut self) {
         match self.stage {
             ReadStage::Headers => {
-                // Empty lines before a request are to be overlooked (RFC 9112, section 2.2).
+                // Ignore empty lines before a request (RFC 9112, section 2.2).
                 while self.buffer.starts_with(b"\r\n") {
                     self.buffer.advance(2);
                 }
@@ -236,12 +239,12 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
         }
     }
 
-    /// Sorts what was just read into `read[before..]`: what may be handed on stays there, the rest is held.
+    /// Splits the new bytes in `read[before..]`. Those ready for hyper stay in place, and the rest are buffered.
     fn split_input(&mut self, read: &mut ReadBuf<'_>, before: usize) {
         let new = &read.filled()[before..];
         let keep = match self.stage {
             ReadStage::Headers => match framing::scan_headers(new, 0) {
-                // Nearly every read on a busy connection is one whole head.
+                // Fast path: on a busy connection, nearly every read contains one request's complete headers.
                 HeaderScan::Complete { len, framing } if self.buffer.is_empty() && !new.starts_with(b"\r\n") => {
                     self.finish_headers(framing);
                     len
@@ -265,7 +268,7 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
         }
     }
 
-    /// The client's end: told at once, but to a request that is being worked on.
+    /// Reports EOF to hyper, but delays it briefly while a request is being handled.
     fn poll_eof(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let has_request = self.progress.is_busy.load(Ordering::Relaxed) && !matches!(self.stage, ReadStage::Body(_));
         if has_request && !self.has_timed_out(cx) { Poll::Pending } else { Poll::Ready(Ok(())) }
@@ -276,7 +279,7 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
         self.timer.as_mut().reset(self.waiting_since + time);
     }
 
-    /// Whether nothing has moved for too long. Has the task woken when that may be so.
+    /// Returns whether the current timeout has expired. If not, registers the task to be woken by the timer.
     fn has_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
         while self.timer.as_mut().poll(cx).is_ready() {
             let now = Instant::now();
@@ -297,13 +300,13 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
         false
     }
 
-    /// Notes that a write got somewhere, or says that it never will.
+    /// Restarts the timeout after a successful write, or fails a write that has been blocked for too long.
     fn track_write<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         match written {
             Poll::Ready(Ok(_)) => {
                 self.waiting_since = Instant::now();
                 if self.is_eof {
-                    // The end was kept from hyper while it had a request to answer. Now it should look again.
+                    // EOF was withheld while the request was being handled. Wake hyper so that it sees it now.
                     cx.waker().wake_by_ref();
                 }
             }
@@ -337,7 +340,7 @@ impl<Io: AsyncRead + AsyncWrite + Unpin> AsyncRead for GuardedSocket<'_, Io> {
             let before = read.filled().len();
             let Poll::Ready(result) = Pin::new(&mut this.io).poll_read(cx, read) else {
                 if this.has_timed_out(cx) {
-                    // hyper takes this for the client's own end and closes the connection.
+                    // hyper treats this as EOF and closes the connection.
                     this.stage = ReadStage::Closed;
                     this.is_eof = true;
                     return Poll::Ready(Ok(()));

@@ -1,4 +1,4 @@
-//! `invalidate`: drops what is cached of keys, of tags, or of a whole group, on every node.
+//! The `invalidate` endpoint, which removes cached entries from every node by key, tag or group.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::{json, problem::Problem};
 
-/// What a client wants to be gone.
+/// The JSON body of an `invalidate` request.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct InvalidateRequest {
@@ -22,7 +22,7 @@ struct InvalidateRequest {
     all: bool,
 }
 
-/// Does what the request's body asks for. Each part of it may take as long as `time_remaining` says then.
+/// Performs the invalidations in `body`. `time_remaining` provides the timeout for each step.
 pub(super) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn() -> Duration) -> Result<(), Problem> {
     let InvalidateRequest { keys, keys_b64, tags, all } = parse(body)?;
     let decoded = keys_b64.iter().map(|key| {

@@ -1,4 +1,4 @@
-//! JSON: what requests bring, and what answers tell.
+//! Parses JSON requests and builds JSON responses.
 
 use bytes::Bytes;
 use http::{HeaderValue, header};
@@ -7,15 +7,15 @@ use serde::de::DeserializeOwned;
 use super::{Response, body::Body, problem::Problem};
 use crate::config::{encoding, typography};
 
-/// Reads a request's body, which is an object like `example`. It may be a file as Windows saves it: with a byte order mark, or in UTF-16.
+/// Parses a request body as a JSON object. Accepts a byte order mark and UTF-16, as found in files saved on Windows.
 ///
 /// # Errors
 ///
-/// [Malformed](Problem::bad_request), with the example.
+/// Returns a [bad request](Problem::bad_request) that shows `example`.
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Problem> {
-    // serde would take a list for an object without names.
+    // serde would also accept an array as a struct.
     let is_object = |text: &[u8]| text.trim_ascii_start().starts_with(b"{");
-    // The usual body is read without a copy.
+    // Fast path: parse plain UTF-8 without copying.
     if is_object(body)
         && let Ok(parsed) = serde_json::from_slice(body)
     {
@@ -37,7 +37,7 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T
     })
 }
 
-/// The cure, if the parser stopped at something that people take for JSON.
+/// Returns a hint if the parser stopped at a common error, such as a comment or a single quote.
 fn hint_for_error(text: &str, error: &serde_json::Error) -> Option<String> {
     let line = text.lines().nth(error.line().checked_sub(1)?)?;
     syntax_hint(line.get(error.column().checked_sub(1)?..)?).filter(|_| error.is_syntax())
@@ -52,7 +52,7 @@ fn syntax_hint(rest: &str) -> Option<String> {
     }
 }
 
-/// A body that is not like `example`, for this reason.
+/// Builds the error for a body that does not have the form of `example`.
 pub(super) fn invalid_body(example: &str, reason: &str) -> Problem {
     Problem::bad_request(format!("The body must be JSON like {example}: {reason}."))
 }
@@ -65,7 +65,7 @@ pub(super) fn json_bytes(bytes: Vec<u8>) -> Response {
     json_response(Bytes::from(bytes).into())
 }
 
-/// An answer with this JSON.
+/// Wraps a JSON body in an uncacheable response.
 pub(super) fn json_response(body: Body) -> Response {
     let mut response = Response::new(body);
     let headers = response.headers_mut();

@@ -1,8 +1,8 @@
-//! [`serve`]: takes connections, has their requests answered, and stops in good order.
+//! [`serve`] accepts connections, dispatches their requests and shuts down gracefully.
 //!
-//! An accept loop of our own, because the ready-made ones set no limits: on how many connections there are, on how long
-//! a client may take to say what it wants ([`GuardedSocket`]), on how long to wait at the end.
-//! It knows nothing of paths or groups; and nothing of TLS: that is for the [`Accept`] it is given.
+//! The accept loop is custom because the ready-made ones do not limit the number of connections, the time to send
+//! headers ([`GuardedSocket`]) or the time to drain. It knows nothing about paths or groups, and leaves TLS to the
+//! [`Accept`] implementation.
 
 use std::{collections::HashMap, convert::Infallible, io, pin::pin, time::Duration};
 
@@ -25,21 +25,21 @@ use super::{
     problem::Problem,
 };
 
-/// How many connections over [`HttpLimits::connections_max`] are taken all the same, to be told so: each of their
-/// requests is answered 503, at once, and the connection closed. A client that hears this can go elsewhere; one that
-/// waits in the kernel's queue believes that it is connected and learns nothing until its own time-out. Beyond these
-/// the kernel's queue it is: saying no costs work too.
+/// How many connections beyond [`HttpLimits::connections_max`] are accepted only to respond with 503 and close.
+///
+/// A rejected client can try another node, while one in the kernel's accept queue waits until it times out. Rejecting
+/// also costs work, so any further connections stay in that queue.
 const OVERFLOW_CONNECTIONS_MAX: usize = 64;
 
-/// The waits after an accept failed for want of file descriptors or memory: from a moment in which a connection may end,
-/// doubled up to what a client hardly notices. A connection that ends cuts the wait short.
+/// The range of the exponential backoff after an accept fails for lack of file descriptors or memory. The wait ends
+/// early when a connection closes.
 const ACCEPT_BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(5)..=Duration::from_secs(1);
 
-/// The most bytes of a request or an answer that hyper holds for a connection; longer bodies pass through in pieces.
-/// Enough that large bodies are not slow, little enough for thousands of connections.
+/// The size limit of hyper's per-connection buffer. Larger bodies are streamed through it. The value balances
+/// throughput against memory for thousands of connections.
 const BUFFER_LEN_MAX: usize = 64 * 1024;
 
-/// What a listener allows its clients.
+/// Connection limits and timeouts for an HTTP listener.
 ///
 /// # Examples
 ///
@@ -51,17 +51,17 @@ const BUFFER_LEN_MAX: usize = 64 * 1024;
 /// ```
 #[derive(Clone, Debug)]
 pub struct HttpLimits {
-    /// How many connections are served at once. Each costs a file descriptor and, at rest, a few KiB of memory.
+    /// The maximum number of concurrent connections. Each uses a file descriptor and a few KiB of memory when idle.
     pub connections_max: usize,
-    /// The longest head of a request (its first line and headers), in bytes, at most 64 KiB; beyond: 431. A key of
-    /// 1,024 bytes takes up to 3,072 of them. The number of headers is limited too, by hyper, to 100.
+    /// The maximum size of the request line and headers, in bytes, up to 64 KiB. Larger requests get 431. A 1,024-byte
+    /// key takes up to 3,072 bytes when encoded. hyper also limits the number of headers to 100.
     pub head_len_max: usize,
-    /// How long a client may take from connecting to the end of its first head, and from the first byte to the last of
-    /// each later one.
+    /// How long a client may take to send a request's headers. Counted from connecting for the first request, and from
+    /// the first byte for later ones.
     pub head_time_max: Duration,
-    /// How long a connection may wait for its next request, and how long an answer may wait for its client to read on.
+    /// How long a connection may be idle between requests, or stalled because the client is not reading a response.
     pub idle_time_max: Duration,
-    /// How long the requests under way may take once the listener has been told to stop.
+    /// How long in-flight requests may take to finish during shutdown.
     pub drain_time_max: Duration,
 }
 
@@ -77,17 +77,17 @@ impl Default for HttpLimits {
     }
 }
 
-/// Where connections come from: a TCP listener, one that does TLS on top, or a test's.
+/// A source of connections, such as a TCP listener, a TLS acceptor or a test double.
 pub trait Accept {
-    /// A connection.
+    /// The stream type of an accepted connection.
     type Io: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
-    /// The next connection. Dropping the future loses none.
+    /// Accepts the next connection. Must be cancel safe.
     ///
     /// # Errors
     ///
-    /// Of kind `ConnectionAborted` or `ConnectionReset` if just this connection failed; of any other if the next
-    /// attempt would presumably fail as well.
+    /// `ConnectionAborted` or `ConnectionReset` means that only this connection failed. Any other kind means that the
+    /// next attempt is likely to fail too.
     fn accept(&mut self) -> impl Future<Output = io::Result<Self::Io>> + Send;
 }
 
@@ -96,17 +96,16 @@ impl Accept for TcpListener {
 
     async fn accept(&mut self) -> io::Result<Self::Io> {
         let (stream, _) = TcpListener::accept(self).await?;
-        // An answer is written in one piece: there is nothing to gather, so nothing to wait for. It can only fail
-        // where the client is gone already.
+        // Responses are written in one piece, so Nagle's algorithm would only add delay. This call fails only if the
+        // client has already disconnected.
         let _ = stream.set_nodelay(true);
         Ok(stream)
     }
 }
 
-/// What answers requests. Any function from a request to a future of an answer is one.
+/// An HTTP request handler. Implemented for async functions from a request to a response.
 pub trait Handler: Clone + Send + Sync + 'static {
-    /// Answers one request. Reading the request's body must not take longer than some deadline: nobody else sees to
-    /// that.
+    /// Handles one request. The handler must enforce its own deadline for reading the body.
     fn answer(&self, request: Request) -> impl Future<Output = Response> + Send;
 }
 
@@ -120,14 +119,12 @@ where
     }
 }
 
-/// Has `handler` answer the requests of all connections that `listener` gives, until `shutdown`; then takes no more,
-/// lets what is under way finish within [`HttpLimits::drain_time_max`], and returns how many connections it had to cut
-/// off.
+/// Serves connections from `listener` with `handler` until `shutdown` completes. In-flight requests then get
+/// [`HttpLimits::drain_time_max`] to finish. Returns the number of connections that were closed forcibly.
 ///
-/// A request is answered or, where its head is malformed or can be read in more ways than one, refused with a bare 400;
-/// its connection is closed then. A request with a chunked body is the last one of its connection, and so is one whose body had not
-/// come whole when it was answered: the answer says so. A client that leaves has its request dropped, after a second in which it may
-/// still read the answer.
+/// A request with malformed or ambiguous headers gets a bare 400, and its connection is closed. The response also
+/// closes the connection if the request's body was chunked or had not fully arrived. If a client closes its side, its
+/// request is cancelled after one second, during which it can still read the response.
 pub async fn serve<A: Accept>(
     listener: A,
     handler: impl Handler,
@@ -142,7 +139,7 @@ pub async fn serve<A: Accept>(
     serve_until(listener, handler, limits, shutdown).await
 }
 
-/// As [`serve`], where `shutdown` tells until when what is under way may finish, whatever the limits say.
+/// Like [`serve`], but `shutdown` returns the drain deadline, which overrides the one in `limits`.
 pub(crate) async fn serve_until<A: Accept>(
     mut listener: A,
     handler: impl Handler,
@@ -184,7 +181,7 @@ pub(crate) async fn serve_until<A: Accept>(
     cut_off
 }
 
-/// The next connection, however long that takes.
+/// Accepts the next connection, retrying indefinitely on errors.
 async fn next_connection<A: Accept>(listener: &mut A) -> A::Io {
     let mut backoff = *ACCEPT_BACKOFF.start();
     loop {
@@ -201,7 +198,7 @@ async fn next_connection<A: Accept>(listener: &mut A) -> A::Io {
     }
 }
 
-/// Answers one connection's requests, until it ends or `draining` does.
+/// Serves one connection until it closes, or shuts it down gracefully when `draining` completes.
 async fn serve_connection(
     io: impl AsyncRead + AsyncWrite + Unpin,
     handler: impl Handler,
@@ -223,7 +220,7 @@ async fn serve_connection(
             if is_full { Either::Left(ready(overloaded_response())) } else { Either::Right(handler.answer(request)) };
         async move {
             let mut response = answer.await;
-            // What is left of a body would stand where the next request is looked for: the client is told to take another connection.
+            // Unread body bytes would be mistaken for the next request, so close the connection.
             if is_last || body.is_some_and(|number| progress.is_body_incomplete(number)) {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }

@@ -1,7 +1,7 @@
-//! [`LockApi`]: `/v1/locks/{name}`, for programs that hold locks over HTTP.
+//! The `/v1/locks/{name}` endpoints, for clients that hold locks over HTTP.
 //!
-//! A node keeps nothing of what it hands out: the token is all that a lock is renewed and freed with, at any node. So a client that goes
-//! away while it waits must be noticed, because nobody else would ever free what it is granted then.
+//! The endpoints are stateless: the token alone renews or releases a lock, through any node. They must therefore detect
+//! a client that disconnects while waiting, because a lock granted to it would never be released.
 
 use std::{collections::HashSet, future::Future, time::Duration};
 
@@ -30,19 +30,19 @@ use super::{
     route,
 };
 
-/// The longest body of a request, in bytes: a token and some names, with room.
+/// The maximum request body size, ample for a token and a few fields.
 const REQUEST_LEN_MAX: usize = 4 * 1024;
 
-/// The most locks that are listed: what people read is shorter by far.
+/// The maximum number of locks in a listing, which is meant for humans.
 const HELD_SHOWN_MAX: usize = 1_000;
 
-/// Answers clients that take, renew and free locks.
+/// Handles requests to acquire, renew and release locks.
 pub(super) struct LockApi {
     pub(super) locks: Locks,
     pub(super) draining: watch::Receiver<bool>,
 }
 
-/// What a lock is asked for with.
+/// The JSON body of a request to acquire a lock.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AcquireRequest {
@@ -50,7 +50,7 @@ struct AcquireRequest {
     wait_ms: Option<u64>,
 }
 
-/// What a lock is renewed with.
+/// The JSON body of a request to renew a lock.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RenewRequest {
@@ -58,7 +58,7 @@ struct RenewRequest {
 }
 
 impl LockApi {
-    /// Takes a lock.
+    /// Acquires a lock, waiting up to `wait_ms` if it is held.
     pub(super) async fn acquire(
         &self,
         uploads: &UploadLimiter,
@@ -72,18 +72,18 @@ impl LockApi {
         let (ttl, wait) =
             (ttl_ms.map_or(DEFAULT_TTL, Duration::from_millis), wait_ms.map_or(DEFAULT_WAIT, Duration::from_millis));
         let request = LockRequest::new(name, ttl, wait)?;
-        // Who says how long all may take means it; else what is waited for comes on top of what a request may take.
+        // An explicit timeout bounds the whole request. The default timeout is extended by the wait.
         let is_bounded = parts.headers.contains_key(headers::TIMEOUT_MS);
         let deadline = if is_bounded { deadline } else { deadline + wait };
-        // Who doesn't wait may have ended its half of the connection with the request, and still reads the answer.
+        // Ignore EOF if the request does not wait, since the client may have half-closed and still be reading.
         let client_eof = parts.extensions.get::<ClientEof>().filter(|_| wait > Duration::ZERO).cloned();
         let mut draining = self.draining.clone();
         let acquired = tokio::select! {
-            // In this order: who has gone gets nothing, whatever there is.
+            // Check for a disconnect first, so that a departed client is never granted the lock.
             biased;
             () = wait_for_eof(client_eof) => Err(Error::new(ErrorKind::TimedOut, "the client has gone: keep the connection while waiting")),
             acquired = with_deadline(deadline, self.locks.take_for_another(request)) => acquired,
-            // The sender is there until all is served.
+            // This cannot fail, because the sender outlives the listeners.
             _ = draining.wait_for(|draining| *draining) => {
                 Err(Error::new(ErrorKind::Draining, "the node is leaving: ask another one for the lock"))
             }
@@ -97,7 +97,7 @@ impl LockApi {
         Ok(json_response(Body::granted(response.to_string().into_bytes(), delivery)))
     }
 
-    /// Has a lock last for its ttl once more.
+    /// Restarts a lock's TTL.
     pub(super) async fn renew(
         &self,
         uploads: &UploadLimiter,
@@ -114,7 +114,7 @@ impl LockApi {
         }
     }
 
-    /// Frees a lock.
+    /// Releases the lock held by the token in `query`.
     pub(super) async fn release(&self, name: &str, query: &str, parts: &Parts) -> Result<Response, Problem> {
         let (name, deadline) = parse_name_and_deadline(name, parts)?;
         let missing =
@@ -128,9 +128,10 @@ impl LockApi {
         }
     }
 
-    /// `GET /v1/locks`.
+    /// Builds the response to `GET /v1/locks`.
     pub(super) fn list(&self, node: &Node) -> Value {
-        // What the node keeps for all knows of waiters, too; of other services it knows what was had here.
+        // Start with the locks that this node manages, which include waiter counts. Then add any others acquired
+        // through this node.
         let mut held = node.kept_locks();
         let managed: HashSet<(LockName, u64)> = held.iter().map(|lock| (lock.name.clone(), lock.fence)).collect();
         held.extend(self.locks.held().into_iter().filter(|lock| !managed.contains(&(lock.name.clone(), lock.fence))));
@@ -140,10 +141,10 @@ impl LockApi {
     }
 }
 
-/// Whoever is shown a token could free the lock: it stays out.
+/// Converts a lock to JSON. Omits the token, which would let any reader release the lock.
 fn lock_json(lock: &HeldLock) -> Value {
     let HeldLock { name, holder, fence, ttl_left, waiters } = lock;
-    // Names that are no text come in Base64, as keys do.
+    // Like keys, names that are not UTF-8 are Base64-encoded.
     let (name, name_b64) = match str::from_utf8(name.as_bytes()) {
         Ok(name) => (Some(name), None),
         Err(_) => (None, Some(STANDARD.encode(name.as_bytes()))),
@@ -170,13 +171,13 @@ async fn with_deadline<T>(deadline: Instant, future: impl Future<Output = Result
     timeout_at(deadline, future).await.unwrap_or_else(|_| Err(Error::new(ErrorKind::TimedOut, message)))
 }
 
-/// What each request begins with: which lock it is about, and until when it is to be answered.
+/// Extracts the lock name and the deadline from a request.
 fn parse_name_and_deadline(name: &str, parts: &Parts) -> Result<(LockName, Instant), Problem> {
     let name = LockName::new(route::decode(name)?.into_owned())?;
     Ok((name, Instant::now() + headers::timeout(&parts.headers)?))
 }
 
-/// What a request says beside that.
+/// Reads and parses a request's JSON body.
 async fn read_json<T: DeserializeOwned>(
     uploads: &UploadLimiter,
     body: &mut Incoming,
@@ -187,7 +188,7 @@ async fn read_json<T: DeserializeOwned>(
     parse(&body, example)
 }
 
-/// Text that can't be a token holds nothing, as one that is none holds nothing.
+/// Parses a token. A malformed token is reported as a lost lock, just like an unknown one.
 fn parse_token(token: String) -> Result<LockToken, Problem> {
     if token.is_empty() {
         return Err(Problem::bad_request("The token is empty: give the one that came with the lock."));

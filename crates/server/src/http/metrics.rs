@@ -1,6 +1,7 @@
-//! The metrics, as `/metrics` shows them.
+//! The metrics served at `/metrics`.
 //!
-//! Nothing is counted here: all is read from the core's own counters when somebody asks. A registry a node, so that many nodes in one process can be told apart.
+//! This module counts nothing itself. It reads the core's counters on each scrape. Each node has its own registry, so
+//! several nodes can share a process.
 
 use std::{fmt, sync::Arc};
 
@@ -22,15 +23,15 @@ use prometheus_client::{
 
 use super::{api::ServedGroup, process_metrics};
 
-/// The commit that this was built from: `LARDER_COMMIT` at build time.
+/// The commit of this build, taken from `LARDER_COMMIT` at compile time.
 const COMMIT: &str = match option_env!("LARDER_COMMIT") {
     Some(commit) => commit,
     None => "unknown",
 };
 
-/// A metric: what it is called, and where its samples come from. The reference prints it.
+/// The definition of a metric, used both for scraping and for the generated reference.
 pub(super) struct MetricFamily {
-    /// Without the `_total` that counters end in.
+    /// The metric's name, without a counter's `_total` suffix.
     pub(super) name: &'static str,
     pub(super) kind: MetricType,
     pub(super) labels: &'static [&'static str],
@@ -38,12 +39,12 @@ pub(super) struct MetricFamily {
     pub(super) read: fn(&MetricSources, &mut SampleWriter<'_>) -> fmt::Result,
 }
 
-/// Every metric.
+/// Returns all node and process metrics.
 pub(super) fn families() -> impl Iterator<Item = &'static MetricFamily> {
     FAMILIES.iter().chain(process_metrics::FAMILIES)
 }
 
-/// Those of the node.
+/// The node's metrics.
 const FAMILIES: &[MetricFamily] = &[
     MetricFamily {
         name: "larder_gets",
@@ -413,7 +414,7 @@ const FAMILIES: &[MetricFamily] = &[
     },
 ];
 
-/// Where the samples come from.
+/// The node components that metrics are read from.
 pub(super) struct MetricSources {
     node: Node,
     groups: Arc<[Arc<ServedGroup>]>,
@@ -462,7 +463,7 @@ impl Collector for MetricSources {
     }
 }
 
-/// The samples of one metric, on their way out. Each is given the values of the metric's labels, in their order.
+/// Writes the samples of one metric. Label values must be passed in the order of the metric's label names.
 pub(super) struct SampleWriter<'a> {
     encoder: MetricEncoder<'a>,
     labels: &'static [&'static str],
@@ -477,12 +478,12 @@ impl SampleWriter<'_> {
         self.labelled(values, |encoder| encoder.encode_gauge(&value))
     }
 
-    /// A counter of seconds.
+    /// Writes a counter measured in seconds.
     pub(super) fn seconds(&mut self, seconds: f64) -> fmt::Result {
         self.encoder.encode_counter::<NoLabelSet, _, u64>(&seconds, None)
     }
 
-    /// A gauge that shows a time.
+    /// Writes a gauge that holds a Unix timestamp.
     pub(super) fn timestamp(&mut self, seconds: f64) -> fmt::Result {
         self.encoder.encode_gauge(&seconds)
     }
@@ -505,7 +506,7 @@ impl SampleWriter<'_> {
         count: u64,
         sum: f64,
     ) -> fmt::Result {
-        // The encoder sums up by itself; its last bucket has no bound.
+        // The encoder expects non-cumulative counts, and a final bucket with no upper bound.
         let bounds = bounds.chain([f64::INFINITY]);
         let sums = cumulative.iter().chain([&count]);
         let below = [0].iter().chain(cumulative);
@@ -524,7 +525,7 @@ impl SampleWriter<'_> {
     }
 }
 
-/// A node's metrics.
+/// A node's metrics registry.
 #[derive(Debug)]
 pub(super) struct Metrics(Registry);
 
@@ -535,7 +536,7 @@ impl Metrics {
         Self(registry)
     }
 
-    /// All of them as they are now, in OpenMetrics' text format.
+    /// Encodes the current values in the OpenMetrics text format.
     pub(super) fn text(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         text::encode(&mut text, &self.0)?;

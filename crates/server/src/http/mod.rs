@@ -1,11 +1,11 @@
-//! HTTP, as clients, other nodes and operators meet it.
+//! The HTTP server for clients, peers and operators.
 //!
-//! A connection's way in: [`serve`] takes it, `intake.rs` hands its requests on whole and vetted, hyper parses them,
-//! `route.rs` says what is asked for, [`Clients`] or [`Admin`] answers. What is answered to a get is in `get_response.rs`, how
-//! errors are told in `problem.rs`.
+//! [`serve`] accepts a connection, `intake.rs` buffers and validates each request's headers, hyper parses them,
+//! `route.rs` selects the endpoint, and [`Clients`] or [`Admin`] handles the request. `get_response.rs` builds
+//! responses to gets, and `problem.rs` builds error responses.
 //!
-//! No framework in between: there are a dozen paths, keys must not be normalised, and a hit should cost little more than
-//! hyper itself does.
+//! No web framework is used: there are only a dozen paths, keys must not be normalised, and a hit should cost little
+//! more than hyper itself.
 
 mod admin;
 mod api;
@@ -39,8 +39,8 @@ pub use listener::{Accept, Handler, HttpLimits, serve};
 pub use problem::{Problem, ProblemKind};
 pub use reference::reference;
 
-/// An answer. Its body is at hand, whole, and goes to the socket without being copied.
+/// An HTTP response whose body is fully in memory and is written to the socket without copying.
 pub type Response = http::Response<Body>;
 
-/// A request, its body not yet read.
+/// An HTTP request whose body has not been read yet.
 pub type Request = http::Request<hyper::body::Incoming>;

@@ -1,11 +1,11 @@
-//! What a node tells of itself in JSON: its groups, its members, and where a key belongs.
+//! JSON responses that describe a node's groups, the cluster's members and a key's owner.
 
 use std::time::Duration;
 
 use larder_core::{Group, KeyPlace, Node, stats::Source, store::Policy};
 use serde_json::{Value, json};
 
-/// `GET /v1/groups`.
+/// Builds the response to `GET /v1/groups`.
 pub(super) fn groups<'a>(groups: impl Iterator<Item = &'a Group>) -> Value {
     let mut groups: Vec<&Group> = groups.collect();
     groups.sort_by(|one, other| one.name().cmp(other.name()));
@@ -60,7 +60,7 @@ fn policy(policy: Policy) -> &'static str {
     }
 }
 
-/// `GET /v1/cluster`.
+/// Builds the response to `GET /v1/cluster`.
 pub(super) async fn cluster(node: &Node) -> Value {
     node.discover_http_addresses().await;
     let view = node.view();
@@ -73,7 +73,7 @@ pub(super) async fn cluster(node: &Node) -> Value {
             "slots": view.slot_count(index),
             "weight": member.weight,
             "zone": *member.zone,
-            // As this node finds it itself, whatever the list of members says.
+            // This node's own observation, independent of the member list.
             "unreached_ms": view.peer(&member.name).and_then(|peer| peer.unreached_for()).map(|time| time.as_millis() as u64),
         })
     });
@@ -85,7 +85,8 @@ pub(super) async fn cluster(node: &Node) -> Value {
     })
 }
 
-/// `GET /v1/cluster/owner/{group}/{key}`. golang/groupcache's ring has no slots.
+/// Builds the response to `GET /v1/cluster/owner/{group}/{key}`. The slot is null on golang/groupcache's ring, which
+/// has no slots.
 pub(super) fn owner(node: &Node, placement: &KeyPlace) -> Value {
     let slot = node.view().has_slots().then(|| placement.slot.number());
     json!({ "slot": slot, "owner": placement.owner.as_deref(), "stand_in": placement.stand_in.as_deref() })

@@ -1,4 +1,4 @@
-//! [`Problem`]: an error as HTTP tells it, and the only place where errors meet statuses (RFC 9457).
+//! [`Problem`]: an HTTP error response (RFC 9457). This is the only module that maps errors to HTTP statuses.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -9,46 +9,46 @@ use serde::{Serialize, Serializer};
 
 use super::{Response, admin::text, route::unknown_path};
 
-/// When to try again after a 503 that says nothing more exact: long enough for a full queue to move or a new view to
-/// settle, short enough that nobody gives up.
+/// The default `Retry-After` of a 503: long enough for a full queue to advance or a new view to settle, short enough
+/// that clients don't give up.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// What may be done with a key of a group that takes no writes.
+/// The methods allowed on a key of a read-only group.
 const READ_ONLY_ALLOW: &str = "GET, HEAD, DELETE";
 
-/// Below this, each `type` of a problem is explained.
+/// The path prefix of the help page for each problem `type`.
 pub(super) const PROBLEMS: &str = "/problems/";
 
 /// The media type of a problem.
 const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 
-/// What kind of problem: its `type`, and with it its status and title.
+/// The kind of a problem, which determines its `type`, status and title.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProblemKind {
-    /// An error, wherever it came from; its `type` is [`ErrorKind::slug`].
+    /// A cache error. Its `type` is [`ErrorKind::slug`].
     Error(ErrorKind),
     /// There is no such key.
     NotFound,
-    /// Another holds the lock.
+    /// Another client holds the lock.
     LockHeld,
     /// The lock is not held with this token.
     LockLost,
-    /// There is nothing at the path.
+    /// No route matches the path.
     UnknownPath,
-    /// The path doesn't take the method.
+    /// The path does not support the method.
     MethodNotAllowed,
-    /// The configuration that was read anew has mistakes.
+    /// The reloaded configuration is invalid.
     BadConfiguration,
     /// The node has no such dead letter.
     UnknownDeadLetter,
-    /// A dead letter's key was written since.
+    /// A newer write to the key has superseded the dead letter.
     Overtaken,
-    /// The body has a content coding.
+    /// The request has a `Content-Encoding`, which is not supported.
     ContentEncoding,
 }
 
 impl ProblemKind {
-    /// The kinds that no [`ErrorKind`] is behind.
+    /// The kinds that have no corresponding [`ErrorKind`].
     pub const OF_HTTP: [Self; 9] = [
         Self::NotFound,
         Self::LockHeld,
@@ -78,7 +78,7 @@ impl ProblemKind {
         }
     }
 
-    /// Its status and its title.
+    /// Returns the HTTP status and the title for this kind.
     #[must_use]
     pub const fn status_and_title(self) -> (StatusCode, &'static str) {
         use ErrorKind as E;
@@ -117,7 +117,7 @@ impl ProblemKind {
                 E::Draining => (StatusCode::SERVICE_UNAVAILABLE, "The node is leaving."),
                 E::TimedOut => (StatusCode::GATEWAY_TIMEOUT, "The deadline passed."),
                 E::Indeterminate => (StatusCode::GATEWAY_TIMEOUT, "A write was sent and its outcome is unknown."),
-                // A kind unknown to this version came from behind the node, as the origin's errors do.
+                // A kind that this version doesn't know came from upstream, so treat it like an origin error.
                 E::Origin | _ => (StatusCode::BAD_GATEWAY, "The origin answered with an error."),
             },
         }
@@ -130,7 +130,7 @@ impl From<ErrorKind> for ProblemKind {
     }
 }
 
-/// An error, about to be told to a client.
+/// An error to report to an HTTP client.
 ///
 /// # Examples
 ///
@@ -150,32 +150,32 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// A problem of this kind; `detail` is one sentence that says what to do.
+    /// Creates a problem. `detail` is one sentence that tells the client what to do.
     pub fn new(kind: impl Into<ProblemKind>, detail: impl Into<Cow<'static, str>>) -> Self {
         let kind = kind.into();
         let allow = (kind == ErrorKind::ReadOnly.into()).then_some(READ_ONLY_ALLOW);
         Self { kind, detail: detail.into(), retry_after: None, allow }
     }
 
-    /// A malformed request.
+    /// Creates a 400 for a malformed request.
     pub fn bad_request(detail: impl Into<Cow<'static, str>>) -> Self {
         Self::new(ErrorKind::Invalid, detail)
     }
 
-    /// A method that a path doesn't take; `allow` are those it does, as the `Allow` header has them.
+    /// Creates a 405. `allow` lists the supported methods, in the format of the `Allow` header.
     #[must_use]
     pub fn method_not_allowed(allow: &'static str) -> Self {
         let detail = format!("Use one of the methods that this path takes: {allow}.");
         Self { allow: Some(allow), ..Self::new(ProblemKind::MethodNotAllowed, detail) }
     }
 
-    /// What kind it is.
+    /// Returns the kind of the problem.
     #[must_use]
     pub const fn kind(&self) -> ProblemKind {
         self.kind
     }
 
-    /// What to do, in one sentence.
+    /// Returns the one-sentence advice for the client.
     #[must_use]
     pub fn detail(&self) -> &str {
         &self.detail
@@ -195,18 +195,19 @@ impl From<Error> for Problem {
     }
 }
 
-/// The body of a problem.
+/// The JSON body of an error response.
 #[derive(Serialize)]
 struct ProblemBody<'a> {
     r#type: &'a str,
     title: &'a str,
     status: u16,
     detail: &'a str,
-    /// `type` is a word that means the same wherever it is told, and no reference that depends on the path that was asked for: this is one.
+    /// A link to the help page. It is a separate field because `type` is a fixed slug, not a URI reference to resolve
+    /// against the request path.
     help: HelpLink,
 }
 
-/// Where a problem is explained.
+/// A problem slug that serializes as the path of its help page.
 struct HelpLink(&'static str);
 
 impl Serialize for HelpLink {
@@ -215,7 +216,7 @@ impl Serialize for HelpLink {
     }
 }
 
-/// What the `type` of a problem means.
+/// Returns the help page for a problem `type`.
 pub(super) fn help_page(slug: &str) -> Result<Response, Problem> {
     let mut kinds = ErrorKind::ALL.into_iter().map(ProblemKind::from).chain(ProblemKind::OF_HTTP);
     let kind = kinds.find(|kind| kind.slug() == slug).ok_or_else(unknown_path)?;
@@ -224,8 +225,9 @@ pub(super) fn help_page(slug: &str) -> Result<Response, Problem> {
 }
 
 impl Problem {
-    /// The answer to a node that passed a write on. Each version knows the words of [`ErrorKind::slug`] that it has itself: those that came
-    /// later are told in a header, which older nodes don't read.
+    /// Builds the response to a peer that forwarded a write. Older nodes don't know the newer values of
+    /// [`ErrorKind::slug`], so the body carries a slug that all versions know. The exact slug goes in a header, which
+    /// older nodes ignore.
     pub(super) fn into_peer_response(self) -> Response {
         let ProblemKind::Error(kind) = self.kind else { return self.into() };
         let compatible_kind = if kind == ErrorKind::IdempotencyKeyReused { ErrorKind::Invalid } else { kind };
@@ -238,7 +240,7 @@ impl Problem {
         let (status, title) = self.kind.status_and_title();
         let problem_body =
             ProblemBody { r#type, title, status: status.as_u16(), detail: &self.detail, help: HelpLink(r#type) };
-        // Five strings and a number: there is nothing in it that could fail to be written as JSON.
+        // Serializing strings and a number cannot fail.
         let body = serde_json::to_vec(&problem_body).unwrap_or_default();
         let mut response = Response::new(body.into());
         *response.status_mut() = status;
@@ -251,7 +253,7 @@ impl Problem {
         }
         let default_retry_after = (status == StatusCode::SERVICE_UNAVAILABLE).then_some(RETRY_AFTER);
         if let Some(after) = self.retry_after.or(default_retry_after) {
-            // Whole seconds, rounded up: trying again too early is what it is meant to prevent.
+            // Round up to whole seconds, so that the client never retries too early.
             let seconds = after.as_secs() + u64::from(after.subsec_nanos() > 0);
             headers.insert(header::RETRY_AFTER, seconds.into());
         }

@@ -1,6 +1,6 @@
-//! Metrics of the process, named as Prometheus' client libraries name them, so that dashboards for any program show them.
+//! Process metrics, under the standard Prometheus names so that generic dashboards work.
 //!
-//! They are the kernel's, read when somebody asks. Where `/proc` is missing or can't be read, so are they.
+//! The values are read from the kernel on each scrape. Those from `/proc` are omitted if it is missing or unreadable.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ use rustix::{
 
 use super::metrics::MetricFamily;
 
-/// In how many parts `/proc` splits a second: the same on all machines that Larder runs on, whatever the kernel's own ticks are.
+/// The unit of times in `/proc`. It is the same on all supported platforms, regardless of the kernel's tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Every metric of the process.
@@ -33,7 +33,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         labels: &[],
         help: "Open file descriptors",
         read: |_, samples| match fs::read_dir("/proc/self/fd") {
-            // One of them is open for this.
+            // Don't count the descriptor that `read_dir` itself opened.
             Ok(open) => samples.gauge(&[], open.count().saturating_sub(1) as u64),
             Err(_) => Ok(()),
         },
@@ -68,7 +68,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
     },
 ];
 
-/// A line of the process' status that tells a size.
+/// Reads the size field `name` from `/proc/self/status`, in bytes.
 fn read_memory_size(name: &str) -> Option<u64> {
     parse_size(&fs::read_to_string("/proc/self/status").ok()?, name)
 }
@@ -86,9 +86,9 @@ fn start_time() -> Option<f64> {
     Some(boot as f64 + since_boot)
 }
 
-/// When the process was started, in seconds since the machine was.
+/// Parses the process start time from `/proc/self/stat`, in seconds since boot.
 fn parse_start_time(stat: &str) -> Option<f64> {
-    // The program's name comes second, in parentheses, and may hold anything.
+    // The second field is the program name in parentheses, and may contain any character.
     let (_, after_name) = stat.rsplit_once(')')?;
     let ticks: u64 = after_name.split_ascii_whitespace().nth(19)?.parse().ok()?;
     Some(ticks as f64 / TICKS_PER_SECOND)

@@ -1,5 +1,5 @@
-//! `docs/http.md`, from the tables that the program itself uses: `reference.md` holds the prose, and a line such as
-//! `<!-- errors -->` in it becomes a table.
+//! Generates `docs/http.md` from the tables that the server uses. `reference.md` holds the prose, and each marker line
+//! in it, such as `<!-- errors -->`, is replaced by a table.
 
 use larder_core::ErrorKind;
 use prometheus_client::metrics::MetricType;
@@ -14,7 +14,7 @@ use super::{
 
 const PROSE: &str = include_str!("reference.md");
 
-/// What a client may send.
+/// The supported request headers: name, methods and description.
 const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
     (
         "`Larder-Timeout-Ms`",
@@ -64,7 +64,7 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// What comes with a value.
+/// The response headers sent with a value: name and description.
 const RESPONSE_HEADERS: &[(&str, &str)] = &[
     ("`ETag`", "The version in quotes: 24 hexadecimal digits, later versions greater. Also on the answer to a PUT."),
     ("`Age`", "Seconds since the value's load began."),
@@ -77,7 +77,7 @@ const RESPONSE_HEADERS: &[(&str, &str)] = &[
     ("`Cache-Status`", "How the value was come by, see below. Also on a 404."),
 ];
 
-/// The text of `docs/http.md`.
+/// Renders `docs/http.md`.
 #[must_use]
 pub fn reference() -> String {
     let mut text = String::new();
@@ -169,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    /// `UPDATE_DOCS=1 cargo test -p larder-server --lib docs` writes the file anew.
+    /// Regenerate the file with `UPDATE_DOCS=1 cargo test -p larder-server --lib docs`.
     #[test]
     fn committed_http_docs_are_up_to_date() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/http.md");

@@ -1,7 +1,7 @@
-//! Where requests go: paths as they come, split by hand.
+//! Routes requests by splitting the raw path.
 //!
-//! A key is any bytes, `/`, `..` and `//` among them. So nothing here normalises a path, decodes one twice, or sends a
-//! client elsewhere.
+//! A key may contain any bytes, including `/`, `..` and `//`. The router therefore never normalises a path, decodes it
+//! twice, or redirects.
 
 use std::borrow::Cow;
 
@@ -10,14 +10,14 @@ use larder::peer::http::{groupcache, path};
 
 use super::problem::{PROBLEMS, Problem, ProblemKind};
 
-/// A path of an API: its pattern, the methods it takes, and what for. The reference prints it.
+/// An endpoint's path pattern, methods and description, as listed in the API reference.
 pub(super) struct Endpoint {
     pub(super) path: &'static str,
     pub(super) methods: &'static str,
     pub(super) description: &'static str,
 }
 
-/// The methods of a path that is only read.
+/// The methods of a read-only endpoint.
 const READ_METHODS: &str = "GET, HEAD";
 
 const KEY: Endpoint = Endpoint {
@@ -74,7 +74,7 @@ const PROBLEM: Endpoint = Endpoint {
     description: "What the `type` of a problem means. Both listeners have it.",
 };
 
-/// The paths for clients.
+/// The endpoints of the client listener.
 pub(super) const CLIENT_ENDPOINTS: [&Endpoint; 10] =
     [&KEY, &GET_MANY, &INVALIDATE, &GROUPS, &CLUSTER, &OWNER, &LOCKS, &LOCK, &PEER, &PROBLEM];
 
@@ -126,18 +126,18 @@ const TAKEOVER: Endpoint = Endpoint {
             `{\"slots\":5461,\"without\":[\"c\"],\"told\":\"…\"}`. What only those had is given up.",
 };
 
-/// The paths for operators.
+/// The endpoints of the admin listener.
 pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 9] =
     [&HEALTH, &READY, &METRICS, &DRAIN, &RELOAD, &DEAD_LETTERS, &DEAD_LETTER, &RETRY, &TAKEOVER];
 
-/// A group and a key as they stand in a path, still encoded.
+/// The group and key segments of a path, still percent-encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct KeyPath<'a> {
     pub(super) group: &'a str,
     pub(super) key: &'a str,
 }
 
-/// What a client asks for.
+/// A matched route on the client listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ClientRoute<'a> {
     Get(KeyPath<'a>),
@@ -149,18 +149,18 @@ pub(super) enum ClientRoute<'a> {
     Cluster,
     Owner(KeyPath<'a>),
     Locks,
-    /// These have a lock's name, still encoded.
+    /// Holds the lock name, still percent-encoded, as do the other lock routes.
     AcquireLock(&'a str),
     RenewLock(&'a str),
-    /// And the query.
+    /// Holds the lock name and the query string.
     ReleaseLock(&'a str, &'a str),
-    /// A problem's type.
+    /// The help page for a problem type.
     Problem(&'a str),
     Peer,
 }
 
 impl ClientRoute<'_> {
-    /// Whether a client says something in the request's body.
+    /// Returns whether the route reads the request body.
     pub(super) fn has_body(&self) -> bool {
         matches!(
             self,
@@ -169,7 +169,7 @@ impl ClientRoute<'_> {
     }
 }
 
-/// What an operator asks for.
+/// A matched route on the admin listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum AdminRoute<'a> {
     Health,
@@ -185,11 +185,11 @@ pub(super) enum AdminRoute<'a> {
     Problem(&'a str),
 }
 
-/// What `method` of `uri` asks for.
+/// Matches a request against the client routes.
 pub(super) fn match_client_route<'a>(method: &Method, uri: &'a Uri) -> Result<ClientRoute<'a>, Problem> {
     let path = uri.path();
     if let Some(rest) = path.strip_prefix("/v1/groups/") {
-        // A group has no `/`, and whatever follows `keys/` is the key.
+        // A group name cannot contain `/`. Everything after `keys/` is the key.
         let (group, rest) = rest.split_once('/').ok_or_else(unknown_path)?;
         if let Some(key) = rest.strip_prefix("keys/") {
             return match_key_route(method, KeyPath { group, key: reject_query(key, uri)? });
@@ -225,7 +225,7 @@ pub(super) fn match_client_route<'a>(method: &Method, uri: &'a Uri) -> Result<Cl
     }
 }
 
-/// What `method` of `path` asks for.
+/// Matches a request against the admin routes.
 pub(super) fn match_admin_route<'a>(method: &Method, path: &'a str) -> Result<AdminRoute<'a>, Problem> {
     if let Some(slug) = path.strip_prefix(PROBLEMS) {
         return require_get_or_head(method, &PROBLEM).map(|()| AdminRoute::Problem(slug));
@@ -282,7 +282,7 @@ fn require_post(method: &Method, endpoint: &Endpoint) -> Result<(), Problem> {
     if method == Method::POST { Ok(()) } else { Err(Problem::method_not_allowed(endpoint.methods)) }
 }
 
-/// The key, if it is all of it: with a query behind it, a `?` of the key was not encoded.
+/// Returns `key` unless the URI has a query, which means that an unencoded `?` truncated the key.
 fn reject_query<'a>(key: &'a str, uri: &Uri) -> Result<&'a str, Problem> {
     match uri.query() {
         None => Ok(key),
@@ -296,7 +296,7 @@ pub(super) fn unknown_path() -> Problem {
     Problem::new(ProblemKind::UnknownPath, "Look the paths up in docs/http.md.")
 }
 
-/// Decodes a part of a path, once.
+/// Percent-decodes part of a path, exactly once.
 pub(super) fn decode(part: &str) -> Result<Cow<'_, [u8]>, Problem> {
     if !part.contains('%') {
         return Ok(Cow::Borrowed(part.as_bytes()));

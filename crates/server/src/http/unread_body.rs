@@ -1,7 +1,7 @@
-//! What is left of a request's body once its answer is known.
+//! Discards request bodies that the handler did not read.
 //!
-//! Many clients send a body right behind its head, in a packet of its own, and a refusal needs the head alone. What comes then stands where the
-//! client's next request would: either somebody reads it, or the connection ends with the answer, which the listener says.
+//! A request can be rejected from its headers alone, while its body is still in transit. That body must be consumed
+//! before the next request can be read. Otherwise the listener has to respond with `Connection: close`.
 
 use std::time::Duration;
 
@@ -13,29 +13,30 @@ use tokio::time::timeout;
 
 use super::problem::ProblemKind;
 
-/// The most bytes that are read for nothing. To send more of them takes a client longer than a new connection does.
+/// The largest body worth discarding. Beyond this, reconnecting is faster for the client than sending the rest.
 const LEN_MAX: u64 = 64 << 10;
 
-/// How long they are waited for, which keeps the answer waiting too: some round trips.
+/// How long to wait for the body: a few round trips, since this delays the response.
 const TIME_MAX: Duration = Duration::from_millis(250);
 
-/// Reads the rest of a request's body and drops it, if that is little and comes soon. `error_kind` says why the request was, if it was.
+/// Reads and discards the rest of a body if it is small and arrives promptly. `error_kind` is the request's error, if
+/// any.
 pub(super) async fn discard(parts: &Parts, body: Incoming, error_kind: Option<ProblemKind>) {
     if !body.is_end_stream() {
-        // In a box, as requests mostly have no body, or have had it read.
+        // Boxed to keep the future small, since most requests have no unread body.
         Box::pin(read_rest(parts, body, error_kind)).await;
     }
 }
 
 async fn read_rest(parts: &Parts, mut body: Incoming, error_kind: Option<ProblemKind>) {
     let is_short = body.size_hint().exact().is_some_and(|len| len <= LEN_MAX);
-    // Who waits to be asked for the body need not send it.
+    // A client that sent `Expect` waits for permission, so it does not need to send the body.
     let is_in_transit = !parts.headers.contains_key(header::EXPECT);
-    // Who sent it too slowly has had its time.
+    // Do not wait again for a body that has already timed out.
     let is_late = error_kind == Some(ErrorKind::TimedOut.into());
     if is_short && is_in_transit && !is_late {
         let read = async { while let Some(Ok(_)) = body.frame().await {} };
-        // If it does not come, the listener sees that it has not.
+        // On timeout, the listener sees the incomplete body and closes the connection.
         let _ = timeout(TIME_MAX, read).await;
     }
 }

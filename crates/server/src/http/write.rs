@@ -1,4 +1,4 @@
-//! [`HttpWrite`]: a PUT or a DELETE of a key, on its way to the key's owner.
+//! [`HttpWrite`]: sends a PUT or DELETE to the key's owner and evaluates its HTTP preconditions.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,14 +15,15 @@ use super::{
     problem::Problem,
 };
 
-/// How often a write is tried that several versions allow. After each try but the last another write of the key came in between.
+/// The maximum number of attempts for a write whose precondition allows several versions. An attempt fails if another
+/// write changes the key first.
 const ATTEMPTS_MAX: u32 = 8;
 
-/// The pause after the first of them. It doubles, so that all take an eighth of a second: in that time other writes end, and so do loads of a
-/// value that is past its ttl.
+/// The backoff after the first attempt. It doubles, so the attempts span about 125 ms: enough for competing writes and
+/// reloads of an expired value to finish.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
 
-/// A write, all but what is written.
+/// The parameters of a write, without the operation itself.
 pub(super) struct HttpWrite<'a> {
     pub(super) peers: &'a dyn PeerService,
     pub(super) group: &'a Group,
@@ -30,7 +31,7 @@ pub(super) struct HttpWrite<'a> {
     pub(super) precondition: Precondition,
     pub(super) idempotency_key: Option<Arc<str>>,
     pub(super) deadline: Instant,
-    /// Another node took this one for the key's owner.
+    /// Whether a peer forwarded this write because it considers this node the key's owner.
     pub(super) is_forwarded: bool,
 }
 
@@ -42,7 +43,8 @@ impl HttpWrite<'_> {
         }
     }
 
-    /// The owner judges one version, in one step with the write. So the key is read, and written if it still has the version that was found.
+    /// Reads the key, checks its version against `versions`, then writes with compare-and-set. The owner can only
+    /// compare a single version atomically with a write.
     async fn write_if_allowed(&self, op: WriteOp, versions: &VersionFilter) -> Result<Option<Version>, Problem> {
         if self.idempotency_key.is_some() && !versions.is_explicit_list() {
             let detail = "An Idempotency-Key goes with one If-Match that names versions, or with If-None-Match: *. What other conditions come to may \
@@ -53,25 +55,26 @@ impl HttpWrite<'_> {
         for _ in 0..ATTEMPTS_MAX {
             let found = self.group.get(self.key.as_bytes(), time_remaining(self.deadline)).await?;
             if matches!(found.outcome, Outcome::Stale { .. }) {
-                // It is being loaded anew, and the owner goes by nothing older.
+                // The value is being reloaded, and the owner won't compare against a stale version.
                 sleep(backoff.min(time_remaining(self.deadline))).await;
                 backoff *= 2;
                 continue;
             }
-            // Nodes that tell no versions take no writes either, and say so.
+            // Peers that report no version don't support writes either, and return an error.
             let version = found.value.map(|_| found.version.unwrap_or(Version::ZERO));
             let is_allowed = versions.allows(version);
             if !is_allowed && self.idempotency_key.is_none() {
                 return Err(version_mismatch());
             }
             let condition = match version {
-                // The owner may know the write, and answers a repetition as it did the first. Else no value has this version.
+                // If this is a retry, the owner replays the original response. Otherwise the write fails, because no
+                // value has version zero.
                 _ if !is_allowed => Condition::IfVersion(Version::ZERO),
                 Some(version) => Condition::IfVersion(version),
                 None => Condition::IfAbsent,
             };
             match self.write(op.clone(), condition).await {
-                // What came of a write is remembered with its idempotency key: another try would come to the same.
+                // Retry only without an idempotency key. With one, the owner would replay the same mismatch.
                 Err(error) if error.kind() == ErrorKind::VersionMismatch && self.idempotency_key.is_none() => {}
                 written => return Ok(written?),
             }

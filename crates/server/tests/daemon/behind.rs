@@ -1,4 +1,4 @@
-//! Write-behind of a node alone: what is acknowledged reaches the origin, through its own deaths and the origin's.
+//! Write-behind on a single node: acknowledged writes reach the origin despite node crashes and origin outages.
 
 use std::{collections::HashMap, path::Path, time::Duration};
 
@@ -11,13 +11,13 @@ use crate::{
     sink::{Sink, SinkMode, wait_for_metric},
 };
 
-/// Far longer than anything here takes: nothing is flushed on its own.
+/// A write delay longer than any test, so that the timer never triggers a flush.
 const NEVER_FLUSH: &str = "write_delay = '1h'";
 
-/// More than a time-out of the node takes that is told to end.
+/// How long to wait for a drain. Longer than the node's own drain timeout.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// A node that keeps its journal in `dir` and writes to `sink`.
+/// Returns the configuration of a node that journals to the given directory and flushes to `sink`.
 fn config(dir: &Path, sink: &Sink, settings: &str) -> String {
     let data_dir = dir.join("data");
     let group = sink.group(settings);
@@ -48,7 +48,7 @@ async fn acknowledged_writes_survive_a_crash_and_reach_the_origin() {
     for _ in 0..2 {
         daemon.kill();
         daemon = Daemon::start(&config).await;
-        // Until it is flushed a write is the truth, whatever the origin says.
+        // An unflushed write takes precedence over the origin's value.
         assert_eq!(daemon.send(get_key("k0")).await.text(), "newer");
         assert_eq!(daemon.send(get_key("k9")).await.text(), "v9");
         assert_eq!(daemon.send(get_key("gone")).await.problem(), (404, "not-found".to_owned()));
@@ -64,7 +64,7 @@ async fn acknowledged_writes_survive_a_crash_and_reach_the_origin() {
     sink.assert_in_order();
 }
 
-/// As a group does that says nothing of it.
+/// Uses the default `write_delay`.
 #[tokio::test]
 async fn writes_to_a_key_are_coalesced_and_the_newest_is_flushed() {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
@@ -122,7 +122,7 @@ async fn write_rejected_by_the_origin_becomes_a_dead_letter() {
     let letters = daemon.get_admin("/v1/dead-letters").await.json();
     let letter = &letters["dead_letters"][0];
     assert!(letter["key"] == "poison" && letter["reason"].as_str().unwrap().contains("422"), "{letters}");
-    // What the origin has counts again.
+    // Reads reflect the origin's state again.
     assert_eq!(daemon.send(get_key("poison")).await.problem(), (404, "not-found".to_owned()));
     assert!(daemon.stderr().contains("dead letter"), "{}", daemon.stderr());
 }

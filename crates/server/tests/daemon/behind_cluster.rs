@@ -1,4 +1,4 @@
-//! Write-behind of three nodes: a write is on two disks, and goes on through the deaths of nodes.
+//! Write-behind on three nodes: each write is stored on two disks and survives node crashes.
 
 use std::{collections::HashMap, process::Output, sync::Arc, time::Duration};
 
@@ -12,10 +12,10 @@ use crate::{
     sink::{Sink, SinkMode},
 };
 
-/// How long something may take that has to come.
+/// How long to retry a request before failing the test.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Three nodes that write behind to an origin that is away, and where they keep what must survive.
+/// Starts three write-behind nodes with a failing origin. Returns the cluster, the origin and the data directory.
 async fn start_three_nodes(settings: &str) -> (Cluster, Arc<Sink>, TempDir) {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
     sink.set_mode(SinkMode::Failing);
@@ -23,21 +23,21 @@ async fn start_three_nodes(settings: &str) -> (Cluster, Arc<Sink>, TempDir) {
     (cluster, sink, dir)
 }
 
-/// Puts a key at some node that takes it, now or in a moment.
+/// Puts a key, retrying until the node acknowledges the write.
 pub(crate) async fn put_with_retry(node: &Daemon, key: &str, value: &str) {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         let response = node.send(put_key(key, value.to_owned())).await;
         match response.status {
             204 => return,
-            // It may be done or not, and is done again.
+            // The write may or may not have been applied, so retry it.
             503 | 504 if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
             _ => panic!("{key}: {response:?}"),
         }
     }
 }
 
-/// Waits until a node answers for a key, and says what.
+/// Gets a key, retrying until the node returns a value.
 pub(crate) async fn get_with_retry(node: &Daemon, key: &str) -> String {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
@@ -61,7 +61,8 @@ pub(crate) fn has_all(keys: &[String], value: &str) -> impl Fn(&HashMap<String, 
     move |rows| keys.iter().all(|key| rows.get(key) == Some(&value))
 }
 
-/// Rules B1 and B4.
+/// A record is on two disks before it is acknowledged (B1), and a slot is served only after its records are recovered
+/// (B4).
 #[tokio::test]
 async fn acknowledged_write_reaches_the_origin_after_its_owner_is_killed() {
     let (mut cluster, sink, _dir) = start_three_nodes("write_delay = '10ms'").await;
@@ -70,7 +71,7 @@ async fn acknowledged_write_reaches_the_origin_after_its_owner_is_killed() {
         put_with_retry(&cluster[0], key, "v").await;
     }
     cluster[1].kill();
-    // Nobody else may have all that was written, and the origin has none of it.
+    // The other nodes may have an incomplete set of records, and the origin has none.
     let response = cluster[0].send(get_key(&keys[0])).await;
     assert!(response.status == 503 || (response.status, response.text()) == (200, "v"), "{response:?}");
     cluster.restart_unready(1).await;

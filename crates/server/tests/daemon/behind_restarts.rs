@@ -1,6 +1,6 @@
-//! Write-behind of nodes that are all killed and come back one after the other, and of nodes that never come back.
+//! Write-behind recovery when all nodes are killed and restart one by one, or never restart.
 //!
-//! `LARDER_TORTURE_ROUNDS`, if it is set, has three nodes come back in every order there is.
+//! Set `LARDER_TORTURE_ROUNDS` to test every restart order of three nodes.
 
 use std::{collections::HashMap, path::Path, sync::Arc};
 
@@ -19,7 +19,7 @@ use crate::{
 
 const KEYS: usize = 24;
 
-/// How the nodes of a cluster know of each other.
+/// How the nodes discover each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum DiscoveryMode {
     Static,
@@ -38,7 +38,7 @@ async fn start_cluster(discovery: DiscoveryMode, len: usize, sink: &Sink, dir: &
     }
 }
 
-/// A cluster that writes behind to an origin that is away.
+/// Starts a write-behind cluster whose origin is failing.
 async fn start_with_failing_origin(discovery: DiscoveryMode, len: usize) -> (Cluster, Arc<Sink>, TempDir) {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
     sink.set_mode(SinkMode::Failing);
@@ -50,7 +50,7 @@ async fn put_all(nodes: &[&Daemon], keys: &[String], value: &str) {
     join_all(keys.iter().zip(nodes.iter().cycle()).map(|(key, node)| put_with_retry(node, key, value))).await;
 }
 
-/// What a node answers for each key, where it answers.
+/// Gets all `keys` from a node. Keys that return 503 are omitted.
 async fn get_available(node: &Daemon, keys: &[String]) -> HashMap<String, Option<String>> {
     let responses = join_all(keys.iter().map(|key| node.send(get_key(key)))).await;
     let served = keys.iter().zip(responses).filter_map(|(key, response)| match response.status {
@@ -62,7 +62,7 @@ async fn get_available(node: &Daemon, keys: &[String]) -> HashMap<String, Option
     served.collect()
 }
 
-/// Fails if a node answers anything but this for a key.
+/// Asserts that every key the node serves has `value`. Returns the number of keys served.
 async fn assert_serves_only(node: &Daemon, keys: &[String], value: &str) -> usize {
     let served = get_available(node, keys).await;
     for (key, response) in &served {
@@ -71,7 +71,7 @@ async fn assert_serves_only(node: &Daemon, keys: &[String], value: &str) -> usiz
     served.len()
 }
 
-/// Puts an older value of each key to the origin, and a newer one on the disks only.
+/// Writes `old` to each key and waits for the flush, then writes `new`, which stays in the journals.
 async fn write_flushed_then_unflushed(nodes: &[&Daemon], sink: &Sink, keys: &[String], old: &str, new: &str) {
     sink.set_mode(SinkMode::Healthy);
     put_all(nodes, keys, old).await;
@@ -80,7 +80,7 @@ async fn write_flushed_then_unflushed(nodes: &[&Daemon], sink: &Sink, keys: &[St
     put_all(nodes, keys, new).await;
 }
 
-/// Nobody can take over what is another's.
+/// Under static membership, a node never takes over another node's slots.
 #[tokio::test]
 async fn first_static_node_to_restart_serves_its_own_keys_but_rejects_writes() {
     let (mut cluster, sink, _dir) = start_with_failing_origin(DiscoveryMode::Static, 2).await;
@@ -106,7 +106,7 @@ async fn first_static_node_to_restart_serves_its_own_keys_but_rejects_writes() {
     sink.assert_in_order();
 }
 
-/// Rule B6: the other went on without it.
+/// The other node accepted writes in the meantime, so a restarted node must wait for the members of its last view (B6).
 #[tokio::test]
 async fn first_gossip_node_to_restart_waits_for_the_peer_with_newer_records() {
     let (mut cluster, sink, _dir) = start_with_failing_origin(DiscoveryMode::Gossip, 2).await;
@@ -138,7 +138,7 @@ async fn first_gossip_node_to_restart_waits_for_the_peer_with_newer_records() {
 
 const RESTART_ORDERS: [[usize; 3]; 6] = [[2, 0, 1], [1, 2, 0], [0, 1, 2], [0, 2, 1], [1, 0, 2], [2, 1, 0]];
 
-/// Three nodes that are killed at once and come back in one order after another.
+/// Kills all three nodes and restarts them, once for each restart order.
 async fn check_restart_orders(discovery: DiscoveryMode, default_count: usize) {
     let (mut cluster, sink, _dir) = start_with_failing_origin(discovery, 3).await;
     let keys = keys();
@@ -150,7 +150,7 @@ async fn check_restart_orders(discovery: DiscoveryMode, default_count: usize) {
         sink.set_mode(SinkMode::Healthy);
         for (index, node) in order.iter().enumerate() {
             cluster.restart_unready(*node).await;
-            // What is asked while the others are away, and how they come.
+            // Read from the running nodes while the others are still down or starting.
             join_all(order[..=index].iter().map(|up| assert_serves_only(&cluster[*up], &keys, &new))).await;
         }
         for key in &keys {
@@ -165,11 +165,11 @@ async fn check_restart_orders(discovery: DiscoveryMode, default_count: usize) {
 
 #[tokio::test]
 async fn three_nodes_killed_together_lose_nothing_in_any_restart_order() {
-    // They wait for most of the time.
+    // Both scenarios mostly wait, so run them concurrently.
     tokio::join!(check_restart_orders(DiscoveryMode::Static, 2), check_restart_orders(DiscoveryMode::Gossip, 1));
 }
 
-/// Takes over, again and again, until the node answers for all these keys. Gives back what was given up, in its words.
+/// Repeats the takeover until the node serves all `keys`. Returns the messages that reported possible data loss.
 async fn take_over_until_served(node: &Daemon, keys: &[String]) -> Vec<String> {
     let mut loss_reports = Vec::new();
     within(CONVERGENCE_TIMEOUT, "answers after a takeover", async {
@@ -185,7 +185,7 @@ async fn take_over_until_served(node: &Daemon, keys: &[String]) -> Vec<String> {
     loss_reports
 }
 
-/// Has nodes read a list of these members, where they have one.
+/// Under static membership, changes every node's member list and makes the first node reload it.
 fn update_static_members(cluster: &mut Cluster, discovery: DiscoveryMode, list: &str) {
     if discovery == DiscoveryMode::Static {
         for index in 0..3 {
@@ -195,7 +195,8 @@ fn update_static_members(cluster: &mut Cluster, discovery: DiscoveryMode, list: 
     }
 }
 
-/// Two are killed at once, and one of them comes back. Each write is on two disks, so that nothing is lost; but nobody can know.
+/// Kills two nodes and restarts one. Nothing is lost, because each write is on two disks, but the survivors cannot know
+/// that.
 async fn check_loss_of_one_node(discovery: DiscoveryMode) {
     let (mut cluster, sink, _dir) = start_with_failing_origin(discovery, 3).await;
     let keys = keys();
@@ -209,7 +210,7 @@ async fn check_loss_of_one_node(discovery: DiscoveryMode) {
     update_static_members(&mut cluster, discovery, "ab");
     cluster.restart_unready(1).await;
     cluster.wait_for_view(&[0, 1]).await;
-    // What has been here all along is answered for, and goes on.
+    // The node that stayed up keeps serving reads and writes for its own keys.
     for key in &first_keys {
         assert_eq!(get_with_retry(&cluster[0], key).await, "v");
         put_with_retry(&cluster[0], key, "w").await;
@@ -240,7 +241,7 @@ async fn takeover_restores_service_after_a_node_is_lost_permanently() {
     tokio::join!(check_loss_of_one_node(DiscoveryMode::Static), check_loss_of_one_node(DiscoveryMode::Gossip));
 }
 
-/// What two of three had, and nobody else, is lost with them.
+/// Kills two of three nodes permanently. Records stored only on those two are lost.
 async fn check_loss_of_two_nodes(discovery: DiscoveryMode) {
     let (mut cluster, sink, _dir) = start_with_failing_origin(discovery, 3).await;
     let keys = keys();
@@ -284,7 +285,7 @@ async fn takeover_loses_only_records_whose_two_copies_are_both_lost() {
     tokio::join!(check_loss_of_two_nodes(DiscoveryMode::Static), check_loss_of_two_nodes(DiscoveryMode::Gossip));
 }
 
-/// What a node that stands still has sent to the origin comes there after what its successor made.
+/// A paused owner's flush reaches the origin after its successor has flushed a newer value.
 #[tokio::test]
 async fn fencing_origin_rejects_a_late_flush_from_a_paused_node() {
     let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start_with_fencing().await);

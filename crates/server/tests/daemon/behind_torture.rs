@@ -1,9 +1,10 @@
-//! Writers and readers at every node of a cluster that writes behind, while owners, their stand-ins and all nodes are killed and come back
-//! or stand still, and the origin is slow, fails or hangs. Nothing that was acknowledged may be lost, nothing older may be read, and no
-//! key's changes be made out of order: at an origin that takes whatever comes only where no node stands still and no flush is timed out,
-//! as the promise has it.
+//! Write-behind torture test. Clients read and write at every node while owners, stand-ins or all nodes are killed,
+//! restarted or paused, and the origin is slow, fails or hangs.
 //!
-//! `LARDER_TORTURE_ROUNDS` sets how often each test does something to its nodes, `LARDER_TORTURE_SEED` by what chance.
+//! No acknowledged write may be lost, no read may be stale, and each key's writes must reach the origin in order. At an
+//! origin without fencing, order is only guaranteed if no node is paused and no flush times out.
+//!
+//! `LARDER_TORTURE_ROUNDS` sets the number of faults per test, and `LARDER_TORTURE_SEED` the random seed.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -33,38 +34,37 @@ use crate::{
     sink::{Sink, SinkMode},
 };
 
-/// How many rounds there are unless told otherwise.
 const DEFAULT_ROUNDS: usize = 3;
 
-/// For how many of them there is one where nodes gossip: it waits for views to change.
+/// Gossip clusters run fewer rounds by this factor, because their rounds wait for view changes.
 const GOSSIP_ROUNDS_DIVISOR: usize = 2;
 
 const NODES: usize = 3;
 const KEYS: usize = 24;
 const READERS: usize = 8;
 
-/// How long a writer waits after each write: some ten writes a second for each key.
+/// The delay after each write, which gives tens of writes per second for each key.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a client waits for an answer: a node may stand still.
+/// Requests need a timeout because the node may be paused.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long nodes work, and how long they are away, in milliseconds.
+/// How long nodes stay up or down, in milliseconds.
 const PHASE_MS: Range<u64> = 200..800;
 
-/// How long the origin has for a change, and copies of others' values are kept.
+/// The origin timeout and the lease duration. Both must match `SETTINGS`.
 const HARD_TIMEOUT: Duration = Duration::from_secs(1);
 const HOT_LEASE: Duration = Duration::from_millis(200);
 
 const SETTINGS: &str = "write_delay = '100ms'\nhot_lease = '200ms'\nhard_timeout = '1s'";
 
-/// How long it may take until writes are acknowledged again: a busy machine, and members that have to be heard.
+/// How long writes may take to resume after a fault. Allows for a busy machine and for waiting on other members.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How long all that was acknowledged may take to reach the origin in the end. A flush that failed waits for half a minute at most.
+/// How long the final flush may take. A failed flush backs off for up to 30 seconds.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// What is done to the nodes of a key.
+/// A fault injected into the nodes responsible for a key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum NodeFault {
     KillOwner,
@@ -75,7 +75,7 @@ enum NodeFault {
     KillAll,
 }
 
-/// What is done in turn, so that all of it comes about; in another mood of the origin each time.
+/// The rounds cycle through these faults, pairing them with different origin modes.
 const FAULTS: [NodeFault; 6] = [
     NodeFault::KillOwner,
     NodeFault::PauseOwner,
@@ -85,18 +85,19 @@ const FAULTS: [NodeFault; 6] = [
     NodeFault::KillAll,
 ];
 
-/// One that hangs comes after one that takes what there is, so that something hangs.
+/// Hanging follows a mode that accepts writes, so that flushes are being sent when the origin hangs.
 const ORIGIN_MODES: [SinkMode; 4] =
     [SinkMode::Slow(Duration::from_millis(20)), SinkMode::Hanging, SinkMode::Failing, SinkMode::Healthy];
 
-/// What an origin that takes whatever comes is spared, as the order of what is made is promised without it only.
+/// The faults and modes for an origin without fencing. They exclude pauses and hangs, under which flush order is not
+/// guaranteed.
 const KILL_FAULTS: [NodeFault; 4] =
     [NodeFault::KillOwner, NodeFault::KillOwnerAndStandIn, NodeFault::KillStandIn, NodeFault::KillAll];
 const NON_HANGING_MODES: [SinkMode; 3] =
     [SinkMode::Failing, SinkMode::Slow(Duration::from_millis(20)), SinkMode::Healthy];
 
 impl NodeFault {
-    /// Who is killed, and who stands still, of a key's nodes.
+    /// Returns the nodes to kill and the node to pause.
     fn victims(self, owner: usize, stand_in: usize) -> (Vec<usize>, Option<usize>) {
         match self {
             Self::KillOwner => (vec![owner], None),
@@ -117,13 +118,13 @@ fn rounds() -> usize {
     env_number("LARDER_TORTURE_ROUNDS").map_or(DEFAULT_ROUNDS, |rounds| usize::try_from(rounds).expect("not that many"))
 }
 
-/// What was written under a key: number after number, by one writer.
+/// The write history of one key. A single writer stores increasing numbers in it.
 #[derive(Default)]
 struct KeyWrites {
     /// The last number that was acknowledged, and the greatest version.
     acknowledged: Option<u64>,
     version: String,
-    /// Numbers that may have been written, now or later: their writers were not told.
+    /// Unacknowledged numbers, which may have been written or may still take effect.
     indeterminate: HashSet<u64>,
 }
 
@@ -132,17 +133,17 @@ impl KeyWrites {
         self.acknowledged.is_some_and(|last| number <= last) && !self.indeterminate.contains(&number)
     }
 
-    /// Whether a number may be what there is, where that one was acknowledged.
+    /// Returns whether a read may return `number` after the write of `acknowledged` succeeded.
     fn is_valid_read(&self, number: u64, acknowledged: u64) -> bool {
         number >= acknowledged || self.indeterminate.contains(&number)
     }
 }
 
-/// What clients know.
+/// State shared by the readers and writers.
 #[derive(Default)]
 struct BehindWorkload {
     written: Mutex<HashMap<String, KeyWrites>>,
-    /// Where writers find nodes, and where readers do: not at one that stood still and has not heard yet what others did meanwhile.
+    /// The node addresses for writers and for readers. Readers avoid a paused node until it has caught up.
     write_addresses: Mutex<Vec<SocketAddr>>,
     read_addresses: Mutex<Vec<SocketAddr>>,
     acknowledged: AtomicUsize,
@@ -163,14 +164,14 @@ async fn try_send(
 }
 
 impl BehindWorkload {
-    /// Writes a key again and again, at one node or another.
+    /// Writes increasing numbers to `key` through random nodes until stopped.
     async fn run_writer(self: Arc<Self>, key: String, mut rng: Rng) {
         for number in 0.. {
             if self.is_stopped.load(Relaxed) {
                 return;
             }
             let address = rng.choice(&*self.write_addresses.lock()).copied().unwrap();
-            // It may be there before its writer hears of it.
+            // A reader may see the value before the writer receives the acknowledgement.
             self.written.lock().entry(key.clone()).or_default().indeterminate.insert(number);
             let answer = try_send(address, put_key(&key, number.to_string())).await;
             if let Some(answer) = answer.filter(|answer| answer.status == 204) {
@@ -189,7 +190,7 @@ impl BehindWorkload {
         }
     }
 
-    /// Reads one key or another again and again, and finds nothing older than what was acknowledged a lease ago.
+    /// Reads random keys until stopped, and asserts that no value is stale by more than one lease.
     async fn run_reader(self: Arc<Self>, mut rng: Rng) {
         while !self.is_stopped.load(Relaxed) {
             let key = key(rng.usize(..KEYS));
@@ -210,7 +211,7 @@ impl BehindWorkload {
         }
     }
 
-    /// Waits until so many writes as there are keys were acknowledged again.
+    /// Waits until `KEYS` more writes have been acknowledged.
     async fn wait_for_progress(&self) {
         let begin = self.acknowledged.load(Relaxed);
         within(RECOVERY_TIME_MAX, "writes that are acknowledged", async {
@@ -234,7 +235,7 @@ struct BehindTorture {
     cluster: Cluster,
     sink: Arc<Sink>,
     clients: Arc<BehindWorkload>,
-    /// Who dies is out of the others' view after a while.
+    /// Whether the cluster uses gossip, which eventually removes a dead node from the view.
     uses_gossip: bool,
     rng: Rng,
     seed: u64,
@@ -258,11 +259,11 @@ impl BehindTorture {
         Duration::from_millis(self.rng.u64(PHASE_MS))
     }
 
-    /// Does something to the nodes of a key while the origin is in a mood, and waits until all is well again. `wait_for_view_change`: who is away
-    /// stays so until the others have another view.
+    /// Sets the origin's mode, injects `fault` into the nodes of a random key, and waits for recovery. With
+    /// `wait_for_view_change`, the victims stay down until the survivors have removed them from the view.
     async fn run_round(&mut self, fault: NodeFault, mode: SinkMode, wait_for_view_change: bool) {
         self.sink.set_mode(mode);
-        // So that flushes are timed out before anything else happens, too.
+        // In some rounds, let flushes time out before injecting the fault.
         let hang_time = if mode == SinkMode::Hanging && self.rng.bool() { HARD_TIMEOUT } else { Duration::ZERO };
         sleep(hang_time + self.random_phase_duration()).await;
         let key = key(self.rng.usize(..KEYS));
@@ -277,11 +278,11 @@ impl BehindTorture {
         let survivors: Vec<usize> = (0..NODES).filter(|node| !killed.contains(node) && Some(*node) != paused).collect();
         if wait_for_view_change && !survivors.is_empty() {
             self.cluster.wait_for_view(&survivors).await;
-            // What the others do then.
+            // Let the survivors run under the new view.
             sleep(self.random_phase_duration()).await;
         }
         if paused.is_some() {
-            // What it has sent gets there while it stands still.
+            // Let the origin apply the paused node's in-flight flushes.
             self.sink.set_mode(SinkMode::Healthy);
             sleep(self.random_phase_duration()).await;
         }
@@ -324,7 +325,7 @@ impl BehindTorture {
             self.run_round(fault, mode, self.uses_gossip && cycle.is_multiple_of(2)).await;
             *fault_counts.entry(fault).or_default() += 1;
             log_round(self.name, round, fault, mode, started);
-            // One that found something older ends with that.
+            // Propagate the panic of any reader that saw a stale value.
             while let Some(result) = running.try_join_next() {
                 result.unwrap();
             }
@@ -336,7 +337,7 @@ impl BehindTorture {
         eprintln!("{} of seed {seed}: {fault_counts:?}", self.name);
     }
 
-    /// All that was acknowledged reaches the origin, and is what every node answers.
+    /// Asserts that all acknowledged writes reach the origin, and that every node serves the origin's values.
     async fn verify(self) {
         let Self { name, cluster, sink, clients, seed, .. } = self;
         sink.set_mode(SinkMode::Healthy);
@@ -379,7 +380,7 @@ impl BehindTorture {
         for (key, writes) in &written {
             let Some(acknowledged) = writes.acknowledged else { continue };
             for node in &cluster.nodes {
-                // Writes whose clients have gone may still be under way.
+                // Writes from disconnected clients may still be in flight.
                 let agrees = async {
                     loop {
                         let (answer, row) = (node.send(get_key(key)).await, sink.row(key));

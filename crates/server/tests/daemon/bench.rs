@@ -1,4 +1,4 @@
-//! `larder bench` against daemons: what it asks of them, what it tells, and how it ends.
+//! Runs `larder bench` against daemons and checks its requests, report and exit code.
 
 use std::{
     process::{Child, Output, Stdio},
@@ -16,13 +16,13 @@ use crate::{
     process::{Daemon, POLL_INTERVAL, larder},
 };
 
-/// How long a benchmark may take to begin or to end: far longer than it does.
+/// A generous timeout for a benchmark to start or finish.
 const BENCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A benchmark that is over when it is told to stop.
+/// A duration so long that the benchmark runs until it is interrupted.
 const ENDLESS: &str = "1h";
 
-/// A daemon with a group that is written to, which speaks gRPC with its peers.
+/// Starts a daemon with a writable group and the gRPC transport.
 async fn start_node() -> Daemon {
     start_with_transport("grpc", &format!("[groups.{GROUP}]\n")).await
 }
@@ -32,14 +32,14 @@ async fn start_with_transport(transport: &str, groups: &str) -> Daemon {
     Daemon::start(&format!("[node]\nname = \"a\"\ntransport = \"{transport}\"\n{listeners}{groups}")).await
 }
 
-/// Where a node serves other nodes, as it tells.
+/// Returns the peer address that the node reports.
 async fn peer_address(node: &Daemon) -> String {
     let cluster = node.send(get("/v1/cluster")).await.json();
     let me = cluster["members"].as_array().unwrap().iter().find(|member| member["name"] == cluster["self"]).unwrap();
     me["peer"].as_str().unwrap().to_owned()
 }
 
-/// Starts a benchmark of [`GROUP`], unless another is named.
+/// Starts a benchmark. The group defaults to [`GROUP`].
 fn start(args: &[&str]) -> Child {
     let mut command = larder();
     command.arg("bench").args(args);
@@ -58,7 +58,7 @@ async fn bench(args: &[&str]) -> Output {
     wait_for_output(start(args)).await
 }
 
-/// What a benchmark that ended well, or with this code, tells as JSON.
+/// Asserts the benchmark's exit code and parses its JSON report.
 #[track_caller]
 fn parse_report(output: &Output, code: i32) -> Value {
     assert_eq!(output.status.code(), Some(code), "{output:?}");
@@ -66,7 +66,7 @@ fn parse_report(output: &Output, code: i32) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// It ended with this code, told nothing, and said why in one sentence.
+/// Asserts the exit code, the error message on stderr, and an empty stdout.
 #[track_caller]
 fn assert_fails(output: &Output, code: i32, message: &str) {
     assert_eq!(output.status.code(), Some(code), "{output:?}");
@@ -119,7 +119,7 @@ async fn an_open_loop_keeps_its_rate() {
     assert_eq!(node.metric("larder_gets_total").await, 200);
 }
 
-/// The origin holds the only caller up, and the gets that were due meanwhile waited as well.
+/// The origin blocks the only caller. The latency of gets scheduled during that time must include the wait.
 #[tokio::test]
 async fn open_loop_measures_latency_from_the_scheduled_time() {
     let origin = Origin::start().await;
@@ -176,7 +176,7 @@ async fn text_report_has_the_expected_lines() {
     assert_eq!(names, ["asked", "written", "load", "gets", "found", "not found", "failed", "latency"], "{stdout}");
     let line = |name: &str| stdout.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim();
     assert_eq!(line("asked"), format!("{}, group g, keys key:0 to key:4, zipf:0.99", url(&node)));
-    // It takes as long as it takes, which the gets and their rate tell, too.
+    // The elapsed time varies, but must agree with the number of gets and their rate.
     let number = |text: &str| text.trim_end_matches("/s").replace(',', "").parse::<f64>().unwrap();
     let (gets, rate) = line("gets").split_once(", ").unwrap();
     let elapsed = number(gets) / number(rate);
@@ -193,14 +193,14 @@ async fn peer_flag_uses_the_peer_protocol() {
     let node = start_node().await;
     let args =
         ["--peer", &peer_address(&node).await, "--keys", "30", "--value-size", "100", "--duration", "200ms", "--json"];
-    // That other commands know a node is no contradiction.
+    // `LARDER_NODE` may be set for other commands, and must not conflict with `--peer`.
     let mut command = larder();
     command.env("LARDER_NODE", "http://127.0.0.1:1").arg("bench").args(args).args(["--group", GROUP]);
     let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
     let report = parse_report(&output, 0);
     assert_eq!((&report["found"], &report["protocol"]), (&report["gets"], &"grpc".into()));
     assert_eq!(node.send(get_key("key:29")).await.body.len(), 100);
-    // The gets, the puts and the first look; and none of them as a client.
+    // The gets, the puts and the initial probe all count as peer requests.
     let requests = report["gets"].as_u64().unwrap() + 30 + 1;
     assert_eq!(node.metric("larder_server_requests_total").await, requests);
     assert_eq!(node.metric("larder_gets_total").await, 1);
@@ -209,7 +209,7 @@ async fn peer_flag_uses_the_peer_protocol() {
 #[tokio::test]
 async fn peer_mode_sends_each_request_to_the_keys_owner() {
     let cluster = Cluster::start(TransportKind::Grpc, 3, &format!("[groups.{GROUP}]\n")).await;
-    // One of them owns the key that is asked for first, and the others name it.
+    // One node owns the first key requested, and the others redirect to it.
     for node in &cluster.nodes {
         let peer = peer_address(node).await;
         let args = ["--peer", &peer, "--keys", "300", "--value-size", "10", "--duration", "100ms", "--json"];
@@ -217,7 +217,8 @@ async fn peer_mode_sends_each_request_to_the_keys_owner() {
         assert_eq!((&report["found"], &report["failed"]), (&report["gets"], &0.into()), "{report}");
     }
     for node in &cluster.nodes {
-        // Its third of the puts, three times, and gets besides. What is passed on would be a client's get to it.
+        // Each node received a third of the puts in each of three runs, plus gets. A forwarded request would count as a
+        // client get.
         assert!(node.metric("larder_server_requests_total").await > 200);
         assert_eq!(node.metric("larder_gets_total").await, 0);
     }
@@ -225,7 +226,7 @@ async fn peer_mode_sends_each_request_to_the_keys_owner() {
 
 #[tokio::test]
 async fn peer_mode_limits_redirects_when_views_differ() {
-    // Of some keys a says that b is the owner, and b that c is.
+    // For some keys, a redirects to b and b redirects to c.
     let cluster =
         Cluster::with_member_lists(TransportKind::Grpc, &["ab", "abc", "c"], &format!("[groups.{GROUP}]\n")).await;
     let peer = peer_address(&cluster[0]).await;
@@ -301,12 +302,12 @@ async fn peer_flag_with_a_non_peer_address_explains_the_error() {
              http://{http}, or set node.transport = \"grpc\" there"
         ),
     );
-    // Something else, that says its name to all who come.
+    // An unrelated server that sends a banner on every connection.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let other = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            // If it has gone already, it wants to hear nothing.
+            // The client may have disconnected already.
             let _ = stream.write_all(b"SSH-2.0-OpenSSH_9.9\r\n").await;
         }
     });
@@ -317,7 +318,7 @@ async fn peer_flag_with_a_non_peer_address_explains_the_error() {
     assert!(stderr.starts_with(&format!("larder: {other} {start}")) && stderr.ends_with(end), "{stderr}");
 }
 
-/// Waits until a benchmark has begun to ask a node.
+/// Waits until the node is receiving the benchmark's requests.
 async fn wait_for_traffic(node: &Daemon) {
     within(BENCH_TIMEOUT, "the first gets", async {
         while node.metric("larder_server_requests_total").await + node.metric("larder_gets_total").await < 100 {
@@ -342,7 +343,8 @@ async fn node_crash_is_reported_as_failed_gets() {
         let (failed, gets) = (report["failed"].as_u64().unwrap(), report["gets"].as_u64().unwrap());
         let message = String::from_utf8(output.stderr).unwrap();
         assert!(message.starts_with(&format!("larder: {failed} of {gets} gets failed: ")), "{message}");
-        // Four callers for three seconds, each with a pause after a failure: not some hundred thousands.
+        // The four callers back off after each failure. Otherwise three seconds would yield hundreds of thousands of
+        // failures.
         assert!(failed <= 1_200, "{report}");
     }
 }

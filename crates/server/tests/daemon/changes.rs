@@ -1,4 +1,4 @@
-//! Rows that others change in a database, behind the cache's back.
+//! Invalidation when another program changes the database directly.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
@@ -16,28 +16,29 @@ use crate::{
     redis::{listening_group, wait_for_tracking},
 };
 
-/// How old an answer may be: the notification, the invalidation, and a busy machine.
+/// The maximum staleness of a read. Allows for the notification, the invalidation and a busy machine.
 const STALENESS_MAX: Duration = Duration::from_millis(100);
 
-/// How often the row changes.
+/// The number of updates to the row.
 const CHANGES: u64 = 200;
 
-/// Before one change in so many, every node has to answer from its cache. On a busy machine the changes would else outrun the loads.
+/// Before every nth update, wait for a cache hit on each node. Otherwise the updates would outrun the loads on a busy
+/// machine.
 const CACHED_EVERY: u64 = 8;
 
 const TABLE: &str = "CREATE TABLE users (id text PRIMARY KEY, body text); INSERT INTO users VALUES ('k', '0');
     CREATE FUNCTION tell() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_notify('users', NEW.id); RETURN NULL; END $$;
     CREATE TRIGGER tell AFTER UPDATE ON users FOR EACH ROW EXECUTE FUNCTION tell()";
 
-/// Which changes are committed, and since when.
+/// The commit time of each update.
 struct CommitTimes {
     start: Instant,
-    /// When each was committed, in microseconds since then; 0: it isn't.
+    /// Microseconds from the start to each commit, or 0 if not yet committed.
     offsets_us: Vec<AtomicU64>,
 }
 
 impl CommitTimes {
-    /// The last change that was committed longer ago than an answer may be old.
+    /// Returns the last update committed more than `STALENESS_MAX` ago, which every read must reflect.
     fn last_required_update(&self) -> u64 {
         let now = self.start.elapsed().saturating_sub(STALENESS_MAX);
         let is_due = |at: &AtomicU64| at.load(SeqCst) != 0 && u128::from(at.load(SeqCst)) < now.as_micros();
@@ -59,7 +60,7 @@ async fn external_postgres_update_is_visible_promptly() {
         server.url(),
     );
     let cluster = Cluster::start(TransportKind::Grpc, 3, &group).await;
-    // Somebody listens.
+    // Wait until a node has subscribed to notifications.
     let listens = "SELECT 1 FROM pg_stat_activity WHERE query = $1";
     while admin.run_with(listens, vec![Box::new("LISTEN \"users\"")]) == 0 {
         sleep(Duration::from_millis(10)).await;
@@ -80,9 +81,10 @@ async fn external_redis_update_is_visible_promptly() {
     assert_fresh(&cluster, commit).await;
 }
 
-/// Reads the key `k` at every node while `commit` counts its value up at the origin.
+/// Reads the key `k` at every node while `commit` increments it at the origin, and asserts that no read is too stale.
 async fn assert_fresh(cluster: &Cluster, commit: impl Fn(u64)) {
-    // In the first moments after its start the owner waits for what an earlier run of it may have lent.
+    // After starting, the owner waits out any leases that a previous incarnation granted. This delete blocks until
+    // then.
     assert_eq!(cluster[0].send(delete_key("k")).await.status, 204);
     let committed =
         CommitTimes { start: Instant::now(), offsets_us: (0..CHANGES).map(|_| AtomicU64::new(0)).collect() };

@@ -1,4 +1,4 @@
-//! A client of HTTP: it sends a path byte for byte, and follows nothing.
+//! An HTTP client that sends paths verbatim and never follows redirects.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -10,18 +10,18 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use tokio::net::TcpStream;
 
-/// The group of all these tests.
+/// The group name used by all daemon tests.
 pub(crate) const GROUP: &str = "g";
 
-/// Why there is no answer.
+/// The error of a request that got no response.
 pub(crate) type RequestError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Waits for what has to come, but not for ever.
+/// Awaits `future`, and panics if it takes longer than `time`.
 pub(crate) async fn within<T>(time: Duration, what: &str, future: impl Future<Output = T>) -> T {
     tokio::time::timeout(time, future).await.unwrap_or_else(|_| panic!("{what} takes more than {time:?}"))
 }
 
-/// An answer, whole.
+/// An HTTP response with its body fully read.
 #[derive(Clone, Debug)]
 pub(crate) struct HttpResponse {
     pub(crate) status: u16,
@@ -38,12 +38,12 @@ impl HttpResponse {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// A header's value; empty if it isn't there.
+    /// Returns a header's value, or an empty string if it is missing.
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 
-    /// The status and the type of a problem.
+    /// Parses an error response and returns its status and problem type.
     #[track_caller]
     pub(crate) fn problem(&self) -> (u16, String) {
         assert_eq!(self.header("content-type"), "application/problem+json", "{self:?}");
@@ -53,7 +53,7 @@ impl HttpResponse {
     }
 }
 
-/// A kept-alive connection.
+/// A keep-alive HTTP/1.1 connection.
 pub(crate) struct Connection(SendRequest<Full<Bytes>>);
 
 impl Connection {
@@ -76,7 +76,7 @@ impl Connection {
     }
 }
 
-/// Asks over a connection of its own.
+/// Sends a request on a new connection.
 pub(crate) async fn send_request(
     address: SocketAddr,
     request: Request<Full<Bytes>>,
@@ -84,7 +84,7 @@ pub(crate) async fn send_request(
     Connection::open(address).await?.send(request).await
 }
 
-/// A request with these headers.
+/// Builds a request with the given headers and body.
 pub(crate) fn request(
     method: Method,
     path: &str,
@@ -114,12 +114,12 @@ pub(crate) fn delete_key(key: impl AsRef<[u8]>) -> Request<Full<Bytes>> {
     request(Method::DELETE, &key_path(key), &[], "")
 }
 
-/// The path of a key of [`GROUP`], with all but letters and digits percent-encoded.
+/// Returns the path of a key in [`GROUP`], with every non-alphanumeric byte percent-encoded.
 pub(crate) fn key_path(key: impl AsRef<[u8]>) -> String {
     format!("/v1/groups/{GROUP}/keys/{}", percent_encode(key.as_ref(), NON_ALPHANUMERIC))
 }
 
-/// The value that the origin gives for a key.
+/// Returns the value that the test origin serves for `key`.
 pub(crate) fn origin_value(key: impl AsRef<[u8]>) -> String {
     key.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }

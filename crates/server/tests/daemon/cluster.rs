@@ -1,4 +1,4 @@
-//! Several daemons that know each other.
+//! Starts and controls a cluster of daemon processes.
 
 use std::{
     net::SocketAddr,
@@ -16,14 +16,14 @@ use crate::{
     process::Daemon,
 };
 
-/// A port that nobody else is given as long as this lives, and that a daemon can listen on: the socket is bound but
-/// does not listen.
+/// Reserves a port until dropped. The socket is bound but not listening, so the OS won't assign the port elsewhere, yet
+/// a daemon can listen on it.
 pub(crate) struct ReservedPort(TcpSocket);
 
 impl ReservedPort {
     pub(crate) fn reserve() -> Self {
         let socket = TcpSocket::new_v4().unwrap();
-        // As the daemon's own socket has it: then both may be bound.
+        // The daemon sets `SO_REUSEADDR` too, which lets both sockets bind.
         socket.set_reuseaddr(true).unwrap();
         socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         Self(socket)
@@ -34,15 +34,15 @@ impl ReservedPort {
     }
 }
 
-/// How the daemons of a cluster talk to each other.
+/// The transport between the daemons of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TransportKind {
-    /// As they do unless told otherwise.
+    /// The default.
     Grpc,
     Http,
 }
 
-/// Makes two tests of each of these functions, which take the transport.
+/// Generates a gRPC test and an HTTP test from each listed function, which takes the transport as its argument.
 macro_rules! over_each_transport {
     (@ $module:ident $over:ident $($test:ident)+) => {
         mod $module {
@@ -66,23 +66,23 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Daemon>,
     configs: Vec<String>,
     ports: Vec<ReservedPort>,
-    /// The ways of their gossip, if they do.
+    /// The gossip relays, if the cluster uses gossip.
     _relays: Option<GossipRelays>,
 }
 
 impl Cluster {
-    /// So many nodes, all with the same list of members and these groups.
+    /// Starts `len` nodes with the same static member list and groups.
     pub(crate) async fn start(transport: TransportKind, len: usize, groups: &str) -> Self {
         let list = &"abcdefgh"[..len];
         Self::with_member_lists(transport, &vec![list; len], groups).await
     }
 
-    /// So many nodes, each of which keeps what must survive in a folder of its own below `data`.
+    /// Starts `len` nodes, each with its own data directory under `data`.
     pub(crate) async fn with_data(transport: TransportKind, len: usize, groups: &str, data: &Path) -> Self {
         Self::with_data_and_flags(transport, len, groups, data, &[]).await
     }
 
-    /// The same, with these flags at the first start.
+    /// Like `with_data`, and passes `flags` on the first start.
     pub(crate) async fn with_data_and_flags(
         transport: TransportKind,
         len: usize,
@@ -94,12 +94,12 @@ impl Cluster {
         Self::start_static(transport, &vec![list; len], groups, Some(data), flags).await
     }
 
-    /// A node for each list, which names the members that it knows, in their order.
+    /// Starts one node per entry of `lists`. Each entry is that node's member list, one letter per member.
     pub(crate) async fn with_member_lists(transport: TransportKind, lists: &[&str], groups: &str) -> Self {
         Self::with_flags(transport, lists, groups, &[]).await
     }
 
-    /// The same, with these flags at the first start.
+    /// Like `with_member_lists`, and passes `flags` on the first start.
     pub(crate) async fn with_flags(transport: TransportKind, lists: &[&str], groups: &str, flags: &[&str]) -> Self {
         Self::start_static(transport, lists, groups, None, flags).await
     }
@@ -129,8 +129,8 @@ impl Cluster {
         Self { nodes, configs, ports, _relays: None }
     }
 
-    /// So many nodes that find each other by gossip, each with a folder of its own below `data`, once they agree. Each gossips at the same
-    /// place in all its runs.
+    /// Starts `len` gossip nodes, each with its own data directory under `data`, and waits until their views agree. A
+    /// node keeps its gossip address across restarts.
     pub(crate) async fn with_gossip(len: usize, groups: &str, data: &Path) -> Self {
         let relays = GossipRelays::start(u8::try_from(len).unwrap()).await;
         let seeds: Vec<SocketAddr> = (0..len).map(|index| relays.advertised(index)).collect();
@@ -148,7 +148,7 @@ impl Cluster {
         cluster
     }
 
-    /// Waits until each of these nodes sees just them.
+    /// Waits until the view of each given node contains exactly the given nodes.
     pub(crate) async fn wait_for_view(&self, indices: &[usize]) {
         let mut indices = indices.to_vec();
         indices.sort_unstable();
@@ -157,17 +157,17 @@ impl Cluster {
         wait_for_members(&nodes, &names.iter().map(String::as_str).collect::<Vec<_>>()).await;
     }
 
-    /// Starts a node again that was killed: the same name, the same place, and nothing in it.
+    /// Restarts a killed node with the same name and address and an empty cache.
     pub(crate) async fn restart(&mut self, index: usize) {
         self.nodes[index] = Daemon::start(&self.configs[index]).await;
     }
 
-    /// The same, and doesn't wait until it is ready: others may have to be there for that.
+    /// Like `restart`, but doesn't wait for readiness, which may depend on other nodes.
     pub(crate) async fn restart_unready(&mut self, index: usize) {
         self.nodes[index] = Daemon::start_unready(&self.configs[index]).await;
     }
 
-    /// Puts another list into a node's configuration, which it reads when it is told to.
+    /// Rewrites the member list in a node's configuration file. It takes effect on the next reload.
     pub(crate) fn set_member_list(&mut self, index: usize, list: &str) {
         let members = members_line(&self.ports, list);
         let lines = self.configs[index].lines().map(|line| if line.starts_with("members") { &*members } else { line });
@@ -175,12 +175,12 @@ impl Cluster {
         self.nodes[index].rewrite_config(&self.configs[index]);
     }
 
-    /// Who owns a key, as the first node sees it.
+    /// Returns the index of the key's owner in the first node's view.
     pub(crate) async fn owner(&self, key: &str) -> usize {
         self.owner_and_stand_in(key).await.0
     }
 
-    /// The same, and who stands in for it: the owner itself where there is nobody else.
+    /// Returns the indices of the key's owner and stand-in. In a single-node view, both are the owner.
     pub(crate) async fn owner_and_stand_in(&self, key: &str) -> (usize, usize) {
         let response = self.nodes[0].send(get(&format!("/v1/cluster/owner/{GROUP}/{key}"))).await.json();
         let index = |part: &str| Some(usize::from(response[part].as_str()?.as_bytes()[0] - b'a'));
@@ -188,7 +188,7 @@ impl Cluster {
         (owner, index("stand_in").unwrap_or(owner))
     }
 
-    /// So many keys that begin with `prefix` and belong to a node.
+    /// Returns `len` keys that start with `prefix` and belong to `owner`.
     pub(crate) async fn keys_owned_by(&self, owner: usize, prefix: &str, len: usize) -> Vec<String> {
         let mut keys = Vec::new();
         for number in 0.. {
@@ -203,7 +203,7 @@ impl Cluster {
         keys
     }
 
-    /// A key that begins with `prefix` and belongs to a node.
+    /// Returns a key that starts with `prefix` and belongs to `owner`.
     pub(crate) async fn key_owned_by(&self, owner: usize, prefix: &str) -> String {
         self.keys_owned_by(owner, prefix, 1).await.remove(0)
     }
@@ -228,7 +228,7 @@ impl IndexMut<usize> for Cluster {
     }
 }
 
-/// The line of a configuration that lists these members.
+/// Formats the `members_line` line of a configuration file.
 fn members_line(ports: &[ReservedPort], list: &str) -> String {
     let members = list.bytes().map(|letter| {
         let address = ports[usize::from(letter - b'a')].address();

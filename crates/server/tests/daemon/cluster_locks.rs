@@ -1,4 +1,4 @@
-//! Locks that daemons keep between them, and what a daemon knows of the locks that it has out.
+//! Locks managed by the cluster itself, and how a daemon tracks the locks it has granted.
 
 use std::{fs, time::Duration};
 
@@ -20,10 +20,10 @@ use crate::{
 /// Longer than any of these tests takes.
 const TTL: Duration = Duration::from_secs(60);
 
-/// So many that each of three nodes keeps some.
+/// Enough locks that each of three nodes owns some.
 const LOCKS_LEN: usize = 24;
 
-/// Three static members of a new cluster.
+/// Starts a new cluster of three static members.
 async fn start_three_nodes() -> Cluster {
     let cluster = Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &["--first-start"]).await;
     for node in &cluster.nodes {
@@ -36,14 +36,14 @@ fn name(number: usize) -> String {
     format!("lock/{number}")
 }
 
-/// Many locks, had at a node: their tokens and fences.
+/// Acquires all test locks through `node` and returns their tokens and fences.
 async fn acquire_all(node: &Daemon) -> Vec<(String, u64)> {
     let responses =
         join_all((0..LOCKS_LEN).map(|number| node.send(acquire_request(&name(number), TTL, Duration::ZERO)))).await;
     responses.iter().map(parse_grant).collect()
 }
 
-/// Nobody gets any of them.
+/// Asserts that none of the test locks can be acquired.
 async fn assert_all_held(node: &Daemon) {
     for (number, response) in
         join_all((0..LOCKS_LEN).map(|number| node.send(acquire_request(&name(number), TTL, Duration::ZERO))))
@@ -128,7 +128,7 @@ async fn single_node_grants_immediately_but_not_twice_after_a_crash() {
     let refused = node.send(acquire_request("job", TTL, Duration::ZERO)).await;
     assert_eq!(refused.problem(), (503, "no-authority".to_owned()));
     assert!(!refused.header("retry-after").is_empty());
-    // As if it had stood still for longer than a lock lasts.
+    // Simulate a downtime longer than any lock's ttl.
     fs::write(node.file(marker_file), "1735689600000").unwrap();
     node = node.kill_and_restart(config).await;
     let (token, next) = parse_grant(&node.send(acquire_request("job", TTL, Duration::ZERO)).await);

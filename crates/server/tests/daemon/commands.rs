@@ -1,4 +1,4 @@
-//! The commands against real nodes.
+//! Runs CLI commands against real nodes.
 
 use std::{
     process::{Output, Stdio},
@@ -14,7 +14,7 @@ use crate::{
     process::{Daemon, larder},
 };
 
-/// More than a node takes to notice anything, on a busy machine too.
+/// Enough time for a node to detect a change, even on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Runs a command against a node.
@@ -79,11 +79,11 @@ async fn owner_and_status_show_the_cluster() {
         let address = node.client_address.to_string();
         assert!(rows.iter().any(|row| row.starts_with(&[name, "serving", &address])), "{stdout}");
     }
-    // One get, asked of this node.
+    // This node received one get.
     assert!(rows.iter().any(|row| row.starts_with(&["g", "1"])), "{stdout}");
 }
 
-/// The list of members doesn't tell who is there.
+/// A static member list alone doesn't show which nodes are up.
 #[tokio::test]
 async fn killed_static_member_is_shown_as_unreachable_until_it_restarts() {
     let mut cluster = Cluster::start(TransportKind::Grpc, 3, "").await;
@@ -113,7 +113,7 @@ async fn command_errors_state_the_failure_and_give_cli_specific_advice() {
         Cluster::start(TransportKind::Grpc, 1, &format!("{}\n[groups.small]\nmax_value = '1KiB'", origin.group("")))
             .await;
     let (clients, admin) = (cluster[0].client_address, cluster[0].admin_address);
-    // So long that the node may close the connection while the value is being sent.
+    // The value is large enough that the node may close the connection during the upload.
     let long = cluster[0].file("long");
     std::fs::File::create(&long).unwrap().set_len(32 << 20).unwrap();
     for (line, address, code, fact, advice) in [

@@ -1,4 +1,4 @@
-//! Many callers at once, each a client with a connection of its own.
+//! Sends many concurrent gets, each on its own connection.
 
 use std::sync::Arc;
 
@@ -13,24 +13,23 @@ use crate::{
     cluster::Cluster,
 };
 
-/// How many connections are made at once: fewer than a listener's queue holds.
+/// The limit on concurrent connection attempts. Smaller than a listener's backlog.
 const CONNECTING_MAX: usize = 128;
 
-/// How many files this process and the daemons that it starts may have open.
+/// The open file limit for this process and the daemons it starts.
 const FILES_MAX: u64 = 8192;
 
-/// What became of one caller.
+/// The outcome of one caller's get.
 pub(crate) struct CallerResult {
     pub(crate) key: String,
     pub(crate) result: Result<HttpResponse, RequestError>,
 }
 
-/// Callers that have asked and now wait.
+/// A set of concurrent gets in flight.
 pub(crate) struct ConcurrentGets(JoinSet<CallerResult>);
 
 impl ConcurrentGets {
-    /// Has a caller ask each node in `nodes`, in turn, for each key of `keys`; all at once, over connections that are
-    /// open.
+    /// Opens one connection per key, round-robin over `nodes`, then sends all the gets simultaneously.
     pub(crate) async fn start(cluster: &Cluster, nodes: &[usize], keys: impl IntoIterator<Item = String>) -> Self {
         let keys: Vec<String> = keys.into_iter().collect();
         let connecting = Arc::new(Semaphore::new(CONNECTING_MAX));
@@ -56,25 +55,25 @@ impl ConcurrentGets {
         Self(tasks)
     }
 
-    /// What became of each.
+    /// Waits for every caller's result.
     pub(crate) async fn results(self) -> Vec<CallerResult> {
         self.0.join_all().await
     }
 
-    /// Each one's answer.
+    /// Waits for every response. Panics if a connection failed.
     pub(crate) async fn responses(self) -> Vec<(String, HttpResponse)> {
         self.results().await.into_iter().map(|caller| (caller.key, caller.result.unwrap())).collect()
     }
 }
 
-/// A node that answers a request has most likely read those that were sent before it.
+/// Makes a few round trips to a node, after which it has most likely read all earlier requests.
 pub(crate) async fn wait_for_earlier_requests(cluster: &Cluster, node: usize) {
     for _ in 0..3 {
         cluster[node].send(get(&format!("/v1/cluster/owner/{GROUP}/x"))).await;
     }
 }
 
-/// Allows this process, and those that it starts, the files that a crowd needs.
+/// Raises the open file limit of this process and its children to allow many connections.
 pub(crate) fn raise_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.map_or(FILES_MAX, |maximum| maximum.min(FILES_MAX));

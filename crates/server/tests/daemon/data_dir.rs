@@ -1,4 +1,4 @@
-//! `node.data_dir`: what of a node outlives it.
+//! Tests of the state that a node persists in `node.data_dir`.
 
 use std::{fs, path::Path};
 
@@ -19,13 +19,13 @@ use crate::{
     process::Daemon,
 };
 
-/// So many that each of two nodes keeps some.
+/// Enough locks that each of two nodes owns some.
 const LOCKS_LEN: usize = 12;
 
-/// From when on the milliseconds of fences count: the start of 2025.
+/// The epoch of the timestamps in fencing tokens: the start of 2025.
 const FENCE_EPOCH_MS: u64 = 1_735_689_600_000;
 
-/// A node that writes through to `folder/origin` and keeps what must survive in `folder/data`.
+/// Returns the configuration of a node that writes through to `dir/origin` and stores its state in `dir/data`.
 pub(crate) fn config(dir: &Path) -> String {
     let (data_dir, origin) = (dir.join("data"), dir.join("origin"));
     fs::create_dir_all(&origin).unwrap();
@@ -45,22 +45,22 @@ pub(crate) async fn open_journal(dir: &Path) -> Journal {
     open_journal_in(&dir.join("data")).await
 }
 
-/// The journal in a data folder.
 async fn open_journal_in(data_dir: &Path) -> Journal {
     let storage = DiskStorage::new(path_in(data_dir));
     Journal::open(storage, JournalConfig::default(), SystemClock).await.unwrap()
 }
 
-/// Up to where the clock of a node that is gone is reserved.
+/// Returns the timestamp up to which a stopped node had reserved its clock.
 async fn read_clock_floor(dir: &Path) -> HybridTime {
     let journal = open_journal(dir).await;
     let floor = journal.clock_floor();
-    // Else the file may be open for a moment longer.
+    // Without an explicit close, the file may stay open briefly.
     journal.close().await;
     floor
 }
 
-/// Rule V2: as if the wall clock had been turned back while the node was down, by less than other nodes bear.
+/// A restarted node resumes above the timestamp it reserved on disk (V2). This simulates a wall clock set back during
+/// downtime, by less than the skew that peers tolerate.
 #[tokio::test]
 async fn versions_keep_increasing_after_the_wall_clock_is_set_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -98,7 +98,7 @@ async fn clean_shutdown_releases_the_data_directory() {
     assert!(read_clock_floor(dir.path()).await >= last.reading());
 }
 
-/// The one sentence that a node ends with that can't start.
+/// Returns the one-line error of a node that fails to start.
 async fn startup_error(config: String) -> String {
     let output = tokio::task::spawn_blocking(move || run_failing_serve(&config)).await.unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
@@ -129,7 +129,7 @@ async fn unusable_data_directory_is_reported_at_startup() {
     assert!(message.contains("node.data_dir") && message.contains("can't be opened"), "{message}");
 }
 
-/// The same of locks: the fences of what was granted before are smaller, whoever owns the lock by now.
+/// New fencing tokens exceed all earlier ones, regardless of which node now owns the lock.
 #[tokio::test]
 async fn fences_keep_increasing_after_the_wall_clock_is_set_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -139,10 +139,10 @@ async fn fences_keep_increasing_after_the_wall_clock_is_set_back() {
         before.reserve_clock(HybridTime::from_bits(ahead_ms << 16 | 7)).await.unwrap();
         before.close().await;
     }
-    // The greatest that an earlier run can have given.
+    // The highest token that a previous incarnation could have issued.
     let mut fences = [(ahead_ms - FENCE_EPOCH_MS) * 4_096 - 1; LOCKS_LEN];
     for _ in 0..3 {
-        // Nobody has to wait for what may be held from before: it is said to be long ago.
+        // `--first-start` skips the wait for locks granted before the restart.
         let cluster = Cluster::with_data_and_flags(TransportKind::Grpc, 2, "", dir.path(), &["--first-start"]).await;
         wait_until_granting(&cluster[0]).await;
         for (number, last) in fences.iter_mut().enumerate() {
@@ -155,7 +155,7 @@ async fn fences_keep_increasing_after_the_wall_clock_is_set_back() {
     }
 }
 
-/// Nobody needs a disk who is not told of one and only reads.
+/// A read-only node needs no disk unless `data_dir` is set.
 #[tokio::test]
 async fn read_only_node_creates_no_data_directory() {
     let dir = tempfile::tempdir().unwrap();

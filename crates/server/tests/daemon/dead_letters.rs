@@ -1,4 +1,4 @@
-//! Writes that were given up, as operators look at them, try them again and drop them.
+//! Listing, retrying and dropping dead letters through the admin API and the CLI.
 
 use std::{fs, path::Path, process::Output};
 
@@ -16,7 +16,8 @@ use crate::{
     process::{Daemon, larder},
 };
 
-/// A journal with four dead letters, the last of whose key was written since; and the version of the first.
+/// Creates a journal with four dead letters, the last of them superseded by a newer write. Returns the version of the
+/// first.
 async fn create_dead_letters(dir: &Path) -> Version {
     let journal = open_journal(dir).await;
     let version = |number: u64| Version::new(HybridTime::from_bits((1_750_000_000_000 + number) << 16), 7);
@@ -72,7 +73,7 @@ async fn dead_letters_are_listed_shown_retried_and_dropped() {
     });
     assert!(first == expected && first["buried_ms"].as_u64() > Some(1_750_000_000_000), "{first}");
     assert!(third["key_b64"] == "/y8uLi9i" && third.get("key").is_none(), "{third}");
-    // A page, the next one, and the one after the last.
+    // The first page, the second page, and an empty page past the end.
     for (query, expected, next) in
         [("n=3", &[1, 2, 3][..], json!(3)), ("n=3&after=3", &[4], json!(4)), ("after=4", &[], json!(null))]
     {
@@ -83,14 +84,14 @@ async fn dead_letters_are_listed_shown_retried_and_dropped() {
     assert_eq!((&shown["value"], &shown["key"]), (&json!("WmFwaG9k"), &json!("put")));
     assert_eq!(daemon.get_admin("/v1/dead-letters/2").await.json()["value"], json!(null));
 
-    // Retried, it is a write like any other.
+    // A retry behaves like a normal write.
     let retried = send_admin_request(&daemon, Method::POST, "/v1/dead-letters/1/retry").await;
     assert_eq!((retried.status, fs::read_to_string(origin("put")).unwrap()), (204, "Zaphod".to_owned()));
     assert!(retried.header("etag").trim_matches('"').parse::<Version>().unwrap() > version);
     assert_eq!(daemon.send(get_key("put")).await.header("etag"), retried.header("etag"));
     assert_eq!(send_admin_request(&daemon, Method::POST, "/v1/dead-letters/2/retry").await.status, 204);
     assert!(!origin("gone").exists());
-    // One that is refused again stays, and so does one that a later write has overtaken.
+    // A dead letter remains if the origin rejects it again or a newer write has superseded it.
     let refused = send_admin_request(&daemon, Method::POST, "/v1/dead-letters/3/retry").await;
     assert_eq!(refused.problem(), (502, "origin-failed".to_owned()));
     let overtaken = send_admin_request(&daemon, Method::POST, "/v1/dead-letters/4/retry").await;

@@ -1,4 +1,4 @@
-//! For how long clients and the caches in between may keep a value.
+//! Tests of how long clients and intermediate HTTP caches may cache a value.
 
 use crate::{
     client::{HttpResponse, get_key},
@@ -11,7 +11,7 @@ over_each_transport!(
     max_age_and_age_both_count_from_the_load_start
 );
 
-/// For how many seconds a cache may go on with an answer that it has just got (RFC 9111, section 4.2).
+/// Returns the remaining freshness lifetime of a response, in seconds (RFC 9111, section 4.2).
 fn remaining_freshness_secs(response: &HttpResponse) -> u64 {
     let max_age = response.header("cache-control").strip_prefix("max-age=").unwrap_or_else(|| panic!("{response:?}"));
     let age: u64 = response.header("age").parse().unwrap();
@@ -37,7 +37,7 @@ async fn downstream_caching_never_exceeds_the_origins_limit(transport: Transport
                     assert_eq!(response.header("cache-control"), expected, "{directive}, {respects}: {response:?}");
                 }
             }
-            // The second says more than the group, and the third nothing of it.
+            // The second directive exceeds the group's limit, and the third has no `max-age`.
             for (directive, seconds) in [("max-age=40", 40), ("max-age=600", 60), ("public", 60)] {
                 let key = cluster.key_owned_by(owner, &format!("says/{directive}/")).await;
                 for node in cluster.nodes.iter().chain(&cluster.nodes) {
@@ -53,7 +53,7 @@ async fn downstream_caching_never_exceeds_the_origins_limit(transport: Transport
 async fn max_age_and_age_both_count_from_the_load_start(transport: TransportKind) {
     let origin = Origin::start().await;
     let cluster = Cluster::start(transport, 2, &origin.group("downstream_max_age = '1s'")).await;
-    // It is older than a second when it arrives.
+    // This key loads slowly, so its value is over a second old on arrival.
     let key = cluster.key_owned_by(0, "late").await;
     for node in &cluster.nodes {
         let response = node.send(get_key(&key)).await;

@@ -1,7 +1,7 @@
-//! A disk whose syncs fail under a node that has a journal: it stops taking writes, says so, and goes on after a start (rule B7).
+//! After a failed journal sync, the node rejects writes and reports the failure until it is restarted (B7).
 //!
-//! The disk is the real one. What the node calls to sync it is in a library that is loaded before the system's, and fails while a file is
-//! there: what the kernel does when a disk fails, which can't be had from one that does not.
+//! The disk is real. A preloaded library makes `fsync` and `fdatasync` return `EIO` while a flag file exists, as the
+//! kernel does when a disk fails.
 
 use std::{fs, path::Path, process::Command};
 
@@ -12,10 +12,10 @@ use crate::{
     sink::Sink,
 };
 
-/// Names the file.
+/// The environment variable that holds the flag file's path.
 const FLAG_FILE_ENV: &str = "LARDER_TEST_SYNCS_FAIL";
 
-/// The kernel is asked itself, as no library that comes after this one need be looked for then.
+/// The source of the preloaded library. It makes raw system calls, so it doesn't need to look up libc's functions.
 const PRELOAD_SOURCE: &str = r#"
 #include <errno.h>
 #include <stdlib.h>
@@ -33,7 +33,7 @@ int fsync(int fd) { return fails() ? -1 : (int)syscall(SYS_fsync, fd); }
 int fdatasync(int fd) { return fails() ? -1 : (int)syscall(SYS_fdatasync, fd); }
 "#;
 
-/// Makes the library. The C compiler is there, as dependencies are built by it.
+/// Compiles the library and returns its path. A C compiler is available because dependencies need one too.
 fn build_preload_library(dir: &Path) -> String {
     let (source, library) = (dir.join("syncs.c"), dir.join("syncs.so"));
     fs::write(&source, PRELOAD_SOURCE).unwrap();
@@ -57,9 +57,9 @@ async fn node_rejects_writes_after_a_disk_failure_until_restarted() {
     assert_eq!(daemon.metric("larder_write_behind_failed").await, 0);
 
     fs::write(&flag, "").unwrap();
-    // Whether it is kept nobody knows.
+    // The write may or may not be durable.
     assert_eq!(daemon.send(put_key("doubt", "v")).await.problem(), (504, "indeterminate".to_owned()));
-    // A disk that works again makes no difference: what was not synced may be gone for good.
+    // Writes are rejected even after the disk recovers, because unsynced data may be lost.
     fs::remove_file(&flag).unwrap();
     let refused = daemon.send(put_key("more", "v")).await;
     assert_eq!(refused.problem(), (503, "overloaded".to_owned()));

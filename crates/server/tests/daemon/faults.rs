@@ -1,4 +1,4 @@
-//! Nodes that die, hang and come back.
+//! Reads while nodes crash, hang and recover.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use crate::{
     process::POLL_INTERVAL,
 };
 
-/// A caller's deadline, and some time for a busy machine.
+/// The request timeout, plus slack for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(12);
 
-/// How soon a hung owner must have been given up.
+/// How long it may take to fail over from a hung owner.
 const FAILOVER_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Less than any wait for a sign of life, and more than a busy machine takes for answers that need none.
+/// Shorter than any liveness probe's timeout, but longer than a normal get on a busy machine.
 const FAST_GET_TIME_MAX: Duration = Duration::from_millis(900);
 
-/// The longest back-off, and the time for a probe.
+/// The maximum backoff plus the time for one probe.
 const RECONNECT_TIME_MAX: Duration = Duration::from_secs(20);
 
 async fn get_all(cluster: &Cluster, node: usize, keys: &[String]) -> Duration {
@@ -35,7 +35,7 @@ async fn get_all(cluster: &Cluster, node: usize, keys: &[String]) -> Duration {
     start.elapsed()
 }
 
-/// Asks node `requester` for ever new keys of `owner` until that one loads them itself.
+/// Gets new keys of `owner` through `requester` until the owner loads one itself.
 async fn wait_until_owner_is_used(cluster: &Cluster, requester: usize, owner: usize) {
     let before = cluster[owner].metric("larder_origin_requests_total").await;
     within(RECONNECT_TIME_MAX, "to be asked again", async {
@@ -80,13 +80,13 @@ async fn all_waiters_get_the_value_if_the_owner_is_killed_mid_load(transport: Tr
     }
     assert_eq!(origin.loads(&key), 2, "the owner's load and the stand-in's");
 
-    // A dead owner costs one fast failure, and then nothing.
+    // A dead owner causes one fast failure and is then skipped.
     for node in [0, 1] {
         let elapsed = get_all(&cluster, node, &later).await;
         assert!(elapsed < Duration::from_secs(1), "{elapsed:?}");
     }
     for key in &later {
-        // A stand-in keeps what it loads for `hot_lease`; one that is slow may load twice.
+        // A stand-in caches a value only for `hot_lease`, so a slow run may load it twice.
         assert!(origin.loads(key) <= 2, "{key}: {}", origin.loads(key));
     }
 
@@ -100,7 +100,7 @@ async fn hung_owner_is_bypassed_until_it_resumes(transport: TransportKind) {
     let cluster = Cluster::start(transport, 3, &origin.group("")).await;
     let keys = cluster.keys_owned_by(2, "key", 12).await;
     let later = cluster.keys_owned_by(2, "after", 12).await;
-    // Connections are open, as they are in a cluster that works.
+    // Open the peer connections first, as in a running cluster.
     let warm = cluster.keys_owned_by(2, "warm", 4).await;
     get_all(&cluster, 0, &warm).await;
     get_all(&cluster, 1, &warm).await;
@@ -115,7 +115,7 @@ async fn hung_owner_is_bypassed_until_it_resumes(transport: TransportKind) {
         let times = later.iter().map(|key| get_all(&cluster, node, std::slice::from_ref(key)));
         let mut times = join_all(times).await;
         times.sort();
-        // This node and the one that stands in may each have one caller find out whether the owner is back.
+        // This node and the stand-in may each use one request to probe the owner.
         assert!(times[later.len() - 3] < FAST_GET_TIME_MAX, "{times:?}");
         assert!(times[later.len() - 1] < FAILOVER_TIME_MAX, "{times:?}");
     }
@@ -127,7 +127,7 @@ async fn hung_owner_is_bypassed_until_it_resumes(transport: TransportKind) {
 
 async fn owner_that_hangs_mid_load_is_bypassed(transport: TransportKind) {
     let origin = Origin::start().await;
-    // For so long the stand-in keeps what it loads: the nodes need not find out at the same time.
+    // A long lease keeps the value cached at the stand-in, so the nodes need not detect the hang simultaneously.
     let cluster = Cluster::start(transport, 3, &origin.group("hot_lease = '10s'")).await;
     let key = cluster.key_owned_by(2, "key").await;
     origin.hold();
@@ -145,7 +145,7 @@ async fn owner_that_hangs_mid_load_is_bypassed(transport: TransportKind) {
     assert_eq!(origin.loads(&key), 2, "the owner's load and the stand-in's");
 }
 
-/// The origin is slow, not the owner: that is no reason to load elsewhere.
+/// The owner is healthy, so a slow origin must not trigger a load on another node.
 async fn slow_origin_does_not_trigger_failover(transport: TransportKind) {
     let origin = Origin::start().await;
     let cluster = Cluster::start(transport, 3, &origin.group("")).await;
@@ -153,7 +153,7 @@ async fn slow_origin_does_not_trigger_failover(transport: TransportKind) {
     origin.hold();
     let gets = ConcurrentGets::start(&cluster, &[0, 1], vec![key.clone(); 20]).await;
     origin.wait_for_requests(1).await;
-    // Long enough for every probe that there is.
+    // Long enough for every liveness probe to run.
     tokio::time::sleep(Duration::from_secs(2)).await;
     origin.release();
     for (_, response) in within(DEADLINE, "the crowd", gets.responses()).await {

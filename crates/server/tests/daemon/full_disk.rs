@@ -1,4 +1,4 @@
-//! A data folder on a disk that fills up, and on one that can't be synced: real ones, which root may mount.
+//! The data directory on a full disk, and on one whose syncs fail. These tests mount real file systems and need root.
 
 use std::{
     collections::HashMap,
@@ -19,18 +19,18 @@ use crate::{
     sink::{Sink, SinkMode, wait_for_metric},
 };
 
-/// Little, but enough for a journal with some writes.
+/// Small, but enough for a journal with a few writes.
 const DISK_LEN: &CStr = c"size=8m";
 
-/// What somebody else has on the disk.
+/// The size of an unrelated file that occupies part of the disk.
 const BALLAST_LEN: usize = 3 << 20;
 
 const VALUE_LEN: usize = 64 << 10;
 
-/// Longer than it takes a node to look for room again, by far.
+/// Much longer than the interval at which a node rechecks for free space.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A small disk in memory.
+/// A small tmpfs mount.
 struct Tmpfs {
     dir: TempDir,
 }
@@ -53,7 +53,7 @@ impl Tmpfs {
 
 impl Drop for Tmpfs {
     fn drop(&mut self) {
-        // Whoever still has something open there keeps it until then.
+        // Unmount lazily, in case a process still has files open.
         let _unmounted = unmount(self.path(), UnmountFlags::DETACH);
     }
 }
@@ -69,7 +69,7 @@ fn value(key: &str) -> String {
     format!("{key} {}", "x".repeat(VALUE_LEN))
 }
 
-/// Puts keys until the node does not take one; gives those that it took, and what it said then.
+/// Puts keys until a write fails. Returns the acknowledged keys and the error response.
 async fn fill(daemon: &Daemon, prefix: &str) -> (Vec<String>, HttpResponse) {
     let mut acknowledged = Vec::new();
     for number in 0..1000 {
@@ -98,7 +98,7 @@ async fn full_disk_rejects_writes_loses_nothing_and_recovers_with_space() {
     let detail = response.json()["detail"].as_str().unwrap().to_owned();
     assert!(detail.contains("is full: make room") && !response.header("retry-after").is_empty(), "{response:?}");
     assert!(acknowledged.len() > 4, "{acknowledged:?}");
-    // Reads go on.
+    // Reads still work.
     assert_eq!(daemon.send(get_key(&acknowledged[0])).await.text(), value(&acknowledged[0]));
 
     fs::remove_file(disk.ballast()).unwrap();
@@ -113,7 +113,7 @@ async fn full_disk_rejects_writes_loses_nothing_and_recovers_with_space() {
     acknowledged.extend(more);
     acknowledged.push("again".to_owned());
 
-    // Killed on a full disk, and started there.
+    // Kill and restart the node while the disk is full.
     daemon.kill();
     let daemon = Daemon::start(&config(disk.path(), &sink)).await;
     sink.set_mode(SinkMode::Healthy);
@@ -122,18 +122,19 @@ async fn full_disk_rejects_writes_loses_nothing_and_recovers_with_space() {
         expected.iter().all(|(key, value)| rows.get(key) == Some(value))
     })
     .await;
-    // What is flushed makes room by itself.
+    // Flushing frees space in the journal.
     wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
     assert_eq!(daemon.send(put_key("last", value("last"))).await.status, 204);
 }
 
-/// A file system that believes to be larger than what is under it, so that what it took can't be brought to the disk.
+/// A thin-provisioned file system. It is larger than its backing store, so it accepts writes that it then fails to
+/// sync.
 struct ThinFileSystem {
     backing: Tmpfs,
     dir: TempDir,
 }
 
-/// As much as the file system takes for itself, and a journal with some writes.
+/// Enough for the file system's metadata and a journal with a few writes.
 const BACKING_SIZE: &CStr = c"size=4m";
 const GROWN_BACKING_SIZE: &CStr = c"size=64m";
 
@@ -153,7 +154,7 @@ impl ThinFileSystem {
         run(Command::new("mount").args(["-o", "loop,errors=continue"]).arg(image).arg(self.dir.path()));
     }
 
-    /// What is under it has room from now on.
+    /// Grows the backing store.
     fn make_room(&self) {
         mount_remount(self.backing.path(), MountFlags::empty(), GROWN_BACKING_SIZE).unwrap();
     }
@@ -180,7 +181,7 @@ async fn failed_sync_blocks_writes_until_restart_and_loses_nothing() {
     let config = config(disk.dir.path(), &sink);
     let mut daemon = Daemon::start(&config).await;
     let (acknowledged, response) = fill(&daemon, "k").await;
-    // It may be on the disk or not.
+    // The write may or may not be durable.
     assert_eq!(response.problem(), (504, "indeterminate".to_owned()));
     assert!(acknowledged.len() > 4, "{acknowledged:?}");
 
@@ -194,7 +195,7 @@ async fn failed_sync_blocks_writes_until_restart_and_loses_nothing() {
     assert!(daemon.stderr().contains("takes no writes until its disk is seen to"), "{}", daemon.stderr());
     assert_eq!(daemon.send(get_key(&acknowledged[0])).await.text(), value(&acknowledged[0]), "reads go on");
 
-    // What the system holds in memory of the disk is forgotten too.
+    // Remount to discard the kernel's page cache too.
     daemon.kill();
     unmount(disk.dir.path(), UnmountFlags::empty()).unwrap();
     disk.mount_image();

@@ -1,4 +1,4 @@
-//! Broken requests by the thousand, from a seed, to a daemon: it lives, answers nothing twice, and takes no body for a
+//! Sends a daemon many malformed requests, generated from seeds. It must not crash, respond twice, or parse a body as a
 //! request.
 //!
 //! `LARDER_FUZZ_ROUNDS` sets how many connections are tried.
@@ -22,21 +22,20 @@ use crate::{
 
 const ROUNDS: u64 = 600;
 
-/// How many connections are open at once.
 const CONCURRENT_CONNECTIONS: usize = 64;
 
-/// In how many pieces a script is sent.
+/// The limit on the number of chunks that a script is split into.
 const PIECES_MAX: usize = 20;
 
-/// What no connection may take.
+/// The time limit for one connection.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(20);
 
 const SMUGGLED_PATH: &str = "/v1/groups/default/keys/smuggled";
 
-/// Stands only where no program that reads the bytes rightly takes it for a request.
+/// A request that is only embedded where a correct parser would not treat it as one.
 const SMUGGLED: &str = "PUT /v1/groups/default/keys/smuggled HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n";
 
-/// Well-formed requests of clients: writes, and gets whose answers name them.
+/// Generates a valid client request: a put, or a get whose response contains `id`.
 fn valid_client_request(rng: &mut Rng, id: usize, body: &str) -> String {
     if rng.bool() {
         return format!("\r\nGET {} HTTP/1.1\r\nX: {}\r\nhost:h\r\n\r\n", target(id), "y".repeat(rng.usize(..300)));
@@ -45,18 +44,18 @@ fn valid_client_request(rng: &mut Rng, id: usize, body: &str) -> String {
     format!("PUT /v1/groups/default/keys/{id} HTTP/1.1\r\nHost: h\r\nContent-Length: {len}\r\n\r\n{body}")
 }
 
-/// Well-formed requests of operators. They have no bodies: one that is not read ends its connection.
+/// Generates a valid admin request. It has no body, because an unread body closes the connection.
 fn valid_admin_request(rng: &mut Rng, _: usize, _: &str) -> String {
     let path = rng.choice(["/healthz", "/readyz", "/metrics"]).expect("some");
     format!("GET {path} HTTP/1.1\r\nHost: h\r\n\r\n")
 }
 
-/// A path that is there for no method, and whose problem names it.
+/// Returns a path in an unknown group. The error response contains `id`.
 fn target(id: usize) -> String {
     format!("/v1/groups/n{id}/keys/k")
 }
 
-/// Plays a script and gives what came back; `None` if the client left without waiting.
+/// Sends a script and returns the bytes received, or `None` if the client disconnected without reading.
 async fn play(rng: &mut Rng, script: &Script, address: SocketAddr) -> Option<Vec<u8>> {
     let mut stream = TcpStream::connect(address).await.expect("the daemon is there");
     stream.set_nodelay(true).unwrap();
@@ -65,7 +64,7 @@ async fn play(rng: &mut Rng, script: &Script, address: SocketAddr) -> Option<Vec
     let piece = script.bytes.len().div_ceil(pieces);
     let writing = async {
         for piece in script.bytes.chunks(piece) {
-            // An error says that the daemon has closed; what it answered is read below.
+            // An error means that the daemon closed the connection. Its responses are read below.
             if write.write_all(piece).await.is_err() {
                 break;
             }

@@ -1,4 +1,4 @@
-//! Daemons that find each other: by gossip, with nothing but the address of one of them; and by DNS.
+//! Member discovery by gossip from a single seed address, and by DNS.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,43 +15,43 @@ use crate::{
     process::{Daemon, POLL_INTERVAL, larder},
 };
 
-/// How long news may take on a busy machine.
+/// How long a membership change may take to spread on a busy machine.
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How soon a crash has to be known to all.
+/// How long it may take all nodes to detect a crash.
 const CRASH_TIME_MAX: Duration = Duration::from_secs(5);
 
 const KEYS_LEN: usize = 60;
 
-/// How soon two halves that were cut from each other have to agree once they meet again.
+/// How long the views may take to converge after a partition heals.
 const HEAL_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// A node that joins these others.
+/// Starts a node that uses `others` as seeds and loads from `origin`.
 async fn join(name: &str, others: &[&Daemon], origin: &Origin) -> Daemon {
     join_with(name, others, &origin.group("")).await
 }
 
-/// A node with these groups that joins these others.
+/// Starts a node with the given groups that uses `others` as seeds.
 pub(crate) async fn join_with(name: &str, others: &[&Daemon], groups: &str) -> Daemon {
     let seeds: Vec<SocketAddr> = others.iter().map(|other| other.gossip_address.unwrap()).collect();
     Daemon::start(&gossip_config(name, EPHEMERAL_LISTENERS, "127.0.0.1:0", &seeds, groups)).await
 }
 
-/// The first node of a new cluster.
+/// Starts the first node of a new cluster.
 pub(crate) async fn start_first_node(name: &str) -> Daemon {
     Daemon::start_with_flags(&gossip_config(name, EPHEMERAL_LISTENERS, "127.0.0.1:0", &[], ""), &["--first-start"])
         .await
 }
 
-/// Where a node listens that may listen anywhere.
+/// Listener settings that pick free loopback ports.
 const EPHEMERAL_LISTENERS: &str = "listen = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"";
 
-/// A node that gossips at an address, with these lines about itself.
+/// Starts a node that gossips at `gossip`. `node` holds extra lines for the `[node]` section.
 pub(crate) async fn start(name: &str, node: &str, gossip: &str, seeds: &[SocketAddr], groups: &str) -> Daemon {
     Daemon::start(&gossip_config(name, node, gossip, seeds, groups)).await
 }
 
-/// The configuration of such a node.
+/// Returns the configuration of a gossip node.
 pub(crate) fn gossip_config(name: &str, node: &str, gossip: &str, seeds: &[SocketAddr], groups: &str) -> String {
     let seeds: Vec<String> = seeds.iter().map(SocketAddr::to_string).collect();
     format!(
@@ -61,7 +61,7 @@ pub(crate) fn gossip_config(name: &str, node: &str, gossip: &str, seeds: &[Socke
     )
 }
 
-/// The members as a node shows them: names, states and slots.
+/// Returns the name, state and slot count of each member in a node's view.
 async fn members(node: &Daemon) -> Vec<(String, String, u64)> {
     let cluster = node.send(get("/v1/cluster")).await.json();
     let read = |member: &Value| {
@@ -71,7 +71,7 @@ async fn members(node: &Daemon) -> Vec<(String, String, u64)> {
     cluster["members"].as_array().unwrap().iter().map(read).collect()
 }
 
-/// Waits until each of these nodes sees just these members, all of them serving, and says how long that took.
+/// Waits until each node's view contains exactly `names`, all serving. Returns the elapsed time.
 pub(crate) async fn wait_for_members(nodes: &[&Daemon], names: &[&str]) -> Duration {
     wait_for_members_within(CONVERGENCE_TIMEOUT, nodes, names).await
 }
@@ -94,7 +94,7 @@ pub(crate) async fn wait_for_members_within(timeout: Duration, nodes: &[&Daemon]
     start.elapsed()
 }
 
-/// Waits until each of these nodes has claimed what is its own: until then the node that had a key before may load it as well.
+/// Waits until each node has claimed its slots. Until then, a key's previous owner may load it too.
 pub(crate) async fn wait_until_settled(nodes: &[&Daemon]) {
     for node in nodes {
         let settled = async {
@@ -110,7 +110,7 @@ pub(crate) fn keys() -> impl Iterator<Item = String> {
     (0..KEYS_LEN).map(|number| format!("key{number}"))
 }
 
-/// Asks these nodes for every key, each once more if it fails, and says how many failed once.
+/// Gets every key from every node, retrying each get once. Returns the number of retries.
 pub(crate) async fn get_all_keys(nodes: &[&Daemon]) -> usize {
     let mut failed = 0;
     for key in keys() {
@@ -136,7 +136,7 @@ async fn gossip_nodes_share_the_keys_and_rebalance_on_join() {
     wait_until_settled(&[&a, &b, &c]).await;
     assert_eq!(get_all_keys(&[&a, &b, &c]).await, 0);
     assert!(keys().all(|key| origin.loads(key) == 1), "each key has one owner");
-    // Not at the one that the others began with.
+    // Join through a different seed than the others did.
     let d = join("d", &[&c], &origin).await;
     wait_for_members(&[&a, &b, &c, &d], &["a", "b", "c", "d"]).await;
     assert_eq!(get_all_keys(&[&a, &b, &c, &d]).await, 0);
@@ -157,7 +157,7 @@ async fn killed_node_is_removed_from_all_views_and_no_get_fails() {
     let (removal_time, _failed) = tokio::join!(wait_for_members(&nodes, &["a", "b"]), get_all_keys(&nodes));
     assert!(removal_time <= CRASH_TIME_MAX, "it took {removal_time:?}");
     assert_eq!(get_all_keys(&nodes).await, 0);
-    // Its name is free again, at another address too.
+    // The killed node's name can be reused, even at another address.
     let c = join("c", &[&b], &origin).await;
     wait_for_members(&[&a, &b, &c], &["a", "b", "c"]).await;
 }
@@ -183,7 +183,7 @@ async fn short_pause_is_tolerated_and_node_rejoins_after_a_long_one() {
     wait_for_members(&[&a, &b], &["a", "b"]).await;
     let changes = a.metric("larder_view_changes_total").await;
     b.signal(Signal::STOP);
-    // The pause itself.
+    // The duration of the simulated pause.
     sleep(Duration::from_secs(2)).await;
     b.signal(Signal::CONT);
     wait_for_members(&[&a, &b], &["a", "b"]).await;
@@ -212,7 +212,7 @@ async fn node_with_a_duplicate_name_fails_to_start() {
     wait_for_members(&[&a, &b], &["a", "b"]).await;
 }
 
-/// It knows itself by its address.
+/// The node recognizes its own DNS record by its address.
 #[tokio::test]
 async fn a_node_finds_itself_under_a_dns_name() {
     let origin = Origin::start().await;

@@ -1,4 +1,4 @@
-//! [`GossipRelays`]: the ways that gossip takes between nodes, with a gate in the middle.
+//! [`GossipRelays`]: UDP relays that let tests partition the gossip between nodes.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -10,31 +10,32 @@ use std::{
 
 use tokio::{net::UdpSocket, task::JoinSet};
 
-/// The longest datagram.
+/// The maximum size of a UDP datagram.
 const DATAGRAM_LEN_MAX: usize = 65_535;
 
-/// The ways between some nodes, of whom the former half can be cut off from the latter.
+/// Relays gossip between nodes, and can partition the first half of them from the second.
 ///
-/// A node gossips at one address and is known by another, where a socket passes on what comes for it: through the socket of
-/// who sent it, so that answers come back the same way.
+/// Each node binds one address and advertises its relay's. A relay forwards each datagram through the sender's relay
+/// socket, so that replies take the same path.
 pub(crate) struct GossipRelays {
     nodes: Arc<[GossipRelay]>,
     is_partitioned: Arc<AtomicBool>,
     _tasks: JoinSet<()>,
 }
 
-/// The way to a node.
+/// The relay in front of one node.
 struct GossipRelay {
-    /// Where the node is.
+    /// The address that the node binds.
     bind_address: SocketAddr,
-    /// Where the others believe it to be.
+    /// Bound to the address that the node advertises.
     socket: UdpSocket,
 }
 
 impl GossipRelays {
     pub(crate) async fn start(count: u8) -> Self {
         let [_, _, high, low] = std::process::id().to_be_bytes();
-        // Addresses that no other process has, so that a port that is free at one is free at the other.
+        // Use loopback addresses unique to this process, so that a port that is free on the relay's address is also
+        // free on the node's.
         let host = |last| Ipv4Addr::new(127, 128 | (high & 63), low, last);
         let mut nodes = Vec::new();
         for number in 1..=count {
@@ -50,17 +51,17 @@ impl GossipRelays {
         Self { nodes, is_partitioned, _tasks: tasks }
     }
 
-    /// Where the node at this place is to gossip.
+    /// Returns the gossip address that the node must bind.
     pub(crate) fn bind_address(&self, index: usize) -> SocketAddr {
         self.nodes[index].bind_address
     }
 
-    /// Where the others reach it.
+    /// Returns the address at which peers reach the node.
     pub(crate) fn advertised(&self, index: usize) -> SocketAddr {
         self.nodes[index].socket.local_addr().unwrap()
     }
 
-    /// Nothing gets from one half to the other.
+    /// Starts dropping all datagrams between the two halves.
     pub(crate) fn partition(&self) {
         self.is_partitioned.store(true, Ordering::Relaxed);
     }
@@ -70,12 +71,12 @@ impl GossipRelays {
     }
 }
 
-/// Passes on what comes for the node at this place.
+/// Forwards the datagrams addressed to one node.
 async fn forward(nodes: Arc<[GossipRelay]>, index: usize, is_partitioned: Arc<AtomicBool>) {
     let mut datagram = vec![0; DATAGRAM_LEN_MAX];
     let is_in_first_half = |index: usize| index < nodes.len() / 2;
     loop {
-        // A datagram that found nobody there earlier is an error here.
+        // An earlier send to a closed port can surface as an error here.
         let Ok((len, from)) = nodes[index].socket.recv_from(&mut datagram).await else { continue };
         let Some(sender) = nodes.iter().position(|node| node.bind_address == from) else { continue };
         if is_in_first_half(sender) == is_in_first_half(index) || !is_partitioned.load(Ordering::Relaxed) {

@@ -1,4 +1,4 @@
-//! Daemons beside nodes of golang/groupcache, on one ring.
+//! Daemons that share a hash ring with golang/groupcache nodes.
 
 use larder_core::testing::needs::needs;
 
@@ -10,7 +10,7 @@ use crate::{
     process::Daemon,
 };
 
-/// Two Go nodes and some daemons, and an origin behind them.
+/// Two Go nodes and some daemons that share an origin.
 struct MixedCluster {
     origin: Origin,
     go: Vec<GoNode>,
@@ -51,7 +51,7 @@ impl MixedCluster {
         self.go.iter().map(|node| &*node.url).chain(self.larder.iter().map(|(url, _)| &**url)).collect()
     }
 
-    /// The URL of the owner in the eyes of each node.
+    /// Returns the URL of the key's owner according to each node.
     async fn owners(&self, key: &str) -> Vec<String> {
         let urls = self.urls();
         let mut owners = Vec::new();
@@ -66,7 +66,7 @@ impl MixedCluster {
         owners
     }
 
-    /// Every node's value is the right one.
+    /// Asserts that every node returns the correct value.
     async fn check(&self, key: &str) {
         for node in &self.go {
             assert_eq!(node.get(key).await.unwrap(), origin_value(key), "{key} at Go's {}", node.url);

@@ -1,4 +1,4 @@
-//! The daemon as clients meet it over gRPC.
+//! Tests of the daemon's gRPC client API.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::{
     process::Daemon,
 };
 
-/// More than anything here takes that is not held up.
+/// Longer than any unblocked operation in these tests.
 const TIME_MAX: Duration = Duration::from_secs(5);
 
 async fn channel(daemon: &Daemon) -> (Channel, http::Uri) {

@@ -1,4 +1,4 @@
-//! Keys of odd bytes, from a client's path over another node to the origin and back.
+//! Keys with special bytes must arrive unchanged from the client, through a peer, at the origin.
 
 use crate::{
     client::{GROUP, get, get_key, origin_value, put_key},
@@ -6,7 +6,7 @@ use crate::{
     origin::Origin,
 };
 
-/// How a path may spell a key, each spelling the same key at every node.
+/// Keys and their equivalent encodings in a path.
 const KEY_ENCODINGS: &[(&[u8], &[&str])] = &[
     (b"a b", &["a%20b"]),
     (b"a+b", &["a+b", "a%2Bb", "a%2bb"]),
@@ -90,7 +90,7 @@ async fn written_key_is_readable_under_every_encoding(transport: TransportKind) 
 async fn a_key_has_1_to_1024_bytes(transport: TransportKind) {
     let origin = Origin::start().await;
     let cluster = Cluster::start(transport, 3, &origin.group("")).await;
-    // Bytes that take three characters each in a path.
+    // Each of these bytes is percent-encoded as three characters.
     let longest = vec![0xfe_u8; 1024];
     let too_long = vec![0xfe_u8; 1025];
     for node in &cluster.nodes {

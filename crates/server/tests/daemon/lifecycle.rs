@@ -1,4 +1,4 @@
-//! How a daemon starts, and how it ends.
+//! Daemon startup and shutdown.
 
 use std::{fs, net::TcpStream, process::Output, time::Duration};
 
@@ -21,10 +21,10 @@ use crate::{
     registries::Registry,
 };
 
-/// More than any end takes that is not held up.
+/// Longer than any unblocked shutdown.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// `larder serve` with a configuration that it can't start with.
+/// Runs `larder serve` with a configuration that must fail at startup.
 pub(crate) fn run_failing_serve(config: &str) -> Output {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("larder.toml");
@@ -102,7 +102,7 @@ async fn unusable_origin_is_reported_at_startup() {
     }
 }
 
-/// The lines of a node that listens anywhere, in a cluster that these lines describe.
+/// Returns the configuration of a node on free ports, with the given `[cluster]` section.
 fn node_config(cluster: &str) -> String {
     format!(
         "[node]\nname = 'a'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndrain_timeout = '2s'\n[cluster]\n{cluster}\n"
@@ -154,7 +154,7 @@ async fn stopping_takes_no_longer_than_drain_timeout() {
     origin.wait_for_requests(1).await;
     let mut operator = tokio::net::TcpStream::connect(node.admin_address).await.unwrap();
     operator.write_all(b"GET /metr").await.unwrap();
-    // Nobody is there to be told that the node leaves.
+    // With etcd down, the node cannot deregister.
     etcd.kill();
     let start = Instant::now();
     node.signal(Signal::TERM);

@@ -1,4 +1,4 @@
-//! Gets that go on while something happens.
+//! Background gets that run while a test injects faults.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,29 +13,29 @@ use crate::{
     process::Daemon,
 };
 
-/// How long it rests between two keys: it is small enough that a busy machine keeps up, and large enough that whatever
-/// takes a tenth of a second meets some of it.
+/// The delay between keys. A busy machine can keep up with this rate, and any 100 ms disruption still affects some
+/// gets.
 const GET_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A client that asks some nodes for a key that each of them knows, and for one that nobody has asked for, again and again.
+/// A client that repeatedly gets one cached key and one new key from each node.
 pub(crate) struct BackgroundGets {
     stop: oneshot::Sender<()>,
     task: JoinHandle<GetReport>,
 }
 
-/// What the client saw.
+/// The results of the background gets.
 #[derive(Debug, Default)]
 pub(crate) struct GetReport {
-    /// Keys that were asked for, the known ones too, each at every node.
+    /// All requested keys, including those cached beforehand.
     pub(crate) keys: Vec<String>,
-    /// What else came than the key's value.
+    /// Descriptions of the responses that did not contain the expected value.
     pub(crate) failed: Vec<String>,
-    /// The longest that a get took.
+    /// The highest latency of any get.
     pub(crate) slowest: Duration,
 }
 
 impl BackgroundGets {
-    /// At these nodes; `known` are keys that they have been asked for.
+    /// Starts sending gets to `nodes`. `known` lists the keys that are already cached.
     pub(crate) fn start(nodes: &[&Daemon], known: impl IntoIterator<Item = String>) -> Self {
         let nodes: Vec<SocketAddr> = nodes.iter().map(|node| node.client_address).collect();
         let known: Vec<String> = known.into_iter().collect();
@@ -43,7 +43,7 @@ impl BackgroundGets {
         Self { stop, task: tokio::spawn(run_gets(nodes, known, stopped)) }
     }
 
-    /// Ends it.
+    /// Stops the gets and returns their results.
     pub(crate) async fn finish(self) -> GetReport {
         self.stop.send(()).unwrap();
         self.task.await.unwrap()

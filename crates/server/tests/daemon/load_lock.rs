@@ -1,4 +1,4 @@
-//! Loads under a lock, while nodes disagree on who owns what.
+//! Load locks deduplicate loads even while nodes disagree about key ownership.
 
 use larder::cluster::testing::{ConsulServer, EtcdServer, RedisServer};
 
@@ -17,10 +17,10 @@ by_each_keeper!(
     strict_loads_nothing_without_a_lock,
 );
 
-/// Two nodes of which each knows no other, so that each owns all keys.
+/// Starts two nodes that don't know each other, so each owns all keys.
 async fn start_isolated_pair(backend: &impl LockServer, origin: &Origin, load_lock: &str) -> Cluster {
     let group = origin.group(&format!("load_lock = \"{load_lock}\""));
-    // The groups stand behind the keys of `[cluster]`.
+    // This text is appended to the `[cluster]` section, so the lock settings must precede the groups.
     let cluster = Cluster::with_member_lists(
         TransportKind::Grpc,
         &["a", "b"],
@@ -31,7 +31,7 @@ async fn start_isolated_pair(backend: &impl LockServer, origin: &Origin, load_lo
     cluster
 }
 
-/// How many loads of a node that were to be made under a lock ended so.
+/// Returns the node's count of load locks with the given result.
 async fn load_lock_count(node: &Daemon, result: &str) -> u64 {
     let metrics = node.get_admin("/metrics").await;
     let prefix = format!("larder_load_locks_total{{group=\"g\",result=\"{result}\"}} ");
@@ -49,7 +49,7 @@ async fn load_lock_gives_one_load_when_views_differ(backend: impl LockServer) {
         assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()));
     }
     assert_eq!(origin.request_paths(), ["/cold"]);
-    // Of the two nodes one found what the other had loaded.
+    // One of the two nodes found the value that the other had loaded.
     assert_eq!(load_lock_count(&cluster[0], "found").await + load_lock_count(&cluster[1], "found").await, 1);
 }
 

@@ -1,4 +1,5 @@
-//! `larder lock`, from the outside: what it runs, what it hands on, how it ends, and that what it runs is gone before another has the lock.
+//! Black-box tests of `larder lock`: argument and signal forwarding, exit codes, and stopping the command before
+//! another client acquires the lock.
 
 use std::{
     fs,
@@ -27,7 +28,8 @@ use crate::{
     process::{Daemon, POLL_INTERVAL, larder},
 };
 
-/// A `larder lock` that runs. It is killed when this is dropped; what it runs ends by itself, as every script here does.
+/// A running `larder lock`, killed on drop. Its script needs no cleanup, because all test scripts terminate on their
+/// own.
 struct LockProcess {
     child: Child,
     lines: Lines<BufReader<Receiver>>,
@@ -43,7 +45,7 @@ impl LockProcess {
         Self { child, lines: BufReader::new(Receiver::from_owned_fd(stdout).unwrap()).lines() }
     }
 
-    /// The next line that the command writes.
+    /// Reads the next line of the command's stdout.
     async fn read_line(&mut self) -> String {
         within(LOCK_TIMEOUT, "a line", self.lines.next_line()).await.unwrap().expect("it has ended")
     }
@@ -52,7 +54,7 @@ impl LockProcess {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Its exit code, and what it said on stderr. Shells have their say there too, of what was ended.
+    /// Waits for the exit code and Larder's lines on stderr. The shell's messages about killed jobs are filtered out.
     async fn wait(self) -> (Option<i32>, String) {
         let (sender, exited) = tokio::sync::oneshot::channel();
         spawn_blocking(move || {
@@ -76,10 +78,10 @@ impl Drop for LockProcess {
     }
 }
 
-/// Goes on for a minute, unless it is ended.
+/// A script that runs for a minute unless killed.
 const LOOP: &str = "for i in $(seq 1200); do sleep 0.05; done";
 
-/// A node, and the Redis that keeps its locks. None where there is no Redis.
+/// Starts Redis and a node that uses it for locks. Returns `None` if Redis is not installed.
 async fn with_redis() -> Option<(RedisServer, Daemon)> {
     if !needs("redis") {
         return None;
@@ -180,7 +182,7 @@ async fn signals_are_forwarded_to_the_command_and_its_children() {
         assert_eq!(locker.read_line().await, name);
         assert_eq!(locker.wait().await, (Some(9), String::new()));
     }
-    // The shell waits for what it started, and hears of nothing before that has ended.
+    // The shell runs its trap only after its child exits, so the child must receive the signal too.
     let mut locker = LockProcess::start(&node, &[], "trap 'exit 8' TERM; sh -c 'echo ready; exec sleep 90'; exit 1");
     assert_eq!(locker.read_line().await, "ready");
     locker.signal(Signal::TERM);
@@ -193,7 +195,7 @@ async fn interrupted_waiter_does_not_hold_the_lock() {
     let Some((_redis, node)) = with_redis().await else { return };
     let (token, _) = parse_grant(&node.send(acquire_request("job", Duration::from_secs(60), Duration::ZERO)).await);
     let waiting = LockProcess::start(&node, &["--wait", "60s"], "echo ran");
-    // Whoever comes after it waits behind it.
+    // A later request queues behind the waiting command.
     let later_waiter = node.send(acquire_request("job", Duration::from_secs(10), Duration::from_millis(500))).await;
     assert_eq!(later_waiter.status, 409);
     waiting.signal(Signal::INT);
@@ -220,7 +222,7 @@ async fn losing_the_lock_terminates_the_command() {
     let (code, message) = locker.wait().await;
     assert!(code == Some(1) && lost(&message), "it did not end well: {code:?} {message}");
 
-    // Who won't go is made to, and what it started.
+    // A command that ignores SIGTERM is killed, along with its children.
     let mut locker = LockProcess::start(&node, &flags, &format!("trap '' TERM; echo ready; ({LOOP}) & wait"));
     assert_eq!(locker.read_line().await, "ready");
     assert_eq!(redis.cli(&["DEL", "larder:lock:job"]).trim(), "1");
@@ -233,16 +235,16 @@ by_each_keeper!(
     command_is_killed_before_the_next_holder_starts_if_renewal_fails
 );
 
-/// What has a script not mind being told to stop.
+/// Makes a script ignore SIGTERM.
 const IGNORE_SIGTERM: &str = "trap '' TERM";
 
-/// Writes its fence again and again.
+/// Returns a script that repeatedly appends its fencing token to `path`.
 fn fence_writer_script(path: &Path) -> String {
     let path = path.display();
     format!("for i in $(seq 3000); do echo $LARDER_FENCE >> {path}; sleep 0.02; done")
 }
 
-/// Waits until somebody has written who wrote not before, and gives all that was written.
+/// Waits until the file contains `fences_len` distinct tokens, and returns all tokens in write order.
 async fn wait_for_fences(path: &Path, fences_len: usize) -> Vec<u64> {
     within(LOCK_TIMEOUT, "a write", async {
         loop {
@@ -280,7 +282,7 @@ async fn paused_holders_command_is_fenced_off_and_killed(backend: impl LockServe
     let (code, message) = first.wait().await;
     assert!(code == Some(137) && message.contains("is lost"), "{code:?} {message}");
     let written = wait_for_fences(&path, 2).await;
-    // What comes late bears a smaller number, by which what is written to refuses it.
+    // Late writes carry a lower token, so the resource can reject them.
     let (old, new) = (written[0], *written.iter().max().unwrap());
     assert!(old < new && written.iter().all(|fence| [old, new].contains(fence)), "{written:?}");
     second.signal(Signal::TERM);

@@ -1,8 +1,8 @@
-//! What becomes of locks that daemons keep where their owner is killed or cut off, where all nodes are started again, and where they pass on:
-//! nobody has one before its holder has lost it, and then somebody does.
+//! Cluster locks across owner crashes, partitions, full restarts and handoffs. A lock must not be granted again before
+//! it expires, and must become available afterwards.
 //!
-//! That takes a minute where nobody can say what was granted. `cargo xtask outages` waits for it, and other runs see that nobody got
-//! anything before.
+//! When the previous grants are unknown, that takes a minute. Only `cargo xtask outages` waits that long. Other runs
+//! just check that no lock is granted early.
 
 use std::{future::Future, net::SocketAddr, time::Duration};
 
@@ -24,37 +24,36 @@ use crate::{
     registries::{LEASE_TTL, Registry, by_each_registry, outage_duration, start_at_with_flags},
 };
 
-/// How long nobody gets a lock whose owner before did not say what it had granted.
+/// How long a new owner grants no locks if the previous owner did not report its grants.
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
-/// That, a ttl, and some time for a busy machine.
+/// The quiet period plus one ttl, with slack for a busy machine.
 const REGRANT_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Longer than a busy machine takes between two renewals here.
+/// Longer than the gap between two renewals, even on a busy machine.
 const TTL: Duration = Duration::from_secs(30);
 
-/// How often a holder renews its lock here.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// So many that each of three nodes keeps some.
+/// Enough locks that each of three nodes owns some.
 const LOCKS_LEN: usize = 24;
 
-/// Whether there is time to wait until nobody can hold what was granted before.
+/// Returns whether this run is allowed to wait out the quiet period.
 fn is_long_run() -> bool {
     outage_duration() >= QUIET_PERIOD
 }
 
-/// A lock that somebody had.
+/// A lock that the test has acquired.
 pub(crate) struct AcquiredLock {
     name: String,
     token: String,
     fence: u64,
-    /// When it was asked for, or renewed last.
+    /// When the last successful acquire or renew request was sent.
     sent_at: Instant,
 }
 
 impl AcquiredLock {
-    /// What becomes of a renewal: a status.
+    /// Tries to renew the lock and returns the HTTP status.
     pub(crate) async fn renew(&mut self, node: &Daemon) -> u16 {
         let sent_at = Instant::now();
         let response = node.send(renew_request(&self.name, &self.token)).await;
@@ -66,7 +65,7 @@ impl AcquiredLock {
         response.status
     }
 
-    /// It is the holder's at any of these nodes, once they agree on who owns what.
+    /// Retries until a renewal succeeds through each node, which requires their views to agree.
     async fn wait_until_renewed(&mut self, nodes: &[&Daemon]) {
         for node in nodes {
             let renewed = async {
@@ -78,7 +77,7 @@ impl AcquiredLock {
         }
     }
 
-    /// Any of these nodes tells its former holder that it is lost.
+    /// Waits until each node reports the lock as lost.
     pub(crate) async fn wait_until_lost(&mut self, nodes: &[&Daemon]) {
         for node in nodes {
             let lost = async {
@@ -90,7 +89,7 @@ impl AcquiredLock {
         }
     }
 
-    /// The next holder has it after this one's time, and the greater fence.
+    /// Asserts that `next` was granted after this lock expired, and with a higher fencing token.
     #[track_caller]
     pub(crate) fn assert_followed_by(&self, next: &Self, ttl: Duration, granted_at: Instant) {
         assert!(
@@ -107,14 +106,14 @@ fn names() -> impl Iterator<Item = String> {
     (0..LOCKS_LEN).map(|number| format!("lock/{number}"))
 }
 
-/// Takes a lock that nobody has.
+/// Acquires a free lock.
 pub(crate) async fn acquire(node: &Daemon, name: &str, ttl: Duration) -> AcquiredLock {
     let sent_at = Instant::now();
     let (token, fence) = parse_grant(&node.send(acquire_request(name, ttl, RENEWAL_INTERVAL)).await);
     AcquiredLock { name: name.to_owned(), token, fence, sent_at }
 }
 
-/// Takes a lock as soon as that can be done; when that was.
+/// Retries until the lock is acquired. Returns the lock and the time of the grant.
 pub(crate) async fn acquire_with_retry(node: &Daemon, name: &str, ttl: Duration) -> (AcquiredLock, Instant) {
     let acquired = async {
         loop {
@@ -131,19 +130,19 @@ pub(crate) async fn acquire_with_retry(node: &Daemon, name: &str, ttl: Duration)
     within(REGRANT_TIMEOUT, "a lock", acquired).await
 }
 
-/// All locks, had by way of a node.
+/// Acquires all test locks through `node`.
 async fn acquire_all(node: &Daemon) -> Vec<AcquiredLock> {
     let names: Vec<String> = names().collect();
     join_all(names.iter().map(|name| acquire(node, name, TTL))).await
 }
 
-/// The locks that a node keeps, where all were taken by way of another.
+/// Returns the locks that `node` owns, assuming that all were acquired through another node.
 async fn locks_owned_by(node: &Daemon) -> Vec<String> {
     let listing = node.send(get("/v1/locks")).await.json();
     listing["locks"].as_array().unwrap().iter().map(|lock| lock["name"].as_str().unwrap().to_owned()).collect()
 }
 
-/// Nobody gets any of these locks at a node.
+/// Asserts that none of the locks can be acquired through `node`.
 async fn assert_none_granted(node: &Daemon, names: impl Iterator<Item = &String>) {
     join_all(names.map(async |name| {
         let response = node.send(acquire_request(name, TTL, Duration::ZERO)).await;
@@ -152,7 +151,8 @@ async fn assert_none_granted(node: &Daemon, names: impl Iterator<Item = &String>
     .await;
 }
 
-/// A node says of a lock that it may be another's, and nobody can know.
+/// Asserts that the node responds with `no-authority`, because it can't know whether the lock is held. Returns the
+/// error detail.
 async fn assert_no_authority(node: &Daemon, name: &str) -> String {
     let response = node.send(acquire_request(name, TTL, Duration::ZERO)).await;
     assert_eq!(response.problem(), (503, "no-authority".to_owned()), "{name}");
@@ -160,7 +160,7 @@ async fn assert_no_authority(node: &Daemon, name: &str) -> String {
     response.json()["detail"].as_str().unwrap().to_owned()
 }
 
-/// Does this while all these locks are renewed at a node.
+/// Runs `work` while periodically renewing `locks` through `node`.
 async fn with_renewals<T>(node: &Daemon, locks: &mut [AcquiredLock], work: impl Future<Output = T>) -> T {
     let renewals = async {
         loop {
@@ -188,7 +188,7 @@ async fn killed_owners_locks_are_regranted_only_after_expiry() {
         locks.into_iter().partition(|lock| c_locks.contains(&lock.name));
     assert!(!lost.is_empty() && !others.is_empty());
     c.kill();
-    // Before anybody knows, and after.
+    // Check both before and after the crash is detected.
     for wait in [false, true] {
         if wait {
             wait_for_members(&[&a, &b], &["a", "b"]).await;
@@ -238,7 +238,7 @@ async fn locks_are_regranted_only_after_expiry_following_a_full_restart() {
     }
 }
 
-/// Their disks tell the nodes whether there were any locks before.
+/// The nodes know from their data directories whether they granted locks before.
 #[tokio::test]
 async fn new_cluster_grants_immediately_but_a_restarted_one_waits() {
     let (dir, start) = (tempfile::tempdir().unwrap(), Instant::now());
@@ -257,7 +257,7 @@ async fn new_cluster_grants_immediately_but_a_restarted_one_waits() {
     }
 }
 
-/// The next owner is told how much of its ttl is left, and no more.
+/// The handoff transfers only the remaining ttl to the new owner.
 #[tokio::test]
 async fn handed_off_lock_expires_with_its_original_ttl() {
     const SHORT_TTL: Duration = Duration::from_secs(3);
@@ -273,7 +273,7 @@ async fn handed_off_lock_expires_with_its_original_ttl() {
     assert!(!locks_owned_by(&a).await.is_empty() && locks_owned_by(&a).await.len() < LOCKS_LEN, "some have passed on");
 }
 
-/// Two nodes that know each other by addresses that are cut off where their proxies stall, and gossip.
+/// Starts two gossip nodes that communicate through relays and proxies, so that they can be partitioned.
 async fn start_partitionable_pair() -> (GossipRelays, [Proxy; 2], [Daemon; 2]) {
     let relays = GossipRelays::start(2).await;
     let (mut proxies, mut nodes) = (Vec::new(), Vec::new());
@@ -288,7 +288,7 @@ async fn start_partitionable_pair() -> (GossipRelays, [Proxy; 2], [Daemon; 2]) {
     (relays, proxies.try_into().unwrap_or_else(two), nodes.try_into().unwrap_or_else(|_| unreachable!("there are two")))
 }
 
-/// Where a node listens that others reach by way of a proxy.
+/// Puts a proxy in front of a node's peer port. Returns the node's listener settings and the proxy.
 async fn proxied_listeners(relays: &GossipRelays, index: usize) -> (String, Proxy) {
     let (advertised, real) = (relays.advertised(index).ip(), relays.bind_address(index).ip());
     let listener = TcpListener::bind((advertised, 0)).await.unwrap();
@@ -317,7 +317,7 @@ async fn partitioned_owner_keeps_granting_and_other_side_uses_higher_fences() {
             assert_no_authority(other, &lock.name).await;
         }
         assert_none_granted(owner, locks.iter().map(|lock| &lock.name)).await;
-        // What is free there is to be had there.
+        // The owner can still grant a lock that was released on its side.
         let last = locks.pop().unwrap();
         assert_eq!(owner.send(release_request(&last.name, &last.token)).await.status, 204);
         let next = acquire(owner, &last.name, TTL).await;
@@ -330,11 +330,11 @@ async fn partitioned_owner_keeps_granting_and_other_side_uses_higher_fences() {
         for (owner, other, locks) in &mut sides {
             let names: Vec<String> = locks.iter().map(|lock| lock.name.clone()).collect();
             let next = join_all(names.iter().map(|name| acquire_with_retry(other, name, TTL)));
-            // Both are held, each on its side.
+            // Each lock now has a holder on both sides of the partition.
             let next = with_renewals(owner, locks, next).await;
             later.extend(next.into_iter().map(|(next, _)| next));
         }
-        // At the same moment, too, each side gives fences of its own.
+        // Even simultaneous grants on the two sides get different fencing tokens.
         let new: Vec<String> = (0..LOCKS_LEN).map(|number| format!("new/{number}")).collect();
         let both = new
             .iter()
@@ -361,7 +361,7 @@ async fn partitioned_owner_keeps_granting_and_other_side_uses_higher_fences() {
         next.wait_until_renewed(&[&a, &b]).await;
         assert_eq!(b.send(release_request(&next.name, &next.token)).await.status, 204);
         let (third, granted_at) = acquire_with_retry(&a, &lock.name, TTL).await;
-        // Who was told at its renewal, and not before, may have gone on until its time was over.
+        // The first holder only learns of the loss when it renews, so it may use the lock until its ttl expires.
         lock.assert_followed_by(&third, TTL, granted_at);
         assert!(third.fence > next.fence);
     }
@@ -369,7 +369,7 @@ async fn partitioned_owner_keeps_granting_and_other_side_uses_higher_fences() {
 
 by_each_registry!(owner_without_proof_grants_nothing_and_its_successor_waits);
 
-/// Clients reach an owner of locks that neither the other node nor the registry reaches.
+/// Clients can reach a lock owner that is partitioned from both its peer and the registry.
 async fn owner_without_proof_grants_nothing_and_its_successor_waits<R: Registry>(registry: R) {
     let hosts = GossipRelays::start(2).await;
     let (mut nodes, mut relays) = (Vec::new(), Vec::new());
@@ -379,7 +379,7 @@ async fn owner_without_proof_grants_nothing_and_its_successor_waits<R: Registry>
         let cluster = R::discovery_settings_at(&format!("http://{}", to_registry.address));
         relays.push((proxy, to_registry));
         let node = start_at_with_flags(&listeners, name, LEASE_TTL, &cluster, "", &["--first-start"]).await;
-        // What one without a proof says to who comes after it of the locks that there are counts for nothing.
+        // Wait for the node's proof of authority. Without one, the next node would not trust its lock handoff.
         wait_until_granting(&node).await;
         nodes.push(node);
     }
@@ -410,7 +410,7 @@ async fn owner_without_proof_grants_nothing_and_its_successor_waits<R: Registry>
     for lock in &mut a_locks {
         assert_eq!(lock.renew(b).await, 503, "{}", lock.name);
     }
-    // Nor what was free, of which the other node has not heard that it is.
+    // The successor can't grant the released lock either, because it doesn't know about the release.
     for name in a_locks.iter().map(|lock| &lock.name).chain([&freed.name]) {
         assert_no_authority(b, name).await;
     }
@@ -434,7 +434,7 @@ async fn owner_without_proof_grants_nothing_and_its_successor_waits<R: Registry>
     for node in [a, b] {
         assert_none_granted(node, a_locks.iter().chain(&b_locks).map(|lock| &lock.name)).await;
     }
-    // Who is back has not heard of what the other granted in its place, and waits until that is over.
+    // The returning owner doesn't know which locks its successor granted, so it waits for them to expire.
     let third = join_all(later.iter().map(|next| acquire_with_retry(a, &next.name, TTL))).await;
     for (next, (third, granted_at)) in later.iter().zip(&third) {
         next.assert_followed_by(third, TTL, *granted_at);

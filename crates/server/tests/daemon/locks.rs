@@ -1,4 +1,4 @@
-//! Locks at daemons, kept by a real etcd, a real Consul and a real Redis.
+//! The daemon's lock API, backed by real etcd, Consul and Redis servers.
 
 use std::{
     collections::HashMap,
@@ -25,12 +25,12 @@ use crate::{
     process::{Daemon, POLL_INTERVAL},
 };
 
-/// Longer than any of these takes, on a busy machine too.
+/// Longer than any lock operation, even on a busy machine.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Software that keeps locks.
+/// An external server that stores locks.
 pub(crate) trait LockServer: Server + Sized {
-    /// What is asked for by its name.
+    /// The program name to pass to `needs`.
     const PROGRAM: &str;
 
     /// Whether waiters are served in order of arrival.
@@ -38,7 +38,7 @@ pub(crate) trait LockServer: Server + Sized {
 
     fn start() -> Self;
 
-    /// The keys of the configuration that name it.
+    /// Returns the `[cluster]` settings that select this server.
     fn cluster_settings(&self) -> String;
 }
 
@@ -81,7 +81,7 @@ impl LockServer for RedisServer {
     }
 }
 
-/// So many nodes that know nothing of each other but who keeps their locks, once that one is up.
+/// Starts `N` independent nodes that share a lock server, and waits until locks are available.
 pub(crate) async fn start_nodes<const N: usize>(backend: &impl LockServer) -> [Daemon; N] {
     let config = format!(
         "[node]\nlisten = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"\nadmin = \"127.0.0.1:0\"\n[cluster]\n{}",
@@ -92,7 +92,7 @@ pub(crate) async fn start_nodes<const N: usize>(backend: &impl LockServer) -> [D
     nodes.try_into().unwrap_or_else(|_| panic!("as many as were started"))
 }
 
-/// Waits until locks are to be had at a node.
+/// Waits until the node can grant a lock.
 pub(crate) async fn wait_until_granting(node: &Daemon) {
     within(LOCK_TIMEOUT, "a lock", async {
         loop {
@@ -124,7 +124,7 @@ pub(crate) fn release_request(name: &str, token: &str) -> http::Request<http_bod
     request(Method::DELETE, &format!("/v1/locks/{name}?token={token}"), &[], "")
 }
 
-/// The token and the fence of a lock that was had.
+/// Returns the token and fence from a successful acquire response.
 #[track_caller]
 pub(crate) fn parse_grant(response: &HttpResponse) -> (String, u64) {
     assert_eq!(response.status, 200, "{response:?}");
@@ -132,7 +132,7 @@ pub(crate) fn parse_grant(response: &HttpResponse) -> (String, u64) {
     (body["token"].as_str().unwrap().to_owned(), body["fence"].as_u64().unwrap())
 }
 
-/// Makes a test by each keeper of each of these functions, which take it.
+/// Generates one test per lock server from each listed function, which takes the server as its argument.
 macro_rules! by_each_keeper {
     (@ $module:ident $server:ident $($test:ident)+) => {
         mod $module {
@@ -202,10 +202,10 @@ pub(crate) async fn check_tokens_at_every_node([a, b, c]: &[Daemon; 3]) {
 
 const CONTENDERS: usize = 9;
 
-/// How often each of them has the lock, unless `LARDER_LOCK_TURNS` says otherwise.
+/// How many times each contender acquires the lock. `LARDER_LOCK_TURNS` overrides it.
 const TURNS: usize = 6;
 
-/// How long all turns may take for each turn of a contender, beside what a request may.
+/// The time allowed for one round of all contenders, on top of the request timeout.
 const TURN_TIME_MAX: Duration = Duration::from_secs(5);
 
 fn turns_each() -> usize {
@@ -231,7 +231,7 @@ pub(crate) async fn check_contention(nodes: &[Daemon; 3], is_fifo: bool) {
                 fences.push((fence, contender));
                 fences.len() - before
             };
-            // Each of the others once, and once more who came back before this one was there.
+            // Each other contender may go first once, or twice if it requeued before this request arrived.
             assert!(!is_fifo || others <= 2 * CONTENDERS, "{others} went before");
             tokio::task::yield_now().await;
             assert_eq!(holders.fetch_sub(1, Ordering::SeqCst), 1);
@@ -261,7 +261,7 @@ async fn disconnected_waiter_does_not_hold_the_lock(backend: impl LockServer) {
     let waiter = tokio::spawn(async move {
         leaving.send(acquire_request("left", Duration::from_secs(60), LOCK_TIMEOUT)).await.map(drop)
     });
-    // Behind the other, where there is an order, so that it is known to wait.
+    // On a FIFO server this request queues behind the first waiter, which is therefore waiting by the time it expires.
     let mut behind = Connection::open(b.client_address).await.unwrap();
     let short = behind.send(acquire_request("left", TTL, Duration::from_millis(500))).await.unwrap();
     assert_eq!(short.problem(), (409, "lock-held".to_owned()));
@@ -287,7 +287,7 @@ async fn unavailable_lock_service_returns_503(mut backend: impl LockServer) {
     assert_eq!(a.readiness_status().await, 200, "the rest goes on");
     backend.restart();
     within(LOCK_TIMEOUT, "the service", async {
-        // It has forgotten nothing.
+        // The lock survives the server's restart.
         while a.send(renew_request("away", &token)).await.status != 200 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -303,7 +303,7 @@ async fn lock_survives_a_service_restart_and_then_expires(mut backend: impl Lock
     backend.kill();
     backend.restart();
     let renewed = async {
-        // One that was away for longer than the ttl may have ended it.
+        // If the server was down for longer than the ttl, the lock may have expired.
         while first.renew(&a).await == 503 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

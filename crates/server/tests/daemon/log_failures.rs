@@ -1,4 +1,4 @@
-//! Daemons whose log can't be written, or is not read any more: lines are lost, and nothing else.
+//! A daemon whose log is unwritable or blocked drops log lines, but otherwise works normally.
 
 use std::{fs::File, io, process::Stdio};
 
@@ -13,7 +13,7 @@ use crate::{
 
 const GROUPS: &str = "[groups.g]";
 
-/// A node whose log goes there joins a cluster, has its share of the keys, and leaves when it is told to.
+/// Checks that a node that logs to `stderr` can join a cluster, serve keys and shut down.
 async fn check_node_lifecycle(stderr: impl Into<Stdio>) {
     let listeners = "listen = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"";
     let other = Daemon::start(&gossip_config("a", listeners, "127.0.0.1:0", &[], GROUPS)).await;

@@ -1,4 +1,4 @@
-//! The daemon as a process among others: real sockets, real signals, real deaths.
+//! End-to-end tests that run daemons as processes, with real sockets, signals and crashes.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "the helpers of tests fail them")]
 

@@ -1,4 +1,4 @@
-//! What nodes make of their lists of members, of such as differ too.
+//! Static member lists, including lists that differ between nodes.
 
 use std::time::Duration;
 
@@ -10,8 +10,10 @@ use crate::{
     process::Daemon,
 };
 
-/// How often a get is passed on at most, where nodes disagree on the owner. Over gRPC who isn't it says so, and four are asked;
-/// then the stand-in, and by that its own idea of the owner. Over HTTP whoever is asked answers.
+/// Returns the maximum number of peer requests for one get when nodes disagree about the owner.
+///
+/// Over gRPC, a non-owner redirects. The requester tries four nodes and then the stand-in, which may forward once. Over
+/// HTTP, the first node always serves the request.
 const fn hops_max(transport: TransportKind) -> u64 {
     match transport {
         TransportKind::Grpc => 6,
@@ -19,7 +21,7 @@ const fn hops_max(transport: TransportKind) -> u64 {
     }
 }
 
-/// Far less than a caller's deadline: nobody waits for anybody in vain.
+/// Much shorter than the request timeout, to catch requests that stall.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 over_each_transport!(
@@ -29,7 +31,7 @@ over_each_transport!(
     write_that_reaches_no_owner_is_rejected_not_forwarded,
 );
 
-/// At once, and whatever they have had to do with each other. Over gRPC their lists don't say it.
+/// The addresses are known immediately, without prior traffic, even though gRPC member lists don't contain them.
 async fn every_node_reports_the_client_addresses_of_all_members(transport: TransportKind) {
     let mut cluster = Cluster::start(transport, 3, "[groups.g]").await;
     let reported = async |node: &Daemon| {
@@ -50,7 +52,7 @@ async fn every_node_reports_the_client_addresses_of_all_members(transport: Trans
     cluster.restart(2).await;
     let back = within(RESPONSE_TIME_MAX, "the word of its return", async {
         while reported(&cluster[0]).await.0 != addresses(&cluster) {
-            // It is heard when something is asked of it, or by it.
+            // Any request to or from the restarted node reveals its new address.
             cluster[0].send(get_key(cluster.key_owned_by(2, "key").await)).await;
         }
         reported(&cluster[0]).await
@@ -76,7 +78,8 @@ async fn member_list_order_does_not_affect_ownership(transport: TransportKind) {
 }
 
 async fn differing_member_lists_cause_no_loops_or_wrong_values(transport: TransportKind) {
-    // Each knows another node besides itself; a hangs on b, b on c and c on a. Then: one knows all, the others less.
+    // First a cycle: a knows b, b knows c, and c knows a. In the other cases one node knows all members and the rest
+    // know fewer.
     for lists in [&["ab", "bc", "ca"][..], &["abc", "bc", "c"], &["abcd", "bad", "cd", "da"]] {
         let origin = Origin::start().await;
         let cluster = Cluster::with_member_lists(transport, lists, &origin.group("")).await;
@@ -102,7 +105,8 @@ async fn differing_member_lists_cause_no_loops_or_wrong_values(transport: Transp
 async fn write_that_reaches_no_owner_is_rejected_not_forwarded(transport: TransportKind) {
     let cluster = Cluster::with_member_lists(transport, &["ab", "bc", "ca"], "[groups.g]").await;
     let mut refused = 0;
-    // Enough that some have no owner who knows it: each of those is tried for two thirds of a second.
+    // Use enough keys that some reach no node that considers itself the owner. Each such write is retried for two
+    // thirds of a second.
     for number in 0..8 {
         let key = format!("key{number}");
         for node in &cluster.nodes {

@@ -1,4 +1,4 @@
-//! What a daemon's memory comes to.
+//! Tests of the daemon's memory use.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -13,16 +13,16 @@ use crate::{
 const MIB: usize = 1 << 20;
 const CAPACITY: usize = 64 * MIB;
 
-/// A store may take 1.3 times its capacity, and the process 24 MiB besides.
+/// Allows 1.3 times the capacity for the store, plus 24 MiB for the rest of the process.
 const RESIDENT_MAX: usize = CAPACITY * 13 / 10 + 24 * MIB;
 
-/// How much is put through the cache.
+/// The total number of bytes written.
 const TOTAL: usize = 1024 * MIB;
 
-/// How many clients put at once.
+/// The number of concurrent writers.
 const CLIENTS: usize = 4;
 
-/// Sizes as they come in caches: many small ones, and most bytes in few large ones.
+/// Returns a realistic value size: most values are small, but a few large ones hold most of the bytes.
 fn value_len(random: &mut fastrand::Rng) -> usize {
     match random.u8(..100) {
         0..50 => random.usize(1..512),
@@ -36,7 +36,7 @@ fn config(groups: &str) -> String {
     format!("[node]\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\n{groups}")
 }
 
-/// Puts `total` bytes of values and gets some of them; gives the most memory that was seen.
+/// Puts `total` bytes of values and reads some back. Returns the peak resident memory.
 async fn fill(daemon: &Daemon, seed: u64, total: usize) -> usize {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut connection = Connection::open(daemon.client_address).await.unwrap();
@@ -94,7 +94,7 @@ async fn a_value_that_is_too_large_evicts_nothing() {
     for _ in 0..20 {
         let origins = daemon.send(get_key(format!("sized/{}/", 2 * MIB))).await;
         assert_eq!(origins.problem().0, 413);
-        // Over `max_value`, and within it but over what the group could ever hold.
+        // The first size exceeds `max_value`. The second only exceeds the group's capacity.
         for len in [17 * MIB, 12 * MIB] {
             assert_eq!(daemon.send(plain("large", vec![0; len].into())).await.problem().0, 413);
         }

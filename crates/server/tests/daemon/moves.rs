@@ -1,4 +1,4 @@
-//! Which keys a change of the members moves, and what that cost the origin.
+//! Finds the keys that a membership change moves, and counts the extra origin loads.
 
 use std::collections::HashSet;
 
@@ -6,19 +6,19 @@ use larder_core::placement::{Slot, SlotTable};
 
 use crate::{client::GROUP, origin::Origin};
 
-/// Loads beyond one a key.
+/// Origin loads beyond the first load of each key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ExtraLoads {
-    /// Of keys that moved.
+    /// Extra loads of keys that changed owner.
     pub(crate) moved: usize,
-    /// Of all others.
+    /// Extra loads of keys that kept their owner.
     pub(crate) stayed: usize,
-    /// The most of one key.
+    /// The highest number of extra loads for a single key.
     pub(crate) per_key_max: usize,
 }
 
 impl ExtraLoads {
-    /// What the origin was asked for beyond once a key.
+    /// Counts the extra loads that `origin` has received.
     pub(crate) fn count(origin: &Origin, moved: &HashSet<String>) -> Self {
         let mut excess = Self { moved: 0, stayed: 0, per_key_max: 0 };
         for (key, loads) in origin.loads_by_key() {
@@ -33,13 +33,13 @@ impl ExtraLoads {
     }
 }
 
-/// The keys whose owner is another `after` than `before`. Both name the owner of each key.
+/// Returns the keys whose owner changed. `before` and `after` list the owner of each key.
 pub(crate) fn moved_keys(keys: &[String], before: &[String], after: &[String]) -> HashSet<String> {
     let owners = before.iter().zip(after);
     keys.iter().zip(owners).filter(|(_, (before, after))| before != after).map(|(key, _)| key.clone()).collect()
 }
 
-/// The owner of each key among daemons of these names.
+/// Returns the owner of each key in a cluster with the given members.
 pub(crate) fn owners(keys: &[String], names: &[&str]) -> Vec<String> {
     let table = SlotTable::new(&names.iter().map(|name| (*name, 1)).collect::<Vec<_>>());
     let owner = |key: &String| table.owner(Slot::of(GROUP, key.as_bytes())).map_or("", |index| names[index]);

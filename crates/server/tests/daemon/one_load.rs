@@ -1,4 +1,4 @@
-//! However many callers on however many nodes: one load.
+//! Concurrent gets of a key cause one origin load, regardless of the number of callers and nodes.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::{
     origin::Origin,
 };
 
-/// Far more than any of these takes.
+/// Much longer than any of these tests needs.
 const TIME_MAX: Duration = Duration::from_secs(9);
 
 over_each_transport!(
@@ -37,7 +37,8 @@ async fn concurrent_gets_on_three_nodes_cause_one_origin_request(transport: Tran
     }
     assert_eq!(origin.request_paths(), ["/cold"]);
     assert!(waited > 200, "only {waited} callers were there before the answer");
-    // What the nodes count agrees with what the origin saw and the callers were told. Nodes that waited count, too.
+    // The metrics must agree with the origin's count and the responses. Peers that joined the flight also count as
+    // deduplicated.
     assert_eq!(cluster.metric("larder_origin_requests_total").await, 1);
     assert_eq!(cluster.metric("larder_gets_total").await, 300);
     assert!(cluster.metric("larder_loads_deduped_total").await >= waited);
@@ -48,7 +49,7 @@ async fn concurrent_gets_of_many_keys_cause_one_load_per_key(transport: Transpor
     let origin = Origin::start().await;
     let cluster = Cluster::start(transport, 3, &origin.group("")).await;
     origin.hold();
-    // 100 is no multiple of three, so that each node is asked for each key.
+    // 32 is not a multiple of three, so every node receives gets for every key.
     let keys = (0..3_200).map(|caller| format!("key{}", caller % 32));
     let gets = ConcurrentGets::start(&cluster, &[0, 1, 2], keys).await;
     origin.wait_for_requests(32).await;
@@ -131,7 +132,7 @@ async fn origin_error_reaches_all_waiters_with_one_request_per_flight(transport:
         let own = ConcurrentGets::start(&cluster, &[owner], vec!["broken".to_owned(); 20]).await;
         origin.wait_for_requests(flight).await;
         let others = ConcurrentGets::start(&cluster, &others, vec!["broken".to_owned(); 2]).await;
-        // One failure is not remembered: who comes after it is a flight of his own.
+        // A single failure is not cached, so a late request would start its own flight. Wait until both have arrived.
         within(TIME_MAX, "both questions", async {
             while cluster[owner].metric("larder_server_requests_total").await < requested + 2 {
                 tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! An origin in the process of the test: it counts what it is asked, and answers when it is let.
+//! An in-process HTTP origin that records requests and can hold back its responses.
 
 use std::{collections::HashMap, convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -12,21 +12,25 @@ use tokio::{net::TcpListener, sync::watch};
 
 use crate::client::{GROUP, origin_value, within};
 
-/// How long a key that begins with `late` takes.
+/// The response delay for keys that start with `late`.
 pub(crate) const LATE_KEY_DELAY: Duration = Duration::from_millis(1_200);
 
-/// How long an expected request may take to come.
+/// How long to wait for an expected request.
 const REQUEST_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An HTTP origin. A key's value is [`origin_value`] it, but `missing…` is 404, `broken…` 500, `late…` takes [`LATE_KEY_DELAY`], and
-/// `sized/N/…` has N bytes, and `says/X/…` comes with `Cache-Control: X`.
+/// A fake HTTP origin that serves [`origin_value`] for each key. Some key prefixes are special:
+///
+/// - `missing` returns 404, and `broken` returns 500.
+/// - `late` responds after [`LATE_KEY_DELAY`].
+/// - `sized/N/` returns N bytes.
+/// - `says/X/` adds `Cache-Control: X`.
 pub(crate) struct Origin {
     address: SocketAddr,
     state: Arc<OriginState>,
 }
 
 struct OriginState {
-    /// The path of each request, as it came.
+    /// The raw path of each request received.
     targets: watch::Sender<Vec<String>>,
     open: watch::Sender<bool>,
 }
@@ -40,18 +44,18 @@ impl Origin {
         Self { address, state }
     }
 
-    /// To which an escaped key is appended.
+    /// Returns the base URL, to which a percent-encoded key is appended.
     pub(crate) fn url(&self) -> String {
         format!("http://{}/", self.address)
     }
 
-    /// The configuration of a group that reads from here, with these settings besides.
+    /// Returns the configuration of a group that loads from this origin, with extra `settings`.
     pub(crate) fn group(&self, settings: &str) -> String {
         let url = self.url();
         format!("[groups.{GROUP}]\n{settings}\n[groups.{GROUP}.origin]\nkind = \"http\"\nurl = \"{url}{{key}}\"\n")
     }
 
-    /// Holds every answer back until [`release`](Self::release).
+    /// Blocks all responses until [`release`](Self::release) is called.
     pub(crate) fn hold(&self) {
         self.state.open.send_replace(false);
     }
@@ -60,24 +64,23 @@ impl Origin {
         self.state.open.send_replace(true);
     }
 
-    /// Waits until it has been asked so often.
+    /// Waits until the origin has received `times` requests in total.
     pub(crate) async fn wait_for_requests(&self, times: usize) {
         let mut targets = self.state.targets.subscribe();
         let received = targets.wait_for(|targets| targets.len() >= times);
         within(REQUEST_WAIT_TIMEOUT, "a request to the origin", received).await.unwrap();
     }
 
-    /// The path of each request, as it came.
+    /// Returns the raw path of each request received.
     pub(crate) fn request_paths(&self) -> Vec<String> {
         self.state.targets.borrow().clone()
     }
 
-    /// How often it was asked.
     pub(crate) fn request_count(&self) -> usize {
         self.state.targets.borrow().len()
     }
 
-    /// How often each key was asked for, of those that were.
+    /// Returns the number of requests for each key that was requested.
     pub(crate) fn loads_by_key(&self) -> HashMap<String, usize> {
         let mut loads = HashMap::new();
         for target in &*self.state.targets.borrow() {
@@ -86,7 +89,7 @@ impl Origin {
         loads
     }
 
-    /// How often a key was asked for.
+    /// Returns the number of requests for `key`.
     pub(crate) fn loads(&self, key: impl AsRef<[u8]>) -> usize {
         self.request_paths().iter().filter(|target| parse_key(target) == key.as_ref()).count()
     }

@@ -1,7 +1,7 @@
-//! An origin that is away for a while, and writers that go on: what the node takes, what it says to them, what it needs meanwhile, and how
-//! the origin is met when it is back.
+//! Write-behind under continuous writes during an origin outage. Checks the backlog limit, backpressure, memory use,
+//! and the load on the origin when it recovers.
 //!
-//! `LARDER_OUTAGE_SECONDS` says for how long it is away.
+//! `LARDER_OUTAGE_SECONDS` sets the length of the outage.
 
 use std::{
     collections::HashMap,
@@ -21,12 +21,12 @@ use crate::{
     sink::{Sink, SinkMode, wait_for_metric},
 };
 
-/// How long it is away unless told otherwise, at least. What waits then is tried again the later the longer it was.
+/// The default minimum length of the outage. Longer outages increase the flush backoff.
 const OUTAGE: Duration = Duration::from_secs(1);
 
 const WRITERS: usize = 4;
 
-/// Keys of each writer, more than what may wait has room for.
+/// Keys per writer. More than fit in the write-behind backlog.
 const KEYS: usize = 400;
 
 const VALUE_LEN: usize = 8 << 10;
@@ -34,23 +34,23 @@ const VALUE_LEN: usize = 8 << 10;
 const MIB: usize = 1 << 20;
 const CAPACITY: usize = 8 * MIB;
 
-/// A quarter of the capacity may wait to be flushed.
+/// Unflushed records may use a quarter of the capacity.
 const PENDING_MAX: usize = CAPACITY / 4 / VALUE_LEN;
 
-/// A store may take 1.3 times its capacity, the process 24 MiB besides, and the journal's cache of its file 16.
+/// Allows 1.3 times the capacity for the store, 24 MiB for the process, and 16 MiB for the journal's page cache.
 const RESIDENT_MAX: usize = CAPACITY * 13 / 10 + 40 * MIB;
 
-/// How many requests the origin bears at once, of all nodes and of each.
+/// The limits on concurrent origin requests, for the cluster and per node.
 const BUDGET: usize = 3;
 const CONCURRENCY: usize = 8;
 
-/// How long a writer waits that was told to: a tenth of what it was told, so that there are more of them.
+/// A writer's backoff after a 503. It is a tenth of `Retry-After`, to provoke more rejections.
 const BACKOFF: Duration = Duration::from_millis(100);
 
-/// How long the node may take until it is overloaded, beyond the outage.
+/// Extra time, beyond the outage, for the node to become overloaded.
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Half of the time that a request has: who is told within that is told before it is late.
+/// Half the request timeout, so that rejections must arrive well before the deadline.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 fn outage_duration() -> Duration {
@@ -58,24 +58,24 @@ fn outage_duration() -> Duration {
     seconds.map_or(OUTAGE, |seconds| Duration::from_secs(seconds.parse().expect("a number")))
 }
 
-/// What a writer was told.
+/// The results of one writer.
 #[derive(Default)]
 struct WriterReport {
-    /// Of each key, the value that was acknowledged last.
+    /// The last acknowledged value of each key.
     acknowledged: HashMap<String, String>,
     acknowledgements: usize,
     slowest: Duration,
 }
 
-/// What all writers know of each other.
+/// State shared by all writers.
 #[derive(Default)]
 struct SharedWriterState {
     is_stopped: AtomicBool,
-    /// How often one was told that the node is overloaded.
+    /// The number of `overloaded` responses.
     overloaded: AtomicUsize,
 }
 
-/// Writes its keys in turn until it is stopped.
+/// Writes this writer's keys round-robin until stopped.
 async fn run_writer(writer: usize, daemon: Arc<Daemon>, shared: Arc<SharedWriterState>) -> WriterReport {
     let (mut report, mut connection) =
         (WriterReport::default(), Connection::open(daemon.client_address).await.unwrap());

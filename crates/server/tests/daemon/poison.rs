@@ -1,7 +1,7 @@
-//! Writes that the origin will never take, among many that it takes: what they cost the others is counted in requests at the origin, and
-//! not in time.
+//! Poison writes, which the origin always rejects, mixed in with valid writes. Their cost is measured in origin
+//! requests rather than time.
 //!
-//! `LARDER_POISON_WRITES` says among how many.
+//! `LARDER_POISON_WRITES` sets the number of valid writes.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -20,13 +20,12 @@ use crate::{
     sink::{Sink, wait_for_metric},
 };
 
-/// Writes that the origin takes, unless told otherwise.
 const DEFAULT_VALID_WRITES: usize = 1_000;
 
-/// How many changes a batch has.
+/// The number of writes in a flush batch.
 const BATCH_LEN: usize = 100;
 
-/// Where there is memory to write to: what is counted takes no disk.
+/// A memory-backed directory. These tests only count requests, so they need no real disk.
 const TMPFS_DIR: &str = "/dev/shm";
 
 fn valid_write_count() -> usize {
@@ -37,7 +36,7 @@ fn create_temp_dir() -> TempDir {
     tempfile::tempdir_in(TMPFS_DIR).or_else(|_| tempfile::tempdir()).unwrap()
 }
 
-/// Has a journal in `dir` hold so many writes, with poison among them at even distances, the first one first.
+/// Creates a journal of valid writes with evenly spaced poison writes, starting with a poison write.
 async fn fill_journal(dir: &Path, valid: usize, poison: usize) {
     let record = |number: usize, key: String| {
         let version = Version::new(HybridTime::from_bits((1_750_000_000_000 + number as u64) << 16), 7);
@@ -78,7 +77,7 @@ async fn dead_letters(daemon: &Daemon) -> BTreeSet<String> {
     }
 }
 
-/// A database that tells how often it was changed. It takes no poison.
+/// A SQLite origin that rejects poison keys and counts its transactions.
 struct Database {
     dir: TempDir,
 }
@@ -104,7 +103,7 @@ impl Database {
         let upsert = "INTO t %WHAT% ON CONFLICT (key) DO UPDATE SET value = excluded.value, version = excluded.version";
         let one = upsert.replace("%WHAT%", "VALUES ($1, $2, NULL)");
         let many = upsert.replace("%WHAT%", "SELECT value, $2 ->> key, NULL FROM json_each($1) WHERE true");
-        // One batch after another, so that nothing goes on while the poison is looked for.
+        // Flush one batch at a time, so that nothing else runs while a poison write is being isolated.
         format!(
             "[groups.{GROUP}]\nwrite = 'behind'\nwrite_delay = '1ms'\norigin_concurrency = 1\n[groups.{GROUP}.origin]\n\
              kind = 'sqlite'\nurl = '{}'\nselect = 'SELECT value FROM t WHERE key = $1'\nupsert = '''INSERT {one}'''\n\
@@ -113,7 +112,7 @@ impl Database {
         )
     }
 
-    /// How many transactions have changed it: without a write-ahead log its head counts them.
+    /// Returns the number of write transactions. Without a write-ahead log, SQLite counts them in the file header.
     fn transactions(&self) -> usize {
         let header = fs::read(self.path()).unwrap();
         u32::from_be_bytes(header[24..28].try_into().unwrap()) as usize
@@ -125,7 +124,7 @@ impl Database {
     }
 }
 
-/// What comes of so many good writes with so many among them that are refused; gives how many transactions it took.
+/// Flushes a mix of valid and poison writes, and returns the number of transactions needed.
 async fn count_flush_transactions(valid: usize, poison: usize) -> usize {
     let (dir, database) = (create_temp_dir(), Database::new());
     fill_journal(dir.path(), valid, poison).await;
@@ -141,12 +140,12 @@ async fn count_flush_transactions(valid: usize, poison: usize) -> usize {
 #[tokio::test]
 async fn poison_writes_are_isolated_from_batches_with_few_extra_requests() {
     let valid = valid_write_count();
-    // One in a hundred, so that each batch has one.
+    // One poison write per batch.
     let poison_count = valid / BATCH_LEN;
     let batches = (valid + poison_count).div_ceil(BATCH_LEN);
     let (one, many) = (count_flush_transactions(valid, 1).await, count_flush_transactions(valid, poison_count).await);
     println!("{batches} batches: {one} transactions with one poison write, {many} with {poison_count}");
-    // A batch is taken apart into 12 pieces at most: halves, and what is left of the last one by one.
+    // A batch is split into at most 12 parts: it is halved repeatedly, and the remainder is written individually.
     assert!(one <= batches + 12, "{one} transactions for {batches} batches");
     assert!(many <= batches + poison_count * 12, "{many} transactions for {batches} batches");
 }

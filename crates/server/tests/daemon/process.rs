@@ -1,4 +1,4 @@
-//! A daemon: `larder serve` as a process of its own, that signals reach and that can die.
+//! Runs `larder serve` as a child process that tests can signal and kill.
 
 use std::{
     fs,
@@ -20,53 +20,52 @@ use tokio::{
 
 use crate::client::{HttpResponse, RequestError, get, request, send_request, within};
 
-/// How long a daemon may take to serve: far longer than it does, for machines that do much else.
+/// The startup timeout. Generous, to allow for busy machines.
 const START_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// How often a state that nothing announces is looked at.
+/// The interval for polling conditions that have no notification.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What its configuration is called.
 const CONFIG_FILE_NAME: &str = "larder.toml";
 
-/// The program.
+/// Returns a command that runs the `larder` binary.
 pub(crate) fn larder() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_larder"));
     command.env_remove("LARDER_NODE").env_remove("LARDER_ADMIN").env_remove("LARDER_LOG").stdin(Stdio::null());
     command
 }
 
-/// A running daemon. It is killed when this is dropped; if a test fails then, what it said on stderr is shown.
+/// A running daemon, killed on drop. Its stderr is printed if the test fails.
 pub(crate) struct Daemon {
     pub(crate) client_address: SocketAddr,
     pub(crate) admin_address: SocketAddr,
-    /// Where it speaks gRPC, if it does.
+    /// The gRPC address, if gRPC is enabled.
     pub(crate) peer_address: Option<SocketAddr>,
-    /// Where it gossips, if it does.
+    /// The gossip address, if gossip is enabled.
     pub(crate) gossip_address: Option<SocketAddr>,
     child: Child,
     dir: TempDir,
 }
 
 impl Daemon {
-    /// A daemon with this configuration, once it is ready.
+    /// Starts a daemon and waits until it is ready.
     pub(crate) async fn start(config: &str) -> Self {
         Self::start_with_flags(config, &[]).await
     }
 
-    /// A daemon with this configuration and these flags, once it is ready.
+    /// Starts a daemon with extra flags and waits until it is ready.
     pub(crate) async fn start_with_flags(config: &str, flags: &[&str]) -> Self {
         let daemon = Self::start_unready_with_flags(config, flags).await;
         daemon.wait_until_ready().await;
         daemon
     }
 
-    /// A daemon with this configuration, once it serves.
+    /// Starts a daemon and waits until it is listening, but not until it is ready.
     pub(crate) async fn start_unready(config: &str) -> Self {
         Self::start_unready_with_flags(config, &[]).await
     }
 
-    /// A daemon with this configuration and these variables in its environment, once it is ready.
+    /// Starts a daemon with extra environment variables and waits until it is ready.
     pub(crate) async fn start_with_env(config: &str, envs: &[(&str, &str)]) -> Self {
         let (dir, path) = write_config(config);
         let daemon =
@@ -80,7 +79,7 @@ impl Daemon {
         Self::start_in(dir, &[&["--config", &path], flags].concat()).await
     }
 
-    /// The same daemon, killed and started again in its folder with this configuration.
+    /// Kills the daemon and restarts it in the same directory with `config`.
     pub(crate) async fn kill_and_restart(mut self, config: &str) -> Self {
         self.kill();
         self.rewrite_config(config);
@@ -89,19 +88,19 @@ impl Daemon {
         Self::start_in(dir, &["--config", &path]).await
     }
 
-    /// A file in its folder, which is where it runs.
+    /// Returns the path of a file in the daemon's working directory.
     pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// A daemon with these flags, once it is ready.
+    /// Starts a daemon from arguments alone and waits until it is ready.
     pub(crate) async fn start_with_args(args: &[&str]) -> Self {
         let daemon = Self::start_in(tempfile::tempdir().unwrap(), args).await;
         daemon.wait_until_ready().await;
         daemon
     }
 
-    /// A daemon without a configuration: a plain cache.
+    /// Starts a daemon with the default configuration: one group without an origin.
     pub(crate) async fn start_default() -> Self {
         Self::start_with_args(&["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--peer", "127.0.0.1:0"]).await
     }
@@ -110,10 +109,10 @@ impl Daemon {
         Self::start_command(dir, larder().arg("serve").args(args)).await
     }
 
-    /// A daemon whose log goes to `stderr`, once it is ready.
+    /// Starts a daemon that logs to `stderr` and waits until it is ready.
     pub(crate) async fn start_logging_to(stderr: impl Into<Stdio>, config: &str) -> Self {
         let (dir, path) = write_config(config);
-        // Should the test fail, there is nothing to show.
+        // `Drop` reads this file if the test fails, so it must exist.
         fs::write(stderr_path(&dir), "").unwrap();
         let mut daemon = Self::spawn(dir, larder().args(["serve", "--config", &path]).stderr(stderr));
         daemon.wait_for_addresses().await;
@@ -121,7 +120,7 @@ impl Daemon {
         daemon
     }
 
-    /// A daemon that may never serve.
+    /// Spawns a daemon without waiting for it to start listening.
     pub(crate) fn start_without_waiting(config: &str) -> Self {
         let (dir, path) = write_config(config);
         let stderr = fs::File::create(stderr_path(&dir)).unwrap();
@@ -135,7 +134,7 @@ impl Daemon {
         daemon
     }
 
-    /// From here on whatever fails ends the process.
+    /// Spawns the process and wraps it immediately, so that any later panic kills it.
     fn spawn(dir: TempDir, command: &mut Command) -> Self {
         let child = command.current_dir(dir.path()).stdout(Stdio::piped()).spawn().unwrap();
         let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
@@ -149,14 +148,14 @@ impl Daemon {
         }
     }
 
-    /// Waits until it says where it serves.
+    /// Waits until the daemon prints its listener addresses, and stores them.
     async fn wait_for_addresses(&mut self) {
         let stdout = self.child.stdout.take().unwrap();
         (self.client_address, self.peer_address, self.gossip_address, self.admin_address) =
             within(START_TIME_MAX, "its start", read_addresses(stdout)).await;
     }
 
-    /// Waits until it is ready.
+    /// Polls `/readyz` until it returns 200.
     pub(crate) async fn wait_until_ready(&self) {
         within(START_TIME_MAX, "its start", async {
             while self.readiness_status().await != 200 {
@@ -166,32 +165,32 @@ impl Daemon {
         .await;
     }
 
-    /// What `/readyz` answers.
+    /// Returns the status of `/readyz`.
     pub(crate) async fn readiness_status(&self) -> u16 {
         self.get_admin("/readyz").await.status
     }
 
-    /// What the admin listener has at a path.
+    /// Sends a GET to the admin listener.
     pub(crate) async fn get_admin(&self, path: &str) -> HttpResponse {
         send_request(self.admin_address, get(path)).await.unwrap()
     }
 
-    /// What an operator's order is answered.
+    /// Sends a POST to the admin listener.
     pub(crate) async fn post_admin(&self, path: &str) -> HttpResponse {
         send_request(self.admin_address, request(Method::POST, path, &[], "")).await.unwrap()
     }
 
-    /// Puts this into its configuration's place, which it reads when it is told to.
+    /// Overwrites the configuration file. The change takes effect on the next reload.
     pub(crate) fn rewrite_config(&self, config: &str) {
         fs::write(self.dir.path().join(CONFIG_FILE_NAME), config).unwrap();
     }
 
-    /// The answer to a client.
+    /// Sends a request to the client listener.
     pub(crate) async fn send(&self, request: Request<Full<bytes::Bytes>>) -> HttpResponse {
         self.try_send(request).await.unwrap()
     }
 
-    /// The answer to a client, if the daemon lives long enough to give it.
+    /// Sends a request to the client listener. Returns an error if the connection fails.
     pub(crate) async fn try_send(&self, request: Request<Full<bytes::Bytes>>) -> Result<HttpResponse, RequestError> {
         send_request(self.client_address, request).await
     }
@@ -204,7 +203,8 @@ impl Daemon {
         values.map(|value| value.parse::<f64>().unwrap() as u64).sum()
     }
 
-    /// The resident memory of the process, in bytes, without the pages of its program, of which a build for tests has many.
+    /// Returns the anonymous resident memory in bytes. This excludes the executable's pages, which are numerous in a
+    /// test build.
     pub(crate) fn resident_bytes(&self) -> usize {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
@@ -215,22 +215,22 @@ impl Daemon {
         kill_process(self.pid(), signal).unwrap();
     }
 
-    /// Ends it as `kill -9` does.
+    /// Kills the daemon with SIGKILL.
     pub(crate) fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
-    /// Waits for its end and gives its exit code; `None` if a signal ended it.
+    /// Waits for the daemon to exit. Returns its exit code, or `None` if a signal killed it.
     pub(crate) async fn exit_code(&self) -> Option<i32> {
         let pid = self.pid();
-        // It stays a zombie until this is dropped, so that its number can't be another process's before that.
+        // Leave the process a zombie until drop, so that its PID cannot be reused.
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         let status = tokio::task::spawn_blocking(move || waitid(WaitId::Pid(pid), options)).await.unwrap();
         status.unwrap().unwrap().exit_status()
     }
 
-    /// What it has said on stderr.
+    /// Returns the daemon's stderr output so far.
     pub(crate) fn stderr(&self) -> String {
         fs::read_to_string(stderr_path(&self.dir)).unwrap()
     }
@@ -251,7 +251,7 @@ impl Drop for Daemon {
     }
 }
 
-/// A folder with this configuration in it, and where that is.
+/// Writes `config` to a new temporary directory. Returns the directory and the file's path.
 fn write_config(config: &str) -> (TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(CONFIG_FILE_NAME);
@@ -264,7 +264,7 @@ fn stderr_path(dir: &TempDir) -> impl AsRef<Path> + use<> {
     dir.path().join("stderr")
 }
 
-/// The addresses that a daemon prints when it serves: those for clients, for other nodes, for gossip, and for administration.
+/// Parses the client, peer, gossip and admin addresses that a daemon prints at startup.
 async fn read_addresses(stdout: ChildStdout) -> (SocketAddr, Option<SocketAddr>, Option<SocketAddr>, SocketAddr) {
     let mut lines = BufReader::new(Receiver::from_owned_fd(OwnedFd::from(stdout)).unwrap()).lines();
     let (mut clients, mut peers, mut gossip) = (None, None, None);
@@ -276,7 +276,7 @@ async fn read_addresses(stdout: ChildStdout) -> (SocketAddr, Option<SocketAddr>,
             "clients" => clients = address.ok(),
             "peers" => peers = address.ok(),
             "gossip" => gossip = address.ok(),
-            // The last one.
+            // The admin address is printed last.
             "admin" => return (clients.unwrap(), peers, gossip, address.unwrap()),
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! What a get tells besides the value, and reads of many keys.
+//! Response headers of gets, and multi-key reads.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::Method;
@@ -27,7 +27,7 @@ over_each_transport!(
 async fn version_and_age_are_the_same_from_every_node(transport: TransportKind) {
     let origin = Origin::start().await;
     let cluster = Cluster::start(transport, 3, &origin.group("ttl = '10m'\nttl_jitter = 0.0")).await;
-    // A load that takes its time, so that there is an age to tell.
+    // Use a slow load, so that the age is not zero.
     let key = cluster.key_owned_by(1, "late").await;
     let mut tags = Vec::new();
     for node in &cluster.nodes {

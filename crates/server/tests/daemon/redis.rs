@@ -1,4 +1,4 @@
-//! Daemons beside a real Redis: its changes as an origin, and locks over TLS.
+//! Daemons with a real Redis: change notifications from a Redis origin, and locks over TLS.
 
 use std::{fs, time::Duration};
 
@@ -18,13 +18,13 @@ use crate::{
 /// Far below the group's ttl, and enough for a busy machine.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The group `g`, with these further settings, which listens to `server`.
+/// Returns the configuration of group `g`, which subscribes to changes from `server`, with extra `settings`.
 pub(crate) fn listening_group(server: &RedisServer, settings: &str) -> String {
     let origin = format!("kind = 'redis'\nurl = '{}'\nprefix = 'p:'\nlisten = true", server.url());
     format!("[groups.g]\nttl = '1h'\n{settings}\n[groups.g.origin]\n{origin}")
 }
 
-/// Waits until a node listens.
+/// Waits until a node has enabled client tracking.
 pub(crate) async fn wait_for_tracking(server: &RedisServer) {
     within(PROPAGATION_TIMEOUT, "a node listens", async {
         while server.cli(&["INFO", "clients"]).contains("tracking_clients:0") {
@@ -34,7 +34,7 @@ pub(crate) async fn wait_for_tracking(server: &RedisServer) {
     .await;
 }
 
-/// Waits until every node answers the key `k` with this value, or with 404.
+/// Waits until every node returns `value` for the key `k`, or 404 for `None`.
 async fn wait_for_value(cluster: &Cluster, value: Option<&str>) {
     within(PROPAGATION_TIMEOUT, "the change shows", async {
         for node in &cluster.nodes {

@@ -1,4 +1,4 @@
-//! Daemons that register themselves in a real etcd and with a real agent of Consul, and what befalls those.
+//! Membership through a real etcd or Consul agent, including registry outages.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -25,27 +25,27 @@ use crate::{
     process::Daemon,
 };
 
-/// Short, and still longer than a busy machine stands still.
+/// Short, but longer than the stalls of a busy machine.
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(2);
 
-/// Longer than a busy machine takes to hand everything over and leave.
+/// Longer than a graceful shutdown takes on a busy machine.
 const LONG_LEASE_TTL: Duration = Duration::from_secs(10);
 
-/// How soon after a crash everybody has to know of it, with a second for a busy machine.
+/// How long it may take all nodes to detect a crash, including a second of slack for a busy machine.
 const CRASH_TIME_MAX: Duration = Duration::from_secs(LEASE_TTL.as_secs() + 1 + 1);
 
-/// How long a registry is away, unless `LARDER_OUTAGE_SECONDS` says otherwise. More than any time limit of a node that has to do with
-/// it: leases, proofs, requests and waits between tries.
+/// The length of a registry outage, unless `LARDER_OUTAGE_SECONDS` is set. It exceeds all related time limits in a
+/// node: leases, proofs, requests and backoff.
 const OUTAGE: Duration = Duration::from_secs(6);
 
-/// How soon a write is tried again that was refused for want of a proof.
+/// The delay before retrying a write that was rejected for lack of a proof.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
-/// How long a registry that was away may take to tell of what is registered. An agent of Consul that failed to tell its servers, as
-/// when they have no leader yet, tells them again after 15 s and up to 15 s of chance.
+/// How long a recovered registry may take to list all members. If a Consul agent fails to sync with its servers, for
+/// example before they elect a leader, it retries after 15 s plus up to 15 s of jitter.
 const RESYNC_TIME_MAX: Duration = Duration::from_secs(45);
 
-/// How long stand-ins keep what they load: for as long as most outages take here.
+/// How long stand-ins cache their loads. Covers most outages in these tests.
 const STAND_IN_TTL: Duration = Duration::from_secs(60);
 
 pub(crate) fn outage_duration() -> Duration {
@@ -53,22 +53,22 @@ pub(crate) fn outage_duration() -> Duration {
     seconds.map_or(OUTAGE, |seconds| Duration::from_secs(seconds.parse().expect("a number")))
 }
 
-/// A registry that nodes can be told of.
+/// A server that nodes use for member discovery.
 pub(crate) trait Registry: Server + Sized {
-    /// What is asked for by its name.
+    /// The program name to pass to `needs`.
     const PROGRAM: &str;
 
     fn start() -> Self;
 
-    /// The keys of the configuration that name it.
+    /// Returns the `[cluster]` settings that select this registry.
     fn discovery_settings(&self) -> String {
         Self::discovery_settings_at(&self.url())
     }
 
-    /// The same, where it is reached at this URL.
+    /// Returns the `[cluster]` settings for a registry at `url`.
     fn discovery_settings_at(url: &str) -> String;
 
-    /// Follows it, without an entry.
+    /// Watches the member list without registering.
     fn observe(&self) -> Box<dyn Membership>;
 }
 
@@ -108,7 +108,7 @@ fn etcd_settings(urls: &[String]) -> String {
     format!("discovery = \"etcd\"\netcd = {urls:?}")
 }
 
-/// A node in the cluster that these keys of the configuration describe, with these groups.
+/// Starts a node with the given `[cluster]` settings and groups.
 pub(crate) async fn start(name: &str, cluster: &str, groups: &str) -> Daemon {
     start_with_lease_ttl(name, LEASE_TTL, cluster, groups).await
 }
@@ -117,12 +117,12 @@ async fn start_with_lease_ttl(name: &str, lease_ttl: Duration, cluster: &str, gr
     start_at("listen = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"", name, lease_ttl, cluster, groups).await
 }
 
-/// The same, with these lines about where the node listens.
+/// Starts a node with explicit listener settings.
 pub(crate) async fn start_at(listeners: &str, name: &str, lease_ttl: Duration, cluster: &str, groups: &str) -> Daemon {
     start_at_with_flags(listeners, name, lease_ttl, cluster, groups, &[]).await
 }
 
-/// The same, with these flags.
+/// Like `start_at`, with extra command-line flags.
 pub(crate) async fn start_at_with_flags(
     listeners: &str,
     name: &str,
@@ -147,7 +147,7 @@ fn group(origin: &Origin) -> String {
     origin.group(&format!("hot_lease = \"{}s\"", STAND_IN_TTL.as_secs()))
 }
 
-/// Three nodes that have all keys between them.
+/// Starts three nodes and loads all test keys.
 async fn start_three_nodes(cluster: &str, origin: &Origin) -> [Daemon; 3] {
     let nodes = [join("a", cluster, origin).await, join("b", cluster, origin).await, join("c", cluster, origin).await];
     let all = nodes.each_ref();
@@ -156,7 +156,7 @@ async fn start_three_nodes(cluster: &str, origin: &Origin) -> [Daemon; 3] {
     nodes
 }
 
-/// Waits until whoever asks the registry now is told of these nodes.
+/// Waits until a new observer of the registry sees exactly these nodes.
 async fn wait_until_listed(registry: &impl Registry, names: &str) {
     let observer = registry.observe();
     let mut list = observer.members();
@@ -164,7 +164,7 @@ async fn wait_until_listed(registry: &impl Registry, names: &str) {
     within(RESYNC_TIME_MAX, "the entries", listed).await.unwrap();
 }
 
-/// How often each key was loaded that was not loaded once.
+/// Returns the load count of each key that was not loaded exactly once.
 fn unexpected_load_counts(origin: &Origin, report: &GetReport) -> HashMap<String, usize> {
     let mut loads: HashMap<String, usize> = report.keys.iter().map(|key| (key.clone(), 0)).collect();
     for target in origin.request_paths() {
@@ -184,7 +184,8 @@ async fn view_changes(nodes: &[&Daemon; 3]) -> [u64; 3] {
     tokio::join!(a, b, c).into()
 }
 
-/// What befell the registry cost nothing: since there were so many changes of each node's view.
+/// Asserts that a registry fault caused no failed or slow gets, extra loads or view changes. `changes` holds each
+/// node's view change count before the fault.
 async fn assert_unaffected(nodes: &[&Daemon; 3], changes: [u64; 3], origin: &Origin, report: &GetReport) {
     assert!(report.failed.is_empty(), "{:?}", report.failed);
     assert!(report.keys.len() > 100, "{} keys are no load", report.keys.len());
@@ -194,7 +195,7 @@ async fn assert_unaffected(nodes: &[&Daemon; 3], changes: [u64; 3], origin: &Ori
     assert_eq!(view_changes(nodes).await, changes, "no view changed");
 }
 
-/// Makes a test by each registry of each of these functions, which take it.
+/// Generates one test per registry from each listed function, which takes the registry as its argument.
 macro_rules! by_each_registry {
     (@ $module:ident $server:ident $($test:ident)+) => {
         mod $module {
@@ -227,7 +228,7 @@ by_each_registry!(
     strong_group_is_served_only_with_a_proof_of_authority,
 );
 
-/// Three nodes whose group is strong and written through to a folder.
+/// Uses three nodes with a strong group that writes through to a directory.
 async fn strong_group_is_served_only_with_a_proof_of_authority(mut registry: impl Registry) {
     let dir = tempfile::tempdir().unwrap();
     let group = format!(
@@ -239,7 +240,7 @@ async fn strong_group_is_served_only_with_a_proof_of_authority(mut registry: imp
     let all = nodes.each_ref();
     wait_for_members(&all, &["a", "b", "c"]).await;
     let keys: Vec<String> = (0..12).map(|number| format!("key{number}")).collect();
-    // Nobody says no for good: proofs have to come, and leases that others might have to run out.
+    // Rejections are temporary: the owner has to obtain a proof and wait out other nodes' leases.
     let put_all = async |value: &'static str| {
         for (key, node) in keys.iter().zip(nodes.iter().cycle()) {
             within(CONVERGENCE_TIMEOUT, "a put", async {
@@ -260,10 +261,10 @@ async fn strong_group_is_served_only_with_a_proof_of_authority(mut registry: imp
     put_all("one").await;
     assert_all_have("one").await;
     registry.kill();
-    // A proof counts for less than a lease.
+    // A proof expires sooner than a lease.
     sleep(LEASE_TTL).await;
     let pairs = nodes.iter().flat_map(|node| keys.iter().map(move |key| (node, key)));
-    // At once, as each waits for a proof for a while.
+    // Send the requests concurrently, because each waits a while for a proof.
     join_all(pairs.map(async |(node, key)| {
         assert_eq!(node.send(get_key(key)).await.problem(), (503, "no-authority".to_owned()), "{key}");
         assert_eq!(node.send(put_key(key, "lost")).await.problem(), (503, "no-authority".to_owned()), "{key}");
@@ -315,7 +316,7 @@ async fn gets_continue_while_the_registry_is_down_or_paused(mut registry: impl R
     wait_until_listed(&registry, "abc").await;
     assert_unaffected(&nodes, changes, &origin, &load.finish().await).await;
     let d = join("d", &cluster, &origin).await;
-    // The agent may have noticed once more that the others' entries ran out while it stood still.
+    // The agent may again have expired the other nodes' entries because of its pause.
     wait_for_members_within(RESYNC_TIME_MAX, &[nodes[0], nodes[1], nodes[2], &d], &["a", "b", "c", "d"]).await;
 }
 
@@ -337,12 +338,12 @@ async fn node_that_crashes_during_an_outage_is_covered_then_removed(mut registry
     }
     assert!(!dead.is_empty());
     registry.restart();
-    // Nor is anybody thrown out before the registry has told of all.
+    // No member is removed until the registry has resynced.
     wait_for_members_within(RESYNC_TIME_MAX, &[&a, &b], &["a", "b"]).await;
     let report = load.finish().await;
     assert!(report.failed.is_empty(), "{:?}", report.failed);
     for (key, loads) in unexpected_load_counts(&origin, &report) {
-        // Once more at the new owner, and at each node that came to know of it before that did.
+        // A key is reloaded by its new owner, and by each node that saw the new view before that owner did.
         let is_new = key.starts_with("new");
         assert!(if is_new { loads <= 2 } else { dead.contains(&key) && loads <= 4 }, "{key} was loaded {loads} times");
     }

@@ -1,4 +1,4 @@
-//! Configurations that change while daemons run.
+//! Configuration reloads in running daemons.
 
 use rustix::process::Signal;
 use serde_json::json;
@@ -12,7 +12,7 @@ use crate::{
     process::{Daemon, POLL_INTERVAL},
 };
 
-/// Waits until a daemon has said this in its log so many times.
+/// Waits until `text` appears `times` times in the daemon's log.
 async fn wait_for_log(node: &Daemon, text: &str, times: usize) {
     within(SHUTDOWN_TIMEOUT, text, async {
         while node.stderr().matches(text).count() < times {
@@ -42,7 +42,7 @@ async fn a_node_that_is_added_to_every_list_gets_its_share(transport: TransportK
     assert!(nodes[3].metric("larder_owned_slots").await > 3_000);
     let moved = keys().filter(|key| origin.loads(key) > 1).count();
     assert!(moved < keys().count() / 2, "{moved} of the keys were loaded again");
-    // What the newcomer loads before its slots have been handed over it drops then.
+    // The new node drops any entries that it loaded before the handoff, so retry until each key is loaded once.
     let handed_over = async {
         for round in 0.. {
             let mut keys = Vec::new();

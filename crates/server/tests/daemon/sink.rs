@@ -1,5 +1,4 @@
-//! An origin that is written to, in the process of the test: it takes down every change, and takes them, refuses them or is away as it
-//! is told to.
+//! An in-process writable origin. It records every write, and tests can make it slow, fail or hang.
 
 use std::{
     collections::HashMap,
@@ -30,46 +29,45 @@ use crate::{
     process::{Daemon, POLL_INTERVAL},
 };
 
-/// How long a change may take to come that has to: a flush that failed is tried again after 30 s at most.
+/// How long to wait for an expected write. A failed flush is retried within 30 s.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a request that hung may take from when it does not have to any more, in milliseconds.
+/// The maximum random delay before a hung request resumes, in milliseconds.
 const RESUME_DELAY_MS_MAX: u64 = 300;
 
-/// What becomes of requests.
+/// How the origin handles requests.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub(crate) enum SinkMode {
-    /// They are answered.
+    /// Responds normally.
     #[default]
     Healthy,
-    /// They are answered after so long.
+    /// Responds after the given delay.
     Slow(Duration),
-    /// They are answered 503, and nothing is done.
+    /// Responds with 503 and applies nothing.
     Failing,
-    /// They are not answered before it is in another mood.
+    /// Does not respond until the mode changes.
     Hanging,
 }
 
-/// A change as it came.
+/// A put or delete that the origin applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct AppliedWrite {
     pub(crate) key: String,
-    /// As `Larder-Version` had it.
+    /// The value of the `Larder-Version` header.
     pub(crate) version: String,
-    /// `None`: it is deleted.
+    /// `None` for a delete.
     pub(crate) value: Option<String>,
 }
 
-/// What has been asked of it.
 #[derive(Default)]
 struct RequestCounters {
-    /// Changes that were asked for, made or not.
+    /// The number of write requests, including those not applied.
     writes: AtomicUsize,
     in_flight: AtomicUsize,
     in_flight_max: AtomicUsize,
 }
 
-/// A request that is under way.
+/// Counts a request as in flight until dropped.
 struct InFlightGuard<'sink>(&'sink RequestCounters);
 
 impl RequestCounters {
@@ -86,7 +84,7 @@ impl Drop for InFlightGuard<'_> {
     }
 }
 
-/// Waits until a metric is this.
+/// Polls until the metric `name` has the expected value.
 pub(crate) async fn wait_for_metric(daemon: &Daemon, name: &str, expected: u64) {
     within(FLUSH_TIMEOUT, name, async {
         while daemon.metric(name).await != expected {
@@ -96,48 +94,47 @@ pub(crate) async fn wait_for_metric(daemon: &Daemon, name: &str, expected: u64) 
     .await;
 }
 
-/// An HTTP origin. A key that begins with `poison` takes no value.
+/// A writable HTTP origin. It rejects puts of keys that start with `poison`.
 pub(crate) struct Sink {
     address: SocketAddr,
     applied: watch::Sender<Vec<AppliedWrite>>,
     mode: watch::Sender<SinkMode>,
     rows: watch::Sender<HashMap<String, String>>,
     counters: RequestCounters,
-    /// How many connections there are.
     open_connections: watch::Sender<usize>,
-    /// The newest version of each key, where nothing older is taken.
+    /// The newest version of each key, if fencing is enabled.
     newest: Option<Mutex<HashMap<String, String>>>,
     fenced_writes: AtomicUsize,
     rng: Mutex<fastrand::Rng>,
-    /// What the next change has to wait for.
+    /// If set, the next write signals its arrival on the sender, then waits on the receiver.
     next_write_gate: Mutex<Option<(oneshot::Sender<()>, oneshot::Receiver<()>)>>,
 }
 
-/// A change that has come, or will, and is not made yet.
+/// A handle to a write that the origin holds back.
 pub(crate) struct ParkedWrite {
     arrived: oneshot::Receiver<()>,
     resume: oneshot::Sender<()>,
 }
 
 impl ParkedWrite {
-    /// Waits until it has come.
+    /// Waits until the write reaches the origin.
     pub(crate) async fn wait_for_arrival(&mut self) {
         within(FLUSH_TIMEOUT, "a change", &mut self.arrived).await.unwrap();
     }
 
-    /// Has it made, or judged.
+    /// Lets the origin process the write.
     pub(crate) fn resume(self) {
         self.resume.send(()).unwrap();
     }
 }
 
 impl Sink {
-    /// One that takes every change that comes.
+    /// Starts an origin that accepts writes in any order.
     pub(crate) async fn start() -> Arc<Self> {
         Self::serve(None).await
     }
 
-    /// One that turns changes down with 412 that are older than what it has.
+    /// Starts an origin that rejects a write with 412 if it has a newer version of the key.
     pub(crate) async fn start_with_fencing() -> Arc<Self> {
         Self::serve(Some(Mutex::default())).await
     }
@@ -180,7 +177,7 @@ impl Sink {
         sink
     }
 
-    /// The configuration of a group that writes here behind, with these settings besides.
+    /// Returns the configuration of a write-behind group that uses this origin, with extra `settings`.
     pub(crate) fn group(&self, settings: &str) -> String {
         let url = format!("http://{}/{{key}}", self.address);
         format!(
@@ -192,62 +189,62 @@ impl Sink {
         self.mode.send_replace(mode);
     }
 
-    /// Waits until it has answered all that those have asked who were killed, and nobody else is there.
+    /// Waits until all connections are closed, so that no request from a killed node is still pending.
     pub(crate) async fn wait_until_disconnected(&self) {
         let mut open = self.open_connections.subscribe();
         within(FLUSH_TIMEOUT, "an end of all connections", open.wait_for(|open| *open == 0)).await.unwrap();
     }
 
-    /// Has the next change wait that comes.
+    /// Holds back the next write until the returned handle resumes it.
     pub(crate) fn park_next_write(&self) -> ParkedWrite {
         let ((arrived_tx, arrived), (resume, wait)) = (oneshot::channel(), oneshot::channel());
         *self.next_write_gate.lock() = Some((arrived_tx, wait));
         ParkedWrite { arrived, resume }
     }
 
-    /// How many changes were older than what it had.
+    /// Returns the number of writes rejected as outdated.
     pub(crate) fn fenced_writes(&self) -> usize {
         self.fenced_writes.load(Relaxed)
     }
 
-    /// Every change that was made, in order.
+    /// Returns all applied writes, in order.
     pub(crate) fn applied_writes(&self) -> Vec<AppliedWrite> {
         self.applied.borrow().clone()
     }
 
-    /// How many changes it was asked for, whether or not it made them.
+    /// Returns the number of write requests, including those not applied.
     pub(crate) fn writes(&self) -> usize {
         self.counters.writes.load(Relaxed)
     }
 
-    /// How many requests were under way at once at most.
+    /// Returns the peak number of concurrent requests.
     pub(crate) fn in_flight_max(&self) -> usize {
         self.counters.in_flight_max.load(Relaxed)
     }
 
-    /// What it has under a key.
+    /// Returns the value stored for `key`.
     pub(crate) fn row(&self, key: &str) -> Option<String> {
         self.rows.borrow().get(key).cloned()
     }
 
-    /// Puts something into it behind Larder's back.
+    /// Stores a value directly, bypassing Larder.
     pub(crate) fn set(&self, key: &str, value: &str) {
         self.rows.send_modify(|rows| drop(rows.insert(key.into(), value.into())));
     }
 
-    /// Waits until what it has is like this.
+    /// Waits until the stored rows satisfy the predicate.
     pub(crate) async fn wait_for_rows(&self, what: &str, predicate: impl Fn(&HashMap<String, String>) -> bool) {
         let mut rows = self.rows.subscribe();
         drop(within(FLUSH_TIMEOUT, what, rows.wait_for(|rows| predicate(rows))).await.unwrap());
     }
 
-    /// Fails if a key's changes were not made in the order of their versions.
+    /// Asserts that each key's writes were applied in version order.
     #[track_caller]
     pub(crate) fn assert_in_order(&self) {
         let mut last: HashMap<String, String> = HashMap::new();
         for AppliedWrite { key, version, .. } in self.applied_writes() {
             let before = last.insert(key.clone(), version.clone()).unwrap_or_default();
-            // The same one may come again, if nobody heard that it was made.
+            // A version may repeat if its acknowledgement was lost.
             assert!(version >= before, "{key}: {version} was made after {before}");
         }
     }
@@ -273,7 +270,7 @@ impl Sink {
                 SinkMode::Hanging => {
                     // The sender lives as long as the test.
                     mode.changed().await.unwrap();
-                    // Those that hung come in any order.
+                    // Hung requests resume in random order.
                     let delay_ms = self.rng.lock().u64(..RESUME_DELAY_MS_MAX);
                     sleep(Duration::from_millis(delay_ms)).await;
                 }
@@ -291,7 +288,7 @@ impl Sink {
         };
         let next_write_gate = self.next_write_gate.lock().take();
         if let Some((arrived_tx, wait)) = next_write_gate {
-            // Who let neither go on is not there any more.
+            // These fail only if the test has dropped its handle.
             let _sent = arrived_tx.send(());
             let _done = wait.await;
         }

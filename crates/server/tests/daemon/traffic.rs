@@ -1,7 +1,7 @@
-//! Traffic: clients that get every key over and over, through whatever nodes they know, and what became of their gets.
+//! Simulated clients that repeatedly get every key through a list of nodes, and record the results.
 //!
-//! A client behind a list of addresses asks another node when it does not reach the one it chose. It asks once more too
-//! when a node answers with an error; whether it may have to is for the test to say.
+//! A client retries once on another node if the first is unreachable or returns an error. Each test decides whether
+//! such retries are acceptable.
 
 use std::{
     collections::HashMap,
@@ -25,58 +25,58 @@ use crate::{
     origin::Origin,
 };
 
-/// A get is sent to one node, and to a second one if need be.
+/// A failed get is retried once, on another node.
 const ATTEMPTS_MAX: usize = 2;
 
-/// More than any node takes to answer: ten seconds, unless it is told otherwise.
+/// Longer than a node's default request timeout of ten seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How often it is looked at how far a pass has come.
+/// The interval for polling the clients' progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How much of it there is.
+/// The keys, concurrency and pace of the traffic.
 pub(crate) struct TrafficPlan {
     pub(crate) keys: Vec<String>,
     pub(crate) callers: usize,
-    /// From one get of a caller to its next, at least.
+    /// The minimum interval between one caller's gets.
     pub(crate) pause: Duration,
-    /// The path at which a node has a key.
+    /// Maps a key to its request path.
     pub(crate) path: fn(&str) -> String,
-    /// Gets and loads are counted by stretches of this length.
+    /// The length of the windows in which gets and loads are counted.
     pub(crate) window: Duration,
 }
 
-/// What a stretch of time came to.
+/// The gets and loads in one time window.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WindowCounts {
     pub(crate) gets: usize,
-    /// What the origin was asked for.
+    /// The number of origin requests.
     pub(crate) loads: usize,
 }
 
 impl WindowCounts {
-    /// Gets that cost no load, as a part of all.
+    /// Returns the fraction of gets that caused no load.
     pub(crate) fn hit_ratio(self) -> f64 {
         1.0 - self.loads as f64 / self.gets.max(1) as f64
     }
 }
 
-/// What became of the gets.
+/// The results of all gets.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TrafficReport {
     pub(crate) gets: usize,
-    /// Attempts that reached no node, or were not answered by it.
+    /// Attempts that failed to connect or got no response.
     pub(crate) unreached: usize,
-    /// Attempts that were answered, but not with the value.
+    /// Attempts that got an error or a wrong value.
     pub(crate) refused: Vec<String>,
-    /// Gets for which a second attempt did no better.
+    /// Gets that failed on both attempts.
     pub(crate) failed: Vec<String>,
     pub(crate) slowest: Duration,
-    /// In order, since the traffic began.
+    /// The counts per window, oldest first.
     pub(crate) windows: Vec<WindowCounts>,
 }
 
-/// Clients at work. Dropped, they stop.
+/// A set of running clients, which stop when this is dropped.
 pub(crate) struct Traffic {
     shared: Arc<TrafficState>,
     tasks: JoinSet<()>,
@@ -86,20 +86,20 @@ struct TrafficState {
     plan: TrafficPlan,
     addresses: Mutex<Vec<SocketAddr>>,
     started: AtomicUsize,
-    /// The gets of each caller that have ended.
+    /// The number of completed gets per caller.
     completed: Box<[AtomicUsize]>,
     stopped: AtomicBool,
     report: Mutex<TrafficReport>,
 }
 
-/// Why an attempt brought no value.
+/// The reason an attempt failed.
 enum AttemptError {
     Unreachable(String),
     BadResponse(String),
 }
 
 impl Traffic {
-    /// Has clients get the keys through nodes at `addresses`. They first ask for each key in turn, then again, and so on.
+    /// Starts clients that cycle through the keys, using the nodes at the given addresses.
     pub(crate) fn start(
         plan: TrafficPlan,
         addresses: impl IntoIterator<Item = SocketAddr>,
@@ -121,17 +121,17 @@ impl Traffic {
         Self { shared, tasks }
     }
 
-    /// Clients hear of a node.
+    /// Adds a node to the clients' address list.
     pub(crate) fn add_node(&self, address: SocketAddr) {
         self.shared.addresses.lock().push(address);
     }
 
-    /// Clients hear that a node is gone.
+    /// Removes a node from the clients' address list.
     pub(crate) fn remove_node(&self, address: SocketAddr) {
         self.shared.addresses.lock().retain(|known| *known != address);
     }
 
-    /// Waits until each key has been asked for once more, and its get has ended.
+    /// Waits until one more get of every key has completed.
     pub(crate) async fn wait_for_full_pass(&self) {
         let end = self.shared.started.load(Relaxed) + self.shared.plan.keys.len();
         while self.shared.started.load(Relaxed) < end {
@@ -140,7 +140,7 @@ impl Traffic {
         self.wait_for_in_flight().await;
     }
 
-    /// Waits until the gets have ended that are under way.
+    /// Waits for the gets currently in flight to complete.
     pub(crate) async fn wait_for_in_flight(&self) {
         let completed = || self.shared.completed.iter().map(|completed| completed.load(Relaxed)).collect::<Vec<_>>();
         let before = completed();
@@ -149,7 +149,7 @@ impl Traffic {
         }
     }
 
-    /// Ends it, and tells what it came to.
+    /// Stops the clients and returns their results.
     pub(crate) async fn stop(mut self) -> TrafficReport {
         self.shared.stopped.store(true, Relaxed);
         while let Some(completed) = self.tasks.join_next().await {
@@ -178,7 +178,7 @@ async fn run_caller(shared: Arc<TrafficState>, caller: usize) {
     }
 }
 
-/// Counts by windows.
+/// Records the number of gets and loads in each window.
 async fn record_windows(shared: Arc<TrafficState>, origin: Arc<Origin>) {
     let mut ticker = interval(shared.plan.window);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -231,7 +231,7 @@ impl TrafficState {
         connections: &mut HashMap<SocketAddr, Connection>,
     ) -> Result<(), AttemptError> {
         let unreached = |error: crate::client::RequestError| AttemptError::Unreachable(error.to_string());
-        // A connection that the node has closed meanwhile is no news of the node.
+        // Reconnect if the node closed the connection while it was idle. That doesn't count as a failure.
         if connections.get(&address).is_none_or(Connection::is_closed) {
             connections.insert(address, Connection::open(address).await.map_err(unreached)?);
         }

@@ -1,4 +1,4 @@
-//! Groups without an origin: what is put from any node, all nodes have.
+//! Writes through any node are visible at every node.
 
 use http::Method;
 
@@ -27,7 +27,7 @@ over_each_transport!(
     invalidation_clears_all_nodes_and_leaves_the_origin_unchanged,
 );
 
-/// A group that writes through to a folder.
+/// Returns the configuration of a group that writes through to a directory.
 fn write_through_group(dir: &std::path::Path) -> String {
     format!("[groups.g]\nwrite = \"through\"\n[groups.g.origin]\nkind = \"directory\"\npath = {dir:?}")
 }
@@ -49,7 +49,7 @@ async fn write_through_updates_the_origin_before_acknowledging(transport: Transp
         assert_eq!(at_origin(&key), None);
         assert_eq!(cluster[0].send(get_key(&key)).await.status, 404);
     }
-    // No file can have such a name: the origin says no, and nothing changes.
+    // The origin rejects this key because it is not a valid file name.
     assert_eq!(cluster[0].send(put_key("a/../b", "v")).await.problem(), (502, "origin-failed".to_owned()));
 }
 
@@ -177,7 +177,7 @@ async fn a_value_over_the_limit_is_refused_before_it_is_sent(transport: Transpor
     }
 }
 
-/// There is nowhere to load it from, and nobody else may take a write.
+/// There is no origin to load from, and only the owner may accept writes.
 async fn keys_without_an_origin_are_unavailable_while_their_owner_is_down(transport: TransportKind) {
     let mut cluster = Cluster::start(transport, 2, GROUP_WITHOUT_ORIGIN).await;
     let key = cluster.key_owned_by(1, "key").await;

@@ -1,4 +1,4 @@
-//! What the API answers operators.
+//! Tests of the admin API.
 
 use std::{
     io::Write,
@@ -21,7 +21,7 @@ use crate::{
     client::{RawResponse, Server},
 };
 
-/// What operators can have done at a node that runs by an empty configuration.
+/// Returns the admin operations of a node with an empty configuration.
 fn operations(api: &Api, draining: &watch::Sender<bool>) -> Operations {
     let config = Config::parse("", &[]).unwrap();
     Operations { draining: draining.clone(), reload: Reload::new(config, None, api.clone()), journal: None }
@@ -78,7 +78,7 @@ async fn reload_reports_each_changed_key_and_rejects_invalid_files() {
     let first = post(&admin, "/v1/reload").await;
     assert_eq!((first.status, first.header("content-type")), (200, "application/json"));
     assert_eq!(first.text(), r#"{"changed":["groups.default.ttl"],"needs_restart":["node.zone"]}"#);
-    // The ttl is what it became, and a group that is not there, or no longer, is named as a whole.
+    // The ttl keeps its reloaded value. An added or removed group is reported as a whole.
     let second = post(&admin, "/v1/reload").await;
     assert_eq!(second.text(), r#"{"changed":[],"needs_restart":["groups.default","groups.x"]}"#);
     let third = post(&admin, "/v1/reload").await;
@@ -86,7 +86,7 @@ async fn reload_reports_each_changed_key_and_rejects_invalid_files() {
     assert!(third.text().contains("line 1: node.zone: expected a word"), "{}", third.text());
 }
 
-/// The samples of the text, with their labels.
+/// Parses metrics text into pairs of labelled name and value.
 fn samples(text: &str) -> Vec<(&str, f64)> {
     let samples = text.lines().filter(|line| !line.starts_with('#'));
     samples.map(|line| line.rsplit_once(' ').unwrap()).map(|(name, value)| (name, value.parse().unwrap())).collect()
@@ -140,7 +140,7 @@ async fn metrics_reflect_the_requests_served() {
     assert!(response.text().contains(concat!("larder_build_info{version=\"", env!("CARGO_PKG_VERSION"), "\",commit=")));
 }
 
-/// `/metrics` for a client that sends this `Accept`.
+/// Gets `/metrics` with the given `Accept` header.
 async fn metrics(admin: &Server, accept: &str) -> RawResponse {
     let mut client = admin.connect();
     client.send(format!("GET /metrics HTTP/1.1\r\nHost: h\r\nAccept: {accept}\r\n\r\n")).await;
@@ -163,7 +163,7 @@ async fn metrics_format_follows_the_accept_header() {
         let response = metrics(&admin, accept).await;
         assert_eq!(response.header("content-type"), "text/plain; version=0.0.4; charset=utf-8", "{accept}");
         assert_eq!(response.header("vary"), "accept");
-        // There, the name of a counter has its ending everywhere.
+        // In this format, the `TYPE` line also has the `_total` suffix.
         assert!(response.text().contains("# TYPE larder_gets_total counter\nlarder_gets_total{group=\"plain\"} 0\n"));
         assert!(response.text().contains("\n# TYPE larder_get_duration_seconds histogram\n"));
         assert!(!response.text().contains("# EOF"));
@@ -171,10 +171,10 @@ async fn metrics_format_follows_the_accept_header() {
     }
 }
 
-/// What Prometheus 2.42 sends.
+/// The `Accept` header of Prometheus 2.42.
 const PROMETHEUS_ACCEPTS: &str = "application/openmetrics-text;version=1.0.0,application/openmetrics-text;version=0.0.1;q=0.75,text/plain;version=0.0.4;q=0.5,*/*;q=0.1";
 
-/// Prometheus' own judge of metrics, which reads the older format.
+/// promtool is Prometheus's metrics linter. It reads the older text format.
 #[tokio::test]
 async fn promtool_finds_nothing_wrong_with_the_metrics() {
     if std::env::var("LARDER_WITHOUT").is_ok_and(|names| names.split(',').any(|name| name == "promtool")) {
@@ -198,7 +198,7 @@ async fn promtool_finds_nothing_wrong_with_the_metrics() {
     assert!(output.status.success(), "{}: {messages}", output.status);
 }
 
-/// Named as Prometheus' client libraries name them, so that dashboards for any program show this one.
+/// The metrics must have the standard Prometheus names, so that generic dashboards work.
 #[tokio::test(start_paused = true)]
 async fn process_metrics_are_exported() {
     let daemon = TestNode::start().await;
@@ -214,11 +214,11 @@ async fn process_metrics_are_exported() {
     assert!(resident > 1e6 && resident <= virtual_size, "{resident} of {virtual_size}");
     let now = SystemClock.wall_ms() as f64 / 1_000.0;
     let age = now - sample("process_start_time_seconds");
-    // The kernel counts the moment of its own start in whole seconds.
+    // The kernel reports its boot time in whole seconds.
     assert!((-2.0..3_600.0).contains(&age), "it started {age} seconds ago");
 }
 
-/// Ready means that every group is answered.
+/// A node is ready only if it can serve every group.
 #[tokio::test(start_paused = true)]
 async fn node_with_a_strong_group_is_not_ready_without_a_proof() {
     let daemon = TestNode::start().await;

@@ -1,6 +1,6 @@
-//! [`RawResponse`]: what comes back for a request, taken off a connection's bytes.
+//! [`RawResponse`]: a minimal parser for HTTP responses.
 
-/// What came back for one request.
+/// An HTTP response parsed from raw bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct RawResponse {
     pub(crate) status: u16,
@@ -13,7 +13,7 @@ impl RawResponse {
         std::str::from_utf8(&self.body).expect("text")
     }
 
-    /// The value of a header; `""` without it.
+    /// Returns a header's value, or `""` if it is missing.
     pub(crate) fn header(&self, name: &str) -> &str {
         let mut lines = self.head.lines().skip(1).filter_map(|line| line.split_once(": "));
         lines.find_map(|(it, value)| it.eq_ignore_ascii_case(name).then_some(value)).unwrap_or_default()
@@ -23,7 +23,7 @@ impl RawResponse {
         serde_json::from_slice(&self.body).expect("JSON")
     }
 
-    /// The `type` of a problem; `""` if it is none.
+    /// Returns the problem `type`, or `""` if this is not a problem response.
     pub(crate) fn problem(&self) -> String {
         if self.header("content-type") != "application/problem+json" {
             return String::new();
@@ -35,12 +35,12 @@ impl RawResponse {
         json["type"].as_str().expect("a type").to_owned()
     }
 
-    /// Whether it says that the connection ends with it.
+    /// Returns whether the response has `Connection: close`.
     pub(crate) fn closes_connection(&self) -> bool {
         self.head.to_ascii_lowercase().contains("connection: close")
     }
 
-    /// Takes an answer off the front of `bytes`; `None` if it isn't all there.
+    /// Removes one response from the front of `bytes`. Returns `None` if it is incomplete.
     pub(crate) fn parse(bytes: &mut Vec<u8>) -> Option<Self> {
         Self::parse_for_method("GET", bytes)
     }
@@ -48,12 +48,12 @@ impl RawResponse {
     pub(crate) fn body_length(method: &str, head: &[u8]) -> usize {
         let head = String::from_utf8_lossy(head).to_ascii_lowercase();
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
-        // An answer to HEAD that would have no body has no length.
+        // Responses to HEAD and 304 responses have no body, regardless of `Content-Length`.
         let is_bare = method == "HEAD" || head.starts_with("http/1.1 304");
         length.filter(|_| !is_bare).unwrap_or(0)
     }
 
-    /// The same for the answer to a request of this method.
+    /// Like `parse`, for the response to a request with the given method.
     pub(crate) fn parse_for_method(method: &str, bytes: &mut Vec<u8>) -> Option<Self> {
         let end = bytes.windows(4).position(|window| window == b"\r\n\r\n")? + 4;
         let head = String::from_utf8(bytes[..end].to_vec()).expect("the head is text");

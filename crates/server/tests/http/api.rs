@@ -1,4 +1,4 @@
-//! What the API answers clients of one node.
+//! Tests of the client API on a single node.
 
 use std::{
     collections::HashMap,
@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use crate::client::{Client, RawResponse, Server};
 
-/// A node with a group `plain` without an origin, and a group `users` with one.
+/// An in-process node with two groups: `plain` has no origin, and `users` has one.
 pub(crate) struct TestNode {
     pub(crate) node: Node,
     pub(crate) api: Api,
@@ -60,13 +60,13 @@ impl TestNode {
         self.clients.connect()
     }
 
-    /// One request on a connection of its own; `headers` are whole lines.
+    /// Sends one request on a new connection. `headers` holds complete header lines.
     pub(crate) async fn request(&self, method: &str, path: &str, headers: &str, body: impl AsRef<[u8]>) -> RawResponse {
         let body = body.as_ref();
         let mut client = self.connect();
         let len = body.len();
         client.send(format!("{method} {path} HTTP/1.1\r\nHost: h\r\nContent-Length: {len}\r\n{headers}\r\n")).await;
-        // A refusal may come before all of the body is sent.
+        // The server may reject the request before the whole body is sent.
         let _ = tokio::io::AsyncWriteExt::write_all(&mut client.0, body).await;
         client.read_response_to(method).await.expect("an answer")
     }
@@ -80,7 +80,7 @@ impl TestNode {
     }
 }
 
-/// The path of a key, all of it encoded.
+/// Returns the path of a key, fully percent-encoded.
 fn key_path(group: &str, key: &[u8]) -> String {
     let mut uri = format!("/v1/groups/{group}/keys/");
     path::encode_into(&mut uri, key);
@@ -130,7 +130,7 @@ async fn different_encodings_of_a_key_address_the_same_entry() {
     for key in edge_case_keys() {
         let (key, path) = (key.as_bytes(), key_path("plain", key.as_bytes()));
         assert_eq!(daemon.put(&path, "", key).await.status, 204, "{path}");
-        // As it is, where a path may hold it.
+        // Encode only the bytes that are not allowed in a path.
         let mut raw = String::from("/v1/groups/plain/keys/");
         for byte in key {
             let plain = byte.is_ascii_alphanumeric() || b"/.-_~!$&'()*+,;=:@".contains(byte);
@@ -315,7 +315,7 @@ async fn read_only_group_returns_405_for_put_and_invalidates_on_delete() {
     let path = "/v1/groups/users/keys/42";
     daemon.get(path).await;
     let mut client = daemon.connect();
-    // The answer comes before the body.
+    // The server responds without waiting for the body.
     client.send(format!("PUT {path} HTTP/1.1\r\nHost: h\r\nContent-Length: 5\r\n\r\n")).await;
     let refused = client.read_response().await.unwrap();
     assert_eq!((refused.status, &*refused.problem()), (405, "read-only"));
@@ -460,7 +460,7 @@ async fn keys_and_values_do_not_get_into_the_log() {
     assert!(!text.contains(secret), "{text}");
 }
 
-/// What was logged.
+/// Captures log output in memory.
 #[derive(Clone, Default)]
 struct LogBuffer(Arc<std::sync::Mutex<Vec<u8>>>);
 

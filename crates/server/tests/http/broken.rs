@@ -1,4 +1,4 @@
-//! Broken requests from a seed, for whatever answers HTTP.
+//! Generates malformed HTTP requests from a seed.
 
 use fastrand::Rng;
 
@@ -21,17 +21,17 @@ const HOSTILE_HEADERS: &[&str] = &[
 
 const SPECIAL: &[u8] = b"\0\r\n\t :;,+-#%/?0159afxX\x7f\x80\xff";
 
-/// One connection's worth of bytes, and what must come of it.
+/// The bytes to send on one connection, and bounds on the number of responses.
 pub(crate) struct Script {
     pub(crate) bytes: Vec<u8>,
-    /// How many requests it holds at most.
+    /// An upper bound on the number of requests.
     pub(crate) len: usize,
-    /// So many at its beginning are well-formed and have to be answered.
+    /// The number of leading requests that are valid and must get a response.
     pub(crate) valid_count: usize,
 }
 
-/// A few requests in a row. `valid_count` makes the well-formed ones from a number and a body, `target` the path of the others;
-/// `smuggled` is a request that stands only where no program that reads the bytes rightly takes it for one.
+/// Generates a few pipelined requests. `valid_count` builds a valid request from an ID and a body, and `target` builds
+/// the path of a malformed one. `smuggled` is only embedded where a correct parser would not treat it as a request.
 pub(crate) fn generate_script(
     rng: &mut Rng,
     smuggled: &str,
@@ -41,7 +41,7 @@ pub(crate) fn generate_script(
     let mut script = Script { bytes: Vec::new(), len: rng.usize(1..5), valid_count: 0 };
     let mut intact = true;
     for id in 0..script.len {
-        // Behind a broken request anything may be read as anything.
+        // After a malformed request the framing is undefined, so stop embedding the smuggled request.
         let body = if intact { smuggled } else { "a plain body" };
         match rng.u8(..10) {
             0..5 => {

@@ -1,4 +1,4 @@
-//! A server that answers as the path says, and a client that writes bytes and reads answers.
+//! A test server whose behaviour depends on the request path, and a client that sends raw bytes.
 
 use std::{
     io,
@@ -17,13 +17,13 @@ use tokio::{
 
 pub(crate) use crate::answer::RawResponse;
 
-/// How many bytes the pipe between client and server holds, as a kernel's socket buffers would.
+/// The capacity of the in-memory pipe, which stands in for the kernel's socket buffers.
 pub(crate) const PIPE_LEN: usize = 64 * 1024;
 
-/// How large the body of `/big` is: more than pipe and buffers hold.
+/// The body size of `/big`. It exceeds the pipe and all buffers.
 pub(crate) const BIG_LEN: usize = 4 * 1024 * 1024;
 
-/// What the handler saw, and the gate at which `/gate` waits.
+/// The paths that the handler received, and the signals that control `/gate`.
 #[derive(Default)]
 pub(crate) struct HandlerState {
     pub(crate) paths: Mutex<Vec<String>>,
@@ -37,7 +37,7 @@ impl HandlerState {
     }
 }
 
-/// Answers with the path; but waits, panics, reads the body or says much where the path asks for it.
+/// Echoes the path. Special paths block, panic, echo the body or return a large body instead.
 pub(crate) async fn handle(request: Request, handler_state: Arc<HandlerState>) -> Response {
     let path = request.uri().path().to_owned();
     handler_state.paths.lock().unwrap().push(path.clone());
@@ -71,7 +71,7 @@ impl Drop for NotifyOnDrop<'_> {
     }
 }
 
-/// A listener whose connections, and failures, a test sends in.
+/// A listener that yields the connections and accept errors that a test injects.
 pub(crate) struct PipeListener(mpsc::UnboundedReceiver<io::Result<DuplexStream>>);
 
 impl Accept for PipeListener {
@@ -87,7 +87,7 @@ impl Accept for PipeListener {
 
 /// A server under test.
 pub(crate) struct Server {
-    /// What its handler saw, if that is [`handle`].
+    /// The handler's state. Only used if the handler is [`handle`].
     pub(crate) handler_state: Arc<HandlerState>,
     pub(crate) connect: mpsc::UnboundedSender<io::Result<DuplexStream>>,
     pub(crate) stop: Option<oneshot::Sender<()>>,
@@ -120,14 +120,14 @@ impl Server {
         Client(ours)
     }
 
-    /// One request on a connection of its own.
+    /// Sends one GET on a new connection.
     pub(crate) async fn get(&self, path: &str) -> RawResponse {
         let mut client = self.connect();
         client.send(&get(path)).await;
         client.read_response().await.expect("an answer")
     }
 
-    /// Sends `bytes` and reads to the end.
+    /// Sends `bytes` and reads responses until the connection closes.
     pub(crate) async fn exchange(&self, bytes: impl AsRef<[u8]>) -> Vec<RawResponse> {
         let mut client = self.connect();
         client.send(bytes).await;
@@ -139,7 +139,7 @@ impl Server {
     }
 }
 
-/// A plain request for `path`.
+/// Formats a minimal GET request for `path`.
 pub(crate) fn get(path: &str) -> String {
     format!("GET {path} HTTP/1.1\r\nHost: h\r\n\r\n")
 }
@@ -152,14 +152,14 @@ impl Client {
         self.0.write_all(bytes.as_ref()).await.expect("the server reads");
     }
 
-    /// The next answer; `None` once the connection is closed.
+    /// Reads the next response. Returns `None` if the connection is closed.
     pub(crate) async fn read_response(&mut self) -> Option<RawResponse> {
         self.read_response_to("GET").await
     }
 
-    /// The same after a request of this method.
+    /// Reads the response to a request with the given method.
     pub(crate) async fn read_response_to(&mut self, method: &str) -> Option<RawResponse> {
-        // The head one byte at a time, so that nothing of the next answer is taken.
+        // Read the headers byte by byte, to avoid consuming the next response.
         let mut bytes = Vec::new();
         while !bytes.ends_with(b"\r\n\r\n") {
             match self.0.read_u8().await {
@@ -176,12 +176,12 @@ impl Client {
         RawResponse::parse_for_method(method, &mut bytes)
     }
 
-    /// The next answer; `None` if the connection is closed or the server is still waiting a minute later.
+    /// Reads the next response. Returns `None` if the connection closes or nothing arrives within a minute.
     pub(crate) async fn read_response_or_timeout(&mut self) -> Option<RawResponse> {
         tokio::time::timeout(Duration::from_secs(60), self.read_response()).await.ok().flatten()
     }
 
-    /// All answers until the connection is closed.
+    /// Reads responses until the connection closes.
     pub(crate) async fn read_all_responses(&mut self) -> Vec<RawResponse> {
         let mut bytes = Vec::new();
         let _ = self.0.read_to_end(&mut bytes).await;
@@ -190,7 +190,7 @@ impl Client {
         responses
     }
 
-    /// Waits for the end of the connection and says how long that took; nothing else may come.
+    /// Waits for the connection to close and returns the elapsed time. Panics if data arrives.
     pub(crate) async fn wait_for_close(&mut self) -> Duration {
         let start = tokio::time::Instant::now();
         assert_eq!(self.0.read(&mut [0]).await.unwrap_or(0), 0, "something came instead of the end");

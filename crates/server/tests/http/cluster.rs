@@ -1,4 +1,4 @@
-//! What the API answers where there are several nodes, over real sockets.
+//! Tests of the client API on two nodes, over real sockets.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -56,7 +56,7 @@ impl NodePair {
         Self { nodes, addresses, _servers: servers }
     }
 
-    /// A key of `group` that this node owns.
+    /// Returns a key of `group` that `node` owns.
     fn key_owned_by(&self, node: usize, group: &str) -> String {
         let name = self.nodes[node].core().name();
         let owned = |key: &String| self.nodes[0].core().place(group, key.as_bytes()).owner.as_ref() == Some(name);
@@ -122,7 +122,7 @@ async fn stale_value_from_a_peer_is_reported_and_counted_as_stale() {
     let key = pair.key_owned_by(1, "brief");
     let group = pair.nodes[0].core().group("brief").unwrap();
     let request = format!("GET /v1/groups/brief/keys/{key} HTTP/1.1\r\n\r\n");
-    // Each stale answer has its owner load the value behind it, which is fresh for a moment then.
+    // Each stale hit triggers a background refresh at the owner, after which the value is briefly fresh.
     let mut stale = None;
     for _ in 0..100 {
         let response = pair.send(0, &request).await;

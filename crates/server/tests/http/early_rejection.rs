@@ -1,4 +1,4 @@
-//! What becomes of a connection whose request is refused before its body was read.
+//! Connection reuse after a request is rejected before its body is read.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{api::TestNode, client::get};
 
-/// Long enough that the node has judged the head when the body comes.
+/// Long enough for the node to process the headers before the body arrives.
 const BODY_DELAY: Duration = Duration::from_millis(20);
 
 #[tokio::test(start_paused = true)]
@@ -21,7 +21,7 @@ async fn a_refused_request_with_a_short_body_leaves_its_connection_usable() {
         ("PUT /v1/groups/plain/keys/k HTTP/1.1\r\nIf-Match: \"another\"", 412),
         ("DELETE /v1/groups/plain/keys/k HTTP/1.1", 204),
     ] {
-        // Python's and curl's clients send the body behind its head, in a packet of its own.
+        // Python and curl send the body in a separate packet after the headers.
         client.send(format!("{line}\r\nHost: h\r\nContent-Length: 5\r\n\r\n")).await;
         sleep(BODY_DELAY).await;
         client.send("hello").await;
@@ -38,13 +38,13 @@ async fn rejection_closes_the_connection_if_the_body_is_large_or_missing() {
     let put = "PUT /v1/groups/plain/keys/k HTTP/1.1\r\nHost: h\r\n";
     let refused_put = "PUT /v1/groups/users/keys/k HTTP/1.1\r\nHost: h\r\n";
     for (head, status) in [
-        // Too long to be taken, and too long to be dropped.
+        // Bodies that are too large to accept, or too large to drain.
         (format!("{put}Content-Length: {}\r\n\r\n", (8 << 20) + 1), 413),
         (format!("{refused_put}Content-Length: {}\r\n\r\n", 1 << 20), 405),
         (format!("{refused_put}Transfer-Encoding: chunked\r\n\r\n"), 405),
-        // This one never comes.
+        // The body never arrives.
         (format!("{refused_put}Content-Length: 5\r\n\r\n"), 405),
-        // This client waits to be asked for its body, and is not.
+        // The client waits for a 100 Continue that the server doesn't send.
         (format!("{refused_put}Content-Length: 5\r\nExpect: 100-continue\r\n\r\n"), 405),
     ] {
         let (mut client, start) = (daemon.connect(), Instant::now());

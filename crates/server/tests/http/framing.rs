@@ -1,4 +1,4 @@
-//! Requests that are broken, or that two programs might read differently.
+//! Malformed requests, and ambiguous ones that two parsers might frame differently.
 
 use larder_server::http::HttpLimits;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -9,9 +9,9 @@ fn statuses(responses: &[RawResponse]) -> Vec<u16> {
     responses.iter().map(|response| response.status).collect()
 }
 
-/// Heads that are refused whatever follows; each is sent with a request behind it that must not be seen.
+/// Requests that must be rejected. Each is followed by a second request, which must not reach the handler.
 const INVALID_REQUESTS: &[&str] = &[
-    // Framing that can be read in two ways.
+    // Ambiguous framing.
     "POST /body HTTP/1.1\r\nHost: h\r\nContent-Length: 6\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
     "POST /body HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\nContent-Length: 6\r\n\r\n0\r\n\r\n",
     "POST /body HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\nContent-Length: 44\r\n\r\n",
@@ -29,7 +29,7 @@ const INVALID_REQUESTS: &[&str] = &[
     "POST /body HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: \"chunked\"\r\n\r\n0\r\n\r\n",
     "POST /body HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: xchunked\r\n\r\n0\r\n\r\n",
     "POST /body HTTP/1.0\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
-    // Header lines that can be read in two ways.
+    // Ambiguous header lines.
     "POST /body HTTP/1.1\r\nHost: h\r\nContent-Length : 0\r\n\r\n",
     "POST /body HTTP/1.1\r\nHost: h\r\nTransfer-Encoding : chunked\r\n\r\n0\r\n\r\n",
     "POST /body HTTP/1.1\r\nHost: h\r\nX: y\r\n Content-Length: 44\r\n\r\n",
@@ -138,7 +138,7 @@ async fn pipelined_requests_are_answered_in_order_with_their_own_bodies() {
     for step in [1, 7, 61, requests.len()] {
         let mut client = server.connect();
         for piece in requests.as_bytes().chunks(step) {
-            // The last of them go to a server that has closed.
+            // The server closes the connection before the last pieces are sent.
             let _ = client.0.write_all(piece).await;
             tokio::task::yield_now().await;
         }

@@ -1,4 +1,4 @@
-//! Broken requests by the thousand, from a seed, over real sockets.
+//! Sends thousands of malformed requests, generated from seeds, over real sockets.
 //!
 //! `LARDER_FUZZ_ROUNDS` sets how many connections are tried.
 
@@ -27,19 +27,18 @@ use crate::{
 
 const ROUNDS: u64 = 2_000;
 
-/// How many connections are open at once.
 const CONCURRENT_CONNECTIONS: usize = 128;
 
-/// How long the handler waits for a body: to bound that is its own affair.
+/// The body timeout. The handler must enforce it, because the listener doesn't.
 const BODY_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// In how many pieces a script is sent: so few that the listener's patience never ends while they are being sent.
+/// The limit on chunks per script. Low enough that the listener never times out while they are sent.
 const PIECES_MAX: usize = 20;
 
-/// What no connection may take: far more than the listener's limits in this test.
+/// The time limit for one connection, far above the listener's timeouts in this test.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Stands only where no program that reads the bytes rightly takes it for a request.
+/// A request that is only embedded where a correct parser would not treat it as one.
 const SMUGGLED: &str = "GET /smuggled HTTP/1.1\r\nHost: h\r\n\r\n";
 
 fn valid_request(rng: &mut Rng, id: usize, body: &str) -> String {
@@ -50,7 +49,7 @@ fn valid_request(rng: &mut Rng, id: usize, body: &str) -> String {
     }
 }
 
-/// Plays one script and judges what came back.
+/// Sends one script and checks the responses.
 async fn run_round(seed: u64, address: std::net::SocketAddr) {
     let mut rng = Rng::with_seed(seed);
     let script = generate_script(&mut rng, SMUGGLED, |id| format!("/{id}"), valid_request);
@@ -63,7 +62,7 @@ async fn run_round(seed: u64, address: std::net::SocketAddr) {
     let keeps_open = rng.u8(..80) == 0;
     let writing = async {
         for piece in script.bytes.chunks(piece) {
-            // An error says that the server has closed; what it answered is read below.
+            // An error means that the server closed the connection. Its responses are read below.
             if write.write_all(piece).await.is_err() {
                 break;
             }
@@ -107,7 +106,7 @@ fn check_responses(seed: u64, script: &Script, mut bytes: Vec<u8>) {
 }
 
 impl RawResponse {
-    /// The request's number, which the handler sends back in a header, so that HEAD has it too.
+    /// Returns the request ID. The handler echoes it in a header, so that it works for HEAD too.
     fn id(&self) -> String {
         let id = self.head.lines().find_map(|line| line.strip_prefix("id: "));
         id.expect("an answer of the handler has one").to_owned()
@@ -127,7 +126,7 @@ async fn listener_survives_thousands_of_malformed_connections() {
                 let id = path.trim_start_matches('/').to_owned();
                 seen.lock().unwrap().insert(path);
                 if !matches!(timeout(BODY_TIME_MAX, request.into_body().collect()).await, Ok(Ok(_))) {
-                    // Without a body, so that the answers to GET and to HEAD look alike.
+                    // Send no body, so that responses to GET and HEAD parse the same way.
                     let mut refusal = Response::default();
                     *refusal.status_mut() = StatusCode::BAD_REQUEST;
                     return refusal;

@@ -1,4 +1,4 @@
-//! How long clients may take, and how many there may be.
+//! The listener's timeouts and connection limits.
 
 use std::{io, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::client::{BIG_LEN, Client, Server, get};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Timers ring on whole milliseconds.
+/// Compares durations with some slack, because timers have millisecond resolution.
 fn assert_about(elapsed: Duration, expected: Duration) {
     assert!(elapsed.abs_diff(expected) < Duration::from_millis(5), "{elapsed:?} instead of {expected:?}");
 }
@@ -111,7 +111,7 @@ async fn oversized_headers_return_431() {
         let responses = server.exchange(format!("GET /k HTTP/1.1\r\nHost: h\r\n{headers}\r\n")).await;
         assert_eq!(responses.iter().map(|response| response.status).collect::<Vec<_>>(), [431], "{}", headers.len());
     }
-    // One that never ends.
+    // A request line that never ends.
     let responses = server.exchange(format!("GET /{long}")).await;
     assert_eq!(responses[0].status, 431);
     assert!(server.handler_state.paths().is_empty());

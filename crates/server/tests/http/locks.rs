@@ -1,4 +1,4 @@
-//! What the API answers who takes, renews and frees locks, whoever keeps them.
+//! Tests of the HTTP lock API, independent of the lock backend.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ impl TestNode {
         self.request("DELETE", &format!("/v1/locks/{name}?token={token}"), "", "").await
     }
 
-    /// One who waits for a lock.
+    /// Sends an acquire request and returns its connection once the request is waiting.
     async fn start_waiter(&self, name: &str, body: &str) -> Client {
         let mut client = self.connect();
         let len = body.len();
@@ -128,7 +128,7 @@ async fn lock_wait_ends_with_a_grant_or_a_timeout() {
     let daemon = TestNode::start().await;
     let held = token(&daemon.acquire("a", r#"{"ttl_ms":60000}"#).await);
     let start = Instant::now();
-    // Longer than a request may take that doesn't say.
+    // The wait exceeds the default request timeout.
     assert_problem(&daemon.acquire("a", r#"{"wait_ms":30000}"#).await, 409, "lock-held");
     assert_eq!(start.elapsed().as_secs(), 30);
     let mut waiter = daemon.start_waiter("a", r#"{"wait_ms":29000}"#).await;
@@ -146,7 +146,7 @@ async fn client_that_disconnects_while_waiting_holds_no_lock() {
     let daemon = TestNode::start().await;
     let held = token(&daemon.acquire("a", r#"{"ttl_ms":60000}"#).await);
     drop(daemon.start_waiter("a", r#"{"ttl_ms":60000,"wait_ms":60000}"#).await);
-    // At once: nobody has noticed yet that it has gone.
+    // Release immediately, before the server notices the disconnect.
     assert_eq!(daemon.release("a", &held).await.status, 204);
     let start = Instant::now();
     let next = daemon.acquire("a", r#"{"ttl_ms":60000,"wait_ms":30000}"#).await;

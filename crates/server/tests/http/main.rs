@@ -1,5 +1,4 @@
-//! HTTP over connections: what the listener does with good ones, slow ones, broken ones and hostile ones, and what the
-//! API answers.
+//! Tests of the HTTP API, and of how the listener handles valid, slow, malformed and hostile connections.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "the helpers of tests fail them")]
 

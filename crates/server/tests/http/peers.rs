@@ -1,4 +1,4 @@
-//! Whole daemons that talk to each other over gRPC.
+//! Fully assembled in-process daemons that communicate over gRPC.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! How requests and the listener end.
+//! Listener shutdown and request cancellation.
 
 use std::time::Duration;
 
@@ -94,7 +94,7 @@ async fn rejected_clients_input_is_drained_for_one_second() {
     let mut client = server.connect();
     let start = Instant::now();
     client.send("PUT /k HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n").await;
-    // More than the pipe holds: somebody has to read it.
+    // This exceeds the pipe's capacity, so it only completes if the server keeps reading.
     client.send(vec![b'x'; 1 << 20]).await;
     let response = client.read_response().await.unwrap();
     assert_eq!(response.status, 400);

@@ -1,4 +1,4 @@
-//! Bodies that take long to come, and those that must not wait behind them.
+//! Slow uploads must not block requests with small bodies.
 
 use std::time::Duration;
 
@@ -6,16 +6,16 @@ use tokio::time::{Instant, sleep};
 
 use crate::{api::TestNode, client::Client};
 
-/// The longest value that groups take unless told otherwise.
+/// The default `max_value`.
 const VALUE_LEN_MAX: usize = 8 << 20;
 
-/// How many of those are read at once.
+/// The number of maximum-size bodies that the server reads concurrently.
 const UPLOADS_MAX: usize = 32;
 
-/// The longest body that waits for no other.
+/// The largest body that bypasses the upload limit.
 const SHORT_LEN_MAX: usize = 8 << 10;
 
-/// As many uploads as there is room for, none of which ends.
+/// Exhausts the upload limit with uploads that never finish.
 async fn unfinished_uploads(daemon: &TestNode) -> Vec<Client> {
     let mut uploads = Vec::new();
     for number in 0..UPLOADS_MAX {
@@ -24,7 +24,7 @@ async fn unfinished_uploads(daemon: &TestNode) -> Vec<Client> {
         client.send(format!("PUT {target} HTTP/1.1\r\nHost: h\r\nContent-Length: {VALUE_LEN_MAX}\r\n\r\nbegun")).await;
         uploads.push(client);
     }
-    // The clock moves once all that can be done is done.
+    // The paused clock only advances once all tasks are idle.
     sleep(Duration::from_millis(1)).await;
     uploads
 }

@@ -1,4 +1,4 @@
-//! What a PUT's or a DELETE's headers mean: as programs and browsers really send them.
+//! PUT and DELETE headers, in the forms that real programs and browsers send.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ async fn put(daemon: &TestNode, headers: &str, body: &str) -> RawResponse {
 async fn put_with_content_range_is_rejected() {
     let daemon = TestNode::start().await;
     put(&daemon, "", "the whole value").await;
-    // As `curl -C 4 -T file` sends the rest of a file.
+    // `curl -C 4 -T file` resumes an upload this way.
     let refused = put(&daemon, "Content-Range: bytes 4-14/15\r\n", "whole value").await;
     assert_eq!((refused.status, &*refused.problem()), (400, "bad-request"));
     assert_eq!(daemon.get(KEY).await.text(), "the whole value");
@@ -66,7 +66,7 @@ async fn if_match_accepts_wildcard_and_lists() {
     let two = daemon.get(KEY).await.header("etag").to_owned();
     for (list, status) in [
         (format!("If-Match: {one}, \"a,b\"\r\n"), 412),
-        // A weak tag is never the same in the strong comparison that If-Match demands.
+        // If-Match uses strong comparison, so a weak tag never matches.
         (format!("If-Match: W/{two}, {one}\r\n"), 412),
         (format!("If-Match: {one}\r\nIf-Match: \"x\" ,, {two}\r\n"), 204),
     ] {
@@ -84,7 +84,7 @@ async fn if_none_match_on_a_write_accepts_lists() {
     let one = one.header("etag");
     for (headers, status) in [
         (format!("If-None-Match: \"a\", {one}\r\n"), 412),
-        // The weak comparison makes no difference between the two.
+        // If-None-Match uses weak comparison, which ignores the `W/` prefix.
         (format!("If-None-Match: W/{one}\r\n"), 412),
         (format!("If-Match: *\r\nIf-None-Match: {one}\r\n"), 412),
         ("If-Match: *\r\nIf-None-Match: *\r\n".to_owned(), 412),
@@ -110,7 +110,7 @@ async fn idempotent_retry_with_a_version_list_gets_the_original_response() {
     assert_eq!(first.header("etag"), again.header("etag"));
 }
 
-/// What a problem's `help` leads to must not depend on the path that was asked for.
+/// The `help` link must not depend on the request path.
 #[tokio::test(start_paused = true)]
 async fn problem_help_link_is_the_same_from_every_path() {
     let daemon = TestNode::start().await;
@@ -125,7 +125,7 @@ async fn problem_help_link_is_the_same_from_every_path() {
     assert_eq!(daemon.get("/problems/none-such").await.problem(), "unknown-path");
 }
 
-/// Clients of forms and of nothing in particular say so of whatever they send: curl, wget and Python's urllib among them.
+/// curl, wget and Python's urllib send the form content type by default, regardless of the body.
 #[tokio::test(start_paused = true)]
 async fn default_form_content_type_is_not_stored() {
     let daemon = TestNode::start().await;
@@ -140,7 +140,7 @@ async fn default_form_content_type_is_not_stored() {
     }
 }
 
-/// As Windows' programs write it.
+/// Windows programs often write a byte order mark.
 #[tokio::test(start_paused = true)]
 async fn byte_order_mark_before_json_is_ignored() {
     let daemon = TestNode::start().await;
@@ -164,8 +164,8 @@ async fn zero_ttl_is_rejected_and_the_old_value_remains() {
     assert_eq!(daemon.get(KEY).await.text(), "old");
 }
 
-/// With `cache: "no-cache"`, `fetch` adds `Cache-Control: max-age=0` to any request (Fetch, "HTTP-network-or-cache fetch"); and browsers add
-/// `Origin` to all that are neither GET nor HEAD.
+/// With `cache: "no-cache"`, `fetch` adds `Cache-Control: max-age=0` to any request (Fetch, "HTTP-network-or-cache
+/// fetch"). Browsers also add `Origin` to every request other than GET and HEAD.
 #[tokio::test(start_paused = true)]
 async fn max_age_zero_added_by_a_browser_is_ignored() {
     let daemon = TestNode::start().await;

@@ -1,4 +1,4 @@
-//! [`HttpTarget`]: a node, asked as its clients ask it.
+//! Benchmarks a node through the client HTTP API.
 
 use bytes::Bytes;
 use http::{Method, StatusCode};
@@ -15,7 +15,7 @@ use crate::commands::{
     client::{self, NodeClient, RESPONSE_TIMEOUT, key_path},
 };
 
-/// A group at a node, over connections that are kept: as many as there are gets under way.
+/// A benchmark target that uses one keep-alive HTTP connection per concurrent get.
 pub(super) struct HttpTarget {
     client: NodeClient,
     node: NodeUrl,
@@ -53,7 +53,7 @@ impl Target for HttpTarget {
         self.node.to_string()
     }
 
-    /// Asks for no key: what is measured begins with the first.
+    /// Lists the groups instead of reading a key, so that the check does not warm the cache.
     async fn check(&self, _first: Key) -> Result<(), Failure> {
         let groups =
             self.client.get_json("/v1/groups").await.map_err(|failure| Attempt::read("the groups").explain(failure))?;

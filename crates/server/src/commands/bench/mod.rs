@@ -1,7 +1,7 @@
-//! `larder bench`: how many gets a node answers, and how long they take.
+//! `larder bench`: measures a node's get throughput and latency.
 //!
-//! [`larder_bench`] decides who asks for which key when, and measures; here is what is asked (`HttpTarget` as a client does,
-//! `PeerTarget` as another node does) and what people are shown of it.
+//! [`larder_bench`] schedules and times the requests. This module provides the output and two targets: the client HTTP
+//! API and the gRPC peer protocol.
 
 mod http_target;
 mod peer_target;
@@ -19,34 +19,34 @@ use self::{http_target::HttpTarget, peer_target::PeerTarget, screen::BenchProgre
 use super::{Failure, print, run_multi_threaded};
 use crate::cli::BenchArgs;
 
-/// How often the progress is shown anew.
+/// How often the progress bar is redrawn.
 const DRAW_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What is asked for keys.
+/// The endpoint that a benchmark sends requests to.
 trait Target: Send + Sync + 'static {
-    /// How reports name it.
+    /// Returns the name to show in reports.
     fn name(&self) -> String;
 
-    /// Makes sure that there is a node, and that it has the group. `first` is one of the keys.
+    /// Checks that the node is reachable and has the group. `first` is a key that may be used as a probe.
     ///
     /// # Errors
     ///
-    /// What is wrong, and what to do.
+    /// The error explains the problem and how to fix it.
     async fn check(&self, first: Key) -> Result<(), Failure>;
 
     fn get(&self, key: Key) -> impl Future<Output = Outcome> + Send;
 
     /// # Errors
     ///
-    /// If the key is not written, or that is not known.
+    /// Fails if the write failed or its outcome is unknown.
     async fn put(&self, key: Key, value: Bytes) -> Result<(), Failure>;
 }
 
-/// Measures, and prints what was measured.
+/// Runs the benchmark and prints the results.
 ///
 /// # Errors
 ///
-/// If there is no such node or group, or the keys can't be written, or gets failed.
+/// Fails if the node or group does not exist, the keys cannot be written, or any get fails.
 pub fn run(args: &BenchArgs) -> Result<(), Failure> {
     run_multi_threaded(async {
         match &args.peer {
@@ -59,11 +59,7 @@ pub fn run(args: &BenchArgs) -> Result<(), Failure> {
     })
 }
 
-/// The key of an index.
-///
-/// # Errors
-///
-/// If that is too long for a key.
+/// Builds the key with the given index. Fails if the result is too long.
 fn key(prefix: &str, index: u64) -> Result<Key, larder_core::Error> {
     Key::new(format!("{prefix}{index}"))
 }
@@ -96,7 +92,7 @@ async fn bench<T: Target>(target: T, args: &BenchArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Gives each key its value, if keys are to be written.
+/// Writes a value to every key if `--value-size` was given.
 async fn populate<T: Target>(target: &T, args: &BenchArgs) -> Result<(), Failure> {
     let Some(len) = args.value_size else { return Ok(()) };
     let value = Bytes::from(vec![b'x'; len]);
@@ -117,7 +113,7 @@ async fn populate<T: Target>(target: &T, args: &BenchArgs) -> Result<(), Failure
     })
 }
 
-/// Runs the load to its end, or to an interrupt: then with what was measured until then, and true.
+/// Generates load until it finishes or is interrupted. Returns the results so far and whether it was interrupted.
 async fn run_load<T: Target>(target: T, args: &BenchArgs, interrupt: impl Future + Unpin) -> (Report, bool) {
     let callers = args.concurrency;
     let pace = match args.rate {

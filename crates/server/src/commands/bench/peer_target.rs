@@ -1,7 +1,7 @@
-//! [`PeerTarget`]: a node, asked over gRPC as other nodes ask it.
+//! Benchmarks a cluster through the gRPC peer protocol.
 //!
-//! Who asks keeps nothing and joins no gets: each is a question of its own on the link. As a node does, it asks the owner of
-//! a key. It begins with one node, and learns who the others are when that one says of a key that it isn't its owner.
+//! There is no caching or coalescing: each get is a separate request to the key's owner. The benchmark starts with one
+//! node and learns the other members from its first `NotOwner` response.
 
 use std::{process, sync::Arc, time::Duration};
 
@@ -26,17 +26,17 @@ use crate::commands::{
     client::{CONNECT_TIMEOUT, NodeClient},
 };
 
-/// The longest values that are taken: longer ones no group keeps.
+/// The maximum value size to accept. No group stores larger values.
 const VALUE_LEN_MAX: usize = 1 << 30;
 
-/// How long a list of members is believed at least, so that nodes with lists that differ don't have it replaced with every
-/// answer. By then they agree, or never do.
+/// The minimum time between member list updates. Without it, nodes with different views would replace the list on every
+/// response.
 const LIST_AGE_MIN: Duration = Duration::from_secs(1);
 
-/// How long something that does not speak the peer protocol may take to show that it speaks HTTP.
+/// The timeout for probing whether an address serves HTTP instead of the peer protocol.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A group at the nodes of a cluster, of which the first is known.
+/// A benchmark target that acts as a peer and routes each request to the key's owner.
 pub(super) struct PeerTarget {
     address: String,
     group: Arc<str>,
@@ -44,20 +44,20 @@ pub(super) struct PeerTarget {
     owners: RwLock<Arc<RoutingTable>>,
 }
 
-/// Who owns which key, and the links to them.
+/// Maps each key to the link to its owner.
 struct RoutingTable {
     members: Members,
     table: SlotTable,
-    /// In the order in which the table knows them.
+    /// Indexed by the member indices in `table`.
     links: Vec<Arc<dyn PeerClient>>,
-    /// `None`: the only member is the node that was named, and whether there are others is not known.
+    /// When the member list was received, or `None` if only the initial node is known.
     updated_at: Option<Instant>,
 }
 
 impl RoutingTable {
     /// # Errors
     ///
-    /// If a member's address can't be one.
+    /// Fails if a member's address is invalid.
     fn new(
         members: Members,
         transport: &GrpcTransport,
@@ -79,7 +79,7 @@ impl RoutingTable {
 impl PeerTarget {
     /// # Errors
     ///
-    /// If that is no address.
+    /// Fails if `address` is invalid.
     pub(super) fn new(address: &str, group: &str) -> Result<Self, Failure> {
         let usage_error = |error: larder_core::Error| Failure::usage(format!("--peer: {error}"));
         let transport = GrpcTransport::new();
@@ -89,7 +89,7 @@ impl PeerTarget {
         Ok(Self { address: address.to_owned(), group: group.into(), transport, owners: RwLock::new(Arc::new(owners)) })
     }
 
-    /// Asks the owner, as far as that is known; the one that the node names, if it is another. `Ok(None)`: they disagree.
+    /// Requests `key` from its owner, following one redirect. Returns `Ok(None)` if the nodes disagree about the owner.
     async fn get_from_owner(&self, key: &Key) -> Result<Option<Outcome>, PeerError> {
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
         for _ in 0..2 {
@@ -109,14 +109,15 @@ impl PeerTarget {
                         break;
                     }
                 }
-                // Nobody was asked for what it held before.
+                // Only a request to a previous owner gets this response, and none is sent here.
                 PeerResponse::NotHeld => break,
             }
         }
         Ok(None)
     }
 
-    /// Goes by a list of members that an answer brought. Whether asking again makes sense.
+    /// Adopts the member list from a `NotOwner` response. Returns whether routing has changed, so that a retry may
+    /// succeed.
     fn update_members(&self, used: &Arc<RoutingTable>, members: Members) -> bool {
         let mut owners = self.owners.write();
         if !Arc::ptr_eq(&owners, used) {
@@ -144,7 +145,7 @@ impl PeerTarget {
         Failure::new(Exit::Unreachable, message)
     }
 
-    /// Why something that takes connections does not answer as a node, for this reason.
+    /// Explains why an address accepts connections but does not speak the peer protocol.
     async fn diagnose_wrong_protocol(&self, reason: &PeerError) -> Failure {
         let address = &self.address;
         let Ok(url) = format!("http://{address}").parse() else { return self.unreachable(&reason.to_string()) };
@@ -213,7 +214,8 @@ impl Target for PeerTarget {
         };
         let mut written = put().await;
         if matches!(&written, Err(PeerError::Remote(error)) if error.kind() == ErrorKind::OwnerUnreachable) {
-            // A node that is not the owner refuses a write; who is, it tells who asks for the value.
+            // A non-owner rejects the write without naming the owner. A get returns the member list, so send one and
+            // retry.
             self.get(key.clone()).await;
             written = put().await;
         }

@@ -1,4 +1,4 @@
-//! What is shown of a benchmark: a bar while it runs, and then its figures, for people or as JSON.
+//! Benchmark output: a progress bar during the run, then the results as text or JSON.
 
 use std::{fmt::Write, time::Duration};
 
@@ -8,19 +8,19 @@ use serde::Serialize;
 
 use crate::cli::BenchArgs;
 
-/// An open load that ends this much later than its last get was due was not what was asked for.
+/// An open-loop run that overruns its duration by more than this did not sustain the requested rate.
 const OVERTIME_MAX: Duration = Duration::from_secs(1);
 
-/// How far a benchmark is, on stderr where that is a terminal. Dropped, it leaves nothing behind.
+/// A progress bar, drawn if stderr is a terminal and cleared on drop.
 pub(super) struct BenchProgress(ProgressBar);
 
 impl BenchProgress {
-    /// Of so many keys to write.
+    /// Creates a bar that counts written keys.
     pub(super) fn for_keys(keys: u64) -> Self {
         Self::new(keys, "{bar:20} {pos} of {len} keys written")
     }
 
-    /// Of a load that takes so long.
+    /// Creates a bar that tracks elapsed time.
     pub(super) fn for_duration(duration: Duration) -> Self {
         Self::new(millis(duration), "{bar:20} {msg}")
     }
@@ -51,7 +51,7 @@ impl Drop for BenchProgress {
     }
 }
 
-/// The figures for people.
+/// Formats the results as human-readable text.
 pub(super) fn summary(args: &BenchArgs, target: &str, report: &Report, interrupted: bool) -> String {
     let BenchArgs { group, prefix, keys, dist, concurrency, .. } = args;
     let Report { gets, found, not_found, failed, seconds, gets_per_second, latency, .. } = report;
@@ -86,7 +86,7 @@ pub(super) fn summary(args: &BenchArgs, target: &str, report: &Report, interrupt
     text
 }
 
-/// What failed, by reason.
+/// Formats the failure counts by reason.
 pub(super) fn reasons(report: &Report) -> String {
     let reasons: Vec<String> = report.failures.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
     reasons.join(", ")
@@ -109,7 +109,7 @@ struct JsonReport<'a> {
     report: &'a Report,
 }
 
-/// The figures as one line of JSON.
+/// Formats the results as one line of JSON.
 pub(super) fn json(args: &BenchArgs, target: &str, report: &Report, interrupted: bool) -> String {
     let output = JsonReport {
         target,
@@ -125,7 +125,7 @@ pub(super) fn json(args: &BenchArgs, target: &str, report: &Report, interrupted:
         interrupted,
         report,
     };
-    // Names, numbers and strings: there is nothing in it that could fail to be written as JSON.
+    // Serialization cannot fail, because the report contains only strings and numbers.
     let json = serde_json::to_string(&output).unwrap_or_default();
     format!("{json}\n")
 }
@@ -134,7 +134,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A time as people read it.
+/// Formats microseconds in the most readable unit.
 fn format_micros(us: f64) -> String {
     if us < 1e3 {
         format!("{us:.0} µs")

@@ -1,4 +1,4 @@
-//! The cluster that the demonstration runs: daemons in one process, and an origin that all of them ask.
+//! The demo cluster: several daemons in one process that share an origin.
 
 use std::{
     fmt::Write as _,
@@ -25,33 +25,32 @@ use crate::{
     config::{Config, Discovery, MemberConfig},
 };
 
-/// How much longer each request to the origin is made to take.
+/// The artificial latency added to each origin request.
 pub(super) const ORIGIN_DELAY: Duration = Duration::from_millis(20);
 
-/// The group of the made-up rows.
+/// The group that serves the sample rows.
 const GROUP: &str = "users";
 
-/// A row that the load never asks for.
+/// A key that the load generator never requests, reserved for the stampede.
 pub(super) const COLD_KEY: &str = "user:cold";
 
-/// The key of an index.
 pub(super) fn key(index: u64) -> String {
     format!("user:{index}")
 }
 
-/// Daemons, and what they ask.
+/// The running daemons and their origin.
 pub(super) struct DemoCluster {
     groups: Vec<core::Group>,
     addresses: Vec<String>,
     next_node: AtomicUsize,
     origin_requests: Arc<AtomicU64>,
     _daemons: JoinSet<usize>,
-    /// Deleted at the end.
+    /// Holds the database file. Deleted on drop.
     _dir: TempDir,
 }
 
 impl DemoCluster {
-    /// Makes the origin and starts the nodes on free ports.
+    /// Creates the origin and starts the nodes on free ports.
     pub(super) async fn start(nodes: u16, rows: u32) -> Result<Self, Failure> {
         let failed = |context: &str, error: &dyn std::fmt::Display| Failure::failed(format!("{context}: {error}"));
         let dir = tempfile::tempdir().map_err(|error| failed("no temporary folder", &error))?;
@@ -60,7 +59,7 @@ impl DemoCluster {
 
         let mut config = Config::parse(&configuration(&file), &[])
             .map_err(|errors| failed("the demonstration's own configuration", &errors))?;
-        // Every socket is bound before the first node starts, because the list of members names their ports.
+        // Bind all sockets before starting any node, because the member list needs their ports.
         let mut listeners = Vec::new();
         let (mut addresses, mut members) = (Vec::new(), Vec::new());
         for index in 0..nodes.into() {
@@ -88,23 +87,23 @@ impl DemoCluster {
         Ok(Self { groups, addresses, next_node: AtomicUsize::new(0), origin_requests, _daemons: daemons, _dir: dir })
     }
 
-    /// Where clients reach the nodes.
+    /// Returns the nodes' client addresses.
     pub(super) fn addresses(&self) -> &[String] {
         &self.addresses
     }
 
-    /// The group at the next node in turn, as behind a load balancer.
+    /// Returns the group on the next node in round-robin order, like a load balancer.
     pub(super) fn next_group(&self) -> core::Group {
         let index = self.next_node.fetch_add(1, Ordering::Relaxed);
         self.groups[index % self.groups.len()].clone()
     }
 
-    /// How many requests the origin has seen.
+    /// Returns the number of requests that the origin has received.
     pub(super) fn origin_requests(&self) -> u64 {
         self.origin_requests.load(Ordering::Relaxed)
     }
 
-    /// What the nodes have counted until now.
+    /// Returns a snapshot of all nodes' counters.
     pub(super) fn counts(&self) -> ClusterCounts {
         let nodes =
             self.groups.iter().enumerate().map(|(index, group)| NodeCounts::from_group(name(index), group)).collect();
@@ -125,7 +124,7 @@ fn name(index: usize) -> String {
     }
 }
 
-/// What one node counts.
+/// A snapshot of one node's counters.
 #[derive(Clone, Debug)]
 pub(super) struct NodeCounts {
     pub(super) name: String,
@@ -154,7 +153,7 @@ impl NodeCounts {
     }
 }
 
-/// What all nodes count.
+/// A snapshot of the whole cluster's counters.
 #[derive(Clone, Debug)]
 pub(super) struct ClusterCounts {
     pub(super) nodes: Vec<NodeCounts>,
@@ -162,14 +161,14 @@ pub(super) struct ClusterCounts {
 }
 
 impl ClusterCounts {
-    /// How many of 100 gets were answered from the store of the node that was asked.
+    /// Returns the percentage of gets served from the receiving node's own store.
     pub(super) fn hit_percent(&self) -> f64 {
         let sum = |counter: fn(&NodeCounts) -> u64| self.nodes.iter().map(counter).sum::<u64>() as f64;
         100.0 * sum(|node| node.hits_main + node.hits_hot) / sum(|node| node.gets).max(1.0)
     }
 }
 
-/// What each node is told; the members are added when their ports are known.
+/// Returns the configuration shared by all nodes. Members are added once their ports are known.
 fn configuration(database: &Path) -> String {
     let url = toml::Value::from(format!("sqlite:{}", database.display()));
     format!(
@@ -178,7 +177,7 @@ fn configuration(database: &Path) -> String {
     )
 }
 
-/// A database with made-up users.
+/// Creates a database of sample users.
 fn create_database(file: &Path, rows: u32) -> rusqlite::Result<()> {
     let mut database = Connection::open(file)?;
     database.execute("CREATE TABLE users (id TEXT PRIMARY KEY, body TEXT) WITHOUT ROWID", [])?;
@@ -197,7 +196,7 @@ fn create_database(file: &Path, rows: u32) -> rusqlite::Result<()> {
     insertion.commit()
 }
 
-/// An origin made slower, and counted.
+/// Wraps an origin to add latency and count requests.
 struct SlowOrigin {
     origin: Arc<dyn Loader>,
     requests: Arc<AtomicU64>,

@@ -1,7 +1,7 @@
-//! `larder demo`: a whole cluster, an origin and a load, on this machine.
+//! `larder demo`: runs a cluster, an origin and a load generator on this machine.
 //!
-//! Everything is real but two things, and it says so: all nodes are in one process, and the origin, a small database, is made as
-//! slow as one across a network. The nodes talk over sockets as they would anywhere.
+//! The nodes communicate over real sockets. The output points out the two differences from a deployment: all nodes
+//! share one process, and the origin is a small database with simulated network latency.
 
 mod cluster;
 mod screen;
@@ -19,13 +19,13 @@ use self::{
 use super::{Failure, run_multi_threaded};
 use crate::{cli::DemoArgs, logging};
 
-/// Callers of each node: enough that their gets overlap, few enough that latencies are the cluster's and not the machine's.
+/// Enough callers for gets to overlap, but not so many that CPU contention dominates the latency.
 const CALLERS_PER_NODE: usize = 16;
 
-/// Callers who ask for one cold key at the same moment.
+/// The number of callers that request one cold key concurrently.
 const STAMPEDE_CALLERS: usize = 300;
 
-/// How often the table is drawn; without a terminal, a line is printed as often.
+/// How often the table is redrawn on a terminal.
 const DRAW_INTERVAL: Duration = Duration::from_millis(250);
 const PRINT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -63,7 +63,7 @@ async fn demo(args: &DemoArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Runs the load and shows how it goes.
+/// Generates load and displays live statistics.
 async fn run_load(
     args: &DemoArgs,
     cluster: &Arc<DemoCluster>,
@@ -89,7 +89,7 @@ async fn run_load(
     });
     let start = Instant::now();
     let mut ticks = tokio::time::interval(if screen.is_live() { DRAW_INTERVAL } else { PRINT_INTERVAL });
-    // The first tick is at once, when there is nothing to show yet.
+    // Skip the first tick, which fires immediately.
     ticks.tick().await;
     let mut last = (Instant::now(), cluster.counts());
     let report = loop {
@@ -110,7 +110,7 @@ async fn run_load(
     Ok((report, cluster.counts()))
 }
 
-/// What became of many callers on one cold key.
+/// The result of many concurrent gets of one cold key.
 struct StampedeResult {
     origin_loads: u64,
     slowest: Duration,

@@ -1,4 +1,4 @@
-//! What the demonstration shows while it runs: a table that is drawn anew in a terminal, plain lines elsewhere.
+//! The demo's live output: a table on a terminal, plain lines otherwise.
 
 use std::{
     io::{self, IsTerminal},
@@ -16,13 +16,13 @@ use ratatui::{
 use super::cluster::{ClusterCounts, NodeCounts};
 use crate::commands::Failure;
 
-/// Nodes beyond this many are left out of the table, to leave room for the rest.
+/// The maximum number of nodes in the table, so that the totals stay on screen.
 const ROWS_MAX: usize = 16;
 
-/// Lines around the nodes' rows: headings, sums, a gap, the bar.
+/// The lines needed besides the node rows: header, totals, spacing and progress bar.
 const EXTRA_LINES: u16 = 5;
 
-/// Where the demonstration is shown.
+/// Displays the demo's statistics on stdout.
 pub(super) struct Screen {
     terminal: Option<DefaultTerminal>,
     live: bool,
@@ -42,7 +42,7 @@ impl Screen {
         println!("{text}\n");
     }
 
-    /// Shows how things stand. Rates are over `since_last`, latencies since the start.
+    /// Displays the current statistics. Rates cover `since_last`, while latencies cover the whole run.
     pub(super) fn show(
         &mut self,
         counts: &ClusterCounts,
@@ -62,7 +62,7 @@ impl Screen {
         Ok(())
     }
 
-    /// Leaves the table as it is and goes below it.
+    /// Restores the terminal and leaves the last table visible.
     pub(super) fn finish(&mut self) {
         if self.terminal.take().is_some() {
             ratatui::restore();
@@ -105,7 +105,7 @@ impl Drop for Screen {
     }
 }
 
-/// How things stand.
+/// The data for one screen update.
 struct ScreenSnapshot<'a> {
     counts: &'a ClusterCounts,
     last: &'a ClusterCounts,
@@ -116,7 +116,7 @@ struct ScreenSnapshot<'a> {
 }
 
 impl ScreenSnapshot<'_> {
-    /// How fast a number of all nodes grows, a second.
+    /// Returns a counter's per-second rate, summed over all nodes.
     fn rate(&self, counter: fn(&NodeCounts) -> u64) -> f64 {
         let sum = |counts: &ClusterCounts| counts.nodes.iter().map(counter).sum::<u64>();
         (sum(self.counts) - sum(self.last)) as f64 / self.since_last.as_secs_f64().max(1e-3)

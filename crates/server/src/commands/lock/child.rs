@@ -1,10 +1,10 @@
-//! [`Child`]: the command that runs under a lock, and how signals reach it.
+//! [`Child`] runs the command under a lock and delivers signals to it.
 //!
-//! Started from a shell, it stays in the shell's foreground: it reads the terminal, and Ctrl-C and Ctrl-Z reach it from there, and this
-//! process too. Everywhere else it gets a process group of its own, so that what it starts is reached with it.
+//! In a terminal's foreground, the command stays in this process group, so it can read the terminal and receives Ctrl-C
+//! and Ctrl-Z directly. Otherwise it gets its own process group, so that signals also reach its descendants.
 //!
-//! What a signal kills this process with that can't be caught (SIGKILL) leaves the command running, and its lock to the ttl: that is
-//! what fences are for.
+//! If this process is killed with SIGKILL, the command keeps running and the lock expires with its TTL. Fencing tokens
+//! protect against that case.
 
 use std::{ffi::OsString, fs::File, io, os::unix::process::ExitStatusExt, process::ExitStatus};
 
@@ -19,10 +19,10 @@ use tokio::{
 
 use super::POLL_INTERVAL;
 
-/// What a shell adds to the number of a signal that ended a command.
+/// Shells report death by signal as this value plus the signal number.
 pub(super) const SIGNAL_EXIT_BASE: u8 = 128;
 
-/// A command that runs.
+/// A running command.
 pub(super) struct Child {
     process: process::Child,
     pid: Pid,
@@ -31,7 +31,7 @@ pub(super) struct Child {
 }
 
 impl Child {
-    /// Starts a command with the lock's number in `LARDER_FENCE`.
+    /// Spawns the command with the fencing token in `LARDER_FENCE`.
     pub(super) fn start(command: &[OsString], fence: u64) -> io::Result<Self> {
         let (program, args) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let in_foreground = is_in_foreground();
@@ -41,19 +41,19 @@ impl Child {
             command.process_group(0);
         }
         let process = command.spawn()?;
-        // It has a number for as long as nobody has waited for it.
+        // The PID is available until the child has been reaped.
         let pid = process.id().and_then(|id| Pid::from_raw(id.cast_signed())).ok_or(io::ErrorKind::NotFound)?;
         Ok(Self { process, pid, has_exited: false, in_foreground })
     }
 
-    /// Waits for its end and gives its exit code, as a shell would. It may be dropped and called again.
+    /// Waits for the command to exit and returns its shell-style exit code. Cancel safe.
     pub(super) async fn wait(&mut self) -> io::Result<u8> {
         let status = self.process.wait().await?;
         self.has_exited = true;
         Ok(exit_code(status))
     }
 
-    /// Waits until it has ended and what it started in its group.
+    /// Waits for the command and, if it has its own process group, for the rest of that group.
     pub(super) async fn wait_for_group(&mut self) -> io::Result<u8> {
         let code = self.wait().await?;
         while !self.in_foreground && test_kill_process_group(self.pid).is_ok() {
@@ -62,20 +62,20 @@ impl Child {
         Ok(code)
     }
 
-    /// Hands on a signal that this process was sent.
+    /// Forwards a signal that this process received.
     pub(super) fn forward(&self, signal: Signal) {
-        // The terminal sends these to all of its foreground.
+        // The terminal already sends these to the whole foreground process group.
         if !(self.in_foreground && matches!(signal, Signal::INT | Signal::QUIT)) {
             self.signal(signal);
         }
     }
 
-    /// Sends it a signal, and what it has started unless that is the shell's too.
+    /// Signals the command's process group, or only the command if it runs in the foreground.
     pub(super) fn signal(&self, signal: Signal) {
-        // This fails only where there is nothing left to signal.
+        // This fails only if the processes have already exited.
         let _ignored = match self.in_foreground {
             false => kill_process_group(self.pid, signal),
-            // Its number may be another's by now.
+            // The PID may have been reused.
             true if self.has_exited => Ok(()),
             true => kill_process(self.pid, signal),
         };
@@ -83,12 +83,12 @@ impl Child {
 }
 
 fn exit_code(status: ExitStatus) -> u8 {
-    // The system keeps eight bits of a code, and signals have small numbers.
+    // Exit codes have eight bits, and signal numbers are small enough to fit.
     let code = status.code().or_else(|| Some(i32::from(SIGNAL_EXIT_BASE) + status.signal()?));
     code.and_then(|code| u8::try_from(code & 0xff).ok()).unwrap_or(1)
 }
 
-/// Whether this process belongs to the foreground of a terminal.
+/// Returns whether this process is in a terminal's foreground process group.
 fn is_in_foreground() -> bool {
     File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal).is_ok_and(|group| group == getpgrp()))
 }

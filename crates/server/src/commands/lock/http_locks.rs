@@ -1,4 +1,4 @@
-//! [`HttpLocks`]: locks by a node, asked as its clients ask it.
+//! A lock service backed by a node's client HTTP API.
 
 use std::time::Duration;
 
@@ -20,28 +20,28 @@ use crate::commands::{
     client::{NodeClient, RESPONSE_TIMEOUT, lock_path, read_body, read_problem, wrong_port_advice},
 };
 
-/// How long a renewal may take: a node answers in milliseconds, and one that doesn't answer must leave time for another try.
+/// The timeout for a renewal. Nodes normally respond in milliseconds, and a timeout must leave room for a retry.
 const RENEWAL_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How soon a node that gives no locks now is asked again, within the wait.
+/// The delay before retrying a node that temporarily cannot grant locks.
 const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 
-/// The share of a ttl after which a lock that could not be renewed is given up, in tenths: what is left of the ttl is for ending the
-/// command.
+/// After this many tenths of the TTL without a renewal, the lock counts as lost. The remaining time is for terminating
+/// the command.
 const LOST_AFTER_TENTHS: u32 = 7;
 
-/// The share of a ttl for which a lock is surely held, in tenths, as all holders count it.
+/// How many tenths of the TTL a holder may rely on its lock. All holders use this margin.
 const HELD_TENTHS: u32 = 9;
 
-/// A node, and what is known of the one lock that is taken there.
+/// Acquires and renews a single lock through a node's HTTP API.
 pub(super) struct HttpLocks {
     client: NodeClient,
     renewal_time_max: Duration,
-    /// Until when the lock is surely held.
+    /// The time until which the lock is guaranteed to be held.
     held_until: Mutex<Moment>,
 }
 
-/// A lock as a node grants it.
+/// The response body of a successful acquisition.
 #[derive(Deserialize)]
 struct GrantResponse {
     token: String,
@@ -49,16 +49,16 @@ struct GrantResponse {
     ttl_ms: u64,
 }
 
-/// A renewal as a node answers it.
+/// The response body of a successful renewal.
 #[derive(Deserialize)]
 struct RenewResponse {
     ttl_ms: u64,
 }
 
-/// What a node answers.
+/// A node's response to a lock request.
 enum LockResponse {
     Done(Bytes),
-    /// Another holds the lock, or it was lost.
+    /// Another client holds the lock, or this client has lost it.
     Conflict,
 }
 
@@ -68,12 +68,13 @@ impl HttpLocks {
         Self { client: NodeClient::new(node), renewal_time_max, held_until: Mutex::new(Moment::default()) }
     }
 
-    /// Until when nobody else can have the lock, whatever became of it.
+    /// Returns the time until which no other client can acquire the lock, even if renewals fail.
     pub(super) fn held_until(&self) -> Moment {
         *self.held_until.lock()
     }
 
-    /// What is held since this was sent. It tells of less than was granted, so that the guard gives the lock up while there is time.
+    /// Records a grant or renewal whose request was sent at `sent`. Returns a shortened TTL, so that the guard reports
+    /// a loss while there is still time to stop the command.
     fn record_grant(&self, sent: Moment, ttl_ms: u64) -> Hold {
         let ttl = Duration::from_millis(ttl_ms);
         let mut held_until = self.held_until.lock();
@@ -90,7 +91,7 @@ impl HttpLocks {
                 Ok(acquired) => return Ok(acquired),
                 Err(error) => error,
             };
-            // Nobody waits for a node that never was there.
+            // Fail immediately if the node has never been reachable.
             has_answered |= error.kind() != ErrorKind::OwnerUnreachable;
             let remaining = deadline.saturating_duration_since(Instant::now());
             if !has_answered || !is_retryable(error.kind()) || remaining < RETRY_BACKOFF {
@@ -111,12 +112,12 @@ impl HttpLocks {
         if SystemClock.now() < hold.sent + hold.ttl / 3 {
             return Ok(Acquired::Granted(Grant { token, fence, hold, note_before: Bytes::new() }));
         }
-        // When the ttl began is not known of a lock that was waited for. Of a renewal it is.
+        // After a long wait, it is unknown when the TTL started. Renew to get a known start time.
         match self.renew(request.name(), &token).await {
             Ok(Some(hold)) => Ok(Acquired::Granted(Grant { token, fence, hold, note_before: Bytes::new() })),
             Ok(None) => Ok(Acquired::Held),
             Err(error) => {
-                // Where this fails, the ttl frees it.
+                // If the release fails, the lock expires with its TTL.
                 let _released = timeout(self.renewal_time_max, self.release(request.name(), &token)).await;
                 Err(error)
             }
@@ -147,7 +148,7 @@ impl HttpLocks {
             return Ok(LockResponse::Conflict);
         }
         let kind = match ErrorKind::from_slug(&problem.r#type) {
-            // It is the node that can reach nobody: it was reached.
+            // The node is reachable but the lock's owner is not, so do not report the node as unreachable.
             Some(ErrorKind::OwnerUnreachable) => ErrorKind::NoAuthority,
             Some(kind) => kind,
             None if problem.r#type == "unknown-path" => {
@@ -183,7 +184,6 @@ impl LockService for HttpLocks {
     }
 }
 
-/// Whether it may go otherwise in a moment.
 fn is_retryable(kind: ErrorKind) -> bool {
     use ErrorKind as E;
     matches!(kind, E::Overloaded | E::OwnerUnreachable | E::NoAuthority | E::Draining | E::TimedOut)
@@ -195,7 +195,7 @@ fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Error> {
     serde_json::from_slice(body).map_err(parse_error)
 }
 
-/// Rounded up: a wait that is all but over is asked for all the same.
+/// Converts to milliseconds, rounding up so that a very short wait does not become zero.
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

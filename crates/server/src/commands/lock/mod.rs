@@ -1,7 +1,8 @@
 //! `larder lock`: runs a command while a lock is held.
 //!
-//! The lock is held as programs hold theirs, by a guard; what keeps it is a node, over HTTP (`http_locks.rs`). Who loses it has little
-//! time: the command has to have ended before another can have the lock. So it is given up a while before the ttl can have run out.
+//! A regular lock guard holds the lock through a node's HTTP API (`http_locks.rs`). If the lock is lost, the command
+//! must exit before another client can acquire it. A lock that cannot be renewed is therefore treated as lost some time
+//! before its TTL expires.
 
 mod child;
 mod http_locks;
@@ -28,21 +29,22 @@ use self::{
 use super::{Exit, Failure, run_single_threaded};
 use crate::cli::LockArgs;
 
-/// How long a command may take to end once its lock was lost, at most: as long as it takes to put a few things away. Where the ttl runs
-/// out before, it has until then.
+/// The longest time that a command gets to clean up after losing its lock. It gets less if the TTL expires sooner.
 const GRACE_MAX: Duration = Duration::from_secs(2);
 
-/// How long it has all the same where the ttl may have run out already, because the service said so late or this process stood still.
+/// The shortest cleanup time. It applies even if the TTL may have expired, because the loss was reported late or this
+/// process was paused.
 const GRACE_MIN: Duration = Duration::from_millis(500);
 
-/// How often the clock is looked at meanwhile, for timers stand still while the machine sleeps, and whether all that was started has ended.
+/// How often to poll the clock and the child's process group. The clock is polled because timers stop while the machine
+/// is suspended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How a shell ends a command that isn't there, and one that can't be run.
+/// The exit codes that shells use for a missing command and for one that cannot be executed.
 const NOT_FOUND: u8 = 127;
 const NOT_RUNNABLE: u8 = 126;
 
-/// The signals that are handed on to the command.
+/// The signals that are forwarded to the command.
 const FORWARDED: [(Signal, fn() -> SignalKind); 6] = [
     (Signal::HUP, SignalKind::hangup),
     (Signal::INT, SignalKind::interrupt),
@@ -52,14 +54,14 @@ const FORWARDED: [(Signal, fn() -> SignalKind); 6] = [
     (Signal::USR2, SignalKind::user_defined2),
 ];
 
-/// How many signals may wait to be handed on: the system itself keeps one of a kind.
+/// The capacity of the signal queue. The operating system itself keeps only one pending signal of each kind.
 const SIGNALS_MAX: usize = 16;
 
-/// Takes the lock, runs the command, and frees the lock. It answers with the command's exit code.
+/// Acquires the lock, runs the command and releases the lock. Returns the command's exit code.
 ///
 /// # Errors
 ///
-/// If the lock was not to be had.
+/// Fails if the lock cannot be acquired.
 pub fn run(args: &LockArgs) -> Result<u8, Failure> {
     run_single_threaded(run_with_lock(args))
 }
@@ -72,7 +74,7 @@ async fn run_with_lock(args: &LockArgs) -> Result<u8, Failure> {
     let lock = locks.lock(args.name.as_bytes().to_vec()).ttl(args.ttl).wait(args.wait);
     let acquired = tokio::select! {
         acquired = lock.try_acquire() => acquired,
-        // Dropped, the request is taken back.
+        // Dropping the future cancels the lock request.
         signal = signals.next() => return Ok(signal_exit_code(signal)),
     };
     let name = &args.name;
@@ -88,7 +90,7 @@ async fn run_with_lock(args: &LockArgs) -> Result<u8, Failure> {
             Ok(CommandOutcome { code, was_lost: false })
         }
     };
-    // Where this fails, the ttl frees it.
+    // If the release fails, the lock expires with its TTL.
     let released = guard.release().await;
     let CommandOutcome { code, was_lost } =
         outcome.map_err(|error| Failure::failed(format!("the command can't be waited for: {error}")))?;
@@ -98,13 +100,13 @@ async fn run_with_lock(args: &LockArgs) -> Result<u8, Failure> {
     Ok(code)
 }
 
-/// How a command ended.
+/// The command's exit code, and whether the lock was lost while it ran.
 struct CommandOutcome {
     code: u8,
     was_lost: bool,
 }
 
-/// Waits for the command's end, and sees to that if the lock is lost.
+/// Waits for the command to exit, and terminates it if the lock is lost.
 async fn supervise(
     guard: &LockGuard,
     node: &HttpLocks,
@@ -113,7 +115,7 @@ async fn supervise(
 ) -> io::Result<CommandOutcome> {
     loop {
         tokio::select! {
-            // In this order: a command that has ended has not lost its lock.
+            // Check for exit first, so that a finished command is not reported as having lost its lock.
             biased;
             code = child.wait() => return Ok(CommandOutcome { code: code?, was_lost: false }),
             signal = signals.next() => child.forward(signal),
@@ -135,11 +137,11 @@ async fn supervise(
             child.wait().await?
         }
     };
-    // Nobody may take this for a command that did its work under the lock.
+    // Never report success for a command that lost its lock.
     Ok(CommandOutcome { code: code.max(1), was_lost: true })
 }
 
-/// Waits until the clock has come to this moment.
+/// Waits until the system clock reaches `moment`, counting time spent suspended.
 async fn wait_until(moment: Moment) {
     loop {
         let remaining = moment.since(SystemClock.now());
@@ -150,7 +152,7 @@ async fn wait_until(moment: Moment) {
     }
 }
 
-/// The signals that this process is sent.
+/// A queue of the signals that this process receives.
 struct SignalQueue(mpsc::Receiver<Signal>);
 
 impl SignalQueue {
@@ -174,7 +176,7 @@ async fn listen(number: Signal, mut signals: unix::Signal, sender: mpsc::Sender<
     while signals.recv().await.is_some() && sender.send(number).await.is_ok() {}
 }
 
-/// The exit code of who ends by this signal.
+/// Returns the conventional exit code for a process killed by `signal`.
 fn signal_exit_code(signal: Signal) -> u8 {
     u8::try_from(signal.as_raw()).map_or(1, |number| SIGNAL_EXIT_BASE | number)
 }
@@ -189,8 +191,8 @@ fn failure(args: &LockArgs, error: &larder_core::Error) -> Failure {
     Failure::new(exit, format!("the lock {:?} was not acquired: {}", args.name, error.message()))
 }
 
-/// Says a sentence on stderr, where whoever runs the command looks for what it says.
+/// Prints a message to stderr.
 fn print_error(message: &str) {
-    // If stderr is closed, the exit code still tells.
+    // If stderr is closed, the exit code still signals the failure.
     let _ = writeln!(io::stderr(), "larder: {message}");
 }

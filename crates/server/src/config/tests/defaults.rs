@@ -1,4 +1,4 @@
-//! Defaults, and the page that lists all keys.
+//! Tests for default values and the generated reference.
 
 use super::*;
 
@@ -6,7 +6,7 @@ use super::*;
 fn group_defaults_match_the_core() {
     let mut settings = Config::parse("", &[]).unwrap().groups["default"].settings();
     let core = larder_core::GroupConfig::default();
-    // The core's default is the name of the policy to come, which is the same for now.
+    // Leave the eviction policy out of the comparison.
     settings.policy = core.policy;
     assert_eq!(format!("{settings:?}"), format!("{core:?}"));
 }
@@ -37,7 +37,7 @@ fn reference_lists_every_key_and_has_valid_examples() {
     }
 }
 
-/// `UPDATE_DOCS=1 cargo test -p larder-server --lib` writes the file anew.
+/// Run `UPDATE_DOCS=1 cargo test -p larder-server --lib` to regenerate the file.
 #[test]
 fn committed_docs_match_the_key_definitions() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");

@@ -1,4 +1,5 @@
-//! One configuration as people, Windows, word processors and chats save it: it means the same, or is refused with what is wrong and what to do.
+//! Tests files saved by different editors or pasted from elsewhere. Each must parse identically or be rejected with
+//! advice.
 
 use std::env;
 
@@ -26,7 +27,7 @@ url = "http://127.0.0.1:9000/users/{key}"
 headers = { accept = "text/plain" }
 "#;
 
-/// The configuration in a file of these bytes.
+/// Writes `bytes` to a file and loads it as a configuration.
 fn load(bytes: &[u8]) -> Result<Config, ValidationErrors> {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), bytes).unwrap();
@@ -37,7 +38,7 @@ fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
     text.encode_utf16().flat_map(bytes).collect()
 }
 
-/// The sample with a part of it written in another way.
+/// Returns the sample with `part` replaced by `other`.
 fn sample_with(part: &str, other: &str) -> Vec<u8> {
     assert!(SAMPLE.contains(part), "{part}");
     SAMPLE.replacen(part, other, 1).into_bytes()

@@ -1,4 +1,4 @@
-//! What is wrong in a configuration is named, with its key and its line.
+//! Tests that configuration errors are reported with their key and line.
 
 use larder_core::{GROUPS_MAX, membership::MEMBERS_MAX};
 use proptest::prelude::*;
@@ -7,9 +7,9 @@ use super::*;
 
 #[test]
 fn every_error_is_reported_with_its_key_and_line() {
-    // Each case is a text and the mistakes that are found in it.
+    // Each case is an input and its expected errors.
     let cases = [
-        // Unknown keys, with the nearest that exists.
+        // Unknown keys, with suggestions.
         (
             "[node]\nport = 1",
             "line 2: node.port: there is no such key; see docs/configuration.md for those that [node] has",
@@ -46,7 +46,7 @@ fn every_error_is_reported_with_its_key_and_line() {
             "[groups.a]\nttl = 1979-05-27",
             "line 2: groups.a.ttl: expected a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1year, but found a date or time",
         ),
-        // Impossible values.
+        // Invalid values.
         (
             "[groups.a]\ncapacity = '1B'",
             "line 2: groups.a.capacity: expected a size such as \"64KiB\" or \"256MiB\", from 1.0 KiB to 16.0 TiB, but found \"1B\"",
@@ -190,7 +190,7 @@ fn every_error_is_reported_with_its_key_and_line() {
             "[groups.a.origin]\nkind = 'object'\nurl = 'x'",
             "line 3: groups.a.origin.url: expected the URL of an object store such as \"s3://bucket/path\" or \"file:///path\"",
         ),
-        // What is missing.
+        // Missing keys.
         (
             "[groups.a]\n\n[groups.a.origin]",
             "line 3: groups.a.origin.kind: this key is missing: expected \"none\", \"http\", \"sqlite\", \"postgres\", \"directory\", \"object\" or \"redis\"",
@@ -235,7 +235,7 @@ fn every_error_is_reported_with_its_key_and_line() {
             "[groups.a.origin]\nkind = 'http'\nurl = 'http://x/{key}'\nheaders = { Host = 'x', accept = 5, 'x y' = '' }",
             "line 4: groups.a.origin.headers.Host: expected the name of a header, but found \"Host\"\nline 4: groups.a.origin.headers.accept: expected text that can be the value of a header, but found 5\nline 4: groups.a.origin.headers.x y: expected the name of a header, but found \"x y\"",
         ),
-        // Keys that don't agree.
+        // Conflicting keys.
         (
             "[node]\nlisten = '0.0.0.0:5273'",
             "line 2: node.listen: 0.0.0.0:5273 is beyond loopback, where anyone may reach it: set security.insecure = true if that is meant",
@@ -316,7 +316,7 @@ fn every_error_is_reported_with_its_key_and_line() {
             "[cluster]\ndiscovery = 'gossip'\ngossip = '[::]:5275'\ngossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='",
             "line 3: cluster.gossip: [::]:5275 is every address of this host: set node.advertise to the one that others reach it at",
         ),
-        // Addresses that nobody reaches.
+        // Unreachable advertised addresses.
         (
             "[node]\nadvertise = '10.0.0.1'\n[cluster]\ndiscovery = 'etcd'",
             "line 2: node.advertise: the others are told to reach this node at 10.0.0.1, but node.peer listens on 127.0.0.1:5274, which only this machine reaches: set node.peer = \"10.0.0.1:5274\" too",
@@ -345,7 +345,7 @@ fn every_error_is_reported_with_its_key_and_line() {
             "[cluster]\ndiscovery = 'gossip'\ngossip_key = 'AAECAw=='",
             "line 3: cluster.gossip_key: expected 32 bytes in base64",
         ),
-        // What only the origins know.
+        // Errors from the origins' own validation.
         (
             "[groups.a.origin]\nkind = 'http'\nurl = 'http://x/{group}/{key}'",
             "line 3: groups.a.origin.url: has braces beside {key}: write them as %7B and %7D",
@@ -378,7 +378,7 @@ fn every_error_is_reported_with_its_key_and_line() {
             "[cluster]\ndiscovery = 'consul'\nconsul = 'http://x:99999'",
             "line 3: cluster.consul: expected the URL of an agent of Consul such as \"http://127.0.0.1:8500\", but found \"http://x:99999\"",
         ),
-        // What is not TOML.
+        // TOML syntax errors.
         ("[node]\nname = a", "line 2: this is not TOML: string values must be quoted, expected literal string"),
         ("[node]\nname = [1 2 = 3", "line 2: this is not TOML: unexpected `=` in array, expected value, `]`"),
         (
@@ -404,7 +404,7 @@ fn errors_in_different_tables_are_found_in_one_pass() {
     let text = "[node]\nlisten = '0.0.0.0:1'\nworkers = -1\n[groups.a]\nttl = 1\n[groups.b]\nsoft_timeout = '1h'\n[groups.c.origin]\nkind = 'http'";
     let errors = Config::parse(text, &[]).unwrap_err();
     let keys: Vec<&str> = errors.iter().map(|error| error.key.as_str()).collect();
-    // The missing URL leaves no configuration to check the rules on, and the listener is named all the same.
+    // The missing URL makes one group invalid, but the listener rule is still checked.
     assert_eq!(keys, ["node.listen", "node.workers", "groups.a.ttl", "groups.b.soft_timeout", "groups.c.origin.url"]);
 }
 
@@ -447,7 +447,7 @@ fn error_list_is_bounded() {
     assert!(Config::parse("", &overrides(&[&format!("a{}=1", ".a".repeat(50_000))])).is_err());
 }
 
-/// Lines that are often nearly right, so that more than the TOML parser is reached.
+/// Generates almost-valid configurations, which exercise the code beyond the TOML parser.
 fn almost_valid_config() -> impl Strategy<Value = String> {
     let key = prop_oneof![
         Just("node"),

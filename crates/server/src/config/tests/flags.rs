@@ -1,4 +1,4 @@
-//! `--set KEY=VALUE`.
+//! Tests for `--set KEY=VALUE`.
 
 use super::*;
 

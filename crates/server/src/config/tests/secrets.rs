@@ -1,4 +1,4 @@
-//! What is read from files and the environment, and is never shown.
+//! Tests for `file:` and `env:` references, and for keeping secrets out of output.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Daemons that find each other, and come and go.
+//! A cluster of daemons with dynamic membership.
 
 use std::net::SocketAddr;
 
@@ -8,21 +8,21 @@ use crate::{
     registries,
 };
 
-/// Nodes of one cluster, in the order of their names.
+/// The nodes of a cluster, sorted by name.
 pub(crate) struct Fleet {
-    /// The keys of the configuration that name a registry. `None`: they find each other by gossip.
+    /// The `[cluster]` settings for a registry, or `None` to use gossip.
     registry: Option<String>,
     groups: String,
     nodes: Vec<(String, Daemon)>,
 }
 
 impl Fleet {
-    /// Nodes of these names, which agree on each other and have their slots.
+    /// Starts gossip nodes and waits until their views agree and their slots are claimed.
     pub(crate) async fn start(names: &[&str], groups: &str) -> Self {
         Self::start_nodes(None, names, groups).await
     }
 
-    /// The same, where these keys of the configuration name a registry.
+    /// Like `start`, but discovers members through the registry configured by `registry`.
     pub(crate) async fn start_with_registry(registry: String, names: &[&str], groups: &str) -> Self {
         Self::start_nodes(Some(registry), names, groups).await
     }
@@ -45,7 +45,7 @@ impl Fleet {
         join_with(name, &others, &self.groups).await
     }
 
-    /// Starts a node more, until it is ready and all agree on it.
+    /// Starts another node and waits until it is ready and in every view.
     pub(crate) async fn add(&mut self, name: &str) -> &Daemon {
         let node = self.join(name).await;
         self.insert(name, node);
@@ -53,13 +53,13 @@ impl Fleet {
         self.get(name)
     }
 
-    /// Takes a node in that runs, or will.
+    /// Adds an existing daemon to the fleet.
     pub(crate) fn insert(&mut self, name: &str, node: Daemon) {
         self.nodes.push((name.to_owned(), node));
         self.nodes.sort_by(|one, other| one.0.cmp(&other.0));
     }
 
-    /// Takes a node out of the fleet, whatever becomes of it.
+    /// Removes a node from the fleet without stopping it.
     pub(crate) fn remove(&mut self, name: &str) -> Daemon {
         let index = self.nodes.iter().position(|(node_name, _)| node_name == name).unwrap();
         self.nodes.remove(index).1
@@ -70,7 +70,7 @@ impl Fleet {
         node
     }
 
-    /// Where clients find each of them.
+    /// Returns the name and client address of each node.
     pub(crate) fn addresses(&self) -> Vec<(String, SocketAddr)> {
         self.nodes.iter().map(|(name, node)| (name.clone(), node.client_address)).collect()
     }
@@ -79,7 +79,7 @@ impl Fleet {
         self.nodes.iter().map(|(_, node)| node)
     }
 
-    /// Waits until each node sees all of them, and nobody else.
+    /// Waits until every node's view contains exactly the fleet's nodes.
     pub(crate) async fn wait_for_view(&self) {
         let nodes: Vec<&Daemon> = self.iter().collect();
         let names: Vec<&str> = self.nodes.iter().map(|(name, _)| name.as_str()).collect();

@@ -1,4 +1,4 @@
-//! Nodes that come and go under load, and what that costs the origin and those who ask.
+//! Measures how nodes joining and leaving under load affect the origin and the clients.
 
 pub(crate) mod fleet;
 mod view_change_races;
@@ -18,30 +18,30 @@ use crate::{
     traffic::{Traffic, TrafficPlan, TrafficReport},
 };
 
-/// As many as there are in the promise.
+/// The number of keys for which the guarantee is stated.
 const KEYS_LEN: usize = 20_000;
 
-/// So few that a restarted node's share of them is asked for within seconds.
+/// Few enough keys that a restarted node's share is requested within seconds.
 const ROLLING_RESTART_KEYS: usize = 2_000;
 
-/// How many keys are asked for at once where all have to be asked for soon, and in how many requests.
+/// The batch size and the number of concurrent requests in a sweep.
 const SWEEP_BATCH_LEN: usize = 100;
 const SWEEP_CONCURRENCY: usize = 2;
 
-/// How long a node may take to leave: its `drain_timeout`, and some time for a busy machine.
+/// The node's `drain_timeout`, plus slack for a busy machine.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// A caller's deadline.
+/// The default request timeout.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Of what it was, the hit ratio of no second may be less.
+/// The lowest acceptable hit ratio in any one-second window.
 const HIT_RATIO_MIN: f64 = 0.95;
 
 fn keys(len: usize) -> Vec<String> {
     (0..len).map(|number| format!("key{number}")).collect()
 }
 
-/// Asks for each key once, through all nodes by turns, and sees to it that all are found.
+/// Gets every key once, round-robin over the nodes, and asserts that all are found.
 async fn sweep(fleet: &Fleet, keys: &[String]) {
     let addresses = fleet.iter().map(|node| node.client_address).cycle();
     let get_many = async |(address, keys): (_, &[String])| {
@@ -60,7 +60,7 @@ async fn sweep(fleet: &Fleet, keys: &[String]) {
     stream::iter(addresses.zip(keys.chunks(SWEEP_BATCH_LEN))).for_each_concurrent(SWEEP_CONCURRENCY, get_many).await;
 }
 
-/// Clients of all nodes.
+/// Starts background traffic to all nodes.
 fn start_traffic(fleet: &Fleet, origin: &Arc<Origin>, keys: &[String]) -> Traffic {
     let plan = TrafficPlan {
         keys: keys.to_vec(),
@@ -72,7 +72,7 @@ fn start_traffic(fleet: &Fleet, origin: &Arc<Origin>, keys: &[String]) -> Traffi
     Traffic::start(plan, fleet.iter().map(|node| node.client_address), origin)
 }
 
-/// Every node answered, and with the value.
+/// Asserts that every get succeeded on its first attempt.
 fn assert_undisturbed(report: &TrafficReport) {
     let TrafficReport { unreached, refused, .. } = report;
     assert!(*unreached == 0 && refused.is_empty(), "{unreached} unreached; {refused:?}");
@@ -83,7 +83,7 @@ async fn stop(node: &Daemon) {
     assert_eq!(within(LEAVE_TIME_MAX, "to leave", node.exit_code()).await, Some(0));
 }
 
-/// Three nodes that have loaded every key.
+/// Starts three nodes and loads every key.
 async fn start_three_nodes(origin: &Origin, keys: &[String]) -> Fleet {
     let fleet = Fleet::start(&["a", "b", "c"], &origin.group("")).await;
     sweep(&fleet, keys).await;
@@ -163,6 +163,6 @@ async fn a_rolling_restart_keeps_the_hit_ratio() {
     let TrafficReport { refused, failed, windows, .. } = traffic.stop().await;
     assert!(refused.is_empty() && failed.is_empty(), "{refused:?}");
     let ratios: Vec<f64> = windows.iter().map(|window| window.hit_ratio()).collect();
-    // Each key was loaded before, so that without a restart every get is a hit.
+    // All keys were preloaded, so without restarts every get would be a hit.
     assert!(ratios.iter().all(|ratio| *ratio >= HIT_RATIO_MIN), "{ratios:.3?}");
 }

@@ -1,4 +1,4 @@
-//! What a change of the members overtakes: loads that are under way, and nodes that stood still.
+//! View changes that race with in-flight loads or happen while a node is paused.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -17,19 +17,19 @@ use crate::{
     process::Daemon,
 };
 
-/// How long a node stands still: several times as long as the others wait for it.
+/// How long a node is paused: several times the failure detector's timeout.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// How long the loads take at least that are overtaken.
+/// The minimum duration of the loads that span the view change.
 const LOAD_TIME: Duration = Duration::from_secs(2);
 
-/// A caller's deadline, and some time for a busy machine.
+/// The request timeout, plus slack for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(12);
 
-/// So many keys are looked at.
+/// The number of keys that each test checks.
 const KEYS_LEN: usize = 12;
 
-/// As many of the keys named `key` and a number as are wanted that change owners.
+/// Returns `KEYS_LEN` keys whose owner differs between the two member lists.
 fn moving_keys(before: &[&str], after: &[&str]) -> Vec<String> {
     let keys: Vec<String> = (0..KEYS_LEN * 20).map(|number| format!("key{number}")).collect();
     let moved: HashSet<String> = moved_keys(&keys, &owners(&keys, before), &owners(&keys, after));
@@ -38,7 +38,7 @@ fn moving_keys(before: &[&str], after: &[&str]) -> Vec<String> {
     moving
 }
 
-/// Connections to a node that reads what is sent on them.
+/// Opens `len` connections and makes sure that the node has accepted each.
 async fn connect(node: &Daemon, len: usize) -> Vec<Connection> {
     let open = async |_| {
         let mut connection = Connection::open(node.client_address).await.unwrap();
@@ -51,7 +51,7 @@ async fn connect(node: &Daemon, len: usize) -> Vec<Connection> {
 #[tokio::test]
 async fn load_finishing_after_ownership_moved_is_returned_but_not_cached() {
     let origin = Arc::new(Origin::start().await);
-    // Without hot copies, what a node holds it holds as the owner.
+    // With hot copies disabled, a node only caches keys that it owns.
     let mut fleet = Fleet::start(&["a", "b", "c"], &origin.group("hot_lease = \"0s\"")).await;
     let keys = moving_keys(&["a", "b", "c"], &["a", "b", "c", "d"]);
     origin.hold();
@@ -73,7 +73,8 @@ async fn load_finishing_after_ownership_moved_is_returned_but_not_cached() {
     for (response, key) in within(DEADLINE, "the callers", callers.join_all()).await {
         assert_eq!((response.status, response.text()), (200, origin_value(&key).as_str()), "{key}");
     }
-    // The former owner's load of a key and the present one's; and once more what that loaded before its claim was answered.
+    // Each key is loaded by the previous owner and by the new one. The new owner may reload a key that it loaded before
+    // its claim completed.
     assert!(origin.request_count() <= 3 * keys.len(), "{} loads", origin.request_count());
     for node in fleet.iter() {
         for key in &keys {
@@ -101,7 +102,7 @@ async fn resumed_node_does_not_serve_from_its_stale_view() {
     let start = Instant::now();
     fleet.wait_for_view().await;
     put(fleet.get("a"), "new").await;
-    // What is sent now waits in its sockets, and is the first thing that it reads.
+    // These requests queue in the paused node's sockets, so it reads them as soon as it resumes.
     let (read, written) = keys.split_at(keys.len() / 2);
     let requests = read.iter().map(get_key).chain(written.iter().map(|key| put_key(key, "late")));
     let waiting = requests.zip(connections).map(async |(request, mut connection)| connection.send(request).await);

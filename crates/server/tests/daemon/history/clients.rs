@@ -1,8 +1,8 @@
-//! [`ClientPool`]: readers, writers and counters at all nodes, that write down what they see.
+//! [`ClientPool`]: readers, writers and compare-and-set clients that record their operations.
 //!
-//! Each client asks one node, whatever becomes of it, so that there is always somebody who asks a node that stands still, until the list of
-//! nodes changes. A get is given up after a second and asked anew: what a node is asked while it stands still, it answers as soon as it
-//! goes on.
+//! Each client sticks to one node until the node list changes, so a paused node keeps receiving requests. A get times
+//! out after a second and a new one is sent. A paused node therefore has recent requests to serve as soon as it
+//! resumes.
 
 use std::{
     collections::HashMap,
@@ -29,45 +29,44 @@ use super::{
 };
 use crate::client::{Connection, HttpResponse, RequestError, request};
 
-/// How long a client waits for the answer to a get.
 const GET_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same for a write, which may have to wait for a lease.
+/// Writes get more time because they may have to wait out a lease.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Of how many writes one is a delete.
+/// One in this many writes is a delete.
 const DELETE_ONE_IN: u64 = 12;
 
-/// Of how many changes of an origin one is made known by the invalidation of a list of keys, and one of the whole group.
+/// How often an origin change is followed by invalidating a key list, or the whole group, instead of a DELETE.
 const INVALIDATE_LIST_ONE_IN: u64 = 5;
 const INVALIDATE_GROUP_ONE_IN: u64 = 30;
 
-/// Who does what, with the same keys.
+/// Describes a set of clients that perform the same action on the same keys.
 #[derive(Clone)]
 pub(crate) struct ClientSpec {
     pub(crate) group: &'static str,
     pub(crate) keys: Vec<Arc<str>>,
-    /// How many clients a node has.
+    /// The number of clients per node.
     pub(crate) per_node: usize,
     pub(crate) action: ClientAction,
-    /// The longest pause between two requests of a client; half of it on the average.
+    /// The maximum delay between a client's requests. Delays are uniformly distributed.
     pub(crate) pause: Duration,
-    /// How long values are besides their number.
+    /// The number of filler bytes after the ID in each value.
     pub(crate) padding: usize,
 }
 
 #[derive(Clone)]
 pub(crate) enum ClientAction {
     Get,
-    /// Puts, and deletes now and then.
+    /// Puts, with occasional deletes.
     Write,
-    /// Gets, and puts on the condition that nothing has changed since.
+    /// Gets a key, then puts it if its version is unchanged.
     CompareAndSet,
     /// Changes the origin, then invalidates.
     ChangeOrigin(Arc<Ledger>),
 }
 
-/// Clients at work.
+/// A set of running clients that share one history.
 pub(crate) struct ClientPool {
     shared: Arc<ClientPoolState>,
     tasks: JoinSet<()>,
@@ -90,7 +89,7 @@ impl ClientPool {
         Self { shared, tasks: JoinSet::new(), clients: 0, rng: Rng::with_seed(seed) }
     }
 
-    /// More of them begin.
+    /// Spawns the specified clients for every node.
     pub(crate) fn spawn(&mut self, spec: &ClientSpec) {
         let nodes = self.shared.addresses.lock().len();
         for _ in 0..spec.per_node * nodes {
@@ -110,12 +109,12 @@ impl ClientPool {
         &self.shared.history
     }
 
-    /// Clients hear of other nodes.
+    /// Replaces the list of nodes that the clients use.
     pub(crate) fn set_nodes(&self, addresses: Vec<(String, SocketAddr)>) {
         *self.shared.addresses.lock() = addresses;
     }
 
-    /// Waits for so many requests more.
+    /// Waits until `requests` more requests have completed.
     pub(crate) async fn wait_for_requests(&self, requests: usize) {
         let until = self.shared.history.len() + requests;
         while self.shared.history.len() < until {
@@ -123,7 +122,7 @@ impl ClientPool {
         }
     }
 
-    /// Has all clients end what they have begun, and stop.
+    /// Stops the clients after their current requests and returns the history.
     pub(crate) async fn finish(self) -> Arc<History> {
         self.shared.stopped.store(true, Relaxed);
         let Self { shared, mut tasks, .. } = self;
@@ -205,7 +204,7 @@ impl RecordingClient {
         self.record(node, key, op, began, outcome, &response);
     }
 
-    /// The change is made whatever becomes of the invalidation.
+    /// Changes the origin, then invalidates the key. The change takes effect even if the invalidation fails.
     async fn change(&mut self, key: &Arc<str>, ledger: &Ledger) {
         let invalidate = |body: serde_json::Value| {
             let path = format!("/v1/groups/{}/invalidate", self.spec.group);
@@ -223,7 +222,7 @@ impl RecordingClient {
         let id = ledger.change(key);
         let (node, response) = self.send(request, WRITE_TIMEOUT).await;
         let outcome = match outcome_of_write(&response, |_| None) {
-            // Its place among all changes is known.
+            // IDs give the order of origin changes, so the ID serves as the version.
             Outcome::Acknowledged(_) => Outcome::Acknowledged(Some(id.into())),
             _ => Outcome::Unknown,
         };
@@ -234,7 +233,7 @@ impl RecordingClient {
         format!("/v1/groups/{}/keys/{key}", self.spec.group)
     }
 
-    /// Asks this client's node.
+    /// Sends a request to this client's node. Returns the node's name and the result.
     async fn send(
         &mut self,
         request: Request<Full<bytes::Bytes>>,
@@ -276,7 +275,7 @@ impl RecordingClient {
     }
 }
 
-/// What a write's answer says of it.
+/// Classifies the response to a write.
 fn outcome_of_write(
     response: &Result<HttpResponse, RequestError>,
     version: impl Fn(&HttpResponse) -> Option<Version>,
@@ -285,7 +284,7 @@ fn outcome_of_write(
         Ok(response) if response.status == 204 => Outcome::Acknowledged(version(response)),
         Ok(response) if response.status == 412 => Outcome::ConditionFailed,
         Ok(response) if response.status == 503 => Outcome::Failed,
-        // It may have been sent before it broke or took too long.
+        // The write may have been applied before the timeout or connection error.
         Ok(response) if response.status == 504 => Outcome::Unknown,
         Ok(response) => panic!("nobody expects {response:?}"),
         Err(_) => Outcome::Unknown,

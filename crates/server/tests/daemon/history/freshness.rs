@@ -1,14 +1,17 @@
-//! Whether reads are fresh: none may be older than what was acknowledged before it began.
+//! Checks that no read is older than a write that was acknowledged before the read began.
 //!
-//! What is older shows in two ways, and each is enough. By time: the value's write was over before another began, and that one was acknowledged
-//! before the read began. By version: the value has a smaller one than a write that was acknowledged before the read began; that also judges
-//! writes which overlapped, as their versions say in which order the owner did them.
+//! A read is stale if either condition holds:
 //!
-//! Beside that, a read must bring what somebody wrote, and nothing that was answered as not done; a version has one value; and of writes
-//! on the condition of one version, one is done.
+//! - By time: the write it returns ended before another write began, and that other write was acknowledged before the
+//!   read began.
+//! - By version: its version is lower than that of a write acknowledged before the read began. This also covers
+//!   overlapping writes, because versions give the order in which the owner applied them.
 //!
-//! "Not found" is right where a delete may be the last write. Elsewhere it is a value lost, which a group without an origin may do by
-//! eviction and with a node that dies ([`LossPolicy::Allowed`]), and in no other way.
+//! In addition, a read must return a value that was written and not rejected, each version must have one value, and at
+//! most one compare-and-set may succeed per version.
+//!
+//! "Not found" is valid if a delete may have been the last write. Otherwise a value was lost. A group without an origin
+//! may lose values only through eviction or a node crash ([`LossPolicy::Allowed`]).
 
 use std::{
     collections::{HashMap, HashSet},
@@ -17,39 +20,39 @@ use std::{
 
 use super::record::{OpKind, Operation, Outcome, Version, WriteId};
 
-/// How many operations before and after a wrong one are shown, of those that may have to do with it.
+/// How many operations to print before and after a violation.
 const CONTEXT_BEFORE: usize = 25;
 const CONTEXT_AFTER: usize = 5;
 
-/// Whether a value may be gone that nobody deleted.
+/// Whether a value may disappear without being deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LossPolicy {
     Allowed,
     Forbidden,
 }
 
-/// When reads may be older than elsewhere, and by how much.
+/// A period in which reads may be stale by a bounded amount.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StalenessAllowance {
-    /// What was acknowledged so shortly before a read it need not know.
+    /// A read may miss writes that were acknowledged less than this long before it.
     pub(crate) age: Duration,
-    /// Reads that began in this time.
+    /// The allowance applies to reads that began in `from..until`.
     pub(crate) from: Duration,
     pub(crate) until: Duration,
 }
 
 impl StalenessAllowance {
-    /// None at any time.
+    /// Allows no staleness.
     pub(crate) const NONE: Self = Self { age: Duration::ZERO, from: Duration::ZERO, until: Duration::ZERO };
 
-    /// Before when a write has to have been acknowledged for a read of that moment to know it.
+    /// Returns the cutoff for a read that began at `read`: it must reflect all writes acknowledged before the cutoff.
     fn cutoff(&self, read: Duration) -> Duration {
         let is_within = self.from <= read && read < self.until;
         read.saturating_sub(if is_within { self.age } else { Duration::ZERO })
     }
 }
 
-/// What is wrong with the operations of one key, which are in the order in which they began; the first of each kind.
+/// Checks the operations on one key, which must be sorted by start time. Returns the first violation.
 pub(crate) fn check(
     operations: &[Operation],
     losses: LossPolicy,
@@ -91,7 +94,7 @@ pub(crate) fn check(
                 }
             }
             Outcome::NotFound if losses == LossPolicy::Forbidden => {
-                // The last write that has to be known is a put, or may be.
+                // A put was acknowledged before the read, so only a later delete can explain the miss.
                 if let Some(put) = acked.and_then(|acked| acked.last_put)
                     && !writes.deletes.iter().any(|delete| may_follow(delete, put, read))
                 {
@@ -104,12 +107,12 @@ pub(crate) fn check(
     Ok(())
 }
 
-/// Whether a delete may have come after a put and before a read ended.
+/// Returns whether `delete` could have taken effect after `put` and before `read` ended.
 fn may_follow(delete: &Operation, put: &Operation, read: &Operation) -> bool {
     delete.latest_effect_time() >= put.began && delete.began <= read.ended
 }
 
-/// Of writes that were to be done only on the same version, one may be.
+/// Checks that at most one compare-and-set succeeded per version.
 fn check_conditional_writes(operations: &[Operation]) -> Result<(), String> {
     let mut admitted = HashSet::new();
     for (index, operation) in operations.iter().enumerate() {
@@ -123,23 +126,23 @@ fn check_conditional_writes(operations: &[Operation]) -> Result<(), String> {
     Ok(())
 }
 
-/// The writes of a key.
+/// An index of the writes to one key.
 struct WriteIndex<'a> {
     by_id: HashMap<WriteId, &'a Operation>,
-    /// Deletes that may have been done.
+    /// Deletes that may have been applied.
     deletes: Vec<&'a Operation>,
-    /// What was known at the end of each that was acknowledged, in their order.
+    /// A running summary after each acknowledgement, sorted by time.
     summaries: Vec<(Duration, AckedWrites<'a>)>,
 }
 
-/// What all writes come to that were acknowledged by some moment.
+/// A summary of all writes acknowledged up to some time.
 #[derive(Clone, Copy, Default)]
 struct AckedWrites<'a> {
-    /// The one that began last.
+    /// The write that began last.
     last_begun: Option<&'a Operation>,
     /// The put that began last.
     last_put: Option<&'a Operation>,
-    /// The greatest version.
+    /// The highest version and its write.
     greatest: Option<(Version, &'a Operation)>,
 }
 
@@ -184,7 +187,7 @@ impl<'a> WriteIndex<'a> {
     }
 }
 
-/// An operation, and the writes and some reads around it.
+/// Formats an operation with its neighbours and the writes that precede them.
 pub(crate) fn format_context(operations: &[Operation], at: usize) -> String {
     let (from, to) = (at.saturating_sub(CONTEXT_BEFORE), (at + CONTEXT_AFTER + 1).min(operations.len()));
     let mut writes_before: Vec<String> = operations[..from]

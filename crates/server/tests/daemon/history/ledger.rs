@@ -1,4 +1,4 @@
-//! [`Ledger`]: an origin that is changed behind Larder's back, or takes writes and fences, and is slow to answer.
+//! [`Ledger`]: a slow origin with fencing, which can be changed directly or written through Larder.
 
 use std::{
     collections::HashMap,
@@ -22,22 +22,22 @@ use tokio::{net::TcpListener, time::sleep};
 
 use super::record::{Version, WriteId};
 
-/// How long it takes at most from where it looks a key up to where it answers: changes come in between.
+/// The maximum random delay of a request, which lets changes race with loads.
 const DELAY_MAX: Duration = Duration::from_millis(20);
 
-/// What bodies have before the padding: an id.
+/// Separates the ID from the padding in a value.
 const ID_SEPARATOR: char = ' ';
 
-/// What is known of a key.
+/// The stored state of one key.
 #[derive(Clone, Copy, Default)]
 struct LedgerEntry {
-    /// What it has, if it is there.
+    /// The current value, or `None` if the key is absent.
     id: Option<WriteId>,
-    /// Of the last write that came through Larder.
+    /// The version of the last write made through Larder.
     version: Version,
 }
 
-/// An HTTP origin of what was written into it.
+/// An HTTP origin that stores one write ID per key.
 pub(crate) struct Ledger {
     address: SocketAddr,
     state: Arc<LedgerState>,
@@ -59,12 +59,12 @@ impl Ledger {
         Self { address, state }
     }
 
-    /// The URL of a key's value, as a configuration has it.
+    /// Returns the URL template for a group's configuration.
     pub(crate) fn url(&self) -> String {
         format!("http://{}/{{key}}", self.address)
     }
 
-    /// Gives a key a new value, which is greater than all before.
+    /// Sets `key` to a new ID, higher than all previous ones, bypassing Larder.
     pub(crate) fn change(&self, key: &str) -> WriteId {
         let mut entries = self.state.entries.lock();
         let id = self.state.last_id.fetch_add(1, Ordering::Relaxed) + 1;
@@ -85,11 +85,11 @@ async fn serve(listener: TcpListener, state: Arc<LedgerState>) {
     }
 }
 
-/// Does what is asked at once, or just before the answer, by chance.
+/// Handles a request with a random delay, either before or after applying it.
 async fn respond(request: Request<Incoming>, state: &LedgerState) -> Response<Full<Bytes>> {
     let key = request.uri().path().trim_start_matches('/').to_owned();
     let (method, version) = (request.method().clone(), request.headers().get("larder-version").cloned());
-    // Of one that broke off nothing is done.
+    // A request with a truncated body is not applied.
     let Ok(body) = request.into_body().collect().await else { return status(StatusCode::BAD_REQUEST) };
     let (delay, delay_first) = {
         let mut rng = state.rng.lock();
@@ -121,7 +121,7 @@ impl LedgerState {
         }
     }
 
-    /// Takes nothing that is older than what it has.
+    /// Applies a write only if its version is newer than the stored one.
     fn write(&self, key: &str, id: Option<WriteId>, version: Version) -> Response<Full<Bytes>> {
         let mut entries = self.entries.lock();
         let entry = entries.entry(key.to_owned()).or_default();

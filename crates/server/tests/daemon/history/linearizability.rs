@@ -1,9 +1,12 @@
-//! Whether the operations of a key are linearizable: whether there is an order of them, each at some moment between its beginning and its
-//! end, in which every answer is right.
+//! Checks that the operations on a key are linearizable: each can be assigned an instant between its start and end such
+//! that, in that order, every response is correct.
 //!
-//! The search is Wing and Gong's ("Testing and Verifying Concurrent Objects", 1993) with Lowe's memory of what was tried ("Testing for
-//! Linearizability", 2017): a set of operations that were done, together with the state that they came to, is looked at once. Sets are told apart by a hash of 128
-//! bits. A write of unknown outcome may take effect at any time after it began, or never; a get without an answer says nothing.
+//! The search is Wing and Gong's ("Testing and Verifying Concurrent Objects", 1993) with Lowe's memoization ("Testing
+//! for Linearizability", 2017). Each pair of linearized operation set and resulting state is visited once. Sets are
+//! identified by a 128-bit hash.
+//!
+//! A write with an unknown outcome may take effect at any time after its start, or never. A get without a response is
+//! ignored.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -17,10 +20,10 @@ use super::{
     record::{OpKind, Operation, Outcome, Version, WriteId},
 };
 
-/// A key's state: what was written last.
+/// The current value of a key.
 type RegisterState = Option<WriteId>;
 
-/// What an operation does to a state; `None`: its answer would have been another.
+/// Applies an operation to `state`. Returns `None` if the recorded outcome is impossible in that state.
 fn step(
     state: RegisterState,
     operation: &Operation,
@@ -40,25 +43,26 @@ fn step(
     }
 }
 
-/// One end of an operation's time.
+/// The start or end of an operation.
 #[derive(Clone, Copy)]
 enum Event {
     Call(usize),
-    /// It has to be done by now.
+    /// The operation must be linearized before this point.
     Return(usize),
 }
 
-/// Before the first event and after the last.
+/// The index of the list's sentinel, which precedes the first event and follows the last.
 const SENTINEL: usize = 0;
 
-/// The events in their order, as a list from which those of operations that are done are taken out, and into which they can be put back.
+/// A doubly linked list of events in time order. The search unlinks an operation's events when it linearizes the
+/// operation, and relinks them when it backtracks.
 struct EventList {
     events: Vec<Event>,
     next: Vec<usize>,
     prev: Vec<usize>,
-    /// Where an operation begins, and where it ends, if it does.
+    /// The index of each operation's call event, and of its return event if it has one.
     positions: Vec<(usize, Option<usize>)>,
-    /// How many that end are not done.
+    /// The number of return events still in the list.
     remaining: usize,
 }
 
@@ -71,11 +75,11 @@ impl EventList {
                 moments.push((operation.ended, true, Event::Return(index)));
             }
         }
-        // What ends at the moment at which another begins may have overlapped it.
+        // On a tie, calls sort before returns, because the operations may have overlapped.
         moments.sort_by_key(|(moment, ends, _)| (*moment, *ends));
         let len = moments.len() + 1;
         let (mut positions, mut remaining) = (vec![(SENTINEL, None); operations.len()], 0);
-        // The first is the edge, at which there is nothing.
+        // Index 0 is a placeholder for the sentinel.
         let mut events = vec![Event::Call(0)];
         for (_, _, event) in moments {
             match event {
@@ -91,7 +95,7 @@ impl EventList {
         Self { events, next, prev, positions, remaining }
     }
 
-    /// An operation is done.
+    /// Removes the events of a linearized operation.
     fn unlink(&mut self, index: usize) {
         let (begins, ends) = self.positions[index];
         self.remaining -= usize::from(ends.is_some());
@@ -101,7 +105,7 @@ impl EventList {
         }
     }
 
-    /// The operation that was taken out last is not done after all.
+    /// Restores the events of the most recently unlinked operation.
     fn relink(&mut self, index: usize) {
         let (begins, ends) = self.positions[index];
         self.remaining += usize::from(ends.is_some());
@@ -112,7 +116,7 @@ impl EventList {
     }
 }
 
-/// Whether there is such an order; else tells how far one came.
+/// Searches for a linearization. The error shows how far the search got.
 pub(crate) fn check(operations: &[Operation]) -> Result<(), String> {
     let is_relevant = |operation: &&Operation| match operation.outcome {
         Outcome::Failed => false,
@@ -126,12 +130,12 @@ pub(crate) fn check(operations: &[Operation]) -> Result<(), String> {
     let hashes: Vec<u128> = operations.iter().map(|_| rng.u128(..)).collect();
     let (mut done, mut state) = (0, None);
     let mut visited = HashSet::from([(done, state)]);
-    // What was done, in its order, with the state before.
+    // The stack of linearized operations, each with the state before it.
     let mut order: Vec<(usize, RegisterState)> = Vec::new();
-    // The longest order so far, and what had to come next and could not.
+    // The length of the longest order found, and the operation that blocked it.
     let mut furthest = (0, 0);
     let mut at = events.next[SENTINEL];
-    // While some are left, their ends come before the edge.
+    // While return events remain, the scan hits one before it reaches the sentinel.
     while events.remaining > 0 {
         match events.events[at] {
             Event::Call(index) => {
@@ -146,7 +150,7 @@ pub(crate) fn check(operations: &[Operation]) -> Result<(), String> {
                     None => at = events.next[at],
                 }
             }
-            // It should have been done by now: what was done last was wrong.
+            // An operation returned without being linearized, so backtrack.
             Event::Return(due) => {
                 if order.len() >= furthest.0 {
                     furthest = (order.len(), due);
@@ -161,7 +165,7 @@ pub(crate) fn check(operations: &[Operation]) -> Result<(), String> {
     Ok(())
 }
 
-/// What was written under which version, as far as it was told.
+/// Maps each version seen in a response to its value.
 fn ids_by_version(operations: &[&Operation]) -> HashMap<Version, WriteId> {
     let pairs = operations.iter().filter_map(|operation| match (operation.op.written_value(), operation.outcome) {
         (Some(Some(id)), Outcome::Acknowledged(Some(version))) | (_, Outcome::Found(id, version)) => {
@@ -204,17 +208,17 @@ mod tests {
         let right: &[&[Operation]] = &[
             &[],
             &[get_not_found(0, 1), put(2, 3, 1), get_found(4, 5, 1), deleted(6, 7), get_not_found(8, 9)],
-            // Reads during a write see either, the later one not the older after the newer.
+            // Reads during a write may see either value, but never the old one after the new one.
             &[put(0, 1, 1), put(2, 9, 2), get_found(3, 4, 1), get_found(5, 6, 2), get_found(7, 8, 2)],
             // Writes that overlap, in either order.
             &[put(0, 5, 1), put(0, 5, 2), get_found(6, 7, 1)],
             &[put(0, 5, 1), put(0, 5, 2), get_found(6, 7, 2)],
-            // One that nobody knows of is never done, at once, or much later.
+            // A write with an unknown outcome may apply never, immediately, or much later.
             &[put(0, 1, 1), op(2, 3, OpKind::Put(2), UNKNOWN), get_found(4, 5, 1)],
             &[put(0, 1, 1), op(2, 3, OpKind::Put(2), UNKNOWN), get_found(4, 5, 2)],
             &[put(0, 1, 1), op(2, 3, OpKind::Put(2), UNKNOWN), get_found(4, 5, 1), put(6, 7, 3), get_found(8, 9, 2)],
             &[put(0, 1, 1), op(2, 3, OpKind::Delete, UNKNOWN), get_found(4, 5, 1), get_not_found(6, 7)],
-            // Conditions.
+            // Conditional writes.
             &[
                 put(0, 1, 1),
                 put_if(2, 3, 1, 2, done(2)),
@@ -233,7 +237,7 @@ mod tests {
                 op(2, 3, OpKind::PutIfAbsent(2), Outcome::ConditionFailed),
                 get_found(4, 5, 1),
             ],
-            // What was not done says nothing.
+            // Failed operations are ignored.
             &[
                 put(0, 1, 1),
                 op(2, 3, OpKind::Put(2), Outcome::Failed),
@@ -253,15 +257,15 @@ mod tests {
             &[put(0, 1, 1), put(2, 3, 2), get_found(4, 5, 1)],
             &[put(0, 1, 1), get_not_found(2, 3)],
             &[put(0, 1, 1), deleted(2, 3), get_found(4, 5, 1)],
-            // The older after the newer, though the write is not acknowledged.
+            // The old value is read after the new one, while the write is still in flight.
             &[put(0, 1, 1), put(2, 9, 2), get_found(3, 4, 2), get_found(5, 6, 1)],
             // Two readers that see two writes in different orders.
             &[put(0, 20, 1), put(0, 20, 2), get_found(2, 3, 1), get_found(4, 5, 2), get_found(6, 7, 1)],
-            // One that nobody knows of is done once.
+            // A write with an unknown outcome applies at most once.
             &[put(0, 1, 1), op(2, 3, OpKind::Put(2), UNKNOWN), get_found(4, 5, 2), get_found(6, 7, 1)],
             &[put(0, 1, 1), op(2, 3, OpKind::Put(2), UNKNOWN), get_found(4, 5, 2), put(6, 7, 3), get_found(8, 9, 2)],
             &[op(2, 3, OpKind::Put(2), UNKNOWN), get_found(0, 1, 2)],
-            // Conditions that admit two, or the wrong one, or none that should be.
+            // Conditional writes: two succeed, the wrong one succeeds, or a valid one is rejected.
             &[put(0, 1, 1), put_if(2, 5, 1, 2, done(2)), put_if(2, 5, 1, 3, done(3))],
             &[put(0, 1, 1), put(2, 3, 2), put_if(4, 5, 1, 3, done(3))],
             &[put(0, 1, 1), put_if(2, 3, 1, 2, Outcome::ConditionFailed)],
@@ -273,7 +277,7 @@ mod tests {
         }
     }
 
-    /// Histories made from a register that is one, each operation done at a moment of its time; then the same with one answer changed.
+    /// Generates histories from an atomic register, then corrupts one read in each.
     #[test]
     fn register_history_passes_and_a_single_stale_read_is_detected() {
         let mut rng = Rng::with_seed(7);
@@ -281,7 +285,7 @@ mod tests {
             let mut operations = Vec::new();
             let mut state = None;
             for moment in 1..200_u64 {
-                // Done at its moment, with some time before and after in which others are done.
+                // The operation applies at `moment`, within an interval that overlaps other operations.
                 let (began, ended) = (moment * 100 - rng.u64(..400).min(moment * 100), moment * 100 + rng.u64(..400));
                 operations.push(match rng.u8(..100) {
                     0..10 => {
@@ -292,7 +296,7 @@ mod tests {
                         state = Some(moment);
                         put(began, ended, moment)
                     }
-                    // Few, as each doubles what has to be looked at. Some of them are done.
+                    // Keep unknown outcomes rare, because each doubles the search space. Only some are applied.
                     40 => {
                         let is_done = rng.bool();
                         state = if is_done { Some(moment) } else { state };
@@ -303,7 +307,7 @@ mod tests {
             }
             operations.sort_by_key(|operation| operation.began);
             check(&operations).unwrap();
-            // A value that was read, and then overwritten, long ago.
+            // Make the last read return a value that was overwritten long before.
             let first = operations.iter().find_map(|it| match it.outcome {
                 Outcome::Acknowledged(Some(version)) => Some((version as WriteId, version)),
                 _ => None,

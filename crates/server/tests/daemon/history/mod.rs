@@ -1,9 +1,10 @@
-//! What clients of several daemons saw, recorded and checked against the promises.
+//! Records client histories against a cluster and checks them for the consistency guarantees.
 //!
-//! Clients write down when each request began, when its answer was there, and what it said ([`record`]). Two checkers judge that,
-//! and know nothing of how Larder works: [`freshness`] finds reads that are older than what was acknowledged before they began, which is the
-//! promise of `consistency = "eventual"`; [`linearizability`] finds out whether there is an order of all operations of a key, each within its
-//! time, in which every answer is right, which is the promise of `"strong"`. What they judge is made in [`torture`] and [`strong`] by [`clients`].
+//! The [`torture`] and [`strong`] tests run [`clients`], which log the start, end and outcome of each request
+//! ([`record`]). Two black-box checkers verify the result:
+//!
+//! - [`freshness`] checks `consistency = "eventual"`: no read is older than a write acknowledged before it began.
+//! - [`linearizability`] checks `consistency = "strong"`: the operations on each key are linearizable.
 
 mod clients;
 mod freshness;

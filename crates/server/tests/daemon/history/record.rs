@@ -1,28 +1,28 @@
-//! [`History`]: what clients asked, when, and what they were answered.
+//! [`History`]: a log of client requests with their timing and outcomes.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// What is written: each write of a run has its own.
+/// The value of a write, unique within a run.
 pub(crate) type WriteId = u64;
 
-/// A version as its `ETag` shows it; later ones are greater.
+/// A version parsed from an `ETag`. Later versions are greater.
 pub(crate) type Version = u128;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OpKind {
     Get,
     Put(WriteId),
-    /// Only while the key has this version.
+    /// A put that requires the key to have this version.
     PutIf(Version, WriteId),
     PutIfAbsent(WriteId),
     Delete,
 }
 
 impl OpKind {
-    /// What it writes, if it does; `None` in it: nothing is there afterwards.
+    /// Returns the key's value after this operation: `Some(None)` for a delete, or `None` for a read.
     pub(crate) fn written_value(self) -> Option<Option<WriteId>> {
         match self {
             Self::Get => None,
@@ -38,45 +38,45 @@ pub(crate) enum Outcome {
     Found(WriteId, Version),
     /// A get found nothing.
     NotFound,
-    /// A write was done; its version, where it is told.
+    /// A write was acknowledged, with its version if the response had one.
     Acknowledged(Option<Version>),
     /// A write's condition was not met.
     ConditionFailed,
-    /// The answer says that nothing was done, or a get got none.
+    /// A write was definitely not applied, or a get failed.
     Failed,
-    /// Nobody knows: a write may have been done, or may be yet.
+    /// A write may have been applied, or may still be applied later.
     Unknown,
 }
 
-/// One request.
+/// One recorded request and its outcome.
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
     pub(crate) client: usize,
-    /// Which node was asked.
+    /// The name of the node that the request was sent to.
     pub(crate) node: String,
     pub(crate) key: Arc<str>,
     pub(crate) op: OpKind,
-    /// When it was about to be sent, since the history began.
+    /// The time just before sending, relative to the start of the history.
     pub(crate) began: Duration,
-    /// When its answer was there.
+    /// The time at which the response arrived.
     pub(crate) ended: Duration,
     pub(crate) outcome: Outcome,
-    /// How the node put it: status, kind of problem, where the value came from.
+    /// The status with the error or `Cache-Status`, for diagnostics.
     pub(crate) summary: String,
 }
 
 impl Operation {
-    /// A write that was acknowledged.
+    /// Returns whether this is an acknowledged write.
     pub(crate) fn is_acknowledged(&self) -> bool {
         matches!(self.outcome, Outcome::Acknowledged(_))
     }
 
-    /// From when on it can't take effect any more. One of unknown outcome may do so at any time.
+    /// Returns the latest time at which the operation can take effect. An unknown outcome has no bound.
     pub(crate) fn latest_effect_time(&self) -> Duration {
         if self.outcome == Outcome::Unknown { Duration::MAX } else { self.ended }
     }
 
-    /// Whether it may have taken effect.
+    /// Returns whether this is a write that may have taken effect.
     pub(crate) fn may_have_applied(&self) -> bool {
         self.is_acknowledged() || self.outcome == Outcome::Unknown
     }
@@ -100,7 +100,7 @@ impl fmt::Display for Operation {
     }
 }
 
-/// What several clients write down.
+/// The operations recorded by all clients.
 pub(crate) struct History {
     start: Instant,
     operations: Mutex<Vec<Operation>>,
@@ -111,7 +111,7 @@ impl History {
         Arc::new(Self { start: Instant::now(), operations: Mutex::default() })
     }
 
-    /// Now, on the one clock that all clients go by.
+    /// Returns the time since the history started. All clients share this clock.
     pub(crate) fn now(&self) -> Duration {
         self.start.elapsed()
     }
@@ -124,7 +124,7 @@ impl History {
         self.operations.lock().len()
     }
 
-    /// The operations of each key, by when they began.
+    /// Groups the operations by key, sorted by start time.
     pub(crate) fn by_key(&self) -> BTreeMap<Arc<str>, Vec<Operation>> {
         let mut keys: BTreeMap<Arc<str>, Vec<Operation>> = BTreeMap::new();
         for operation in &*self.operations.lock() {
@@ -135,12 +135,12 @@ impl History {
     }
 }
 
-/// Histories that are written down by hand.
+/// Constructors for the example histories in the checkers' tests.
 #[cfg(test)]
 pub(crate) mod fixtures {
     use super::*;
 
-    /// An operation of client 0 from one millisecond to another.
+    /// Creates an operation of client 0. The times are in milliseconds.
     pub(crate) fn op(began: u64, ended: u64, op: OpKind, outcome: Outcome) -> Operation {
         let (began, ended) = (Duration::from_millis(began), Duration::from_millis(ended));
         Operation { client: 0, node: "a".into(), key: "k".into(), op, began, ended, outcome, summary: String::new() }

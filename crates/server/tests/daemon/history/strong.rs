@@ -1,7 +1,7 @@
-//! Groups with strong consistency: what clients of them see is linearizable, whatever befalls nodes and their registry.
+//! Strong groups must stay linearizable under node and registry faults.
 //!
-//! The groups write through to an origin that takes nothing older than what it has: a node that stood still while it wrote may
-//! go on long after others have its keys (see `docs/consistency.md`).
+//! The groups write through to an origin with fencing, because a node that is paused mid-write may resume long after
+//! its keys have moved (see `docs/consistency.md`).
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -30,13 +30,13 @@ use crate::{
     registries::{LEASE_TTL, Registry, by_each_registry, start_at},
 };
 
-/// How many keys there are. Each is asked for often enough that answers out of order would be seen.
+/// Few enough keys that each gets the traffic needed to expose reordering.
 const KEYS_LEN: usize = 12;
 
-/// Of how many events in a row one is a fault of each kind: of a node and of the registry.
+/// The number of node and registry fault kinds that the test cycles through.
 const FAULT_KINDS: usize = 5;
 
-/// Writes that have to be done at least in a test.
+/// The minimum number of acknowledged writes for a test to be meaningful.
 const WRITES_MIN: usize = 100;
 
 by_each_registry!(history_is_linearizable_under_node_and_registry_faults, partitioned_node_serves_no_stale_values);
@@ -61,7 +61,8 @@ async fn history_is_linearizable_under_node_and_registry_faults(mut registry: im
         match kind {
             0 => {
                 fleet.get(name).signal(Signal::STOP);
-                // The pause itself: after half a lease others have not noticed, after four they have its keys.
+                // Pause for between half a lease, which goes unnoticed, and four leases, by which time the node's keys
+                // have moved.
                 sleep(LEASE_TTL.mul_f64(0.5 + 3.5 * rng.f64())).await;
                 fleet.get(name).signal(Signal::CONT);
             }
@@ -82,7 +83,7 @@ async fn history_is_linearizable_under_node_and_registry_faults(mut registry: im
             }
             3 => {
                 registry.pause();
-                // For longer than a proof counts.
+                // Pause for longer than a proof is valid.
                 sleep(LEASE_TTL.mul_f64(1.0 + rng.f64())).await;
                 registry.resume();
             }
@@ -102,7 +103,7 @@ async fn history_is_linearizable_under_node_and_registry_faults(mut registry: im
     assert_linearizable(&*clients.finish().await);
 }
 
-/// Clients reach a node that neither the others nor the registry reach.
+/// Clients can reach a node that is partitioned from its peers and the registry.
 async fn partitioned_node_serves_no_stale_values<R: Registry>(registry: R) {
     let ledger = Ledger::start(seed()).await;
     let hosts = GossipRelays::start(3).await;
@@ -125,7 +126,7 @@ async fn partitioned_node_serves_no_stale_values<R: Registry>(registry: R) {
     loop {
         let partitioned = rng.choice(&proxies).unwrap();
         partitioned.iter().for_each(|proxy| proxy.set(Mode::Stall));
-        // Until the others have its keys, and write them.
+        // Wait until the other nodes have taken over its keys and written to them.
         sleep(4 * LEASE_TTL).await;
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
         partitioned.iter().for_each(|proxy| proxy.set(Mode::Pass));
@@ -138,7 +139,7 @@ async fn partitioned_node_serves_no_stale_values<R: Registry>(registry: R) {
     assert_linearizable(&*clients.finish().await);
 }
 
-/// Readers, writers, and some that write what they have read.
+/// Starts readers, writers and compare-and-set clients.
 fn start_clients(addresses: Vec<(String, SocketAddr)>) -> ClientPool {
     let mut clients = ClientPool::new(addresses, seed());
     for (action, per_node, pause_ms) in
@@ -164,8 +165,8 @@ fn assert_linearizable(history: &History) {
     assert!(writes > WRITES_MIN, "{writes} writes");
 }
 
-/// A value that is loaded anew has another version, so that a compare-and-set may fail without need (rule V3): one that failed says
-/// nothing.
+/// Excludes a failed compare-and-set from the check. A reloaded value may get a new version, so a compare-and-set can
+/// fail spuriously (V3).
 fn ignore_failed_cas(operation: &mut Operation) {
     if matches!((operation.op, operation.outcome), (OpKind::PutIf(..), Outcome::ConditionFailed)) {
         operation.outcome = Outcome::Failed;

@@ -1,8 +1,9 @@
-//! Readers and writers at every node of a cluster, while nodes stand still, come, leave and die, and links between them break.
+//! Runs readers and writers at every node while nodes pause, join, leave and crash, and links fail.
 //!
-//! There are keys in demand, of which copies are lent; keys that are asked for now and then; keys that do not all fit; keys that
-//! are counted by compare-and-set; and keys of an origin that changes, where a change is acknowledged once the key is invalidated.
-//! `LARDER_TORTURE_SECONDS` sets for how long each test goes on at least, `LARDER_TORTURE_SEED` by what chance.
+//! The workload mixes hot keys with leased copies, cold keys, keys that exceed their group's capacity, compare-and-set
+//! keys, and keys that change at the origin. An origin change counts as acknowledged once its key is invalidated.
+//!
+//! `LARDER_TORTURE_SECONDS` sets the minimum duration of each test, and `LARDER_TORTURE_SEED` the random seed.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -31,19 +32,18 @@ use crate::{
     proxy::{Mode, Proxy},
 };
 
-/// How long a test goes on unless told otherwise.
 const DEFAULT_DURATION_SECS: u64 = 5;
 
-/// The lease of all groups here, as it comes.
+/// The default `hot_lease`, which all groups here use.
 const HOT_LEASE: Duration = Duration::from_secs(1);
 
 /// How long a node may take to leave.
 pub(super) const LEAVE_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// How many requests have to go by between one event and the next, and in a test at least.
+/// The minimum number of requests between two faults, and per test.
 pub(super) const REQUESTS_BETWEEN_FAULTS: usize = 500;
 
-/// How long a broken link stays so: longer than a silence that a node is given up for.
+/// The maximum duration of a link fault. Long enough for a peer to be considered unreachable.
 const LINK_FAULT_TIME_MAX: Duration = Duration::from_secs(2);
 
 const ROUNDS: usize = 10;
@@ -57,7 +57,7 @@ pub(super) fn seed() -> u64 {
     env_number("LARDER_TORTURE_SEED").unwrap_or(1)
 }
 
-/// Until when a test goes on.
+/// Returns the time at which a test that starts now should stop.
 pub(super) fn test_deadline() -> Instant {
     Instant::now() + Duration::from_secs(env_number("LARDER_TORTURE_SECONDS").unwrap_or(DEFAULT_DURATION_SECS))
 }
@@ -73,7 +73,7 @@ pub(super) fn keys(kind: &str, len: usize) -> Vec<Arc<str>> {
     (0..len).map(|number| format!("{kind}-{number}").into()).collect()
 }
 
-/// Readers and writers of all kinds of keys.
+/// Starts readers and writers for every kind of key.
 fn start_clients(addresses: Vec<(String, SocketAddr)>, ledger: &Arc<Ledger>) -> ClientPool {
     let mut clients = ClientPool::new(addresses, seed());
     let (hot, cold, small) = (keys("hot", 8), keys("cold", 300), keys("small", 400));
@@ -103,13 +103,13 @@ fn start_clients(addresses: Vec<(String, SocketAddr)>, ledger: &Arc<Ledger>) -> 
     clients
 }
 
-/// What may become of the values of a plain cache, and what reads of an origin's may be older than elsewhere.
+/// Whether the `plain` group may lose values, and how stale reads of the `users` group may be.
 struct Guarantees {
     plain: LossPolicy,
     users: StalenessAllowance,
 }
 
-/// Holds what the clients saw against the promise. Keys that do not all fit may be evicted at any time.
+/// Checks the history against the guarantees. Keys of the `small` group may be evicted at any time.
 #[track_caller]
 fn assert_fresh(history: &History, guarantees: &Guarantees) {
     let mut violations = Vec::new();
@@ -136,7 +136,7 @@ fn assert_fresh(history: &History, guarantees: &Guarantees) {
     assert!(reads > REQUESTS_BETWEEN_FAULTS && writes > REQUESTS_BETWEEN_FAULTS / 10, "{reads} reads, {writes} writes");
 }
 
-/// Puts the origin's own order into the place of versions, which say when a value was loaded.
+/// Replaces the versions of reads, which only give the load order, with the origin's change order.
 fn use_origin_order(operations: &mut [Operation]) {
     for operation in operations {
         if let Outcome::Found(id, version) = &mut operation.outcome {
@@ -145,7 +145,7 @@ fn use_origin_order(operations: &mut [Operation]) {
     }
 }
 
-/// How many gets of a group a node has answered from copies of others' values.
+/// Returns the number of gets that a node served from hot copies.
 async fn hot_hits(node: &Daemon, group: &str) -> u64 {
     let metrics = node.get_admin("/metrics").await;
     let name = format!("larder_hits_total{{group=\"{group}\",tier=\"hot\"}} ");
@@ -189,7 +189,7 @@ async fn no_stale_reads_when_a_node_pauses_for_three_leases() {
     loop {
         let name = *rng.choice(&["a", "b", "c"]).unwrap();
         fleet.get(name).signal(Signal::STOP);
-        // The pause itself.
+        // The duration of the simulated pause.
         sleep(3 * HOT_LEASE).await;
         fleet.get(name).signal(Signal::CONT);
         fleet.wait_for_view().await;
@@ -200,7 +200,7 @@ async fn no_stale_reads_when_a_node_pauses_for_three_leases() {
     }
     let until = clients.history().now();
     let history = clients.finish().await;
-    // It may have been sent away, and what it held with it; and its stand-ins answered meanwhile.
+    // The paused node may have been removed from the view, losing its entries, and stand-ins served its keys meanwhile.
     assert_fresh(
         &history,
         &Guarantees { plain: LossPolicy::Allowed, users: StalenessAllowance { age: HOT_LEASE, from, until } },
@@ -242,7 +242,7 @@ async fn no_stale_reads_when_nodes_join_drain_and_crash() {
     );
 }
 
-/// Three nodes, and a proxy before each.
+/// Starts three nodes, each behind a proxy.
 async fn start_proxied_nodes(groups: &str) -> (GossipRelays, Vec<Daemon>, Vec<Proxy>) {
     let relays = GossipRelays::start(3).await;
     let (mut nodes, mut proxies) = (Vec::new(), Vec::new());
@@ -258,7 +258,7 @@ async fn start_proxied_nodes(groups: &str) -> (GossipRelays, Vec<Daemon>, Vec<Pr
     (relays, nodes, proxies)
 }
 
-/// The members stay who they are: gossip takes other ways.
+/// The view doesn't change, because gossip bypasses the proxies.
 #[tokio::test]
 async fn no_stale_reads_when_links_stall_drop_data_or_break() {
     let ledger = Arc::new(Ledger::start(seed()).await);
@@ -279,7 +279,7 @@ async fn no_stale_reads_when_links_stall_drop_data_or_break() {
             4 => proxy.set(Mode::Reset(rng.usize(..20_000))),
             _ => proxy.set(Mode::Truncate(rng.usize(..20_000))),
         }
-        // How long it lasts.
+        // Let the fault last for a random time.
         sleep(LINK_FAULT_TIME_MAX.mul_f64(rng.f64())).await;
         proxy.set(Mode::Pass);
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS / 5).await;
@@ -293,7 +293,7 @@ async fn no_stale_reads_when_links_stall_drop_data_or_break() {
     assert_eq!(view_changes().await, before);
 }
 
-/// Has several clients of each node put different values at once; answers in no order.
+/// Puts different values concurrently through all nodes. Returns each value with its response.
 async fn put_concurrently(fleet: &Fleet, key: &str, condition: &[(&str, &str)]) -> Vec<(String, HttpResponse)> {
     let writers = fleet.iter().cycle().take(3 * WRITERS_PER_NODE).enumerate().map(|(writer, node)| async move {
         let value = format!("of writer {writer}");
@@ -303,7 +303,7 @@ async fn put_concurrently(fleet: &Fleet, key: &str, condition: &[(&str, &str)]) 
     join_all(writers).await
 }
 
-/// The value that all nodes have.
+/// Asserts that all nodes return the same `ETag` and value, and returns both.
 async fn get_from_all_nodes(fleet: &Fleet, key: &str) -> (String, String) {
     let mut responses = join_all(fleet.iter().map(|node| node.send(get_key(key)))).await;
     let etag_and_value = |response: &HttpResponse| (response.header("etag").to_owned(), response.text().to_owned());
