@@ -1,32 +1,33 @@
-//! Whether a whole run still takes no longer than it may. It only warns: time is noise, and noise must not fail a change.
+//! Warns when a full test run exceeds its time budget. Timing is noisy, so this never fails the run.
 //!
-//! A run is judged only where other programs left the processors alone, which the kernel tells on Linux.
+//! The warning only applies if Linux reports that other programs used little CPU.
 
 use std::{fs, time::Duration};
 
-/// How long `cargo xtask test` may take. Everybody waits for it at every change, so that it must not grow unnoticed.
+/// The time budget for `cargo xtask test`. Every change waits for it, so it must not grow unnoticed.
 pub(crate) const TEST_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// The share of the processors' time that other programs may take in a run that is judged.
+/// The budget is not checked if other programs used more than this share of the CPU time.
 const OTHERS_SHARE_MAX: f64 = 0.1;
 
-/// What the processors have done, in the kernel's ticks.
+/// A snapshot of CPU times, in kernel ticks.
 #[derive(Debug, PartialEq)]
 pub(crate) struct CpuTicks {
     all: u64,
     busy: u64,
-    /// For this process and those it has waited for.
+    /// Ticks used by this process and the children it has waited for.
     own: u64,
 }
 
 impl CpuTicks {
-    /// None where there is no such kernel.
+    /// Returns `None` if `/proc` is unavailable.
     pub(crate) fn now() -> Option<Self> {
         Self::parse(&fs::read_to_string("/proc/stat").ok()?, &fs::read_to_string("/proc/self/stat").ok()?)
     }
 
-    /// By proc(5): the processors' times begin with user, nice, system, idle and iowait; a process's own and its children's are
-    /// fields 14 to 17, and its name, which may have blanks, ends with the last parenthesis.
+    /// Parses `/proc/stat` and `/proc/self/stat`; see proc(5). The CPU times start with user, nice, system, idle and
+    /// iowait. The times of the process and its children are fields 14 to 17. Its name may contain spaces and ends at
+    /// the last parenthesis.
     fn parse(processors: &str, process: &str) -> Option<Self> {
         let times = processors.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
         let times: Vec<u64> = times.map(str::parse).collect::<Result<_, _>>().ok()?;
@@ -35,14 +36,14 @@ impl CpuTicks {
         Some(Self { all, busy: all - idle, own: fields.map(str::parse::<u64>).sum::<Result<_, _>>().ok()? })
     }
 
-    /// The share of the processors' time that other programs have taken since `earlier`.
+    /// Returns the share of CPU time that other programs have used since `earlier`.
     fn others_share(&self, earlier: &Self) -> f64 {
         let (all, busy) = (self.all - earlier.all, self.busy - earlier.busy);
         busy.saturating_sub(self.own - earlier.own) as f64 / all.max(1) as f64
     }
 }
 
-/// What to say of a run that took too long between `earlier` and `now`.
+/// Returns a warning if the run exceeded `time_max` on an otherwise idle machine.
 pub(crate) fn warning(took: Duration, time_max: Duration, earlier: &CpuTicks, now: &CpuTicks) -> Option<String> {
     let was_idle = now.others_share(earlier) <= OTHERS_SHARE_MAX;
     let minutes = |time: Duration| time.as_secs_f64() / 60.0;

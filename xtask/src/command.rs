@@ -1,4 +1,4 @@
-//! Other programs, run from the project's root with their output passed on.
+//! Runs external commands in the project root and forwards their output.
 
 use std::{
     env,
@@ -12,15 +12,15 @@ use std::{
 
 use crate::{TaskResult, workspace};
 
-/// The cargo that runs us, so that every step uses one toolchain.
+/// Returns a command for the cargo that started xtask, so that all steps use the same toolchain.
 pub(crate) fn cargo<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>) -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(arguments).current_dir(workspace::root());
     without_package_env(command)
 }
 
-/// Takes out of a command's environment what `cargo run` says of xtask's own package. Build scripts that look at it, such as ring's, would run
-/// again, and much would be built anew.
+/// Removes the variables that `cargo run` sets for xtask's package. Build scripts that watch them, such as ring's,
+/// would otherwise rerun and trigger large rebuilds.
 pub(crate) fn without_package_env(mut command: Command) -> Command {
     let about_package = |name: &OsString| {
         let name = name.to_string_lossy();
@@ -32,8 +32,8 @@ pub(crate) fn without_package_env(mut command: Command) -> Command {
     command
 }
 
-/// Has cargo build as for `cargo demo`, and optimize the two crates of which `count` and `explore` run most code. The demo shares all other
-/// crates with them; a release would build each of them anew.
+/// Cargo arguments for `count` and `explore`: the demo profile, with their two busiest crates fully optimized. This
+/// reuses the demo's build of all other crates, which the release profile would not.
 pub(crate) const OPTIMIZED: [&str; 6] = [
     "--profile",
     "demo",
@@ -43,13 +43,13 @@ pub(crate) const OPTIMIZED: [&str; 6] = [
     "profile.demo.package.larder-peer.opt-level=3",
 ];
 
-/// Runs a command to its end, after printing it as one would type it.
+/// Prints a command line, then runs the command to completion.
 pub(crate) fn run(command: &mut Command) -> TaskResult {
     println!("$ {}", command_line(command));
     run_checked(command)
 }
 
-/// The same with all that is printed on stderr, for commands whose output is for programs.
+/// Like `run`, but sends all output to stderr, which keeps stdout machine-readable.
 pub(crate) fn run_to_stderr(command: &mut Command) -> TaskResult {
     eprintln!("$ {}", command_line(command));
     run_checked(command.stdout(io::stderr()))
@@ -61,10 +61,10 @@ fn run_checked(command: &mut Command) -> TaskResult {
     if status.success() { Ok(()) } else { Err(format!("`{line}` failed ({status}).").into()) }
 }
 
-/// How long what was killed may take to be gone.
+/// How long to wait for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits for a child that leads a process group of its own. If it takes too long, the whole group is killed, and this fails.
+/// Waits for a child that leads its own process group. On timeout, kills the group and returns an error.
 pub(crate) fn wait_within(mut child: Child, time_max: Duration) -> TaskResult<ExitStatus> {
     let group = child.id();
     let (ended, end) = mpsc::channel();
@@ -72,14 +72,14 @@ pub(crate) fn wait_within(mut child: Child, time_max: Duration) -> TaskResult<Ex
     if let Ok(status) = end.recv_timeout(time_max) {
         return Ok(status?);
     }
-    // Not the shell's own kill: dash's knows no groups after `--`.
+    // Use the `kill` binary, because dash's builtin doesn't accept a process group after `--`.
     let killed = Command::new("kill").args(["-KILL", "--", &format!("-{group}")]).status();
     let is_gone = killed.is_ok_and(|killed| killed.success()) && end.recv_timeout(KILL_TIMEOUT).is_ok();
     let left = if is_gone { "" } else { ", and could not be ended" };
     Err(format!("did not end within {} s{left}", time_max.as_secs_f64()).into())
 }
 
-/// Whether a line of shell succeeds in the project's root; what it prints is thrown away.
+/// Runs a shell command in the project root, discards its output, and returns whether it succeeded.
 pub(crate) fn succeeds(line: &str) -> bool {
     let status = Command::new("sh")
         .args(["-c", line])
@@ -90,7 +90,7 @@ pub(crate) fn succeeds(line: &str) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
-/// A command as one would type it.
+/// Formats a command as a shell command line.
 pub(crate) fn command_line(command: &Command) -> String {
     let program = command.get_program().to_string_lossy();
     let name = program.rsplit('/').next().unwrap_or(&program).to_owned();

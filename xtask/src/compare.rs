@@ -1,4 +1,4 @@
-//! `compare`: the store and clusters beside what people use. It is run by hand, as it takes long.
+//! `compare`: benchmarks the store and clusters against alternatives. It is slow, so it is only run manually.
 
 use std::process::ExitCode;
 
@@ -11,11 +11,11 @@ use crate::{
 /// The manifest of the comparisons.
 pub(crate) const COMPARE_MANIFEST: &str = "crates/bench/compare/Cargo.toml";
 
-/// Makes the daemon, for the comparison that runs it.
+/// Builds the daemon for the churn comparison.
 const BUILD_DAEMON: [&str; 5] = ["build", "--release", "--locked", "--package", "larder-server"];
 
-/// Runs the comparison, which is a workspace of its own, so that what it compares with is built only here. Prints nothing
-/// itself: the output may be JSON.
+/// Runs a comparison. The comparisons have their own workspace, so the other systems are only built for them. Prints
+/// nothing to stdout itself, because the output may be JSON.
 pub(crate) fn compare(arguments: &[&str]) -> ExitCode {
     match try_compare(arguments) {
         Ok(()) => ExitCode::SUCCESS,
@@ -26,7 +26,7 @@ pub(crate) fn compare(arguments: &[&str]) -> ExitCode {
     }
 }
 
-/// Whether the comparisons' lock file has all that they depend on, which changes with what Larder depends on.
+/// Checks that the comparisons' lock file is up to date. Changes to Larder's dependencies affect it too.
 pub(crate) fn check_lock_file() -> TaskResult {
     let metadata = ["metadata", "--locked", "--format-version", "1", "--manifest-path", COMPARE_MANIFEST];
     let output = cargo(metadata).output()?;

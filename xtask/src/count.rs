@@ -1,14 +1,12 @@
-//! `count`: what requests cost in instructions, held against the recorded figures.
+//! `count`: compares the instructions per request with a recorded baseline.
 //!
-//! Time says little on a machine that does other things too: a request can become twice as slow between two measurements that differ by as much
-//! anyway. Valgrind's callgrind counts the instructions of a program instead, and gets the same number each time. The program is `larder-count`:
-//! it sends requests of one kind to a node that holds so many keys. This module runs it for each kind, and compares.
+//! On a shared machine, timing noise can hide even a twofold slowdown. Valgrind's callgrind counts instructions
+//! instead, which is repeatable. This module runs `larder-count` under callgrind for each kind of request.
 //!
-//! The program is built as [`OPTIMIZED`] has it: a release inlines more, and takes a tenth to two fifths fewer
-//! instructions.
+//! The program is built with [`OPTIMIZED`]. A release build inlines more and executes 10% to 40% fewer instructions.
 //!
-//! A request that takes more instructions than recorded fails `cargo xtask test`. So it is either made cheaper again, or recorded anew, and
-//! then the change itself shows what it costs.
+//! A regression fails `cargo xtask test`. Either fix it or update the baseline, which makes the cost visible in the
+//! diff.
 
 use std::{collections::VecDeque, fmt, fs, process::Command, sync::Mutex, thread};
 
@@ -18,20 +16,19 @@ use crate::{
     needs, workspace,
 };
 
-/// How many keys the node holds. What a request costs must not depend on that.
+/// The cache sizes to measure, in keys. The cost of a request must not depend on the size.
 const KEYS: [usize; 2] = [1_000, 100_000];
 
-/// The same for `--long`.
+/// The cache sizes for `--long`.
 const KEYS_LONG: [usize; 2] = [1_000, 3_000_000];
 
-/// By which part a request may differ from its recorded figure. A change elsewhere can move it by a percent or two, because the compiler
-/// then inlines other functions.
+/// The allowed relative deviation from the baseline. Unrelated changes can move a count by 1% or 2% through inlining.
 const DIFFERENCE_MAX: f64 = 0.05;
 
-/// By which part a request may cost more at the node with more keys.
+/// The allowed relative increase from the small cache to the large one.
 const GROWTH_MAX: f64 = 0.10;
 
-/// `--update` keeps a recorded figure that is off by less, so that a commit shows only the figures that it moved.
+/// `--update` ignores relative changes below this, so that a commit only shows the counts it affected.
 const UPDATE_THRESHOLD: f64 = 0.01;
 
 /// The function of `larder-count` whose instructions are counted.
@@ -44,18 +41,18 @@ const BASELINE_HEADER: &str = "\
 # `cargo xtask count --update` writes this file. CONTRIBUTING.md says when.
 ";
 
-/// One kind of request.
+/// The instruction counts for one kind of request.
 #[derive(Clone, Debug, PartialEq)]
 struct RequestCost {
     request: String,
-    /// Instructions a request, for each number of keys.
+    /// Instructions per request, for each cache size.
     counts: [u64; 2],
 }
 
-/// What [`BASELINE_PATH`] holds.
+/// The recorded counts, as stored in [`BASELINE_PATH`].
 #[derive(Debug, PartialEq)]
 struct Baseline {
-    /// Figures of different compilers can't be compared.
+    /// The compiler version. Counts from different compilers are not comparable.
     compiler: String,
     figures: Vec<RequestCost>,
 }
@@ -75,7 +72,7 @@ pub(crate) fn count(arguments: &[&str]) -> TaskResult {
     }
 }
 
-/// The step of `cargo xtask test`.
+/// Runs the comparison as a step of `cargo xtask test`.
 pub(crate) fn check(without: &needs::SkipList) -> TaskResult {
     if without.contains(&needs::VALGRIND) {
         println!("Without valgrind no instructions can be counted. The step is left out.");
@@ -142,7 +139,8 @@ impl Baseline {
         self.figures.iter().find(|figure| figure.request == request)
     }
 
-    /// A sentence for each figure that is not as recorded. `is_complete`: a recorded request that is not among them no longer exists.
+    /// Returns a message for each count that deviates from the baseline. If `is_complete`, also reports baseline
+    /// entries that were not measured.
     fn deviations(&self, figures: &[RequestCost], is_complete: bool) -> Vec<String> {
         let mut errors = Vec::new();
         for RequestCost { request, counts } in figures {
@@ -160,7 +158,7 @@ impl Baseline {
                      or, if it is worth that, record it with `cargo xtask count --update`."
                 ));
             } else if change < -DIFFERENCE_MAX {
-                // A gain that is not recorded can be lost again without anybody noticing.
+                // An unrecorded improvement could regress again unnoticed.
                 errors.push(format!(
                     "{request} takes {percent:.0}% fewer instructions than recorded ({old:?}, now {new:?}). Keep it so: record \
                      it with `cargo xtask count --update`."
@@ -173,7 +171,7 @@ impl Baseline {
         errors
     }
 
-    /// The figures to be recorded now. `is_complete`: no others are kept.
+    /// Returns the new baseline entries. If `is_complete`, drops the entries that were not measured.
     fn updated(&self, figures: Vec<RequestCost>, is_complete: bool) -> Vec<RequestCost> {
         let is_same = |old: &RequestCost, new: &RequestCost| {
             old.counts.iter().zip(&new.counts).all(|(old, new)| relative_change(*old, *new).abs() < UPDATE_THRESHOLD)
@@ -204,12 +202,12 @@ impl fmt::Display for RequestCost {
     }
 }
 
-/// By which part a count changed.
 fn relative_change(old: u64, new: u64) -> f64 {
     (new as f64 - old as f64) / old.max(1) as f64
 }
 
-/// A sentence for each request that costs more where there are more keys. Recording it is no excuse.
+/// Returns a message for each request whose cost grows with the cache size. Updating the baseline does not silence
+/// these.
 fn growth_errors(figures: &[RequestCost]) -> Vec<String> {
     let growing = figures.iter().filter(|figure| relative_change(figure.counts[0], figure.counts[1]) > GROWTH_MAX);
     let message = |RequestCost { request, counts: [few, many] }: &RequestCost| {
@@ -220,7 +218,7 @@ fn growth_errors(figures: &[RequestCost]) -> Vec<String> {
     growing.map(message).collect()
 }
 
-/// The compiler, and for which machines it compiles.
+/// Returns the compiler's version and host target.
 fn compiler() -> TaskResult<String> {
     let output = Command::new("rustc").args(["--version", "--verbose"]).current_dir(workspace::root()).output()?;
     let version_info = String::from_utf8(output.stdout)?;
@@ -229,7 +227,7 @@ fn compiler() -> TaskResult<String> {
     Ok(format!("{version} {host}"))
 }
 
-/// Counts these requests, or all if none is named, and prints what comes out.
+/// Measures the named requests, or all if none is named, and prints the results.
 fn measure(requests: &[&str], keys: [usize; 2]) -> TaskResult<Vec<RequestCost>> {
     run(&mut build())?;
     let program = Command::new(program()).output()?;
@@ -238,7 +236,7 @@ fn measure(requests: &[&str], keys: [usize; 2]) -> TaskResult<Vec<RequestCost>> 
         return Err(format!("There is no request `{unknown}`. There are:\n{known}").into());
     }
     let counted: Vec<&str> = known.lines().filter(|name| requests.is_empty() || requests.contains(name)).collect();
-    // Those with many keys take longest, so they begin.
+    // Start with the large caches, which take longest.
     let runs =
         keys.iter().enumerate().rev().flat_map(|(index, keys)| counted.iter().map(move |name| (*name, index, *keys)));
     let queue: Mutex<VecDeque<(&str, usize, usize)>> = Mutex::new(runs.collect());
@@ -268,7 +266,7 @@ fn measure(requests: &[&str], keys: [usize; 2]) -> TaskResult<Vec<RequestCost>> 
     Ok(figures)
 }
 
-/// Builds the program whose instructions are counted.
+/// Returns the command that builds `larder-count`.
 pub(crate) fn build() -> Command {
     cargo(["build", "--locked", "--package", "larder-count"].iter().chain(&OPTIMIZED))
 }
@@ -277,7 +275,7 @@ fn program() -> std::path::PathBuf {
     workspace::root().join("target/demo/larder-count")
 }
 
-/// The instructions of one request of this kind.
+/// Runs callgrind and returns the instructions per request.
 fn count_one(name: &str, keys: usize) -> TaskResult<u64> {
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])

@@ -1,6 +1,6 @@
-//! Checks what others' packages we build: their licences, where they come from, one version of each, one TLS library.
+//! Checks third-party dependencies: allowed licences and sources, one version of each, and a single TLS library.
 //!
-//! Not here: advisories, which would need a network at every run.
+//! Security advisories are not checked, because that would need network access on every run.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{
     workspace::{DependencyGraph, Package, Workspace},
 };
 
-/// Licences that may end in a binary under MIT or Apache-2.0 without more than a notice.
+/// Licences that require at most a notice when linked into an MIT or Apache-2.0 binary.
 const LICENCES: &[&str] = &[
     "MIT",
     "Apache-2.0",
@@ -137,7 +137,7 @@ mod tests {
         }
     }
 
-    /// `ours` depends on every other package in the way given.
+    /// Builds a graph in which `ours` depends on each package with the given dependency kind.
     fn graph(others: Vec<(Package, Option<&str>)>) -> DependencyGraph {
         let edge = |(other, kind): &(Package, Option<&str>)| Edge {
             pkg: other.id.clone(),

@@ -5,13 +5,12 @@ use crate::{
     command::{cargo, run},
 };
 
-/// How long it runs unless told otherwise, in seconds.
 const DEFAULT_SECONDS: u64 = 60;
 
-/// How many tests share the time: a hostile asker and a hostile node.
+/// The time is split between two tests: a hostile client and a hostile server.
 const SIDES: u64 = 2;
 
-/// Frames of the peer protocol: `[--seconds N] [--seed S]`.
+/// Fuzzes the peer protocol's frames. Accepts `[--seconds N] [--seed S]`.
 pub(crate) fn peer(arguments: &[&str]) -> TaskResult {
     let (seconds, seed) = parse_seconds_and_seed(arguments)?;
     let seconds = seconds.unwrap_or(DEFAULT_SECONDS);
@@ -23,7 +22,7 @@ pub(crate) fn peer(arguments: &[&str]) -> TaskResult {
     run(&mut command)
 }
 
-/// What `[--seconds N] [--seed S]` says.
+/// Parses `[--seconds N] [--seed S]`.
 pub(crate) fn parse_seconds_and_seed(arguments: &[&str]) -> TaskResult<(Option<u64>, Option<u64>)> {
     let (mut seconds, mut seed) = (None, None);
     for pair in arguments.chunks(2) {

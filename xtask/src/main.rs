@@ -1,7 +1,7 @@
-//! The project's own commands, as `cargo xtask COMMAND`.
+//! Development commands, run as `cargo xtask COMMAND`.
 //!
-//! `main` knows which steps each command takes; what a step does is in the module named for it. Nothing here is part
-//! of the product, and nothing of the product is linked here, so that `cargo xtask` starts at once.
+//! `main` maps each command to its steps, which are implemented in the modules. xtask is not part of the product and
+//! links none of its crates, so that it starts quickly.
 
 mod budget;
 mod command;
@@ -31,7 +31,7 @@ use command::{cargo, run};
 use steps::Steps;
 use workspace::Workspace;
 
-/// What went wrong, as a sentence for the person at the terminal.
+/// A result whose error is a message for the user.
 type TaskResult<T = ()> = Result<T, Box<dyn Error>>;
 
 const HELP: &str = "\
@@ -66,7 +66,7 @@ cargo xtask COMMAND
   help     this text
 ";
 
-/// Set while `test` runs, for what it starts: the README's second command is `cargo xtask test` itself.
+/// Set for the README's commands to prevent recursion, because one of them is `cargo xtask test`.
 const RUNNING_ENV: &str = "LARDER_XTASK_RUNNING";
 
 fn main() -> ExitCode {
@@ -136,7 +136,7 @@ fn test() -> ExitCode {
         .finish_with_budget(budget::TEST_TIME_MAX)
 }
 
-/// Goes through all states of a slot, and through those that small scopes of writes reach: minutes of work that is not optimized.
+/// Explores every reachable state of a slot, and of small sets of writes. An unoptimized build would take minutes.
 fn explore() -> TaskResult {
     run(&mut explore_command(&["explore::", "--", "--nocapture"]))
 }
@@ -167,7 +167,7 @@ fn check_dependencies() -> TaskResult {
     dependencies::check(&Workspace::read()?)
 }
 
-// The steps that build all take every feature of every crate, so that each finds what the one before has built.
+// All build steps enable every feature of every crate, so that they share build artifacts.
 
 fn check_clippy() -> TaskResult {
     run(&mut clippy())
@@ -187,13 +187,13 @@ fn rustdoc() -> Command {
     command
 }
 
-/// Runs most tests beside the builds of later steps, and then those that need the machine for themselves.
+/// Runs most tests alongside the builds for later steps, then the tests that need an idle machine.
 fn run_all_tests(skipped: &needs::SkipList) -> TaskResult {
     if !has_nextest() {
         return run_tests("shared", &[], skipped);
     }
     run(&mut cargo(["test", "--no-run", "--workspace", "--all-features", "--locked"]))?;
-    // Those in the tests' own folder come last: cargo locks it, and the tests have to start first.
+    // Builds that use the tests' target directory go last, because cargo locks it and the tests must start first.
     let mut builds = vec![count::build(), explore_command(&["--no-run"]), readme::build_demo()];
     builds.extend(sanitize::test_command(&["--no-run"])?);
     builds.extend([clippy(), rustdoc(), smoke::build_comparisons()]);
@@ -205,7 +205,7 @@ fn has_nextest() -> bool {
     command::succeeds("cargo nextest --version")
 }
 
-/// `profile` is one of `.config/nextest.toml`.
+/// Runs the tests with a profile from `.config/nextest.toml`.
 fn run_tests(profile: &str, targets: &[&str], skipped: &needs::SkipList) -> TaskResult {
     let test_threads = (2 * thread::available_parallelism().map_or(1, usize::from)).to_string();
     let nextest = ["nextest", "run", "--profile", profile, "--test-threads", &test_threads];

@@ -1,7 +1,7 @@
-//! The real software that some tests run against: what it is, how to see that it is there, and how to get it.
+//! Detects and installs the external software that some tests run against.
 //!
-//! What is missing is installed where that can be done without asking. Otherwise the tests that need it are left out,
-//! by name and aloud, through [`SKIP_ENV`]; a run that decides over a change ([`CI`]) leaves nothing out.
+//! Missing software is installed if that needs no interaction. Otherwise it is reported, and its tests are skipped
+//! through [`SKIP_ENV`]. Under [`CI`], skipping installable software is an error.
 
 use std::{collections::BTreeSet, env, fmt, process::Command};
 
@@ -11,19 +11,19 @@ use crate::{
     older_debian,
 };
 
-/// The environment variable that tells tests what they have to do without: names of [`PREREQUISITES`], with commas. Only a
-/// test that finds its need there may skip itself.
+/// The environment variable with a comma-separated list of names from [`PREREQUISITES`]. A test may skip itself only if
+/// its prerequisite is listed.
 pub(crate) const SKIP_ENV: &str = "LARDER_WITHOUT";
 
-/// Set to `true` by every usual CI.
+/// Common CI systems set this variable to `true`.
 const CI: &str = "CI";
 
 pub(crate) struct Prerequisite {
     name: &'static str,
-    /// A line of shell that succeeds if it is there.
+    /// A shell command that succeeds if the prerequisite is available.
     probe: &'static str,
     debian_packages: &'static [&'static str],
-    /// The release of Debian whose packages they are, where this machine's may not have them any more.
+    /// The older Debian release to download from, for packages that newer releases have dropped.
     older_release: Option<&'static str>,
     used_by: &'static str,
 }
@@ -116,7 +116,7 @@ const PROMTOOL: Prerequisite = Prerequisite {
     used_by: "the test that has Prometheus' own tool judge the metrics",
 };
 
-/// No package brings it: root has it, mostly, but not in every container.
+/// Permission to mount file systems. Root usually has it, but not in every container.
 const MOUNT: Prerequisite = Prerequisite {
     name: "mount",
     probe: "folder=$(mktemp -d) && mount -t tmpfs larder $folder && umount $folder && rmdir $folder",
@@ -133,23 +133,23 @@ const LOOP: Prerequisite = Prerequisite {
     used_by: "the tests with disks that can't be synced",
 };
 
-/// What the machine has to grant, which no installation brings: it is told where it is left out, and fails nothing.
+/// Privileges, which cannot be installed. A missing one is reported but never fails the run.
 const PRIVILEGES: [&str; 2] = [MOUNT.name, LOOP.name];
 
-/// What tests need, and the benchmarks and comparisons that are tried with them.
+/// The prerequisites of the tests and of the benchmarks' smoke runs.
 const PREREQUISITES: &[Prerequisite] =
     &[GO, ETCD, CONSUL, POSTGRES, PGBOUNCER, REDIS, RCLONE, VALGRIND, MEMCACHED, WRK, PROMTOOL, MOUNT, LOOP];
 
 const COMPARED_GO: Prerequisite = Prerequisite { used_by: "the comparison with golang/groupcache", ..GO };
 
-/// What is compared where nodes come and go.
+/// The prerequisites of the churn comparison.
 pub(crate) const CHURN: &[Prerequisite] = &[COMPARED_GO];
 
-/// What Larder's nodes are compared with.
+/// The prerequisites of the peer comparison.
 pub(crate) const PEERS: &[Prerequisite] =
     &[COMPARED_GO, Prerequisite { used_by: "the comparison with Redis", ..REDIS }, MEMCACHED];
 
-/// Who keeps the locks that are measured.
+/// The prerequisites of the lock benchmark.
 pub(crate) const LOCK_SERVERS: &[Prerequisite] = &[
     Prerequisite { used_by: "the benchmark of locks", ..ETCD },
     Prerequisite { used_by: "the benchmark of locks", ..CONSUL },
@@ -161,7 +161,7 @@ impl Prerequisite {
         succeeds(self.probe)
     }
 
-    /// Installs it if it is missing.
+    /// Installs the prerequisite if it is missing. Fails if it is still unavailable.
     pub(crate) fn require(&self) -> TaskResult {
         if !self.is_available() && can_install() {
             install(&[self])?;
@@ -173,7 +173,7 @@ impl Prerequisite {
         Err(format!("{name} is missing, for {used_by}: install it ({}).", self.install_hint()).into())
     }
 
-    /// Where it is to be had.
+    /// Describes how to obtain the prerequisite.
     fn install_hint(&self) -> String {
         match self.debian_packages {
             [] => "no package has it: run as somebody who may".to_owned(),
@@ -182,7 +182,7 @@ impl Prerequisite {
     }
 }
 
-/// Names of what tests have to do without.
+/// The names of the prerequisites whose tests are skipped.
 #[derive(Default, Debug, PartialEq)]
 pub(crate) struct SkipList(BTreeSet<String>);
 
@@ -191,12 +191,11 @@ impl SkipList {
         Self(list.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect())
     }
 
-    /// Whether this need is left out.
     pub(crate) fn contains(&self, need: &Prerequisite) -> bool {
         self.0.contains(need.name)
     }
 
-    /// What the caller of `cargo xtask` set.
+    /// Reads the list from `LARDER_WITHOUT`.
     pub(crate) fn from_env() -> Self {
         Self::parse(&env::var(SKIP_ENV).unwrap_or_default())
     }
@@ -208,7 +207,7 @@ impl fmt::Display for SkipList {
     }
 }
 
-/// Installs what tests need, and says in `without` what could not be had.
+/// Installs the tests' prerequisites and stores the unavailable ones in `without`.
 pub(crate) fn install_for_tests(without: &mut SkipList) -> TaskResult {
     *without = install_missing(PREREQUISITES);
     let verdict = check_skip_list(without, env::var(CI).is_ok_and(|value| value == "true"));
@@ -218,14 +217,14 @@ pub(crate) fn install_for_tests(without: &mut SkipList) -> TaskResult {
     verdict
 }
 
-/// Installs what a comparison of nodes needs, and tells on stderr what has to be left out of it.
+/// Installs a comparison's prerequisites and reports the skipped ones on stderr.
 pub(crate) fn install_for_comparison(needs: &'static [Prerequisite]) -> SkipList {
     let without = install_missing(needs);
     skip_messages(needs, &without).for_each(|line| eprintln!("{line} It is left out."));
     without
 }
 
-/// What there is to do without, once what could be installed is.
+/// Installs missing prerequisites where possible. Returns those that must be skipped.
 fn install_missing(needs: &'static [Prerequisite]) -> SkipList {
     let mut without = SkipList::from_env();
     let missing = |without: &SkipList| -> Vec<&Prerequisite> {
@@ -244,7 +243,7 @@ fn install_missing(needs: &'static [Prerequisite]) -> SkipList {
     without
 }
 
-/// A sentence for each need that is left out.
+/// Returns a message for each skipped prerequisite.
 fn skip_messages(needs: &[Prerequisite], without: &SkipList) -> impl Iterator<Item = String> {
     let skipped = needs.iter().filter(|need| without.0.contains(need.name));
     skipped.map(|need| format!("Without {}: {} ({}).", need.name, need.used_by, need.install_hint()))
@@ -273,7 +272,8 @@ fn install(missing: &[&Prerequisite]) -> TaskResult {
     )
 }
 
-/// Tells what is left out, and how to change that; fails where nothing may be.
+/// Reports the skipped prerequisites and how to install them. Fails on an unknown name, or in CI if an installable one
+/// is skipped.
 fn check_skip_list(without: &SkipList, is_ci: bool) -> TaskResult {
     if let Some(unknown) = without.0.iter().find(|name| PREREQUISITES.iter().all(|need| need.name != **name)) {
         let names = PREREQUISITES.iter().map(|need| need.name).collect::<Vec<_>>().join(", ");

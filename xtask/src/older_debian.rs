@@ -1,5 +1,5 @@
-//! Programs that this machine's release of Debian lacks and an older one has: downloaded from where the machine has its
-//! packages from, and unpacked for the project alone. Nothing of it gets into the system or its package lists.
+//! Fetches programs that only an older Debian release has. They are downloaded from the machine's configured mirrors
+//! and unpacked into the project, without changing the system or its package lists.
 
 use std::{
     fs,
@@ -9,16 +9,17 @@ use std::{
 
 use crate::{TaskResult, command::run_to_stderr, workspace};
 
-/// Where programs end up, from the root of the project.
+/// The directory for unpacked programs, relative to the project root.
 const PROGRAMS_DIR: &str = "target/needs";
 
-/// Where this system says which release it is.
+/// The file that names the installed release.
 const RELEASE_FILE: &str = "/etc/os-release";
 
-/// Where the machine has its packages from: one file, and a folder of more.
+/// The APT sources file, and the directory of additional sources.
 const SOURCES: (&str, &str) = ("/etc/apt/sources.list", "/etc/apt/sources.list.d");
 
-/// Gets the program of this package, which has the same name and needs no other, from an older release.
+/// Downloads `package` from an older release and extracts the binary of the same name. The binary must not depend on
+/// other packages.
 pub(crate) fn unpack(package: &str, release: &str) -> TaskResult {
     let programs = workspace::root().join(PROGRAMS_DIR);
     let work = programs.join("older");
@@ -39,7 +40,7 @@ pub(crate) fn unpack(package: &str, release: &str) -> TaskResult {
         apt.arg("-q").current_dir(&work);
         apt.args(["-o", "Dir::Etc::SourceList=/dev/null", "-o", &option("Dir::Etc::SourceParts", &parts)]);
         apt.args(["-o", &option("Dir::State::Lists", &work.join("lists")), "-o", &option("Dir::Cache", &work)]);
-        // An old release is not renewed any more, and who unpacks it here is who downloads it.
+        // An old release's metadata has expired. Download as root, which also unpacks the package.
         apt.args(["-o", "Acquire::Check-Valid-Until=false", "-o", "APT::Sandbox::User=root"]).args(words);
         run_to_stderr(&mut apt)
     };
@@ -67,7 +68,7 @@ fn code_name(os_release: &str) -> Option<String> {
     Some(name.trim_matches('"').to_owned())
 }
 
-/// The sources of another release: those of this one's packages, without its updates and without anybody else's.
+/// Rewrites APT sources from release `present` to release `other`. Drops all other suites, such as updates.
 fn rewrite_sources(sources: &str, present: &str, other: &str) -> String {
     let is_present = |words: &str| words.split_whitespace().any(|word| word == present);
     let mut rewritten = String::new();

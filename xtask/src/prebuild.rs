@@ -1,7 +1,7 @@
-//! Builds for later steps, made while the tests run: those wait for timers and servers half of the time.
+//! Runs the builds of later steps during the tests, which spend half their time waiting for timers and servers.
 //!
-//! The builds have the lowest priority and print nothing. Each step still runs its own command, which then finds its work done, or fails
-//! again and says why.
+//! The builds run silently at the lowest priority. Each step still runs its own command, which either finds the build
+//! up to date or reports its error.
 
 use std::{
     process::{Command, Stdio},
@@ -10,7 +10,7 @@ use std::{
 
 use crate::{command::command_line, workspace};
 
-/// Does `work` while `builds` run one after the other, and waits for both.
+/// Runs `work` while `builds` run sequentially in the background, and waits for both.
 pub(crate) fn build_during<T>(builds: &[Command], work: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -41,7 +41,7 @@ fn in_background(build: &Command) -> Command {
 mod tests {
     use super::*;
 
-    /// With another environment, cargo would build everything again in the step itself.
+    /// If the environment differed, cargo would rebuild everything in the step itself.
     #[test]
     fn a_build_keeps_its_environment_and_gets_a_lower_priority() {
         let mut build = Command::new("sh");

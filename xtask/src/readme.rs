@@ -1,8 +1,8 @@
 //! Runs the README's commands as they are written.
 //!
-//! Every block fenced as `sh` is run, in order, from the project's root, each by a shell that stops at the first
-//! failure; a block that is not meant to be run there carries another word, such as `console` or `text`. So a command
-//! that a reader can copy is a command that works. Commands have to end by themselves.
+//! Every `sh` code block runs in order from the project root, in a shell that stops at the first failure. This ensures
+//! that the commands readers copy work. Commands must terminate on their own. To exclude a block, tag it with another
+//! language, such as `console` or `text`.
 
 use std::{
     fs, io,
@@ -31,7 +31,7 @@ pub(crate) fn check(readme: &Path) -> TaskResult {
     blocks.iter().try_for_each(|block| run(block, BLOCK_TIME_MAX))
 }
 
-/// Builds what the README's first command runs.
+/// Returns a command that builds the demo, which the README runs first.
 pub(crate) fn build_demo() -> Command {
     cargo(["demo", "--help"])
 }
@@ -51,8 +51,8 @@ fn shell_blocks(markdown: &str) -> Vec<String> {
     blocks
 }
 
-/// Runs one block in a process group of its own, so that all of it can be ended when its time is over. A group of its
-/// own may not touch the terminal, which is why its output comes through a pipe.
+/// Runs one block in its own process group, so that a timeout can kill all its processes. The output is piped because a
+/// background group may not use the terminal.
 fn run(block: &str, time_max: Duration) -> TaskResult {
     print!("$ {}", block.trim_end().replace('\n', "\n$ ") + "\n");
     let mut child = without_package_env(Command::new("bash"))

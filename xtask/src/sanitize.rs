@@ -1,7 +1,7 @@
 //! `sanitize`: the tests of unsafe code, under the address sanitizer. All of that code is in the store.
 //!
-//! The sanitizer sees memory used after it was freed, and memory never freed. It comes with the toolchain, which only has
-//! to be told that unstable options are meant.
+//! The sanitizer detects use after free and leaks. It ships with the toolchain, but requires unstable options to be
+//! enabled.
 
 use std::{path::Path, process::Command};
 
@@ -11,10 +11,10 @@ use crate::{
     workspace,
 };
 
-/// All that touch unsafe code.
+/// Selects all tests that exercise unsafe code.
 const TESTS: &[&str] = &["--package", "larder-core", "--lib", "--locked", "store::"];
 
-/// Left out aloud where the toolchain has no sanitizer for its own machine.
+/// Runs the tests, or prints a notice if the toolchain has no sanitizer for the host.
 pub(crate) fn sanitize() -> TaskResult {
     let Some(mut tests) = test_command(&[])? else {
         println!("Without the address sanitizer: the toolchain has none for this machine. It is left out.");
@@ -23,7 +23,7 @@ pub(crate) fn sanitize() -> TaskResult {
     run(&mut tests)
 }
 
-/// `cargo test` under the sanitizer, if there is one, with these arguments besides.
+/// Returns a `cargo test` command with the sanitizer and extra `arguments`, or `None` if the sanitizer is unavailable.
 pub(crate) fn test_command(arguments: &[&str]) -> TaskResult<Option<Command>> {
     let rustc = |arguments: &[&str]| -> TaskResult<String> {
         let output = Command::new("rustc").args(arguments).current_dir(workspace::root()).output()?;
@@ -36,7 +36,7 @@ pub(crate) fn test_command(arguments: &[&str]) -> TaskResult<Option<Command>> {
     if !has_address_sanitizer(Path::new(libraries.trim()))? {
         return Ok(None);
     }
-    // Named, so that build scripts and macros are spared.
+    // An explicit `--target` keeps build scripts and proc macros from being instrumented.
     let build_args = ["test", "--target", host, "--target-dir", "target/sanitize"];
     let sanitizer_env = [("RUSTC_BOOTSTRAP", "1"), ("RUSTFLAGS", "-Zsanitizer=address")];
     let mut command = cargo(build_args.iter().chain(TESTS).chain(arguments));

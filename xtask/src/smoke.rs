@@ -1,7 +1,7 @@
-//! `smoke`: every benchmark and every comparison, each for a moment, so that none is found broken on the day it is needed.
+//! `smoke`: runs every benchmark and comparison briefly, so that they don't break unnoticed.
 //!
-//! They are built from the committed lock files as tests are, whose dependencies they share. What they measure says nothing; that
-//! each ends, and finds that its own counts agree, is what is looked at.
+//! They are built like the tests, from the committed lock files, and share the tests' dependencies. The measurements
+//! are ignored: each program only has to finish and pass its own consistency checks.
 
 use std::{
     fs::{self, File},
@@ -20,16 +20,16 @@ use crate::{
     needs, workspace,
 };
 
-/// How long one program may take: many times what any needs.
+/// A generous timeout for one program.
 const TIME_MAX: Duration = Duration::from_secs(180);
 
-/// From the project's root: what the programs print.
+/// The directory for the programs' output, relative to the project root.
 const LOG_DIR: &str = "target/smoke";
 
-/// All benchmarks of the project's workspace, whatever their names.
+/// Cargo arguments that build every benchmark in the workspace.
 const BENCHMARKS: [&str; 6] = ["build", "--workspace", "--all-features", "--locked", "--bench", "*"];
 
-/// The comparisons are one program, in a workspace of their own.
+/// Cargo arguments that build the comparisons, a single binary in a separate workspace.
 const COMPARISONS: [&str; 6] = ["build", "--locked", "--target-dir", "target", "--manifest-path", COMPARE_MANIFEST];
 
 /// A program that cargo has built.
@@ -45,7 +45,7 @@ struct ArtifactTarget {
     kind: Vec<String>,
 }
 
-/// Builds all and runs all, and names those that failed.
+/// Builds and runs all programs. The error lists those that failed.
 pub(crate) fn smoke(skipped: &needs::SkipList) -> TaskResult {
     check_lock_file()?;
     let (benchmarks, comparisons) = (build(&BENCHMARKS, "bench")?, build(&COMPARISONS, "bin")?);
@@ -67,7 +67,7 @@ pub(crate) fn build_comparisons() -> Command {
     cargo(COMPARISONS)
 }
 
-/// The programs of this kind that cargo builds when it is told this.
+/// Runs cargo with `arguments` and returns the executables of the given target kind.
 fn build(arguments: &[&str], kind: &str) -> TaskResult<Vec<Artifact>> {
     let mut command = cargo(arguments);
     command.args(["--message-format", "json-render-diagnostics"]).stderr(Stdio::inherit());
@@ -80,13 +80,13 @@ fn build(arguments: &[&str], kind: &str) -> TaskResult<Vec<Artifact>> {
     if built.is_empty() { Err(format!("`{}` built nothing to run.", command_line(&command)).into()) } else { Ok(built) }
 }
 
-/// Of cargo's messages, one a line, those about programs of this kind.
+/// Extracts the executables of the given kind from cargo's JSON messages.
 fn parse_artifacts(messages: &str, kind: &str) -> Vec<Artifact> {
     let built = messages.lines().filter_map(|message| serde_json::from_str::<Artifact>(message).ok());
     built.filter(|built| built.target.kind.iter().any(|target_kind| target_kind == kind)).collect()
 }
 
-/// Runs a program in the project's root, and prints what it printed if it fails.
+/// Runs a program in the project root, and prints its output if it fails.
 fn run(name: &str, command: &mut Command, time_max: Duration) -> TaskResult {
     let dir = workspace::root().join(LOG_DIR);
     fs::create_dir_all(&dir)?;

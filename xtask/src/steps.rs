@@ -1,7 +1,6 @@
-//! Steps of a command: each under a header and timed, all of them run, one summary at the end.
+//! Runs and times the steps of a command, then prints a summary.
 //!
-//! A failed step does not stop the next ones: most fail for reasons of their own, and who waits for a whole run wants
-//! to know all of them.
+//! A failed step doesn't stop later ones. Most failures are independent, so one run should report them all.
 
 use std::{
     process::ExitCode,
@@ -41,7 +40,7 @@ impl Steps {
         self
     }
 
-    /// As [`Steps::finish`], with a warning if all took longer than it should.
+    /// Like [`Steps::finish`], but warns if the run exceeded `time_max`.
     pub(crate) fn finish_with_budget(self, time_max: Duration) -> ExitCode {
         let (took, now) = (self.started.elapsed(), CpuTicks::now());
         let warning = self.ticks.as_ref().zip(now.as_ref());
@@ -53,7 +52,7 @@ impl Steps {
         code
     }
 
-    /// Prints every step's outcome, and the sentences of those that failed.
+    /// Prints each step's result and error message, and returns the exit code.
     pub(crate) fn finish(self) -> ExitCode {
         println!("\n── summary ──\n{}", self.summary());
         if self.results.iter().all(|step| step.failure.is_none()) { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -1,4 +1,4 @@
-//! `torture` and `outages`: tests of whole clusters that need more time than `test` has for them.
+//! `torture` and `outages`: cluster tests that run longer than `test` allows.
 
 use crate::{
     TaskResult,
@@ -6,29 +6,28 @@ use crate::{
     fuzz::parse_seconds_and_seed,
 };
 
-/// How long torture runs unless told otherwise, in seconds.
 const DEFAULT_TORTURE_SECONDS: u64 = 240;
 
-/// How many tests share the time: nothing happens, nodes stand still, nodes come and go, links break; all kinds of faults, and nodes
-/// that are cut off, with strong groups by etcd and by Consul.
+/// The number of tests that share the time. Four use eventual groups: no faults, pauses, churn and link faults. Four
+/// use strong groups: mixed faults and partitions, each with etcd and Consul.
 const TIMED_TEST_COUNT: u64 = 8;
 
-/// How often each test of write-behind does something to its nodes, those that gossip half as often: some 200 times in all. They wait for
-/// views to change and for members that are away, so that they run at once.
+/// Faults per write-behind test, halved for gossip: about 200 in total. These tests mostly wait for view changes and
+/// unreachable members, so they run concurrently.
 const ROUNDS: u64 = 84;
 
-/// How long a registry or an origin is away unless told otherwise, in seconds.
+/// The default length of a registry or origin outage.
 const OUTAGE_SECONDS: u64 = 60;
 
-/// Among how many writes there is poison.
+/// The number of valid writes in the poison tests.
 const POISON_WRITES: u64 = 10_000;
 
-/// How often each of nine contenders has a lock.
+/// How many times each of the nine contenders acquires the lock.
 const LOCK_TURNS: u64 = 56;
 
 const DAEMON_TEST_ARGS: [&str; 6] = ["test", "--package", "larder-server", "--locked", "--test", "daemon"];
 
-/// What clients see, held against the promises: `[--seconds N] [--seed S]`.
+/// Checks client histories against the consistency guarantees. Accepts `[--seconds N] [--seed S]`.
 pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
     let (seconds, seed) = parse_seconds_and_seed(arguments)?;
     let seconds = seconds.unwrap_or(DEFAULT_TORTURE_SECONDS);
@@ -44,13 +43,13 @@ pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
         }
         run(&mut command)
     };
-    // One after the other, each with the machine for itself.
+    // Run these sequentially, because each needs the whole machine.
     torture(&["history::", "nine_contenders", "poison::", "--test-threads=1"])?;
     torture(&["behind_torture::", "behind_restarts::three_nodes", "--test-threads=3"])
 }
 
-/// Registries, origins and owners of locks that are away, for longer than `test` has them: `[--seconds N]`. From a minute on, locks are free
-/// again.
+/// Runs long outages of registries, origins and lock owners. Accepts `[--seconds N]`. With a minute or more, the tests
+/// also wait for locks to become available again.
 pub(crate) fn outages(arguments: &[&str]) -> TaskResult {
     let (seconds, _) = parse_seconds_and_seed(arguments)?;
     let mut command = cargo(DAEMON_TEST_ARGS);

@@ -1,4 +1,4 @@
-//! The project as the checks see it: its text files, and its packages with all they depend on.
+//! Loads the input of the checks: the project's text files and its dependency graph.
 
 use std::{
     collections::BTreeMap,
@@ -10,23 +10,23 @@ use serde::Deserialize;
 
 use crate::{TaskResult, command::cargo};
 
-/// Names, at any depth, of what is not the project's own.
+/// Names to skip at any depth.
 const IGNORED_NAMES: &[&str] = &[".git", "target"];
 
-/// Everything the checks look at, read once. Tests build small ones by hand.
+/// A snapshot of the project, shared by all checks. Tests construct small ones directly.
 #[derive(Default)]
 pub(crate) struct Workspace {
     pub(crate) files: Vec<TextFile>,
     pub(crate) graph: DependencyGraph,
 }
 
-/// A text file: its path from the root with `/`, and what is in it.
+/// A text file's contents and its `/`-separated path relative to the root.
 pub(crate) struct TextFile {
     pub(crate) path: String,
     pub(crate) text: String,
 }
 
-/// What `cargo metadata` tells of the packages, ours and others'.
+/// The output of `cargo metadata`: workspace members and their dependencies.
 #[derive(Default, Deserialize)]
 pub(crate) struct DependencyGraph {
     pub(crate) packages: Vec<Package>,
@@ -48,7 +48,7 @@ pub(crate) struct Package {
 #[derive(Clone, Default, Deserialize)]
 pub(crate) struct Dependency {
     pub(crate) name: String,
-    /// None for an ordinary one, else `dev` or `build`.
+    /// `dev`, `build`, or `None` for a normal dependency.
     pub(crate) kind: Option<String>,
     pub(crate) features: Vec<String>,
 }
@@ -80,7 +80,7 @@ pub(crate) struct EdgeKind {
     pub(crate) kind: Option<String>,
 }
 
-/// The project's root, whatever folder we were started in.
+/// Returns the project root, regardless of the working directory.
 pub(crate) fn root() -> PathBuf {
     let xtask = Path::new(env!("CARGO_MANIFEST_DIR"));
     xtask.parent().unwrap_or(xtask).to_path_buf()
@@ -101,7 +101,7 @@ impl Workspace {
 }
 
 impl TextFile {
-    /// Whether this is Rust of ours that ends in a product or a tool, rather than in a test.
+    /// Returns whether this is Rust source of the product or a tool, excluding tests and generated code.
     pub(crate) fn is_rust_source(&self) -> bool {
         self.is_rust() && self.path.contains("src/") && !self.is_test() && !self.path.contains("/generated/")
     }
@@ -116,7 +116,7 @@ impl TextFile {
 }
 
 impl DependencyGraph {
-    /// For the platform at hand only: what other platforms need is neither built nor fetched.
+    /// Reads the graph for the host platform only. Other platforms' dependencies are neither built nor fetched.
     fn read() -> TaskResult<Self> {
         let version = cargo(["-vV"]).output()?;
         let version = String::from_utf8(version.stdout)?;
@@ -134,8 +134,8 @@ impl DependencyGraph {
         self.packages.iter().filter(|package| self.workspace_members.contains(&package.id))
     }
 
-    /// The packages that end in what we build: those reached by ordinary dependencies, without what only a procedural
-    /// macro uses while compiling. Each with the names of the packages that ask for it.
+    /// Returns the packages linked into our binaries, each with the names of its dependents. Follows only normal
+    /// dependencies, and stops at procedural macros.
     pub(crate) fn linked(&self) -> BTreeMap<&str, (&Package, Vec<&str>)> {
         let packages: BTreeMap<&str, &Package> = self.packages.iter().map(|p| (p.id.as_str(), p)).collect();
         let nodes: BTreeMap<&str, &Node> = self.resolve.nodes.iter().map(|n| (n.id.as_str(), n)).collect();
@@ -173,7 +173,7 @@ fn collect_files(root: &Path, dir: &Path, files: &mut Vec<TextFile>) -> TaskResu
             collect_files(root, &path, files)?;
         } else if kind.is_file() {
             let name = path.strip_prefix(root)?.to_string_lossy().replace('\\', "/");
-            // What isn't UTF-8 is no text of ours.
+            // Skip files that aren't UTF-8.
             if let Ok(text) = fs::read_to_string(&path) {
                 files.push(TextFile { path: name, text });
             }

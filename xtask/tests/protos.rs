@@ -1,7 +1,7 @@
-//! The Rust that is made of the files in `proto/`: messages, services, and the descriptors that gRPC's reflection tells.
+//! Generates the Rust messages, services and gRPC reflection descriptors from `proto/`, without protoc.
 //!
-//! It is committed, so that those who build Larder neither wait for the generator nor for all that it is built of. It is
-//! made here and not in the crates that use it, because they may not compile while it is stale. Needs no protoc.
+//! The output is committed, so that building Larder doesn't require building the generator. It is generated here
+//! because the crates that use it may not compile while it is stale.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
 
@@ -25,8 +25,8 @@ fn generate() -> Files {
         tonic_prost_build::configure().bytes(".").codec_path(&codec)
     };
     let mut files = Files::new();
-    // What is of one package is made at once, because it comes into one file.
-    // Nodes are answered without a generated server, which would have each answer as a message first.
+    // The files of one package are compiled together, because they produce a single Rust file. The peer service has no
+    // generated server, which would have to build a message struct for every response.
     add(&mut files, PEER, codec("FrameCodec").build_server(false), "proto", &peer_protos);
     add(&mut files, PEER, codec("CountedCodec"), "proto", &client_protos);
     add(&mut files, ETCD, tonic_prost_build::configure().build_server(false), "proto/etcd", &["etcd.proto"]);
@@ -45,7 +45,7 @@ fn add(files: &mut Files, into: &str, builder: Builder, dir: &str, protos: &[&st
     }
 }
 
-/// `cargo xtask protos` writes it anew.
+/// Run `cargo xtask protos` to regenerate the code.
 #[test]
 fn generated_proto_code_is_up_to_date() {
     let files = generate();

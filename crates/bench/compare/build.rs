@@ -1,4 +1,4 @@
-//! Makes the messages and the service of the unary gRPC call that Larder's is compared with.
+//! Generates the code for the unary gRPC baseline.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let folder = "src/peer";

@@ -1,4 +1,4 @@
-//! Which keys are asked for, and how often each.
+//! Key popularity distributions.
 
 use std::{fmt, str::FromStr};
 
@@ -19,16 +19,16 @@ use crate::Zipf;
 /// ```
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Distribution {
-    /// Key `i` is asked for in proportion to `(i + 1)^-exponent`. Web caches see exponents of 0.6 to 1.
+    /// Key `i` is requested with probability proportional to `(i + 1)^-exponent`. Web caches see exponents of 0.6 to 1.
     Zipf {
         /// Finite and not negative.
         exponent: f64,
     },
-    /// Every key as often as every other.
+    /// All keys are equally likely.
     Uniform,
 }
 
-/// A distribution that is neither `uniform` nor `zipf:` and an exponent.
+/// The error for a string that is neither `uniform` nor `zipf:` followed by a valid exponent.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("`{0}` is no distribution: write `uniform`, or `zipf:0.99` with an exponent of 0 or more")]
 pub struct DistributionError(String);
@@ -57,7 +57,7 @@ impl fmt::Display for Distribution {
     }
 }
 
-/// Indices of keys, 0 up, drawn without end from a distribution. The same seed draws the same indices.
+/// An endless sequence of zero-based key indices sampled from a distribution. The same seed gives the same sequence.
 ///
 /// ```
 /// use larder_bench::{Distribution, Keys};
@@ -79,7 +79,7 @@ enum Sampler {
 }
 
 impl Keys {
-    /// Indices below `count`.
+    /// Creates a sequence of indices in `0..count`.
     ///
     /// # Panics
     ///
@@ -94,7 +94,7 @@ impl Keys {
         Self { sampler: drawn, rng: Rng::with_seed(seed) }
     }
 
-    /// The next index.
+    /// Samples the next index.
     pub fn draw(&mut self) -> u64 {
         match &self.sampler {
             Sampler::Zipf(zipf) => zipf.rank(&mut self.rng) - 1,

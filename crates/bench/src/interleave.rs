@@ -1,8 +1,8 @@
-//! Things measured by turns, so that what else the machine does falls on all of them alike.
+//! Interleaves measurements, so that background noise affects all of them equally.
 
 use std::fmt;
 
-/// What one of several measurements came to.
+/// The median and range of one measurement over all rounds.
 ///
 /// ```
 /// let mut turn = 0.0;
@@ -11,13 +11,13 @@ use std::fmt;
 /// ```
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Spread<'a> {
-    /// What was measured.
+    /// The name of the measurement.
     pub name: &'a str,
-    /// The middle one of its rounds.
+    /// The median result.
     pub median: f64,
-    /// The lowest of its rounds.
+    /// The lowest result.
     pub least: f64,
-    /// The highest of its rounds.
+    /// The highest result.
     pub greatest: f64,
 }
 
@@ -28,12 +28,12 @@ impl fmt::Display for Spread<'_> {
     }
 }
 
-/// Measures each of several things once a round, by turns, and gives back the spread of each in the order given. Take
-/// an odd number of rounds.
+/// Runs each measurement once per round and returns their spreads in the order given. Use an odd number of rounds for
+/// an exact median.
 ///
 /// # Panics
 ///
-/// If `rounds` is 0, or a measurement is no number.
+/// If `rounds` is 0, or a measurement is NaN.
 pub fn interleave<'a>(rounds: usize, measured: &mut [(&'a str, &mut dyn FnMut() -> f64)]) -> Vec<Spread<'a>> {
     assert!(rounds > 0, "there is nothing to measure in no rounds");
     let mut results = vec![Vec::with_capacity(rounds); measured.len()];

@@ -1,8 +1,8 @@
-//! A load generator: which keys are asked for ([`Distribution`]), by whom and when ([`Plan`], [`Pace`]), and how long
-//! the answers took ([`Report`]).
+//! A load generator. A [`Distribution`] chooses the keys, a [`Plan`] and its [`Pace`] schedule the requests, and a
+//! [`Report`] holds the latencies.
 //!
-//! It knows nothing of caches: what a get is comes as a function from the index of a key to a future. So one generator
-//! serves nodes in this process, a daemon over HTTP, and other systems to compare with.
+//! The generator is independent of any cache: the caller supplies a function from a key index to a future. It can
+//! therefore drive in-process nodes, a daemon over HTTP, or other systems.
 //!
 //! ```
 //! use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Who asks when: callers on the runtime at hand, at their own pace or on a timetable.
+//! Runs the callers of a load on the current runtime, in a closed loop or at a fixed rate.
 
 use std::{future::Future, panic, sync::Arc, time::Duration};
 
@@ -9,21 +9,20 @@ use tokio::{
 
 use crate::{Distribution, Keys, Report, report::Recorder, timetable::Timetable};
 
-/// More callers than this are a mistake: each is a task with a connection, mostly.
+/// The maximum number of callers. Each is a task, usually with its own connection.
 pub const CALLERS_MAX: usize = 65_536;
 
-/// How long gets that are under way at the end of a load may still take. A node answers within 10 s unless a request
-/// asks for more.
+/// How long to wait for in-flight gets after the load ends. Exceeds a node's default request timeout of 10 s.
 const GRACE_PERIOD: Duration = Duration::from_secs(15);
 
-/// How long a caller at its own pace waits after a failure. What refuses at once would otherwise be asked far more often
-/// than what answers, and the refusals would be most of what was measured.
+/// How long a closed-loop caller waits after a failure. Without it, fast failures would outnumber successes and
+/// dominate the results.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
-/// Why gets failed that were due and had no answer when the load was given up.
+/// The failure reason for gets that had not completed by the end of the grace period.
 const NO_ANSWER: &str = "no-answer";
 
-/// How a get ended.
+/// The result of one get.
 ///
 /// ```
 /// use larder_bench::Outcome;
@@ -38,15 +37,15 @@ const NO_ANSWER: &str = "no-answer";
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// With a value.
+    /// The get returned a value.
     Found,
-    /// With the answer that there is no such key.
+    /// The key does not exist.
     NotFound,
-    /// Without an answer, for this reason: a word or two, by which failures are counted.
+    /// The get failed. Failures are counted by this short reason.
     Failed(&'static str),
 }
 
-/// When the next get starts.
+/// Determines when the next get starts.
 ///
 /// ```
 /// use larder_bench::Pace;
@@ -57,25 +56,26 @@ pub enum Outcome {
 /// ```
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Pace {
-    /// Each caller asks again once it has its answer: measures how much a system can do. A system that stalls is
-    /// asked less while it does, so the latencies flatter it.
+    /// Closed loop: each caller sends its next get when the previous one completes. This measures maximum throughput.
+    /// It understates latency, because a stalled system receives fewer requests.
     Closed {
-        /// 1 to [`CALLERS_MAX`].
+        /// The number of concurrent callers, from 1 to [`CALLERS_MAX`].
         callers: usize,
     },
-    /// Gets are due on a timetable, evenly spaced, whatever became of the ones before: measures how long users wait. Any
-    /// caller that is free starts the next. A latency counts from when its get was due, so that a get which could not even
-    /// start during a stall counts its wait (Gil Tene's "coordinated omission"). Above some 500 gets a second,
-    /// watching the time keeps one core busy.
+    /// Open loop: gets are scheduled at a fixed rate, and any free caller starts the next one. This measures the
+    /// latency that users see.
+    ///
+    /// Latency counts from the scheduled time, so it includes any wait behind a stall. That avoids Gil Tene's
+    /// "coordinated omission". Above about 500 gets per second, the scheduler keeps one core busy.
     Open {
-        /// 1 to [`CALLERS_MAX`]. That many gets are under way at most.
+        /// The maximum number of gets in flight, from 1 to [`CALLERS_MAX`].
         callers: usize,
-        /// Gets a second, of all callers together; more than 0.
+        /// Gets per second across all callers. Must be positive.
         per_second: f64,
     },
 }
 
-/// A load: which keys, by whom, for how long.
+/// The keys, pace and duration of a load.
 ///
 /// ```
 /// use std::time::Duration;
@@ -94,17 +94,17 @@ pub enum Pace {
 pub struct Plan {
     /// How gets are spread over the keys.
     pub distribution: Distribution,
-    /// How many keys there are, at least 1. Their indices go from 0.
+    /// The number of keys, at least 1. Indices start at 0.
     pub keys: u64,
     /// When gets start.
     pub pace: Pace,
-    /// For how long gets are started; in an open load, for how long they are due.
+    /// The period during which gets are started or, in an open loop, scheduled.
     pub duration: Duration,
-    /// The same seed asks for the same keys, caller by caller.
+    /// The random seed. With the same seed, each caller requests the same sequence of keys.
     pub seed: u64,
 }
 
-/// A load under way. Dropping it ends it.
+/// A running load. Dropping it stops the callers.
 ///
 /// ```
 /// use std::time::Duration;
@@ -136,9 +136,9 @@ pub struct Load {
     recorder: Arc<Recorder>,
     started: Instant,
     deadline: Instant,
-    /// How many callers were still waiting then.
+    /// The number of callers that were still running at the deadline.
     aborted: u64,
-    /// When the last caller ended.
+    /// When the last caller finished.
     finished_at: Option<Instant>,
 }
 
@@ -147,7 +147,7 @@ impl Load {
     ///
     /// # Panics
     ///
-    /// If a number of the plan is out of its bounds, or outside a runtime.
+    /// If a value in `plan` is out of range, or if called outside a runtime.
     pub fn start<G, F>(plan: &Plan, get: G) -> Self
     where
         G: Fn(u64) -> F + Send + Sync + 'static,
@@ -174,19 +174,20 @@ impl Load {
         Self { callers, timetable, recorder, started, deadline, aborted: 0, finished_at: None }
     }
 
-    /// What has been measured up to now.
+    /// Returns the measurements so far.
     #[must_use]
     pub fn so_far(&self) -> Report {
         self.recorder.report(self.finished_at.unwrap_or_else(Instant::now) - self.started)
     }
 
-    /// Waits for the end: the plan's duration, and up to 15 s more for the gets that are under way then and, in an open load,
-    /// those that are due by then. What has no answer after that, or was not even asked, counts as failed in 15 s. Can be
-    /// dropped and called again.
+    /// Waits for the load to finish and returns its report. This method is cancel safe.
+    ///
+    /// After the plan's duration, it waits up to 15 s for gets that are in flight or, in an open loop, already
+    /// scheduled. Any that remain count as failed, with a latency of 15 s.
     ///
     /// # Panics
     ///
-    /// If a get did.
+    /// If a get panicked.
     pub async fn ended(&mut self) -> Report {
         while let Ok(Some(ended)) = timeout_at(self.deadline, self.callers.join_next()).await {
             if let Err(error) = ended
@@ -207,11 +208,11 @@ impl Load {
         self.so_far()
     }
 
-    /// Waits for the end as [`finished_at`](Self::finished_at) does.
+    /// Like [`finished_at`](Self::finished_at), but consumes the load.
     ///
     /// # Panics
     ///
-    /// If a get did.
+    /// If a get panicked.
     pub async fn finish(mut self) -> Report {
         self.ended().await
     }
@@ -230,7 +231,7 @@ impl Caller {
             self.recorder.record(outcome, due.elapsed(), 1);
             match outcome {
                 Outcome::Failed(_) if self.timetable.total().is_none() => sleep(FAILURE_BACKOFF).await,
-                // A hit in process is ready at once, and a caller that never waits would keep its thread to itself.
+                // An in-process hit never suspends, so yield periodically to avoid starving other tasks.
                 _ => task::consume_budget().await,
             }
         }
@@ -306,7 +307,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stall_of_a_whole_system_shows_in_an_open_load_and_hides_in_a_closed_one() {
-        // Nobody is answered from the fifth second to the sixth; before and after, all within a millisecond.
+        // The system stalls from second 5 to second 6. Otherwise it responds in a millisecond.
         let stalling = || {
             let start = Instant::now();
             move |_| async move {
@@ -324,7 +325,7 @@ mod tests {
         assert!((report.latency.p99_us - 900_000.0).abs() < 30_000.0, "{report:?}");
         assert!((report.latency.p999_us - 990_000.0).abs() < 30_000.0, "{report:?}");
 
-        // At its own pace each of the callers waits once, and is not there to ask what others would have.
+        // In a closed loop each caller sees only one slow get, and sends no others during the stall.
         let report = Load::start(&plan(Pace::Closed { callers: 8 }, 10), stalling()).finish().await;
         assert!(report.gets > 50_000 && report.latency.p999_us < 3_000.0, "{report:?}");
     }
@@ -343,7 +344,7 @@ mod tests {
             sleep(Duration::from_millis(990)).await;
             Outcome::Found
         };
-        // In ten seconds and fifteen more, one caller has 25 answers, and is at the 26th get.
+        // In 10 s plus the 15 s grace period, the caller completes 25 gets.
         let report = Load::start(&plan(Pace::Open { callers: 1, per_second: 100.0 }, 10), get).finish().await;
         assert_eq!((report.gets, report.found, report.failed), (1000, 25, 975));
         assert_eq!(report.failures, [("no-answer", 975)].into());

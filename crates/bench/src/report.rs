@@ -1,4 +1,4 @@
-//! What a load measured: counts, rates and percentiles, read at any time while it runs.
+//! Records the counts, rates and latency percentiles of a load. They can be read while it runs.
 
 use std::{
     collections::BTreeMap,
@@ -12,18 +12,18 @@ use serde::Serialize;
 
 use crate::Outcome;
 
-/// Latencies are counted in nanoseconds from 1 to this; a longer one counts as this. No get may take longer: a node
-/// answers within 60 s whatever is asked of it.
+/// The histogram's upper bound, to which longer latencies are clamped. It exceeds a node's maximum request timeout of
+/// 60 s.
 const LATENCY_NS_MAX: u64 = 100_000_000_000;
 
-/// Latencies are kept to within one in a thousand.
+/// Latencies are recorded with a precision of 0.1%.
 const SIGNIFICANT_DIGITS: u8 = 3;
 
-/// Threads share this many histograms, of some 220 KiB each. More would be memory for nothing: a get holds one for
-/// some 20 ns. Callers of one thread share one, of which little is touched then.
+/// The number of histograms, about 220 KiB each. More would waste memory, because a get locks one for only about 20 ns.
+/// All callers on a thread use the same one, which keeps the working set small.
 const SHARDS: usize = 16;
 
-/// The histogram of the calling thread.
+/// Returns the index of the calling thread's shard.
 fn shard_index() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
@@ -32,7 +32,7 @@ fn shard_index() -> usize {
     SHARD.with(|shard| *shard)
 }
 
-/// Takes the outcomes of many callers without making them wait for each other.
+/// Collects outcomes from many callers. It is sharded to avoid contention.
 pub(crate) struct Recorder {
     shards: Box<[Mutex<Shard>]>,
 }
@@ -49,7 +49,7 @@ impl Recorder {
         Self { shards: (0..SHARDS).map(|_| Mutex::new(Shard::new())).collect() }
     }
 
-    /// Takes the outcome of `count` gets that took as long as each other.
+    /// Records `count` gets with the same outcome and latency.
     pub(crate) fn record(&self, outcome: Outcome, latency: Duration, count: u64) {
         if count == 0 {
             return;
@@ -63,7 +63,7 @@ impl Recorder {
         } += count;
     }
 
-    /// Everything recorded, for a load that has been running for `elapsed`.
+    /// Merges the shards into a report for a load that has run for `elapsed`.
     pub(crate) fn report(&self, elapsed: Duration) -> Report {
         let mut all = Shard::new();
         for shard in &self.shards {
@@ -113,7 +113,7 @@ impl Shard {
     }
 }
 
-/// What a load measured. Serialises to JSON under the names of its fields.
+/// The measurements of a load. The field names are also the JSON keys.
 ///
 /// ```
 /// let report = larder_bench::Report { gets: 10, seconds: 2.0, gets_per_second: 5.0, ..Default::default() };
@@ -123,25 +123,25 @@ impl Shard {
 /// ```
 #[derive(Clone, PartialEq, Default, Debug, Serialize)]
 pub struct Report {
-    /// Gets that have ended, however they did.
+    /// The number of completed gets, including failures.
     pub gets: u64,
-    /// Of these, the ones that brought a value.
+    /// The number of gets that returned a value.
     pub found: u64,
-    /// Of these, the ones answered with "no such key".
+    /// The number of gets whose key did not exist.
     pub not_found: u64,
-    /// Of these, the ones that brought no answer.
+    /// The number of gets that failed.
     pub failed: u64,
-    /// How many failed for which reason. Empty if none did.
+    /// The number of failures for each reason.
     pub failures: BTreeMap<&'static str, u64>,
-    /// From the start of the load to its last get, or to now while it runs.
+    /// The duration of the load, or the time so far if it is still running.
     pub seconds: f64,
-    /// `gets` by `seconds`.
+    /// `gets` divided by `seconds`.
     pub gets_per_second: f64,
-    /// How long gets took.
+    /// The latency percentiles of all gets.
     pub latency: Latency,
 }
 
-/// Percentiles of the time a get took, in microseconds, to within one in a thousand.
+/// Latency percentiles in microseconds, with a precision of 0.1%.
 ///
 /// ```
 /// let latency = larder_bench::Latency { p50_us: 80.0, p99_us: 900.0, ..Default::default() };
@@ -149,15 +149,15 @@ pub struct Report {
 /// ```
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize)]
 pub struct Latency {
-    /// Half of the gets took at most this.
+    /// The median.
     pub p50_us: f64,
-    /// All but one in ten.
+    /// The 90th percentile.
     pub p90_us: f64,
-    /// All but one in a hundred.
+    /// The 99th percentile.
     pub p99_us: f64,
-    /// All but one in a thousand.
+    /// The 99.9th percentile.
     pub p999_us: f64,
-    /// All.
+    /// The maximum.
     pub max_us: f64,
 }
 

@@ -1,8 +1,8 @@
-//! [`Scaled`]: how much of something a benchmark does, in earnest and in a smoke run.
+//! [`Scaled`]: a benchmark parameter with one value for full runs and one for smoke runs.
 
 use std::{env, sync::LazyLock};
 
-/// What a benchmark is started with for a smoke run: one that shows that the benchmark works, and measures nothing.
+/// The flag for a smoke run, which only checks that a benchmark works.
 const SMOKE_FLAG: &str = "--smoke";
 
 static IS_SMOKE: LazyLock<bool> = LazyLock::new(|| env::args().any(|argument| argument == SMOKE_FLAG));
@@ -22,12 +22,12 @@ pub struct Scaled<T> {
 }
 
 impl<T: Copy> Scaled<T> {
-    /// As much as the figures need, and as little as shows that the code works.
+    /// Creates a parameter that is `full` in a real measurement and `smoke` in a smoke run.
     pub const fn new(full: T, smoke: T) -> Self {
         Self { full, smoke }
     }
 
-    /// The amount for this run.
+    /// Returns the value for this run.
     #[must_use]
     pub fn get(&self) -> T {
         if *IS_SMOKE { self.smoke } else { self.full }

@@ -1,7 +1,6 @@
-//! [`Timetable`]: when gets are due.
+//! [`Timetable`]: decides when each get is due.
 //!
-//! All callers of a load take their gets from one table, so that a caller which is held up holds up no get that another
-//! could start.
+//! All callers share one schedule, so a blocked caller never delays a get that another could start.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use tokio::{
 
 use crate::Pace;
 
-/// Timers wake on whole milliseconds, rounded up twice: up to this late.
+/// How late a timer can fire. Timers round up to whole milliseconds twice.
 const TIMER_LATENESS_MAX: Duration = Duration::from_millis(2);
 
 pub(crate) enum Timetable {
@@ -25,8 +24,8 @@ pub(crate) enum Timetable {
         per_second: f64,
         /// How many gets are due before the end.
         total: u64,
-        /// How many of them callers have taken. Whoever holds this waits for the clock, and the other callers wait for
-        /// the holder: one task watches the time, and not one each.
+        /// The number of gets handed out. The lock is held while waiting for the next one, so only one task watches the
+        /// clock.
         issued: Mutex<u64>,
     },
 }
@@ -42,7 +41,7 @@ impl Timetable {
         Self::Open { start, per_second, total, issued: Mutex::new(0) }
     }
 
-    /// Waits until the next get is due, and tells since when it is. `None` once there are no more.
+    /// Waits until the next get is due and returns its scheduled time, or `None` if no gets remain.
     pub(crate) async fn next(&self) -> Option<Instant> {
         match self {
             Self::Closed { end } => {
@@ -62,7 +61,7 @@ impl Timetable {
         }
     }
 
-    /// How many gets are due in all; `None` if that depends on the callers.
+    /// Returns the total number of gets, or `None` for a closed loop.
     pub(crate) fn total(&self) -> Option<u64> {
         match self {
             Self::Closed { .. } => None,
@@ -71,8 +70,8 @@ impl Timetable {
     }
 }
 
-/// Waits until `due` and no longer. Timers are too coarse for that: of 100,000 gets a second, one timer's wake would start a
-/// hundred at once. So the last of the time is watched going by, which keeps a core busy, but no task from running.
+/// Waits precisely until `due`. Timers are too coarse: at 100,000 gets per second, each tick would start a burst
+/// of 100. So the last stretch is a yielding spin, which uses a core but lets other tasks run.
 async fn wait_until(due: Instant) {
     let mut previous = None;
     loop {
@@ -83,7 +82,7 @@ async fn wait_until(due: Instant) {
         if due - now > TIMER_LATENESS_MAX {
             sleep_until(due - TIMER_LATENESS_MAX).await;
         } else if previous == Some(now) {
-            // The clock stands: it is tokio's paused one, and goes on when all tasks sleep.
+            // The clock didn't advance, so it is tokio's paused clock, which only moves when all tasks sleep.
             sleep_until(due).await;
         } else {
             task::yield_now().await;
@@ -116,8 +115,8 @@ mod tests {
         }
     }
 
-    /// The only test here on the real clock. A machine that does much else makes single gets late, and whole loads; timers
-    /// would make half of all gets half a millisecond late in each.
+    /// Uses the real clock, and retries because a busy machine can delay a whole run. With plain timers, the median
+    /// delay would be half a millisecond in every run.
     #[tokio::test]
     async fn gets_start_when_they_are_due_and_not_at_a_timers_next_tick() {
         const LOADS_MAX: usize = 100;

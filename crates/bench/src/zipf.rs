@@ -1,17 +1,17 @@
-//! Ranks by Zipf's law, in constant time and memory whatever their number.
+//! Samples Zipf-distributed ranks in constant time and memory.
 //!
-//! Rejection-inversion: W. Hörmann and G. Derflinger, "Rejection-inversion to generate variates from monotone discrete
-//! distributions", ACM Transactions on Modeling and Computer Simulation 6(3), 1996. The histogram of the weights
-//! `k^-s` is covered by the continuous density `x^-s`, whose integral can be inverted; a point is drawn under that and
-//! rounded to a rank, and the few that lie above the rank's own bar are thrown away and drawn anew.
+//! Uses rejection-inversion: W. Hörmann and G. Derflinger, "Rejection-inversion to generate variates from monotone
+//! discrete distributions", ACM Transactions on Modeling and Computer Simulation 6(3), 1996. The continuous density
+//! `x^-s` covers the histogram of the weights `k^-s` and has an invertible integral. A point is sampled under the
+//! density and rounded to a rank. The few points outside that rank's bar are rejected and sampled again.
 
 use fastrand::Rng;
 
-/// Below this the quotients `ln(1 + x) / x` and `(e^x - 1) / x` are taken by their first two terms. What is left out
-/// is under a sixth of a unit in the last place of a double.
+/// Below this, `ln(1 + x) / x` and `(e^x - 1) / x` are approximated by their first two Taylor terms. The error is below
+/// one ULP of an `f64`.
 const TAYLOR_THRESHOLD: f64 = 1e-8;
 
-/// Draws ranks 1 to `count`; rank `k` comes with a probability proportional to `k^-exponent`.
+/// Samples ranks from 1 to `count`. The probability of rank `k` is proportional to `k^-exponent`.
 ///
 /// ```
 /// use larder_bench::Zipf;
@@ -24,11 +24,11 @@ const TAYLOR_THRESHOLD: f64 = 1e-8;
 pub struct Zipf {
     count: u64,
     exponent: f64,
-    /// The integral at the left end of what is drawn from; the first bar is cut so that rank 1 is never rejected.
+    /// The integral at the left end of the sampled range, chosen so that rank 1 is never rejected.
     integral_first: f64,
     /// The integral at the right end, half a step beyond the last rank.
     integral_last: f64,
-    /// A point this close below its rank, or above it, is under the bar without looking.
+    /// A point at most this far below its rank is accepted without evaluating the integral.
     squeeze: f64,
 }
 
@@ -49,14 +49,14 @@ impl Zipf {
         }
     }
 
-    /// The next rank, 1 the most frequent. Takes one draw mostly; 1.02 on average at the worst exponent.
+    /// Samples a rank, with 1 the most frequent. This needs 1.02 random numbers on average for the worst exponent.
     #[must_use]
     pub fn rank(&self, rng: &mut Rng) -> u64 {
         let Self { count, exponent, integral_first, integral_last, squeeze } = *self;
         loop {
             let area = integral_last + rng.f64() * (integral_first - integral_last);
             let x = integral_inverse(area, exponent);
-            // A cast ends at the type's bounds, and the clamp at the ranks'.
+            // The cast saturates, and the clamp keeps the rank in range.
             let rank = ((x + 0.5) as u64).clamp(1, count);
             let k = rank as f64;
             if k - x <= squeeze || area >= integral(k + 0.5, exponent) - weight(k, exponent) {
@@ -77,7 +77,7 @@ fn integral(x: f64, exponent: f64) -> f64 {
 }
 
 fn integral_inverse(area: f64, exponent: f64) -> f64 {
-    // Rounding may bring it a little below -1, where the logarithm ends.
+    // Rounding can push this slightly below -1, where `ln_1p` is undefined.
     let scaled = (area * (1.0 - exponent)).max(-1.0);
     (ln_1p_over_x(scaled) * area).exp()
 }
@@ -113,7 +113,7 @@ mod tests {
     fn rank_frequencies_pass_a_chi_square_test() {
         for exponent in [0.0, 0.5, 0.99, 1.0, 1.2, 2.0] {
             let sum = chi_square(Zipf::new(100, exponent), 100, exponent);
-            // With 99 degrees of freedom one sum in a thousand is over 148.2.
+            // 148.2 is the critical value for 99 degrees of freedom at p = 0.001.
             assert!(sum < 148.2, "exponent {exponent}: {sum}");
         }
     }
@@ -127,7 +127,7 @@ mod tests {
     fn tiny_and_huge_rank_counts_work() {
         let mut rng = Rng::with_seed(1);
         assert!((0..1000).all(|_| Zipf::new(1, 0.99).rank(&mut rng) == 1));
-        // With 1 degree of freedom one sum in a thousand is over 10.8.
+        // 10.8 is the critical value for 1 degree of freedom at p = 0.001.
         assert!(chi_square(Zipf::new(2, 0.99), 2, 0.99) < 10.8);
         let huge = Zipf::new(u64::MAX, 0.99);
         assert!((0..1000).map(|_| huge.rank(&mut rng)).any(|rank| rank > u64::from(u32::MAX)));

@@ -1,4 +1,4 @@
-//! What other nodes say about slots.
+//! Measures the handling of slot claims.
 
 use larder_core::{
     GroupConfig, Member, Version,
@@ -13,7 +13,7 @@ use crate::{
     node::{NodeFixture, NullTransport, keys},
 };
 
-/// Another node claims all slots from this one. What it holds is handed over afterwards, and not counted.
+/// Measures a peer claiming all of this node's slots. The handoff of entries happens later and is not counted.
 pub(crate) fn all_slots(count: usize) -> usize {
     let setup = NodeFixture::new(
         "a",

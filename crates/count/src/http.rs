@@ -1,4 +1,4 @@
-//! Hits that are asked for over HTTP, from the bytes of the request to those of the answer.
+//! Measures cache hits over HTTP, from parsing the request to writing the response.
 
 use std::{
     collections::VecDeque,
@@ -59,7 +59,7 @@ pub(crate) fn hit(count: usize) -> usize {
     requested.len()
 }
 
-/// A listener to which one client connects.
+/// A listener that accepts exactly one connection.
 struct SingleClientListener(Option<ScriptedConnection>);
 
 impl Accept for SingleClientListener {
@@ -73,14 +73,13 @@ impl Accept for SingleClientListener {
     }
 }
 
-/// The connection of a client that sends its next request when it has the answer to the last one.
+/// An in-memory connection that sends each request after receiving the previous response.
 struct ScriptedConnection {
     requests: VecDeque<String>,
-    /// For an answer.
     is_awaiting_response: bool,
     reader: Option<Waker>,
     responses: usize,
-    /// Told how many answers there were.
+    /// Reports the number of successful responses at the end.
     done: Option<oneshot::Sender<usize>>,
 }
 

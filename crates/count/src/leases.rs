@@ -1,4 +1,4 @@
-//! Questions of another node for keys that are worth a copy there.
+//! Measures peer requests for hot keys, which qualify for a lease.
 
 use std::sync::Arc;
 
@@ -14,13 +14,13 @@ use crate::{
     node::{NodeFixture, NullTransport, TIMEOUT, keys, sample_evenly},
 };
 
-/// How often a key is asked for until it must have been lent, if it can be: more than the owner demands of a key that is worth a copy.
+/// Enough requests to exceed the owner's threshold for a hot key.
 const REQUESTS_TO_BECOME_HOT: usize = 24;
 
-/// More keys than any table has leases for.
+/// More keys than the lease table can hold.
 const LEASED_KEYS_MAX: usize = 1_000_000;
 
-/// Keys that are lent already are asked for again, and lent anew.
+/// Measures requests for leased keys, which renew their leases.
 pub(crate) fn granted(count: usize) -> usize {
     let owner = Owner::new();
     let keys = keys(0, count);
@@ -28,7 +28,7 @@ pub(crate) fn granted(count: usize) -> usize {
     let requested = sample_evenly(&keys, REQUESTS);
     for key in &requested {
         assert!(owner.request_until_leased(key), "there is room for a lease");
-        // So that it stays hot when the next ones are asked for.
+        // Add extra demand, so that the key stays hot while the others are requested.
         owner.request_lease(key);
         owner.request_lease(key);
     }
@@ -37,7 +37,7 @@ pub(crate) fn granted(count: usize) -> usize {
     requested.len()
 }
 
-/// Keys that are worth a copy are asked for, but so many others are lent that there is no room for their leases.
+/// Measures requests for hot keys while the lease table is full.
 pub(crate) fn refused(count: usize) -> usize {
     let owner = Owner::new();
     owner.setup.fill(&keys(0, count));
@@ -72,12 +72,12 @@ impl Owner {
         }
     }
 
-    /// Has the other node ask for a key until it is lent. Whether it was.
+    /// Requests `key` repeatedly until a lease is granted. Returns whether one was.
     fn request_until_leased(&self, key: &str) -> bool {
         (0..REQUESTS_TO_BECOME_HOT).any(|_| self.request_lease(key))
     }
 
-    /// Has the other node ask for a key once. Whether it may keep a copy.
+    /// Sends one peer request for `key`. Returns whether a lease was granted.
     fn request_lease(&self, key: &str) -> bool {
         let request = ReceivedGet {
             requester: Some(self.requester.clone()),
@@ -92,7 +92,7 @@ impl Owner {
         }
     }
 
-    /// Has one question for each key counted. Returns how many were lent.
+    /// Measures one request per key. Returns the number of leases granted.
     fn measure_requests(&self, keys: &[&String]) -> usize {
         let mut leased = 0;
         count_instructions(&mut || leased = keys.iter().filter(|key| self.request_lease(key)).count());

@@ -1,4 +1,4 @@
-//! Requests of a node's own callers that no other node hears of.
+//! Measures requests that a node serves without contacting a peer.
 
 use std::{hint::black_box, time::Duration};
 
@@ -12,10 +12,10 @@ use crate::{
 
 const TTL: Duration = Duration::from_secs(60);
 
-/// Keys of one `get_many`.
+/// The number of keys per `get_many`.
 const BATCH_LEN: usize = 64;
 
-/// The bytes that a store counts for one of these entries.
+/// The bytes that the store charges for one test entry.
 const ENTRY_COST: u64 = 256;
 
 pub(crate) fn hit(keys: usize) -> usize {
@@ -42,7 +42,7 @@ fn hits(config: GroupConfig, count: usize) -> usize {
     requested.len()
 }
 
-/// A stale value, and the load that it causes.
+/// Measures a stale hit and the background refresh that it triggers.
 pub(crate) fn stale_hit(count: usize) -> usize {
     let config = GroupConfig { ttl: Some(TTL), stale_while_revalidate: 10 * TTL, ..GroupConfig::default() };
     let setup = NodeFixture::standalone(config);
@@ -55,7 +55,7 @@ pub(crate) fn stale_hit(count: usize) -> usize {
             for key in &requested {
                 let answer = setup.group.get(key, TIMEOUT).await.expect("a stale hit");
                 assert!(matches!(answer.outcome, Outcome::Stale { .. }));
-                // The load has its turn.
+                // Let the refresh run.
                 yield_now().await;
             }
             while setup.group.origin_in_flight() > 0 {
@@ -66,7 +66,7 @@ pub(crate) fn stale_hit(count: usize) -> usize {
     requested.len()
 }
 
-/// A load from an origin that answers at once, into a store that is full: each evicts another entry.
+/// Measures a miss with an instant origin and a full store, so that each load evicts an entry.
 pub(crate) fn miss(count: usize) -> usize {
     let setup =
         NodeFixture::standalone(GroupConfig { capacity_bytes: count as u64 * ENTRY_COST, ..GroupConfig::default() });
@@ -85,7 +85,7 @@ pub(crate) fn miss(count: usize) -> usize {
     requested.len()
 }
 
-/// Another value for a key that is held, in a group without an origin.
+/// Measures overwriting a cached key in a group without an origin.
 pub(crate) fn overwrite(count: usize) -> usize {
     let setup = NodeFixture::standalone(GroupConfig::default());
     let group = setup.group.node().open_group("plain", GroupConfig::default(), None).expect("settings that can be");
@@ -101,7 +101,7 @@ pub(crate) fn overwrite(count: usize) -> usize {
     written.len()
 }
 
-/// A key of many that are asked for together, all of them held.
+/// Measures the cost per key of a `get_many` in which every key hits.
 pub(crate) fn get_many(count: usize) -> usize {
     let setup = NodeFixture::standalone(GroupConfig::default());
     let keys = keys(0, count);

@@ -1,10 +1,10 @@
 //! Sends one kind of request a thousand times, so that callgrind can count its instructions.
 //!
-//! `larder-count PATH KEYS` prepares a node that holds so many keys, then sends the requests inside [`collected`], the only function whose
-//! instructions callgrind collects, and prints how many requests that were. Without arguments it lists the paths. `cargo xtask count` runs
-//! it, and compares the counts with the recorded ones.
+//! `larder-count PATH KEYS` fills a node with `KEYS` keys, sends the requests inside [`collected`], and prints the
+//! number of requests. callgrind only counts that function. Without arguments, the program lists the paths. `cargo
+//! xtask count` runs it and compares the counts with the baseline.
 //!
-//! Each run does the same, instruction for instruction: one thread, seeded chance, and clocks that move only when the path says so.
+//! Runs are deterministic: they use one thread, seeded randomness and manual clocks.
 
 #![forbid(unsafe_code)]
 #![expect(clippy::expect_used, reason = "a path that can't be measured as described must not be counted")]
@@ -18,10 +18,10 @@ mod remote;
 
 use std::{env, hint::black_box, process::ExitCode};
 
-/// Requests of one run. Enough that what happens once in some hundred of them, such as a table that grows, is counted with its share.
+/// Requests per run. Enough to amortize events that occur every few hundred requests, such as a table resize.
 const REQUESTS: usize = 1_000;
 
-/// A kind of request: prepares a node of so many keys, has the requests [counted], and says how many they were.
+/// Fills a node with the given number of keys, measures one kind of request, and returns the number of requests.
 type Scenario = fn(usize) -> usize;
 
 const SCENARIOS: &[(&str, Scenario)] = &[
@@ -62,20 +62,20 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Has the instructions of `requests` counted.
+/// Runs `requests` with instruction counting enabled.
 fn count_instructions(requests: &mut dyn FnMut()) {
     consolidate_heap();
     collected(requests);
 }
 
-/// callgrind collects the instructions of this function alone. It finds it by its name, so it must stay a function of its own.
+/// callgrind counts only the instructions inside this function. It matches the name, so don't rename or inline it.
 #[inline(never)]
 fn collected(requests: &mut dyn FnMut()) {
     requests();
 }
 
-/// malloc sorts the memory that was freed when it is next asked for a large piece. How much there is depends on the length of the
-/// environment's variables too, and a request must not be charged for it.
+/// Makes malloc consolidate its free lists now, as it does on any large allocation. That work even depends on the size
+/// of the environment, and must not be charged to a request.
 fn consolidate_heap() {
     const LARGE: usize = 1 << 20;
     drop(black_box(Vec::<u8>::with_capacity(LARGE)));

@@ -1,4 +1,4 @@
-//! The node that the requests go to, its keys and its clocks.
+//! Sets up the measured node, its keys and its clock.
 
 use std::{
     future::ready,
@@ -25,10 +25,10 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 const VALUE_LEN: usize = 100;
 
-/// Keys that the origin loads in one request. It makes filling a node quick.
+/// The number of keys per origin request. Batching speeds up filling a node.
 const LOAD_BATCH_LEN: usize = 512;
 
-/// Clocks that stand still until they are moved.
+/// A clock that only moves when advanced explicitly.
 #[derive(Clone, Default)]
 pub(crate) struct ManualClock(Arc<AtomicU64>);
 
@@ -44,7 +44,7 @@ impl ManualClock {
 
 impl Clock for ManualClock {
     fn now(&self) -> Moment {
-        // An hour after the start, so that there is a past.
+        // Start at one hour, so that earlier times can be represented.
         Moment::from_nanos(self.nanos()) + Duration::from_secs(3600)
     }
 
@@ -53,7 +53,7 @@ impl Clock for ManualClock {
     }
 }
 
-/// Links of a node that is asked and never asks.
+/// A transport that fails every request, for a node that only receives requests.
 pub(crate) struct NullTransport;
 
 impl Transport for NullTransport {
@@ -84,7 +84,7 @@ fn unreachable() -> PeerError {
     PeerError::not_sent("this node asks nobody")
 }
 
-/// An origin that answers at once.
+/// An origin that responds immediately.
 struct ReadyLoader;
 
 impl Loader for ReadyLoader {
@@ -97,7 +97,7 @@ impl Loader for ReadyLoader {
     }
 }
 
-/// A node by itself with one group, and the runtime that its requests run on.
+/// A node with one group, and the runtime that serves its requests.
 pub(crate) struct NodeFixture {
     pub(crate) runtime: Runtime,
     pub(crate) clock: ManualClock,
@@ -105,7 +105,7 @@ pub(crate) struct NodeFixture {
 }
 
 impl NodeFixture {
-    /// A node that is alone.
+    /// Creates a node without peers.
     pub(crate) fn standalone(config: GroupConfig) -> Self {
         Self::new("a", config, [Member::new("a", "")], NullTransport)
     }
@@ -143,7 +143,7 @@ impl NodeFixture {
         Self { runtime, clock, group }
     }
 
-    /// Has the node load these keys, so that it holds them.
+    /// Loads `keys` into the cache.
     pub(crate) fn fill(&self, keys: &[String]) {
         self.runtime.block_on(async {
             for keys in keys.chunks(LOAD_BATCH_LEN) {
@@ -154,12 +154,12 @@ impl NodeFixture {
     }
 }
 
-/// Keys of 20 bytes, from the `first` one on.
+/// Returns `count` keys of 20 bytes, numbered from `first`.
 pub(crate) fn keys(first: usize, count: usize) -> Vec<String> {
     (first..first + count).map(|index| format!("user:{index:015}")).collect()
 }
 
-/// So many of the keys, all over them.
+/// Picks `count` evenly spaced keys.
 pub(crate) fn sample_evenly(keys: &[String], count: usize) -> Vec<&String> {
     keys.iter().step_by((keys.len() / count).max(1)).take(count).collect()
 }

@@ -1,6 +1,6 @@
-//! Gets of keys that another node owns, over gRPC.
+//! Measures gRPC gets of keys that another node owns.
 //!
-//! Each of the two nodes has a thread and a runtime, and one of them is counted: the one that asks, or the one that answers.
+//! Each of the two nodes has its own thread and runtime. A run counts either the requester or the owner.
 
 use std::{
     hint::black_box,
@@ -28,7 +28,7 @@ use crate::{
     node::{NodeFixture, TIMEOUT, keys, sample_evenly},
 };
 
-/// Keys that are asked for at the same time, and so travel in one frame.
+/// The number of concurrent gets, which are sent in one frame.
 const BATCH_LEN: usize = 64;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -85,7 +85,7 @@ fn measure_remote_gets(count: usize, batch_len: usize, side: MeasuredSide) -> us
     let (end, ended) = oneshot::channel();
     thread::scope(|scope| {
         scope.spawn(|| run_owner(owner, &lockstep, listener, begun, &ready, ended, side));
-        // Connects them.
+        // The first get opens the connection.
         lockstep.run(|| requester.runtime.block_on(requester.group.get(first, TIMEOUT))).expect("the owner has it");
         begin.send(()).expect("the owner is there");
         is_ready.recv().expect("the owner is there");
@@ -99,7 +99,7 @@ fn measure_remote_gets(count: usize, batch_len: usize, side: MeasuredSide) -> us
     requested.len()
 }
 
-/// Answers the other node. What is asked between `begun` and `ended` is counted if this side is.
+/// Runs the owner. If it is the measured side, counts the requests between `begun` and `ended`.
 fn run_owner(
     owner: NodeFixture,
     lockstep: &Lockstep,
@@ -124,14 +124,14 @@ fn run_owner(
     if side == MeasuredSide::Owner { count_instructions(&mut answer) } else { answer() }
 }
 
-/// Has two threads take turns: one goes on when the other has nothing left to do. So each node reads what the other has written in the same
-/// pieces every time, and is woken as often.
+/// Runs two threads in lockstep: one runs only when the other is idle. That makes the read sizes and wakeups the same
+/// in every run.
 ///
-/// A turn is a byte that goes through a socket: a lock would take more instructions when it has to be waited for.
+/// The right to run is a byte passed through a socket. A mutex would execute extra instructions when contended.
 #[derive(Clone)]
 struct Lockstep(Arc<(UnixStream, UnixStream)>);
 
-/// Ends the turn, in a panic too, so that the other thread does not wait for ever.
+/// Lets the other thread run when dropped, so that a panic doesn't block it forever.
 struct LockstepGuard<'a>(&'a Lockstep);
 
 impl Drop for LockstepGuard<'_> {
@@ -161,7 +161,7 @@ impl Lockstep {
         work()
     }
 
-    /// A runtime whose thread ends its turn when it has to wait.
+    /// Builds a runtime that lets the other thread run whenever it parks.
     fn runtime(&self) -> Runtime {
         let (ending, beginning) = (self.clone(), self.clone());
         let mut builder = Builder::new_current_thread();

@@ -1,4 +1,4 @@
-//! Whether the links between the project's own documents lead somewhere.
+//! Checks for broken links between the project's Markdown files.
 
 use super::Violation;
 use crate::workspace::Workspace;
@@ -15,7 +15,7 @@ pub(super) fn check_links(workspace: &Workspace) -> Vec<Violation> {
     violations
 }
 
-/// Targets of `[text](target)` and of `[name]: target`, outside fenced blocks, with their lines.
+/// Returns the line and target of each `[text](target)` and `[name]: target` outside code blocks.
 fn links(markdown: &str) -> Vec<(usize, &str)> {
     let mut links = Vec::new();
     for (number, line) in prose(markdown) {
@@ -37,7 +37,7 @@ fn prose(markdown: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// What is wrong with a link in the document `from`. Links out of the project are not followed.
+/// Returns the reason if a link in the document `from` is broken. External URLs are not checked.
 fn link_error(workspace: &Workspace, from: &str, link: &str) -> Option<&'static str> {
     if link.contains("://") || link.starts_with("mailto:") {
         return None;
@@ -55,7 +55,7 @@ fn link_error(workspace: &Workspace, from: &str, link: &str) -> Option<&'static 
     (!found).then_some("there is no such heading")
 }
 
-/// The path from the root of `link` in `from`, if it stays below the root.
+/// Resolves `link` relative to `from`. Returns `None` if it escapes the project root.
 fn resolve_link(from: &str, link: &str) -> Option<String> {
     if link.is_empty() {
         return Some(from.to_owned());
@@ -72,7 +72,7 @@ fn resolve_link(from: &str, link: &str) -> Option<String> {
     Some(parts.join("/"))
 }
 
-/// A heading's anchor, as GitHub makes it.
+/// Returns the anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim().to_lowercase();
     let kept = text.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));

@@ -1,10 +1,10 @@
-//! Who may know whom: between crates by their manifests, within a crate by the paths it names.
+//! Enforces layering: between crates through their manifests, and within a crate through the paths that its code uses.
 
 use super::{Violation, rust};
 use crate::workspace::{Dependency, Package, Workspace};
 
-/// Each member, and the members it may depend on, tests included. What isn't here may not be. Benchmarks may depend on
-/// [`LOAD_GENERATOR`] besides.
+/// The workspace members that each member may depend on, including in tests. [`LOAD_GENERATOR`] is also allowed as a
+/// dev-dependency, for benchmarks.
 const LAYERS: &[(&str, &[&str])] = &[
     ("larder-core", &[]),
     ("larder-peer", &["larder-core"]),
@@ -17,10 +17,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("xtask", &[]),
 ];
 
-/// The load generator, which depends on nothing of ours.
+/// The load generator, which depends on no other member.
 const LOAD_GENERATOR: &str = "larder-bench";
 
-/// Paths that the code of a folder must not name.
+/// Paths that the code in a directory must not use.
 struct ImportRule {
     file_prefix: &'static str,
     forbidden: &'static [&'static str],
@@ -61,10 +61,10 @@ const IMPORT_RULES: &[ImportRule] = &[
     },
 ];
 
-/// What tests share. It is no part of a node, so no fence is around it.
+/// Shared test helpers. They aren't part of a node, so the import rules don't apply.
 const TESTING: &str = "crates/core/src/testing/";
 
-/// Features of tokio that bring sockets, files or processes.
+/// The tokio features that enable sockets, files or processes.
 const TOKIO_IO_FEATURES: &[&str] = &["full", "fs", "io-std", "net", "process", "signal"];
 
 pub(super) fn check_crate_dependencies(workspace: &Workspace) -> Vec<Violation> {

@@ -1,12 +1,12 @@
-//! What is fine while one works and must not stay.
+//! Finds development leftovers that must not be committed.
 
 use super::Violation;
 use crate::workspace::Workspace;
 
-/// Marks of work put off, written so that they are not found here.
+/// Markers of unfinished work, split so that this file doesn't match them.
 const MARKERS: &[&str] = &[concat!("TO", "DO"), concat!("FIX", "ME"), concat!("// XX", "X"), concat!("# XX", "X")];
 
-/// Folders that exist on one machine only, written so that they are not found here.
+/// Machine-specific directories, split so that this file doesn't match them.
 const LOCAL_DIRS: &[&str] =
     &[concat!("/ho", "me/"), concat!("/Us", "ers/"), concat!("/ro", "ot/"), concat!("/wo", "rk/")];
 
@@ -35,7 +35,7 @@ fn has_word(line: &str, word: &str) -> bool {
     })
 }
 
-/// Whether `line` names the folder from the root on, rather than as a part of a longer path or a URL.
+/// Returns whether the directory starts an absolute path in `line`, rather than being inside a longer path or URL.
 fn has_absolute(line: &str, dir: &str) -> bool {
     let longer = |c: char| c.is_alphanumeric() || "._-~/}".contains(c);
     line.match_indices(dir).any(|(at, _)| !line[..at].ends_with(longer))
@@ -52,7 +52,7 @@ mod tests {
         assert_eq!(locations(&check_unfinished_work(&with_file("Cargo.toml", &text))), ["Cargo.toml:2"]);
         let text = format!("fn f() {{}} {} later\n", MARKERS[2]);
         assert_eq!(locations(&check_unfinished_work(&with_file("src/a.rs", &text))), ["src/a.rs:1"]);
-        // Three of that letter are the ISO code for no currency, for one.
+        // The triple X has valid uses, such as the ISO code for "no currency".
         let text = format!("{}S are no {}_mark, nor is {}\n", MARKERS[0], MARKERS[1], &MARKERS[2][3..]);
         assert!(check_unfinished_work(&with_file("README.md", &text)).is_empty());
     }

@@ -1,9 +1,9 @@
-//! What every member's manifest takes over from the root's.
+//! Checks that each member's manifest inherits the workspace settings.
 
 use super::Violation;
 use crate::workspace::Workspace;
 
-/// Tables and keys, as they stand in each member's manifest.
+/// The required lines, each with the table it must appear in.
 const INHERITED: &[(&str, &str)] = &[
     ("[lints]", "workspace = true"),
     ("[package]", "license.workspace = true"),
@@ -12,7 +12,7 @@ const INHERITED: &[(&str, &str)] = &[
 ];
 
 pub(super) fn check_inherited_settings(workspace: &Workspace) -> Vec<Violation> {
-    // What is a workspace of its own is no member, such as a comparison with other systems.
+    // Skip separate workspaces, such as the comparison benchmarks.
     let manifests = workspace.files.iter().filter(|file| file.path.ends_with("/Cargo.toml"));
     let members = manifests.filter(|file| !file.text.lines().any(|line| line == "[workspace]"));
     let missing = members.flat_map(|file| {

@@ -1,7 +1,7 @@
-//! What neither the compiler nor clippy can see: layering, leftovers, sizes, links.
+//! Checks that the compiler and clippy can't do: layering, leftovers, file sizes and links.
 //!
-//! A rule is a function from the project to its complaints; [`RULES`] names them all. What clippy can see stays with
-//! clippy, in the lints table of the root manifest: unwrap and expect, dbg!, todo!, `allow` without a reason.
+//! Each rule in [`RULES`] maps the project to a list of violations. Anything clippy can check belongs in the root
+//! manifest's lints table instead: unwrap and expect, dbg!, todo!, and `allow` without a reason.
 
 mod documents;
 mod layering;
@@ -12,7 +12,7 @@ mod sizes;
 
 use crate::{TaskResult, workspace::Workspace};
 
-/// Something that has to change: where it is, as `path:line` or a package's name, and what is wrong with it.
+/// A rule violation. The location is a `path:line` or a package name.
 #[derive(Debug, PartialEq)]
 struct Violation {
     location: String,
@@ -24,7 +24,7 @@ impl Violation {
         Self { location: location.into(), message: message.into() }
     }
 
-    /// Lines count from 1.
+    /// Creates a violation at a 1-based line number.
     fn on_line(path: &str, line: usize, message: impl Into<String>) -> Self {
         Self::new(format!("{path}:{line}"), message)
     }
@@ -56,7 +56,7 @@ pub(crate) fn check(workspace: &Workspace) -> TaskResult {
 
 #[cfg(test)]
 mod testing {
-    //! Small projects to try rules on.
+    //! Minimal workspaces for testing rules.
 
     use super::*;
     use crate::workspace::{Dependency, DependencyGraph, Package, TextFile};
@@ -65,7 +65,7 @@ mod testing {
         Workspace { files: vec![TextFile { path: path.into(), text: text.into() }], ..Workspace::default() }
     }
 
-    /// A member `name` that depends on `dependencies` in the ordinary way.
+    /// Returns a workspace with one member that has the given dependencies.
     pub(super) fn with_member(name: &str, dependencies: Vec<Dependency>) -> Workspace {
         let package = Package { id: name.into(), name: name.into(), dependencies, ..Package::default() };
         let graph = DependencyGraph {

@@ -1,4 +1,4 @@
-//! As much of Rust's grammar as the rules need: what is code and what is not, and which paths it names.
+//! A minimal Rust scanner for the tidy rules. It strips comments and literals, and extracts paths.
 
 use super::Violation;
 use crate::workspace::Workspace;
@@ -8,11 +8,11 @@ pub(super) fn check_module_docs(workspace: &Workspace) -> Vec<Violation> {
     undocumented.map(|file| Violation::new(&file.path, "must open with `//!`: what it is and why")).collect()
 }
 
-/// Folders whose code may print: it is no library's, or a test's.
+/// Directories of binaries and test helpers, which are allowed to print.
 const MAY_PRINT: &[&str] =
     &["crates/bench/compare/", "crates/core/src/testing/", "crates/count/", "crates/server/", "xtask/"];
 
-/// Clippy could tell too, but then every example would have to say that it prints.
+/// Rejects print macros in libraries. Clippy has a lint for this, but every example would then need an exemption.
 pub(super) fn check_print_macros(workspace: &Workspace) -> Vec<Violation> {
     let may_print = |path: &str| MAY_PRINT.iter().any(|dir| path.starts_with(dir));
     let mut violations = Vec::new();
@@ -28,8 +28,8 @@ pub(super) fn check_print_macros(workspace: &Workspace) -> Vec<Violation> {
     violations
 }
 
-/// Every path that code names, with its line, with the groups of `use` spelt out: `use a::{b, c::d}` is `a::b` and
-/// `a::c::d`. A leading `::` is left away. Names without `::` are paths too.
+/// Returns every path in the code with its line, including single identifiers. Expands `use` groups, so `use a::{b,
+/// c::d}` yields `a::b` and `a::c::d`. Omits a leading `::`.
 pub(super) fn extract_paths(text: &str) -> Vec<(usize, String)> {
     let code = strip_comments_and_literals(text);
     let tokens = tokenize(&code);
@@ -41,7 +41,7 @@ pub(super) fn extract_paths(text: &str) -> Vec<(usize, String)> {
     paths
 }
 
-/// Reads the path that starts at token `at`, below `prefix`; gives back the token after it.
+/// Parses the path at token `at`, prepending `prefix`. Returns the index of the next token.
 fn parse_path(tokens: &[(usize, &str)], mut at: usize, prefix: &str, paths: &mut Vec<(usize, String)>) -> usize {
     let (line, name) = tokens[at];
     at += 1;
@@ -70,7 +70,8 @@ fn parse_path(tokens: &[(usize, &str)], mut at: usize, prefix: &str, paths: &mut
     at
 }
 
-/// Names, `::`, and every other sign by itself, with their lines. A `::` after a space opens a path and is left away.
+/// Splits code into identifiers, `::` and single characters, each with its line. A `::` after whitespace starts a path
+/// and is dropped.
 fn tokenize(code: &str) -> Vec<(usize, &str)> {
     let mut tokens = Vec::new();
     for (number, line) in code.lines().enumerate() {
@@ -96,7 +97,7 @@ fn is_identifier_char(c: char) -> bool {
     c == '_' || c.is_alphanumeric()
 }
 
-/// The text with comments, strings and characters blanked out; lines stay where they are.
+/// Replaces comments, strings and character literals with spaces, preserving line numbers.
 pub(super) fn strip_comments_and_literals(text: &str) -> String {
     let mut code = String::with_capacity(text.len());
     let mut rest = text;
@@ -113,7 +114,8 @@ pub(super) fn strip_comments_and_literals(text: &str) -> String {
     code
 }
 
-/// The length of the comment or literal that `rest` starts with, or 0. In the middle of a name no literal starts.
+/// Returns the length of the comment or literal at the start of `rest`, or 0. A raw string cannot start inside an
+/// identifier.
 fn comment_or_literal_len(rest: &str, in_name: bool) -> usize {
     if rest.starts_with("//") {
         return rest.find('\n').unwrap_or(rest.len());
@@ -153,7 +155,7 @@ fn block_comment_len(rest: &str) -> usize {
     rest.len()
 }
 
-/// The length up to and with the closing quote.
+/// Returns the length up to and including the closing quote.
 fn quoted_len(rest: &str) -> usize {
     let mut escaped = false;
     for (at, c) in rest.char_indices() {
@@ -166,7 +168,7 @@ fn quoted_len(rest: &str) -> usize {
     rest.len()
 }
 
-/// A character literal; a lifetime or label is none.
+/// Returns the length of a character literal, or 0 for a lifetime or label.
 fn character_len(rest: &str) -> usize {
     let mut chars = rest.char_indices().skip(1);
     match (chars.next(), chars.next()) {

@@ -1,13 +1,13 @@
-//! How long a file may be before it wants to be two.
+//! Limits on file length.
 
 use super::Violation;
 use crate::workspace::{TextFile, Workspace};
 
-/// Lines of a source file, its tests apart: beyond that it is about more than one thing.
+/// The limit for a source file, excluding its tests. A longer file probably covers more than one topic.
 const SOURCE_LINES_MAX: usize = 600;
-/// Lines of an example: it is read in one go.
+/// An example should be readable in one sitting.
 const EXAMPLE_LINES_MAX: usize = 79;
-/// Lines of ARCHITECTURE.md: it is read before one starts.
+/// Contributors read ARCHITECTURE.md first, so it must stay short.
 const ARCHITECTURE_LINES_MAX: usize = 250;
 
 pub(super) fn check_file_lengths(workspace: &Workspace) -> Vec<Violation> {
@@ -19,7 +19,7 @@ pub(super) fn check_file_lengths(workspace: &Workspace) -> Vec<Violation> {
     workspace.files.iter().filter_map(violation).collect()
 }
 
-/// A file's lines and their limit, if it has one.
+/// Returns a file's line count and limit, or `None` if it has no limit.
 fn size(file: &TextFile) -> Option<(usize, usize)> {
     if file.path == "ARCHITECTURE.md" {
         Some((file.text.lines().count(), ARCHITECTURE_LINES_MAX))
@@ -32,7 +32,7 @@ fn size(file: &TextFile) -> Option<(usize, usize)> {
     }
 }
 
-/// Tests stand in a module at the end of a file.
+/// Counts the lines before the test module, which is assumed to be last.
 fn lines_without_tests(text: &str) -> usize {
     text.lines().take_while(|line| *line != "#[cfg(test)]").count()
 }

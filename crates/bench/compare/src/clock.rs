@@ -1,4 +1,4 @@
-//! [`Stopwatch`]: the one place that reads the machine's clock.
+//! [`Stopwatch`]: the only code in this crate that reads the system clock.
 
 use std::time::{Duration, Instant};
 

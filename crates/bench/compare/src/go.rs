@@ -1,4 +1,4 @@
-//! Programs in Go, with golang/groupcache as Debian packages it.
+//! Builds Go programs against Debian's golang/groupcache package.
 
 use std::{env, fs, path::PathBuf, process::Command};
 
@@ -7,7 +7,7 @@ use crate::process::BenchResult;
 /// Where Debian puts the sources of Go packages.
 const GOPATH: &str = "/usr/share/gocode";
 
-/// Builds a program from one file, whose path counts from this workspace. Go itself sees whether there is anything to do.
+/// Builds a single-file program. `source` is relative to this workspace. Go skips the build if it is up to date.
 pub(crate) fn build(source: &str) -> BenchResult<PathBuf> {
     let dir = env::current_exe()?.with_file_name("go");
     fs::create_dir_all(&dir)?;

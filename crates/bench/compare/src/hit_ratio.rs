@@ -1,4 +1,4 @@
-//! `hit-ratio`: what part of a trace each system finds, with one entry a unit of capacity.
+//! `hit-ratio`: replays traces and measures each cache's hit ratio. Capacity is counted in entries.
 
 use std::path::PathBuf;
 
@@ -14,18 +14,18 @@ use crate::{
 const KEY_LEN: usize = 8;
 const VALUE: [u8; 1] = [1];
 
-/// How many panels of the picture stand beside each other.
+/// The number of panels per row in the chart.
 const CHART_COLUMNS: usize = 2;
 
 #[derive(clap::Args)]
 pub(crate) struct HitRatioOptions {
-    /// Little-endian 64-bit keys, plain or `.zst`; may be given several times. Without: made-up traces.
+    /// A file of little-endian 64-bit keys, plain or `.zst`. Repeatable. Default: synthetic traces.
     #[arg(long)]
     trace: Vec<PathBuf>,
-    /// Entries; may be given several times, or as a list. Without: from a hundredth of the trace's keys to a third.
+    /// The capacity in entries. Repeatable, or a list. Default: from 1% to a third of the trace's keys.
     #[arg(long, value_delimiter = ',')]
     capacity: Vec<u64>,
-    /// Where the picture goes.
+    /// The output path of the chart.
     #[arg(long, default_value = "target/compare-hit-ratio.svg")]
     picture: PathBuf,
 }
@@ -35,7 +35,7 @@ pub(crate) struct HitRatioRow {
     pub(crate) name: &'static str,
     pub(crate) trace: String,
     pub(crate) capacity: u64,
-    /// In percent.
+    /// The hit ratio in percent.
     pub(crate) value: f64,
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn run(
     Ok(rows)
 }
 
-/// A panel for each trace, a line for each system. Each capacity is as far from the next, as each is twice the one before.
+/// Builds one panel per trace with one line per system. Capacities double, so even spacing gives a log scale.
 fn panels(rows: &[HitRatioRow], names: &[&'static str]) -> Vec<Panel> {
     let panel = |rows: &[HitRatioRow]| {
         let mut capacities: Vec<u64> = rows.iter().map(|row| row.capacity).collect();

@@ -1,5 +1,5 @@
-//! `latency`: how long single look-ups take while a part of all entries expires, is invalidated or dropped, beside a run
-//! in which nothing else happens.
+//! `latency`: measures lookup latency while some entries are expired, invalidated or dropped, compared with an
+//! undisturbed control run.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -22,7 +22,7 @@ use crate::{
     systems::{CacheSize, META, entry_cost},
 };
 
-/// Of all entries, one in so many goes.
+/// One in this many entries is removed.
 const REMOVED_ONE_IN: usize = 10;
 
 const DROPPED_SLOT: Slot = match Slot::new(2) {
@@ -30,17 +30,17 @@ const DROPPED_SLOT: Slot = match Slot::new(2) {
     None => unreachable!(),
 };
 
-/// Entries a sweep looks at, as many as a group's housekeeping does at once; here the next one follows at once.
+/// Entries per sweep, the same as in a group's housekeeping. Here the sweeps run back to back.
 const SWEEP_BATCH_LEN: usize = 4_096;
 
 #[derive(clap::Args)]
 pub(crate) struct LatencyOptions {
     #[arg(long, default_value_t = Scaled::new(5_000_000, 20_000).get())]
     keys: usize,
-    /// How long the control run is, in milliseconds; the others end when all entries are gone that have to.
+    /// The duration of the control run, in milliseconds. Other runs end when the entries have been removed.
     #[arg(long, default_value_t = Scaled::new(1_000, 10).get())]
     run_ms: u64,
-    /// Rounds of all runs, on a fresh store each.
+    /// How many times to repeat all runs, each on a fresh store.
     #[arg(long, default_value_t = Scaled::new(3, 1).get())]
     rounds: usize,
 }
@@ -50,7 +50,7 @@ pub(crate) struct LatencyRow {
     pub(crate) name: &'static str,
     pub(crate) round: usize,
     pub(crate) look_ups: usize,
-    /// Entries that went meanwhile.
+    /// The number of entries removed during the run.
     pub(crate) gone: usize,
     /// Nanoseconds.
     pub(crate) p50: u64,
@@ -61,13 +61,13 @@ pub(crate) struct LatencyRow {
 
 #[derive(Clone, Copy, PartialEq)]
 enum BackgroundWork {
-    /// A second thread that keeps its core busy without the store, so that both runs share the machine alike.
+    /// Spins without touching the store, so that the control run uses as many cores as the others.
     Spin,
-    /// The entries have expired, and are swept.
+    /// Sweeps expired entries.
     Sweep,
-    /// A tag of theirs is invalidated, and they are swept.
+    /// Invalidates a tag, then sweeps its entries.
     Invalidate,
-    /// Their slot has gone elsewhere.
+    /// Drops a slot, as if it had moved to another node.
     DropSlot,
 }
 
@@ -147,7 +147,7 @@ fn measure(options: &LatencyOptions, round: usize, name: &'static str, work: Bac
     }
 }
 
-/// Looks keys up that stay, evenly, until the others are gone, and notes how long each takes, in nanoseconds.
+/// Looks up random surviving keys until `done` is set. Returns each lookup's latency in nanoseconds.
 fn time_lookups(store: &MemoryStore, keys: usize, done: &AtomicBool) -> Vec<u64> {
     let mut random = fastrand::Rng::with_seed(9);
     let mut latencies = Vec::with_capacity(8 << 20);

@@ -1,8 +1,8 @@
-//! Larder beside what people use in its place: the store's speed, memory and hit ratio, gets between nodes, and what it costs when
-//! those come and go.
+//! Benchmarks that compare Larder with alternatives: store throughput, memory use, hit ratio, gets between nodes, and
+//! the cost of membership changes.
 //!
-//! Speed is told as ratios of interleaved rounds, as a machine's noise moves all systems alike; memory as the resident
-//! size of a process that does nothing else.
+//! Throughput is reported as ratios from interleaved rounds, so that noise affects all systems equally. Memory is the
+//! resident size of a dedicated process.
 
 #![expect(clippy::print_stdout, reason = "what it prints is what it is for")]
 
@@ -48,32 +48,32 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 struct Arguments {
     #[command(subcommand)]
     what: Comparison,
-    /// Rows as JSON.
+    /// Print the results as JSON.
     #[arg(long, global = true)]
     json: bool,
-    /// Only these systems.
+    /// Measure only these systems.
     #[arg(long, visible_alias = "only", global = true, value_delimiter = ',')]
     systems: Vec<String>,
-    /// A little of everything, to see that it works: what it measures says nothing.
+    /// Run briefly to check that the benchmark works. The numbers are meaningless.
     #[arg(long, global = true)]
     smoke: bool,
 }
 
 #[derive(Subcommand)]
 enum Comparison {
-    /// Look-ups and writes a second.
+    /// Lookups and writes per second.
     Store(speed::SpeedOptions),
-    /// Bytes an entry beside key and value.
+    /// Memory overhead per entry.
     Memory(memory::MemoryOptions),
-    /// How long look-ups take while entries are swept or dropped.
+    /// Lookup latency while entries are swept or dropped.
     Latency(latency::LatencyOptions),
-    /// Hits in percent.
+    /// Hit ratio on key traces.
     HitRatio(hit_ratio::HitRatioOptions),
-    /// Gets that another process answers.
+    /// Gets served by another process.
     Peer(peer::PeerOptions),
-    /// Loads at the origin while nodes come and go.
+    /// Origin loads while nodes join and leave.
     Churn(churn::ChurnOptions),
-    /// Each of these with --smoke.
+    /// Run every comparison with --smoke.
     #[command(hide = true)]
     Smoke,
     #[command(hide = true)]
@@ -144,7 +144,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Runs all comparisons, each in a process of its own, where [`larder_bench::Scaled`] finds that it is a smoke run.
+/// Runs each comparison in its own process with `--smoke`, which [`larder_bench::Scaled`] detects.
 fn smoke() -> process::BenchResult<()> {
     let mut failed = Vec::new();
     for comparison in Arguments::command().get_subcommands().filter(|command| !command.is_hide_set()) {

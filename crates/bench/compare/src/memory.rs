@@ -1,6 +1,6 @@
-//! `memory`: what an entry takes beside its key and value, as the system counts the process's resident memory.
+//! `memory`: measures the resident memory per entry, excluding the key and value.
 //!
-//! Every figure comes from a process of its own, so that none is weighed with what another left behind.
+//! Each measurement runs in its own process, so that earlier allocations don't affect it.
 
 use std::{env, fs, process::Command};
 
@@ -13,15 +13,15 @@ const KEY_LEN: usize = 20;
 
 #[derive(clap::Args)]
 pub(crate) struct MemoryOptions {
-    /// How many entries.
+    /// The number of entries.
     #[arg(long, default_value_t = Scaled::new(1_000_000, 2_000).get())]
     items: u64,
-    /// Lengths of the values; `20-180` draws each evenly from between.
+    /// Value lengths in bytes. A range such as `20-180` is sampled uniformly.
     #[arg(long, value_delimiter = ',', default_values_t = ["16", "100", "20-180", "4096"].map(String::from))]
     values: Vec<String>,
 }
 
-/// One weighing, in a process of its own.
+/// The arguments of one measurement, which runs in a child process.
 #[derive(clap::Args)]
 pub(crate) struct MeasureArgs {
     name: String,
@@ -34,11 +34,12 @@ pub(crate) struct MemoryRow {
     pub(crate) name: String,
     pub(crate) items: u64,
     pub(crate) value_len: String,
-    /// Bytes an entry beside key and value, once the cache is full.
+    /// The overhead per entry in bytes, once the cache is full.
     pub(crate) value: f64,
-    /// The same after twice as many other entries came and went.
+    /// The overhead after inserting twice the capacity in new entries.
     pub(crate) churned: f64,
-    /// Resident bytes after that, over those that the store counts; Larder only, as the others count entries.
+    /// Resident bytes after the churn, divided by the store's byte capacity. Larder only, because the others count
+    /// entries.
     pub(crate) resident_to_budget: Option<f64>,
 }
 
@@ -48,7 +49,7 @@ pub(crate) fn run(
 ) -> Result<Vec<MemoryRow>, Box<dyn std::error::Error>> {
     let mut rows = Vec::new();
     for value in &options.values {
-        // As many entries of 4 KiB as take the memory of a million small ones.
+        // Use fewer entries for large values, to bound the total memory.
         let items = options.items.min(options.items * 400 / mean(value)?.max(1));
         for name in names {
             let output = Command::new(env::current_exe()?).args(["weigh", name, &items.to_string(), value]).output()?;

@@ -1,11 +1,11 @@
-//! What has to be installed for some of the comparisons.
+//! Checks for the external programs that some comparisons require.
 
 use std::env;
 
-/// Names what there is to do without, with commas; those who run this say so.
+/// The environment variable with a comma-separated list of programs to skip.
 const SKIP_ENV: &str = "LARDER_WITHOUT";
 
-/// Whether this need not be done without.
+/// Returns `true` unless `LARDER_WITHOUT` lists the program.
 pub(crate) fn is_available(need: &str) -> bool {
     env::var(SKIP_ENV).unwrap_or_default().split(',').all(|name| name.trim() != need)
 }

@@ -1,29 +1,29 @@
-//! Percentages as lines, in panels side by side: an SVG.
+//! Renders line charts of percentages as a grid of SVG panels.
 
 use std::{fmt::Write, fs, path::Path};
 
-/// A panel's size and the room around it for axes.
+/// The size of a panel, and the margin for its axes.
 const WIDTH: f64 = 420.0;
 const HEIGHT: f64 = 260.0;
 const MARGIN: f64 = 50.0;
 const COLOURS: [&str; 8] = ["#d6336c", "#f59f00", "#1c7ed6", "#2b8a3e", "#868e96", "#7048e8", "#0c8599", "#5c940d"];
 
-/// Lines over one axis.
+/// One chart, with several lines over a shared x axis.
 pub(crate) struct Panel {
     pub(crate) title: String,
-    /// Where the axis has which mark, from its left end to its right one.
+    /// The position and label of each tick on the x axis, from left to right.
     pub(crate) ticks: Vec<(f64, String)>,
     pub(crate) lines: Vec<Line>,
 }
 
 pub(crate) struct Line {
-    /// The same one has the same colour in all panels.
+    /// Lines with the same name have the same colour in all panels.
     pub(crate) name: &'static str,
-    /// In percent.
+    /// The y values are percentages.
     pub(crate) points: Vec<(f64, f64)>,
 }
 
-/// Writes the picture, with so many panels beside each other.
+/// Writes the SVG file, with `columns` panels per row.
 pub(crate) fn draw(path: &Path, panels: &[Panel], columns: usize) -> Result<(), Box<dyn std::error::Error>> {
     let columns = panels.len().clamp(1, columns);
     let rows = panels.len().div_ceil(columns);

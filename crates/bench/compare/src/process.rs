@@ -1,4 +1,4 @@
-//! [`Process`]: a program that is told what to do by lines of text, and answers by lines.
+//! [`Process`]: a child process controlled through lines on stdin and stdout.
 
 use std::{
     fmt, fs,
@@ -10,10 +10,10 @@ use rustix::process::{Pid, Signal, kill_process};
 
 pub(crate) type BenchResult<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// Linux tells times in these, on every machine people have.
+/// The unit of CPU times in `/proc` on all common platforms.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// A program that takes and gives lines. Dropping this ends its input, and waits for its end.
+/// A child process with a line-based protocol. Dropping it closes its stdin and waits for it to exit.
 pub(crate) struct Process {
     child: process::Child,
     stdout: Lines<BufReader<ChildStdout>>,
@@ -28,7 +28,7 @@ impl Process {
         Ok(Self { child, stdout })
     }
 
-    /// This program in another part.
+    /// Starts this executable again with other arguments.
     pub(crate) fn start_self(arguments: &[&str]) -> BenchResult<Self> {
         Self::start(Command::new(std::env::current_exe()?).args(arguments))
     }
@@ -46,14 +46,14 @@ impl Process {
         self.child.id()
     }
 
-    /// Asks it to end, and waits until it has.
+    /// Sends SIGTERM and waits for the process to exit.
     pub(crate) fn terminate(&mut self) -> BenchResult<()> {
         kill_process(Pid::from_child(&self.child), Signal::TERM)?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// Ends it as `kill -9` does.
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(&mut self) -> BenchResult<()> {
         self.child.kill()?;
         self.child.wait()?;
@@ -63,15 +63,16 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // This closes its input, so that it ends in order, and what it has started with it.
+        // `wait` closes stdin, which makes the process and its children exit cleanly.
         let _status = self.child.wait();
     }
 }
 
-/// Processor time that all threads of a process have used, in and out of the kernel, as proc_pid_stat(5) has it.
+/// Returns the user and system CPU time of all threads of a process. See proc_pid_stat(5).
 pub(crate) fn cpu_seconds(process: u32) -> BenchResult<f64> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat"))?;
-    // The program's name stands in parentheses and may hold anything. Behind it, user and system time are the 12th and 13th.
+    // The program name is in parentheses and may contain any character. User and system time are the 12th and 13th
+    // fields after it.
     let (_, fields) = stat.rsplit_once(')').ok_or("no such process")?;
     let times = fields.split_whitespace().skip(11).take(2).map(str::parse).collect::<Result<Vec<f64>, _>>()?;
     Ok(times.iter().sum::<f64>() / TICKS_PER_SECOND)

@@ -1,4 +1,4 @@
-//! `store`: how many look-ups and writes a second, with keys drawn by Zipf's law.
+//! `store`: measures lookups and writes per second with Zipf-distributed keys.
 
 use std::{collections::BTreeMap, hint::black_box, sync::Arc, thread, time::Duration};
 
@@ -14,32 +14,31 @@ use crate::{
 pub(crate) const KEY_LEN: usize = 20;
 const VALUE_LEN: usize = 100;
 
-/// Keys a thread draws beforehand, so that drawing isn't measured; a round goes through them again and again.
+/// The number of keys sampled in advance per thread, so that sampling isn't measured. A round cycles through them.
 const SAMPLED_KEYS: Scaled<usize> = Scaled::new(1 << 21, 1 << 14);
 
-/// A system's turn comes in so many slices, between which the others have theirs: what else the machine does comes and
-/// goes, and should hit all alike.
+/// Each system's time is split into this many interleaved slices, so that background noise affects all systems equally.
 const SLICES: u32 = 10;
 
-/// Operations between two looks at the clock.
+/// The number of operations between clock checks.
 const STRIDE: usize = 1_024;
 
 const BATCH_LEN: usize = 16;
 
 #[derive(clap::Args)]
 pub(crate) struct SpeedOptions {
-    /// How many keys; all fit.
+    /// The number of keys. All of them fit in the cache.
     #[arg(long, value_delimiter = ',', default_values_t = Scaled::new(&[100_000, 5_000_000][..], &[10_000]).get().to_vec())]
     keys: Vec<usize>,
     #[arg(long, value_delimiter = ',', default_values_t = [1, 2])]
     threads: Vec<usize>,
-    /// Rounds, in each of which every system takes its turn with every load.
+    /// The number of rounds. Each runs every workload on every system.
     #[arg(long, default_value_t = Scaled::new(5, 1).get())]
     rounds: usize,
-    /// How long a system's turn is, in milliseconds.
+    /// How long each system runs a workload per round, in milliseconds.
     #[arg(long, default_value_t = Scaled::new(500, 10).get())]
     turn_ms: u64,
-    /// Of: reads, batch, 95/5, 50/50.
+    /// The workloads: any of reads, batch, 95/5 and 50/50.
     #[arg(long, value_delimiter = ',', default_values_t = ["reads", "batch", "95/5", "50/50"].map(String::from))]
     load: Vec<String>,
 }
@@ -50,7 +49,7 @@ pub(crate) struct SpeedRow {
     pub(crate) keys: usize,
     pub(crate) threads: usize,
     pub(crate) load: String,
-    /// Million operations a second: the median of the rounds.
+    /// The median throughput over all rounds, in millions of operations per second.
     pub(crate) value: f64,
     pub(crate) least: f64,
     pub(crate) most: f64,
@@ -60,12 +59,12 @@ pub(crate) struct SpeedRow {
     pub(crate) to_reads: Option<f64>,
 }
 
-/// One way to use a system.
+/// The mix of operations to measure.
 #[derive(Clone, Copy, PartialEq)]
 enum Workload {
     Reads,
     Batch,
-    /// Of a hundred operations, so many write.
+    /// Reads mixed with this percentage of writes.
     Mix(u8),
 }
 
@@ -119,7 +118,7 @@ pub(crate) fn run(options: &SpeedOptions, names: &[&'static str]) -> Result<Vec<
     Ok(rows)
 }
 
-/// The rates of the rounds, by load and system.
+/// The throughput of each round, by workload and system.
 type RoundRates<'a> = BTreeMap<(&'a str, &'a str), Vec<f64>>;
 
 fn row(name: &str, keys: usize, threads: usize, load: &str, measured: &RoundRates<'_>) -> SpeedRow {
@@ -146,7 +145,7 @@ pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-/// The key of a rank: neighbours in rank are not neighbours in memory, as the numbers are scattered.
+/// Returns the key for a popularity rank. Ranks are scrambled, so that adjacent ranks aren't adjacent in memory.
 pub(crate) fn key(rank: usize) -> [u8; KEY_LEN] {
     let mut key = *b"key:000000000000\0\0\0\0";
     key[12..].copy_from_slice(&(rank as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
@@ -163,7 +162,7 @@ fn shuffled(keys: usize) -> Vec<usize> {
     ranks
 }
 
-/// For each thread, the ranks that it asks for.
+/// Samples the ranks that each thread will request.
 fn sample_ranks(keys: usize, threads: usize) -> Vec<Vec<u32>> {
     let zipf = Zipf::new(keys, 0.99);
     (0..threads as u64)
@@ -174,7 +173,7 @@ fn sample_ranks(keys: usize, threads: usize) -> Vec<Vec<u32>> {
         .collect()
 }
 
-/// Million operations a second, of all threads together.
+/// Returns the combined throughput of all threads, in millions of operations per second.
 fn measure_throughput(cache: &dyn Cache, samples: &[Vec<u32>], load: Workload, duration: Duration) -> f64 {
     thread::scope(|scope| {
         let threads: Vec<_> =

@@ -1,7 +1,7 @@
-//! The systems, behind one face.
+//! Adapts the compared caches to a common trait.
 //!
-//! Each is set up as its users would for byte keys and values: keys as `Box<[u8]>`, values as `Arc<[u8]>`, its own default
-//! hasher and shards. Every entry has a value of its own.
+//! Each has its typical setup for bytes: `Box<[u8]>` keys, `Arc<[u8]>` values, and its default hasher and shard count.
+//! Entries don't share values.
 
 use std::{hash::BuildHasher, sync::Arc};
 
@@ -18,20 +18,20 @@ use parking_lot::Mutex;
 type Bytes = Arc<[u8]>;
 type Key = Box<[u8]>;
 
-/// A cache as the measurements see it.
+/// The cache operations that the benchmarks use.
 pub(crate) trait Cache: Send + Sync {
-    /// Looks the key up and reads the value: its first and last bytes.
+    /// Looks up `key` and reads the first and last byte of its value.
     fn get(&self, key: &[u8]) -> Option<u64>;
 
     fn put(&self, key: &[u8], value: &[u8]);
 
-    /// Looks all keys up and reads the values; the number found.
+    /// Looks up all `keys` and reads their values. Returns the number found.
     fn get_many(&self, keys: &[&[u8]]) -> usize {
         keys.iter().filter(|key| self.get(key).is_some()).count()
     }
 }
 
-/// The names of the rows, as they are written and asked for.
+/// The system names used in the output and by `--systems`.
 pub(crate) const NAMES: [&str; 8] = [
     "larder s3-fifo",
     "larder lru",
@@ -43,7 +43,7 @@ pub(crate) const NAMES: [&str; 8] = [
     "sharded lru",
 ];
 
-/// What a cache is to hold.
+/// The number and size of the entries that a cache must hold.
 #[derive(Clone, Copy)]
 pub(crate) struct CacheSize {
     pub(crate) items: u64,
@@ -51,7 +51,7 @@ pub(crate) struct CacheSize {
     pub(crate) value_len: usize,
 }
 
-/// The system of this name with room for so many entries.
+/// Creates the named cache with the given capacity.
 pub(crate) fn build(name: &str, size: CacheSize) -> Option<Arc<dyn Cache>> {
     let items = usize::try_from(size.items).ok()?;
     Some(match name {
@@ -83,7 +83,7 @@ fn larder(policy: Policy, size: CacheSize) -> MemoryStore {
     MemoryStore::new(StoreConfig { capacity_bytes: size.items * entry_cost(size), policy, ..StoreConfig::default() })
 }
 
-/// What the store counts for an entry of these sizes.
+/// Returns the bytes that Larder's store charges for one entry of this size.
 pub(crate) fn entry_cost(size: CacheSize) -> u64 {
     let store = MemoryStore::new(StoreConfig { shards: Some(1), ..StoreConfig::default() });
     store.put(&vec![1; size.key_len], &vec![1; size.value_len]);
@@ -147,7 +147,7 @@ impl Cache for Foyer<Key, Bytes> {
     }
 }
 
-/// `lru` behind a lock a shard, as many do it by hand.
+/// The `lru` crate with one mutex per shard, a common hand-rolled design.
 struct ShardedLru {
     shards: Vec<Mutex<LruCache<Key, Bytes>>>,
     hasher: std::hash::RandomState,

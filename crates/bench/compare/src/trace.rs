@@ -1,10 +1,10 @@
-//! Traces of keys: read from a file, or made up.
+//! Key traces, either read from a file or generated.
 
 use std::{fs, io::Read, path::Path};
 
 use larder_bench::Scaled;
 
-/// Keys in the order they are asked for.
+/// A sequence of requested keys.
 pub(crate) struct Trace {
     pub(crate) name: String,
     pub(crate) keys: Vec<u64>,
@@ -28,7 +28,7 @@ pub(crate) fn read(path: &Path) -> Result<Trace, Box<dyn std::error::Error>> {
     Ok(Trace { name, keys: keys.iter().copied().map(u64::from_le_bytes).collect() })
 }
 
-/// Draws ranks from 0 on, the lower the likelier, as Zipf's law has it.
+/// Samples ranks from a Zipf distribution. Rank 0 is the most likely.
 pub(crate) struct Zipf {
     cumulated: Vec<f64>,
 }
@@ -46,11 +46,11 @@ impl Zipf {
     }
 }
 
-/// How long a made-up trace is, and among how many keys it draws.
+/// The length of a synthetic trace, and its number of keys.
 const SYNTHETIC_LEN: Scaled<usize> = Scaled::new(2_000_000, 2_000);
 const SYNTHETIC_KEYS: Scaled<usize> = Scaled::new(100_000, 500);
 
-/// Four traces, each with one trait of real ones.
+/// Generates four traces, each modelling one property of real workloads.
 pub(crate) fn generate_synthetic() -> Vec<Trace> {
     let mut random = fastrand::Rng::with_seed(1);
     let (len, keys) = (SYNTHETIC_LEN.get(), SYNTHETIC_KEYS.get());
@@ -62,10 +62,10 @@ pub(crate) fn generate_synthetic() -> Vec<Trace> {
     let far = keys as u64 * 1_000;
     vec![
         trace("zipf", Box::new(|_, drawn| drawn)),
-        // A fifth of the time, a scan of keys that never come back.
+        // A fifth of the requests scan keys that are never requested again.
         trace("zipf with scans", Box::new(move |at, drawn| if at / 10_000 % 5 == 4 { far + at as u64 } else { drawn })),
         trace("loop", Box::new(move |at, _| (at % (keys / 4)) as u64)),
-        // Another tenth of the keys is the popular one every tenth of the time.
+        // After each tenth of the trace, popularity shifts by a tenth of the keys.
         trace(
             "shifting zipf",
             Box::new(move |at, drawn| {

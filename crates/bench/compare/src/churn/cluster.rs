@@ -1,5 +1,5 @@
-//! A cluster of processes that nodes join and leave: daemons that find each other, or nodes of golang/groupcache that are given
-//! a list each.
+//! A cluster of processes with changing membership: either Larder daemons that gossip, or golang/groupcache nodes with
+//! explicit peer lists.
 
 use std::{net::SocketAddr, path::Path, process::Command, thread, time::Duration};
 
@@ -17,10 +17,10 @@ use crate::{
     traffic::Traffic,
 };
 
-/// How long nodes may take to agree on who they are: far longer than it takes, for machines that do much else.
+/// How long the views may take to converge. Generous, to allow for busy machines.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often they are asked.
+/// The interval for polling the nodes' views.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const GO_NODE: &str = "../../peer/tests/groupcache/node.go";
@@ -29,29 +29,28 @@ pub(crate) struct Cluster<'a> {
     kind: ClusterKind,
     larder: &'a Path,
     runtime: &'a Runtime,
-    /// To which a key is appended.
+    /// The origin's base URL, to which a key is appended.
     origin: String,
     nodes: Vec<Node>,
 }
 
 struct Node {
     name: String,
-    /// Where clients ask.
     client_address: SocketAddr,
-    /// Where others find it: where a daemon gossips, and a Go node's URL.
+    /// A daemon's gossip address, or a Go node's URL.
     address: String,
     process: Process,
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // It is gone, or will be once it has no input.
+        // If the kill fails, the process has exited already or will when its stdin closes.
         let _killed = self.process.kill();
     }
 }
 
 impl<'a> Cluster<'a> {
-    /// So many nodes, which know each other.
+    /// Starts `len` nodes and waits until they know each other.
     pub(crate) fn start(
         kind: ClusterKind,
         options: &'a ChurnOptions,
@@ -72,7 +71,7 @@ impl<'a> Cluster<'a> {
         self.nodes.iter().map(|node| node.client_address).collect()
     }
 
-    /// The path at which a node has a key.
+    /// Returns the function that maps a key to its request path.
     pub(crate) fn path(&self) -> fn(&str) -> String {
         match self.kind {
             ClusterKind::Larder { .. } => |key| client::key_path(key),
@@ -80,19 +79,19 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// A node more than there were.
+    /// Adds a new node.
     pub(crate) fn join(&mut self, traffic: &Traffic) -> BenchResult<()> {
         let node = self.start_node(&name(self.nodes.len() + 1), "127.0.0.1:0")?;
         self.add_node(node, traffic)
     }
 
-    /// The last node leaves in order.
+    /// Removes the last node gracefully.
     pub(crate) fn drain(&mut self, traffic: &Traffic) -> BenchResult<()> {
         let node = self.nodes.pop().ok_or("no node is left")?;
         self.remove_node(node, traffic)
     }
 
-    /// The last node dies.
+    /// Kills the last node.
     pub(crate) fn crash(&mut self, traffic: &Traffic) -> BenchResult<()> {
         let mut node = self.nodes.pop().ok_or("no node is left")?;
         node.process.kill()?;
@@ -100,7 +99,7 @@ impl<'a> Cluster<'a> {
         self.sync_members()
     }
 
-    /// One node after the other leaves, and comes back empty.
+    /// Restarts the nodes one at a time, each with an empty cache.
     pub(crate) fn rolling_restart(&mut self, traffic: &Traffic) -> BenchResult<()> {
         for _ in 0..self.nodes.len() {
             let node = self.nodes.remove(0);
@@ -140,7 +139,8 @@ impl<'a> Cluster<'a> {
                 traffic.close(node.client_address);
                 self.sync_members()
             }
-            // It can't say that it leaves. So the others are told first, then its clients, and it ends when nobody asks it any more.
+            // A Go node can't announce its departure. Update its peers, then the clients, and kill it once its requests
+            // have finished.
             ClusterKind::Groupcache => {
                 self.sync_members()?;
                 traffic.close(node.client_address);
@@ -190,7 +190,7 @@ impl<'a> Cluster<'a> {
             match listener {
                 "clients" => client_address = Some(at.parse()?),
                 "gossip" => address = Some(at.to_owned()),
-                // The last one.
+                // The admin address is printed last.
                 "admin" => break,
                 _ => {}
             }
@@ -199,7 +199,7 @@ impl<'a> Cluster<'a> {
         Ok(Node { name: name.to_owned(), client_address, address, process })
     }
 
-    /// Has all nodes know just these: daemons find out, and Go nodes are told.
+    /// Brings every node's member list up to date: waits for daemons to converge, or sends Go nodes the list.
     fn sync_members(&mut self) -> BenchResult<()> {
         match self.kind {
             ClusterKind::Larder { .. } => {
@@ -214,7 +214,7 @@ impl<'a> Cluster<'a> {
             }
             ClusterKind::Groupcache => {
                 let list = self.nodes.iter().map(|node| node.address.as_str()).collect::<Vec<_>>().join(" ");
-                // Whoever is new serves once it has its list.
+                // Update the newest node first, because it only serves once it has a list.
                 for node in self.nodes.iter_mut().rev() {
                     node.process.request(&list)?;
                 }

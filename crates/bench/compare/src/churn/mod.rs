@@ -1,7 +1,7 @@
-//! `churn`: what it costs the origin when nodes join, drain, die, and are restarted one after the other.
+//! `churn`: measures the origin load when nodes join, drain, crash or go through a rolling restart.
 //!
-//! Every node is a process; the origin and the clients are this one. The clients get every key over and over, each key as
-//! often as every other, at an even pace and through all nodes. What the origin is asked for beyond once a key is excess.
+//! Each node is a child process. The origin and the clients run in this process. The clients cycle through all keys at
+//! a steady rate, using all nodes. Every load of a key after its first counts as excess.
 
 mod cluster;
 
@@ -25,19 +25,18 @@ use crate::{
     traffic::{Plan, Report, Traffic, Window},
 };
 
-/// Gets and loads are counted by stretches of this length.
+/// The length of the windows in which gets and loads are counted.
 const WINDOW: Duration = Duration::from_millis(500);
 
-/// How many of them are a second.
 const WINDOWS_PER_SECOND: usize = 2;
 
-/// How long the clients ask before anything happens.
+/// How long the clients run before the membership change.
 const BEFORE: Scaled<Duration> = Scaled::new(Duration::from_secs(2), Duration::from_millis(100));
 
-/// How long they ask after it at least. A pass over all keys has to end too.
+/// The minimum time that the clients run after the change. They also complete a pass over all keys.
 const AFTER: Scaled<Duration> = Scaled::new(Duration::from_secs(5), Duration::from_secs(1));
 
-/// How many clients there are, and while all keys are loaded.
+/// The number of clients, both during preloading and during the measurement.
 const CALLERS: usize = 32;
 
 /// A hit ratio under this counts as a dip.
@@ -45,25 +44,25 @@ const DIP: f64 = 0.95;
 
 #[derive(clap::Args)]
 pub(crate) struct ChurnOptions {
-    /// How many nodes there are at first.
+    /// The initial number of nodes.
     #[arg(long, value_delimiter = ',', default_values_t = Scaled::new(&[3, 5, 9][..], &[2]).get().to_vec())]
     nodes: Vec<usize>,
     #[arg(long, value_delimiter = ',', value_enum, default_values_t = Scaled::new(Event::value_variants(), &[Event::Join]).get().to_vec())]
     events: Vec<Event>,
     #[arg(long, default_value_t = Scaled::new(20_000, 200).get())]
     keys: usize,
-    /// Gets of all clients together.
+    /// Gets per second, across all clients.
     #[arg(long, default_value_t = Scaled::new(4_000.0, 400.0).get())]
     per_second: f64,
-    /// The daemon.
+    /// The path of the daemon binary.
     #[arg(long, default_value = Scaled::new("target/release/larder", "target/debug/larder").get())]
     larder: PathBuf,
-    /// Where the picture goes.
+    /// The output path of the chart.
     #[arg(long, default_value = "target/compare-churn.svg")]
     picture: PathBuf,
 }
 
-/// What happens to the members.
+/// The membership change to measure.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Event {
@@ -87,7 +86,7 @@ impl fmt::Display for Event {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClusterKind {
     Larder {
-        /// Whether who gains slots gets what was in them.
+        /// Whether entries are handed off to a slot's new owner.
         warms: bool,
     },
     Groupcache,
@@ -107,27 +106,27 @@ pub(crate) struct ChurnRow {
     event: Event,
     nodes: usize,
     keys: usize,
-    /// Keys whose owner is another than it was, for a while at least.
+    /// The number of keys that changed owner, at least temporarily.
     moved: usize,
     excess_moved: usize,
     excess_stayed: usize,
-    /// Of the second with the fewest.
+    /// The lowest hit ratio in any second.
     hit_ratio_min: f64,
-    /// How long it was under 0.95.
+    /// The number of seconds with a hit ratio below 0.95.
     dip_seconds: f64,
     gets: usize,
-    /// Gets that two nodes did not answer with the value.
+    /// Gets that failed on both attempts.
     failed: usize,
-    /// Attempts that a node answered with an error.
+    /// Attempts that got an error response.
     refused: usize,
-    /// Attempts that no node answered.
+    /// Attempts that got no response.
     unreached: usize,
     slowest_ms: u128,
-    /// By half seconds, from two seconds before.
+    /// The hit ratio per half second, starting two seconds before the change.
     hit_ratios: Vec<f64>,
 }
 
-/// Measures every case, and tells each on stderr as it is done: a run takes minutes.
+/// Measures every case. Reports progress on stderr, because a run takes minutes.
 pub(crate) fn run(options: &ChurnOptions, names: &[&'static str]) -> Result<Vec<ChurnRow>, Box<dyn Error>> {
     let mut rows = Vec::new();
     for &nodes in &options.nodes {
@@ -153,7 +152,7 @@ fn measure(
     event: Event,
     nodes: usize,
 ) -> BenchResult<ChurnRow> {
-    // The nodes are seen to on this thread, and asked on another.
+    // This thread manages the nodes, while the clients run on a worker thread.
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let _entered = runtime.enter();
     let origin = Arc::new(runtime.block_on(Origin::start()));
@@ -188,7 +187,7 @@ fn measure(
     Ok(row(system, event, nodes, &origin, &moved, keys.len(), &report))
 }
 
-/// Lets the clients ask for each key, until each has been loaded.
+/// Preloads the cluster by getting every key once.
 fn load_all(runtime: &Runtime, traffic: Traffic) -> BenchResult<()> {
     let Report { refused, failed, .. } = runtime.block_on(async {
         traffic.pass().await;
@@ -230,7 +229,7 @@ fn row(
     }
 }
 
-/// Over several windows.
+/// Returns the combined hit ratio of several windows.
 fn hit_ratio(windows: &[Window]) -> f64 {
     let sum = |field: fn(&Window) -> usize| windows.iter().map(field).sum();
     Window { gets: sum(|it| it.gets), loads: sum(|it| it.loads) }.hit_ratio()
@@ -242,7 +241,7 @@ impl ChurnRow {
     }
 }
 
-/// A panel for each case, a line for each system: the hit ratio in percent over seconds.
+/// Plots the hit ratio over time, with one panel per case and one line per system.
 fn panels(rows: &[ChurnRow]) -> Vec<Panel> {
     let cases = rows.chunk_by(|one, other| (one.nodes, one.event) == (other.nodes, other.event));
     cases
@@ -259,7 +258,7 @@ fn panels(rows: &[ChurnRow]) -> Vec<Panel> {
         .collect()
 }
 
-/// The rows as people read them, as Markdown.
+/// Formats the results as a Markdown table.
 pub(crate) struct ChurnTable<'a>(pub(crate) &'a [ChurnRow]);
 
 impl fmt::Display for ChurnTable<'_> {

@@ -1,4 +1,4 @@
-//! golang/groupcache: `groupcache.go` is both sides of it, in Go as Debian packages it.
+//! Starts `groupcache.go`, which implements both the client and the server with Debian's golang/groupcache.
 
 use std::process::Command;
 

@@ -1,5 +1,5 @@
-// Both sides of golang/groupcache, to be compared with: a server that holds every key, and an asker that holds none.
-// Each is told what to do by lines of text, as process.rs has it.
+// The golang/groupcache benchmark: a server that holds every key, and a client that caches none. Both are controlled
+// through lines on stdin; see process.rs.
 package main
 
 import (
@@ -25,10 +25,10 @@ import (
 
 const groupName = "things"
 
-// One in so many answers is compared whole, as keys.rs does.
+// One in this many responses is compared in full, as in keys.rs.
 const comparedPart = 64
 
-// More than all keys and values.
+// Large enough for all keys and values.
 const capacity = 2 << 30
 
 var (
@@ -80,10 +80,10 @@ func serve() {
 	}
 }
 
-// An asker keeps nothing, as its group has no room: each get goes to the server.
+// ask runs the client. Its group has zero capacity, so every get goes to the server.
 func ask() {
 	pool := groupcache.NewHTTPPoolOpts("http://asking", nil)
-	// As many connections as there are callers stay open. Go's default of two would open one for nearly each get.
+	// Keep one connection open per caller. With Go's default of two, almost every get would open a new one.
 	transport := &http.Transport{MaxIdleConnsPerHost: 1024, DisableCompression: true}
 	pool.Transport = func(context.Context) http.RoundTripper { return transport }
 	pool.Set("http://" + *address)
@@ -157,13 +157,14 @@ func turn(group *groupcache.Group, callers int, duration time.Duration, seed int
 	return total
 }
 
-// How many gets the asker has answered without a request of their own: from its cache, and with the response to another's.
+// unsent counts the gets that sent no request: cache hits, and gets that shared another caller's request.
 func unsent(group *groupcache.Group) (copied, shared int64) {
 	return group.Stats.CacheHits.Get(), group.Stats.Loads.Get() - group.Stats.LoadsDeduped.Get()
 }
 
-// Indices of keys, 0 the most frequent. Go's own Zipf distribution has no exponents of 1 and less. This is the rejection-inversion of
-// crates/bench/src/zipf.rs, which has its source, without its care for an exponent next to 1.
+// ranks returns a sampler of key indices, with 0 the most frequent. Go's Zipf requires an exponent above 1, so this
+// uses the rejection-inversion method cited in crates/bench/src/zipf.rs, without its special handling of exponents
+// near 1.
 func ranks(random *rand.Rand) func() int {
 	if *exponent == 0 {
 		return func() int { return random.Intn(*keys) }
@@ -187,7 +188,7 @@ func ranks(random *rand.Rand) func() int {
 	}
 }
 
-// Whether the right value came.
+// get reports whether the correct value was returned.
 func get(group *groupcache.Group, index int) bool {
 	key := key(index)
 	var view groupcache.ByteView

@@ -1,24 +1,23 @@
-//! The keys that every system holds, and the value of each: both follow from the key's index, so that the asking side
-//! can tell a wrong answer.
+//! The keys and values of the benchmark. Both are derived from the key's index, so the client can verify responses.
 
-/// What a serving side holds.
+/// The size of the data that a server holds.
 #[derive(Clone, Copy, clap::Args)]
 pub(crate) struct Dataset {
-    /// How many keys there are.
+    /// The number of keys.
     #[arg(long)]
     pub(crate) keys: u64,
-    /// Bytes of each value.
+    /// The value size in bytes.
     #[arg(long)]
     pub(crate) value_len: usize,
 }
 
 pub(crate) const KEY_LEN: usize = 16;
 
-/// One in so many answers is compared whole. Of the others the length and the beginning are: to look at each byte of
-/// 4 KiB would be a cost of its own.
+/// One in this many responses is compared in full. For the rest, only the length and prefix are checked, because
+/// comparing 4 KiB would distort the measurement.
 const FULL_CHECK_ONE_IN: u64 = 64;
 
-/// `key:` and twelve digits, which is what redis-benchmark asks for too.
+/// Returns `key:` followed by twelve digits, the format that redis-benchmark uses.
 pub(crate) fn key(index: u64) -> [u8; KEY_LEN] {
     let mut key = *b"key:000000000000";
     let mut rest = index;
@@ -32,22 +31,22 @@ pub(crate) fn key(index: u64) -> [u8; KEY_LEN] {
     key
 }
 
-/// A key as those take it who want text.
+/// Returns the key as a string, for APIs that require one.
 pub(crate) fn text(key: &[u8; KEY_LEN]) -> &str {
     str::from_utf8(key).unwrap_or_default()
 }
 
-/// The index of a key that [`key`] made.
+/// Parses the index from a key made by [`key`].
 pub(crate) fn index(key: &[u8]) -> Option<u64> {
     str::from_utf8(key.strip_prefix(b"key:")?).ok()?.parse().ok()
 }
 
-/// The key, over and over.
+/// Returns a key's value: the key repeated to fill `len` bytes.
 pub(crate) fn value(index: u64, len: usize) -> Vec<u8> {
     key(index).into_iter().cycle().take(len).collect()
 }
 
-/// Whether an answer is the value of this key.
+/// Returns whether a response is the correct value for the key at `index`.
 pub(crate) fn is_expected_value(index: u64, len: usize, response: &[u8]) -> bool {
     let prefix_matches =
         response.len() == len && response.iter().zip(key(index)).all(|(actual, expected)| *actual == expected);

@@ -1,5 +1,5 @@
-//! Larder as a library, the whole way: the asking node has a group and a view of two members, of which the other owns
-//! every key; the serving node has loaded them all.
+//! Benchmarks the Larder library end to end. In a view of two members, the server node owns and has preloaded every
+//! key, and the client node requests them.
 
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
@@ -27,16 +27,16 @@ use super::{
 
 const GROUP: &str = "things";
 
-/// More than all keys and values.
+/// Large enough for all keys and values.
 const CAPACITY: ByteSize = ByteSize::gib(2);
 
-/// Draws the keys that a caller asks for beside the one that the load tells it.
+/// The seed for sampling the rest of a batch. The load generator supplies only the first key.
 const BATCH_SEED: u64 = 1;
 
-/// Where the asking node would be reached. It owns nothing, so that nobody tries.
+/// A placeholder address for the client node, which owns no keys and receives no requests.
 const UNUSED_ADDRESS: &str = "127.0.0.1:9";
 
-/// For how long the serving node lends copies of hot keys.
+/// Returns the default lease duration for hot copies.
 pub(crate) fn default_lease() -> Duration {
     GroupConfig::default().hot_lease
 }
@@ -65,7 +65,7 @@ pub(crate) async fn serve(protocol: Protocol, hot_lease: Duration, dataset: Data
     run_server_control(address, || group.core().stats().server_requests.of(protocol).sum()).await
 }
 
-/// The asking node, and its group.
+/// Starts the client node and opens its group.
 async fn start_client(protocol: Protocol, address: &str) -> Result<(Node, Group), Error> {
     let node = start("asking", address, protocol).await?;
     let no_loads = loader_fn(|_: Key| async { Err::<Option<Vec<u8>>, _>("the asking node is to load nothing") });
@@ -73,13 +73,13 @@ async fn start_client(protocol: Protocol, address: &str) -> Result<(Node, Group)
     Ok((node, group))
 }
 
-/// What the asking node has answered without a question to the other.
+/// Counts the gets that the client node served without a peer request.
 fn local_gets(group: &Group) -> LocalGets {
     let stats = group.core().stats();
     LocalGets { copied: stats.hits_hot.sum(), shared: stats.loads_deduped.sum() }
 }
 
-/// Each caller asks for so many keys at once.
+/// Runs a client whose callers each get `keys_len` keys per request.
 pub(crate) async fn run_batch_client(keys_len: usize, target: &Target) -> ExitResult {
     let (_node, group) = start_client(Protocol::Grpc, &target.address).await?;
     let (shared_group, value_len) = (group.clone(), target.dataset.value_len);

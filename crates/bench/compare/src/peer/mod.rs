@@ -1,7 +1,7 @@
-//! `peer`: gets that another process answers, through Larder and through what people use in its place.
+//! `peer`: measures gets served by another process, for Larder and its alternatives.
 //!
-//! Two processes a system, each with one worker thread. A caller is one task with one get outstanding, and the serving side holds
-//! every key. All systems of a case take turns within a round.
+//! Each system runs as a client process and a server process, with one worker thread each. The server holds every key.
+//! A caller is a task with one get in flight. The systems take turns within each round.
 
 mod go;
 mod keys;
@@ -24,10 +24,10 @@ pub(crate) use system::{NAMES, SideArgs, run_side};
 use system::{RunningSystem, TrialResult};
 use turn::Trial;
 
-/// What a turn costs on either side is told in hundredths of a second: shorter turns would round it too much.
+/// The default length of a trial. CPU time has a resolution of 10 ms, so shorter trials would be too imprecise.
 const DEFAULT_TRIAL_SECS: Scaled<f64> = Scaled::new(1.0, 0.05);
 
-/// Before the first round of a case, to open connections and fill what fills.
+/// Runs before the first round of each case, to open connections and fill caches.
 const WARM_UP: Scaled<Duration> = Scaled::new(Duration::from_millis(300), Duration::from_millis(50));
 
 const UNIFORM: Distribution = Distribution::Uniform;
@@ -35,21 +35,21 @@ const ZIPF: Distribution = Distribution::Zipf { exponent: 0.99 };
 
 #[derive(clap::Args)]
 pub(crate) struct PeerOptions {
-    /// Bytes of a value.
+    /// The value size in bytes.
     #[arg(long = "value-size", value_delimiter = ',', default_values_t = Scaled::new(&[100, 4096][..], &[100]).get().to_vec())]
     value_len: Vec<usize>,
-    /// How many keys the serving side holds.
+    /// The number of keys on the server.
     #[arg(long, default_value_t = Scaled::new(100_000, 1_000).get())]
     keys: u64,
     #[arg(long, value_delimiter = ',', default_values_t = Scaled::new(&[1, 64, 512][..], &[8]).get().to_vec())]
     callers: Vec<usize>,
-    /// How gets are spread over the keys: `uniform`, or `zipf:0.99`.
+    /// The key distribution: `uniform` or `zipf:0.99`.
     #[arg(long, value_delimiter = ',', default_values_t = Scaled::new(&[UNIFORM][..], &[UNIFORM, ZIPF]).get().to_vec())]
     dist: Vec<Distribution>,
-    /// Rounds, in each of which every system takes its turn.
+    /// The number of rounds. Each runs every system once.
     #[arg(long, default_value_t = Scaled::new(5, 1).get())]
     rounds: usize,
-    /// How long a system's turn is.
+    /// How long each system runs per round.
     #[arg(long, default_value_t = DEFAULT_TRIAL_SECS.get())]
     seconds: f64,
 }
@@ -64,7 +64,7 @@ pub(crate) struct PeerRow {
 
 type Metric = (&'static str, fn(&TrialResult) -> f64);
 
-/// What a turn comes to, of which a case's rows have the medians.
+/// The metrics of a trial. The output has their medians over all rounds.
 const METRICS: [Metric; 7] = [
     ("gets_per_second", TrialResult::gets_per_second),
     ("copied_percent", |it| it.measured.unsent.copied as f64 * 100.0 / it.measured.gets as f64),
@@ -75,13 +75,14 @@ const METRICS: [Metric; 7] = [
     ("serving_cpu_seconds_per_million", |it| it.server_cpu_seconds * 1e6 / it.measured.gets as f64),
 ];
 
-/// Whose rate is told as a multiple of the others'.
+/// The system whose throughput is reported relative to each of the others.
 const REFERENCE_SYSTEM: &str = "larder grpc";
 
-/// The median of the rounds' ratios of our rate to this one: what else the machine does falls on both.
+/// The metric for the median per-round ratio of Larder's throughput to a system's. Per-round ratios cancel out
+/// background noise.
 const RATIO: &str = "larder_grpc_rate_ratio";
 
-/// Measures every case, and tells each on stderr as it is done: a run takes minutes.
+/// Measures every case. Reports progress on stderr, because a run takes minutes.
 pub(crate) fn run(options: &PeerOptions, names: &[&'static str]) -> Result<Vec<PeerRow>, Box<dyn Error>> {
     let mut rows = Vec::new();
     let cases = options.value_len.iter().flat_map(|value_len| options.dist.iter().map(move |dist| (*value_len, *dist)));
@@ -119,7 +120,7 @@ fn case_label(value_len: usize, distribution: Distribution, callers: usize) -> S
     format!("{value_len}, {distribution}, {callers} caller{}", if callers == 1 { "" } else { "s" })
 }
 
-/// What each system's turns came to, round by round.
+/// Runs interleaved trials and returns each system's results by round.
 fn run_rounds(
     systems: &mut [RunningSystem],
     callers: usize,
@@ -138,7 +139,7 @@ fn run_rounds(
     Ok(costs)
 }
 
-/// The rows as people read them, as Markdown: a table a case, a line a system.
+/// Formats the results as Markdown, with one table per case and one row per system.
 pub(crate) struct Tables<'a>(pub(crate) &'a [PeerRow]);
 
 impl fmt::Display for Tables<'_> {

@@ -1,7 +1,7 @@
-//! The `groupcache` crate, by Petroniuss: a gRPC call for each key that another peer owns.
+//! Benchmarks Petroniuss's `groupcache` crate, which makes one gRPC call per remote key.
 //!
-//! A node can't be told to own nothing, so the asker takes the keys that the ring gives to the other. What a node
-//! keeps of the others' values is turned off, as every get would otherwise be a hit in process one time in ten.
+//! A node can't be configured to own no keys, so the client only uses keys that the ring assigns to the server. The hot
+//! cache is disabled, because one get in ten would otherwise be a local hit.
 
 use std::{
     error::Error,
@@ -25,10 +25,10 @@ use super::{
     unary,
 };
 
-/// Where the asker would be reached.
+/// A placeholder for a node's own address, which is never contacted.
 const UNUSED_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9);
 
-/// Keys whose owner is looked for together, to be done sooner.
+/// The number of keys whose owner is probed concurrently.
 const PROBE_CONCURRENCY: usize = 100;
 
 type LoadError = Box<dyn Error + Send + Sync>;
@@ -47,7 +47,7 @@ impl ValueLoader for GeneratingLoader {
     }
 }
 
-/// What an asker loads from: asked for its own keys, it fails.
+/// The client's loader. It always fails, which identifies the keys that the client owns.
 struct FailingLoader;
 
 #[tonic::async_trait]
@@ -60,7 +60,7 @@ impl ValueLoader for FailingLoader {
 }
 
 pub(crate) async fn serve(Dataset { value_len, .. }: Dataset) -> ExitResult {
-    // It owns every key it is asked for, wherever it is: its ring has no other peer.
+    // The server's ring has no other peer, so it owns every key regardless of its address.
     let peer = Groupcache::builder(GroupcachePeer::from_socket(UNUSED_ADDRESS), GeneratingLoader { value_len }).build();
     let served = Arc::new(AtomicU64::new(0));
     let counted = served.clone();
@@ -73,7 +73,7 @@ pub(crate) async fn serve(Dataset { value_len, .. }: Dataset) -> ExitResult {
     run_server_control(address, || served.load(Ordering::Relaxed)).await
 }
 
-/// What the crate counts at the asker: it tells its counters to whatever the program has for metrics, and to nobody else.
+/// Captures the client's counters, which the crate only exposes through the global metrics recorder.
 #[derive(Clone, Default)]
 struct CounterRecorder {
     gets: Arc<AtomicU64>,
@@ -81,7 +81,7 @@ struct CounterRecorder {
 }
 
 impl CounterRecorder {
-    /// Nothing is kept, so that a get without a request of its own has shared another's.
+    /// Caching is disabled, so every get that sent no request shared another caller's.
     fn local_gets(&self) -> LocalGets {
         let shared = self.gets.load(Ordering::Relaxed) - self.requests.load(Ordering::Relaxed);
         LocalGets { copied: 0, shared }
@@ -131,10 +131,10 @@ pub(crate) async fn run_client(target: &Target) -> ExitResult {
     target.run_trials(|| counts.local_gets(), get).await
 }
 
-/// As many keys as there are, all owned by the other peer. Asks for each, so that the other has them loaded.
+/// Finds at least `keys` keys that the server owns. Requesting them also preloads the server.
 async fn find_remote_keys(peer: &Groupcache<Bytes>, keys: u64) -> Result<Vec<u64>, Box<dyn Error>> {
     let mut indices = Vec::with_capacity(keys as usize);
-    // The ring gives each of two peers half, give or take.
+    // Each of the two peers owns roughly half of the ring.
     for first in (0..keys * 10).step_by(PROBE_CONCURRENCY) {
         let gets = (first..first + PROBE_CONCURRENCY as u64).map(|index| {
             let peer = peer.clone();

@@ -1,5 +1,5 @@
-//! What a process of this program does as one side of a system, on one thread: the lines that [`turn`](super::turn)
-//! tells of.
+//! The single-threaded main loops of the client and server processes. They speak the line protocol described in
+//! [`turn`](super::turn).
 
 use std::{error::Error, fmt::Display, future::Future, io, process, sync::Arc};
 
@@ -13,12 +13,12 @@ use super::{
 
 pub(crate) type ExitResult = Result<(), Box<dyn Error>>;
 
-/// Runs one side on the calling thread.
+/// Runs a client or server on the calling thread.
 pub(crate) fn on_one_thread(side: impl Future<Output = ExitResult>) -> ExitResult {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(side)
 }
 
-/// Says where this server is, and on demand how many gets it has answered.
+/// Prints the server's address and PID, then replies to each input line with the number of gets served.
 pub(crate) async fn run_server_control(address: impl Display, served: impl Fn() -> u64) -> ExitResult {
     println!("{address} {}", process::id());
     let mut lines = BufReader::new(stdin()).lines();
@@ -28,7 +28,7 @@ pub(crate) async fn run_server_control(address: impl Display, served: impl Fn() 
     Ok(())
 }
 
-/// The same for a server that is a process of its own and can't speak for itself.
+/// Like `run_server_control`, on behalf of an external server process.
 pub(crate) fn run_external_server_control<A>(server: u32, address: &str, mut served: A) -> ExitResult
 where
     A: FnMut() -> Result<u64, Box<dyn Error>>,
@@ -41,7 +41,7 @@ where
     Ok(())
 }
 
-/// Whom an asker asks, and for what.
+/// The server that a client calls, and the keys it requests.
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) address: Arc<str>,
@@ -50,8 +50,8 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Takes turns at asking. `get` is called with the index of a key, and says whether the right value came; `unsent` tells of
-    /// all gets so far.
+    /// Runs one trial per input line. `get` fetches the key with the given index and returns whether the value is
+    /// correct. `unsent` returns the running count of gets served locally.
     pub(crate) async fn run_trials<G, F>(&self, unsent: impl Fn() -> LocalGets, get: G) -> ExitResult
     where
         G: Fn(u64) -> F + Send + Sync + 'static,
@@ -60,8 +60,8 @@ impl Target {
         self.run_batched_trials(1, unsent, get).await
     }
 
-    /// Takes turns at asking for so many keys at once, of which `get` is told one. What a batch takes counts as the latency
-    /// of each of its gets.
+    /// Runs trials in which `get` fetches `batch_len` keys, given the first. Each get is charged the latency of its
+    /// whole batch.
     pub(crate) async fn run_batched_trials<G, F>(
         &self,
         batch_len: u64,
@@ -87,7 +87,7 @@ impl Target {
             let (get, before) = (get.clone(), unsent());
             let load = Load::start(&plan, move |index| {
                 let get = get.clone();
-                // Made where it is awaited: moved into the block, each get would be copied, and kept, twice.
+                // Create the future inside the block. Moving it in would copy it and store it twice.
                 async move {
                     if get(index).await { Outcome::Found } else { Outcome::Failed("the right value did not come") }
                 }

@@ -1,4 +1,4 @@
-//! What is compared, and one of these systems at work.
+//! The systems under comparison, and the processes that run each.
 
 use std::{error::Error, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
     process::{Process, cpu_seconds},
 };
 
-/// Callers of a system that asks for many keys at once; there may be fewer.
+/// The maximum number of callers for a system that batches or pipelines its gets.
 const PIPELINES_MAX: usize = 64;
 
 #[derive(Clone, Copy)]
@@ -28,7 +28,7 @@ enum SystemKind {
     Larder(Protocol),
     /// Over gRPC, without copies of hot keys.
     LarderWithoutCopies,
-    /// Over gRPC, so many keys at once.
+    /// Over gRPC, with this many keys per request.
     LarderMany(usize),
     Unary,
     /// golang/groupcache.
@@ -67,7 +67,7 @@ impl SystemKind {
         found.map(|(_, kind)| kind).ok_or_else(|| format!("there is no system {name}").into())
     }
 
-    /// What has to be installed for it, as [`needs`] calls it.
+    /// Returns the external program that the system requires, by its name in [`needs`].
     fn required_program(self) -> Option<&'static str> {
         match self {
             Self::Larder(_) | Self::LarderWithoutCopies | Self::LarderMany(_) | Self::Unary | Self::Petroniuss => None,
@@ -84,11 +84,11 @@ impl SystemKind {
 
 const NOT_IN_RUST: &str = "golang/groupcache is a program of its own";
 
-/// One side of a system, which this program starts itself as.
+/// The arguments for running this program as a system's client or server.
 #[derive(clap::Args)]
 pub(crate) struct SideArgs {
     system: String,
-    /// Serves unless it is told whom to ask.
+    /// Run as a client of this address. Without it, run as the server.
     #[arg(long)]
     ask: Option<String>,
     #[command(flatten)]
@@ -97,7 +97,7 @@ pub(crate) struct SideArgs {
     dist: Distribution,
 }
 
-/// The process of one side.
+/// The entry point of a client or server process.
 pub(crate) fn run_side(options: &SideArgs) -> ExitResult {
     let &SideArgs { stock, dist: distribution, .. } = options;
     let kind = SystemKind::from_name(&options.system)?;
@@ -127,18 +127,18 @@ fn serve(kind: SystemKind, stock: Dataset) -> ExitResult {
     }
 }
 
-/// A system at work: two processes, and what they are up to.
+/// A running system: a client process and a server process.
 pub(crate) struct RunningSystem {
     name: &'static str,
     kind: SystemKind,
-    // Ends before the one that it asks.
+    // Declared first, so that the client is dropped before the server.
     client: Process,
     server: Process,
-    /// The process that serves, which `server` may only speak for.
+    /// The PID of the actual server, for which `server` may be only a wrapper.
     server_pid: u32,
 }
 
-/// What a turn came to.
+/// The measurements and CPU time of one trial.
 pub(crate) struct TrialResult {
     pub(crate) measured: ClientStats,
     pub(crate) client_cpu_seconds: f64,
@@ -152,7 +152,7 @@ impl TrialResult {
 }
 
 impl RunningSystem {
-    /// `None` if there is to do without.
+    /// Starts the named system. Returns `None` if its external program is skipped.
     pub(crate) fn start(
         name: &'static str,
         distribution: Distribution,
@@ -182,8 +182,8 @@ impl RunningSystem {
         self.name
     }
 
-    /// Has the asker ask for a while, and sees to it that every get brought the right value, and that the server's count of requests
-    /// and the asker's of gets without one account for all of them.
+    /// Runs one trial. Verifies that every get returned the correct value, and that server requests and locally served
+    /// gets add up to the total.
     pub(crate) fn run_trial(&mut self, mut trial: Trial) -> Result<TrialResult, Box<dyn Error>> {
         if let SystemKind::Wire(_, 2..) | SystemKind::LarderMany(_) = self.kind {
             trial.callers = trial.callers.min(PIPELINES_MAX);

@@ -1,8 +1,10 @@
-//! What the two processes of a system tell each other: the one that serves and the one that asks.
+//! The line protocol that controls a system's server and client processes.
 //!
-//! A *server* prints its address and the id of the process that serves there, once it holds every key; then it answers
-//! each line with the number of gets it has answered so far. An *asker* prints [`READY`] once it has made the gets that it needs
-//! to begin; then it answers each line, a [`Trial`], with a line that is a [`ClientStats`]. Both end when their input does.
+//! Once a *server* holds every key, it prints its address and PID. It then replies to each line with the number of gets
+//! served so far.
+//!
+//! A *client* prints [`READY`] after its setup. It then reads one [`Trial`] per line and replies with a
+//! [`ClientStats`]. Both exit when their stdin closes.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -12,7 +14,7 @@ use crate::process::BenchResult;
 
 pub(crate) const READY: &str = "ready";
 
-/// What an asker is to do: `CALLERS MILLISECONDS SEED`.
+/// The parameters of one trial, written as `CALLERS MILLISECONDS SEED`.
 #[derive(Clone, Copy)]
 pub(crate) struct Trial {
     pub(crate) callers: usize,
@@ -36,12 +38,12 @@ impl FromStr for Trial {
     }
 }
 
-/// Gets that an asker answers without sending a request of their own.
+/// Counts of the gets that a client served without sending a request.
 #[derive(Clone, Copy, Default, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct LocalGets {
-    /// Answered from a copy that the asker keeps.
+    /// Gets served from the client's hot copies.
     pub(crate) copied: u64,
-    /// Answered by the response to another caller's request for the same key.
+    /// Gets that shared another caller's request for the same key.
     pub(crate) shared: u64,
 }
 
@@ -51,13 +53,13 @@ impl LocalGets {
     }
 }
 
-/// What an asker saw in its turn.
+/// The client's measurements from one trial.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ClientStats {
     pub(crate) gets: u64,
     #[serde(flatten)]
     pub(crate) unsent: LocalGets,
-    /// Of these, the ones that did not bring the right value.
+    /// Gets that failed or returned a wrong value.
     pub(crate) wrong: u64,
     pub(crate) seconds: f64,
     pub(crate) p50_us: f64,

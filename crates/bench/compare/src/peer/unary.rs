@@ -1,5 +1,5 @@
-//! A call of its own for each get, as a gRPC service is commonly built: tonic, a channel, and a table behind it. It has
-//! neither groups nor flights, neither ttl nor counters.
+//! The baseline of a typical gRPC service: one unary tonic call per get, served from a hash map. It has no groups,
+//! flights, ttl or metrics.
 
 use std::{
     collections::HashMap,
@@ -35,7 +35,8 @@ mod proto {
     tonic::include_proto!("larder.compare");
 }
 
-/// Calls under way at once on a connection: more than any case has callers. hyper's own limit of 200 would make them wait.
+/// The limit on concurrent calls per connection. It exceeds the callers of any case, which hyper's default of 200 would
+/// not.
 const STREAMS_MAX: u32 = 1_024;
 
 pub(crate) async fn serve(dataset: Dataset) -> ExitResult {
@@ -49,7 +50,7 @@ pub(crate) async fn serve(dataset: Dataset) -> ExitResult {
     run_server_control(address, || table.served.load(Ordering::Relaxed)).await
 }
 
-/// A tonic server on a port of its own.
+/// Creates a tonic server on a free port.
 pub(super) async fn listen(
     services: impl FnOnce(Server) -> Router,
 ) -> Result<(String, impl Future<Output = Result<(), tonic::transport::Error>>), std::io::Error> {

@@ -1,5 +1,4 @@
-//! Redis and memcached, asked over bare connections: a request is bytes written, an answer bytes compared, so that no
-//! client library stands in their way.
+//! Benchmarks Redis and memcached over raw TCP, so that no client library adds overhead.
 
 use std::{
     io::{Read, Write},
@@ -22,12 +21,12 @@ use crate::clock::Stopwatch;
 
 type WireResult<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// A server that isn't there by then won't be.
+/// How long to wait for the server to accept connections.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 const START_RETRY_AFTER: Duration = Duration::from_millis(10);
 
-/// Keys that are written before their answers are read.
+/// The number of pipelined writes per batch when preloading.
 const LOAD_BATCH: u64 = 100;
 
 #[derive(Clone, Copy)]
@@ -37,7 +36,7 @@ pub(crate) enum WireProtocol {
 }
 
 impl WireProtocol {
-    /// The server, with nothing written to disk and one thread that serves.
+    /// Returns the command that starts the server, single-threaded and without persistence.
     fn command(self, port: u16) -> Command {
         let port = port.to_string();
         let arguments = match self {
@@ -97,7 +96,7 @@ impl WireProtocol {
         }
     }
 
-    /// A question for the server's counters, the name of its count of keys that it found, and the last thing it answers.
+    /// Returns the stats request, the name of the hit counter, and the response's terminator.
     fn statistics(self) -> (&'static [u8], &'static str, &'static [u8]) {
         match self {
             Self::Redis => (b"INFO stats\r\n", "keyspace_hits:", b"\r\n\r\n"),
@@ -106,11 +105,11 @@ impl WireProtocol {
     }
 }
 
-/// What stands before and behind each value in an answer.
+/// The framing around each value in a response.
 struct ResponseFormat {
     wire: WireProtocol,
     value_len: usize,
-    /// Of a memcached answer, without the key.
+    /// The bytes before the value. For memcached, only those after the key.
     head: Vec<u8>,
     len: usize,
 }
@@ -127,7 +126,7 @@ impl ResponseFormat {
         Self { wire, value_len, head: head.into_bytes(), len }
     }
 
-    /// Whether `response`, of the right length, is the one to the get of this key.
+    /// Returns whether a response is correct for the key at `index`. It must have the expected length.
     fn is_expected_response(&self, index: u64, response: &[u8]) -> bool {
         let rest = match self.wire {
             WireProtocol::Redis => Some(response),
@@ -140,7 +139,7 @@ impl ResponseFormat {
     }
 }
 
-/// Runs the server with every key in it. Dropped, it ends.
+/// A server process that is killed on drop.
 struct Server(Child);
 
 impl Drop for Server {
@@ -205,8 +204,8 @@ fn read_hit_count(wire: WireProtocol, connection: &mut TcpStream) -> WireResult<
     Ok(count.trim().parse()?)
 }
 
-/// Asks over a connection for each caller, which sends so many gets at once and reads all their answers before it
-/// sends more.
+/// Runs the client with one connection per caller. Each sends `pipeline` gets and reads all responses before sending
+/// more.
 pub(crate) async fn run_client(wire: WireProtocol, pipeline: usize, target: &Target) -> ExitResult {
     let idle: Arc<Mutex<Vec<PipelinedConnection>>> = Arc::default();
     let server = target.clone();
@@ -251,7 +250,7 @@ impl PipelinedConnection {
         Ok(Self { stream, frame, pipeline, keys, requested: Vec::new(), out: Vec::new(), responses: Vec::new() })
     }
 
-    /// Whether the values of this key, and of as many others as go with it, came.
+    /// Gets a batch of keys, starting with `index`. Returns whether all values are correct.
     async fn get(&mut self, index: u64) -> std::io::Result<bool> {
         self.requested.clear();
         self.requested.push(index);
