@@ -338,7 +338,7 @@ impl Node {
             };
             if was_replaced {
                 tracing::warn!(
-                    "others may have acted while this node had no proof: what groups without an origin held is dropped"
+                    "peers may have taken over while this node had no proof: dropping entries of groups without an origin"
                 );
                 // Keep the slots that arrived with a proven release after the gap.
                 let is_old = |slot: &Slot| {

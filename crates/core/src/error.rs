@@ -103,7 +103,7 @@ impl ErrorKind {
     /// use larder_core::ErrorKind;
     ///
     /// assert_eq!(ErrorKind::from_slug("origin-failed"), Some(ErrorKind::Origin));
-    /// assert_eq!(ErrorKind::from_slug("not-found"), None, "that is an answer");
+    /// assert_eq!(ErrorKind::from_slug("not-found"), None, "a missing key is not an error");
     /// ```
     #[must_use]
     pub fn from_slug(slug: &str) -> Option<Self> {
@@ -181,7 +181,7 @@ impl Error {
         if len == 0 {
             return Self::new(ErrorKind::Invalid, "the key is empty: give it 1 to 1024 bytes");
         }
-        Self::new(ErrorKind::TooLarge, format!("the key has {len} bytes: {KEY_LEN_MAX} is the most"))
+        Self::new(ErrorKind::TooLarge, format!("the key has {len} bytes: the limit is {KEY_LEN_MAX}"))
     }
 
     pub(crate) fn timed_out(activity: &str) -> Self {

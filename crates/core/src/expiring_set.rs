@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn reinserting_an_item_extends_its_expiry() {
         let mut set = ExpiringSet::<_, 1>::default();
-        assert!(set.insert(&1, at(0), at(10)) && set.insert(&1, at(5), at(15)), "and takes no more room");
+        assert!(set.insert(&1, at(0), at(10)) && set.insert(&1, at(5), at(15)), "reinserting needs no extra space");
         assert!(set.expire(at(10)));
         assert!(set.contains(&1, at(14)) && !set.contains(&1, at(15)));
         assert!(!set.expire(at(15)));

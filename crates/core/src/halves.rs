@@ -31,7 +31,7 @@ impl Halves {
     }
 
     /// Returns the next range to try as a batch.
-    #[expect(clippy::should_implement_trait, reason = "what comes next depends on what failed")]
+    #[expect(clippy::should_implement_trait, reason = "the next range depends on reported failures")]
     pub fn next(&mut self) -> Option<Range<usize>> {
         self.0.pop()
     }
@@ -65,7 +65,7 @@ mod tests {
             match poison.iter().any(|index| part.contains(index)) {
                 true => halves.failed(part),
                 false => {
-                    assert!(!done[part.clone()].contains(&true), "{part:?} is made twice");
+                    assert!(!done[part.clone()].contains(&true), "{part:?} is applied twice");
                     done[part].fill(true);
                 }
             }

@@ -162,7 +162,7 @@ impl Peer {
         match self.health.admit(Instant::now) {
             Admission::Go(permit) => Ok(AdmittedRequest { peer: self, permit, sent: None }),
             Admission::BackOff { .. } => {
-                Err(PeerError::not_sent(format!("node {:?} is left alone after failures", self.member.name)))
+                Err(PeerError::not_sent(format!("node {:?} is in backoff after failures", self.member.name)))
             }
         }
     }

@@ -78,7 +78,7 @@ impl Loaded {
 /// use futures_util::future::BoxFuture;
 /// use larder_core::{LoadError, LoadRequest, Loaded, Loader};
 ///
-/// /// Finds every key, and its length.
+/// /// Maps each key to its length.
 /// struct Lengths;
 ///
 /// impl Loader for Lengths {

@@ -124,7 +124,7 @@ impl Members {
         members.sort();
         if members.len() > MEMBERS_MAX {
             let len = members.len();
-            return Err(Error::new(ErrorKind::Invalid, format!("{len} members: {MEMBERS_MAX} is the most")));
+            return Err(Error::new(ErrorKind::Invalid, format!("{len} members: the limit is {MEMBERS_MAX}")));
         }
         if members.iter().any(|member| member.name.is_empty()) {
             return Err(Error::new(ErrorKind::Invalid, "a member has no name: give it one"));
@@ -165,7 +165,7 @@ impl Members {
     ///
     /// let members = Members::new([Member { incarnation: 7, ..Member::new("a", "x:1") }, Member::new("b", "y:1")])?;
     /// assert_eq!((members.position_of_run("a", 7), members.position_of_run("a", 8)), (Some(0), None));
-    /// assert_eq!(members.position_of_run("b", 8), Some(1), "the list doesn't know runs of it");
+    /// assert_eq!(members.position_of_run("b", 8), Some(1), "b is listed without an incarnation");
     /// # Ok::<(), larder_core::Error>(())
     /// ```
     #[must_use]

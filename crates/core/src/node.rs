@@ -406,7 +406,7 @@ impl Node {
             return Err(Error::new(ErrorKind::Invalid, format!("group {name:?} is open already")));
         }
         if groups.by_name.len() >= GROUPS_MAX {
-            return Err(Error::new(ErrorKind::Invalid, format!("{GROUPS_MAX} groups are open: that is the most")));
+            return Err(Error::new(ErrorKind::Invalid, format!("{GROUPS_MAX} groups are open, which is the limit")));
         }
         self.0.contact.limit_to_lease(config.hot_lease);
         let group = Group::new(self.clone().without_resources(), name, config, loader, writes);

@@ -362,7 +362,7 @@ impl<L: FnMut() -> SendDecision + Send + 'static> Requester for OneshotRequester
 }
 
 fn claims_unsupported() -> Error {
-    Error::new(ErrorKind::Invalid, "slots are not passed on over this transport")
+    Error::new(ErrorKind::Invalid, "this transport does not support slot handoff")
 }
 
 /// Creates links to members.

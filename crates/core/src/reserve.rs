@@ -20,7 +20,7 @@ use crate::{Error, version::HybridTime};
 ///
 /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
 /// let reserve = ClockReserve::default();
-/// reserve.covers(Reading::from_bits(7)).await?; // Nobody keeps it on a disk.
+/// reserve.covers(HybridTime::from_bits(7)).await?; // There is no limit yet.
 /// reserve.begin();
 /// reserve.extend(HybridTime::from_bits(7));
 /// reserve.covers(HybridTime::from_bits(7)).await?;
@@ -130,7 +130,7 @@ mod tests {
     #[tokio::test]
     async fn timestamp_beyond_the_limit_waits_and_requests_an_extension() {
         let reserve = ClockReserve::default();
-        assert_eq!(poll_once(&reserve, u64::MAX), Some(Ok(())), "nobody keeps it");
+        assert_eq!(poll_once(&reserve, u64::MAX), Some(Ok(())), "no limit is enforced yet");
         reserve.begin();
         let mut waiter = Box::pin(reserve.covers(timestamp(8)));
         assert!((&mut waiter).now_or_never().is_none());

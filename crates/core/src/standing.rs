@@ -42,7 +42,7 @@ const HTTP_LEN_MAX: usize = 512;
 /// use larder_core::{standing::NodeIdentity, testing::clock::TokioClock};
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
-/// let standing = Standing::new("a", 1, Arc::new(TokioClock::new()));
+/// let identity = NodeIdentity::new("a", 1, Arc::new(TokioClock::new()));
 /// let earlier = identity.next_version();
 /// assert!(identity.next_version() > earlier);
 /// assert!(identity.check_wall(identity.wall_ms() + 11_000).is_err());
@@ -236,7 +236,7 @@ impl NodeIdentity {
         let skew_ms = self.wall_ms().abs_diff(other_ms);
         if skew_ms > WALL_APART_MS_MAX {
             let message = format!(
-                "the nodes' wall clocks are {skew_ms} ms apart, and {WALL_APART_MS_MAX} is the most: set the clocks"
+                "the nodes' wall clocks are {skew_ms} ms apart, and the limit is {WALL_APART_MS_MAX}: set the clocks"
             );
             return Err(Error::new(ErrorKind::Invalid, message));
         }
@@ -246,7 +246,7 @@ impl NodeIdentity {
 
 impl std::fmt::Debug for NodeIdentity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Standing").field("name", &self.name).field("incarnation", &self.incarnation).finish()
+        f.debug_struct("NodeIdentity").field("name", &self.name).field("incarnation", &self.incarnation).finish()
     }
 }
 
@@ -290,7 +290,7 @@ mod tests {
         }
         assert_eq!(&*http_of("b"), "b:5273");
         let listed = Member { http: "told:1".into(), ..member("b") };
-        assert_eq!(&*identity.http_of(&listed), "told:1", "the membership knows better");
+        assert_eq!(&*identity.http_of(&listed), "told:1", "the member list takes precedence");
     }
 
     #[test]

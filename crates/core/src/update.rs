@@ -87,7 +87,7 @@ impl std::error::Error for UpdateError {}
 /// use futures_util::future::BoxFuture;
 /// use larder_core::{Change, Key, Store, Update, UpdateError, Value};
 ///
-/// /// Keeps what it is told in memory.
+/// /// An in-memory origin.
 /// #[derive(Default)]
 /// struct Memory(Mutex<HashMap<Key, Value>>);
 ///

@@ -4,9 +4,9 @@
 //! [`PREEMPTIONS_MAX`] bounds the search.
 
 #![cfg(not(miri))]
-#![allow(unsafe_code, dead_code, reason = "a test of unsafe code, which uses a part of it")]
-#![expect(clippy::unwrap_used, reason = "a helper that can't go on fails its test")]
-#![expect(clippy::arc_with_non_send_sync, reason = "loom's threads take turns on one")]
+#![allow(unsafe_code, dead_code, reason = "includes unsafe modules and uses only part of them")]
+#![expect(clippy::unwrap_used, reason = "a failing helper should fail its test")]
+#![expect(clippy::arc_with_non_send_sync, reason = "loom runs all threads on one OS thread")]
 
 #[path = "../src/store/hash.rs"]
 mod hash;
@@ -140,7 +140,7 @@ mod entry {
 
     impl Clone for Entry {
         fn clone(&self) -> Self {
-            assert!(self.header().refs.fetch_add(1, Ordering::Relaxed) > 0, "a reference to what was freed");
+            assert!(self.header().refs.fetch_add(1, Ordering::Relaxed) > 0, "cloned a freed entry");
             Self(self.0)
         }
     }

@@ -308,7 +308,7 @@ impl Node {
         match self.call_peer(&owner, call, until).await {
             Ok(SlotReply::Copies { slots }) => tracker.reports.finish_poll(&owner, slots, requested_at, view.number()),
             Ok(_) => {}
-            Err(error) => tracing::trace!(%owner, %error, "a member does not say which copies are complete"),
+            Err(error) => tracing::trace!(%owner, %error, "replica coverage poll failed"),
         }
     }
 
@@ -352,7 +352,7 @@ impl Node {
                 is_complete = false;
                 let is_reachable = view.peer(name).is_some_and(|peer| peer.is_admitted()) && !tracker.is_suspect(name);
                 if is_reachable && let Err(error) = self.replicate_slots(tracker, name, &slots).await {
-                    tracing::debug!(to = %name, %error, "a stand-in does not have all copies of writes");
+                    tracing::debug!(to = %name, %error, "failed to send missing replicas to a stand-in");
                     tracker.mark_suspect(name);
                 }
             }

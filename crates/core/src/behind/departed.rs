@@ -88,7 +88,7 @@ impl Node {
                 // The peer has no journal.
                 Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return,
                 Ok(_) => {}
-                Err(error) => tracing::debug!(%peer, %error, "a member does not say where its copies of writes are"),
+                Err(error) => tracing::debug!(%peer, %error, "failed to ask a member where its replicas are"),
             }
             sleep(backoff).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);

@@ -47,7 +47,7 @@ impl Node {
                 Ok(()) if tracker.is_settled(self.view().number()) => None,
                 Ok(()) => Some(RECHECK_DELAY),
                 Err(error) => {
-                    tracing::warn!(%error, "records of writes can't be seen to: trying again");
+                    tracing::warn!(%error, "write-behind maintenance failed; retrying");
                     Some(RETRY_DELAY)
                 }
             };
@@ -115,7 +115,7 @@ impl Node {
                         let request = RecordsOp::Forget { slots: slots.clone() };
                         let deadline = Instant::now() + FORGET_TIMEOUT;
                         if let Err(error) = node.send_records_op(&member, group, request, deadline).await {
-                            tracing::debug!(to = %member, %error, "a member keeps what it need not");
+                            tracing::debug!(to = %member, %error, "failed to ask a member to drop obsolete records");
                         }
                     }
                 }

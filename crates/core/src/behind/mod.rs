@@ -23,7 +23,7 @@ mod recovery;
 mod replica_tracker;
 mod replicas;
 #[cfg(all(test, feature = "testing"))]
-#[expect(clippy::expect_used, reason = "a test that can't go on fails")]
+#[expect(clippy::expect_used, reason = "tests panic on setup errors")]
 mod rule_tests;
 
 use std::{future::ready, sync::Arc, time::Duration};

@@ -47,7 +47,7 @@ impl ValueAssembler {
             });
         }
         if *len + piece.len() > PARTIAL_LEN_MAX {
-            return Err(Error::new(ErrorKind::Overloaded, "too many long values are on their way to this node"));
+            return Err(Error::new(ErrorKind::Overloaded, "this node is receiving too many large values"));
         }
         let (bytes, touched) = values.entry((from.clone(), id)).or_insert_with(|| (BytesMut::new(), now));
         if offset == 0 {
@@ -55,7 +55,7 @@ impl ValueAssembler {
             bytes.clear();
         }
         if offset != bytes.len() as u64 {
-            return Err(invalid("a piece of a value does not follow the one before"));
+            return Err(invalid("a piece of a value arrived out of order"));
         }
         bytes.extend_from_slice(piece);
         *touched = now;
@@ -71,7 +71,7 @@ impl ValueAssembler {
         }
         let mut state = self.0.lock();
         let found = state.values.remove(&(from.clone(), record.id.clone()));
-        let (bytes, _) = found.ok_or_else(|| invalid("the pieces of a value have not come"))?;
+        let (bytes, _) = found.ok_or_else(|| invalid("the pieces of a value are missing"))?;
         state.len -= bytes.len();
         with_value(record, bytes.freeze(), large_value_len)
     }
@@ -80,7 +80,7 @@ impl ValueAssembler {
 /// Attaches a separately sent value to its record, checking the length.
 pub(super) fn with_value(record: Record, bytes: Bytes, large_value_len: u64) -> Result<Record, Error> {
     if bytes.len() as u64 != large_value_len {
-        return Err(invalid("a value has another length than was announced"));
+        return Err(invalid("the value's length differs from the announced length"));
     }
     let Change::Put(metadata) = &record.change else { return Err(invalid("a deletion has a value")) };
     let value = Value::new(bytes).with_tags(metadata.tags());
@@ -164,8 +164,8 @@ mod tests {
         for (number, piece) in bytes.chunks(PIECE_LEN).enumerate() {
             assembler.add(&from, long.record.id.clone(), (number * PIECE_LEN) as u64, piece, now).unwrap();
         }
-        assert!(assembler.add(&from, long.record.id.clone(), 7, b"x", now).is_err(), "it does not follow");
-        assert!(assembler.assemble(&Arc::from("b"), long.clone()).is_err(), "another one sends it");
+        assert!(assembler.add(&from, long.record.id.clone(), 7, b"x", now).is_err(), "wrong offset");
+        assert!(assembler.assemble(&Arc::from("b"), long.clone()).is_err(), "wrong sender");
         assert_eq!(assembler.assemble(&from, long).unwrap(), record(PIECE_LEN + 1));
         assert_eq!(assembler.0.lock().len, 0);
         let (short, bytes) = split_for_sending(record(PIECE_LEN));

@@ -82,7 +82,7 @@ pub enum Holder {
 /// ```
 /// use larder_core::{Change, Key, Version, behind::{RecordKey, Record}};
 ///
-/// let id = Place::new("users", Key::new("42")?).at(Version::ZERO);
+/// let id = RecordKey::new("users", Key::new("42")?).at(Version::ZERO);
 /// let record = Record::new(id, Change::Put("Zaphod".into()));
 /// assert!(record.idempotency_key.is_none());
 /// # Ok::<(), larder_core::Error>(())

@@ -44,7 +44,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const JOURNAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The dead letter reason for a recovered record that is too old to flush.
-const TOO_OLD: &str = "it came back late, and may have been at the origin before newer writes: see what the origin has, then retry or drop it";
+const TOO_OLD: &str = "the write came back late and may already have been flushed and overwritten: check the origin, then retry or drop it";
 
 /// A recovery in progress for a set of slots and groups.
 pub(super) struct Recovery {
@@ -77,7 +77,7 @@ pub(super) struct Recovery {
 /// use larder_core::behind::Takeover;
 ///
 /// let takeover = Takeover { slots: 5_461, without: vec!["c".into()] };
-/// assert!(takeover.to_string().contains("what only c has"));
+/// assert!(takeover.to_string().contains("stored only on c"));
 /// ```
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Takeover {
@@ -90,14 +90,11 @@ pub struct Takeover {
 impl fmt::Display for Takeover {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.slots == 0 {
-            return f.write_str("no slots wait for writes that other members may have: nothing is given up");
+            return f.write_str("no slots wait for writes from other members: nothing is given up");
         }
         let without = self.without.join(", ");
         let Self { slots, .. } = self;
-        write!(
-            f,
-            "{slots} slots are answered for from now on: acknowledged writes of theirs are given up, what only {without} has"
-        )
+        write!(f, "{slots} slots are served from now on: acknowledged writes stored only on {without} are given up")
     }
 }
 
@@ -339,7 +336,7 @@ impl Node {
         let age_check =
             tracker.with_recovery(id, |recovery| std::mem::take(&mut recovery.age_check)).unwrap_or_default();
         while let Err(error) = self.finish_recovery(tracker, id, &age_check).await {
-            tracing::warn!(%error, "records of writes can't be taken over: trying again");
+            tracing::warn!(%error, "failed to take over write-behind records; retrying");
             sleep(JOURNAL_RETRY_DELAY).await;
         }
         tracker.work.notify_one();
@@ -377,7 +374,7 @@ impl Node {
                 // The member has no journal, and therefore no records.
                 Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return Vec::new(),
                 Err(error) => {
-                    tracing::debug!(%from, %error, "a member does not tell what records of writes it has");
+                    tracing::debug!(%from, %error, "failed to fetch write-behind records from a member");
                     tracker.set_unreachable(id, from, !matches!(error, PeerError::Remote(_)));
                 }
             }
@@ -407,7 +404,7 @@ impl Node {
                 let RecordsReply::Page { records, marks, missing, horizon } =
                     self.send_records_op(from, name, request, Instant::now() + wait).await?
                 else {
-                    return Err(PeerError::interrupted("it answered something else than it was asked"));
+                    return Err(PeerError::interrupted("unexpected reply type"));
                 };
                 // A member that had not finished its own recovery cannot know which records are still pending.
                 let had_recovered = !missing.contains(from);
@@ -476,7 +473,7 @@ impl Node {
             let request = RecordsOp::FetchPiece { id: record.id.clone(), offset: value.len() as u64 };
             match self.send_records_op(from, group, request, Instant::now() + FETCH_GRACE).await? {
                 RecordsReply::Piece(piece) if !piece.is_empty() => value.extend_from_slice(&piece),
-                _ => return Err(PeerError::interrupted("a value ended before its length")),
+                _ => return Err(PeerError::interrupted("the value is shorter than announced")),
             }
         }
         with_value(record, value.freeze(), large_value_len).map_err(PeerError::Remote)
@@ -538,7 +535,7 @@ impl Node {
                 records.bury(newest.map(|record| (record.id.clone(), TOO_OLD.into())).collect()).await?;
                 let count = old.len();
                 group.stats().dead_letters.add(count as u64);
-                tracing::warn!(group = %group.name(), count, "writes that came back late are dead letters: {TOO_OLD}");
+                tracing::warn!(group = %group.name(), count, "moved recovered writes to the dead letters: {TOO_OLD}");
             }
             for record in &page {
                 group.adopt_record(record);

@@ -205,7 +205,7 @@ impl Node {
                     break;
                 }
                 Err(error) => {
-                    tracing::debug!(to = %name, %error, "a member does not keep a copy of a write");
+                    tracing::debug!(to = %name, %error, "failed to replicate a write to a member");
                     tracker.mark_suspect(&name);
                     if may_have_applied(&error) {
                         tracker.add_holder(slot, &name);
@@ -258,7 +258,7 @@ impl Node {
         let call = SlotCall::Records(RecordsCall { group: group.clone(), op });
         match self.call_peer(to, call, deadline).await? {
             SlotReply::Records(reply) => Ok(reply),
-            _ => Err(PeerError::interrupted("it answered something else than it was told")),
+            _ => Err(PeerError::interrupted("unexpected reply type")),
         }
     }
 
@@ -351,7 +351,7 @@ impl Node {
                         break;
                     }
                     Err(error) => {
-                        tracing::debug!(to = %name, %error, "copies of writes can't be brought to a member");
+                        tracing::debug!(to = %name, %error, "failed to restore replicas on a member");
                         tracker.mark_suspect(&name);
                     }
                 }
@@ -416,7 +416,7 @@ impl Node {
         let Some(tracker) = self.replica_tracker() else {
             return Err(Error::new(
                 ErrorKind::Invalid,
-                "this node has no journal: give it one, as all nodes of the group have",
+                "this node has no journal: configure one on every node of a write-behind group",
             ));
         };
         let RecordsCall { group, op } = call;
@@ -587,15 +587,15 @@ fn may_have_applied(error: &PeerError) -> bool {
 }
 
 pub(crate) fn unconfirmed_replica_error() -> Error {
-    let message = "whether a second copy of the write is kept is not known: read the key to see whether it was done";
+    let message = "no member confirmed the second copy of the write: read the key to see whether the write took effect";
     Error::new(ErrorKind::Indeterminate, message)
 }
 
 fn no_replica_target_error() -> Error {
-    let message = "no other member can be reached that keeps second copies of writes: start one again";
+    let message = "no other member can be reached to store second copies of writes: restart one";
     Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1))
 }
 
 fn slot_active_error() -> Error {
-    Error::new(ErrorKind::OwnerUnreachable, "the node that was told acts for the slot itself: claim it first")
+    Error::new(ErrorKind::OwnerUnreachable, "the receiving node still serves the slot: claim it first")
 }

@@ -132,7 +132,7 @@ impl WriteBehindCluster {
     }
 
     async fn flush(&self, role: usize) {
-        self.disks[self.roles[role]].flush().await.expect("it is taken down");
+        self.disks[self.roles[role]].flush().await.expect("the flush is persisted");
     }
 }
 
@@ -205,8 +205,8 @@ fn run_scenario(scenario: impl Future<Output = bool>) -> bool {
 
 /// Asserts that a scenario passes with `rule` and fails without it.
 fn assert_rule_is_needed<S: Future<Output = bool>>(rule: Rule, scenario: impl Fn() -> S) {
-    assert!(run_scenario(scenario()), "{rule:?} is kept, and something is wrong all the same");
-    assert!(!without_rule(Some(rule), || run_scenario(scenario())), "nothing is wrong without {rule:?}");
+    assert!(run_scenario(scenario()), "the scenario fails even with {rule:?}");
+    assert!(!without_rule(Some(rule), || run_scenario(scenario())), "the scenario passes without {rule:?}");
 }
 
 #[test]

@@ -91,7 +91,7 @@ impl FeedFollower {
                 // Also log when the error changes, for example from a closed connection to a missing permission.
                 let error = error.to_string();
                 if backoff == BACKOFF_MIN || started.elapsed() > BACKOFF_MAX || error != logged {
-                    tracing::warn!(group = %self.group.name(), %error, "changes at the origin can't be heard");
+                    tracing::warn!(group = %self.group.name(), %error, "the origin's change feed is unavailable");
                     logged = error;
                 }
                 backoff = if started.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
@@ -157,7 +157,7 @@ impl FeedFollower {
                 None => return Ok(()),
             },
         };
-        tracing::info!(group = %self.group.name(), "this node hears what changes at the origin, and tells the others");
+        tracing::info!(group = %self.group.name(), "this node now follows the origin's change feed for the cluster");
         self.run_primary(changes, primary_lock).await
     }
 

@@ -96,11 +96,11 @@ impl InvalidationQueue {
                     retried -= usize::from(quorum == MarkQuorum::All);
                     let Err(error) = result else { continue };
                     if error.is_invalid() {
-                        tracing::error!(group = %group.name(), %error, "what changed at the origin can't be invalidated");
+                        tracing::error!(group = %group.name(), %error, "a change at the origin can't be invalidated");
                         continue;
                     }
                     if warned.is_none_or(|at| at.elapsed() > WARN_EVERY) {
-                        tracing::warn!(group = %group.name(), %error, "what changed at the origin can't be invalidated yet");
+                        tracing::warn!(group = %group.name(), %error, "a change at the origin can't be invalidated yet");
                         warned = Some(Instant::now());
                     }
                     failed.push(batch);

@@ -36,7 +36,7 @@ pub type Changes = BoxStream<'static, Result<Changed, LoadError>>;
 /// use futures_util::{StreamExt, future::{BoxFuture, ready}, stream};
 /// use larder_core::{LoadError, changes::{ChangeFeed, Changed, Changes}};
 ///
-/// /// Changes all it has once, when somebody begins to listen.
+/// /// Tells each new listener once that everything has changed.
 /// struct Once;
 ///
 /// impl ChangeFeed for Once {

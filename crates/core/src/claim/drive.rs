@@ -246,7 +246,7 @@ impl Node {
     /// Sends a control message to a current or recently departed member, and waits for the reply.
     pub(crate) async fn call_peer(&self, to: &str, call: SlotCall, deadline: Instant) -> Result<SlotReply, PeerError> {
         let Some(peer) = self.link_to(to) else {
-            return Err(PeerError::not_sent(format!("node {to:?} is no member")));
+            return Err(PeerError::not_sent(format!("node {to:?} is not a member")));
         };
         let request = SlotRequest { from: self.name().clone(), incarnation: self.identity().incarnation(), call };
         peer.send_slot_request(request, deadline).await
@@ -301,7 +301,7 @@ impl Node {
             |name: &str| view.peer(name).is_none_or(|peer| !peer.is_admitted()) || is_unreachable(name);
         let claimed = self.ownership().claim_back(is_unavailable, self.next_version(), now);
         if !claimed.is_empty() {
-            tracing::info!(slots = claimed.len(), "slots are claimed back");
+            tracing::info!(slots = claimed.len(), "claiming slots back");
             // Unreachable members may keep serving these slots, so reconcile once they are back.
             let unavailable = view.peers().map(|peer| &peer.member().name).filter(|name| is_unavailable(name));
             unavailable.for_each(|name| self.reconcile_later(name.clone()));
@@ -357,7 +357,7 @@ impl Node {
         } = self.ownership().handle_response(from, term, answers, fresh, now);
         self.cancel_inherited_guards(&released.difference(&acts), carried);
         if !leaves.is_empty() {
-            tracing::info!(%from, slots = leaves.len(), "this node is no member there yet: slots of its own are left to who has them");
+            tracing::info!(%from, slots = leaves.len(), "the peer does not list this node as a member yet: leaving the slots with their current holder");
             self.ownership().publish_phases(&leaves);
         }
         if were_left {
@@ -454,7 +454,7 @@ impl Node {
             }
         });
         if dropped.await.is_err() {
-            tracing::error!("entries that are not to be kept could not be dropped");
+            tracing::error!("failed to drop the outdated entries of moved slots");
         }
     }
 
@@ -509,5 +509,5 @@ impl Node {
 }
 
 #[cfg(all(test, feature = "testing"))]
-#[expect(clippy::expect_used, reason = "a test that can't go on fails")]
+#[expect(clippy::expect_used, reason = "tests may panic")]
 mod tests;

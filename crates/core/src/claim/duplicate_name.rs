@@ -34,10 +34,10 @@ impl Node {
                 Ok(_) => {}
                 // Older Larder versions do not support this call.
                 Err(PeerError::Remote(error)) if error.is_invalid() => {
-                    tracing::info!(%error, "the node that has this one's name now does not take its slots");
+                    tracing::info!(%error, "the node that took over this name rejected the returned slots");
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "the node that has this one's name now was not told of its slots");
+                    tracing::debug!(%error, "failed to return slots to the node that took over this name");
                     return Err(ContactFailure::NoResponse);
                 }
             }
@@ -58,7 +58,7 @@ impl Node {
         slots: SlotSet,
     ) -> Result<(), Error> {
         if from != self.name() {
-            return Err(Error::new(ErrorKind::Invalid, "slots are given back to a node of the same name"));
+            return Err(Error::new(ErrorKind::Invalid, "slots can only be given back to a node of the same name"));
         }
         let not_yet = || Error::new(ErrorKind::OwnerUnreachable, "this node can't claim the slots yet: try again");
         let view = self.view();

@@ -337,12 +337,12 @@ impl ClaimModel {
         };
         let terms: HashSet<Version> = acting(true).map(|member| member.slot.term()).collect();
         if terms.len() < acting(true).count() {
-            return Err("two act under one term".into());
+            return Err("two nodes are active under the same term".into());
         }
         // A node that took over without a release may overlap with a partitioned owner. Two nodes that both got a
         // release must not overlap.
         if acting(false).count() > 1 {
-            return Err("two act who were both told that the one before had stopped".into());
+            return Err("two active nodes both received a release".into());
         }
         Ok(())
     }
@@ -384,7 +384,7 @@ impl ClaimModel {
                 self.deliver(&mut state, &message);
             }
         }
-        Err("the slot finds no owner".into())
+        Err("the slot does not converge on its owner".into())
     }
 }
 
@@ -420,18 +420,18 @@ fn fingerprint(value: &impl std::hash::Hash) -> u64 {
 const OWNERS: [[usize; 3]; 5] = [[0, 0, 1], [0, 1, 1], [0, 1, 0], [0, 1, 2], [0, 0, 0]];
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "it takes minutes where nothing is optimized: `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
 fn claims_are_exclusive_and_converge_on_the_owner() {
     let states = SEARCH_BOUNDS.map(|scope| {
         let explored =
             OWNERS.map(|owners| explore(ClaimModel { owners, bounds: scope, without: DisabledClaimRule::Nothing }));
         explored.map(|states| states.unwrap_or_else(|violation| panic!("{violation}"))).iter().sum::<usize>()
     });
-    assert_eq!(states, [147_796, 18_416, 28_172], "as many as there were when this was written");
+    assert_eq!(states, [147_796, 18_416, 28_172], "the number of reachable states has changed");
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "it takes minutes where nothing is optimized: `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
 fn each_rule_is_needed() {
     for without in [
         DisabledClaimRule::Stopping,

@@ -345,7 +345,7 @@ impl Node {
         let disagreement_deadline = Instant::now() + REMOVAL_WAIT;
         while !self.contact().is_confirmed(now) {
             if !was_paused && is_paused() {
-                tracing::info!(stood_still = ?stood_still(), "this node stood still: it asks what others did in its place");
+                tracing::info!(stood_still = ?stood_still(), "this node was paused: reconciling with its peers");
                 (was_paused, query_all, until) = (true, true, Instant::now() + AFTER_PAUSE_TIMEOUT);
             }
             let (view, sent) = (self.view(), now());
@@ -366,7 +366,7 @@ impl Node {
                 // Old links may be dead and peers may be busy, so retry.
                 None if !peers.is_empty() && Instant::now() + CHECK_TIMEOUT < until => sleep(CHECK_TIMEOUT).await,
                 None => {
-                    tracing::debug!("nobody says whether the view stands");
+                    tracing::debug!("no peer confirmed the view");
                     // Keep trying to reconcile in the background.
                     peers.into_iter().for_each(|peer| self.reconcile_later(peer));
                     self.contact().set(if is_alone { Moment::NEVER } else { now() });
@@ -376,9 +376,7 @@ impl Node {
                 // The peers have removed this node. Wait for its own view to agree, or for it to be readmitted.
                 Some(false) if Instant::now() < disagreement_deadline => sleep(CHECK_TIMEOUT).await,
                 Some(false) => {
-                    tracing::warn!(
-                        "other members' lists do not name this node, and its own does: others answer for its keys"
-                    );
+                    tracing::warn!("this node is missing from its peers' member lists: they serve its keys");
                     // The peers refuse this node's claims, so its requests are forwarded to them (C4).
                     self.reconcile_with_all(peers).await;
                     self.contact().set(now());
@@ -402,7 +400,7 @@ impl Node {
         }
         let (ReconcileReport { sent, member_for, .. }, _) = select_ok(requests).await.ok()?;
         if member_for.is_some_and(|member_for| member_for < sent.since(last)) {
-            tracing::info!("this node was sent away for a while: it asks what others did in its place");
+            tracing::info!("this node was temporarily removed from the cluster: reconciling with its peers");
             self.reconcile_with_all(members).await;
         }
         Some(member_for.is_some())
@@ -508,7 +506,7 @@ impl Node {
         // The other node may have flushed this node's records, and newer ones after them.
         self.stop_flushing_inactive(mine);
         if !slots.is_empty() {
-            tracing::info!(%from, slots = slots.len(), "another node acted for slots of this one: they are claimed");
+            tracing::info!(%from, slots = slots.len(), "claiming slots that another node also served");
             let dirty = slots.union(&outcome.renewed);
             self.drop_slots_except(dirty.clone(), PurgeExemptions { proven, intact: others }).await;
             self.ownership().mark_purged(&dirty);
@@ -550,7 +548,7 @@ impl Node {
             }
             Ok(_) => Err(ContactFailure::NoResponse),
             Err(error) => {
-                tracing::debug!(%from, %error, "a member was not heard");
+                tracing::debug!(%from, %error, "a reconciliation request failed");
                 let is_unreachable = matches!(error, PeerError::Unreachable { sent: false, .. });
                 Err(if is_unreachable { ContactFailure::Unreachable } else { ContactFailure::NoResponse })
             }

@@ -162,7 +162,7 @@ mod tests {
         assert!(!b.should_report_slots("b", (&"c".into(), true), false, now) && b.pending_round("a").is_none());
         assert!(!b.should_report_slots("b", (&"a".into(), true), true, now) && b.pending_round("a").is_some());
         b.record_reply("a", first);
-        assert!(b.pending_round("a").is_some(), "what it said before does not count");
+        assert!(b.pending_round("a").is_some(), "a reply to an earlier round is ignored");
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl Node {
         }
         self.stop_flushing(&stops);
         if !hands_over.is_empty() {
-            tracing::info!(to = %claimer, slots = hands_over.len(), "slots are released");
+            tracing::info!(to = %claimer, slots = hands_over.len(), "released slots");
         }
         let (mut released_state, mut room) = (ReleasedState::default(), CARRIED_LEN_MAX);
         let is_released =

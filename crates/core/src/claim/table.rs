@@ -709,7 +709,7 @@ mod tests {
             (b.mark_late_claims(|_| false, start + CLAIM_WAIT).len(), count(&b, SlotPhase::ReadOnly)),
             (6_384, 6_384)
         );
-        assert!(b.mark_late_claims(|_| false, start + CLAIM_WAIT).is_empty(), "it is news once");
+        assert!(b.mark_late_claims(|_| false, start + CLAIM_WAIT).is_empty(), "late slots are reported only once");
         assert!(b.overdue(|_| None, wait, start + wait).is_empty());
         assert!(b.overdue(|_| Some(wait), wait, start + (wait - Duration::from_nanos(1))).is_empty());
         assert_eq!(
@@ -729,7 +729,7 @@ mod tests {
         assert_eq!((reclaimed.len(), is_all), (0, false), "it is still claimed from a");
         assert!(
             b.reconcile(&request.slots, (&a, start), version(3), start).is_complete,
-            "that is where it is claimed from"
+            "the pending claim already goes to a"
         );
 
         let (asked, received_at) = (start, start + Duration::from_millis(1));
@@ -763,11 +763,7 @@ mod tests {
             a.handle_claim(&b, &claim, Moment::default());
             let now = Moment::default() + CLAIM_WAIT;
             let dirty = a.claim_back(|other| is_unreachable && other == "b", version(6), now);
-            assert_eq!(
-                a.takeover_times(Slot::new(0).unwrap()),
-                (now, None),
-                "what was known of it before says nothing"
-            );
+            assert_eq!(a.takeover_times(Slot::new(0).unwrap()), (now, None), "the old proof must be reset");
             assert_eq!(
                 (dirty == slots, a.claims_to_send().is_empty()),
                 (is_unreachable, is_unreachable),
@@ -846,7 +842,7 @@ mod tests {
         let start = Moment::default();
         let [(_, request)] = &b.claims_to_send()[..] else { panic!("it claims from a") };
         let answers = a.handle_claim(&name("b"), request, start).responses;
-        assert!(a.has_slots_to_claim_back(), "by its view they are its own");
+        assert!(a.has_slots_to_claim_back(), "a still owns the slots in its view");
         change_view(&mut a, "a", Some(SLOT_COUNT), 10_000, 3);
         b.handle_response(&name("a"), request.term, answers, version(9), start);
         b.mark_recovered(&b.held().iter().map(|slot| (slot, request.term)).collect::<Vec<_>>());

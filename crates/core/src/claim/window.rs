@@ -184,7 +184,11 @@ mod tests {
         let expected = Some(("a".to_owned(), version(2), "c".to_owned(), version(5)));
         assert_eq!(route(&b, now), expected);
         assert!(!b.accepts_handoff(slot, "a", version(2), now), "it is not for this node");
-        assert_eq!(b.open_term(slot, now), Some(version(2)), "a write that met the claim still leaves a tombstone");
+        assert_eq!(
+            b.open_term(slot, now),
+            Some(version(2)),
+            "a write that raced with the claim still leaves a tombstone"
+        );
         b.claim_back(|_| false, version(6), now);
         assert_eq!(route(&b, now), expected);
         b.lose(&slots, now, std::time::Duration::ZERO);

@@ -183,11 +183,11 @@ mod tests {
         let alarm = Alarm::new();
         let in_ms = |ms| alarm.start + Duration::from_millis(ms);
         let due = ShardDeadline(AtomicU64::new(alarm.nanos(in_ms(100))));
-        let next = alarm.scan_if_due(&due, in_ms(99), || unreachable!("nobody is late"));
+        let next = alarm.scan_if_due(&due, in_ms(99), || unreachable!("no deadline has passed"));
         assert_eq!(next, Some(in_ms(100)));
         assert_eq!(alarm.scan_if_due(&due, in_ms(100), || Some(in_ms(300))), Some(in_ms(300)));
         assert!(alarm.is_set_for(&due, in_ms(300)) && !alarm.is_set_for(&due, in_ms(299)));
         assert_eq!(alarm.scan_if_due(&due, in_ms(300), || None), None);
-        assert_eq!(alarm.scan_if_due(&due, in_ms(999), || unreachable!("nobody waits")), None);
+        assert_eq!(alarm.scan_if_due(&due, in_ms(999), || unreachable!("there are no waiters")), None);
     }
 }

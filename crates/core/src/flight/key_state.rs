@@ -56,7 +56,7 @@ pub(super) struct KeyState<F, W = ()> {
     /// The writer at the front holds the write lock. Boxed because most keys have no writers.
     #[expect(
         clippy::box_collection,
-        reason = "there is a state for each key in flight: a word of it is for writers, not four"
+        reason = "the box shrinks this field from four words to one for every key in flight"
     )]
     writers: Option<Box<VecDeque<WriterEntry<W>>>>,
 }
@@ -328,17 +328,17 @@ mod tests {
         let first = driver.lead_running();
         driver.epoch = SealEpoch(1);
         let second = driver.lead_running();
-        assert!(driver.state.is_attached(first), "what it brings may be installed all the same");
+        assert!(driver.state.is_attached(first), "its result may still be cached");
         driver.epoch = SealEpoch(2);
         let (queued, started) = driver.lead();
         assert!(!started);
         driver.epoch = SealEpoch(3);
-        assert_eq!(driver.join(), Some(queued), "it has asked nothing yet");
+        assert_eq!(driver.join(), Some(queued), "a queued flight stays open");
         assert_eq!(driver.state.finish(first, true, driver.epoch), Some(queued.0));
-        assert_eq!(driver.join(), Some(queued), "it began in this era");
+        assert_eq!(driver.join(), Some(queued), "it started in this epoch");
         driver.epoch = SealEpoch(4);
         driver.state.finish(second, true, driver.epoch);
-        assert!(driver.state.is_attached(queued), "it asked later than the one that ended");
+        assert!(driver.state.is_attached(queued), "it started after the finished flight");
         assert_ne!(driver.lead_running(), queued);
     }
 
@@ -349,7 +349,7 @@ mod tests {
         driver.epoch = SealEpoch(1);
         let late = driver.lead_running();
         driver.state.finish(late, false, driver.epoch);
-        assert!(driver.state.is_attached(early), "the later one brought nothing");
+        assert!(driver.state.is_attached(early), "the later flight had no result");
         let late = driver.lead_running();
         driver.state.finish(late, true, driver.epoch);
         assert!(!driver.state.is_attached(early));
@@ -396,14 +396,14 @@ mod tests {
         assert_eq!(driver.state.enqueue_writer(FlightId(103), 103), Some(false));
         let (late, started) = driver.lead();
         assert!(!started, "a get that misses waits");
-        assert_eq!(driver.state.finish(early, true, driver.epoch), None, "also where there is room");
+        assert_eq!(driver.state.finish(early, true, driver.epoch), None, "even when no flight is running");
         // A writer that cancels while queued is skipped.
         assert_eq!(driver.state.remove_writer(FlightId(102), driver.epoch).0, None);
         assert_eq!(driver.state.remove_writer(FlightId(101), driver.epoch).0, Some(103));
         assert!(driver.state.is_guarded());
         let (next, started) = driver.state.remove_writer(FlightId(103), driver.epoch);
         assert_eq!((next, started.as_slice()), (None, &[late.0][..]));
-        assert!(driver.state.is_attached(late), "it has asked nothing before the writes ended");
+        assert!(driver.state.is_attached(late), "it started after the writes finished");
     }
 
     #[test]

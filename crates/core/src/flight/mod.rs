@@ -30,7 +30,7 @@
 //! let key = Key::new("answer")?;
 //! let deadline = Instant::now() + Duration::from_secs(1);
 //! let first = flights.run(&key, deadline, || async { 42 });
-//! let second = flights.run(&key, deadline, || async { unreachable!("the first one's work serves both") });
+//! let second = flights.run(&key, deadline, || async { unreachable!("shares the first call's result") });
 //! assert_eq!(tokio::join!(first, second), (Ok(42), Ok(42)));
 //! # Ok(())
 //! # }

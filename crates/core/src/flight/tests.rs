@@ -80,7 +80,7 @@ async fn work_is_dropped_when_all_waiters_leave() {
 async fn panicking_work_fails_its_waiters_and_leaves_the_key_usable() {
     let flights: Flights<u32> = Flights::new();
     let key = key();
-    let broken = flights.run(&key, in_secs(10), || async { panic!("a loader's mistake") });
+    let broken = flights.run(&key, in_secs(10), || async { panic!("a bug in the loader") });
     assert_eq!(broken.await, Err(WaitError::LeaderLost));
     assert_eq!(flights.run(&key, in_secs(10), || async { 1 }).await, Ok(1));
     assert!(flights.is_empty());
@@ -298,7 +298,7 @@ async fn installing_a_value_blocks_other_operations_on_its_key() {
         let flights: Flights<u32> = Flights::new();
         for_each_install_path(&flights, || {
             let flights = flights.clone();
-            assert!(!finishes_within(Duration::from_millis(20), move || other(&flights)), "it waits");
+            assert!(!finishes_within(Duration::from_millis(20), move || other(&flights)), "the operation should block");
         });
     }
 }
@@ -307,7 +307,7 @@ async fn installing_a_value_blocks_other_operations_on_its_key() {
 async fn a_key_whose_installation_panics_stays_usable() {
     let flights: Flights<u32> = Flights::new();
     let (leader, waiter) = lead(&flights);
-    assert!(catch_unwind(AssertUnwindSafe(|| leader.complete(|_| panic!("a mistake")))).is_err());
+    assert!(catch_unwind(AssertUnwindSafe(|| leader.complete(|_| panic!("a bug in the callback")))).is_err());
     assert_eq!(waiter.wait().await, Err(WaitError::LeaderLost));
     assert_eq!(flights.run(&key(), in_secs(10), || async { 1 }).await, Ok(1));
 }

@@ -88,7 +88,7 @@ mod tests {
         list.remove(indices[1]);
         list.update(indices[2], at(30), Waker::noop().clone());
         let added = [4, 5, 6].map(|secs| add(&mut list, secs));
-        assert_eq!(list.entries.len(), 4, "two of three found a place");
+        assert_eq!(list.entries.len(), 4, "two entries were reused");
         assert!(!added.contains(&indices[2]));
         let mut deadlines: Vec<Instant> = list.iter().map(|(deadline, _)| deadline).collect();
         deadlines.sort();

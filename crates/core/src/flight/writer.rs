@@ -17,7 +17,7 @@ use super::{FlightId, FlightTable, RowIndex};
 /// # async fn main() -> Result<(), larder_core::Error> {
 /// let flights: Flights<&str> = Flights::new();
 /// let key = Key::new("k")?;
-/// let mut writer = flights.write(&key).expect("nobody else writes");
+/// let mut writer = flights.write(&key).expect("the queue is empty");
 /// writer.turn().await;
 /// // A new flight waits, so that it cannot read the value that the write is about to replace.
 /// let deadline = Instant::now() + Duration::from_secs(1);

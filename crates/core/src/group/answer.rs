@@ -38,8 +38,8 @@ pub enum Outcome {
 ///
 /// fn freshness(answer: &Answer) -> &'static str {
 ///     match answer.outcome {
-///         Outcome::Hit(_) => "kept",
-///         Outcome::Stale { .. } => "kept beyond its ttl",
+///         Outcome::Hit(_) => "cached",
+///         Outcome::Stale { .. } => "cached, but past its ttl",
 ///         Outcome::Miss { .. } => "just fetched",
 ///     }
 /// }

@@ -117,7 +117,7 @@ impl Group {
             deadline: Instant::now() + self.config().hard_timeout,
         };
         if let Err(error) = self.route_write(invalidate).await {
-            tracing::warn!(group = %self.name(), %error, "a value that the origin does not have could not be dropped everywhere");
+            tracing::warn!(group = %self.name(), %error, "failed to invalidate a value that the origin rejected");
         }
     }
 
@@ -334,14 +334,14 @@ impl Group {
         if records.stats(self.name()).pending_bytes + len <= max {
             return Ok(());
         }
-        let message = "as much is waiting to be written to the origin as the group's capacity allows: try again when it has taken some";
+        let message = "too much data is waiting to be written to the origin for the group's capacity: try again later";
         Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(UNFLUSHED_RETRY))
     }
 }
 
 /// Returns the error for a stand-in that may be missing records.
 pub(super) fn incomplete_replica_error() -> Error {
-    unreachable_error("the owner of the key can't be reached, and nobody else may have all that was written: try again")
+    unreachable_error("the owner of the key can't be reached, and the stand-in may be missing recent writes: try again")
 }
 
 /// A [`Store`] wrapper that records each request in the group's origin metrics.

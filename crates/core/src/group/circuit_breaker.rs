@@ -294,7 +294,7 @@ impl BreakerState {
         }
         if keys.len() == OUTAGE_KEYS_MIN && now - *since >= OUTAGE_AFTER {
             let next = now + backoff(0, PROBE_BACKOFF_MAX, &mut self.random);
-            tracing::warn!(%error, "the origin is away: it is asked now and then until it answers");
+            tracing::warn!(%error, "the origin is unavailable: probing until it responds");
             let (unfailed, failed) = (ProbeSchedule { count: 0, next: now }, ProbeSchedule { count: 1, next });
             self.outage = Some(OriginOutage { fresh_keys: unfailed, failed_keys: failed, error: error.clone() });
         }
@@ -313,7 +313,7 @@ impl BreakerState {
     /// Returns an error while the origin's retry hint is in effect.
     fn cooldown_error(&self, now: Instant) -> Option<Error> {
         let (until, error) = self.cooldown.as_ref().filter(|(until, _)| now < *until)?;
-        Some(backoff_error("the origin wants to be left alone", error, *until - now))
+        Some(backoff_error("the origin requested a backoff", error, *until - now))
     }
 
     fn end_outage(&mut self) {
@@ -338,7 +338,7 @@ impl OriginOutage {
 
     fn to_error(&self, has_failed: bool, now: Instant) -> Error {
         let next = if has_failed { self.failed_keys.next } else { self.fresh_keys.next };
-        backoff_error("the origin is away", &self.error, next.saturating_duration_since(now))
+        backoff_error("the origin is unavailable", &self.error, next.saturating_duration_since(now))
     }
 }
 
@@ -349,7 +349,7 @@ fn backoff(previous: u32, max: Duration, random: &mut fastrand::Rng) -> Duration
 }
 
 fn backoff_error(what: &str, last: &Error, after: Duration) -> Error {
-    let message = format!("{what}, and is asked for again in {} ms: {}", after.as_millis().max(1), last.message());
+    let message = format!("{what} (next attempt in {} ms): {}", after.as_millis().max(1), last.message());
     // An earlier request timed out, not this one, so report an origin error.
     let kind = if last.is_timeout() { ErrorKind::Origin } else { last.kind() };
     Error::new(kind, message).with_retry_after(after)
@@ -377,7 +377,7 @@ mod tests {
         for name in 0..OUTAGE_KEYS_MIN {
             fail(&breaker, name);
         }
-        assert!(breaker.outage_error().is_none(), "it may be back in a moment");
+        assert!(breaker.outage_error().is_none(), "brief failures are not an outage");
         advance(OUTAGE_AFTER).await;
         fail(&breaker, 0);
         assert!(breaker.outage_error().is_some());
@@ -389,7 +389,7 @@ mod tests {
         let breaker = CircuitBreaker::new(1);
         fail(&breaker, 1);
         fail(&breaker, 1);
-        assert!(breaker.admit(&key(1)).is_ok(), "a failure that does not come back costs nothing");
+        assert!(breaker.admit(&key(1)).is_ok(), "a transient failure causes no backoff");
         advance(FAILURE_MERGE_WINDOW).await;
         let mut backoffs = Vec::new();
         for _ in 0..8 {
@@ -423,9 +423,9 @@ mod tests {
             breaker.record_success(&key(3));
             let error = breaker.admit(&key(2)).unwrap_err();
             assert!(error.message().contains("it restarts") && error.is_origin(), "{error}");
-            assert_eq!(error.retry_after(), Some(Duration::from_secs(cooldown)), "another answer is no invitation");
+            assert_eq!(error.retry_after(), Some(Duration::from_secs(cooldown)), "a success does not end the cooldown");
             advance(Duration::from_secs(cooldown) - MS).await;
-            assert!(breaker.would_reject(&key(2)) && breaker.outage_error().is_some(), "nor does it wait for its turn");
+            assert!(breaker.would_reject(&key(2)) && breaker.outage_error().is_some(), "queued loads are rejected too");
             advance(MS).await;
             assert_eq!(breaker.admit(&key(2)).unwrap(), LoadAdmission::Load);
             assert!(!breaker.would_reject(&key(2)) && breaker.outage_error().is_none());
@@ -496,10 +496,10 @@ mod tests {
     async fn failing_keys_do_not_block_other_keys() {
         let breaker = tripped_breaker().await;
         assert!(breaker.admit(&key(0)).is_err() && breaker.would_reject(&key(0)));
-        assert!(!breaker.would_reject(&key(99)), "a look is no probe");
+        assert!(!breaker.would_reject(&key(99)), "checking does not use up a probe");
         assert!((90..100).all(|name| breaker.admit(&key(name)).ok() == Some(LoadAdmission::Probe)));
         fail(&breaker, 99);
-        assert!(breaker.would_reject(&key(98)), "it is not only those");
+        assert!(breaker.would_reject(&key(98)), "a new key failed too, so all keys back off");
     }
 
     #[tokio::test(start_paused = true)]

@@ -200,7 +200,7 @@ mod tests {
         }
         let request_count = request_times(&demand, "hot", window, 25);
         assert!(demand.is_hot(request_count, 4));
-        assert!(!demand.is_hot(request_count, 9), "the same among ten nodes is too little for each");
+        assert!(!demand.is_hot(request_count, 9), "too few requests per peer in a cluster of ten");
         assert!(!demand.is_hot(request_times(&demand, "lukewarm", window, 5), 4));
     }
 
@@ -227,12 +227,12 @@ mod tests {
         assert_eq!(
             demand.record_request(b"k", SketchWindow(1)),
             17,
-            "halved twice, also where the windows' numbers begin anew"
+            "halved twice, across the wraparound of the window number"
         );
         assert_eq!(demand.record_request(b"k", SketchWindow(0)), 18, "by a thread that read its clock earlier");
         assert_eq!(demand.record_request(b"k", SketchWindow(40)), 1);
         request_times(&demand, "k", SketchWindow(40), 64);
-        assert_eq!(demand.record_request(b"k", SketchWindow(40_000)), 1, "half a round later");
+        assert_eq!(demand.record_request(b"k", SketchWindow(40_000)), 1, "after half the range of window numbers");
     }
 
     #[test]

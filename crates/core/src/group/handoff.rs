@@ -294,7 +294,7 @@ impl Group {
                 Ok(())
             }
             PeekResult::Unreachable | PeekResult::Unknown => Err(unreachable_error(
-                "the node that had the key before can't be asked, so that the condition can't be judged: nothing was written",
+                "the condition can't be checked because the key's previous owner is unreachable: nothing was written",
             )),
         }
     }

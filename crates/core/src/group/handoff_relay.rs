@@ -75,7 +75,7 @@ impl Group {
             Ok(answer @ (PeerResponse::Found { .. } | PeerResponse::NotHeld)) => Ok(answer),
             Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
             Ok(PeerResponse::NotOwner { .. }) | Err(_) => {
-                Err(super::unreachable_error("the node that had the key first does not say what it has"))
+                Err(super::unreachable_error("the key's original owner did not respond"))
             }
         }
     }

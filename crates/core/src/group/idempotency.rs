@@ -181,7 +181,11 @@ mod tests {
         cache.insert(&key, &"other".into(), unmet, at(1));
         assert_eq!(cache.get(&key, &first, at(599)), Some(completed_with(1)));
         assert_eq!(cache.get(&key, &"other".into(), at(2)), Some(unmet));
-        assert_eq!(cache.get(&Key::new("l").unwrap(), &first, at(2)), None, "of another key");
+        assert_eq!(
+            cache.get(&Key::new("l").unwrap(), &first, at(2)),
+            None,
+            "idempotency keys are scoped to one cache key"
+        );
         assert_eq!(cache.get(&key, &first, at(600)), None);
     }
 

@@ -191,7 +191,7 @@ mod tests {
         let granted: Vec<u32> = granted.collect();
         assert_eq!(granted.len(), BUCKET_COUNT * BUCKET_LEN_MAX);
         assert!(!grant(&leases, "more", "a", 500, 1_500));
-        assert!(grant(&leases, &granted[7].to_string(), "b", 500, 1_500), "one that is there already");
+        assert!(grant(&leases, &granted[7].to_string(), "b", 500, 1_500), "an existing lease can be extended");
         assert!(grant(&leases, "more", "a", 1_000, 2_000));
     }
 

@@ -187,7 +187,7 @@ impl Group {
                         PeekResult::Found(transferred) => return Err(LoadOutcome::FromHandoff(transferred)),
                         // The previous owner may have the value, so "not found" could be wrong.
                         PeekResult::Unknown | PeekResult::Unreachable if !self.has_origin() => {
-                            let message = "the node that had the key before does not say what it has: try again";
+                            let message = "the key's previous owner did not respond: try again";
                             return Err(LoadOutcome::Finished(self.fail_flight(unreachable_error(message))));
                         }
                         PeekResult::Departed if !self.has_origin() => return Err(LoadOutcome::Lost),

@@ -114,7 +114,7 @@ impl Group {
             && error.is_retryable()
             && error.kind() != ErrorKind::TimedOut
         {
-            tracing::debug!(group = %self.name(), %error, "no lock for a load");
+            tracing::debug!(group = %self.name(), %error, "failed to acquire a load lock");
             load_locks.bypass_until.store((self.now() + BYPASS_DURATION).as_nanos(), Ordering::Relaxed);
         }
         if !is_strict {
@@ -123,7 +123,7 @@ impl Group {
         }
         stats.load_locks.of(LoadLockResult::Refused).add(1);
         let why = why.map_or_else(|| "there is no lock service".to_owned(), |error| error.message().to_owned());
-        let message = format!("the key is loaded under a lock only, and that can't be had: {why}");
+        let message = format!("load_lock is strict and the lock could not be acquired: {why}");
         Err(Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1)))
     }
 

@@ -88,7 +88,7 @@ impl Group {
     /// - [`ErrorKind::Indeterminate`] if a member did not confirm in time. Some nodes may still cache the values.
     pub async fn invalidate_tags<T: AsRef<[u8]>>(&self, tags: &[T], timeout: Duration) -> Result<(), Error> {
         if tags.len() > MARKS_AT_ONCE_MAX {
-            let message = format!("{} tags in one request: {MARKS_AT_ONCE_MAX} is the most", tags.len());
+            let message = format!("{} tags in one request: the limit is {MARKS_AT_ONCE_MAX}", tags.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         self.invalidate_marks(&marks_for_tags(tags), timeout).await
@@ -128,14 +128,15 @@ impl Group {
             return Ok(());
         }
         if !node.can_broadcast_marks() {
-            let message = "tags and whole groups can't be invalidated where nodes speak HTTP with each other: \
+            let message = "tags and whole groups can't be invalidated over the HTTP peer transport: \
                            invalidate keys, or set node.transport to \"grpc\"";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let Err(UnresponsiveMember(unheard)) = self.raise_everywhere(quorum, marks, deadline).await else {
             return Ok(());
         };
-        let message = format!("node {unheard:?} could not be told what is invalid: it may have it still, ask again");
+        let message =
+            format!("node {unheard:?} did not confirm the invalidation and may still cache the values: try again");
         Err(Error::new(ErrorKind::Indeterminate, message))
     }
 
@@ -315,7 +316,7 @@ impl Node {
                 }
                 self.back_off_mark_retry().await;
             }
-            tracing::debug!(%member, group = %group.name(), "a member did not tell what is void");
+            tracing::debug!(%member, group = %group.name(), "failed to exchange invalidation marks with a member");
         });
         let exchanges: Vec<_> = exchanges.collect();
         stream::iter(exchanges).buffer_unordered(FAN_OUT_MAX).for_each(|()| ready(())).await;

@@ -13,7 +13,7 @@ mod circuit_breaker;
 mod config;
 mod demand;
 #[cfg(all(test, feature = "testing"))]
-#[expect(clippy::expect_used, reason = "a test that can't go on fails")]
+#[expect(clippy::expect_used, reason = "tests may panic")]
 mod explore;
 mod handoff;
 mod handoff_relay;
@@ -333,7 +333,7 @@ impl Group {
         timeout: Duration,
     ) -> Result<Vec<Result<Answer, Error>>, Error> {
         if keys.len() > GET_MANY_MAX {
-            let message = format!("{} keys in one request: {GET_MANY_MAX} is the most", keys.len());
+            let message = format!("{} keys in one request: the limit is {GET_MANY_MAX}", keys.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
@@ -565,7 +565,7 @@ fn wait_error(error: WaitError) -> Error {
 }
 
 fn owner_unstable_error() -> Error {
-    unreachable_error("the members kept changing while the owner was looked for: try again")
+    unreachable_error("the members kept changing during the owner lookup: try again")
 }
 
 /// Returns an [`ErrorKind::OwnerUnreachable`] error with a retry hint.

@@ -320,7 +320,7 @@ fn validate_loaded(loaded: Loaded, previous: Option<Value>, config: &GroupConfig
         Found::Nothing => None,
         Found::Unchanged if previous.is_some() => previous,
         Found::Unchanged => {
-            return Err(Error::origin("the origin says that nothing changed, but was not told of a value"));
+            return Err(Error::origin("the origin says that nothing changed, but the request had no previous value"));
         }
     };
     Ok(OriginValue { value, ttl: loaded.ttl })

@@ -122,7 +122,7 @@ impl Drop for PendingPermit<'_> {
 }
 
 fn origin_busy_error() -> Error {
-    let message = "the origin is busy with other keys: raise origin_concurrency or ask for less at once";
+    let message = "the origin is busy with other keys: raise origin_concurrency or send fewer concurrent requests";
     Error::new(ErrorKind::Overloaded, message).with_retry_after(RETRY_AFTER)
 }
 

@@ -292,7 +292,7 @@ mod tests {
         assert!(queue.enqueue(flush, now, 1).0.is_some());
         let load = PermitKind::Load(now + LATENCY);
         assert!(queue.try_acquire(load) && queue.try_acquire(load) && !queue.try_acquire(load));
-        assert!(queue.release(load, Some(LATENCY), now).granted.is_empty(), "the place is for loads");
+        assert!(queue.release(load, Some(LATENCY), now).granted.is_empty(), "the permit is reserved for loads");
         assert_eq!(queue.release(flush, None, now).granted, [1]);
     }
 

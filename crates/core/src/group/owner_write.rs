@@ -97,7 +97,7 @@ impl Group {
                 Ok(Ok(done)) => done,
                 Ok(Err(_)) | Err(_) => Err(Error::new(
                     ErrorKind::Indeterminate,
-                    "the deadline passed while the key was written: read it to see whether that was done",
+                    "the deadline passed during the write: read the key to see whether it was applied",
                 )),
             }
         })
@@ -111,7 +111,7 @@ impl Group {
             Ok(false) => return Err(not_owner_error()),
             Err(_) => {
                 return Err(unreachable_error(
-                    "the node that had the key before has not let it go, and may be writing it: nothing was written",
+                    "the previous owner has not released the key and may still be writing it: nothing was written",
                 ));
             }
         }
@@ -132,8 +132,7 @@ impl Group {
             return Ok(());
         }
         if Instant::now() + left > deadline {
-            let message =
-                "other nodes may hold copies of the key for longer than this write may take: nothing was written";
+            let message = "other nodes may hold copies of the key past this write's deadline: nothing was written";
             return Err(unreachable_error(message));
         }
         sleep(left).await;
@@ -194,11 +193,12 @@ impl Group {
         let Self(inner) = self;
         // Raise the write guard: from here on the key is not loaded, cached from a load or leased (P2).
         let Some(mut writer) = inner.loads.write(&write.key) else {
-            let message = "too many writes of the key are waiting for their turns: try again";
+            let message = "too many writes of the key are queued: try again";
             return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)));
         };
         if timeout_at(write.deadline, writer.turn()).await.is_err() {
-            let message = "the deadline passed while other writes of the key were done: nothing was written, try again";
+            let message =
+                "the deadline passed while waiting for earlier writes of the key: nothing was written, try again";
             return Err(Error::new(ErrorKind::TimedOut, message));
         }
         let held = SlotTerm { slot, term: inner.node.ownership().held_term(slot) };
@@ -297,7 +297,7 @@ impl Group {
                 Err(Error::new(ErrorKind::Indeterminate, message))
             }
             OriginOutcome::Unknown(error) => {
-                let message = format!("the origin was asked to write and may have done so or not: {}", error.message());
+                let message = format!("the origin may or may not have applied the write: {}", error.message());
                 Err(Error::new(ErrorKind::Indeterminate, message))
             }
         }
@@ -376,8 +376,10 @@ impl Group {
             ..write.clone()
         };
         let indeterminate = |error: Error| {
-            let message =
-                format!("the key's owner changed while it was written, and could not be told: {}", error.message());
+            let message = format!(
+                "the key's owner changed while it was written, and the new owner could not be notified: {}",
+                error.message()
+            );
             Error::new(ErrorKind::Indeterminate, message)
         };
         self.route_write(invalidate).await.map(drop).map_err(indeterminate)
@@ -521,7 +523,7 @@ pub(super) fn placeholder_idempotency_key(version: Version) -> Arc<str> {
 }
 
 pub(super) fn not_owner_error() -> Error {
-    unreachable_error("the node that was asked does not have the key: nothing was written")
+    unreachable_error("the node that received the write does not own the key: nothing was written")
 }
 
 fn idempotency_key_reused_error() -> Error {
@@ -531,6 +533,6 @@ fn idempotency_key_reused_error() -> Error {
 }
 
 fn version_mismatch_error() -> Error {
-    let message = "the key has another version than the condition names: read it and try again";
+    let message = "the key's version does not match the condition: read it and try again";
     Error::new(ErrorKind::VersionMismatch, message)
 }

@@ -125,8 +125,9 @@ impl Group {
     /// Fetches the key from the stand-in. Only allowed after the owner failed to answer this same request (S1).
     async fn get_from_stand_in(&self, leader: &Leader<FlightResult>, slot: Slot) -> FlightResult {
         if self.is_strong() {
-            return self
-                .fail_flight(unreachable_error("the owner of the key can't be reached, and nobody may answer for it"));
+            return self.fail_flight(unreachable_error(
+                "the owner of the key can't be reached, and strong consistency allows no stand-in",
+            ));
         }
         if !self.has_origin() {
             return self.fail_flight(unreachable_error(

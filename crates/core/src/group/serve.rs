@@ -243,7 +243,7 @@ impl Group {
             }
             Ok(PeerResponse::NotOwner { .. } | PeerResponse::NotHeld)
             | Err(PeerError::Unreachable { .. } | PeerError::Unexplained(_)) => Ok(None),
-            Err(PeerError::TimedOut) => Err(Error::timed_out("the owner was asked for a node that can't reach it")),
+            Err(PeerError::TimedOut) => Err(Error::timed_out("the request was forwarded to the owner")),
             Err(PeerError::Remote(error)) => Err(error),
         }
     }

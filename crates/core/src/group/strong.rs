@@ -101,11 +101,11 @@ impl Group {
 }
 
 fn unproven_write_error() -> Error {
-    let message = "the node could not prove to the end that it has the key: read it to see whether the write was done";
+    let message = "the node's proof of ownership expired during the write: read the key to see whether it was applied";
     Error::new(ErrorKind::Indeterminate, message)
 }
 
 pub(super) fn no_authority_error() -> Error {
-    let message = "the node can't prove that it has the key: the registry of the members may be away, or the owner has just changed";
+    let message = "the node can't prove that it owns the key: the membership registry may be unavailable, or the owner has just changed";
     Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
 }

@@ -85,7 +85,7 @@ mod tests {
         }
         let next = key(TOMBSTONES_MAX);
         assert!(!tombstones.add(&next, term(2), both));
-        assert!(tombstones.add(&key(1), term(2), || unreachable!("it is there")));
+        assert!(tombstones.add(&key(1), term(2), || unreachable!("the key already has a tombstone")));
         assert!(tombstones.add(&next, term(2), || [term(2)].into()));
         assert!(tombstones.contains(&next, term(2)) && tombstones.contains(&key(1), term(2)));
         assert!(!tombstones.contains(&key(0), term(1)) && !tombstones.contains(&next, term(1)));

@@ -123,7 +123,7 @@ impl Group {
     /// [`INVALIDATE_MANY_MAX`]. Otherwise returns the first error, and other keys may already be invalidated.
     pub async fn invalidate_many<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Result<(), Error> {
         if keys.len() > INVALIDATE_MANY_MAX {
-            let message = format!("{} keys in one request: {INVALIDATE_MANY_MAX} is the most", keys.len());
+            let message = format!("{} keys in one request: the limit is {INVALIDATE_MANY_MAX}", keys.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         keys.iter().try_for_each(|key| Key::check(key.as_ref()))?;
@@ -204,7 +204,7 @@ impl Group {
 
     fn check_write(&self, write: &PeerWrite) -> Result<(), Error> {
         if write.idempotency_key.as_ref().is_some_and(|key| key.len() > IDEMPOTENCY_KEY_LEN_MAX) {
-            let message = format!("the idempotency key is too long: {IDEMPOTENCY_KEY_LEN_MAX} bytes are the most");
+            let message = format!("the idempotency key is too long: the limit is {IDEMPOTENCY_KEY_LEN_MAX} bytes");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let WriteOp::Put { value, .. } = &write.op else { return Ok(()) };
@@ -235,7 +235,7 @@ fn into_write_error(error: PeerError) -> Error {
         }
         PeerError::Unreachable { sent: true, .. } | PeerError::TimedOut => Error::new(
             ErrorKind::Indeterminate,
-            "the write was sent to its owner and no answer came: read the key to see whether it was done",
+            "the write was sent to its owner but got no response: read the key to see whether it was applied",
         ),
     }
 }

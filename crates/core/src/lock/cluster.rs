@@ -65,8 +65,8 @@ type TokenGenerator = dyn Fn() -> Result<u128, Error> + Send + Sync;
 /// # let (clock, transport) = (Arc::new(TokioClock::new()), Arc::new(FakeNetwork::default()));
 /// # let config = NodeConfig { name: "a".into(), http: "".into(), ring: Ring::Slots, incarnation: 1, seed: 1, clock, transport };
 /// # let node = Node::new(config, Members::new([Member::new("a", "a:1")]).unwrap()).unwrap();
-/// node.vouch_for_locks(); // It is the first start: nobody can hold a lock yet.
-/// let chance = || Ok(4); // A program takes the machine's.
+/// node.vouch_for_locks(); // First start, so no earlier locks exist.
+/// let random = || Ok(4); // Use the OS random number generator in production.
 /// let locks = Locks::new(ClusterLocks::new(node, random), TokioClock::new());
 /// assert!(locks.lock("nightly-job").acquire().await.unwrap().is_held());
 /// # });
@@ -146,7 +146,7 @@ impl ClusterLocks {
                     Ok(SlotReply::Lock(reply)) => Ok(reply),
                     Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
                     Ok(_) | Err(PeerError::Unreachable { .. } | PeerError::TimedOut) => {
-                        let message = format!("node {name:?}, which keeps the lock, can't be reached: try again");
+                        let message = format!("node {name:?}, which manages the lock, can't be reached: try again");
                         Err(Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1)))
                     }
                 }
@@ -198,7 +198,7 @@ impl LockService for ClusterLocks {
     /// be granted, so the task sends a release before it exits.
     fn acquire(&self, request: LockRequest) -> BoxFuture<'_, Result<Acquired, Error>> {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
-            let message = "too many locks are waited for at this node: try again later";
+            let message = "too many pending lock requests at this node: try again later";
             return Box::pin(ready(Err(Error::new(ErrorKind::Overloaded, message))));
         };
         let this = self.clone();
@@ -236,13 +236,13 @@ impl LockService for ClusterLocks {
 }
 
 fn cancelled_error() -> Error {
-    Error::new(ErrorKind::Draining, "the lock was not waited for: the node is ending")
+    Error::new(ErrorKind::Draining, "the lock request was cancelled: the node is shutting down")
 }
 
 fn expired_error() -> Error {
-    Error::new(ErrorKind::TimedOut, "the lock was granted and has run out on the way: give it a longer ttl")
+    Error::new(ErrorKind::TimedOut, "the lock expired before the grant arrived: use a longer ttl")
 }
 
 fn unexpected_reply_error() -> Error {
-    Error::new(ErrorKind::OwnerUnreachable, "the node that keeps the lock answered something else than it was asked")
+    Error::new(ErrorKind::OwnerUnreachable, "the lock's owner sent a reply of the wrong type")
 }

@@ -28,7 +28,7 @@ impl Locks {
         if is_held {
             return Ok(Some(delivery));
         }
-        Err(Error::new(ErrorKind::TimedOut, "the lock was granted and has run out on the way: give it a longer ttl"))
+        Err(Error::new(ErrorKind::TimedOut, "the lock expired before the grant arrived: use a longer ttl"))
     }
 }
 
@@ -45,14 +45,14 @@ impl Locks {
 /// let clock = TokioClock::new();
 /// let locks = Locks::new(FakeLocks::new(clock), clock);
 /// let request = LockRequest::new(LockName::new("nightly-job")?, Duration::from_secs(10), Duration::from_secs(1))?;
-/// drop(locks.take_for_another(request.clone()).await?.expect("it was free"));
-/// let delivery = locks.take_for_another(request).await?.expect("nobody was given it");
+/// drop(locks.take_for_another(request.clone()).await?.expect("the lock is free"));
+/// let delivery = locks.take_for_another(request).await?.expect("the drop released the lock");
 /// let token = delivery.grant().token.clone();
 /// delivery.delivered();
 /// assert!(locks.service().release(&LockName::new("nightly-job")?, &token).await?);
 /// # Ok(()) }
 /// ```
-#[must_use = "dropped, it frees the lock"]
+#[must_use = "dropping this releases the lock"]
 pub struct Delivery {
     service: Arc<dyn LockService>,
     name: LockName,
@@ -83,7 +83,7 @@ impl Drop for Delivery {
         let (service, name, token) = (self.service.clone(), self.name.clone(), self.grant.token.clone());
         runtime.spawn(async move {
             if let Err(error) = service.release(&name, &token).await {
-                tracing::debug!(?name, "a lock that nobody was given is left to its ttl: {error}");
+                tracing::debug!(?name, "failed to release an undelivered lock, leaving it to expire: {error}");
             }
         });
     }

@@ -111,7 +111,7 @@ impl Locks {
             return Ok(Some(guard));
         }
         // The reply took longer than the TTL to arrive.
-        Err(Error::new(ErrorKind::TimedOut, "the lock was granted and has run out on the way: give it a longer ttl"))
+        Err(Error::new(ErrorKind::TimedOut, "the lock expired before the grant arrived: use a longer ttl"))
     }
 }
 
@@ -160,7 +160,7 @@ impl Acquire<'_> {
     pub async fn acquire(self) -> Result<LockGuard, Error> {
         self.try_acquire()
             .await?
-            .ok_or_else(|| Error::new(ErrorKind::TimedOut, "another holds the lock: wait longer, or try again later"))
+            .ok_or_else(|| Error::new(ErrorKind::TimedOut, "the lock is already held: wait longer, or try again later"))
     }
 
     /// Acquires the lock, or returns `None` if it stayed held for the whole wait.
@@ -187,11 +187,11 @@ impl Acquire<'_> {
 /// let guard = locks.lock("nightly-job").acquire().await?;
 /// tokio::select! {
 ///     () = work(guard.fence()) => {}
-///     () = guard.lost() => eprintln!("somebody else may have the lock by now"),
+///     () = guard.lost() => eprintln!("lost the lock"),
 /// }
 /// # Ok(()) }
 /// ```
-#[must_use = "a guard that is dropped frees its lock"]
+#[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     shared: Arc<LockGuardState>,
     fence: u64,
@@ -275,7 +275,9 @@ impl LockGuard {
         drop(self.release_tx);
         match self.renewal_task.await {
             Ok(released) => released,
-            Err(_) => Err(Error::new(ErrorKind::Draining, "the lock was left to its ttl: the runtime is ending")),
+            Err(_) => {
+                Err(Error::new(ErrorKind::Draining, "the runtime is shutting down: the lock will expire after its ttl"))
+            }
         }
     }
 }
@@ -350,18 +352,18 @@ impl LockGuardState {
             // Completes when the sender is dropped.
             _ = &mut release_rx => {}
             () = self.renew_until_lost(sent, ttl) => {
-                tracing::warn!(name = ?self.name, "a lock was lost: who holds it should stop");
+                tracing::warn!(name = ?self.name, "a lock was lost: its holder should stop working");
                 // The service may still consider the lock held, so release it only after the holder has stopped.
                 let _dropped = (&mut release_rx).await;
             }
         }
         let released = timeout(RELEASE_TIME_MAX, self.service.release(&self.name, &self.token)).await;
         let released = released.unwrap_or_else(|_| {
-            let message = "the lock service does not answer: the lock is free when its ttl has run out";
+            let message = "the lock service did not respond: the lock will expire after its ttl";
             Err(Error::new(ErrorKind::TimedOut, message))
         });
         if let Err(error) = &released {
-            tracing::debug!(name = ?self.name, "a lock is left to its ttl: {error}");
+            tracing::debug!(name = ?self.name, "failed to release a lock, leaving it to expire: {error}");
         }
         released
     }

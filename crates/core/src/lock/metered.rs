@@ -178,7 +178,7 @@ mod tests {
         assert_eq!([LockResult::Granted, LockResult::Held, LockResult::Error].map(count), [1, 1, 1]);
         let waits = locks.stats().waits.snapshot();
         assert!(waits.count == 3 && waits.sum_seconds >= 1.0);
-        let [held] = &locks.held()[..] else { panic!("one is held") };
+        let [held] = &locks.held()[..] else { panic!("expected exactly one held lock") };
         assert_eq!((held.name.as_bytes(), held.fence), (&b"a"[..], guard.fence()));
         assert!(guard.release().await.unwrap());
         assert!(locks.held().is_empty() && locks.stats().lost.sum() == 0);

@@ -95,7 +95,7 @@ impl LockName {
             0 => Err(invalid("the lock's name is empty: give it 1 to 1024 bytes".to_owned())),
             1..=LOCK_NAME_LEN_MAX => Ok(Self(bytes)),
             len => {
-                let message = format!("the lock's name has {len} bytes: {LOCK_NAME_LEN_MAX} is the most");
+                let message = format!("the lock's name has {len} bytes: the limit is {LOCK_NAME_LEN_MAX}");
                 Err(Error::new(ErrorKind::TooLarge, message))
             }
         }
@@ -142,7 +142,7 @@ impl LockToken {
         if (1..=LOCK_TOKEN_LEN_MAX).contains(&text.len()) && text.bytes().all(is_url_safe) {
             return Ok(Self(text));
         }
-        Err(invalid("that is no lock's token: give the one that came with the lock, as it is".to_owned()))
+        Err(invalid("invalid lock token: pass the token that came with the lock, unchanged".to_owned()))
     }
 
     /// Returns the token as a string.
@@ -190,7 +190,7 @@ impl LockRequest {
             return Err(invalid(format!("a lock can't have a ttl of {} ms: give it 100 ms to 60 s", ttl.as_millis())));
         }
         if wait > LOCK_WAIT_MAX {
-            return Err(invalid(format!("a lock is not waited for {} ms: 60 s is the most", wait.as_millis())));
+            return Err(invalid(format!("can't wait {} ms for a lock: the limit is 60 s", wait.as_millis())));
         }
         Ok(Self { name, ttl, wait, note: Bytes::new() })
     }

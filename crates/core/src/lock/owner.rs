@@ -116,7 +116,7 @@ impl Node {
     /// Handles a lock request as the lock's owner.
     pub(crate) async fn handle_lock_call(&self, from: Arc<str>, call: LockCall) -> Result<LockReply, Error> {
         if !self.uses_claims() && self.view().peers().next().is_some() {
-            let message = "nodes can't pass locks on over this transport: let etcd, Consul or Redis keep them";
+            let message = "this transport does not support cluster locks: use etcd, Consul or Redis for locks";
             return Err(Error::new(ErrorKind::NoAuthority, message));
         }
         let slot = slot_of(call.name());
@@ -175,7 +175,7 @@ impl Node {
             AcquireOutcome::Closed => return Err(self.gate_closed_error(slot, &name)),
             AcquireOutcome::Cancelled => return Err(not_owner_error()),
             AcquireOutcome::Full => {
-                let message = "too many locks are held or waited for at their owner: try again later";
+                let message = "the lock's owner has too many locks or waiters: try again later";
                 return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)));
             }
             AcquireOutcome::FencesExhausted => return Err(fences_exhausted_error()),
@@ -211,7 +211,7 @@ impl Node {
             }
             // A node that was paused must confirm its view before it continues (A1).
             self.confirm_membership().await;
-            tracing::trace!(?name, ?token, "a lock that is waited for is looked at");
+            tracing::trace!(?name, ?token, "rechecking a contended lock");
         }
     }
 
@@ -288,7 +288,7 @@ impl Node {
     fn quiet_period_error(&self, until: Moment) -> Error {
         let remaining = until.since(self.clock().now());
         let message = format!(
-            "the lock's owner can't know yet who holds it, as it or the owner before has just started or was lost: try again in {} s",
+            "the lock's holder is unknown because a node has just started or failed: try again in {} s",
             remaining.as_secs() + 1,
         );
         Error::new(ErrorKind::NoAuthority, message).with_retry_after(remaining)
@@ -298,7 +298,7 @@ impl Node {
         if self.phase(slot, name.as_bytes()) != SlotPhase::Active {
             return not_owner_error();
         }
-        let message = "the node can't prove that it owns the lock: the registry of the members may be away";
+        let message = "the node can't prove that it owns the lock: the membership registry may be unavailable";
         Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
     }
 
@@ -411,16 +411,16 @@ impl Drop for LockQueueGuard<'_> {
 }
 
 fn not_owner_error() -> Error {
-    let message = "the node that was asked does not keep the lock any more: its owner has changed, try again";
+    let message = "the lock has moved to another node: try again";
     Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1))
 }
 
 fn claim_pending_error() -> Error {
-    let message = "the node that kept the lock before has not let go of it yet: try again";
+    let message = "the lock's previous owner has not handed it over yet: try again";
     Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1))
 }
 
 fn fences_exhausted_error() -> Error {
-    let message = "the clock is so far ahead that there are no fences any more: set the machine's clock right";
+    let message = "the clock is too far ahead to issue fencing tokens: correct the system clock";
     Error::new(ErrorKind::NoAuthority, message)
 }

@@ -189,8 +189,7 @@ impl Node {
             SlotCall::Copies { .. } => Some(Ok(SlotReply::Copies { slots: SlotSet::default() })),
             // Replicas are stored by owner name, so the wrong incarnation must not modify them.
             SlotCall::Records(call) if !matches!(call.op, RecordsOp::Fetch { .. } | RecordsOp::FetchPiece { .. }) => {
-                let message =
-                    format!("another run of node {from:?} is the member: its records are not taken for that one's");
+                let message = format!("another run of node {from:?} is the member: records from this run are rejected");
                 Some(Err(Error::new(ErrorKind::OwnerUnreachable, message)))
             }
             _ => None,

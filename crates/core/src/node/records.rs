@@ -20,7 +20,7 @@ impl Node {
     /// [`ErrorKind::Invalid`] if the node already has a journal.
     pub fn set_records(&self, records: Arc<dyn Records>, is_fixed: bool) -> Result<(), Error> {
         self.0.identity.start_above(records.floor());
-        let already_set = |_| Error::new(ErrorKind::Invalid, "the node has a journal already: it takes one");
+        let already_set = |_| Error::new(ErrorKind::Invalid, "the node has a journal already: it can have only one");
         self.0.replica_tracker.set(ReplicaTracker::new(records, is_fixed)).map_err(already_set)
     }
 
@@ -56,14 +56,12 @@ impl Node {
         };
         if config.consistency == Consistency::Strong {
             return invalid(
-                "a group that writes behind can't be strongly consistent: make its writes through, or leave it eventual",
+                "a group that writes behind can't be strongly consistent: use write-through or eventual consistency",
             );
         }
         let is_alone = self.view().peers().next().is_none();
         if self.0.config.ring != Ring::Slots || !(is_alone || self.uses_claims()) {
-            return invalid(
-                "a group that writes behind needs nodes that pass slots on: use the ring of slots, and gRPC between nodes",
-            );
+            return invalid("a group that writes behind needs slot handoff: use the slot ring and gRPC between nodes");
         }
         let records = tracker.records().clone();
         // Reset recovery twice: before the group can receive requests, and again once recovery can see it.

@@ -15,8 +15,8 @@
 //! let members = [("a", 1), ("b", 1), ("c", 1)];
 //! let table = SlotTable::new(&members);
 //! let slot = Slot::of("users", b"42");
-//! let owner = table.owner(slot).expect("somebody has weight");
-//! let stand_in = table.stand_in(slot).expect("somebody else has");
+//! let owner = table.owner(slot).expect("a member has a nonzero weight");
+//! let stand_in = table.stand_in(slot).expect("there is a second member");
 //! assert_ne!(owner, stand_in);
 //! ```
 

@@ -19,7 +19,7 @@ static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 /// ```
 /// use larder_core::placement::Slot;
 ///
-/// // What stands in the first braces decides alone, so that keys can be kept together.
+/// // Only the text in the first braces is hashed, so related keys can share a slot.
 /// assert_eq!(Slot::of("users", b"{42}.name"), Slot::of("carts", b"{42}.items"));
 /// assert_ne!(Slot::of("users", b"42"), Slot::of("carts", b"42"));
 /// ```

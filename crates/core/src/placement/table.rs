@@ -76,7 +76,7 @@ impl SlotTable {
     /// If there are more than [`MEMBERS_MAX`] members.
     #[must_use]
     pub fn new(members: &[(&str, u32)]) -> Self {
-        assert!(members.len() <= MEMBERS_MAX, "{} members: {MEMBERS_MAX} is the most", members.len());
+        assert!(members.len() <= MEMBERS_MAX, "{} members: the limit is {MEMBERS_MAX}", members.len());
         let mut candidates: Vec<Candidate> = (0..)
             .zip(members)
             .filter(|(_, (_, weight))| *weight > 0)
@@ -376,7 +376,7 @@ mod tests {
             others[removed].1 = 0;
             let without = SlotTable::new(&others);
             assert!(!table.slots_of(removed).is_empty());
-            assert!(!table.knows_stand_in(table.slots_of(removed)[0]), "it is worked out for one owner at a time");
+            assert!(!table.knows_stand_in(table.slots_of(removed)[0]), "stand-ins are computed lazily per owner");
             for &slot in table.slots_of(removed) {
                 assert_eq!(table.stand_in(slot), without.owner(slot));
                 assert!(table.knows_stand_in(slot));

@@ -459,7 +459,7 @@ impl Clone for Entry {
     fn clone(&self) -> Self {
         // As in `Arc`, Relaxed is enough because the caller's reference keeps the count above zero. A panicking clone
         // leaks its increment, but there is headroom for half a billion of those.
-        assert!(self.header().refs.fetch_add(ONE_REF, Ordering::Relaxed) < REFS_MAX, "a value's references leak");
+        assert!(self.header().refs.fetch_add(ONE_REF, Ordering::Relaxed) < REFS_MAX, "reference count overflow");
         Self(self.0)
     }
 }

@@ -9,7 +9,7 @@
 //!
 //! The index knows nothing about eviction or expiry.
 
-#![allow(unsafe_code, reason = "the directory names tables by pointers that are swapped while they are read")]
+#![allow(unsafe_code, reason = "table pointers are swapped while lock-free readers use them")]
 
 use std::{ops::Range, ptr::NonNull, slice};
 
@@ -34,9 +34,7 @@ const LOW_BITS: usize = 63;
 /// One cache line of directory slots. Each slot points to a table's first bucket and holds the bucket count minus one
 /// in its low bits. Null means an empty table. Adjacent slots may share a table.
 #[repr(align(64))]
-struct DirectoryLine(
-    #[expect(dead_code, reason = "lines are read as slots, one after the other")] [AtomicPtr<Bucket>; LINE_LEN],
-);
+struct DirectoryLine(#[expect(dead_code, reason = "read through a flat slice of slots")] [AtomicPtr<Bucket>; LINE_LEN]);
 
 const _: () = assert!(
     table::BUCKETS_MAX <= LOW_BITS + 1 && align_of::<DirectoryLine>() > LOW_BITS && align_of::<Bucket>() > LOW_BITS

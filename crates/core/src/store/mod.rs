@@ -280,7 +280,7 @@ impl MemoryStore {
     ///
     /// The entry is invalidated once the [mark](Self::raise_mark) of any of its tags reaches its load start. A hot copy
     /// ([`Tier::Hot`]) is rejected if hot copies would exceed an eighth of the capacity.
-    #[expect(clippy::needless_pass_by_value, reason = "a caller hands its value over, whatever the store makes of it")]
+    #[expect(clippy::needless_pass_by_value, reason = "the API takes ownership; copying is an internal detail")]
     pub fn insert(&self, key: &[u8], value: Option<Value>, meta: Meta) -> Inserted {
         match self.insert_checked(key, value.as_ref(), &meta, None, |_| true, OnTooLarge::RemoveOld) {
             ConditionalInsert::TooLarge => Inserted::TooLarge,
@@ -291,7 +291,7 @@ impl MemoryStore {
     /// Like [`insert`](Self::insert), but only if `predicate` returns true for the key's current live entry.
     ///
     /// The check and the insert are atomic. `predicate` runs under the shard lock and must not call the store.
-    #[expect(clippy::needless_pass_by_value, reason = "a caller hands its value over, whatever the store makes of it")]
+    #[expect(clippy::needless_pass_by_value, reason = "the API takes ownership; copying is an internal detail")]
     pub fn insert_if(
         &self,
         key: &[u8],
@@ -305,7 +305,7 @@ impl MemoryStore {
 
     /// Stores a value unless the key has a live entry with the same or a newer version. An older entry is removed even
     /// if the new value is too large.
-    #[expect(clippy::needless_pass_by_value, reason = "a caller hands its value over, whatever the store makes of it")]
+    #[expect(clippy::needless_pass_by_value, reason = "the API takes ownership; copying is an internal detail")]
     pub fn insert_newer(&self, key: &[u8], value: Option<Value>, meta: Meta, now: Moment) -> ConditionalInsert {
         let is_newer = |current: Option<&Hit>| current.is_none_or(|hit| hit.meta().version < meta.version);
         // Check early, to avoid evicting entries for a large value that is then rejected.

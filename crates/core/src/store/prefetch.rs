@@ -1,9 +1,6 @@
 //! [`read`]: hints to the CPU that memory will be read soon. Safe to call with any address.
 
-#![allow(
-    unsafe_code,
-    reason = "the hint is an intrinsic; it is what makes a batch of look-ups twice as fast as single ones"
-)]
+#![allow(unsafe_code, reason = "prefetching needs an intrinsic, and makes batched lookups twice as fast")]
 
 #[inline(always)]
 pub(super) fn read<T>(address: *const T) {

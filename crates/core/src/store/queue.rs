@@ -78,7 +78,7 @@ impl QueueChunk {
 /// Storage for all eviction queues of a shard.
 #[derive(Default)]
 pub(super) struct ChunkPool {
-    #[expect(clippy::vec_box, reason = "a growing array of chunks would double")]
+    #[expect(clippy::vec_box, reason = "with inline chunks, growing the Vec would double memory use")]
     chunks: Vec<Box<QueueChunk>>,
     free: Vec<u32>,
     last_sequence: u32,

@@ -15,7 +15,7 @@
 //! Checking the other threads costs as much as a free, so each thread frees its retired objects in batches. The batches
 //! are small enough that the memory is still in the CPU cache when it is reused.
 
-#![allow(unsafe_code, reason = "a seat is shared, but what waits there is its thread's alone")]
+#![allow(unsafe_code, reason = "reader state is shared, but only its own thread touches the retired list")]
 
 use std::{cell::UnsafeCell, marker::PhantomData};
 
@@ -57,7 +57,7 @@ struct RetiredList<T> {
 }
 
 struct RetiredObject<T> {
-    #[expect(dead_code, reason = "kept to be dropped")]
+    #[expect(dead_code, reason = "held only to defer its drop")]
     object: T,
     shard: usize,
     bytes: usize,

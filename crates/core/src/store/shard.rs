@@ -66,9 +66,9 @@ struct StoreShardState {
 
 /// An object removed from a shard, to be freed once no reader can see it.
 pub(super) enum Garbage {
-    #[expect(dead_code, reason = "kept to be dropped")]
+    #[expect(dead_code, reason = "held only to defer its drop")]
     Entry(Entry),
-    #[expect(dead_code, reason = "kept to be dropped")]
+    #[expect(dead_code, reason = "held only to defer its drop")]
     Buckets(OwnedBuckets),
 }
 

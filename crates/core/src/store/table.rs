@@ -9,8 +9,7 @@
 
 #![allow(
     unsafe_code,
-    reason = "readers without locks need pointers to entries, which Rust's references can't be: they are swapped while \
-              they are read"
+    reason = "entry pointers are swapped while lock-free readers use them, which references cannot express"
 )]
 
 use std::ptr::NonNull;

@@ -144,7 +144,7 @@ impl FakeLockServer {
         let _cleared = fault.wait_for(|fault| *fault != LockServiceFault::Unresponsive).await;
         match *self.fault.borrow() {
             LockServiceFault::Unavailable => {
-                Err(Error::new(ErrorKind::OwnerUnreachable, "the lock service is away: try again"))
+                Err(Error::new(ErrorKind::OwnerUnreachable, "the lock service is unavailable: try again"))
             }
             _ => Ok(()),
         }
@@ -185,7 +185,7 @@ impl FakeLockServer {
         if lock.queue.front() != Some(&ticket) {
             return Err(request.wait());
         }
-        let token = LockToken::new(format!("fake-{fence}")).expect("it is a token");
+        let token = LockToken::new(format!("fake-{fence}")).expect("valid token");
         let hold = Hold { sent: now, ttl: request.ttl() };
         lock.holder = Some(FakeLockHolder { token: token.clone(), ttl: hold.ttl, until: now + hold.ttl });
         let note_before = lock.note.clone();

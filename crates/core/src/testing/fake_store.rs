@@ -32,8 +32,8 @@ pub enum PutFault {
 /// let origin = FakeStore::fencing(1);
 /// let key = Key::new("42").expect("a key");
 /// origin.update(put(&key, "Ada", 2)).await?;
-/// origin.update(put(&key, "Bo", 1)).await.expect_err("it is older than what is there");
-/// assert_eq!(origin.held(&key).as_deref(), Some(&b"Ada"[..]));
+/// origin.update(put(&key, "Bo", 1)).await.expect_err("version 1 is stale");
+/// assert_eq!(origin.value(&key).as_deref(), Some(&b"Ada"[..]));
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
@@ -122,7 +122,7 @@ impl Store for FakeStore {
             let fault = self.0.faults.lock().get(&update.key).copied();
             match fault.filter(|_| matches!(update.change, Change::Put(_))) {
                 None => self.apply(update),
-                Some(PutFault::Reject) => Err(UpdateError::refused("the origin is in a bad mood")),
+                Some(PutFault::Reject) => Err(UpdateError::refused("injected rejection")),
                 Some(PutFault::Disconnect) => {
                     self.apply(update)?;
                     Err(UpdateError::unknown("the origin broke off its answer"))

@@ -148,7 +148,7 @@ pub fn edge_case_keys() -> Vec<Key> {
 
 /// Creates a key, panicking if it is invalid.
 pub(super) fn key(bytes: impl AsRef<[u8]>) -> Key {
-    Key::copy_from(bytes.as_ref()).expect("the suite's keys are keys")
+    Key::copy_from(bytes.as_ref()).expect("valid key")
 }
 
 /// Returns a load request for `key` with the suite's default limits.
@@ -203,7 +203,7 @@ pub async fn value_owns_an_exactly_sized_buffer(origin: &impl LoaderFixture) {
     for len in [10, 1_000, 100_000] {
         let key = key(format!("own-{len}"));
         assert!(origin.put(&key, &vec![b'o'; len]));
-        let Found::Value(value) = must_load(origin, &key).await else { panic!("{len} bytes are there") };
+        let Found::Value(value) = must_load(origin, &key).await else { panic!("expected a value of {len} bytes") };
         let buffer = value.into_bytes().try_into_mut().expect("the value shares its buffer");
         assert_eq!(buffer.capacity(), len);
     }
@@ -291,13 +291,13 @@ pub async fn revalidation_detects_changed_values(origin: &impl LoaderFixture) {
     let key = key("revalidated");
     let revalidate = async |previous: &Value| {
         let request = LoadRequest { previous: Some(previous.clone()), ..request(&key) };
-        load(origin, request).await.expect("it is there").found
+        load(origin, request).await.expect("revalidation succeeds").found
     };
     assert!(origin.put(&key, b"first"));
-    let Found::Value(first) = must_load(origin, &key).await else { panic!("it is there") };
+    let Found::Value(first) = must_load(origin, &key).await else { panic!("expected a value") };
 
     match revalidate(&first).await {
-        Found::Unchanged => assert!(first.validator().is_some(), "nothing to tell it by"),
+        Found::Unchanged => assert!(first.validator().is_some(), "unchanged without a validator"),
         found => assert_eq!(bytes(&found), Some(&b"first"[..])),
     }
     let foreign = Value::from("first").with_validator("\r\nnot \u{1f4a1} from here");

@@ -57,15 +57,15 @@ pub trait LockBackend {
 }
 
 fn lock_name(name: &[u8]) -> LockName {
-    LockName::new(name.to_vec()).expect("the suite's names are sound")
+    LockName::new(name.to_vec()).expect("valid lock name")
 }
 
 fn lock_request(name: &LockName, ttl: Duration, wait: Duration) -> LockRequest {
-    LockRequest::new(name.clone(), ttl, wait).expect("the suite's times are sound")
+    LockRequest::new(name.clone(), ttl, wait).expect("valid ttl and wait")
 }
 
 async fn with_timeout<F: Future>(operation: &str, future: F) -> F::Output {
-    timeout(OPERATION_TIMEOUT, future).await.unwrap_or_else(|_| panic!("{operation} does not end in time"))
+    timeout(OPERATION_TIMEOUT, future).await.unwrap_or_else(|_| panic!("{operation} timed out"))
 }
 
 /// Tries to acquire a lock without waiting. Retries temporary errors, because the service may still be starting.
@@ -94,15 +94,15 @@ async fn acquire_with_retries(service: &Arc<dyn LockService>, request: LockReque
 
 /// Acquires a free lock with a TTL longer than the test.
 async fn must_acquire(service: &Arc<dyn LockService>, name: &LockName) -> Grant {
-    try_acquire(service, name, LOCK_TTL_MAX).await.expect("nobody else has it")
+    try_acquire(service, name, LOCK_TTL_MAX).await.expect("the lock is free")
 }
 
 async fn release(service: &Arc<dyn LockService>, name: &LockName, token: &LockToken) -> bool {
-    with_timeout("a release", service.release(name, token)).await.expect("the service is there")
+    with_timeout("a release", service.release(name, token)).await.expect("release succeeds")
 }
 
 async fn renew(service: &Arc<dyn LockService>, name: &LockName, token: &LockToken) -> bool {
-    with_timeout("a renewal", service.renew(name, token)).await.expect("the service is there").is_some()
+    with_timeout("a renewal", service.renew(name, token)).await.expect("renewal succeeds").is_some()
 }
 
 /// Under contention there is at most one holder, fences increase, and no client starves.
@@ -116,7 +116,7 @@ pub async fn holders_exclude_each_other_and_fences_grow(backend: &impl LockBacke
             for _ in 0..ROUND_COUNT {
                 let request = lock_request(&name, LOCK_TTL_MAX, LOCK_WAIT_MAX);
                 let grant = acquire_with_retries(&service, request).await.expect("everybody gets a turn");
-                assert!(!is_held.swap(true, Ordering::SeqCst), "two hold it");
+                assert!(!is_held.swap(true, Ordering::SeqCst), "the lock has two holders");
                 let last = last_fence.swap(grant.fence, Ordering::SeqCst);
                 assert!(last < grant.fence, "{} came after {last}", grant.fence);
                 tokio::task::yield_now().await;
@@ -181,9 +181,9 @@ pub async fn a_wrong_token_changes_nothing(backend: &impl LockBackend) {
     let former = must_acquire(&service, &name).await;
     assert!(release(&service, &name, &former.token).await);
     let (grant, other) = (must_acquire(&service, &name).await, must_acquire(&service, &other_name).await);
-    let forged = LockToken::new("0123-abc._-").expect("it is a token");
+    let forged = LockToken::new("0123-abc._-").expect("valid token");
     let longer = format!("{}0", grant.token.as_str());
-    let longer = LockToken::new(longer).expect("it is a token");
+    let longer = LockToken::new(longer).expect("valid token");
     for wrong in [&former.token, &other.token, &forged, &longer] {
         assert!(!renew(&service, &name, wrong).await, "{}", wrong.as_str());
         assert!(!release(&service, &name, wrong).await, "{}", wrong.as_str());
@@ -200,7 +200,7 @@ pub async fn token_is_valid_on_every_node(backend: &impl LockBackend) {
     let name = lock_name(b"passed on");
     let grant = must_acquire(&holder, &name).await;
     drop(holder);
-    let hold = with_timeout("a renewal", other.renew(&name, &grant.token)).await.expect("the service is there");
+    let hold = with_timeout("a renewal", other.renew(&name, &grant.token)).await.expect("renewal succeeds");
     assert!(hold.is_some_and(|hold| hold.ttl >= LOCK_TTL_MAX && hold.sent > grant.hold.sent));
     assert!(release(&other, &name, &grant.token).await);
     assert!(!release(&other, &name, &grant.token).await, "it is free already");
@@ -213,13 +213,12 @@ pub async fn renewal_extends_the_lock(backend: &impl LockBackend) {
     // If the machine stalls for longer than a TTL, the run is inconclusive, so retry.
     for number in 0..STALLS_MAX {
         let name = lock_name(format!("renewed {number}").as_bytes());
-        let grant = try_acquire(&holder, &name, ttl).await.expect("nobody else has it");
+        let grant = try_acquire(&holder, &name, ttl).await.expect("the lock is free");
         let end = grant.hold.sent + ttl * 2;
         let mut until = grant.hold.until();
         while clock.now() < end {
             sleep(ttl / 6).await;
-            let hold =
-                with_timeout("a renewal", holder.renew(&name, &grant.token)).await.expect("the service is there");
+            let hold = with_timeout("a renewal", holder.renew(&name, &grant.token)).await.expect("renewal succeeds");
             let other_has_it = try_acquire(&other, &name, ttl).await.is_some();
             if clock.now() >= until {
                 break;
@@ -233,20 +232,20 @@ pub async fn renewal_extends_the_lock(backend: &impl LockBackend) {
             return;
         }
     }
-    panic!("the machine stands still all the time");
+    panic!("the machine stalled on every attempt");
 }
 
 /// A crashed holder's lock is freed, but only after its full TTL.
 pub async fn abandoned_lock_expires_after_its_full_ttl(backend: &impl LockBackend) {
     let (holder, other) = (backend.service(), backend.service());
     let (name, ttl, clock) = (lock_name(b"left behind"), backend.ttl(), backend.clock());
-    let grant = try_acquire(&holder, &name, ttl).await.expect("nobody else has it");
+    let grant = try_acquire(&holder, &name, ttl).await.expect("the lock is free");
     drop(holder);
     let waiter = acquire_with_retries(&other, lock_request(&name, ttl, LOCK_WAIT_MAX));
     let next = timeout(backend.expiry_time_max(), waiter).await.expect("it is freed in time");
-    let next = next.expect("it was waited for");
+    let next = next.expect("the waiter gets the lock");
     let elapsed = clock.now().since(grant.hold.sent);
-    assert!(elapsed >= ttl, "it was another's after {elapsed:?}");
+    assert!(elapsed >= ttl, "granted again after only {elapsed:?}");
     assert!(next.fence > grant.fence);
     assert!(!renew(&other, &name, &grant.token).await && !release(&other, &name, &grant.token).await);
     assert!(renew(&other, &name, &next.token).await);
@@ -298,7 +297,7 @@ pub async fn cancelled_waiter_does_not_block_others(backend: &impl LockBackend) 
     let mut grant = must_acquire(&holder, &name).await;
     for after_ms in CANCEL_DELAYS_MS {
         let waiter = canceller.acquire(lock_request(&name, LOCK_TTL_MAX, LOCK_WAIT_MAX));
-        assert!(timeout(Duration::from_millis(after_ms), waiter).await.is_err(), "it can't be had");
+        assert!(timeout(Duration::from_millis(after_ms), waiter).await.is_err(), "the lock is held");
     }
     let waiter = acquire_with_retries(&other, lock_request(&name, LOCK_TTL_MAX, LOCK_WAIT_MAX));
     let (next, freed) =
@@ -331,7 +330,7 @@ pub async fn cancelled_waiter_does_not_block_others(backend: &impl LockBackend) 
         }
         let request = lock_request(&name, LOCK_TTL_MAX, LOCK_WAIT_MAX);
         let next = with_timeout("a wait behind one that was given up", acquire_with_retries(&other, request)).await;
-        grant = next.expect("nobody else has it");
+        grant = next.expect("the lock is free");
     }
 }
 
@@ -348,7 +347,7 @@ pub async fn held_lock_is_not_reported_as_lost(backend: &impl LockBackend) {
         }
     };
     tokio::select! {
-        () = lost => panic!("it is held"),
+        () = lost => panic!("a held lock was reported as lost"),
         () = renewals => {}
     }
     assert!(release(&service, &name, &grant.token).await);

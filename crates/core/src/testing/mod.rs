@@ -2,7 +2,7 @@
 //!
 //! Available only with the `testing` feature.
 
-#![expect(clippy::expect_used, reason = "a fake or a suite that can't go on fails its test")]
+#![expect(clippy::expect_used, reason = "test helpers panic to fail the test")]
 
 pub mod clock;
 pub mod fake_locks;

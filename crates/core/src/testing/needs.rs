@@ -17,7 +17,7 @@ pub const WITHOUT: &str = "LARDER_WITHOUT";
 /// }
 /// ```
 #[must_use]
-#[expect(clippy::print_stdout, reason = "who reads a test's output should see that it was left out")]
+#[expect(clippy::print_stdout, reason = "the test output should show that the test was skipped")]
 pub fn needs(program: &str) -> bool {
     let run = should_run(
         program,

@@ -152,8 +152,8 @@ impl FakeOrigin {
         match mode {
             FakeOriginMode::Healthy | FakeOriginMode::Validating => Ok(found),
             FakeOriginMode::Empty => Ok(keys.iter().map(|_| Loaded::nothing()).collect()),
-            FakeOriginMode::Failing => Err("the origin is in a bad mood".into()),
-            FakeOriginMode::Panicking => panic!("the origin panics, as it was told to"),
+            FakeOriginMode::Failing => Err("injected origin failure".into()),
+            FakeOriginMode::Panicking => panic!("injected origin panic"),
         }
     }
 }

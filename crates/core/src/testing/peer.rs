@@ -341,7 +341,7 @@ pub async fn role_and_deadline_are_preserved(fixture: &impl TransportFixture) {
         let request = PeerGet { group: "users".into(), role, key, deadline, value_len_max: VALUE_LEN_MAX };
         link.get(request).await.expect("an answer");
         let elapsed = asked.elapsed() + Duration::from_millis(1);
-        let request = seen.lock().take().expect("it was asked");
+        let request = seen.lock().take().expect("the request arrived");
         assert_eq!((request.role, &*request.group), (role, "users"));
         assert!(request.deadline <= deadline + elapsed && request.deadline + elapsed >= deadline);
     }
@@ -394,7 +394,7 @@ pub async fn requests_to_a_stopped_node_fail_as_not_sent(fixture: &impl Transpor
         assert!(matches!(outcome, Err(PeerError::Unreachable { sent: false, .. })), "{outcome:?}");
     }
     let (node, link) = start_and_connect(fixture, EchoNode).await;
-    link.probe(deadline()).await.expect("it is there");
+    link.probe(deadline()).await.expect("the node is reachable");
     node.stop().await;
     assert_not_sent(&link.get(get_request("k")).await);
     assert_not_sent(&link.write(write("k", WriteOp::Delete)).await);
@@ -425,7 +425,10 @@ pub async fn interrupted_get_is_retried_or_fails_as_unreachable(fixture: &impl T
         arrived.notified().await;
         node.break_connections().await;
     };
-    match timeout(TEST_TIMEOUT, async { tokio::join!(link.get(get_request("k")), cut).0 }).await.expect("no wait") {
+    match timeout(TEST_TIMEOUT, async { tokio::join!(link.get(get_request("k")), cut).0 })
+        .await
+        .expect("the get completes")
+    {
         Err(PeerError::Unreachable { sent: true, .. }) => {}
         response => assert_eq!(expect_value(response)[..], *b"again"),
     }
@@ -516,7 +519,7 @@ pub async fn writes_arrive_unchanged(fixture: &impl TransportFixture) {
     for op in ops {
         for condition in [Condition::Always, Condition::IfVersion(sample_version()), Condition::IfAbsent] {
             let expected = PeerWrite { condition, ..write("a b/%2F", op.clone()) };
-            assert_eq!(link.write(expected.clone()).await.expect("it is done"), Some(sample_version()));
+            assert_eq!(link.write(expected.clone()).await.expect("the write succeeds"), Some(sample_version()));
             let received = seen.lock().take().expect("it arrived");
             assert_eq!((received.op, received.condition), (expected.op, expected.condition));
             assert_eq!((received.group, received.key), (expected.group, expected.key));
@@ -563,7 +566,7 @@ pub async fn writes_are_delivered_at_most_once(fixture: &impl TransportFixture) 
     .await;
     for used_before in [false, true] {
         if used_before {
-            link.write(write("quick", WriteOp::Delete)).await.expect("it is done");
+            link.write(write("quick", WriteOp::Delete)).await.expect("the write succeeds");
         }
         done.store(0, Ordering::SeqCst);
         let cut = async {

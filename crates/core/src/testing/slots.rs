@@ -159,7 +159,7 @@ fn sample_lock_name() -> LockName {
 }
 
 fn sample_token() -> LockToken {
-    LockToken::new("0f3a-._").expect("it is a token")
+    LockToken::new("0f3a-._").expect("valid token")
 }
 
 /// Returns one slot call of each kind.
@@ -300,7 +300,7 @@ pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
         .chain(sample_records_calls())
     {
         send_call(&link, call.clone()).await.expect("a reply");
-        let received = recorder.0.lock().pop().expect("it was said");
+        let received = recorder.0.lock().pop().expect("the call arrived");
         assert_eq!((&*received.from, received.incarnation, &received.call), ("a", 1, &call));
     }
 }
@@ -317,8 +317,8 @@ pub async fn largest_push_arrives_intact(fixture: &impl TransportFixture) {
     for entries in [many, few] {
         let call = SlotCall::Push { term: sample_version(), group: "g".into(), entries };
         assert_eq!(send_call(&link, call.clone()).await.expect("a reply"), SlotReply::Pushed { wants_more: true });
-        let received = recorder.0.lock().pop().expect("it was said").call;
-        assert!(received == call, "it is another push");
+        let received = recorder.0.lock().pop().expect("the call arrived").call;
+        assert!(received == call, "the push changed in transit");
     }
 }
 
@@ -484,9 +484,9 @@ pub async fn slot_calls_are_delivered_at_most_once(fixture: &impl TransportFixtu
             node.break_connections().await;
         };
         let both = async { tokio::join!(send_call(&link, call), cut).0 };
-        let reply = timeout(TEST_TIMEOUT, both).await.expect("no wait");
+        let reply = timeout(TEST_TIMEOUT, both).await.expect("the call completes");
         assert!(matches!(reply, Err(PeerError::Unreachable { sent: true, .. })), "{reply:?}");
-        link.probe(deadline()).await.expect("it is there again");
+        link.probe(deadline()).await.expect("the link reconnects");
         assert_eq!(call_count.load(Ordering::SeqCst), 1);
     }
 }
@@ -494,7 +494,7 @@ pub async fn slot_calls_are_delivered_at_most_once(fixture: &impl TransportFixtu
 /// A slot call to a stopped node fails with an error that says it was not sent.
 pub async fn slot_calls_to_a_stopped_node_fail_as_not_sent(fixture: &impl TransportFixture) {
     let (node, link) = start_and_connect(fixture, Arc::new(SlotCallRecorder::default()).service()).await;
-    link.probe(deadline()).await.expect("it is there");
+    link.probe(deadline()).await.expect("the node is reachable");
     node.stop().await;
     for call in sample_calls() {
         let reply = send_call(&link, call).await;
@@ -514,7 +514,7 @@ pub async fn a_peek_arrives_with_its_term(fixture: &impl TransportFixture) {
     for term in [sample_version(), Version::ZERO] {
         let peek = PeerGet { role: ReceiverRole::PreviousOwner(term), ..get_request("k") };
         assert_eq!(link.get(peek).await.expect("an answer"), PeerResponse::NotHeld);
-        assert_eq!(seen.lock().take().expect("it was asked").role, ReceiverRole::PreviousOwner(term));
+        assert_eq!(seen.lock().take().expect("the request arrived").role, ReceiverRole::PreviousOwner(term));
     }
 }
 
@@ -543,7 +543,7 @@ pub async fn invalidation_keeps_its_guard_flag_and_idempotency_key(fixture: &imp
     for (ends_guard, idempotency_key) in [(true, Some("0f3a")), (true, None), (false, None)] {
         let (op, idempotency_key) = (WriteOp::Invalidate { ends_guard }, idempotency_key.map(Arc::from));
         let expected = PeerWrite { idempotency_key, ..write("k", op) };
-        link.write(expected.clone()).await.expect("it is done");
+        link.write(expected.clone()).await.expect("the write succeeds");
         let received = seen.lock().take().expect("it arrived");
         assert_eq!((received.op, received.idempotency_key), (expected.op, expected.idempotency_key));
     }

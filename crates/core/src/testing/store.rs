@@ -103,7 +103,7 @@ fn assert_conflict(result: &Result<(), UpdateError>) {
 }
 
 fn assert_no_secret(result: &Result<(), UpdateError>) {
-    let Err(error) = result else { panic!("it fails") };
+    let Err(error) = result else { panic!("expected an error") };
     assert!(!error.to_string().contains(SECRET) && !format!("{error:?}").contains(SECRET), "{error}");
 }
 

@@ -89,7 +89,7 @@ async fn write_is_persisted_before_the_ack_and_flushed_later() {
     assert_eq!(record.id.version, version);
     assert_eq!((fixture.table.row("k"), fixture.get(0, "k").await), (some("old"), some("new")));
     let newer = fixture.put(0, "k", "newer").await.unwrap();
-    assert_eq!(fixture.disks[0].flush().await.unwrap(), 1, "the newest settles those before it");
+    assert_eq!(fixture.disks[0].flush().await.unwrap(), 1, "only the newest record is flushed");
     assert_eq!((fixture.table.row("k"), fixture.disks[0].flush_mark("g", "k")), (some("newer"), Some(newer)));
     assert!(fixture.disks[0].all_records().is_empty());
     assert_eq!(fixture.cluster.groups[0].record_stats().unwrap().pending, 0);
@@ -125,7 +125,7 @@ async fn reads_return_the_record_until_it_is_flushed() {
     assert_eq!(fixture.get(0, "k").await, some("new"));
     let answers = group.get_many(&["k", "other"], TIMEOUT).await.unwrap();
     assert_eq!(text(answers[0].as_ref().unwrap()), "new");
-    assert_eq!(fixture.table.loads(), 1, "of the other key");
+    assert_eq!(fixture.table.loads(), 1, "only the other key is loaded");
     fixture.delete(0, "k").await.unwrap();
     assert_eq!(fixture.get(0, "k").await, None);
     group.invalidate("k", TIMEOUT).await.unwrap();
@@ -183,7 +183,7 @@ async fn earlier_load_does_not_overwrite_a_record() {
     fixture.table.wait_for_loads(1).await;
     fixture.put(0, "k", "new").await.unwrap();
     fixture.table.allow_loads(1);
-    assert_eq!(text(&early.await.unwrap().unwrap()), "old", "it was asked before");
+    assert_eq!(text(&early.await.unwrap().unwrap()), "old", "the get started before the write");
     assert_eq!(fixture.get(0, "k").await, some("new"));
     advance(TTL * 2).await;
     assert_eq!(fixture.get(0, "k").await, some("new"));

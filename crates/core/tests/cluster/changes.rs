@@ -108,7 +108,7 @@ async fn external_change_invalidates_only_that_key_on_every_node() {
         fixture.get_on_all_nodes("other").await;
     }
     assert_eq!(fixture.feed.table.loads(), 6);
-    assert_eq!(fixture.feed.listeners(), 2, "one that tells, and one that stands by");
+    assert_eq!(fixture.feed.listeners(), 2, "one active listener and one standby");
 }
 
 /// The standby knows which keys changed, so other keys stay cached.
@@ -131,7 +131,7 @@ async fn standby_replays_changes_made_after_the_active_listener_died() {
     fixture.get_on_all_nodes("other").await;
     assert_eq!(fixture.feed.table.loads(), 3);
     sleep(LOCK_EXPIRY_WAIT).await;
-    assert_eq!(fixture.feed.listeners(), 2, "a third node has taken the free place");
+    assert_eq!(fixture.feed.listeners(), 2, "the third node becomes the standby");
 }
 
 #[tokio::test(start_paused = true)]

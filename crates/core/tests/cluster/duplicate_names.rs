@@ -180,13 +180,13 @@ async fn old_incarnation_is_not_mistaken_for_its_successor() {
         let Ok(SlotReply::Claimed(answers, _)) = other.slots(request).await else { panic!("a claim is answered") };
         answers.into_iter().all(|(_, answer)| matches!(answer, ClaimResponse::Released { .. }))
     };
-    assert!(!is_claim_granted(1).await, "the first is none of the members");
+    assert!(!is_claim_granted(1).await, "the first incarnation is not a member");
     assert!(is_claim_granted(SECOND_INCARNATION).await);
     let member_for = async |incarnation: u32| {
         let call = SlotCall::Reconcile { served_your_slots: false, is_starting: false };
         match other.slots(SlotRequest { from: "n0".into(), incarnation, call }).await {
             Ok(SlotReply::Reconciled { member_for, .. }) => member_for,
-            _ => panic!("it says since when the other is a member"),
+            _ => panic!("expected a reconciliation reply"),
         }
     };
     assert_eq!((member_for(1).await, member_for(SECOND_INCARNATION).await.is_some()), (None, true));

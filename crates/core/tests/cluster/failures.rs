@@ -55,7 +55,7 @@ async fn origin_error_costs_one_request_per_flight() {
     cluster.origin.let_through(100);
     for get in gets {
         let error = get.await.unwrap().unwrap_err();
-        assert_eq!((error.kind(), error.message()), (ErrorKind::Origin, "the origin is in a bad mood"));
+        assert_eq!((error.kind(), error.message()), (ErrorKind::Origin, "injected origin failure"));
     }
     let owner = &cluster.groups[cluster.owner("k")];
     assert_eq!(
@@ -135,7 +135,7 @@ async fn stand_in_load_older_than_hot_lease_cannot_be_joined() {
     run_ready_tasks().await;
     tokio::time::advance(Duration::from_millis(1001)).await;
     run_ready_tasks().await;
-    assert_eq!(cluster.origin.requests(), 1, "who came within the lease shares it");
+    assert_eq!(cluster.origin.requests(), 1, "a get within the lease joins the load");
     let later = cluster.spawn_get(stand_in, "k");
     tokio::time::timeout(TIMEOUT, cluster.origin.wait_for_requests(2)).await.unwrap();
     cluster.origin.let_through(2);

@@ -63,7 +63,7 @@ async fn nodes_starting_together_agree_on_one_owner_until_views_converge() {
         }
         for (number, key) in keys(30).enumerate() {
             put(&cluster, number % NODE_COUNT, &key, "early").await;
-            assert_value_everywhere(&cluster, &key, "early", "while each takes the others for joiners").await;
+            assert_value_everywhere(&cluster, &key, "early", "while each node sees the others as joining").await;
         }
         for index in 0..NODE_COUNT {
             cluster.nodes[index].change_view(view(|_| true)).unwrap();
@@ -111,7 +111,7 @@ async fn writes_during_a_partition_are_visible_as_soon_as_it_heals() {
     }
     cluster.nodes.iter().for_each(|node| node.change_view(view(|_| true)).unwrap());
     for key in keys(60) {
-        assert_value_everywhere(&cluster, &key, "new", "once they are one").await;
+        assert_value_everywhere(&cluster, &key, "new", "after the merge").await;
     }
     for (number, key) in keys(60).enumerate() {
         put(&cluster, (number + 1) % NODE_COUNT, &key, "newer").await;
@@ -164,7 +164,7 @@ async fn new_node_defers_to_old_owners_until_their_lists_include_it() {
         sleep(Duration::from_secs(2)).await;
         for key in keys(60) {
             put(&cluster, 2, &key, "new").await;
-            assert_value_everywhere(&cluster, &key, "new", "while one is on its own list alone").await;
+            assert_value_everywhere(&cluster, &key, "new", "while only the new node has the new list").await;
         }
         for index in order {
             cluster.nodes[index].change_view(members(&all)).unwrap();

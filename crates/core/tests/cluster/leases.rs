@@ -36,7 +36,7 @@ pub(super) async fn make_hot(cluster: &Cluster, key: &str, indexes: &[usize]) {
         for _ in 0..GETS_UNTIL_HOT {
             cluster.get(*index, key).await.unwrap();
         }
-        assert!(is_hot(&cluster.get(*index, key).await.unwrap()), "{key} is in demand at {index}");
+        assert!(is_hot(&cluster.get(*index, key).await.unwrap()), "{key} should be hot on node {index}");
     }
 }
 
@@ -52,7 +52,7 @@ async fn hot_key_is_served_locally_until_its_lease_expires() {
     let cluster = cluster_without_origin().await;
     let key = key_owned_by(&cluster, 0);
     put(&cluster, 0, &key, "v").await;
-    assert!(!is_hot(&cluster.get(1, &key).await.unwrap()), "one question is no demand");
+    assert!(!is_hot(&cluster.get(1, &key).await.unwrap()), "one get does not make a key hot");
     make_hot(&cluster, &key, &[1]).await;
     let requests = || cluster.groups[0].stats().server_requests.of(Protocol::Grpc).sum();
     let requests_before = requests();
@@ -171,14 +171,14 @@ async fn hot_copy_revoked_in_transit_is_not_cached() {
     cluster.network.hold_responses("n0");
     let early = cluster.spawn_get(1, &key);
     run_ready_tasks().await;
-    assert_eq!(leases_granted(&cluster, 0), leases_before + 1, "the answer brings a lease");
+    assert_eq!(leases_granted(&cluster, 0), leases_before + 1, "the response carries a lease");
     let writer = cluster.groups[0].clone();
     let written = key.clone();
     let write =
         tokio::spawn(async move { writer.put(written, Value::from("new"), None, Condition::Always, TIMEOUT).await });
     write.await.unwrap().unwrap();
     cluster.network.release_responses("n0");
-    assert_eq!(text(&early.await.unwrap().unwrap()), "old", "it was asked before the write");
+    assert_eq!(text(&early.await.unwrap().unwrap()), "old", "the get started before the write");
     assert_eq!(cluster.groups[1].store_stats().hot.items, 0);
     assert_eq!(text(&cluster.get(1, &key).await.unwrap()), "new");
 }
@@ -196,7 +196,7 @@ async fn holder_counts_its_lease_from_when_it_sent_the_request() {
     sleep(LEASE.mul_f64(0.9)).await;
     cluster.network.release_responses("n0");
     early.await.unwrap().unwrap();
-    assert!(is_hot(&cluster.get(1, &key).await.unwrap()), "it is lent");
+    assert!(is_hot(&cluster.get(1, &key).await.unwrap()), "the lease is valid");
     sleep(LEASE.mul_f64(0.2)).await;
     assert!(!is_hot(&cluster.get(1, &key).await.unwrap()), "the owner may have written the key since");
 }
@@ -215,7 +215,7 @@ async fn new_owner_waits_out_the_previous_owners_leases() {
     }
     wait_until_settled(&cluster).await;
     assert_eq!(cluster.owner(&key), 3);
-    assert!(is_hot(&cluster.get(requester, &key).await.unwrap()), "it is still lent");
+    assert!(is_hot(&cluster.get(requester, &key).await.unwrap()), "the lease is still valid");
     put(&cluster, 3, &key, "new").await;
     for index in 0..4 {
         assert_eq!(text(&cluster.get(index, &key).await.unwrap()), "new", "at {index}");
@@ -232,7 +232,7 @@ async fn first_write_after_startup_waits_for_one_lease() {
     assert!(start.elapsed() > LEASE / 2 && start.elapsed() <= LEASE, "{:?}", start.elapsed());
     let start = Instant::now();
     put(&cluster, 0, &key, "w").await;
-    assert_eq!(start.elapsed(), Duration::ZERO, "once");
+    assert_eq!(start.elapsed(), Duration::ZERO, "only the first write waits");
 }
 
 /// The owner restarts and its slot then moves. Its old leases must be waited out whether or not it served the slot
@@ -301,7 +301,7 @@ async fn key_with_a_pending_write_stays_readable_while_its_owner_drains() {
     cluster.kill(0);
     let remaining = members_with_states(&cluster, &[]).iter().skip(1).cloned().collect::<Vec<_>>();
     cluster.nodes[1..].iter().for_each(|node| node.change_view(Members::new(remaining.clone()).unwrap()).unwrap());
-    assert!(writes.iter().all(|write| !write.is_finished()), "they wait");
+    assert!(writes.iter().all(|write| !write.is_finished()), "the writes are still blocked");
     for key in &keys {
         assert_eq!(text(&cluster.get(owner(key), key).await.unwrap()), "old", "{key}");
     }

@@ -47,7 +47,7 @@ async fn concurrent_gets_on_isolated_nodes_cause_one_load() {
     let counts = [LoadLockResult::Taken, LoadLockResult::Found, LoadLockResult::Bypassed];
     assert_eq!(counts.map(|result| count(&cluster, result)), [2, 1, 0]);
     run_ready_tasks().await;
-    assert_eq!(locks.in_use(), 0, "they are let go");
+    assert_eq!(locks.in_use(), 0, "all locks are released");
     // Both nodes cached the value, so further gets take no lock.
     for index in [0, 1] {
         cluster.get(index, "cold").await.unwrap();

@@ -145,8 +145,10 @@ async fn no_contender_starves_under_heavy_contention() {
         contenders.spawn(async move {
             while turns.lock().len() < TURNS {
                 let request = LockRequest::new(lock_name("contended"), Duration::from_secs(10), LOCK_WAIT_MAX).unwrap();
-                let Acquired::Granted(grant) = service.acquire(request).await.unwrap() else { panic!("it is held on") };
-                assert!(!held.swap(true, Ordering::SeqCst), "two hold it");
+                let Acquired::Granted(grant) = service.acquire(request).await.unwrap() else {
+                    panic!("the wait timed out")
+                };
+                assert!(!held.swap(true, Ordering::SeqCst), "the lock has two holders");
                 turns.lock().push((contender, grant.fence));
                 sleep(Duration::from_millis(1)).await;
                 held.store(false, Ordering::SeqCst);
@@ -289,10 +291,10 @@ async fn time_to_first_grants(declared_secs: [Option<u64>; 3], then: impl AsyncF
 #[tokio::test(start_paused = true)]
 async fn startup_quiet_period_is_the_longest_that_any_node_declares() {
     let no_op = async |_: &LockCluster| ();
-    assert!(time_to_first_grants([Some(0); 3], no_op).await < Duration::from_secs(3), "it is new");
+    assert!(time_to_first_grants([Some(0); 3], no_op).await < Duration::from_secs(3), "a new cluster does not wait");
     let after = time_to_first_grants([Some(0), Some(20), Some(0)], no_op).await;
     assert!((20..23).contains(&after.as_secs()), "{after:?}");
-    assert!(time_to_first_grants([Some(0), None, Some(0)], no_op).await >= QUIET_PERIOD, "one doesn't know");
+    assert!(time_to_first_grants([Some(0), None, Some(0)], no_op).await >= QUIET_PERIOD, "one node declared nothing");
 }
 
 /// Asserts that the lock is not granted again while the `fresh` grant may still be valid.
@@ -391,7 +393,7 @@ async fn quiet_period_moves_with_its_slot() {
     let error = locks.acquire(0, &name, 10, 5).await.unwrap_err();
     let after = error.retry_after().unwrap();
     assert!(error.kind() == ErrorKind::NoAuthority && after > Duration::from_secs(35), "{after:?}");
-    assert!(after < Duration::from_secs(42), "the rest of it, not all of it anew: {after:?}");
+    assert!(after < Duration::from_secs(42), "the quiet period must not restart: {after:?}");
 }
 
 /// Each side of a partition eventually grants locks on its own, but the two never issue the same fence.

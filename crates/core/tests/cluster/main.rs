@@ -1,7 +1,7 @@
 //! Tests of whole clusters in one process. The network and the origin are in-memory fakes that tests can delay and
 //! partition.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "a helper that can't go on fails its test")]
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail the test by panicking")]
 
 mod behind;
 mod changes;

@@ -53,7 +53,7 @@ async fn tag_invalidation_drops_only_tagged_entries_on_every_node() {
         }
     }
     put(&cluster, "shoe0", &["shoes"]).await;
-    assert!(has_value(&cluster, 2, "shoe0").await, "what comes after is later");
+    assert!(has_value(&cluster, 2, "shoe0").await, "a put after the invalidation must survive");
     cluster.groups[2].invalidate_all(TIMEOUT).await.unwrap();
     for index in 0..3 {
         assert!(!has_value(&cluster, index, "shoe0").await && !has_value(&cluster, index, "hat0").await);
@@ -151,7 +151,7 @@ async fn slow_load_does_not_overwrite_the_result_of_a_later_load() {
         tokio::task::yield_now().await;
     }
     cluster.groups[0].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
-    assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "new", "nobody joins what began before");
+    assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "new", "must not join the earlier load");
     origin.resume_first.notify_one();
     assert_eq!(text(&early.await.unwrap().unwrap()), "old");
     assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "new");
@@ -301,7 +301,7 @@ async fn hot_copy_in_flight_while_clocks_are_collected_is_invalidated() {
     let invalidation = tokio::spawn(async move { group.invalidate_tags(&["t"], TIMEOUT).await });
     sleep(LEASE / 10).await;
     cluster.network.release_responses(&names[0]);
-    assert!(get.await.unwrap().unwrap().value.is_some(), "it was asked before");
+    assert!(get.await.unwrap().unwrap().value.is_some(), "the get started before the invalidation");
     assert_eq!(cluster.get(1, &key).await.unwrap().outcome, Outcome::Hit(Tier::Hot));
     cluster.network.release(&names[3]);
     invalidation.await.unwrap().unwrap();
@@ -353,7 +353,7 @@ async fn concurrent_invalidations_of_the_same_tags_do_not_block_each_other() {
     for invalidated in join_all(invalidations).await {
         invalidated.unwrap().unwrap();
     }
-    assert!(start.elapsed().is_zero(), "nothing was tried again after a pause");
+    assert!(start.elapsed().is_zero(), "no invalidation should back off and retry");
     for index in 0..3 {
         for key in ["t0", "t500", "t999"] {
             assert!(!has_value(&cluster, index, key).await, "{key} at {index}");
@@ -431,14 +431,14 @@ async fn get_after_invalidation_never_returns_an_older_value() {
         gets.spawn(async move {
             let answer = group.get("k", TIMEOUT).await.unwrap();
             let state: usize = text(&answer).parse().unwrap();
-            assert!(state >= state_min, "get {number} brought {state} after {state_min}");
+            assert!(state >= state_min, "get {number} returned {state} after {state_min}");
             answer.outcome
         });
         sleep(LOAD_TIME / 50).await;
     }
     let outcomes = gets.join_all().await;
     for tier in [Tier::Main, Tier::Hot] {
-        assert!(outcomes.contains(&Outcome::Hit(tier)), "{tier:?}: it was kept in between");
+        assert!(outcomes.contains(&Outcome::Hit(tier)), "{tier:?}: expected hits between invalidations");
     }
     assert!(!invalidations.is_finished());
     invalidations.abort();
@@ -505,7 +505,7 @@ async fn invalidation_waits_for_a_joining_node() {
     let group = cluster.groups[0].clone();
     let invalidation = tokio::spawn(async move { group.invalidate_all(TIMEOUT).await });
     sleep(Duration::from_secs(1)).await;
-    assert!(!invalidation.is_finished(), "the joiner has not been told");
+    assert!(!invalidation.is_finished(), "the joiner has not been notified");
     cluster.nodes[0].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
     invalidation.await.unwrap().unwrap();
 }

@@ -48,7 +48,7 @@ async fn only_the_owner_caches_a_key() {
     assert_eq!(
         (stats.gets(), stats.misses.sum(), stats.hits_main.sum()),
         (1, 0, 1),
-        "what peers ask is not counted as gets"
+        "peer requests must not count as gets"
     );
 }
 
@@ -65,7 +65,7 @@ async fn sent_request_is_not_joined_and_at_most_two_are_in_flight() {
     run_ready_tasks().await;
     let owner = &cluster.groups[cluster.owner("k")];
     let peer_requests = || owner.stats().server_requests.of(larder_core::stats::Protocol::Grpc).sum();
-    assert_eq!(peer_requests(), 2, "the second question has left; the third gathers");
+    assert_eq!(peer_requests(), 2, "two requests are in flight and the third is queued");
     cluster.origin.let_through(1);
     assert_eq!(text(&first.await.unwrap().unwrap()), "k=0");
     for get in others {
@@ -105,7 +105,7 @@ async fn get_many_batches_local_keys_and_preserves_order() {
     }
     assert_eq!(cluster.origin.requests(), 1);
     cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
-    assert_eq!(cluster.origin.requests(), 1, "everything is kept now, what is missing too");
+    assert_eq!(cluster.origin.requests(), 1, "all keys are cached, including missing ones");
 }
 
 #[tokio::test(start_paused = true)]

@@ -156,7 +156,7 @@ fn assert_goodput(results: &[Vec<TimedResult>], from: usize, context: &str) {
             let Err(error) = result else { continue };
             assert_eq!(error.kind(), ErrorKind::Overloaded, "{context}: second {second}: {error:?}");
             assert!(error.retry_after().is_some());
-            assert!(*latency <= Duration::from_millis(10), "{context}: told after {latency:?} in second {second}");
+            assert!(*latency <= Duration::from_millis(10), "{context}: rejected after {latency:?} in second {second}");
         }
     }
 }
@@ -321,7 +321,7 @@ async fn loads_back_off_during_an_origin_outage_and_resume_afterwards() {
         assert!(origin.in_flight_max.load(Relaxed) <= ORIGIN_WORKERS);
         let loaded = origin.requests.load(Relaxed);
         get_working_set(&cluster, 300, 1).await;
-        assert!(origin.requests.load(Relaxed) > loaded, "values are loaded anew, and not served stale for ever");
+        assert!(origin.requests.load(Relaxed) > loaded, "stale values must be reloaded after the outage");
     }
 }
 

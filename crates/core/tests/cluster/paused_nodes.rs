@@ -124,7 +124,7 @@ async fn resumed_node_sees_writes_to_the_slots_of_a_departed_member() {
     cluster.claim_tasks[PAUSED_NODE] = tokio::spawn(cluster.nodes[PAUSED_NODE].clone().claim_slots()).abort_handle();
     sleep(PAUSE).await;
     cluster.nodes[PAUSED_NODE].change_view(remaining).unwrap();
-    assert!(keys.iter().any(|key| cluster.owner(key) == PAUSED_NODE), "some are its own now");
+    assert!(keys.iter().any(|key| cluster.owner(key) == PAUSED_NODE), "some keys moved to the resumed node");
     for key in &keys {
         assert_all_nodes_read(&cluster, key, "v").await;
     }

@@ -171,7 +171,7 @@ async fn paused_owner_does_not_flush_over_its_successors_writes() {
         // The flusher's timer is the first to fire.
         drop(fixture.cluster.groups[owner].origin_turn().await);
         fixture.flush_all(&[owner]).await;
-        assert_eq!(fixture.table.row("k"), some("new"), "it knows that it is out: {saw_removal}");
+        assert_eq!(fixture.table.row("k"), some("new"), "owner saw its removal: {saw_removal}");
     }
 }
 

@@ -74,7 +74,7 @@ async fn load_racing_with_a_write_is_neither_cached_nor_joined() {
     }
     table.allow_loads(1);
     let early = early.await.unwrap().unwrap();
-    assert_eq!(text(&early), "old", "it was asked before");
+    assert_eq!(text(&early), "old", "the get started before the write");
     assert!(early.version < written, "versions grow with the values");
     assert_eq!(text(&cluster.get(owner, "k").await.unwrap()), "new");
 }
@@ -317,7 +317,7 @@ async fn idempotent_retry_returns_the_original_result_and_is_applied_once() {
     assert!(write(0, "three", "c").await.is_err());
     table.set_write_mode(FakeWriteMode::Apply);
     write(0, "three", "c").await.unwrap();
-    assert_eq!(table.row("k").as_deref(), Some("three"), "what was not done may be done another time");
+    assert_eq!(table.row("k").as_deref(), Some("three"), "a rejected write can be retried");
     sleep(Duration::from_secs(600)).await;
     assert_ne!(write(0, "one", "a").await.unwrap(), first, "ten minutes are over");
 }

@@ -18,7 +18,7 @@ use crate::{Cluster, TIMEOUT, handoff, members, names, text};
 
 async fn put(cluster: &Cluster, index: usize, value: &'static str) -> larder_core::Version {
     let put = cluster.groups[index].put("k", Value::from(value), None, Condition::Always, TIMEOUT);
-    put.await.unwrap().expect("the fake network tells versions")
+    put.await.unwrap().expect("the fake network reports versions")
 }
 
 #[tokio::test(start_paused = true)]
@@ -168,7 +168,7 @@ async fn store_is_checked_again_after_ownership_is_confirmed() {
     cluster.claim_tasks[owner].abort();
     sleep(Duration::from_secs(1)).await;
     let group = &cluster.groups[owner];
-    assert!(group.get_now(b"k").is_none(), "others may have taken its place");
+    assert!(group.get_now(b"k").is_none(), "another node may have taken over");
     // A get of another key makes the node confirm its ownership.
     let other = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == owner).unwrap();
     assert_eq!(cluster.get(owner, &other).await.unwrap().value, None);
@@ -222,7 +222,7 @@ async fn get_finds_the_value_wherever_the_node_is_paused() {
             clock.jump();
             clock.reads_left.store(reads, Ordering::Relaxed);
             let answer = group.get("k", TIMEOUT).await.unwrap();
-            assert!(answer.value.is_some(), "it stood still at reading {reads} of its clock");
+            assert!(answer.value.is_some(), "paused at clock read {reads}");
             clock.reads_left.store(u32::MAX, Ordering::Relaxed);
             sleep(Duration::from_millis(100)).await;
         }

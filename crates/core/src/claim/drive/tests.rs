@@ -68,11 +68,11 @@ async fn claim_newly_acquired_slots(unblock: std::sync::mpsc::Sender<()>) {
     };
     let answers = vec![(claim.slots.clone(), ClaimResponse::Released { was_active: true })];
     let mut answered = Box::pin(b.handle_claim_response(&a, claim.term, answers, &carried));
-    assert!((&mut answered).now_or_never().is_none(), "it does not answer for them yet");
+    assert!((&mut answered).now_or_never().is_none(), "the slots are not served yet");
     let next = SlotsClaim { term: b.next_version(), ..claim.clone() };
     let (answers, _) = b.handle_claim(&a, &next);
     let is_refused = |answer: &ClaimResponse| matches!(answer, ClaimResponse::Refused { owner: None, .. });
-    assert!(answers.iter().all(|(_, answer)| is_refused(answer)), "its stores may hold what is too old: {answers:?}");
+    assert!(answers.iter().all(|(_, answer)| is_refused(answer)), "its stores may hold stale entries: {answers:?}");
     drop(unblock);
     answered.await;
     b.ownership().pin(&claim.slots, claim.term, Moment::default());
@@ -127,5 +127,5 @@ async fn settled_node_sleeps_until_notified() {
     assert_eq!((a.claim_poll_delay(), b.claim_poll_delay()), (None, None));
     a.change_view(members(&["a"])).expect("a view");
     sleep(Duration::from_secs(2)).await;
-    assert!(a.is_settled() && a.ownership().unclaimed().len() == 16_384, "it was told");
+    assert!(a.is_settled() && a.ownership().unclaimed().len() == 16_384, "the view change woke the node");
 }

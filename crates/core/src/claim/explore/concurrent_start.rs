@@ -306,7 +306,7 @@ impl StartModel {
             matches!(member.slot.role(), SlotRole::Active { .. }) && !member.reconciliation.is_pending()
         };
         let count = world.members.iter().filter(is_serving).count();
-        if count > 1 { Err(format!("{count} answer for the slot at once")) } else { Ok(()) }
+        if count > 1 { Err(format!("{count} nodes serve the slot at the same time")) } else { Ok(()) }
     }
 
     /// Checks that no two nodes with the same view serve the slot. Among three nodes with different views, two may
@@ -317,7 +317,7 @@ impl StartModel {
         };
         let views: Vec<ServingView> = world.members.iter().filter(is_serving).map(|member| member.view).collect();
         let agree = views.iter().enumerate().any(|(place, seen)| views[..place].contains(seen));
-        if agree { Err("two that agree answer for the slot at once".into()) } else { Ok(()) }
+        if agree { Err("two nodes with the same view serve the slot".into()) } else { Ok(()) }
     }
 
     /// Checks that the slot reaches its owner once all nodes have the final view.
@@ -352,7 +352,7 @@ impl StartModel {
                 self.send(&mut world, node);
             }
         }
-        Err(format!("the slot does not come to its owner: {world:#?}"))
+        Err(format!("the slot never reaches its owner: {world:#?}"))
     }
 }
 
@@ -391,7 +391,7 @@ fn random_walk(rules: StartModel, seed: u64) -> Result<(), String> {
 const ORDERS: [[usize; NODES]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "it takes minutes where nothing is optimized: `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run `cargo xtask explore`")]
 fn nodes_that_start_together_converge_on_one_owner() {
     let worlds = ORDERS.map(|order| explore(StartModel { order, serving: 2, disabled: DisabledStartRule::Nothing }));
     let worlds: usize = worlds.map(|worlds| worlds.unwrap_or_else(|violation| panic!("{violation}"))).iter().sum();
@@ -399,11 +399,11 @@ fn nodes_that_start_together_converge_on_one_owner() {
         random_walk(StartModel { order, serving: 3, disabled: DisabledStartRule::Nothing }, seed)
             .unwrap_or_else(|violation| panic!("{violation}"));
     }
-    assert_eq!(worlds, 103_926, "as many as there were when this was written");
+    assert_eq!(worlds, 103_926, "the number of reachable states changed");
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "it takes minutes where nothing is optimized: `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run `cargo xtask explore`")]
 fn each_reconciliation_rule_is_needed() {
     for without in [DisabledStartRule::Reconcile, DisabledStartRule::ReconcileAgain] {
         let rules = |order, serving| StartModel { order, serving, disabled: without };

@@ -163,7 +163,7 @@ impl WriteSimCluster {
         }
         self.make_hot(0);
         if scenario.is_leased {
-            self.get(1).await.expect("lent");
+            self.get(1).await.expect("leased");
             assert!(self.cached_value(1).is_some(), "the other node has a copy");
         }
         self.wire.intercept(scenario.intercepts);
@@ -359,7 +359,10 @@ impl WriteSimCluster {
                 // A failed operation guarantees nothing.
                 Err(_) => continue,
             };
-            let seen = self.wire.history_index(&value).ok_or_else(|| format!("{op:?} saw {value}, which never was"))?;
+            let seen = self
+                .wire
+                .history_index(&value)
+                .ok_or_else(|| format!("{op:?} saw {value}, which was never written"))?;
             match (op, floor) {
                 (ClientOp::Get(_), Some(floor)) if seen < floor => {
                     return Err(format!("I3: {op:?} began after {} and saw {value}", self.wire.history()[floor]));
@@ -378,7 +381,7 @@ impl WriteSimCluster {
                 return Err(format!("I1: too many loads are under way at {index}"));
             }
             if let Some(value) = self.cached_value(index).filter(|_| self.has_common_view()) {
-                let seen = self.wire.history_index(&value).ok_or_else(|| format!("{value} never was"))?;
+                let seen = self.wire.history_index(&value).ok_or_else(|| format!("{value} was never written"))?;
                 if seen < self.floor {
                     return Err(format!("I2: {index} has {value} after {}", self.wire.history()[self.floor]));
                 }

@@ -166,7 +166,7 @@ impl WriteSearch {
             }
             let (choice, count) = self.path[at];
             if events.len() != count {
-                return Err(format!("{}: a sequence does not come out the same: {trace:#?}", self.scenario.name));
+                return Err(format!("{}: the replay is not deterministic: {trace:#?}", self.scenario.name));
             }
             trace.push(events.swap_remove(choice));
             world.apply(&trace[at]).await;
@@ -174,7 +174,7 @@ impl WriteSearch {
                 .check_invariants()
                 .map_err(|violation| format!("{}: {violation}, after {trace:#?}", self.scenario.name))?;
         }
-        Err(format!("{}: it does not end: {trace:#?}", self.scenario.name))
+        Err(format!("{}: the sequence does not terminate: {trace:#?}", self.scenario.name))
     }
 }
 
@@ -211,7 +211,7 @@ const LOAD: WriteScenario = WriteScenario {
 };
 
 const REMOTE_GETS: WriteScenario = WriteScenario {
-    name: "a put and an invalidation around two questions",
+    name: "a put and an invalidation around two remote gets",
     ops: &[ClientOp::Put(0, "a"), ClientOp::Change(1, "b"), ClientOp::Get(1), ClientOp::Get(1)],
     is_cached: false,
     intercepts: WireIntercepts { sends: true, claims: false },
@@ -219,14 +219,14 @@ const REMOTE_GETS: WriteScenario = WriteScenario {
 };
 
 const LEASED: WriteScenario = WriteScenario {
-    name: "two puts and an invalidation of what is lent",
+    name: "two puts and an invalidation of a leased key",
     ops: &[ClientOp::Put(0, "a"), ClientOp::Put(1, "b"), ClientOp::Change(0, "c"), ClientOp::Get(1)],
     is_leased: true,
     ..BASELINE
 };
 
 const LOSSY_LINK: WriteScenario = WriteScenario {
-    name: "a put and an invalidation of what is lent, with a message lost and one doubled",
+    name: "a put and an invalidation of a leased key, with one message lost and one duplicated",
     ops: &[ClientOp::Put(0, "a"), ClientOp::Change(1, "b"), ClientOp::Get(1)],
     is_leased: true,
     losses: 1,
@@ -236,7 +236,7 @@ const LOSSY_LINK: WriteScenario = WriteScenario {
 };
 
 const LATE_LEASE: WriteScenario = WriteScenario {
-    name: "a lease that runs out on its way",
+    name: "a lease that expires in transit",
     ops: &[ClientOp::Put(0, "a"), ClientOp::Get(1), ClientOp::Get(1)],
     time_steps: &[(LEASE, 1)],
     intercepts: WireIntercepts { sends: true, claims: false },
@@ -302,7 +302,7 @@ fn two_puts_racing_with_a_load_cause_no_stale_read() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "it takes minutes where nothing is optimized: `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
 fn no_node_serves_a_value_older_than_an_acknowledged_write() {
     for scenario in SCENARIOS {
         explore_and_report(scenario).unwrap_or_else(|violation| panic!("{violation}"));
@@ -310,7 +310,7 @@ fn no_node_serves_a_value_older_than_an_acknowledged_write() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "it takes minutes where nothing is optimized: `cargo xtask explore`")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
 fn each_rule_is_needed() {
     for (rule, scenario) in REQUIRED_RULES {
         let violation = without_rule(Some(rule), || explore_and_report(scenario)).err();

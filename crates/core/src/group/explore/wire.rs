@@ -361,7 +361,7 @@ impl PeerClient for WireLink {
 
     fn probe(&self, _deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>> {
         let is_up = self.port.wire.services.lock()[self.to].is_some();
-        let probed = if is_up { Ok(()) } else { Err(PeerError::not_sent("nobody is there")) };
+        let probed = if is_up { Ok(()) } else { Err(PeerError::not_sent("the node is down")) };
         Box::pin(std::future::ready(probed))
     }
 }

@@ -101,7 +101,7 @@ async fn guard_is_lost_before_the_ttl_expires_during_an_outage() {
             let start = Instant::now();
             guard.lost().await;
             assert!(!guard.is_held());
-            assert_eq!(fixture.service.in_use(), 1, "it has not run out");
+            assert_eq!(fixture.service.in_use(), 1, "the lock must not have expired at the service");
             assert!(start.elapsed() >= TTL / 2, "it gave up after {:?}", start.elapsed());
             // A lost guard stays lost after the service recovers.
             fixture.service.set_fault(LockServiceFault::None);

@@ -116,7 +116,7 @@ fn lock_expires_one_ttl_after_its_last_renewal() {
     assert_eq!(fixture.take_granted(), [waiter]);
     assert_eq!((fixture.renew("x", 15), fixture.release("x", 15)), (TokenStatus::NotHeld, TokenStatus::NotHeld));
     assert_eq!(fixture.renew("y", 16), TokenStatus::Held);
-    assert_eq!(fixture.renew("y", 26), TokenStatus::NotHeld, "it ran out though nobody else wants it");
+    assert_eq!(fixture.renew("y", 26), TokenStatus::NotHeld, "an uncontended lock expires too");
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn no_locks_are_granted_during_the_quiet_period() {
     assert_eq!(
         acquire(&mut fixture, request_by("x", 59), 0),
         AcquireOutcome::Quiet(at(60)),
-        "it can't be had in that time"
+        "the deadline is too early"
     );
     let waiter = ticket(acquire(&mut fixture, request_by("x", 61), 1));
     assert_eq!(fixture.table.next_check_at(&lock_name("a"), waiter, quiet), Some(at(60)));
@@ -271,7 +271,7 @@ fn waiters_are_notified_when_their_lock_moves() {
     assert_eq!(fixture.events, []);
     fixture.table.redirect_waiters(|candidate| candidate == slot(), &mut fixture.events);
     assert_eq!(fixture.events, [LockWaiterEvent::Removed(waiter)]);
-    assert_eq!(fixture.renew("x", 1), TokenStatus::Held, "it is kept for who claims it");
+    assert_eq!(fixture.renew("x", 1), TokenStatus::Held, "the lock is retained for the claimer");
     fixture.table.forget(|candidate| candidate == slot(), &mut fixture.events);
     assert!(fixture.table.locks.is_empty() && fixture.table.waiter_count == 0);
 }

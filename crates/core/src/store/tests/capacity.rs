@@ -105,7 +105,7 @@ fn rejected_insert_evicts_nothing() {
         let before = store.stats();
         let hot = Meta { tier: Tier::Hot, ..meta() };
         for len in [large, CAPACITY as usize / SHARDS / 7] {
-            assert_eq!(store.insert(b"copy", value(len), hot), Inserted::TooLarge, "more than copies may take");
+            assert_eq!(store.insert(b"copy", value(len), hot), Inserted::TooLarge, "exceeds the hot share");
         }
         assert_eq!(
             store.insert_if(b"k", value(2 * CAPACITY as usize), meta(), at(0), |_| true),

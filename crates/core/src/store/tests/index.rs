@@ -26,7 +26,7 @@ fn insert_rejected_for_collisions_does_not_replace_the_table() {
     assert!(others.into_iter().all(|number| insert(number).is_ok()));
     let buckets = index.buckets_at(locator(stored[0]));
     assert!(insert(colliding.next().unwrap()).is_err());
-    assert_eq!(index.buckets_at(locator(stored[0])), buckets, "readers may be there");
+    assert_eq!(index.buckets_at(locator(stored[0])), buckets, "readers may still use the table");
     let pinned = index.pin_locked(&writer);
     assert!(stored.iter().all(|&number| pinned.find(locator(number), &key(number)).is_some()));
 }

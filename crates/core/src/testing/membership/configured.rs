@@ -43,7 +43,7 @@ async fn wait_for_change(receiver: &mut watch::Receiver<Members>, expected: &[Me
             *receiver.borrow_and_update() != expected
         } {}
     });
-    assert!(woken.await.is_ok(), "{expected:?} wakes nobody, and {:?} is there", *receiver.borrow());
+    assert!(woken.await.is_ok(), "no notification for {expected:?}, current list is {:?}", *receiver.borrow());
 }
 
 /// Receivers created before and after a change see the same list.

@@ -18,9 +18,9 @@ async fn wait_for_members(receiver: &mut watch::Receiver<Members>, expected: &[M
     let expected = sorted(expected);
     let arrived = timeout(PROPAGATION_TIMEOUT, receiver.wait_for(|members| *members == expected)).await;
     let arrived = arrived.map(|result| result.expect("the membership has not ended").clone());
-    assert!(arrived.is_ok(), "{expected:?} does not arrive, but {:?} is there", *receiver.borrow());
+    assert!(arrived.is_ok(), "timed out waiting for {expected:?}, current list is {:?}", *receiver.borrow());
 }
 
 fn sorted(members: &[Member]) -> Members {
-    Members::new(members.iter().cloned()).expect("the suite's lists are sound")
+    Members::new(members.iter().cloned()).expect("valid member list")
 }

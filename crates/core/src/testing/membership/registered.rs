@@ -136,7 +136,7 @@ pub async fn leaving_node_is_removed_promptly(cluster: &impl RegistryFixture) {
     let start = Instant::now();
     leaver.leave().await;
     wait_for_agreement(&mut nodes).await;
-    assert!(start.elapsed() <= LEAVE_TIME_MAX, "the others had to find out");
+    assert!(start.elapsed() <= LEAVE_TIME_MAX, "the leave took too long to propagate");
     drop(leaver);
     let last = nodes.pop().expect("there are two");
     last.leave().await;
@@ -234,7 +234,7 @@ pub async fn repeated_announcement_sends_no_notification(cluster: &impl Registry
     nodes[1].announce(MemberState::Draining).await;
     wait_for_agreement(&mut nodes).await;
     drop(nodes);
-    let lists = timeout(PROPAGATION_TIMEOUT, recorder).await.expect("who watches is told of the end");
+    let lists = timeout(PROPAGATION_TIMEOUT, recorder).await.expect("the watch channel closes");
     let lists = lists.expect("the recorder does not panic");
     for pair in lists.windows(2) {
         assert!(pair[0] != pair[1], "the same list came twice: {:?}", pair[0]);
@@ -246,7 +246,7 @@ pub async fn repeated_announcement_sends_no_notification(cluster: &impl Registry
 pub async fn refresh_completes_within_its_time_limit(cluster: &impl RegistryFixture) {
     let check_refresh = async |node: &RegisteredNode| {
         let refreshed = timeout(LOOK_TIME_MAX + REFRESH_SLACK, node.membership.look()).await;
-        assert!(refreshed.is_ok(), "{} looks too long", node.member.name);
+        assert!(refreshed.is_ok(), "the refresh on {} timed out", node.member.name);
     };
     let alone = RegisteredNode::join(cluster, member("a")).await;
     check_refresh(&alone).await;
@@ -272,7 +272,7 @@ pub async fn proofs_contain_the_member_list_and_are_renewed(cluster: &impl Regis
             proof.as_ref().is_some_and(|proof| proof.members == expected && latest.is_none_or(|then| then < proof.sent))
         });
         let next_proof = timeout(PROPAGATION_TIMEOUT, next_proof).await.expect("a proof comes in time");
-        let proof = next_proof.expect("the membership has not ended").clone().expect("it was waited for");
+        let proof = next_proof.expect("the membership has not ended").clone().expect("a proof is present");
         assert!(proof.sent < proof.until);
         latest = Some(proof.sent);
     }
@@ -283,7 +283,7 @@ pub async fn dropping_a_membership_closes_its_channel(cluster: &impl RegistryFix
     let RegisteredNode { membership, mut list, .. } = RegisteredNode::join(cluster, member("a")).await;
     drop(membership);
     let ended = timeout(PROPAGATION_TIMEOUT, async { while list.changed().await.is_ok() {} });
-    assert!(ended.await.is_ok(), "lists still come");
+    assert!(ended.await.is_ok(), "the watch channel is still open");
 }
 
 /// Generates a module that runs the [contract tests](crate::testing::membership::registered) for self-registering
