@@ -73,7 +73,7 @@ impl Cache for CacheService {
         // With an origin, a TTL of 0 writes the value without caching it. Without an origin, the value would be lost.
         if ttl_ms == Some(0) && !group.has_origin() {
             return Err(invalid(
-                "with a ttl of 0 there would be no value: call Delete if that is meant, else give a ttl_ms of at least 1, or none",
+                "a ttl of 0 would discard the value: call Delete to remove it, or omit ttl_ms or set it to at least 1",
             ));
         }
         let value = with_content_type(Value::new(value), content_type)?.with_tags(parse_tags(&tags)?);
@@ -95,7 +95,7 @@ impl Cache for CacheService {
         let (call, InvalidateRequest { group, keys, tags, all }) = split_request(request)?;
         let group = self.group(&group)?;
         if keys.is_empty() && tags.is_empty() && !all {
-            return Err(invalid("the request names nothing: give keys or tags, or set all"));
+            return Err(invalid("nothing to invalidate: give keys or tags, or set all"));
         }
         if all {
             group.invalidate_all(call.time_left()).await.map_err(status::from_error)?;
@@ -123,7 +123,7 @@ pub(super) fn split_request<M>(mut request: Request<M>) -> Result<(Arc<ClientCal
     let call = request
         .extensions_mut()
         .remove::<Arc<ClientCall>>()
-        .ok_or_else(|| Status::internal("the call is not known"))?;
+        .ok_or_else(|| Status::internal("the call state is missing"))?;
     Ok((call, request.into_inner()))
 }
 
@@ -159,7 +159,7 @@ fn key_answer(answer: Result<Answer, Error>, bytes_left: &mut usize, clock: &dyn
                 key_answer::Outcome::Value(value)
             }
             None => {
-                let message = "the answer is full: ask for this key in another call";
+                let message = "the response is full: request this key in another call";
                 key_answer::Outcome::Failed(to_api_error(&Error::new(ErrorKind::TooLarge, message)))
             }
         },
@@ -188,8 +188,8 @@ fn parse_condition(condition: Option<api::Condition>) -> Result<Condition, Statu
         Some(When::IfVersion(version)) => version
             .parse()
             .map(Condition::IfVersion)
-            .map_err(|_| invalid("a version has 24 hexadecimal digits: give one as a Get or Put told it")),
-        None => Err(invalid("the condition is none that this node knows: give if_version or if_absent")),
+            .map_err(|_| invalid("a version has 24 hexadecimal digits: use one returned by Get or Put")),
+        None => Err(invalid("unknown condition: set if_version or if_absent")),
     }
 }
 
@@ -199,7 +199,7 @@ fn with_content_type(value: Value, content_type: String) -> Result<Value, Status
         return Ok(value);
     }
     if HeaderValue::from_str(&content_type).is_err() {
-        return Err(invalid("the content type can't be one: give a media type such as application/json"));
+        return Err(invalid("invalid content type: use a media type such as application/json"));
     }
     Ok(value.with_content_type(content_type))
 }
@@ -223,7 +223,7 @@ fn parse_tags(names: &[String]) -> Result<Tags, Status> {
     for name in names {
         let tag = Tag::of(trim_tag(name));
         if !tags.iter().any(|known| known == tag) && !tags.push(tag) {
-            return Err(invalid(&format!("a value bears {TAGS_MAX} tags at most: give fewer")));
+            return Err(invalid(&format!("a value can have {TAGS_MAX} tags at most: remove some")));
         }
     }
     Ok(tags)

@@ -70,7 +70,7 @@ impl MessageBudget {
             Some((connection, global))
         };
         let permits = timeout_at(deadline, permits).await.ok().flatten();
-        let overloaded = || Error::new(ErrorKind::Overloaded, "too much is being sent at once: try again");
+        let overloaded = || Error::new(ErrorKind::Overloaded, "too many large messages are in flight: try again");
         permits.map(Some).ok_or_else(overloaded)
     }
 }
@@ -131,7 +131,7 @@ impl ClientCall {
 fn timeout(headers: &HeaderMap) -> Result<Duration, Error> {
     let Some(value) = headers.get(TIMEOUT_HEADER) else { return Ok(TIMEOUT_DEFAULT) };
     parse_timeout(value.as_bytes()).map(|timeout| timeout.min(TIMEOUT_MAX)).ok_or_else(|| {
-        Error::new(ErrorKind::Invalid, "the header grpc-timeout is none: give up to eight digits and one of HMSmun")
+        Error::new(ErrorKind::Invalid, "invalid grpc-timeout header: use up to eight digits and one of HMSmun")
     })
 }
 
@@ -236,7 +236,7 @@ impl HttpBody for LimitedRequestBody {
         let this = self.get_mut();
         let piece = this.poll(cx);
         if piece.is_pending() && this.deadline_timer.as_mut().poll(cx).is_ready() {
-            let error = Error::new(ErrorKind::TimedOut, "the request had not come by the deadline: send it faster");
+            let error = Error::new(ErrorKind::TimedOut, "the request was incomplete at the deadline: allow more time");
             return Poll::Ready(Some(Err(status::from_error(error))));
         }
         piece
@@ -244,7 +244,7 @@ impl HttpBody for LimitedRequestBody {
 }
 
 fn interrupted(error: &hyper::Error) -> Status {
-    Status::cancelled(format!("the request broke off: {error}"))
+    Status::cancelled(format!("the request was interrupted: {error}"))
 }
 
 fn too_large(len_max: usize) -> Error {
@@ -344,7 +344,7 @@ mod tests {
         drop(held);
         assert!(
             one.reserve(1024 * MIB, soon()).await.unwrap().is_some(),
-            "one that is longer than all room has it all"
+            "an oversized message takes the whole budget"
         );
     }
 

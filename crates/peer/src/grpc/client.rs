@@ -48,7 +48,7 @@ use super::{
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
 /// let transport = GrpcTransport::new();
-/// assert!(transport.link(&Member::new("b", "10.0.0.2:5274")).is_err(), "it does not know whose link that is");
+/// assert!(transport.link(&Member::new("b", "10.0.0.2:5274")).is_err(), "no node is registered yet");
 /// transport.introduce(Arc::new(Standing::new("a", 1, Arc::new(TokioClock::new()))));
 /// assert!(transport.link(&Member::new("b", "10.0.0.2:5274")).is_ok());
 /// assert!(transport.link(&Member::new("c", "10.0.0.3")).is_err(), "the port is missing");
@@ -89,8 +89,8 @@ impl Transport for GrpcTransport {
             let address = &member.address;
             match timeout(CONNECT_TIMEOUT, handshake(&member, &uri, &standing)).await {
                 Ok(Ok(())) => {}
-                Ok(Err(reason)) => tracing::debug!(%address, reason, "a member was not met"),
-                Err(_) => tracing::debug!(%address, "a member did not say hello in time"),
+                Ok(Err(reason)) => tracing::debug!(%address, reason, "the handshake with a member failed"),
+                Err(_) => tracing::debug!(%address, "the handshake with a member timed out"),
             }
         })
     }
@@ -108,7 +108,7 @@ impl Transport for GrpcTransport {
 
 fn parse_address(address: &str) -> Result<Uri, Error> {
     let invalid_address = || {
-        let message = format!("{address:?} can't be a node's address: give host:port");
+        let message = format!("{address:?} is not a valid node address: use host:port");
         Error::new(ErrorKind::Invalid, message)
     };
     let authority = Authority::try_from(address).map_err(|_| invalid_address())?;
@@ -192,9 +192,8 @@ impl PeerClient for GrpcLink {
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>> {
         let deadline = request.deadline;
         if frame_builder::write_len(&request) > REQUEST_LEN_MAX {
-            let message = format!(
-                "what goes with the value takes more than {REQUEST_LEN_MAX} bytes: give a shorter content type"
-            );
+            let message =
+                format!("the request exceeds {REQUEST_LEN_MAX} bytes with its metadata: use a shorter content type");
             return Box::pin(ready(Err(PeerError::Remote(Error::new(ErrorKind::TooLarge, message)))));
         }
         Box::pin(self.send_request(deadline, |sender| RequestKind::Write(Some(Box::new(request)), sender)))
@@ -220,7 +219,7 @@ impl PeerClient for GrpcLink {
             if slot_messages::is_matching_reply(&call, &reply) {
                 Ok(reply)
             } else {
-                Err(PeerError::interrupted("it answered something else than it was asked"))
+                Err(PeerError::interrupted("the response does not match the request"))
             }
         })
     }

@@ -173,7 +173,7 @@ pub(super) fn unimplemented() -> Response<Body> {
 
 /// Returns the response for a connection beyond the client connection limit.
 pub(super) fn too_many_connections() -> Response<Body> {
-    let message = "this node has all the connections it takes: ask another one, or try again";
+    let message = "this node has reached its connection limit: use another node, or try again";
     error_response(Error::new(ErrorKind::Overloaded, message))
 }
 

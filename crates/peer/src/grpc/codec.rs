@@ -148,7 +148,7 @@ impl<U: Message + Default> Decoder for CountedDecoder<U> {
 fn checked_count(bytes: &[u8]) -> Result<usize, Status> {
     let count = count_fields(bytes);
     if count > FIELDS_MAX {
-        return Err(Status::invalid_argument(format!("a message carries more than {FIELDS_MAX} things")));
+        return Err(Status::invalid_argument(format!("a message carries more than {FIELDS_MAX} fields")));
     }
     Ok(count)
 }

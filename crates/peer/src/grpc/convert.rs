@@ -42,7 +42,7 @@ pub(super) fn check_hello<'a>(standing: &NodeIdentity, first: &'a Frame) -> Resu
     // An empty cluster name is accepted, so that a running cluster can be given a name one node at a time.
     if theirs != ours && !theirs.is_empty() && !ours.is_empty() {
         let message = format!(
-            "one node is of cluster \"{theirs:.256}\", the other of {ours:?}: check cluster.name and the members' addresses"
+            "one node is in cluster \"{theirs:.256}\", the other in {ours:?}: check cluster.name and the members' addresses"
         );
         return Err(Error::new(ErrorKind::Invalid, message));
     }
@@ -59,12 +59,12 @@ pub(super) fn check_member(first: &Frame, member: &Member) -> Result<(), String>
     let (name, Member { name: expected, address, incarnation, .. }) = (&hello.name, member);
     // If members are named after their addresses, the expected node name is unknown.
     if **name != **expected && expected != address {
-        return Err(format!("node {name:?} is there, and not {expected:?}: is the address of {expected:?} right?"));
+        return Err(format!("reached node {name:?} instead of {expected:?}: check the address of {expected:?}"));
     }
     // Some membership sources do not track incarnations.
     if *incarnation != 0 && hello.incarnation != *incarnation {
         return Err(format!(
-            "a node {name:?} is there, but not the one that is a member: it has just started, or is of another cluster"
+            "node {name:?} has an unexpected incarnation: it has just restarted, or belongs to another cluster"
         ));
     }
     Ok(())

@@ -37,8 +37,8 @@ impl PeerConnection {
     /// Returns the reason why the handshake failed.
     pub(super) async fn receive_hello(&mut self, standing: &NodeIdentity, member: &Member) -> Result<(), String> {
         let first = self.frames.message().await.and_then(|first| first.map(RawFrame::decode).transpose());
-        let first = first.map_err(|status| format!("it refused: {}", status.message()))?;
-        let first = first.ok_or_else(|| "it closed the exchange before it said hello".to_owned())?;
+        let first = first.map_err(|status| format!("the peer refused: {}", status.message()))?;
+        let first = first.ok_or_else(|| "the peer closed the exchange before its hello".to_owned())?;
         convert::check_member(&first, member)?;
         convert::check_hello(standing, &first).map(drop).map_err(|error| error.to_string())
     }
@@ -75,14 +75,14 @@ where
         .max_frame_size(limits::HTTP_FRAME_LEN_MAX)
         .handshake(TokioIo::new(stream))
         .await
-        .map_err(|error| format!("it speaks no HTTP/2: {error}"))?;
+        .map_err(|error| format!("the HTTP/2 handshake failed: {error}"))?;
     ConnectionExecutor(tasks.0.clone()).execute(connection);
     let mut client =
         Grpc::with_origin(Http2Service(sender), uri.clone()).max_decoding_message_size(limits::RESPONSE_FRAME_LEN_MAX);
-    client.ready().await.map_err(|error| format!("it speaks no HTTP/2: {error}"))?;
+    client.ready().await.map_err(|error| format!("the HTTP/2 handshake failed: {error}"))?;
     let (outgoing, path) = (tonic::Request::new(outgoing), PathAndQuery::from_static(EXCHANGE_PATH));
     let response = client.streaming(outgoing, path, RawCodec).await;
-    let response = response.map_err(|status| format!("it refused: {}", status.message()))?;
+    let response = response.map_err(|status| format!("the peer refused: {}", status.message()))?;
     Ok(PeerConnection { frames: response.into_inner(), _tasks: tasks })
 }
 

@@ -54,7 +54,7 @@ fn write_limits_table(text: &mut String) {
     let (kib, mib) = (|len: usize| format!("{} KiB", len >> 10), |len: usize| format!("{} MiB", len >> 20));
     let rows = [
         ("connections of clients", limits::CLIENT_CONNECTIONS_MAX.to_string(), "`overloaded`, and closed"),
-        ("calls at once on a connection", limits::STREAMS_MAX.to_string(), "they wait in the client"),
+        ("concurrent calls per connection", limits::STREAMS_MAX.to_string(), "they wait in the client"),
         ("a call's headers", kib(limits::HEADERS_LEN_MAX as usize), "refused"),
         ("a request", kib(limits::MESSAGE_LEN_MAX), "`too-large`"),
         ("a request for several keys", mib(limits::GET_MANY_LEN_MAX), "`too-large`"),
@@ -64,13 +64,13 @@ fn write_limits_table(text: &mut String) {
             "`too-large`",
         ),
         (
-            "requests and answers over 8 KiB, of all calls and of one connection",
+            "requests and responses over 8 KiB, in total and per connection",
             format!("{} and {}", mib(limits::MESSAGES_LEN_MAX), mib(limits::CONNECTION_MESSAGES_LEN_MAX)),
             "they wait until their deadlines, then `overloaded`",
         ),
         ("from connecting to the first call", seconds(limits::FIRST_STREAM_TIMEOUT), "closed"),
         ("between two calls", seconds(limits::IDLE_TIMEOUT), "closed"),
-        ("from a call's beginning until its answer was read", seconds(limits::CALL_TIME_MAX), "cut"),
+        ("from the start of a call until its response is read", seconds(limits::CALL_TIME_MAX), "aborted"),
     ];
     write_table(
         text,

@@ -128,7 +128,7 @@ impl Exchange {
         }
         let mut frame = frame.decode()?;
         if frame.hello.is_some() || !frame.answers.is_empty() {
-            return Err(protocol_error("a frame carries what only the first one, or who answers, may send"));
+            return Err(protocol_error("a request frame must not contain responses or a second hello"));
         }
         let (is_view_known, now) = (convert::check_frame(&self.standing, &frame), Instant::now());
         if is_view_known.map_err(|error| protocol_error(error.message()))? {
@@ -221,7 +221,7 @@ impl Exchange {
             }
             Some(op) => op,
             None => {
-                self.reject(id, ErrorKind::Invalid, "this node does not know the operation: it is older");
+                self.reject(id, ErrorKind::Invalid, "unknown operation: this node runs an older version");
                 return Ok(());
             }
         };
@@ -239,7 +239,7 @@ impl Exchange {
             return Ok(());
         }
         let Some(group) = group else {
-            return Err(protocol_error("a request is of a group that its frame does not name"));
+            return Err(protocol_error("a request refers to a group that its frame does not name"));
         };
         // Copy the key of a write, so that a slow write does not keep the whole frame in memory.
         let key = match op {
@@ -261,14 +261,14 @@ impl Exchange {
         match op {
             Op::Get(get) => {
                 if incoming.add(id, &get, (&self.requester.0, group), key, deadline).is_none() {
-                    let message = "this node does not know what it is asked as: it is older, or the term is missing";
+                    let message = "unknown role for a get: this node runs an older version, or the term is missing";
                     self.reject(id, ErrorKind::Invalid, message);
                 }
             }
             Op::Put(mut put) => {
                 let ttl = put.ttl_ms.map(Duration::from_millis);
                 let Some(condition) = convert::parse_condition(put.condition.take()) else {
-                    self.reject(id, ErrorKind::Invalid, "this node does not know the write's condition: it is older");
+                    self.reject(id, ErrorKind::Invalid, "unknown write condition: this node runs an older version");
                     return Ok(());
                 };
                 let op = WriteOp::Put { value: Bytes::new().into(), ttl };
@@ -277,7 +277,7 @@ impl Exchange {
             Op::Delete(delete) => match convert::parse_condition(delete.condition) {
                 Some(condition) => self.start_write(id, write(key, WriteOp::Delete, condition)),
                 None => {
-                    self.reject(id, ErrorKind::Invalid, "this node does not know the write's condition: it is older");
+                    self.reject(id, ErrorKind::Invalid, "unknown write condition: this node runs an older version");
                 }
             },
             Op::Invalidate(invalidate) => {
@@ -285,7 +285,7 @@ impl Exchange {
                 self.start_write(id, write(key, op, Condition::Always));
             }
             // All other operations were handled above.
-            _ => self.reject(id, ErrorKind::Invalid, "this node does not know what to do with the operation"),
+            _ => self.reject(id, ErrorKind::Invalid, "this node does not support the operation"),
         }
         Ok(())
     }
@@ -374,7 +374,7 @@ impl Exchange {
             return Err(protocol_error("a value comes both whole and in chunks, or twice"));
         }
         match usize::try_from(put.chunked_len).ok().filter(|len| *len <= limits::PARTIAL_LEN_MAX) {
-            None => self.reject(id, ErrorKind::TooLarge, "the value is longer than any that this node takes"),
+            None => self.reject(id, ErrorKind::TooLarge, "the value exceeds this node's size limit"),
             Some(len) => {
                 let metadata = (put.content_type, convert::parse_tags(&put.tags));
                 if !self.partial.begin(id, write, metadata, len) {
@@ -512,7 +512,7 @@ impl Exchange {
         {
             match completion {
                 Ok(completion) => self.complete_request(completion),
-                Err(error) => tracing::error!(%error, "answering another node's question failed"),
+                Err(error) => tracing::error!(%error, "a task serving a peer request failed"),
             }
         }
     }
@@ -536,7 +536,7 @@ impl Exchange {
             Ok(ReadProgress::CaughtUp | ReadProgress::Paused) => {}
             Ok(ReadProgress::Closed) => return Poll::Ready(None),
             Err(status) => {
-                tracing::debug!(reason = status.message(), "an exchange with another node is ended");
+                tracing::debug!(reason = status.message(), "closing the exchange with a peer");
                 return Poll::Ready(Some(Err(status)));
             }
         }
@@ -595,7 +595,7 @@ fn response_len(response: &PeerResponse) -> usize {
 }
 
 fn overloaded() -> Error {
-    let error = Error::new(ErrorKind::Overloaded, "the node has too much to do for the one that asks");
+    let error = Error::new(ErrorKind::Overloaded, "the node has too many pending requests from this peer");
     error.with_retry_after(Duration::from_secs(1))
 }
 

@@ -273,7 +273,7 @@ impl Lane {
             let disconnect = match timeout(limits::CONNECT_TIMEOUT, self.connect()).await {
                 Ok(Ok(connection)) => self.run_exchange(connection).await,
                 Ok(Err(reason)) => Disconnect::Failed(LinkFailure::new(reason)),
-                Err(_) => Disconnect::Failed(LinkFailure::new("it did not say hello in time")),
+                Err(_) => Disconnect::Failed(LinkFailure::new("the handshake timed out")),
             };
             if !self.handle_disconnect(disconnect) {
                 return;
@@ -313,7 +313,7 @@ impl Lane {
                             }
                             Err(error) => error,
                         },
-                        Ok(None) => "it ended the exchange".to_owned(),
+                        Ok(None) => "the peer ended the exchange".to_owned(),
                         Err(status) => format!("the connection broke: {}", status.message()),
                     };
                     return Disconnect::Broken { cause: LinkFailure::new(reason), has_received };
@@ -324,7 +324,7 @@ impl Lane {
                     if quiet_ticks == limits::PING_AFTER_TICKS {
                         self.ping();
                     } else if quiet_ticks >= limits::GIVE_UP_AFTER_TICKS {
-                        return Disconnect::Failed(LinkFailure { reason: "it gives no sign of life".to_owned(), is_unresponsive: true });
+                        return Disconnect::Failed(LinkFailure { reason: "the peer is not responding".to_owned(), is_unresponsive: true });
                     }
                     let delay = if has_pending { limits::TICK } else { limits::TICK_IDLE };
                     tick.as_mut().reset(Instant::now() + delay);
@@ -353,7 +353,7 @@ impl Lane {
         let mut next = Vec::new();
         while responses.unread > 0 {
             let count = self.next_batch_len(responses.unread.min(READ_BATCH_LEN), dispatched).await;
-            responses.read(&mut next, count).ok_or("it sent an answer that can't be read")?;
+            responses.read(&mut next, count).ok_or("the peer sent a malformed response")?;
             self.dispatch(&mut next)?;
         }
         Ok(())
@@ -363,7 +363,7 @@ impl Lane {
     async fn receive_mixed_frame(&self, mut frame: Frame, dispatched: &mut usize) -> Result<(), String> {
         let _is_view_known = convert::check_frame(&self.standing, &frame).map_err(|error| error.to_string())?;
         if frame.hello.is_some() || !frame.requests.is_empty() {
-            return Err("it sent a frame that only an asker sends".to_owned());
+            return Err("the peer sent requests or a second hello in a response frame".to_owned());
         }
         let mut responses = &mut frame.answers[..];
         while !responses.is_empty() {
@@ -498,7 +498,7 @@ struct LaneTaskGuard {
 impl Drop for LaneTaskGuard {
     fn drop(&mut self) {
         if !self.has_ended {
-            let cause = LinkFailure::new("the task that looks after the connection was ended");
+            let cause = LinkFailure::new("the connection task was aborted");
             self.lane.fail_all(LanePhase::Idle, &cause);
         }
     }

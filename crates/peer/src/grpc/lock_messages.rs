@@ -42,7 +42,7 @@ pub(super) fn parse_op(op: Op, name: &[u8]) -> Result<LockCall, Error> {
         }
         Op::RenewLock(renew) => Ok(LockCall::Renew { name, token: LockToken::new(renew.token)? }),
         Op::ReleaseLock(release) => Ok(LockCall::Release { name, token: LockToken::new(release.token)? }),
-        _ => Err(invalid("it is not about a lock")),
+        _ => Err(invalid("expected a lock request")),
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) fn parse_outcome(outcome: &Outcome) -> Result<LockReply, Error> {
             Ok(LockReply::Renewed(ttl_ms.map(parse_ttl).transpose()?))
         }
         Outcome::LockReleased(proto::LockReleased { was_held }) => Ok(LockReply::Released(*was_held)),
-        _ => Err(invalid("it is not about a lock")),
+        _ => Err(invalid("expected a lock response")),
     }
 }
 
@@ -97,7 +97,7 @@ pub(super) fn encode_carried(carried: &CarriedLocks) -> proto::CarriedLocks {
 pub(super) fn parse_carried(carried: proto::CarriedLocks) -> Result<CarriedLocks, Error> {
     let proto::CarriedLocks { floor, quiet, quiet_left_ms, held } = carried;
     if held.len() > CARRIED_LOCKS_MAX {
-        return Err(invalid("too many locks go with slots"));
+        return Err(invalid("released slots carry too many locks"));
     }
     let held = held.into_iter().map(|proto::CarriedLock { name, token, fence, ttl_ms, left_ms, holder }| {
         Ok(CarriedLock {
@@ -118,10 +118,10 @@ pub(super) fn parse_carried(carried: proto::CarriedLocks) -> Result<CarriedLocks
 }
 
 fn parse_fence(fence: u64) -> Result<u64, Error> {
-    if (1..=FENCE_MAX).contains(&fence) { Ok(fence) } else { Err(invalid("that is no lock's fence")) }
+    if (1..=FENCE_MAX).contains(&fence) { Ok(fence) } else { Err(invalid("the fence is out of range")) }
 }
 
 fn parse_ttl(ttl_ms: u64) -> Result<Duration, Error> {
     let ttl = Duration::from_millis(ttl_ms);
-    if ttl <= LOCK_TTL_MAX { Ok(ttl) } else { Err(invalid("no lock lasts so long")) }
+    if ttl <= LOCK_TTL_MAX { Ok(ttl) } else { Err(invalid("the lock's ttl is too long")) }
 }

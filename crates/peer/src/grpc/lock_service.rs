@@ -38,7 +38,7 @@ impl Lock for GrpcLockService {
             acquired = with_timeout(call.time_left_with_wait(wait), self.locks.take_for_another(request)) => acquired,
             // The sender belongs to the listener, which outlives its connections.
             _ = shutting_down.wait_for(|shutting_down| *shutting_down) => {
-                Err(Error::new(ErrorKind::Draining, "the node is leaving: ask another one for the lock"))
+                Err(Error::new(ErrorKind::Draining, "the node is leaving: request the lock from another node"))
             }
         };
         let Some(delivery) = acquired.map_err(status::from_error)? else { return Err(status::lock_held()) };
@@ -79,7 +79,7 @@ async fn with_timeout<T>(time_left: Duration, future: impl Future<Output = Resul
 /// Parses a lock token. A malformed token is reported as `lock-lost`, like any other token that does not hold the lock.
 fn parse_token(token: String) -> Result<LockToken, Status> {
     if token.is_empty() {
-        let message = "the token is empty: give the one that came with the lock";
+        let message = "the token is empty: pass the token that Acquire returned";
         return Err(status::from_error(Error::new(ErrorKind::Invalid, message)));
     }
     LockToken::new(token).map_err(|_| status::lock_lost())

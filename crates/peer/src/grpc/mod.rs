@@ -56,7 +56,7 @@ pub use serve::{serve, serve_node};
     clippy::doc_markdown,
     clippy::missing_errors_doc,
     missing_docs,
-    reason = "it is generated"
+    reason = "generated code"
 )]
 pub mod proto {
     include!("generated/larder.peer.v1.rs");
@@ -71,7 +71,7 @@ pub mod proto {
     clippy::doc_markdown,
     clippy::missing_errors_doc,
     missing_docs,
-    reason = "it is generated"
+    reason = "generated code"
 )]
 pub mod api {
     include!("generated/larder.v1.rs");

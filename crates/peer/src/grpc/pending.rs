@@ -91,7 +91,8 @@ impl RequestKind {
                 requester.on_response_at(Ok(convert::parse_found(std::mem::take(found))), now);
             }
             (kind, outcome) => {
-                let unknown_response = || PeerError::interrupted("it answered something that only a newer node knows");
+                let unknown_response =
+                    || PeerError::interrupted("unknown response type: the peer may run a newer version");
                 kind.into_completion(outcome.take().ok_or_else(unknown_response)).deliver(now);
             }
         }
@@ -129,7 +130,7 @@ fn parse_get_response(outcome: Outcome) -> Result<PeerResponse, PeerError> {
         Outcome::Found(found) => Ok(convert::parse_found(found)),
         Outcome::NotHeld(_) => Ok(PeerResponse::NotHeld),
         Outcome::NotOwner(members) => convert::parse_not_owner(members)
-            .map_err(|error| PeerError::interrupted(format!("it sent a view that can't be one: {error}"))),
+            .map_err(|error| PeerError::interrupted(format!("the peer sent an invalid view: {error}"))),
         other => Err(into_peer_error(other)),
     }
 }
@@ -146,13 +147,13 @@ fn parse_slot_response(outcome: Outcome) -> Result<SlotReply, PeerError> {
         return Err(into_peer_error(outcome));
     }
     slot_messages::parse_outcome(outcome)
-        .map_err(|error| PeerError::interrupted(format!("it answered what can't be said about slots: {error}")))
+        .map_err(|error| PeerError::interrupted(format!("the peer sent an invalid slot response: {error}")))
 }
 
 fn into_peer_error(outcome: Outcome) -> PeerError {
     match outcome {
         Outcome::Failed(failed) => PeerError::Remote(convert::parse_error(failed)),
-        _ => PeerError::interrupted("it answered something else than it was asked"),
+        _ => PeerError::interrupted("the response does not match the request"),
     }
 }
 
@@ -323,7 +324,7 @@ impl PendingRequests {
         let proto::Answer { id, outcome } = response;
         let Some(request) = self.table.get_mut(*id) else { return Ok(None) };
         if !request.is_sent || request.partial.is_some() {
-            return Err("it answered a request that was not sent, or twice");
+            return Err("the peer responded to an unsent request, or responded twice");
         }
         if let (Some(Outcome::Found(found)), RequestKind::Get(requester)) = (&mut *outcome, &request.kind) {
             let value_len_max = requester.request().value_len_max;
@@ -350,7 +351,7 @@ impl PendingRequests {
     /// Fails if the chunk was not announced or has an invalid size.
     pub(super) fn add_chunk(&mut self, chunk: &proto::Chunk) -> Result<Option<(Completion, bool)>, &'static str> {
         let Some(request) = self.table.get_mut(chunk.id) else { return Ok(None) };
-        let Some(partial) = &mut request.partial else { return Err("a chunk came before its answer") };
+        let Some(partial) = &mut request.partial else { return Err("a chunk arrived before its response") };
         let Some(value) = partial.1.add(&chunk.data)? else { return Ok(None) };
         let found = proto::Found { value: Some(value), ..std::mem::take(&mut partial.0) };
         Ok(self
@@ -416,7 +417,7 @@ pub(super) fn overloaded() -> PeerError {
 }
 
 fn too_many_requests() -> Error {
-    Error::new(ErrorKind::Overloaded, "too many requests to the key's owner are under way")
+    Error::new(ErrorKind::Overloaded, "too many requests to the key's owner are pending")
 }
 
 #[cfg(test)]
@@ -434,7 +435,7 @@ mod tests {
         assert!(pending.remove(cancelled).is_some());
         let next = pending.push(RequestKind::Ping(None), deadline);
         assert!(pending.send(&mut FrameBuilder::default(), &mut Vec::new(), &ChunkSender::default(), now).is_some());
-        assert_eq!(cancelled as u32, next as u32, "they have the same place");
+        assert_eq!(cancelled as u32, next as u32, "the index is reused");
         let pong = |id| proto::Answer { id, outcome: Some(Outcome::Pong(proto::Ping {})) };
         assert!(matches!(pending.match_response(&mut pong(cancelled)), Ok(None)));
         assert!(matches!(pending.match_response(&mut pong(next)), Ok(Some(_))));

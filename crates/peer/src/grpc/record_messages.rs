@@ -110,7 +110,7 @@ fn parse_id(key: &[u8], version: Option<proto::Version>, group: &Arc<str>) -> Re
 }
 
 fn parse_record_id(place: Option<proto::RecordPlace>, group: &Arc<str>) -> Result<RecordId, Error> {
-    let proto::RecordPlace { key, version } = place.ok_or_else(|| invalid("which record it is of is missing"))?;
+    let proto::RecordPlace { key, version } = place.ok_or_else(|| invalid("the record id is missing"))?;
     parse_id(&key, version, group)
 }
 
@@ -120,7 +120,7 @@ fn parse_fetch(request: proto::TellRecords, group: &Arc<str>) -> Result<RecordsO
         (None, []) => FetchCursor::Start,
         (record @ Some(_), []) => FetchCursor::Record(parse_record_id(record, group)?),
         (None, mark) => FetchCursor::Mark(RecordKey::new(group.clone(), Key::copy_from(mark)?)),
-        (Some(_), _) => return Err(invalid("the last that is known is a record or a mark")),
+        (Some(_), _) => return Err(invalid("after_record and after_mark must not both be set")),
     };
     Ok(RecordsOp::Fetch { slots: parse_slots(&slots)?, after })
 }

@@ -199,12 +199,12 @@ impl ResponseBuffer {
 fn value_too_large() -> Error {
     let len_max = limits::READY_LEN_MAX;
     let message =
-        format!("the value is longer than the {len_max} bytes that one node hands to another: store it in parts");
+        format!("the value is longer than the {len_max} bytes that can be sent between nodes: store it in parts");
     Error::new(ErrorKind::TooLarge, message)
 }
 
 fn metadata_too_large() -> Error {
-    let message = "what is known of the value is too long to be handed to another node: give it a shorter content type";
+    let message = "the value's metadata is too large to send to another node: use a shorter content type";
     Error::new(ErrorKind::TooLarge, message)
 }
 
@@ -226,7 +226,7 @@ mod tests {
     fn decode_frame((message, tail): (Bytes, Bytes)) -> Frame {
         let whole = [&message[..], &tail[..]].concat();
         let len = u32::from_be_bytes([whole[1], whole[2], whole[3], whole[4]]) as usize;
-        assert_eq!((whole[0], whole.len()), (0, 5 + len), "nothing is compressed, and the length stands before it");
+        assert_eq!((whole[0], whole.len()), (0, 5 + len), "expected an uncompressed, length-prefixed message");
         Frame::decode(&whole[5..]).unwrap()
     }
 

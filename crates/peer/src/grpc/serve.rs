@@ -154,7 +154,7 @@ async fn serve_connection(stream: TcpStream, context: ListenerContext) {
     tokio::select! {
         _ = http.as_mut() => return,
         end = streams.wait_for_close() => if end == CloseMode::Abort {
-            tracing::debug!("a connection is cut: its client reads no answers");
+            tracing::debug!("aborting a connection whose client is not reading responses");
             return;
         },
         _ = shutting_down.wait_for(|shutting_down| *shutting_down) => {}
@@ -224,7 +224,7 @@ impl ExchangeAcceptor {
         let stream =
             stream.ok_or_else(|| Status::failed_precondition("a connection has one exchange: open another"))?;
         let first = timeout(limits::HELLO_TIMEOUT, frames.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("no hello came"))??;
+        let first = first.map_err(|_| Status::deadline_exceeded("no hello arrived in time"))??;
         let first = first.ok_or_else(|| Status::invalid_argument("the exchange ended before a hello"))?.decode()?;
         let hello = convert::check_hello(&self.standing, &first);
         let hello = hello.map_err(|error| Status::failed_precondition(error.message()))?;

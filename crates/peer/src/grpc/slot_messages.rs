@@ -109,7 +109,7 @@ pub(super) fn encode_op(call: &SlotCall) -> (Option<Arc<str>>, Option<Key>, Op) 
 
 /// Parses a peer's slot call. Copies its data, so the result does not keep the frame in memory.
 pub(super) fn parse_op(op: Op, group: Option<&Arc<str>>, key: &[u8]) -> Result<SlotCall, Error> {
-    let require_group = || group.cloned().ok_or_else(|| invalid("it is of no group"));
+    let require_group = || group.cloned().ok_or_else(|| invalid("the request has no group"));
     match op {
         Op::Claim(claim) => parse_claim(claim).map(SlotCall::Claim),
         Op::Confirm(confirm) => {
@@ -118,7 +118,7 @@ pub(super) fn parse_op(op: Op, group: Option<&Arc<str>>, key: &[u8]) -> Result<S
         Op::Recall(proto::Recall { has_yours, begins }) => {
             Ok(SlotCall::Reconcile { served_your_slots: has_yours, is_starting: begins })
         }
-        Op::GiveBack(back) if back.address.is_empty() => Err(invalid("slots are given back by nobody")),
+        Op::GiveBack(back) if back.address.is_empty() => Err(invalid("the sender's address is missing")),
         Op::GiveBack(back) => Ok(SlotCall::GiveBack {
             address: back.address.into(),
             last_active_term: parse_term(back.acted)?,
@@ -140,7 +140,7 @@ pub(super) fn parse_op(op: Op, group: Option<&Arc<str>>, key: &[u8]) -> Result<S
         Op::Clock(_) => Ok(SlotCall::Clock),
         Op::Raise(raise) => {
             if raise.marks.len() > MARKS_MAX {
-                return Err(invalid("there are not so many marks"));
+                return Err(invalid("the request has too many marks"));
             }
             let marks = raise.marks.iter().map(|number| parse_mark(*number)).collect::<Result<_, Error>>()?;
             Ok(SlotCall::Raise { group: require_group()?, marks, to: HybridTime::from_bits(raise.to) })
@@ -152,7 +152,7 @@ pub(super) fn parse_op(op: Op, group: Option<&Arc<str>>, key: &[u8]) -> Result<S
         }
         op => {
             let group = require_group()?;
-            let about = record_messages::parse_op(op, &group).ok_or_else(|| invalid("it is not about slots"))??;
+            let about = record_messages::parse_op(op, &group).ok_or_else(|| invalid("expected a slot request"))??;
             Ok(SlotCall::Records(RecordsCall { group, op: about }))
         }
     }
@@ -219,7 +219,7 @@ pub(super) fn parse_outcome(outcome: Outcome) -> Result<SlotReply, Error> {
         }
         outcome => {
             let reply = record_messages::parse_outcome(outcome);
-            Ok(SlotReply::Records(reply.ok_or_else(|| invalid("it is not about slots"))??))
+            Ok(SlotReply::Records(reply.ok_or_else(|| invalid("expected a slot response"))??))
         }
     }
 }
@@ -263,7 +263,7 @@ fn parse_claim(claim: proto::Claim) -> Result<SlotsClaim, Error> {
     let gave_up = match given_up {
         Some(given_up) if !sent_by.is_empty() => Some((sent_by.into(), parse_given_up(given_up))),
         None if sent_by.is_empty() => None,
-        _ => return Err(invalid("who sent a claimer here stands with what it has given up")),
+        _ => return Err(invalid("sent_by and given_up must be set together")),
     };
     let acted = parse_optional_version(acted);
     Ok(SlotsClaim {
@@ -341,7 +341,7 @@ fn parse_claim_outcome(answer: proto::ClaimAnswer) -> Result<Option<(SlotSet, Cl
         Says::Elsewhere(proto::Elsewhere { at, given_up: Some(given_up) }) if !at.is_empty() => {
             ClaimResponse::Redirect { at: at.into(), waiver: parse_given_up(given_up) }
         }
-        Says::Elsewhere(_) => return Err(invalid("elsewhere is nowhere, or nothing is given up")),
+        Says::Elsewhere(_) => return Err(invalid("a claim redirect must set both at and given_up")),
     };
     Ok(Some((parse_slots(&answer.slots)?, outcome)))
 }
@@ -370,7 +370,7 @@ fn encode_marks(marks: &[(Mark, HybridTime)]) -> proto::Marks {
 fn parse_marks(marks: &proto::Marks) -> Result<Vec<(Mark, HybridTime)>, Error> {
     let proto::Marks { marks, readings } = marks;
     if marks.len() != readings.len() || marks.len() > MARKS_MAX {
-        return Err(invalid("each mark has one reading, and there are not so many"));
+        return Err(invalid("too many marks, or not exactly one timestamp per mark"));
     }
     let marks = marks.iter().zip(readings);
     marks.map(|(mark, reading)| Ok((parse_mark(*mark)?, HybridTime::from_bits(*reading)))).collect()
@@ -406,12 +406,12 @@ fn parse_carried(carried: Bytes) -> Result<ReleasedState, Error> {
     let proto::Carried { vouched, leased, leases_left_ms, guards, remembered, locks } = carried;
     let some_slots = |slots: &Bytes| if slots.is_empty() { Ok(SlotSet::default()) } else { parse_slots(slots) };
     if guards.len() > GUARDS_MAX || remembered.len() > REMEMBERED_MAX {
-        return Err(invalid("too much goes with slots"));
+        return Err(invalid("released slots carry too many write guards or results"));
     }
     let group_key = |source: proto::GroupKey| Ok::<_, Error>((Arc::from(source.group), Key::copy_from(&source.key)?));
     let remembered = remembered.into_iter().map(|remembered| {
         let proto::Remembered { of: source, idempotency_key, version, age_ms, fingerprint } = remembered;
-        let (group, key) = group_key(source.ok_or_else(|| invalid("what was written is missing"))?)?;
+        let (group, key) = group_key(source.ok_or_else(|| invalid("a write result has no key"))?)?;
         if idempotency_key.len() > IDEMPOTENCY_KEY_LEN_MAX {
             return Err(invalid("an idempotency key is too long"));
         }
@@ -450,7 +450,7 @@ fn parse_term(term: Option<proto::Version>) -> Result<Version, Error> {
 }
 
 pub(super) fn parse_slots(bytes: &[u8]) -> Result<SlotSet, Error> {
-    SlotSet::from_bytes(bytes).ok_or_else(|| invalid("that is no set of slots: it has another length"))
+    SlotSet::from_bytes(bytes).ok_or_else(|| invalid("the slot bitmap has the wrong length"))
 }
 
 /// Encodes a set of slots that is usually empty, using zero bytes for the empty set.
@@ -494,7 +494,7 @@ mod tests {
         for reuse in [directives, Reuse::default()] {
             let value = Some(Value::from("v").with_reuse(reuse));
             let sent = encode_entry(&PushedEntry { key: Key::new("k").unwrap(), value, meta });
-            assert_eq!(sent.reuse.is_some(), reuse == directives, "an older node is told as much as before");
+            assert_eq!(sent.reuse.is_some(), reuse == directives, "default directives are omitted");
             assert_eq!(parse_entry(sent).unwrap().value.unwrap().reuse(), reuse);
         }
     }

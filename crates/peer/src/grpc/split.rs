@@ -44,7 +44,7 @@ pub(super) fn partial_failure(error: PeerError) -> PeerError {
     match error {
         PeerError::Remote(error) | PeerError::Unexplained(error) => PeerError::Remote(Error::new(
             ErrorKind::Indeterminate,
-            format!("only a part was taken: {}", error.message()),
+            format!("the request was only partly applied: {}", error.message()),
         )),
         PeerError::Unreachable { message, silent, .. } => PeerError::Unreachable { message, sent: true, silent },
         PeerError::TimedOut => PeerError::TimedOut,
@@ -55,10 +55,9 @@ pub(super) fn partial_failure(error: PeerError) -> PeerError {
 pub(super) fn oversized_result(call: &SlotCall) -> Result<SlotReply, PeerError> {
     if let SlotCall::Push { group, .. } = call {
         // Skip the entry so that the rest of the handoff can continue. The new owner will have to load it.
-        tracing::warn!(%group, "an entry is not handed over: what is known of its value takes more than {SLOTS_LEN_MAX} bytes");
+        tracing::warn!(%group, "skipping an entry in a handoff: with its metadata it exceeds {SLOTS_LEN_MAX} bytes");
         return Ok(SlotReply::Pushed { wants_more: true });
     }
-    let message =
-        format!("what is said about slots takes more than {SLOTS_LEN_MAX} bytes: give values shorter content types");
+    let message = format!("the slot message exceeds {SLOTS_LEN_MAX} bytes: use shorter content types");
     Err(PeerError::Remote(Error::new(ErrorKind::TooLarge, message)))
 }

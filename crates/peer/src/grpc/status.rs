@@ -57,7 +57,7 @@ pub const fn code(kind: ErrorKind) -> Code {
 }
 
 /// Converts an error to the status of a failed call.
-#[expect(clippy::needless_pass_by_value, reason = "it is made for map_err")]
+#[expect(clippy::needless_pass_by_value, reason = "designed for use with map_err")]
 pub(super) fn from_error(error: Error) -> Status {
     let code = code(error.kind());
     let default_retry_after = (code == Code::Unavailable).then_some(RETRY_AFTER);
@@ -83,14 +83,14 @@ pub const CLIENT_ONLY_ERRORS: [(Code, &str); 3] =
 
 /// Returns the status for a lock that stayed held for the whole wait.
 pub(super) fn lock_held() -> Status {
-    let message = "another held the lock all the time: wait longer with wait_ms, or try again later";
+    let message = "the lock is held by another client: increase wait_ms, or try again later";
     build_status(Code::Aborted, LOCK_HELD, message, HashMap::new(), None)
 }
 
 /// Returns the status for a token that does not hold the lock.
 pub(super) fn lock_lost() -> Status {
     let message =
-        "the lock ran out, was freed, or never was held with this token: stop what it protects, and take it anew";
+        "the lock expired, was released, or was never held with this token: stop the protected work and reacquire it";
     build_status(Code::FailedPrecondition, LOCK_LOST, message, HashMap::new(), None)
 }
 

@@ -241,7 +241,7 @@ mod tests {
     async fn end_of_the_exchange_closes_the_connection_after_calls_finish() {
         let streams = StreamTracker::new();
         let exchange = streams.open_exchange().unwrap();
-        assert!(streams.open_exchange().is_none(), "one is all");
+        assert!(streams.open_exchange().is_none(), "only one exchange is allowed");
         let call = streams.open_call();
         drop(exchange);
         assert_eq!(closes_within(&streams, MARGIN).await, Some(CloseMode::Graceful));

@@ -110,7 +110,7 @@ impl PeerAddress {
     /// Parses an address without normalizing it, because Go nodes also append paths to the URL verbatim.
     fn parse(address: &str) -> Result<Self, Error> {
         let invalid_address = || {
-            let message = format!("{address:?} can't be a node's address: give host:port or http://host:port");
+            let message = format!("{address:?} is not a valid node address: use host:port or http://host:port");
             Error::new(ErrorKind::Invalid, message)
         };
         let (rest, is_url) = match address.strip_prefix("http://") {
@@ -162,7 +162,7 @@ impl<C: Connect> PeerClient for HttpLink<C> {
             match timeout_at(request.deadline, exchange).await {
                 Ok(outcome) => parse_write_response(outcome?),
                 Err(_) if was_sent.into_inner() => Err(PeerError::TimedOut),
-                Err(_) => Err(PeerError::not_sent("the deadline passed before there was a connection to it")),
+                Err(_) => Err(PeerError::not_sent("the deadline passed before a connection was available")),
             }
         })
     }
@@ -190,7 +190,8 @@ impl<C: Connect> HttpLink<C> {
         let uri = self.uri(groupcache::PREFIX, &perform_get.group, "/", perform_get.key.as_bytes());
         let len_max = perform_get.value_len_max;
         let Some(role) = headers::format_role(perform_get.role) else {
-            let error = Error::new(ErrorKind::Invalid, "over HTTP nobody is asked for what it held before");
+            let error =
+                Error::new(ErrorKind::Invalid, "the HTTP transport does not support reads from a previous owner");
             return Err(PeerError::Remote(error));
         };
         let request = || {
@@ -266,7 +267,8 @@ fn parse_get_response(
     let found = |value| PeerResponse::Found { value, meta: headers::parse_meta(&head.headers), lease: None };
     if head.status == StatusCode::OK {
         let value = body.map(message::decode).transpose();
-        let value = value.map_err(|error| PeerError::interrupted(format!("it sent no groupcache message: {error}")))?;
+        let value = value
+            .map_err(|error| PeerError::interrupted(format!("the response is not a groupcache message: {error}")))?;
         let Some(value) = value.filter(|value| value.len() <= value_len_max) else {
             let message = format!("the value is longer than the {value_len_max} bytes that the group allows");
             return Err(PeerError::Remote(Error::new(ErrorKind::TooLarge, message)));
@@ -315,11 +317,11 @@ fn parse_write_response(BufferedResponse { head, body }: BufferedResponse) -> Re
         let known = match head.status {
             // The peer has no client API, for example because it is a Go node.
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
-                Some((ErrorKind::ReadOnly, "the key's owner takes no writes: it is not a Larder node"))
+                Some((ErrorKind::ReadOnly, "the key's owner does not accept writes: it is not a Larder node"))
             }
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => Some((
                 ErrorKind::TooLarge,
-                "the key's owner takes no such long head: give the value a shorter content type",
+                "the key's owner rejected the headers as too large: use a shorter content type",
             )),
             _ => None,
         };
@@ -335,7 +337,7 @@ fn parse_write_response(BufferedResponse { head, body }: BufferedResponse) -> Re
 /// unreachable.
 fn to_peer_error(head: &Parts, kind: Option<ErrorKind>, message: Option<String>) -> PeerError {
     let Some(kind) = kind else {
-        return PeerError::interrupted(format!("it answered {}, which no node does", head.status));
+        return PeerError::interrupted(format!("unexpected status {}, possibly from a proxy", head.status));
     };
     let message = message.filter(|message| !message.is_empty()).unwrap_or_else(|| head.status.to_string());
     let error = Error::new(kind, message);

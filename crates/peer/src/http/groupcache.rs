@@ -37,7 +37,7 @@ pub async fn serve(
         Ok(PeerResponse::Found { value: Some(value), .. })
             if value.content_type().is_some_and(|media_type| media_type.len() > headers::VALUE_TYPE_LEN_MAX) =>
         {
-            let message = "the value's media type is too long to be handed to another node: give it a shorter one";
+            let message = "the value's media type is too long to send to another node: use a shorter one";
             error_response(&Error::new(ErrorKind::TooLarge, message))
         }
         Ok(PeerResponse::Found { value: Some(value), meta, .. }) => {

@@ -54,7 +54,7 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 pub fn timeout(headers: &HeaderMap) -> Result<Duration, Error> {
     let Some(value) = headers.get(TIMEOUT_MS) else { return Ok(TIMEOUT_DEFAULT) };
     let timeout = parse_value(value).map(Duration::from_millis).ok_or_else(|| {
-        Error::new(ErrorKind::Invalid, "the Larder-Timeout-Ms header is no number: give whole milliseconds")
+        Error::new(ErrorKind::Invalid, "the Larder-Timeout-Ms header is not a number: use whole milliseconds")
     })?;
     Ok(timeout.min(TIMEOUT_MAX))
 }
@@ -164,7 +164,7 @@ fn parse_value<T: FromStr>(value: &HeaderValue) -> Option<T> {
     value.to_str().ok()?.parse().ok()
 }
 
-#[expect(clippy::expect_used, reason = "given only what this module writes")]
+#[expect(clippy::expect_used, reason = "all callers pass printable ASCII")]
 fn from_ascii(text: &[u8]) -> HeaderValue {
     HeaderValue::from_bytes(text).expect("visible characters")
 }

@@ -45,7 +45,7 @@ impl LivenessMonitor {
             tokio::select! {
                 result = &mut call => return result,
                 alive = self.is_alive(link) => if !alive {
-                    return Err(PeerError::unresponsive("the node gives no sign of life"));
+                    return Err(PeerError::unresponsive("the node is not responding"));
                 }
             }
         }
@@ -56,7 +56,7 @@ impl LivenessMonitor {
         let last = *self.last_probe.lock().await;
         match last {
             Some((at, false)) if Instant::now() < at + PROBE_AFTER => {
-                Err(PeerError::unresponsive("the node gave no sign of life"))
+                Err(PeerError::unresponsive("the node did not respond to the last probe"))
             }
             _ => link.ping(deadline).await,
         }

@@ -130,7 +130,7 @@ impl<C: Connect> ConnectionPool<C> {
         let response = loop {
             let Some(request) = request() else {
                 self.checkin(sender);
-                return Err(PeerError::not_sent("nobody waits for the answer any more"));
+                return Err(PeerError::not_sent("all callers have cancelled the request"));
             };
             let send_error = match sender.try_send_request(request).await {
                 Ok(response) => break response,
@@ -138,7 +138,7 @@ impl<C: Connect> ConnectionPool<C> {
             };
             let unsent = send_error.message().is_some();
             if !(reused && (unsent || repeatable && !send_error.error().is_parse())) {
-                let message = self.describe_error("it broke the connection off", send_error.error());
+                let message = self.describe_error("the connection broke", send_error.error());
                 return Err(if unsent { PeerError::not_sent(message) } else { PeerError::interrupted(message) });
             }
             (sender, reused) = (self.connect().await?, false);
@@ -146,7 +146,7 @@ impl<C: Connect> ConnectionPool<C> {
         let (head, body) = response.into_parts();
         let body = read_body(body, body_len_max(&head))
             .await
-            .map_err(|error| PeerError::interrupted(self.describe_error("it broke its answer off", &error)))?;
+            .map_err(|error| PeerError::interrupted(self.describe_error("the response was interrupted", &error)))?;
         if body.is_some() {
             self.checkin(sender);
         }
@@ -157,9 +157,7 @@ impl<C: Connect> ConnectionPool<C> {
     pub(super) async fn ping(&self, request: Request<Full<Bytes>>) -> Result<(), PeerError> {
         let mut sender = self.connect().await?;
         let response = sender.send_request(request).await;
-        response
-            .map(drop)
-            .map_err(|error| PeerError::interrupted(self.describe_error("it broke the connection off", &error)))
+        response.map(drop).map_err(|error| PeerError::interrupted(self.describe_error("the connection broke", &error)))
     }
 
     async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, PeerError> {
@@ -167,7 +165,7 @@ impl<C: Connect> ConnectionPool<C> {
             return Ok(permit);
         }
         let overloaded = |_| {
-            let message = format!("{WAITING_MAX} requests already wait for {}: try again later", self.name());
+            let message = format!("{WAITING_MAX} requests are already waiting for {}: try again later", self.name());
             PeerError::Remote(Error::new(ErrorKind::Overloaded, message))
         };
         let _queue_permit = self.queue.try_acquire().map_err(overloaded)?;
@@ -179,7 +177,7 @@ impl<C: Connect> ConnectionPool<C> {
             // Check the notification first: a failed attempt notifies the waiters and then releases its permit.
             biased;
             () = self.unreachable.notified() => {
-                Err(PeerError::not_sent(format!("{}: others could not connect", self.name())))
+                Err(PeerError::not_sent(format!("{}: an earlier request could not connect", self.name())))
             }
             permit = permits.acquire() => permit.map_err(|error| PeerError::not_sent(error.to_string())),
         }
@@ -414,10 +412,10 @@ mod tests {
         }
         assert_eq!(opened.load(Ordering::Relaxed), CONNECTIONS_MAX);
         let one_more = send_get(&pool).now_or_never();
-        let Some(Err(PeerError::Remote(error))) = one_more else { panic!("it waits") };
+        let Some(Err(PeerError::Remote(error))) = one_more else { panic!("expected an immediate rejection") };
         assert_eq!(error.kind(), ErrorKind::Overloaded);
         asked.pop();
-        assert!(send_get(&pool).now_or_never().is_none(), "there is a place again");
+        assert!(send_get(&pool).now_or_never().is_none(), "the queue has space again");
     }
 
     #[tokio::test(start_paused = true)]

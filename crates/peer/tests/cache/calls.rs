@@ -111,7 +111,7 @@ async fn a_hundred_calls_on_one_connection_cost_the_origin_one_load() {
         collapsed += usize::from(value.cache_status == "larder; fwd=uri-miss; collapsed");
     }
     assert_eq!(server.origin.loads("k"), 1);
-    assert!(collapsed > 50, "only {collapsed} were there before the answer");
+    assert!(collapsed > 50, "only {collapsed} calls joined the load");
 }
 
 /// Makes a few round trips, after which the server has very likely started all earlier calls on this connection.

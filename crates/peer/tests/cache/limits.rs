@@ -95,7 +95,7 @@ async fn slow_request_body_times_out_at_the_deadline() {
         let response = timeout(TEST_TIMEOUT, channel.send(put)).await.unwrap().unwrap();
         assert_eq!(read_status(response).await, timed_out(), "after {sent} bytes");
     }
-    assert_eq!(server.group(PLAIN).store_stats().items(), 0, "a request that has not ended is not carried out");
+    assert_eq!(server.group(PLAIN).store_stats().items(), 0, "an incomplete request must not be applied");
     let in_pieces = stream::iter(whole.chunks(1).map(Bytes::copy_from_slice).collect::<Vec<_>>());
     let put = raw_call(&server, "larder.v1.Cache/Put", "10S", in_pieces);
     assert_eq!(read_status(channel.send(put).await.unwrap()).await.0, Code::Ok);
@@ -175,7 +175,7 @@ async fn get_many_is_limited_to_64_mib_and_reports_keys_that_do_not_fit() {
         .map(|answer| match answer.outcome.unwrap() {
             Outcome::Value(value) => Ok(value.data.len()),
             Outcome::Failed(failed) => Err(failed.r#type),
-            Outcome::NotFound(_) => panic!("it is there"),
+            Outcome::NotFound(_) => panic!("the key should exist"),
         })
         .collect();
     let mut expected = vec![Ok(VALUE_LEN_MAX); fitting];
@@ -222,7 +222,7 @@ async fn an_exchange_and_calls_share_a_connection() {
     assert_eq!((answer.id, &found.value.unwrap()[..]), (7, &b"v"[..]));
 
     let second = PeerClient::with_origin(channel, uri).exchange(stream::iter([hello(&server)])).await;
-    assert_eq!(second.unwrap_err().code(), Code::FailedPrecondition, "one is all");
+    assert_eq!(second.unwrap_err().code(), Code::FailedPrecondition, "only one exchange is allowed");
 
     // Ending the exchange closes the connection, but calls in progress still finish.
     server.origin.close_gate();
@@ -274,6 +274,6 @@ async fn client_that_stops_reading_blocks_only_itself() {
     }
     let read = timeout(TEST_TIMEOUT, join_all(unread.into_iter().map(read_status))).await.unwrap();
     let fitting = limits::CONNECTION_MESSAGES_LEN_MAX / VALUE_LEN_MAX;
-    assert_eq!(read.iter().filter(|(code, _)| *code == Code::Ok).count(), fitting, "it may come to itself");
+    assert_eq!(read.iter().filter(|(code, _)| *code == Code::Ok).count(), fitting, "buffered responses stay readable");
     assert!(read.iter().filter(|(code, _)| *code != Code::Ok).all(|(_, kind)| kind == "overloaded"), "{read:?}");
 }

@@ -1,6 +1,6 @@
 //! Tests of the gRPC client API, using tonic clients against a real listener.
 
-#![expect(clippy::unwrap_used, reason = "the helpers of tests fail them")]
+#![expect(clippy::unwrap_used, reason = "test helpers fail the test by panicking")]
 
 mod calls;
 mod channel;

@@ -95,7 +95,7 @@ async fn server_survives_a_hostile_requester() {
 async fn check_still_serving(healthy_link: &Arc<dyn PeerClient>) -> CaseResult {
     match timeout(RESPONSE_TIMEOUT, healthy_link.get(get_request("key"))).await {
         Ok(Ok(response)) if response == response_for(b"key") => Ok(()),
-        other => Err(format!("another asker gets {other:?}")),
+        other => Err(format!("a healthy link received {other:?}")),
     }
 }
 
@@ -108,8 +108,8 @@ async fn play(address: SocketAddr, script: &Script) -> CaseResult {
     let wait_max = if is_framed { RESPONSE_TIMEOUT } else { UNFRAMED_TIMEOUT };
     let mut raw = match timeout(wait_max, Raw::play(stream, bytes, !is_framed)).await {
         Ok(Ok(raw)) => raw,
-        Ok(Err(reason)) if reason.is_empty() => return Err("it is refused without a reason".to_owned()),
-        Err(_) if is_framed => return Err("it is neither taken nor refused".to_owned()),
+        Ok(Err(reason)) if reason.is_empty() => return Err("the exchange was rejected without a reason".to_owned()),
+        Err(_) if is_framed => return Err("the exchange was neither accepted nor rejected".to_owned()),
         Ok(Err(_)) | Err(_) => return Ok(()),
     };
     let mut checker = script.is_readable().then(|| ResponseChecker::new(&steps));
@@ -119,14 +119,16 @@ async fn play(address: SocketAddr, script: &Script) -> CaseResult {
             _ if !is_framed => return Ok(()),
             Err(_) => return Err("a ping is not answered".to_owned()),
             Ok(ExchangeEvent::Broke) => return Err("the connection breaks without a reason".to_owned()),
-            Ok(ExchangeEvent::Ended(reason)) if reason.is_empty() => return Err("it ends without a reason".to_owned()),
+            Ok(ExchangeEvent::Ended(reason)) if reason.is_empty() => {
+                return Err("the exchange ended without a reason".to_owned());
+            }
             Ok(ExchangeEvent::Ended(_)) => return Ok(()),
             Ok(ExchangeEvent::Frame(mut frame)) => {
                 let len = frame.answers.len();
                 frame.answers.retain(|answer| answer.id != PING);
                 let is_alive = frame.answers.len() < len;
                 if is_alive && !is_decodable {
-                    return Err("it goes on after what can't be read".to_owned());
+                    return Err("the exchange continued after a malformed frame".to_owned());
                 }
                 if let Some(checker) = &mut checker {
                     checker.check_frame(&frame)?;
@@ -162,25 +164,25 @@ impl ResponseChecker {
     fn check_frame(&mut self, frame: &Frame) -> CaseResult {
         for answer in &frame.answers {
             let expected = self.expected.get_mut(&answer.id).filter(|(_, answers)| *answers > 0);
-            let (keys, answers) = expected.ok_or_else(|| format!("{} is answered, which was not asked", answer.id))?;
+            let (keys, answers) = expected.ok_or_else(|| format!("unexpected response with id {}", answer.id))?;
             *answers -= 1;
             match &answer.outcome {
                 Some(Outcome::Found(found)) => {
                     let value = found.value.clone().unwrap_or_default();
                     if !keys.iter().any(|key| value == value_of(key, value.len())) {
-                        return Err("a key is answered with another's value".to_owned());
+                        return Err("a response has the value of another key".to_owned());
                     }
                     self.chunked.entry(answer.id).or_default().0 += found.chunked_len as usize;
                 }
                 Some(_) => {}
-                None => return Err("an answer says nothing".to_owned()),
+                None => return Err("a response has no outcome".to_owned()),
             }
         }
         for chunk in &frame.chunks {
-            let (announced, received) = self.chunked.get_mut(&chunk.id).ok_or("a chunk comes without its answer")?;
+            let (announced, received) = self.chunked.get_mut(&chunk.id).ok_or("a chunk arrived without a response")?;
             *received += chunk.data.len();
             if received > announced {
-                return Err("more comes of a value than was announced".to_owned());
+                return Err("the chunks exceed the announced size".to_owned());
             }
         }
         Ok(())

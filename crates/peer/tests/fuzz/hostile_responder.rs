@@ -114,7 +114,7 @@ async fn check_request(link: &Arc<dyn PeerClient>, name: &'static str, is_readab
                 && is_readable
                 && value[..] != value_of(key.as_bytes(), value.len())
             {
-                return Err(format!("{key} is answered with another's value"));
+                return Err(format!("{key} returned the value of another key"));
             }
         }
     }

@@ -6,7 +6,7 @@
 //! `cargo xtask fuzz peer` runs more cases than the regular tests. A failing case is printed in corpus format, with its
 //! seed.
 
-#![expect(clippy::unwrap_used, reason = "the helpers of tests fail them")]
+#![expect(clippy::unwrap_used, reason = "test helpers fail the test by panicking")]
 
 mod corrupting_stream;
 mod hostile_requester;
@@ -20,7 +20,7 @@ mod script;
 #[path = "../shared/node.rs"]
 mod node;
 #[path = "../shared/raw.rs"]
-#[expect(dead_code, reason = "the other tests need more of it")]
+#[expect(dead_code, reason = "shared with other test binaries")]
 mod raw;
 #[path = "../shared/schema.rs"]
 mod schema;

@@ -216,7 +216,7 @@ async fn frame_of_empty_elements_does_not_amplify_memory() {
         let gauge = MemoryGauge::start();
         raw.send(&[field, 0].repeat(limits::REQUEST_FRAME_LEN_MAX / 2));
         let reason = timeout(TEST_TIMEOUT, raw.end()).await.unwrap();
-        assert!(reason.contains("things"), "{reason}");
+        assert!(reason.contains("fields"), "{reason}");
         gauge.assert_below(8 * MIB);
     }
     for field in [0x2a, 0x32] {

@@ -76,8 +76,8 @@ where
             let script = mutate::generate_case(&corpus, &mut Rng::with_seed(seed));
             if let Err(reason) = check_case(&*case, script.clone()).await {
                 panic!(
-                    "{side}, seed {seed}: {reason}\nOnce more: cargo xtask fuzz peer --seed {seed}\n\
-                     To keep it, as a file of crates/peer/tests/fuzz/corpus/{side}:\n{}",
+                    "{side}, seed {seed}: {reason}\nTo reproduce: cargo xtask fuzz peer --seed {seed}\n\
+                     To keep the case, save this in crates/peer/tests/fuzz/corpus/{side}:\n{}",
                     script.text()
                 );
             }
@@ -99,11 +99,11 @@ fn propagate_panic(joined: Result<(), JoinError>) {
 async fn check_case<Fut: Future<Output = CaseResult>>(case: &impl Fn(Script) -> Fut, script: Script) -> CaseResult {
     let before = PANICS.load(Ordering::Relaxed);
     let result = timeout(CASE_TIME_MAX, AssertUnwindSafe(case(script)).catch_unwind()).await;
-    let result = result.map_err(|_| format!("it takes more than {CASE_TIME_MAX:?}"))?;
+    let result = result.map_err(|_| format!("the case took longer than {CASE_TIME_MAX:?}"))?;
     result.map_err(|_| "the test itself panicked".to_owned())??;
     match PANICS.load(Ordering::Relaxed) - before {
         0 => Ok(()),
-        _ => Err("something panicked: this case, or one that ran beside it".to_owned()),
+        _ => Err("a task panicked in this case or a concurrent one".to_owned()),
     }
 }
 

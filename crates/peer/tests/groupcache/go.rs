@@ -50,7 +50,7 @@ impl GoNode {
     }
 
     fn read_line(&mut self) -> String {
-        self.stdout.next().expect("it says more").expect("UTF-8")
+        self.stdout.next().expect("the node should print another line").expect("UTF-8")
     }
 
     /// Gets a key through this node. Returns `None` on an error response.

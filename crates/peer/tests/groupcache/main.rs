@@ -1,6 +1,6 @@
 //! Tests of mixed clusters of golang/groupcache and Larder nodes that share one ring.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "the helpers of tests fail them")]
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail the test by panicking")]
 
 mod go;
 mod larder;

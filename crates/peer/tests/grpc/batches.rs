@@ -51,7 +51,7 @@ async fn callers_send_new_requests_before_the_whole_frame_is_dispatched() {
     raw.send(&hello(WALL_MS).encode_to_vec());
     let requests = receive_requests(&mut raw, CALLERS).await;
     let sent = link.batch_sizes().unwrap().snapshot();
-    assert_eq!((sent.count, sent.sum), (1, CALLERS as u64), "what had queued went in one frame");
+    assert_eq!((sent.count, sent.sum), (1, CALLERS as u64), "queued requests should share one frame");
     respond(&raw, &requests);
     let next = raw.frame().await.requests;
     assert_eq!(next.len(), CALLERS / DISPATCH_BATCH_DIVISOR);

@@ -77,7 +77,7 @@ async fn loaded_response_is_not_starved_by_cache_hits() {
         }
         before += answers.len() * CACHED_VALUE_LEN;
     }
-    assert!(before <= 3 * READY_LEN, "{before} bytes came before it");
+    assert!(before <= 3 * READY_LEN, "{before} bytes arrived before the loaded response");
 }
 
 #[tokio::test]
@@ -127,6 +127,6 @@ async fn peer_is_notified_when_a_large_write_is_cancelled() {
             break;
         }
         sent += next.chunks.iter().map(|chunk| chunk.data.len()).sum::<usize>();
-        assert!(sent < EIGHT_MIB - CHUNK_LEN, "nobody waits for it, and all of it came");
+        assert!(sent < EIGHT_MIB - CHUNK_LEN, "the cancelled write was sent in full");
     }
 }

@@ -59,7 +59,7 @@ async fn broken_connections_never_mix_up_responses() {
     timeout(Duration::from_secs(30), async { tokio::join!(callers, cutter) }).await.unwrap();
     assert_eq!(asked.into_inner(), 64 * 50);
     let answered = answered.into_inner();
-    assert!(answered > 64 * 45, "{answered}: what was asked when one broke is repeated on the next");
+    assert!(answered > 64 * 45, "{answered}: interrupted gets should be retried on the next connection");
     let recovered = async {
         while link.get(get_request("k")).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -89,7 +89,7 @@ impl PeerService for Ledger {
     fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
         Box::pin(async move {
             if let WriteOp::Put { value, .. } = &write.op {
-                assert!(*value == value_of(write.key.as_bytes()), "a value arrived under another's key");
+                assert!(*value == value_of(write.key.as_bytes()), "a value arrived under the wrong key");
             }
             *self.0.lock().entry(write.key.to_bytes()).or_default() += 1;
             Ok(Some("0193a5c8e00000010000002a".parse().unwrap()))
@@ -139,7 +139,7 @@ impl Workload {
                 _ => self.get(key, deadline).await,
             };
             let late = Instant::now().saturating_duration_since(deadline);
-            assert!(late < LATE_MAX, "a caller heard {late:?} after its deadline");
+            assert!(late < LATE_MAX, "a request completed {late:?} after its deadline");
             self.completed.add_permits(1);
             if !succeeded {
                 self.failed.add_permits(1);

@@ -42,8 +42,8 @@ async fn protocol_violation_closes_the_connection_with_a_reason() {
     let put = || Request { op: Some(Op::Put(put.clone())), ..get(9, "k") };
     let both = proto::Put { chunked_len: 10, value: Bytes::from_static(b"v"), ..proto::Put::default() };
     let cases = [
-        (hello(WALL_MS), "only the first"),
-        (Frame { answers: vec![proto::Answer::default()], ..frame(vec![]) }, "only the first"),
+        (hello(WALL_MS), "a second hello"),
+        (Frame { answers: vec![proto::Answer::default()], ..frame(vec![]) }, "must not contain responses"),
         (Frame { clock: (WALL_MS + 61_000) << 16, ..frame(vec![]) }, "ahead"),
         (Frame { groups: vec![], ..frame(vec![get(1, "k")]) }, "does%20not%20name"),
         (Frame { groups: vec!["g".repeat(65)], ..frame(vec![]) }, "too%20long"),
@@ -86,7 +86,8 @@ async fn exchange_requires_a_hello_with_limited_clock_skew() {
 async fn link_rejects_a_peer_with_the_wrong_name_or_incarnation() {
     let address = start_echo_node().await.to_string();
     let member = |name: &str, incarnation| Member { incarnation, ..Member::new(name, address.as_str()) };
-    for (member, expected) in [(member("c", 0), "node \"b\" is there, and not \"c\""), (member("b", 2), "not the one")]
+    for (member, expected) in
+        [(member("c", 0), "node \"b\" instead of \"c\""), (member("b", 2), "unexpected incarnation")]
     {
         match transport().link(&member).unwrap().get(get_request("k")).await {
             Err(PeerError::Unreachable { message, sent: false, .. }) => {

@@ -149,7 +149,7 @@ async fn small_request_overtakes_most_of_a_large_write() {
             ahead += chunk_bytes(&frame);
             let is_short = |request: &Request| matches!(request.op, Some(Op::Get(_)));
             if sent.is_empty() || frame.requests.iter().any(is_short) {
-                assert!(ahead <= AHEAD_MAX, "{ahead} bytes came before a short question");
+                assert!(ahead <= AHEAD_MAX, "{ahead} bytes came before a small request");
                 sent.push(spawn_get(sent.len()));
                 ahead = 0;
             }

@@ -1,6 +1,6 @@
 //! Tests of the gRPC peer transport over real sockets.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "the helpers of tests fail them")]
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail the test by panicking")]
 
 mod batches;
 mod contract;
@@ -17,7 +17,7 @@ mod node;
 #[path = "../shared/proxy.rs"]
 mod proxy;
 #[path = "../shared/raw.rs"]
-#[expect(dead_code, reason = "the fuzzing tests need more of it")]
+#[expect(dead_code, reason = "shared with the fuzz tests")]
 mod raw;
 #[path = "../shared/schema.rs"]
 mod schema;

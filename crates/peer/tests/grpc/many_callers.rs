@@ -124,7 +124,7 @@ async fn no_caller_waits_past_its_deadline_under_heavy_load() {
             let deadline = start + Duration::from_millis(20 + number as u64 * 7 % 3_000);
             let outcome = link.get(PeerGet { deadline, ..get_request(key.clone()) }).await;
             let late = Instant::now().saturating_duration_since(deadline);
-            assert!(late <= limits::SWEEP_EVERY_MIN + TIMER_RESOLUTION, "{key} heard {late:?} after its deadline");
+            assert!(late <= limits::SWEEP_EVERY_MIN + TIMER_RESOLUTION, "{key} completed {late:?} after its deadline");
             match &outcome {
                 Ok(answer) => assert_eq!(*answer, found(key)),
                 Err(error) => assert!(!matches!(error, PeerError::Remote(_)), "{error:?}"),

@@ -164,7 +164,7 @@ async fn errors_from_a_go_node_are_reported_as_unexplained() {
     let bad = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n";
     assert_eq!(expect_unexplained_error(get_from(bad, true).await), (ErrorKind::Invalid, "400 Bad Request".into()));
     let long = b"HTTP/1.1 500 Oh\r\nContent-Length: 1000000000\r\n\r\n";
-    assert_eq!(expect_unexplained_error(get_from(long, true).await).0, ErrorKind::Origin, "and its text is not read");
+    assert_eq!(expect_unexplained_error(get_from(long, true).await).0, ErrorKind::Origin, "the body must not be read");
 }
 
 #[tokio::test]

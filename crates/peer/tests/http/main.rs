@@ -1,9 +1,9 @@
 //! Tests the node-to-node HTTP transport over real sockets.
 
-#![expect(clippy::unwrap_used, reason = "the helpers of tests fail them")]
+#![expect(clippy::unwrap_used, reason = "test helpers fail the test by panicking")]
 
 mod contract;
 mod foreign;
 #[path = "../shared/proxy.rs"]
-#[expect(dead_code, reason = "the tests of the other transport need more of it")]
+#[expect(dead_code, reason = "some helpers are used only by the gRPC tests")]
 mod proxy;
