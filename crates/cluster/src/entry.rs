@@ -24,7 +24,8 @@ use larder_core::{Error, ErrorKind, Member};
 /// ```
 pub fn parse_member(entry: &str) -> Result<Member, Error> {
     let invalid = |problem: &str| {
-        let message = format!("{entry:?} is no member, {problem}: expected NAME=ADDRESS, such as \"a=127.0.0.1:5274\"");
+        let message =
+            format!("{entry:?} is not a valid member, {problem}: expected NAME=ADDRESS, such as \"a=127.0.0.1:5274\"");
         Error::new(ErrorKind::Invalid, message)
     };
     let (name, address) = entry.split_once('=').ok_or_else(|| invalid("it has no \"=\""))?;
@@ -35,7 +36,7 @@ pub fn parse_member(entry: &str) -> Result<Member, Error> {
         return Err(invalid("it has no address"));
     }
     if entry.contains(|letter: char| letter.is_whitespace() || letter.is_control()) {
-        return Err(invalid("it holds white space or control characters"));
+        return Err(invalid("it contains white space or control characters"));
     }
     Ok(Member::new(name, address))
 }

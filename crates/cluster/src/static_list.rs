@@ -91,11 +91,11 @@ mod tests {
         }
 
         async fn set_members(&self, members: Vec<Member>) {
-            self.set(members).expect("the list is sound");
+            self.set(members).expect("the list is valid");
         }
     }
 
-    membership_contract!(contract, Static::new([]).expect("an empty list is sound"));
+    membership_contract!(contract, Static::new([]).expect("an empty list is valid"));
 
     fn member(number: usize) -> Member {
         Member::new(format!("node-{number}"), format!("10.0.0.{number}:5274"))

@@ -69,7 +69,7 @@ pub(crate) fn load_roots(file: &Path) -> Result<RootCertStore, Error> {
 pub(crate) fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {
-        Ok(certificates) if certificates.is_empty() => Err(pem_error(file, "certificate", &"there is none in it")),
+        Ok(certificates) if certificates.is_empty() => Err(pem_error(file, "certificate", &"the file contains none")),
         Ok(certificates) => Ok(certificates),
         Err(error) => Err(pem_error(file, "certificate", &error)),
     }

@@ -71,13 +71,14 @@ impl ConsulClient {
             has_no_path && uri.host().is_some() && matches!(uri.scheme_str(), Some("http" | "https"))
         });
         if !is_valid {
-            let message = format!("{url:?} is no agent of Consul: expected a URL such as \"http://127.0.0.1:8500\"");
+            let message =
+                format!("{url:?} is not a valid Consul agent URL: expected a URL such as \"http://127.0.0.1:8500\"");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let token = token
             .map(HeaderValue::from_str)
             .transpose()
-            .map_err(|_| Error::new(ErrorKind::Invalid, "the token for Consul holds characters that can't be sent"))?;
+            .map_err(|_| Error::new(ErrorKind::Invalid, "the Consul token contains invalid characters"))?;
         let tls = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
         let http = legacy::Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -123,7 +124,7 @@ impl ConsulClient {
         };
         timeout(time_max, exchange)
             .await
-            .unwrap_or_else(|_| Err(unavailable(format!("gave no answer within {} ms", time_max.as_millis()))))
+            .unwrap_or_else(|_| Err(unavailable(format!("did not respond within {} ms", time_max.as_millis()))))
     }
 }
 
@@ -134,7 +135,7 @@ impl ConsulResponse {
             return Ok(self);
         }
         let excerpt = String::from_utf8_lossy(&self.body[..self.body.len().min(ERROR_EXCERPT_LEN_MAX)]);
-        let message = format!("Consul answers {}: {}", self.status, excerpt.trim());
+        let message = format!("Consul returned {}: {}", self.status, excerpt.trim());
         Err(match self.status {
             StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED | StatusCode::BAD_REQUEST => {
                 RegistryError::Refused(message)

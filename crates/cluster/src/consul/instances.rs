@@ -55,7 +55,7 @@ pub(super) fn parse(body: &[u8]) -> Result<Vec<ServiceInstance>, serde_json::Err
         let ServiceInfo { id, meta, create_index } = service;
         let member = member_from_meta(&meta);
         if member.is_none() {
-            tracing::debug!("the instance {id:?} in Consul can't be read");
+            tracing::debug!("ignoring Consul instance {id:?}: invalid metadata");
         }
         let healthy_since = checks.iter().map(|check| check.modify_index).fold(create_index, u64::max);
         Some(ServiceInstance { id, member: member?, created: create_index, healthy_since })

@@ -180,7 +180,7 @@ impl ConsulRegistry {
         let is_label = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
         if !(1..=SERVICE_LEN_MAX).contains(&service.len()) || !service.bytes().all(is_label) {
             let message =
-                format!("{service:?} can't be a service in Consul: take letters, digits and \"-\", 63 in all");
+                format!("{service:?} is not a valid Consul service name: use 1 to 63 letters, digits and \"-\"");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let request_time_max = request_time_max(lease_ttl);
@@ -230,7 +230,9 @@ impl Registry for ConsulRegistry {
                 _ => sleep(SYNC_POLL_INTERVAL).await,
             }
         }
-        Err(RegistryError::Unavailable("the agent has not told its servers of this node yet".to_owned()))
+        Err(RegistryError::Unavailable(
+            "the agent has not yet synced this node's registration to the Consul servers".to_owned(),
+        ))
     }
 
     async fn renew(&self) -> Result<bool, RegistryError> {

@@ -123,7 +123,7 @@ async fn no_proof_while_the_agent_cannot_reach_its_servers() {
     server.resume();
     node.wait_for_new_proof().await;
     drop(node);
-    assert_eq!(within("the record", record).await.unwrap().len(), 1, "the last list stood");
+    assert_eq!(within("the record", record).await.unwrap().len(), 1, "the list must not change");
 }
 
 #[tokio::test]
@@ -207,7 +207,7 @@ async fn invalid_configuration_is_rejected() {
     }
     let proxy = Proxy::to("127.0.0.1:9".parse().unwrap()).await;
     let alone = consul(ConsulConfig { lease_ttl: TTL, ..ConsulConfig::new(proxy.url()) }, member("a"));
-    assert_eq!(alone.members().borrow().len(), 1, "it needs nobody to be there");
+    assert_eq!(alone.members().borrow().len(), 1, "starting must not require Consul");
     alone.leave().await;
 }
 
@@ -235,7 +235,7 @@ async fn live_node_stays_listed_while_consul_syncs_late() {
         node.wait_for_new_proof().await;
     }
     drop(nodes);
-    assert_eq!(within("the record", record).await.unwrap().len(), 1, "the last list stood");
+    assert_eq!(within("the record", record).await.unwrap().len(), 1, "the list must not change");
 }
 
 #[tokio::test]
@@ -252,8 +252,8 @@ async fn acl_filtering_keeps_members_and_logs_the_missing_permission() {
         [(ReadPermissions::NoNodes, "node:read"), (ReadPermissions::NoServices, "service:read")]
     {
         consul.set_permissions(permissions);
-        within("the word in the log", log.wait_for(&format!("needs {permission}"))).await;
-        assert_eq!(node.list.borrow().len(), 1, "the last list stands");
+        within("the log message", log.wait_for(&format!("needs {permission}"))).await;
+        assert_eq!(node.list.borrow().len(), 1, "the list must not change");
         let newcomer = join("b");
         let message = expect_refusal(within("the refusal", newcomer.announce(MemberState::Serving)).await);
         assert!(message.contains(permission), "{message}");

@@ -97,7 +97,7 @@ impl FromStr for DnsName {
         };
         parsed.ok_or_else(|| {
             let message = format!(
-                "{text:?} is no name to look members up under: expected HOST:PORT, or the name of SRV records such as \"_larder._tcp.example.com\""
+                "{text:?} is not a valid DNS name for discovery: expected HOST:PORT, or the name of SRV records such as \"_larder._tcp.example.com\""
             );
             Error::new(ErrorKind::Invalid, message)
         })
@@ -204,10 +204,7 @@ impl Dns {
     async fn spawn(config: DnsConfig, me: Option<String>) -> Result<Self, Error> {
         let DnsConfig { name, every, server } = config;
         let no_resolver = |error: NetError| {
-            Error::new(
-                ErrorKind::Invalid,
-                format!("the name servers can't be found out: {error}; check /etc/resolv.conf"),
-            )
+            Error::new(ErrorKind::Invalid, format!("can't determine the name servers: {error}; check /etc/resolv.conf"))
         };
         let [tcp_resolver, udp_resolver] = build_resolvers(server).map_err(no_resolver)?;
         let lookup = Arc::new(MemberResolver {
@@ -222,7 +219,7 @@ impl Dns {
         });
         let first = timeout(FIRST_LOOKUP_TIME_MAX, lookup.refresh()).await;
         if first.is_err() || lookup.members.borrow().is_empty() {
-            tracing::warn!(name = %lookup.name, "no members are found yet; this node has no part in the cluster until they are");
+            tracing::warn!(name = %lookup.name, "no members found yet; this node can't join the cluster until DNS lists them");
         }
         let mut tasks = JoinSet::new();
         tasks.spawn(refresh_periodically(lookup.clone(), every));
@@ -291,10 +288,10 @@ impl MemberResolver {
         let name = &self.name;
         let addresses = match self.addresses().await {
             Ok(addresses) if addresses.is_empty() => {
-                return tracing::warn!(%name, "the name has no members; the list stays as it is");
+                return tracing::warn!(%name, "DNS returned no members; keeping the current list");
             }
             Ok(addresses) => addresses,
-            Err(error) => return tracing::warn!(%name, %error, "the name can't be looked up; the list stays as it is"),
+            Err(error) => return tracing::warn!(%name, %error, "DNS lookup failed; keeping the current list"),
         };
         self.log_own_presence(&addresses);
         let members = addresses.into_iter().map(|address| Member::new(address.as_str(), address.as_str()));
@@ -307,7 +304,7 @@ impl MemberResolver {
                 });
             }
             Err(error) => {
-                tracing::error!(%name, %error, "what the name has is no list of members; the list stays as it is");
+                tracing::error!(%name, %error, "DNS returned an invalid member list; keeping the current list");
             }
         }
     }
@@ -321,11 +318,11 @@ impl MemberResolver {
         if is_missing && !was_missing {
             tracing::warn!(
                 %name, %me, members = len,
-                "the name has members, but not this node: node.name has to be the address that the name has for it; and \
-                 name servers that answer with some of the addresses, such as Route 53 with eight, can't be used"
+                "DNS lists members, but not this node: set node.name to this node's address in DNS; name servers \
+                 that return only some of the addresses (Route 53 returns eight) are not supported"
             );
         } else if was_missing && !is_missing {
-            tracing::info!(%name, %me, "the name has this node");
+            tracing::info!(%name, %me, "DNS now lists this node");
         }
     }
 

@@ -130,7 +130,10 @@ impl FakeNameServer {
     async fn wait_for_queries(&self) {
         let mut queries = self.query_count.subscribe();
         let target = *queries.borrow_and_update() + 2;
-        timeout(TEST_TIMEOUT, queries.wait_for(|queries| *queries >= target)).await.expect("it is asked").unwrap();
+        timeout(TEST_TIMEOUT, queries.wait_for(|queries| *queries >= target))
+            .await
+            .expect("the server receives queries")
+            .unwrap();
     }
 }
 
@@ -156,7 +159,7 @@ async fn wait_for_members(dns: &Dns, expected: &[&str]) {
     let mut members = dns.members();
     let same = |members: &Members| members.iter().map(|member| &*member.address).eq(expected.iter().copied());
     let arrived = timeout(TEST_TIMEOUT, members.wait_for(same)).await.is_ok();
-    assert!(arrived, "{expected:?} awaited, but {:?}", list(dns));
+    assert!(arrived, "expected {expected:?}, got {:?}", list(dns));
 }
 
 #[tokio::test]
@@ -319,7 +322,7 @@ async fn udp_uses_edns_for_responses_over_512_bytes() {
     assert_eq!(list(&dns).len(), 40);
     assert!(
         build_resolvers(None).unwrap().iter().all(|resolver| resolver.options().edns0),
-        "the system's are asked so too"
+        "system resolvers use EDNS too"
     );
 }
 
@@ -338,5 +341,5 @@ async fn node_missing_from_dns_logs_one_warning() {
     server.wait_for_queries().await;
     server.set_addresses(&[1, 2, 3]);
     wait_for_members(&dns, &["10.0.0.1:5274", "10.0.0.2:5274", "10.0.0.3:5274"]).await;
-    assert_eq!((log.count("but not this node"), log.count("has this node")), (1, 1));
+    assert_eq!((log.count("but not this node"), log.count("now lists this node")), (1, 1));
 }

@@ -85,7 +85,7 @@ impl EtcdClient {
         request_time_max: Duration,
     ) -> Result<Self, Error> {
         if !(1..=ENDPOINTS_MAX).contains(&endpoints.len()) {
-            let message = format!("{} endpoints of etcd: expected 1 to {ENDPOINTS_MAX}", endpoints.len());
+            let message = format!("{} etcd endpoints: expected 1 to {ENDPOINTS_MAX}", endpoints.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let endpoints = endpoints.iter().map(|url| parse_endpoint(url)).collect::<Result<Vec<_>, _>>()?;
@@ -140,13 +140,13 @@ impl EtcdClient {
         let token = match AuthClient::new(connection.clone()).authenticate(request).await {
             Ok(response) => {
                 let token = HeaderValue::try_from(response.into_inner().token);
-                Some(token.map_err(|_| Status::internal("etcd gave a token that is no header"))?)
+                Some(token.map_err(|_| Status::internal("etcd returned a token that is not a valid header value"))?)
             }
             // Continue without a token, like the official client. If authentication is enabled later, etcd's error
             // triggers a new login.
             Err(status) if is_auth_disabled_error(&status) => None,
             Err(status) if status.code() == Code::InvalidArgument => {
-                let message = format!("etcd takes neither the user {name:?} nor its password: {}", status.message());
+                let message = format!("etcd rejected the user {name:?} or its password: {}", status.message());
                 return Err(Status::unauthenticated(message));
             }
             Err(status) => return Err(status),
@@ -275,7 +275,7 @@ fn parse_endpoint(url: &str) -> Result<Uri, Error> {
         is_bare && uri.host().is_some() && matches!(uri.scheme_str(), Some("http" | "https"))
     })
     .ok_or_else(|| {
-        let message = format!("{url:?} is no endpoint of etcd: expected a URL such as \"http://127.0.0.1:2379\"");
+        let message = format!("{url:?} is not a valid etcd endpoint: expected a URL such as \"http://127.0.0.1:2379\"");
         Error::new(ErrorKind::Invalid, message)
     })
 }

@@ -44,7 +44,7 @@ use crate::{
     clippy::missing_errors_doc,
     missing_docs,
     unreachable_pub,
-    reason = "it is generated"
+    reason = "generated code"
 )]
 pub(crate) mod proto {
     include!("generated/etcdserverpb.rs");
@@ -190,7 +190,7 @@ impl Registry for EtcdRegistry {
             }
             expected = TargetUnion::ModRevision(existing.mod_revision);
         }
-        Err(RegistryError::Unavailable(format!("others write the entry {:?} all the time", me.name)))
+        Err(RegistryError::Unavailable(format!("too many concurrent writes to the registration of {:?}", me.name)))
     }
 
     async fn renew(&self) -> Result<bool, RegistryError> {

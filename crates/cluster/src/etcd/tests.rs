@@ -129,7 +129,7 @@ async fn compacted_history_counts_as_a_change() {
     let revision = serde_json::from_str::<serde_json::Value>(&put).unwrap()["header"]["revision"].to_string();
     let _compacted = server.ctl(&["compaction", &revision]);
     let registry = registry(&[server.url()], &TlsFiles::default());
-    within("the word of the compaction", registry.wait_for_change(start_rank)).await.unwrap();
+    within("the compaction notice", registry.wait_for_change(start_rank)).await.unwrap();
     proxy.heal();
     partitioned.wait_for_members("abc").await;
     partitioned.wait_for_new_proof().await;
@@ -231,8 +231,8 @@ async fn client_authenticates_and_refreshes_its_token() {
         Etcd::new(config, member("a"), BootClock, 1).unwrap()
     };
     for (wrong, expected) in [
-        (via("larder", "larder", "/larder/"), "etcd takes neither the user \"larder\" nor its password"),
-        (via("nobody", "x", "/larder/"), "etcd takes neither the user \"nobody\""),
+        (via("larder", "larder", "/larder/"), "etcd rejected the user \"larder\" or its password"),
+        (via("nobody", "x", "/larder/"), "etcd rejected the user \"nobody\""),
         (via("larder", "pantry", "/elsewhere/"), "permission denied"),
         (etcd(&[&server.url()], member("a")), "user name is empty"),
     ] {
@@ -276,7 +276,7 @@ async fn repeated_registration_failure_is_logged_once() {
     let full = etcd(&[&server.url()], member("a"));
     let announced = full.announce(MemberState::Serving);
     tokio::select! {
-        _ = announced => panic!("there is no room for it"),
+        _ = announced => panic!("registration must fail while etcd is full"),
         () = within("the reason", log.wait_for("database space exceeded")) => {}
     }
     sleep(TTL).await;

@@ -90,7 +90,7 @@ impl DatagramCipher {
         datagram.extend(counter.to_le_bytes());
         datagram.extend(wall_ms.to_le_bytes());
         let header: [u8; HEADER_LEN] =
-            datagram[..].try_into().unwrap_or_else(|_| unreachable!("the head has this length"));
+            datagram[..].try_into().unwrap_or_else(|_| unreachable!("the header has this length"));
         datagram.extend(plaintext);
         let (_, sealed) = datagram.split_at_mut(HEADER_LEN);
         let tag = self.send_key.seal_in_place_separate_tag(nonce(counter), Aad::from(header), sealed);
@@ -195,7 +195,7 @@ mod tests {
                 assert_eq!(opened(receiver, &datagram).as_deref(), Ok(plaintext));
                 assert_eq!(opened(receiver, &datagram), Err(DatagramError::Replay));
             }
-            assert_eq!(opened(&mut one, &datagram), Err(DatagramError::Replay), "its own comes back to it");
+            assert_eq!(opened(&mut one, &datagram), Err(DatagramError::Replay), "a node rejects its own datagrams");
         }
     }
 
@@ -236,7 +236,7 @@ mod tests {
         }
         assert!(
             opened_at(&mut other, &datagram, NOW_MS + TIMESTAMP_SKEW_MS_MAX).is_ok(),
-            "what was refused counts as new"
+            "a rejected datagram must not enter the replay window"
         );
     }
 

@@ -65,10 +65,11 @@ pub(super) fn encode(me: &Member, state: Option<MemberState>, named_ms: u64) -> 
         named_ms,
     };
     let invalid = |message: String| Error::new(ErrorKind::Invalid, message);
-    let text = serde_json::to_string(&metadata).map_err(|error| invalid(format!("facts can't be told: {error}")))?;
+    let text = serde_json::to_string(&metadata)
+        .map_err(|error| invalid(format!("can't encode the node's metadata: {error}")))?;
     if me.name.is_empty() || me.name.len() > NAME_LEN_MAX || text.len() > LEN_MAX {
         return Err(invalid(format!(
-            "{:?} is too long to gossip: names have 1 to {NAME_LEN_MAX} bytes, and all facts together {LEN_MAX}",
+            "{:?} is too long to gossip: a name must be 1 to {NAME_LEN_MAX} bytes, and the metadata at most {LEN_MAX}",
             me.name
         )));
     }

@@ -212,7 +212,7 @@ impl Gossip {
     ///
     /// Same as [`start`](Self::start). Also fails if the thread cannot be spawned.
     pub async fn start_on_own_thread(config: GossipConfig, socket: UdpSocket) -> Result<Self, Error> {
-        let failed = |error: &dyn fmt::Display| Error::new(ErrorKind::Invalid, format!("gossip can't begin: {error}"));
+        let failed = |error: &dyn fmt::Display| Error::new(ErrorKind::Invalid, format!("can't start gossip: {error}"));
         let socket = socket.into_std().map_err(|error| failed(&error))?;
         let thread = GossipThread::start(thread::HUNG_AFTER).await.map_err(|error| failed(&error))?;
         let started = thread.run(async move {
@@ -261,11 +261,11 @@ impl Gossip {
             advertise.set_port(bound.port());
         }
         let gossip_id = GossipId { name: me.name.clone(), started_ms: clock.wall_ms(), gossip_address: advertise };
-        let seal =
-            DatagramCipher::new(key.as_ref()).ok_or_else(|| invalid("the system gives no random bytes".to_owned()))?;
+        let seal = DatagramCipher::new(key.as_ref())
+            .ok_or_else(|| invalid("the system's random number generator failed".to_owned()))?;
         let (socket, counters) = EncryptedUdp::new(socket, seal, clock.clone(), filter);
         let handle = spawn_chitchat(chitchat_config(&gossip_id, bound), Vec::new(), &socket).await;
-        let handle = handle.map_err(|error| invalid(format!("gossip can't begin: {error}")))?;
+        let handle = handle.map_err(|error| invalid(format!("can't start gossip: {error}")))?;
 
         let changed = Arc::new(Notify::new());
         let notify = changed.clone();
@@ -304,7 +304,7 @@ impl Gossip {
     async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Result<T, Error> {
         match &self.thread {
             Some(thread) => {
-                let ended = |error| Error::new(ErrorKind::Indeterminate, format!("the gossip has ended: {error}"));
+                let ended = |error| Error::new(ErrorKind::Indeterminate, format!("gossip has stopped: {error}"));
                 thread.run(work).await.map_err(ended)
             }
             None => Ok(work.await),
@@ -369,7 +369,7 @@ impl Membership for Gossip {
 
 fn log_if_stopped(result: Result<(), Error>) {
     if let Err(error) = result {
-        tracing::error!(%error, "the member list is not looked at");
+        tracing::error!(%error, "can't update the member list");
     }
 }
 
@@ -404,7 +404,7 @@ impl GossipState {
                 "{other} has taken the name {name:?} while this node was out of touch: stop this node, or start it again with another \
                  name"
             );
-            tracing::error!("this node is no member any more: {message}");
+            tracing::error!("this node is no longer a member: {message}");
             // The loss is permanent: passing the name back and forth would resurrect stale values.
             return self.lost_name.get_or_init(|| Error::new(ErrorKind::Invalid, message)).clone();
         }
@@ -439,7 +439,7 @@ impl GossipState {
             let mut exchanges = self.counters.exchanges.subscribe();
             let contact = timeout(CONTACT_TIME_MAX, exchanges.wait_for(|exchanges| *exchanges > 0)).await;
             if contact.is_err() {
-                tracing::warn!("no seed answers; this node goes on alone and goes on asking them");
+                tracing::warn!("no seed answers; continuing alone and retrying in the background");
             }
         }
         let settled = async {
@@ -519,7 +519,7 @@ impl GossipState {
                     has_changed
                 });
             }
-            Err(error) => tracing::error!(%error, "the gossip's member list is not used"),
+            Err(error) => tracing::error!(%error, "ignoring an invalid member list from gossip"),
         }
     }
 }
@@ -543,7 +543,7 @@ async fn watch_roster(shared: Arc<GossipState>, changed: Arc<Notify>) {
             _ = rounds.tick() => {}
             () = changed.notified() => {}
             ended = &mut ended => {
-                tracing::error!(?ended, "the gossip has ended, and this node will be out for the others: start it again");
+                tracing::error!(?ended, "gossip has stopped and peers will remove this node: restart it");
                 return;
             }
         }
@@ -557,7 +557,7 @@ async fn watch_roster(shared: Arc<GossipState>, changed: Arc<Notify>) {
 async fn load_saved_peers(config: &mut GossipConfig, directory: PathBuf) -> Result<SavedPeers, Error> {
     let saved_peers = spawn_blocking(move || SavedPeers::read(&directory)).await;
     let saved_peers = saved_peers
-        .map_err(|error| Error::new(ErrorKind::Invalid, format!("the members of before can't be read: {error}")))?;
+        .map_err(|error| Error::new(ErrorKind::Invalid, format!("the saved peer addresses can't be read: {error}")))?;
     if config.seeds.iter().all(|seed| seed.parse() == Ok(config.advertise)) {
         config.seeds.extend(saved_peers.seeds());
     }
@@ -603,8 +603,8 @@ impl GossipState {
     async fn contact_seed(&self, seed: &str) {
         let found = match timeout(SEED_LOOKUP_TIME_MAX, lookup_host(seed)).await {
             Ok(Ok(found)) => found,
-            Ok(Err(error)) => return tracing::debug!(seed, %error, "a seed can't be looked up"),
-            Err(_) => return tracing::debug!(seed, "looking a seed up takes too long"),
+            Ok(Err(error)) => return tracing::debug!(seed, %error, "can't resolve a seed"),
+            Err(_) => return tracing::debug!(seed, "timed out resolving a seed"),
         };
         for address in found.filter(|address| *address != self.id.gossip_address).take(SEED_FANOUT_MAX) {
             let _best_effort = self.handle.gossip(address);

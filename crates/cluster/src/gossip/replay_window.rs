@@ -137,7 +137,7 @@ mod tests {
             assert!(windows.record(sender(number), 1, start, || number));
         }
         let later = start + SENDER_RETENTION;
-        assert!(windows.record(sender(0), 2, later, || 0), "the known are served");
+        assert!(windows.record(sender(0), 2, later, || 0), "known senders are still accepted");
         assert!(!windows.record(sender(SENDERS_MAX), 1, later - Duration::from_millis(1), || 0));
         assert!(windows.record(sender(SENDERS_MAX), 1, later, || 0));
         assert_eq!((windows.senders.len(), windows.get(&sender(0)), windows.get(&sender(1))), (2, Some(&0), None));

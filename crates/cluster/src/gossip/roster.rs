@@ -428,7 +428,7 @@ mod tests {
         }
         for heartbeat in 3..6 {
             roster.update([observation(&other, heartbeat)], ROUND);
-            assert!(!is_listed(&roster, "b-2"), "one heartbeat is no return");
+            assert!(!is_listed(&roster, "b-2"), "one heartbeat is not enough for readmission");
             for _ in 0..5 {
                 roster.update([observation(&other, heartbeat)], ROUND);
             }
@@ -459,7 +459,7 @@ mod tests {
         // Listening time from before the pause does not count.
         for elapsed in [ROUND, ROUND, ROUND, ROUND, Duration::from_secs(3_600), ROUND, ROUND, ROUND, ROUND, ROUND] {
             roster.update([observation(&alive, 2), observation(&dead, 2)], elapsed);
-            assert!(is_listed(&roster, "b-2") && is_listed(&roster, "c-3"), "news of them may be on its way");
+            assert!(is_listed(&roster, "b-2") && is_listed(&roster, "c-3"), "their heartbeats may be in flight");
         }
         roster.update([observation(&alive, 3), observation(&dead, 2)], ROUND);
         assert!(is_listed(&roster, "b-2") && !is_listed(&roster, "c-3"));
@@ -537,7 +537,7 @@ mod tests {
         let announcement = || Announcement::Member(Member::new("b", "b:1"), 0);
         let elsewhere = gossip_id("b", 2_000, 2);
         assert_eq!(claim(&[], 9, 9), NameStatus::Free);
-        assert_eq!(claim(&[(&elsewhere, announcement())], 3, 9), NameStatus::Unclear, "it may be an old memory");
+        assert_eq!(claim(&[(&elsewhere, announcement())], 3, 9), NameStatus::Unclear, "it may be stale gossip");
         assert_eq!(claim(&[(&elsewhere, announcement())], 9, 9), NameStatus::Taken);
         assert_eq!(claim(&[(&elsewhere, announcement())], 9, 2), NameStatus::Unclear, "it may have crashed");
         assert_eq!(claim(&[(&elsewhere, announcement())], 18, 2), NameStatus::Free, "it has crashed");
@@ -545,23 +545,23 @@ mod tests {
         assert_eq!(
             claim(&[(&elsewhere, Announcement::Unknown)], 9, 9),
             NameStatus::Free,
-            "it asks, too, and began later"
+            "the rival is joining but started later"
         );
         assert_eq!(
             claim(&[(&gossip_id("b", 1, 2), Announcement::Unknown)], 9, 9),
             NameStatus::Taken,
-            "it asks, too, and began earlier"
+            "the rival is joining and started earlier"
         );
         assert_eq!(
             claim(&[(&gossip_id("b", 1, 1), announcement())], 9, 9),
             NameStatus::Free,
-            "it is this node's former run"
+            "it is this node's previous incarnation"
         );
         assert_eq!(claim(&[(&gossip_id("c", 1, 2), announcement())], 9, 9), NameStatus::Free);
         assert_eq!(
             claim(&[(&me, announcement()), (&elsewhere, announcement())], 9, 9),
             NameStatus::Free,
-            "it is this node's, who was first"
+            "this node started first"
         );
         assert_eq!(claim(&[(&me, announcement()), (&gossip_id("b", 1, 2), announcement())], 9, 9), NameStatus::Taken);
     }

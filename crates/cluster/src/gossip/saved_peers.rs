@@ -39,7 +39,7 @@ impl SavedPeers {
             Ok(addresses) => addresses,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "the members of before are not known: this node relies on its seeds");
+                tracing::warn!(path = %path.display(), %error, "can't read the saved peer addresses; using only the configured seeds");
                 Vec::new()
             }
         };
@@ -71,7 +71,7 @@ impl SavedPeers {
     pub(super) fn write(&self) {
         if let Err(error) = write(&self.path, &self.addresses) {
             let path = self.path.display();
-            tracing::warn!(%path, %error, "the members can't be kept for the next start, which then relies on seeds");
+            tracing::warn!(%path, %error, "can't save the peer addresses; the next start will depend on seeds");
         }
     }
 }
@@ -79,7 +79,7 @@ impl SavedPeers {
 fn read(path: &Path) -> io::Result<Vec<SocketAddr>> {
     // Opening or reading a pipe or device could block forever.
     if !fs::metadata(path)?.is_file() {
-        return Err(io::Error::other("it is no file"));
+        return Err(io::Error::other("not a regular file"));
     }
     let mut text = String::new();
     File::open(path)?.take(LEN_MAX).read_to_string(&mut text)?;
@@ -121,7 +121,7 @@ mod tests {
         let ipv6: SocketAddr = "[fe80::1%3]:65535".parse().unwrap();
         assert!(saved.update(vec![ipv6, localhost(2), localhost(1), localhost(2)], &[]));
         saved.write();
-        assert!(!saved.update(vec![localhost(1), ipv6, localhost(2)], &[]), "that is no news");
+        assert!(!saved.update(vec![localhost(1), ipv6, localhost(2)], &[]), "the set is unchanged");
         assert_eq!(SavedPeers::read(&inner).addresses, saved.addresses);
         assert_eq!(saved.seeds().next().as_deref(), Some("127.0.0.1:1"));
         let text = fs::read_to_string(inner.join(FILE)).unwrap();
@@ -149,7 +149,7 @@ mod tests {
             assert_eq!(SavedPeers::read(directory.path()).addresses, []);
         }
         fs::write(&path, "larder gossip 1\nnonsense\n127.0.0.1:1\n127.0.0.1:").unwrap();
-        assert_eq!(SavedPeers::read(directory.path()).addresses, [localhost(1)], "the lines that are good count");
+        assert_eq!(SavedPeers::read(directory.path()).addresses, [localhost(1)], "valid lines are kept");
         fs::write(&path, format!("{FORMAT}\n{}", "127.0.0.1:1\n".repeat(100_000))).unwrap();
         assert_eq!(SavedPeers::read(directory.path()).addresses.len(), SAVED_PEERS_MAX);
         fs::remove_file(&path).unwrap();
@@ -157,6 +157,6 @@ mod tests {
         let mut saved = SavedPeers::read(directory.path());
         assert!(saved.update(vec![localhost(1)], &[]));
         saved.write();
-        assert_eq!(saved.addresses, [localhost(1)], "it goes on without");
+        assert_eq!(saved.addresses, [localhost(1)], "a failed write is not fatal");
     }
 }

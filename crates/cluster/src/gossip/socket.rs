@@ -97,7 +97,7 @@ impl EncryptedUdp {
 impl Transport for EncryptedUdp {
     async fn open(&self, _bound: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let socket = self.0.lock().take();
-        Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("the socket is opened once"))?))
+        Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("the socket was already opened"))?))
     }
 }
 
@@ -131,7 +131,7 @@ impl Socket for EncryptedSocket {
         if self.plaintext.len() + OVERHEAD > DATAGRAM_LEN_MAX {
             let len = self.plaintext.len();
             self.warn(WarningKind::TooLong, || {
-                tracing::error!(len, "the gossip of so many members fits no datagram: use etcd or Consul");
+                tracing::error!(len, "too many members to fit in a gossip datagram: use etcd or Consul");
             });
             return Ok(());
         }
@@ -192,12 +192,12 @@ impl EncryptedSocket {
         self.counters.refused.fetch_add(1, Ordering::Relaxed);
         match error {
             DatagramError::Unauthenticated => self.warn(WarningKind::Unauthenticated, || {
-                tracing::warn!(%from, "gossip that can't be opened: all nodes need the same cluster.gossip_key");
+                tracing::warn!(%from, "can't decrypt a gossip datagram: all nodes need the same cluster.gossip_key");
             }),
             DatagramError::ClockSkew => self.warn(WarningKind::ClockSkew, || {
-                tracing::warn!(%from, "gossip whose time stamp is far from this node's clock: set the nodes' clocks");
+                tracing::warn!(%from, "a gossip timestamp is far from this node's clock: synchronize the nodes' clocks");
             }),
-            DatagramError::Replay => tracing::debug!(%from, "gossip that has been taken already"),
+            DatagramError::Replay => tracing::debug!(%from, "ignoring a replayed gossip datagram"),
         }
         None
     }

@@ -114,7 +114,7 @@ async fn wait_for_members(nodes: &[&Gossip], expected: &str) -> Duration {
         }
     };
     let lists = || nodes.iter().map(|node| names(node)).collect::<Vec<_>>();
-    timeout(Duration::from_secs(60), agrees).await.unwrap_or_else(|_| panic!("{expected} awaited, but {:?}", lists()));
+    timeout(Duration::from_secs(60), agrees).await.unwrap_or_else(|_| panic!("expected {expected}, got {:?}", lists()));
     start.elapsed()
 }
 
@@ -288,7 +288,7 @@ async fn older_node_keeps_a_duplicate_name_when_clusters_merge() {
     first.announce(MemberState::Draining).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     for node in [&first, &second, &b] {
-        assert_eq!(node.members().borrow()[0].state, MemberState::Draining, "it is the first one's");
+        assert_eq!(node.members().borrow()[0].state, MemberState::Draining, "the first node keeps the name");
     }
 }
 
@@ -301,7 +301,7 @@ async fn wait_for_address_of_a(nodes: &[&Gossip], address: &str) {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(60), agree).await.unwrap_or_else(|_| panic!("the a at {address} is awaited"));
+    timeout(Duration::from_secs(60), agree).await.unwrap_or_else(|_| panic!("expected member a at {address}"));
 }
 
 /// Starts three nodes, partitions node `a` for `time`, then starts a replacement with the same name.
@@ -332,7 +332,7 @@ async fn assert_original_loses_its_name(partitioned_for: Duration) {
     second.leave().await;
     drop(second);
     wait_for_members(&[&first, &b, &c], "b c").await;
-    assert!(first.announce(MemberState::Serving).await.is_err(), "it has what was so before the second one");
+    assert!(first.announce(MemberState::Serving).await.is_err(), "its cache predates the replacement");
     assert_stable(&[&first, &b, &c], Duration::from_secs(10)).await;
 }
 
@@ -449,7 +449,7 @@ fn gossip_continues_while_all_workers_are_busy() {
         let mut members = a.members();
         observer.block_on(async {
             let listed = timeout(Duration::from_secs(20), members.wait_for(|members| members.len() == count)).await;
-            assert!(listed.is_ok(), "{count} members awaited");
+            assert!(listed.is_ok(), "expected {count} members");
         });
     };
     lists(2);

@@ -137,7 +137,7 @@ impl ConsulLocks {
         seed: u64,
     ) -> Result<Self, Error> {
         if session_ttl_min > LOCK_TTL_MAX {
-            let message = "Consul's shortest ttl of a session is longer than locks may be: take 60 s or less";
+            let message = "Consul's minimum session ttl exceeds the maximum lock ttl: use 60 s or less";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let ConsulConfig { url, service, token, tls, lease_ttl: _ } = config;
@@ -234,7 +234,7 @@ impl LockDriver for ConsulLockDriver {
                 }
                 // The session expired during a Consul outage. Retry with a new one.
                 Ok(None) if !wait_limit.is_reached() => {}
-                Ok(None) => return Err(unavailable_error(CONSUL, "the session ended while the lock was waited for")),
+                Ok(None) => return Err(unavailable_error(CONSUL, "the session expired while waiting for the lock")),
                 Err(error) => {
                     // The lock request may have succeeded, so undo it. If that fails too, the session expires on its
                     // own.
@@ -356,7 +356,7 @@ impl ConsulLockDriver {
         let index = response["Results"][0]["KV"]["ModifyIndex"].as_u64();
         index
             .map(ConsulAttempt::Granted)
-            .ok_or_else(|| RegistryError::Unavailable("Consul told no index of a key".to_owned()))
+            .ok_or_else(|| RegistryError::Unavailable("Consul returned no index for the lock key".to_owned()))
     }
 
     /// Releases and deletes the keys if this session holds all of them. Returns whether it did.
@@ -428,7 +428,7 @@ impl ConsulLockDriver {
         let hold = if is_fresh { Some(first) } else { self.renew(keys, session).await? };
         let Some(hold) = hold else { return Ok(None) };
         if !(1..=FENCE_MAX).contains(&index) {
-            return Err(RegistryError::Unavailable("Consul's indexes are greater than fences may be".to_owned()));
+            return Err(RegistryError::Unavailable("Consul's index is out of range for a fencing token".to_owned()));
         }
         let token = LockToken::new(session).map_err(|error| RegistryError::Unavailable(error.message().to_owned()))?;
         Ok(Some(Grant { token, fence: index, hold, note_before: Bytes::new() }))
@@ -568,10 +568,10 @@ fn parse_response<T: for<'a> Deserialize<'a>>(response: &ConsulResponse) -> Resu
     let parsed = match serde_json::from_slice(&response.body) {
         Ok(Value::Array(list)) => list.into_iter().next().unwrap_or_default(),
         Ok(value) => value,
-        Err(error) => return Err(RegistryError::Unavailable(format!("Consul's answer can't be read: {error}"))),
+        Err(error) => return Err(RegistryError::Unavailable(format!("can't parse Consul's response: {error}"))),
     };
     serde_json::from_value(parsed)
-        .map_err(|error| RegistryError::Unavailable(format!("Consul's answer can't be read: {error}")))
+        .map_err(|error| RegistryError::Unavailable(format!("can't parse Consul's response: {error}")))
 }
 
 fn to_lock_error(failure: RegistryError) -> Error {

@@ -197,7 +197,7 @@ impl LockDriver for EtcdLockDriver {
             match attempt {
                 Ok(EtcdAttempt::EntryLost) if !wait_limit.is_reached() => {}
                 Ok(EtcdAttempt::EntryLost) => {
-                    return Err(unavailable_error(ETCD, "the lease ended while the lock was waited for"));
+                    return Err(unavailable_error(ETCD, "the lease expired while waiting for the lock"));
                 }
                 Ok(_) => return Ok(Acquired::Held),
                 Err(status) => return Err(to_lock_error(&status)),
@@ -245,7 +245,7 @@ impl EtcdLockDriver {
         }
         let Some(hold) = self.renew_and_verify(&queue_entry).await? else { return Ok(EtcdAttempt::EntryLost) };
         let fence = u64::try_from(create_revision).ok().filter(|fence| *fence <= FENCE_MAX);
-        let fence = fence.ok_or_else(|| Status::internal("etcd's revisions are greater than fences may be"))?;
+        let fence = fence.ok_or_else(|| Status::internal("etcd's revision is out of range for a fencing token"))?;
         let token = format!("{:x}.{fence:x}", lease.cast_unsigned());
         let token = LockToken::new(token).map_err(|error| Status::internal(error.message()))?;
         let note_before = self.swap_note(request, &queue_entry).await;
@@ -311,7 +311,7 @@ impl EtcdLockDriver {
         let put = PutRequest { key: key.to_vec(), value: Vec::new(), lease };
         let request = TxnRequest { success: vec![op(Request::RequestPut(put))], ..TxnRequest::default() };
         let header = self.client.txn(request).await?.header;
-        header.map(|header| header.revision).ok_or_else(|| Status::internal("etcd told no revision"))
+        header.map(|header| header.revision).ok_or_else(|| Status::internal("etcd returned no revision"))
     }
 
     /// Returns the preceding key in the queue and the revision of the read, or `None` if the entry is first.
@@ -352,7 +352,7 @@ impl EtcdLockDriver {
                 return Ok(Some(Hold { sent, ttl: seconds(keep_alive.ttl) }));
             }
         }
-        Err(Status::unavailable("etcd changes its leader all the time"))
+        Err(Status::unavailable("etcd's leader keeps changing"))
     }
 
     /// Returns `false` if the entry no longer exists. Otherwise waits until it may have been deleted and returns

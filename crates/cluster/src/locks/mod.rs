@@ -97,7 +97,7 @@ impl Acquisitions {
         request: LockRequest,
     ) -> BoxFuture<'static, Result<Acquired, Error>> {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
-            let message = "too many locks are waited for at this node: try again later";
+            let message = "too many pending lock acquisitions on this node: try again later";
             return Box::pin(ready(Err(Error::new(ErrorKind::Overloaded, message))));
         };
         let deadline = Instant::now() + request.wait();
@@ -112,7 +112,8 @@ impl Acquisitions {
                     let _released = driver.release(request.name(), &grant.token).await;
                 }
             });
-            let shutting_down = || Error::new(ErrorKind::Draining, "the lock was not waited for: the node is ending");
+            let shutting_down =
+                || Error::new(ErrorKind::Draining, "stopped waiting for the lock: the node is shutting down");
             reply_rx.await.unwrap_or_else(|_| Err(shutting_down()))
         })
     }
@@ -120,10 +121,13 @@ impl Acquisitions {
 
 /// Builds the error for a transient backend failure.
 fn unavailable_error(service: &str, cause: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::OwnerUnreachable, format!("{service} gives no locks, try again later: {cause}"))
+    Error::new(ErrorKind::OwnerUnreachable, format!("{service} can't grant locks, try again later: {cause}"))
 }
 
 /// Builds the error for a rejection that needs a configuration change.
 fn refused_error(service: &str, cause: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::NoAuthority, format!("{service} refuses this node, which needs other settings: {cause}"))
+    Error::new(
+        ErrorKind::NoAuthority,
+        format!("{service} refuses this node, check its credentials and permissions: {cause}"),
+    )
 }

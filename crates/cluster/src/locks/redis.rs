@@ -111,7 +111,7 @@ impl RedisConfig {
     fn client(&self) -> Result<Client, Error> {
         // Discard the parse error, because it could reveal a password in the URL.
         Client::open(self.url.as_str()).map_err(|_| {
-            let message = "that is no URL of Redis: expected one such as \"redis://127.0.0.1:6379\"";
+            let message = "invalid Redis URL: expected one such as \"redis://127.0.0.1:6379\"";
             Error::new(larder_core::ErrorKind::Invalid, message)
         })
     }
@@ -390,9 +390,9 @@ impl RedisLockDriver {
             subscription.subscribe(self.channel()).await?;
             Ok(subscription)
         };
-        timeout(REQUEST_TIME_MAX, subscribed).await.unwrap_or_else(|_| {
-            Err(RedisError::from((ErrorKind::Io, "no subscription within the time that a request may take")))
-        })
+        timeout(REQUEST_TIME_MAX, subscribed)
+            .await
+            .unwrap_or_else(|_| Err(RedisError::from((ErrorKind::Io, "timed out subscribing"))))
     }
 
     /// Wakes the waiters of each released lock until the subscription ends.
@@ -551,7 +551,7 @@ fn is_permission_denied(error: &RedisError) -> bool {
 /// the URL's password.
 fn to_lock_error(error: &RedisError) -> Error {
     match error.kind() {
-        ErrorKind::AuthenticationFailed => refused_error(REDIS, "it takes neither the user nor the password"),
+        ErrorKind::AuthenticationFailed => refused_error(REDIS, "wrong user or password"),
         _ if is_permission_denied(error) => refused_error(REDIS, error.detail().unwrap_or("NOPERM")),
         ErrorKind::Io => unavailable_error(REDIS, error),
         _ => unavailable_error(REDIS, error.detail().unwrap_or(error.category())),

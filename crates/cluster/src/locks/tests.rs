@@ -165,12 +165,12 @@ async fn contended_lock_is_exclusive_and_fair<S: LockServer>(server: S) {
         contenders.spawn(async move {
             let mut own_count = 0;
             while acquisitions.load(Ordering::SeqCst) < ACQUISITION_COUNT {
-                let guard = locks.lock("contended").wait(TEST_TIMEOUT).acquire().await.expect("everybody gets a turn");
+                let guard = locks.lock("contended").wait(TEST_TIMEOUT).acquire().await.expect("no contender starves");
                 {
                     let before = std::mem::replace(&mut *holder.lock(), guard.fence());
-                    assert_eq!(before, 0, "two hold it");
+                    assert_eq!(before, 0, "the lock has two holders");
                 }
-                assert!(resource.try_write(guard.fence()), "fences don't grow");
+                assert!(resource.try_write(guard.fence()), "fencing tokens must increase");
                 tokio::task::yield_now().await;
                 assert_eq!(std::mem::take(&mut *holder.lock()), guard.fence());
                 acquisitions.fetch_add(1, Ordering::SeqCst);
@@ -201,7 +201,7 @@ async fn server_restart_never_grants_a_lock_twice<S: LockServer>(mut server: S) 
         // Check the contender first. In the other order, the lock could change hands between the checks and appear to
         // be held twice.
         let is_acquired = contender.is_finished();
-        assert!(!(is_acquired && guard.is_held()), "two hold it");
+        assert!(!(is_acquired && guard.is_held()), "the lock has two holders");
         sleep(TTL / 100).await;
     }
     let fence = guard.fence();
@@ -242,7 +242,7 @@ async fn paused_holder_detects_the_loss_and_is_fenced<S: LockServer>(server: S) 
             let lost = guard.lost();
             fence_tx.send(guard.fence()).unwrap();
             resume_rx.recv().unwrap();
-            assert!(!guard.is_held(), "it is known at once");
+            assert!(!guard.is_held(), "the loss must be detected immediately");
             within("the loss", lost).await;
             assert!(!holder_resource.try_write(guard.fence()), "its late work is refused");
         });
@@ -252,7 +252,7 @@ async fn paused_holder_detects_the_loss_and_is_fenced<S: LockServer>(server: S) 
     assert!(next.fence() > fence && resource.try_write(next.fence()));
     resume_tx.send(()).unwrap();
     tokio::task::spawn_blocking(|| holder.join().unwrap()).await.unwrap();
-    assert!(next.is_held(), "who comes back takes nothing away");
+    assert!(next.is_held(), "the resumed holder must not release the new holder's lock");
 }
 
 async fn timed_out_calls_are_retryable_and_leak_no_locks<S: LockServer>(server: S) {
@@ -341,7 +341,7 @@ mod by_etcd {
         let guard = locks.lock("a/b").ttl(TEST_TIMEOUT).acquire().await.unwrap();
         let key = server.ctl(&["get", "--prefix", "--keys-only", "/larder/locks/a%2Fb/"]);
         assert_eq!(server.ctl(&["del", key.trim()]).trim(), "1");
-        timeout(Duration::from_secs(10), guard.lost()).await.expect("the holder is told");
+        timeout(Duration::from_secs(10), guard.lost()).await.expect("the holder is notified");
         assert!(!guard.release().await.unwrap());
     }
 }
@@ -467,7 +467,7 @@ mod by_consul {
             .error_for_status()
             .unwrap();
         let reply = String::from_utf8_lossy(&reply.body).into_owned();
-        assert!(!reply.contains("serfHealth"), "what others think of a machine ends no session: {reply}");
+        assert!(!reply.contains("serfHealth"), "the session must not depend on Serf health: {reply}");
         client.request(Method::PUT, &session("destroy"), None, TEST_TIMEOUT).await.unwrap().error_for_status().unwrap();
         within("the loss", guard.lost()).await;
         assert!(!contender.is_finished(), "the lock-delay is not over");
@@ -569,7 +569,7 @@ mod by_redis {
         let nodes = [Locks::new(service(), BootClock), Locks::new(service(), BootClock)];
         let guard = acquire_with_retry(&nodes[0], "a").await;
         let contender = spawn_contender(&nodes[1], "a");
-        within("a place", async {
+        within("joining the queue", async {
             while waiters_len(&server) == 0 {
                 sleep(Duration::from_millis(10)).await;
             }
@@ -580,7 +580,7 @@ mod by_redis {
 
         assert_eq!(server.cli(&["ACL", "SETUSER", "larder", "-set"]).trim(), "OK");
         let error = nodes[0].lock("a").wait(Duration::ZERO).try_acquire().await.unwrap_err();
-        assert!(error.message().contains("needs other settings"), "{error}");
+        assert!(error.message().contains("check its credentials"), "{error}");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -684,7 +684,7 @@ async fn assert_served_in_order<S: LockServer>(server: &S, queue_len: impl Fn() 
             served.lock().push(number);
             assert!(guard.release().await.unwrap());
         });
-        within("a place", async {
+        within("joining the queue", async {
             while queue_len() < number + 2 {
                 sleep(Duration::from_millis(10)).await;
             }

@@ -52,7 +52,7 @@ pub(crate) fn tls_config(is_https: bool, files: &TlsFiles) -> Result<ClientConfi
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
-        .map_err(|error| invalid(format!("TLS can't be had: {error}")))?;
+        .map_err(|error| invalid(format!("can't set up TLS: {error}")))?;
     if !is_https {
         return Ok(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth());
     }
@@ -93,7 +93,9 @@ impl ResolvesClientCert for ReloadingCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         match load_certified_key(&self.cert, &self.key, &self.provider) {
             Ok(reloaded) => *self.last.lock() = reloaded,
-            Err(error) => tracing::warn!("the certificate that was read last is shown again: {}", error.message()),
+            Err(error) => {
+                tracing::warn!("can't reload the client certificate, using the previous one: {}", error.message())
+            }
         }
         Some(self.last.lock().clone())
     }

@@ -202,7 +202,7 @@ mod tests {
     fn tracker_with(names: &str) -> MemberTracker {
         let mut tracker = MemberTracker::new(&member("a"), TTL, Duration::ZERO, Members::default());
         let outcome = tracker.apply_read(start(), start(), list(names, 10), None);
-        assert_eq!(outcome.members, list(names, 10), "the first list stands at once");
+        assert_eq!(outcome.members, list(names, 10), "the first list is adopted immediately");
         tracker
     }
 
@@ -234,7 +234,7 @@ mod tests {
         duplicate[0].incarnation = 2;
         let duplicate = Members::new(duplicate).unwrap();
         let outcome = tracker.apply_read(start() + MS(2000), start() + MS(2000), duplicate, None);
-        assert!(outcome.proof.is_none() && !outcome.is_self_listed, "that is another run of it");
+        assert!(outcome.proof.is_none() && !outcome.is_self_listed, "a different incarnation is listed");
     }
 
     #[test]
@@ -244,10 +244,10 @@ mod tests {
         for (at, listed) in [(0, "a"), (1000, "ab"), (4999, "ab")] {
             let outcome = tracker.apply_read(recovered_at + MS(at), recovered_at + MS(at), list(listed, 20), None);
             assert_eq!((outcome.members.clone(), outcome.members.rank()), (list("abc", 10), 10), "after {at} ms");
-            assert!(outcome.proof.is_none(), "what is held back proves nothing");
+            assert!(outcome.proof.is_none(), "a held-back list yields no proof");
         }
         let outcome = tracker.apply_read(recovered_at + MS(5000), recovered_at + MS(5000), list("ab", 20), None);
-        assert_eq!(outcome.members, list("ab", 20), "c had its time");
+        assert_eq!(outcome.members, list("ab", 20), "c's grace period is over");
         assert!(outcome.proof.is_some());
     }
 
@@ -298,12 +298,16 @@ mod tests {
             let at = recovered_at + MS(1000 * second);
             let outcome = tracker.apply_read(at, at, list(listed, 20), None);
             assert_eq!(outcome.members, list("abc", 10), "after {second} s");
-            assert_eq!(outcome.proof.is_some(), listed == "abc", "what is held back proves nothing");
+            assert_eq!(outcome.proof.is_some(), listed == "abc", "a held-back list yields no proof");
         }
         let at = recovered_at + recovery_lag_max;
-        assert_eq!(tracker.apply_read(at, at, list("ab", 20), None).members, list("ab", 20), "c had its time");
+        assert_eq!(
+            tracker.apply_read(at, at, list("ab", 20), None).members,
+            list("ab", 20),
+            "c's grace period is over"
+        );
         let at = at + MS(1000);
-        assert_eq!(tracker.apply_read(at, at, list("a", 21), None).members, list("a", 21), "it is late no more");
+        assert_eq!(tracker.apply_read(at, at, list("a", 21), None).members, list("a", 21), "the lag period is over");
     }
 
     #[test]
@@ -357,7 +361,7 @@ mod tests {
             list("abc", 10)
         );
         let outcome = tracker.apply_read(recovered_at, recovered_at, list("bc", 20), Some(start()));
-        assert_eq!(outcome.members, list("bc", 20), "what was sent before it stood still doesn't count");
+        assert_eq!(outcome.members, list("bc", 20), "a read sent before the pause must not clear it");
         let mut tracker = tracker_with("abc");
         running(&mut tracker, recovered_at);
         assert_eq!(
@@ -370,7 +374,7 @@ mod tests {
         assert_eq!(
             tracker.apply_read(recovered_at, recovered_at, list("bc", 20), Some(start())).members,
             list("abc", 10),
-            "it ran"
+            "the node was not paused"
         );
     }
 

@@ -181,7 +181,7 @@ impl<R: Registry> RegistrantState<R> {
             let delay = match self.read_since(requested_at).await {
                 Ok(()) => {
                     if is_unavailable {
-                        tracing::info!("{} answers again", self.registry_name);
+                        tracing::info!("{} is available again", self.registry_name);
                     }
                     (is_unavailable, refused) = (false, None);
                     backoff.reset();
@@ -191,10 +191,7 @@ impl<R: Registry> RegistrantState<R> {
                 Err(failure) => {
                     let is_new = matches!(failure, RegistryError::Refused(_)) && refused.as_ref() != Some(&failure);
                     if !is_unavailable || is_new {
-                        tracing::warn!(
-                            "{} can't be read, the last list of members stands: {failure}",
-                            self.registry_name
-                        );
+                        tracing::warn!("{} can't be read, keeping the last member list: {failure}", self.registry_name);
                     }
                     is_unavailable = true;
                     if is_new {

@@ -124,7 +124,7 @@ impl<R: Registry> RegistrationTask<R> {
                     return self.schedule_renewal();
                 }
                 Ok(false) => {
-                    tracing::warn!("{} has ended this node's entry: it is made anew", self.shared.registry_name);
+                    tracing::warn!("{} expired this node's registration; registering again", self.shared.registry_name);
                     *self.shared.entry.lock() = RegistrationStatus { since: None, was_lost: true };
                 }
                 // A later renewal will show whether the registration survived.
@@ -167,7 +167,7 @@ impl<R: Registry> RegistrationTask<R> {
             now.since(*last) < if *reason == cause { SAME_ERROR_LOG_INTERVAL } else { NEW_ERROR_LOG_INTERVAL }
         });
         if !is_suppressed {
-            tracing::warn!("{} does not {action}, which is tried again and again: {cause}", self.shared.registry_name);
+            tracing::warn!("{} failed to {action}, retrying: {cause}", self.shared.registry_name);
             self.last_warning = Some((now, cause));
         }
     }

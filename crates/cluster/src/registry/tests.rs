@@ -221,7 +221,7 @@ pub(crate) async fn node_that_crashes_during_an_outage_is_removed_afterwards<S: 
     wait_for_lease_expiry::<S>(&nodes[1..]).await;
     let histories: Vec<_> = nodes[1..].iter().map(TestNode::record_lists).collect();
     drop(nodes.remove(0));
-    assert!(nodes.iter().all(|node| node.list.borrow().len() == 3), "the last list stands");
+    assert!(nodes.iter().all(|node| node.list.borrow().len() == 3), "the list must not change");
     server.restart();
     for node in &mut nodes {
         node.wait_for_members("bc").await;
@@ -338,14 +338,14 @@ pub(crate) async fn partition_never_gives_two_owners_authority_over_a_slot<S: Re
     partitioned.wait_for_proof_expiry().await;
     other.wait_for_members("b").await;
     history.wait_for_owners("ab").await;
-    assert_eq!(partitioned.list.borrow().len(), 2, "it can't know better");
+    assert_eq!(partitioned.list.borrow().len(), 2, "the partitioned node keeps its last list");
     proxy.heal();
     partitioned.wait_for_members("ab").await;
     other.wait_for_members("ab").await;
     history.wait_for_owners("aba").await;
     partitioned.wait_for_new_proof().await;
     for pair in history.finish().windows(2) {
-        assert!(pair[0].until < pair[1].from, "both act: {pair:?}");
+        assert!(pair[0].until < pair[1].from, "ownership overlaps: {pair:?}");
     }
 }
 
@@ -403,17 +403,17 @@ impl OwnershipHistory {
     async fn wait_for_owners(&mut self, names: &str) {
         let is_expected = |spans: &Vec<OwnershipSpan>| spans.iter().flat_map(|it| it.name.chars()).eq(names.chars());
         let is_reached = timeout(TEST_TIMEOUT, self.spans.wait_for(is_expected)).await.is_ok();
-        assert!(is_reached, "{:?} is not by {names}", self.spans.borrow());
+        assert!(is_reached, "{:?} does not match {names}", self.spans.borrow());
     }
 
     fn last(&self) -> OwnershipSpan {
-        self.spans.borrow().last().expect("somebody acted").clone()
+        self.spans.borrow().last().expect("the slot has had an owner").clone()
     }
 
     /// Waits until an owner is active at or after `moment`.
     async fn wait_for_owner_after(&mut self, moment: Moment) {
         let is_active = |spans: &Vec<OwnershipSpan>| spans.last().is_some_and(|last| last.until >= moment);
-        within("somebody to act", self.spans.wait_for(is_active)).await.unwrap();
+        within("waiting for an active owner", self.spans.wait_for(is_active)).await.unwrap();
     }
 
     fn finish(self) -> Vec<OwnershipSpan> {

@@ -7,7 +7,7 @@
     clippy::allow_attributes,
     clippy::expect_used,
     clippy::unwrap_used,
-    reason = "what tests start has to work, and without one of the features some of it is not used"
+    reason = "test helpers panic on failure, and some are unused without their feature"
 )]
 
 mod clock;

@@ -91,7 +91,7 @@ impl Process {
     /// Creates the working directory without starting a process.
     pub(super) fn new() -> Self {
         let directory = tempfile::tempdir_in(TMPFS_PATH).or_else(|_| tempfile::tempdir());
-        Self { directory: directory.expect("a folder can be made"), child: None }
+        Self { directory: directory.expect("the directory can be created"), child: None }
     }
 
     pub(super) fn directory(&self) -> &Path {
@@ -100,9 +100,9 @@ impl Process {
 
     /// Spawns `command` with its output redirected to a log file.
     pub(super) fn start(&mut self, command: &mut Command) {
-        assert!(self.child.is_none(), "it runs already");
+        assert!(self.child.is_none(), "the process is already running");
         let log = File::options().create(true).append(true).open(self.log_path()).expect("a log can be made");
-        let stderr = log.try_clone().expect("a log has two ends");
+        let stderr = log.try_clone().expect("the log handle can be cloned");
         let child = command.current_dir(self.directory()).stdin(Stdio::null()).stdout(log).stderr(stderr).spawn();
         let name = command.get_program().to_string_lossy();
         self.child = Some(child.unwrap_or_else(|error| panic!("{name} can't be started: {error}")));
@@ -111,7 +111,7 @@ impl Process {
     /// Sends `signal` and waits for the process to exit.
     pub(super) fn terminate(&mut self, signal: Signal) {
         self.signal(signal);
-        let mut child = self.child.take().expect("it runs");
+        let mut child = self.child.take().expect("the process is running");
         child.wait().expect("a child can be waited for");
     }
 
@@ -125,8 +125,8 @@ impl Process {
     }
 
     fn pid(&self) -> Pid {
-        let child = self.child.as_ref().expect("it runs");
-        Pid::from_raw(child.id().cast_signed()).expect("a process has a number")
+        let child = self.child.as_ref().expect("the process is running");
+        Pid::from_raw(child.id().cast_signed()).expect("a child has a valid PID")
     }
 
     fn log_path(&self) -> std::path::PathBuf {
@@ -144,7 +144,7 @@ impl Drop for Process {
             let lines: Vec<&str> = log.lines().collect();
             let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES_MAX)..].join("\n");
             // Ignore errors: there is nowhere else to report them.
-            let _shown = writeln!(std::io::stderr(), "── what a server said ──\n{tail}");
+            let _shown = writeln!(std::io::stderr(), "── server log ──\n{tail}");
         }
     }
 }

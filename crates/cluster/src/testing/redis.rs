@@ -76,7 +76,7 @@ impl Server for RedisServer {
     }
 
     fn restart(&mut self) {
-        std::fs::create_dir_all(self.process.directory().join(DATA_DIR)).expect("a folder can be made");
+        std::fs::create_dir_all(self.process.directory().join(DATA_DIR)).expect("the directory can be created");
         let (host, port) = (self.address.ip().to_string(), self.address.port().to_string());
         let mut command = Command::new("redis-server");
         command.args(["--bind", &host, "--port", &port, "--dir", DATA_DIR]);

@@ -24,7 +24,7 @@ impl RedisConnector {
         let mut last = self.last.lock();
         match with_tls(last.clone(), &self.files) {
             Ok(reloaded) => *last = reloaded,
-            Err(error) => tracing::warn!("the certificates that were read last are used again: {}", error.message()),
+            Err(error) => tracing::warn!("can't reload the certificates, using the previous ones: {}", error.message()),
         }
         last.clone()
     }
@@ -37,7 +37,7 @@ fn with_tls(client: Client, files: &TlsFiles) -> Result<Client, Error> {
     let server = client.get_connection_info().clone();
     if !matches!(server.addr(), ConnectionAddr::TcpTls { .. }) {
         return Err(invalid(
-            "certificates are for TLS, which the URL of Redis doesn't ask for: begin it with rediss://".into(),
+            "certificates are configured, but the Redis URL does not use TLS: start it with rediss://".into(),
         ));
     }
     // Validate the files here. The Redis client would accept an empty file or a mismatched key, then fail on every
