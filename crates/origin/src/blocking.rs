@@ -25,6 +25,6 @@ impl BlockingPool {
             result
         });
         // Fails only if `work` panics or the runtime shuts down.
-        task.await.map_err(|error| Error::origin(format!("the load was broken off: {error}")))
+        task.await.map_err(|error| Error::origin(format!("the load was aborted: {error}")))
     }
 }

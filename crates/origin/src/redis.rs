@@ -279,7 +279,7 @@ impl RedisOrigin {
                         Error::origin(format_args!("the Redis origin answered with an error ({code}): see its log"))
                     }
                     None => Error::origin(format_args!(
-                        "the Redis origin broke off its answer ({}): see its log",
+                        "the Redis origin did not complete its response ({}): see its log",
                         root_cause(&error)
                     )),
                 },
@@ -304,13 +304,13 @@ impl RedisOrigin {
             RedisCommandError::Connect(error) => UpdateError::unreached(connect_error_message(&error)),
             RedisCommandError::Execute(error) => match error.code() {
                 Some(code) if is_retryable_code(code) => UpdateError::unreached(format_args!(
-                    "the Redis origin did not take the change ({code}): see its log"
+                    "the Redis origin can't accept writes now ({code}): see its log"
                 )),
                 Some(code) => {
                     UpdateError::refused(format_args!("the Redis origin refused the change ({code}): see its log"))
                 }
                 None => UpdateError::unknown(format_args!(
-                    "the Redis origin did not say what became of a change ({}): see its log",
+                    "the Redis origin did not confirm the write, so its outcome is unknown ({}): see its log",
                     root_cause(&error)
                 )),
             },
@@ -352,10 +352,11 @@ fn is_retryable_code(code: &str) -> bool {
 
 fn connect_error_message(error: &RedisError) -> String {
     match error.code() {
-        Some(code) => format!("the Redis origin doesn't let us in ({code}): see its url and its log"),
-        None => {
-            format!("the Redis origin can't be reached ({}): see that it runs and that url names it", root_cause(error))
-        }
+        Some(code) => format!("the Redis origin rejected the connection ({code}): check its url and its log"),
+        None => format!(
+            "the Redis origin can't be reached ({}): check that it is running and that url is correct",
+            root_cause(error)
+        ),
     }
 }
 

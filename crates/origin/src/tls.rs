@@ -29,7 +29,7 @@ pub(crate) struct ClientTlsFiles<'a> {
 
 /// Paths of a client certificate and its private key.
 #[derive(Clone, Copy)]
-#[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only HTTP origins are shown one"))]
+#[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only HTTP origins use it"))]
 pub(crate) struct ClientIdentity<'a> {
     cert: &'a Path,
     key: &'a Path,
@@ -119,7 +119,7 @@ fn load_ca_file(file: &Path) -> Result<RootCertStore, ConfigError> {
         roots.add(certificate).map_err(|error| fail(&error))?;
     }
     if roots.is_empty() {
-        return Err(fail(&"there is none in it"));
+        return Err(fail(&"the file contains none"));
     }
     Ok(roots)
 }

@@ -1,6 +1,6 @@
 //! Tests write-behind with a real journal and flusher: flushing, dead letters and retries.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{sync::Arc, time::Duration};
 
@@ -158,7 +158,7 @@ async fn retried_dead_letter_does_not_overwrite_a_newer_write() {
     let id = running.behind.journal().dead_letters(0, 10).await.unwrap()[0].id;
     assert!(matches!(running.retry(id).await, Retried::Overtaken(_)), "before the later one is flushed");
     running.wait_until(|running| running.pending() == 0).await;
-    assert!(matches!(running.retry(id).await, Retried::Overtaken(_)), "nor afterwards");
+    assert!(matches!(running.retry(id).await, Retried::Overtaken(_)), "after the later one is flushed");
     assert_eq!(origin.value(&key("k")).as_deref(), Some(&b"later"[..]));
     running.behind.close().await;
 }
@@ -193,7 +193,7 @@ async fn fill(running: &TestNode, keys: &[String]) -> usize {
             return number;
         }
     }
-    panic!("they never fill up");
+    panic!("the journals never filled up");
 }
 
 #[tokio::test]

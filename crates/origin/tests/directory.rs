@@ -1,6 +1,6 @@
 //! Tests the directory origin on a real file system.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 #[cfg(feature = "journal")]
 #[path = "support/behind.rs"]
@@ -226,7 +226,7 @@ async fn directory_can_be_replaced_and_a_missing_one_is_an_error() {
     assert_eq!(load(&origin, "file").await.unwrap(), Loaded::value("one"));
     fs::remove_file(&root).unwrap();
     let error = load(&origin, "file").await.unwrap_err().to_string();
-    assert!(error.contains("folder can't be opened"), "{error}");
+    assert!(error.contains("directory can't be opened"), "{error}");
     symlink("two", &root).unwrap();
     assert_eq!(load(&origin, "file").await.unwrap(), Loaded::value("two"));
 }
@@ -367,7 +367,7 @@ async fn readers_never_see_a_partial_write() {
     };
     let reads = async {
         loop {
-            let Found::Value(value) = directory.found("k").await else { panic!("it is there") };
+            let Found::Value(value) = directory.found("k").await else { panic!("expected a value") };
             assert!(value.len() == VALUE_LEN_MAX && value.iter().all(|byte| *byte == value[0]));
         }
     };
@@ -402,6 +402,6 @@ async fn write_to_a_missing_directory_is_retryable() {
     let origin = DirectoryOrigin::open(directory.dir.path()).unwrap();
     fs::remove_dir(directory.dir.path()).unwrap();
     let message = expect_unreached(apply(&origin, put(&key("k"), "v", 1)).await);
-    assert!(message.contains("folder can't be opened"), "{message}");
+    assert!(message.contains("directory can't be opened"), "{message}");
     fs::create_dir(directory.dir.path()).unwrap();
 }

@@ -1,6 +1,6 @@
 //! Tests the flusher against a fake origin with paused time, and once with a real journal.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{
     collections::BTreeMap,
@@ -107,7 +107,7 @@ impl FakeOrigin {
         if behavior == Behavior::Hanging {
             return pending().await;
         }
-        assert!(behavior != Behavior::Panicking, "the origin panics, as it was told to");
+        assert!(behavior != Behavior::Panicking, "injected origin panic");
         let respond = |update: Update| match behavior {
             Behavior::Failing => Err(UpdateError::unknown("down")),
             Behavior::FailingBatch if has_poison => Err(UpdateError::unknown("choked")),
@@ -377,7 +377,7 @@ async fn releasing_a_slot_waits_for_its_flush_and_starts_no_more() {
     release.await.unwrap();
     assert_eq!(fixture.flush.pending(), 0);
     sleep(DELAY * 3).await;
-    assert_eq!(fixture.origin.batch_sizes().len(), 1, "what waited is another node's");
+    assert_eq!(fixture.origin.batch_sizes().len(), 1, "queued records now belong to another node");
 }
 
 #[tokio::test(start_paused = true)]
@@ -386,7 +386,7 @@ async fn drain_runs_until_its_deadline_and_reports_pending_keys() {
     fixture.record("a", 1);
     let start = Instant::now();
     assert_eq!(fixture.flush.drain(start + DELAY).await, 0);
-    assert!(start.elapsed() < DELAY / 2, "it does not gather");
+    assert!(start.elapsed() < DELAY / 2, "a drain skips the write delay");
 
     let fixture = FlusherHarness::new(1, 4);
     fixture.origin.set_behavior(Behavior::Failing);
@@ -397,7 +397,7 @@ async fn drain_runs_until_its_deadline_and_reports_pending_keys() {
     assert_eq!(start.elapsed(), DELAY);
     fixture.origin.set_behavior(Behavior::Healthy);
     sleep(Duration::from_secs(60)).await;
-    assert!(fixture.origin.values.lock().is_empty(), "after its end nothing begins");
+    assert!(fixture.origin.values.lock().is_empty(), "no flush starts after the drain deadline");
 }
 
 #[tokio::test(start_paused = true)]
@@ -440,7 +440,7 @@ async fn journal_is_flushed_and_refused_writes_become_dead_letters() {
     assert_eq!(flush.drain(Instant::now() + Duration::from_secs(60)).await, 0);
     running.abort();
 
-    assert_eq!(origin.batch_sizes(), [3], "the newest of each key settles those before it");
+    assert_eq!(origin.batch_sizes(), [3], "only the newest record of each key is sent");
     assert!(journal.records(Scope::All, None, 10).await.unwrap().is_empty());
     let dead = journal.dead_letters(0, 10).await.unwrap();
     assert!(dead.len() == 3 && dead.iter().all(|letter| letter.record.id.place.key.as_bytes() == b"poison"));

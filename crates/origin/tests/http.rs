@@ -1,6 +1,6 @@
 //! Tests the HTTP origin against a mock server that records raw requests.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 #[cfg(feature = "journal")]
 #[path = "support/behind.rs"]

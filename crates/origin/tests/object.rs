@@ -1,13 +1,13 @@
 //! Tests the object origin against local files and a mock S3 server with signatures and conditional puts.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 #[cfg(feature = "journal")]
 #[path = "support/behind.rs"]
 mod behind;
 #[path = "support/files.rs"]
 mod files;
-#[expect(dead_code, reason = "nothing is encrypted, late or endless here")]
+#[expect(dead_code, reason = "these tests don't use TLS, or delayed or endless responses")]
 mod support;
 
 use std::{
@@ -378,7 +378,7 @@ async fn store_without_conditional_puts_needs_them_disabled() {
         s3.write(put(&key("k"), sequence.to_string(), sequence)).await.unwrap();
     }
     let stored = s3.object("k").unwrap();
-    assert_eq!((&stored.body[..], stored.version), (&b"4"[..], None), "the later one wins, and bears no version");
+    assert_eq!((&stored.body[..], stored.version), (&b"4"[..], None), "the last write wins and stores no version");
 }
 
 /// The version check still works. It misses only writes made between the check and the put.
@@ -409,7 +409,7 @@ async fn names_with_empty_segments_are_distinct_objects() {
 async fn unchanged_object_is_not_downloaded_again() {
     let s3 = S3::start().await;
     s3.write(put(&key("k"), "value", 1)).await.unwrap();
-    let Found::Value(value) = load(&s3.origin, "k").await.unwrap().found else { panic!("it is there") };
+    let Found::Value(value) = load(&s3.origin, "k").await.unwrap().found else { panic!("expected a value") };
     let again = || LoadRequest { previous: Some(value.clone()), ..request(&key("k")) };
     assert_eq!(s3.origin.load(again()).await.unwrap().found, Found::Unchanged);
     s3.write(put(&key("k"), "other", 2)).await.unwrap();
@@ -484,7 +484,7 @@ async fn gzip_is_decoded_and_other_compression_is_an_error() {
         ("gzip", b"hello"),
     ] {
         let (_server, origin) = serve_encoded(encoding, body).await;
-        let Found::Value(value) = load(&origin, "k").await.unwrap().found else { panic!("it is there") };
+        let Found::Value(value) = load(&origin, "k").await.unwrap().found else { panic!("expected a value") };
         assert_eq!(&value[..], b"hello", "{encoding}");
         let small = LoadRequest { value_len_max: 4, ..request(&key("k")) };
         let error = origin.load(small).await.unwrap_err();

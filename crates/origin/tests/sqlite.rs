@@ -1,6 +1,6 @@
 //! Tests the SQLite origin against real database files.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 #[cfg(feature = "journal")]
 #[path = "support/behind.rs"]
@@ -269,7 +269,7 @@ fn invalid_select_is_reported_with_its_setting() {
     let error = database.open_many(SELECT, SELECT).unwrap_err();
     assert_eq!(
         error.to_string(),
-        format!("select_many: returns 1 columns, and should only the key and the value: {SELECT:?}")
+        format!("select_many: returns 1 columns, but should return only the key and the value: {SELECT:?}")
     );
 }
 
@@ -415,7 +415,7 @@ async fn replaced_database_is_not_opened_with_the_old_wal() {
     std::fs::rename(&other.url, &database.url).unwrap();
     for log in ["-wal", "-shm"] {
         let error = load(&origin, "k").await.unwrap_err().to_string();
-        assert!(error.contains("delete the files that have -wal and -shm"), "{error}");
+        assert!(error.contains("delete the database's -wal and -shm files"), "{error}");
         let error = apply(&origin, put(&key("k"), "mixed", 2)).await.unwrap_err();
         assert!(matches!(&error, UpdateError::Unreached(_)) && error.to_string().contains("-wal"), "{error}");
         std::fs::remove_file(format!("{}{log}", database.url)).unwrap();
@@ -732,7 +732,7 @@ fn invalid_write_statement_is_reported_with_its_setting() {
     assert_eq!(error.setting(), "delete");
     assert!(error.message().contains("must take $1, the key, and may take $3"), "{error}");
     let error = open(&|config| config.upsert(FENCED_UPSERT).upsert_many(UPSERT_MANY));
-    assert_eq!(error.to_string(), "upsert_many: must name $3, the version, if upsert does, and else not");
+    assert_eq!(error.to_string(), "upsert_many: must name $3, the version, if and only if upsert does");
     let error = open(&|config| config.upsert_many(UPSERT_MANY));
     assert_eq!(error.setting(), "upsert_many");
 }

@@ -1,6 +1,6 @@
 //! Tests the object origin against a real WebDAV server.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 #[cfg(feature = "journal")]
 #[path = "support/behind.rs"]
@@ -54,7 +54,8 @@ fn serve(dir: &Path) -> (Child, String) {
     command.args(["serve", "webdav", "--config", "", "--addr", "127.0.0.1:0", "--dir-cache-time", "0"]).arg(dir);
     let mut server = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("rclone can be started");
     let mut lines = BufReader::new(server.stderr.take().unwrap()).lines().map_while(Result::ok);
-    let url = lines.find_map(|line| line.split_once(READY).map(|(_, url)| url.to_owned())).expect("it serves");
+    let url =
+        lines.find_map(|line| line.split_once(READY).map(|(_, url)| url.to_owned())).expect("rclone logs its URL");
     // Keep draining stderr so that the server can still log.
     thread::spawn(move || lines.for_each(drop));
     (server, url)

@@ -56,7 +56,7 @@ use crate::{
 /// users.put("42", Value::from("Ada"), None, Condition::Always, Duration::from_secs(5)).await?;
 /// // The write is now durable and queued for the origin.
 /// behind.flush_all(Duration::from_secs(5)).await;
-/// assert_eq!(origin.held(&Key::new("42")?).as_deref(), Some(&b"Ada"[..]));
+/// assert_eq!(origin.value(&Key::new("42")?).as_deref(), Some(&b"Ada"[..]));
 /// # keeping.abort();
 /// behind.close().await;
 /// # Ok(())

@@ -93,7 +93,7 @@ impl DirectoryOrigin {
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, ConfigError> {
         let path = path.into();
         let fail = |error: io::Error| {
-            ConfigError::new("path", format!("{} can't be opened as a folder: {error}", path.display()))
+            ConfigError::new("path", format!("{} can't be opened as a directory: {error}", path.display()))
         };
         let root = std::path::absolute(&path).map_err(fail)?;
         open_root(&root).map_err(fail)?;
@@ -135,7 +135,7 @@ fn open_root(root: &Path) -> io::Result<Dir> {
 /// `len_max`.
 fn read(root: &Path, key: &Key, len_max: usize) -> Result<Option<Bytes>, Error> {
     let root = open_root(root)
-        .map_err(|error| Error::origin(format!("the origin's folder can't be opened ({error}): put it back")))?;
+        .map_err(|error| Error::origin(format!("the origin's directory can't be opened ({error}): restore it")))?;
     let Some((file, len)) = open_file(&root, key).map_err(read_error)? else { return Ok(None) };
     if len > len_max as u64 {
         return Err(too_large(len_max));
@@ -186,10 +186,9 @@ fn is_not_found(error: &io::Error) -> bool {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "takes it as `map_err` gives it")]
+#[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 fn read_error(error: io::Error) -> Error {
-    let load_error =
-        Error::origin(format!("the key's file can't be read ({error}): see that this process may read it"));
+    let load_error = Error::origin(format!("the key's file can't be read ({error}): check its permissions"));
     // A permission error affects only this key, whereas a failing disk affects all keys.
     match Errno::from_io_error(&error) {
         Some(Errno::ACCESS | Errno::PERM) => load_error.about_one_key(),

@@ -28,7 +28,7 @@ impl Store for DirectoryOrigin {
 
 fn apply_update(directory: &Path, update: &Update) -> Result<(), UpdateError> {
     let directory = open_root(directory).map_err(|error| {
-        UpdateError::unreached(format_args!("the origin's folder can't be opened ({error}): put it back"))
+        UpdateError::unreached(format_args!("the origin's directory can't be opened ({error}): restore it"))
     })?;
     match &update.change {
         Change::Put(value) => put(&directory, &update.key, value, update.version),
@@ -38,7 +38,7 @@ fn apply_update(directory: &Path, update: &Update) -> Result<(), UpdateError> {
 
 fn put(directory: &Dir, key: &Key, value: &[u8], version: Version) -> Result<(), UpdateError> {
     if !is_valid_path(key) {
-        return Err(UpdateError::refused("no file of the origin's folder can have such a name: choose another key"));
+        return Err(UpdateError::refused("the key is not a valid path in the origin's directory: choose another key"));
     }
     let (parent, name) = split_key(key);
     let parent = open_or_create_subdirectory(directory, parent).map_err(not_applied_error)?;
@@ -137,7 +137,7 @@ fn write_temp_file(parent: &Dir, value: &[u8], version: Version) -> io::Result<S
         }
         return Ok(name);
     }
-    Err(io::Error::other(format!("there are already {TEMP_NAME_ATTEMPTS_MAX} files of this change")))
+    Err(io::Error::other(format!("there are already {TEMP_NAME_ATTEMPTS_MAX} temporary files for this write")))
 }
 
 /// Syncs a directory's entries to disk.
@@ -155,14 +155,14 @@ fn is_indeterminate(error: &io::Error) -> bool {
 
 /// Converts an error that left the value unchanged. An invalid name or size is permanent; other errors, such as a full
 /// disk, are retryable.
-#[expect(clippy::needless_pass_by_value, reason = "takes it as `map_err` gives it")]
+#[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 fn not_applied_error(error: io::Error) -> UpdateError {
     let is_refused = is_not_found(&error) || Errno::from_io_error(&error) == Some(Errno::FBIG);
-    let message = format_args!("the key's file can't be written ({error}): see its folder and its disk");
+    let message = format_args!("the key's file can't be written ({error}): check its directory and the disk");
     if is_refused { UpdateError::refused(message) } else { UpdateError::unreached(message) }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "takes it as `map_err` gives it")]
+#[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 fn indeterminate_error(error: io::Error) -> UpdateError {
-    UpdateError::unknown(format_args!("nobody knows if the key's file is on the disk ({error}): see to the disk"))
+    UpdateError::unknown(format_args!("the write may or may not have reached the disk ({error}): check the disk"))
 }

@@ -413,7 +413,7 @@ impl FlushDriver {
         let records = match self.ledger.records(items.iter().map(id).collect()).await {
             Ok(records) => records,
             Err(error) => {
-                tracing::error!(group = %self.group, %error, "records can't be read to be flushed");
+                tracing::error!(group = %self.group, %error, "can't read the records to flush");
                 return vec![Outcome::Unknown; items.len()];
             }
         };
@@ -452,7 +452,7 @@ impl FlushDriver {
             match outcome {
                 Outcome::Flushed => flushed.fetch_add(1, Relaxed),
                 Outcome::Conflict => {
-                    tracing::info!(group = %self.group, ?key, %version, "the origin has something newer than a journalled write");
+                    tracing::info!(group = %self.group, ?key, %version, "the origin has a newer version than a journalled write");
                     conflicts.fetch_add(1, Relaxed)
                 }
                 // If the whole batch was rejected, this is not final until the write is retried without the others.
@@ -484,7 +484,7 @@ impl FlushDriver {
     async fn settle(&self, settlements: Vec<Settlement>, mut stopping: watch::Receiver<bool>) -> bool {
         for Settlement { key, version, how } in &settlements {
             if let Settled::Refused(reason) = how {
-                tracing::warn!(group = %self.group, ?key, %version, %reason, "a write is given up: it is a dead letter");
+                tracing::warn!(group = %self.group, ?key, %version, %reason, "the origin rejected a write; it is now a dead letter");
             }
         }
         let mut bound = RETRY_MIN;
@@ -492,7 +492,7 @@ impl FlushDriver {
             let Err(error) = self.ledger.settle(Arc::clone(&self.group), settlements.clone()).await else {
                 return true;
             };
-            tracing::warn!(group = %self.group, %error, "what was flushed can't be taken down: trying again");
+            tracing::warn!(group = %self.group, %error, "can't persist the flush results, retrying");
             let wait = bound.mul_f64(self.rng.lock().f64());
             bound = (bound * 2).min(RETRY_MAX);
             tokio::select! {

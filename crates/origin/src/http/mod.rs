@@ -247,7 +247,7 @@ impl HttpOrigin {
         match status {
             StatusCode::NOT_FOUND | StatusCode::GONE => Ok(Loaded { found: Found::Nothing, ttl }),
             status if status.is_redirection() => {
-                let hint = "redirects are not followed: set url to where it leads";
+                let hint = "redirects are not followed: set url to the redirect target";
                 Err(self.origin_error(format_args!("answered {status}; {hint}")).about_one_key())
             }
             status => {
@@ -299,7 +299,7 @@ impl HttpOrigin {
         let (parts, body) = response.into_parts();
         if let Some(encoding) = parts.headers.get(CONTENT_ENCODING).filter(|encoding| *encoding != "identity") {
             let error = self.origin_error(format_args!(
-                "answered in the encoding {encoding:?}, which it was not asked for: have it heed Accept-Encoding"
+                "answered in the encoding {encoding:?}, which was not requested: make it respect Accept-Encoding"
             ));
             return Err(error.about_one_key());
         }
@@ -336,14 +336,15 @@ impl HttpOrigin {
     fn request_error(&self, error: &legacy::Error) -> Error {
         if error.is_connect() {
             let cause = root_cause(error);
-            return self
-                .origin_error(format_args!("can't be reached ({cause}): see that it runs and that url names it"));
+            return self.origin_error(format_args!(
+                "can't be reached ({cause}): check that it is running and that url is correct"
+            ));
         }
         self.incomplete_response_error(error)
     }
 
     fn incomplete_response_error(&self, error: &dyn std::error::Error) -> Error {
-        self.origin_error(format_args!("broke off its answer ({}): see its log", root_cause(error)))
+        self.origin_error(format_args!("did not complete its response ({}): see its log", root_cause(error)))
     }
 
     fn origin_error(&self, detail: std::fmt::Arguments<'_>) -> Error {
@@ -372,12 +373,12 @@ fn add_headers(headers: &mut HeaderMap, configured: Vec<(String, String)>) -> Re
     let mut added = HeaderMap::new();
     for (name, value) in configured {
         let fail = |message| ConfigError::new("headers", message);
-        let header = HeaderName::try_from(&name).map_err(|_| fail(format!("{name:?} is no header's name")))?;
+        let header = HeaderName::try_from(&name).map_err(|_| fail(format!("{name:?} is not a valid header name")))?;
         if FRAMING.contains(&header) {
             return Err(fail(format!("{name} can't be set: remove it")));
         }
         let mut value = HeaderValue::try_from(value)
-            .map_err(|_| fail(format!("the value of {name} has characters that a header can't have")))?;
+            .map_err(|_| fail(format!("the value of {name} contains characters that are not allowed in a header")))?;
         value.set_sensitive(true);
         added.append(header, value);
     }

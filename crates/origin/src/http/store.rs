@@ -32,7 +32,7 @@ impl HttpOrigin {
         let is_delete = update.change == Change::Delete;
         let request = self
             .build_write_request(update)
-            .map_err(|reason| self.refused_error(format_args!("can't be asked: {reason}")))?;
+            .map_err(|reason| self.refused_error(format_args!("can't be sent this request: {reason}")))?;
         // The client retries only if the connection closed before any byte of the request was written. Otherwise a
         // delayed duplicate could overwrite a newer write.
         let response = self.client.request(request).await.map_err(|error| self.no_response_error(&error))?;
@@ -54,7 +54,7 @@ impl HttpOrigin {
             | StatusCode::LOCKED
             | StatusCode::TOO_EARLY
             | StatusCode::TOO_MANY_REQUESTS => {
-                let detail = format_args!("did not take the change ({status}): see its log");
+                let detail = format_args!("did not accept the change ({status}): see its log");
                 Err(UpdateError::unreached(format_args!("the origin {} {detail}", self.url)))
             }
             status if status.is_client_error() => {
@@ -62,7 +62,7 @@ impl HttpOrigin {
             }
             // A redirect, especially 303, may mean that the write was applied.
             status if status.is_redirection() => Err(self.unknown_outcome_error(format_args!(
-                "answered {status}; redirects are not followed: set url to where it leads"
+                "answered {status}; redirects are not followed: set url to the redirect's target"
             ))),
             status => Err(self.unknown_outcome_error(format_args!("answered {status}: see its log"))),
         }
@@ -96,10 +96,12 @@ impl HttpOrigin {
     fn no_response_error(&self, error: &legacy::Error) -> UpdateError {
         let cause = root_cause(error);
         if error.is_connect() {
-            let detail = format!("can't be reached ({cause}): see that it runs and that url names it");
+            let detail = format!("can't be reached ({cause}): check that it is running and that url is correct");
             return UpdateError::unreached(format_args!("the origin {} {detail}", self.url));
         }
-        self.unknown_outcome_error(format_args!("did not say what became of a change ({cause}): see its log"))
+        self.unknown_outcome_error(format_args!(
+            "did not respond, so the outcome of the write is unknown ({cause}): see its log"
+        ))
     }
 
     fn refused_error(&self, detail: impl Display) -> UpdateError {

@@ -49,7 +49,7 @@ impl UrlTemplate {
             .ok()
             .filter(|authority| !authority.host().is_empty())
             .filter(|authority| authority.host() == authority.as_str() || authority.port_u16().is_some())
-            .ok_or_else(|| fail("must name a host, and after a colon its port, a number up to 65535"))?;
+            .ok_or_else(|| fail("must have a host, optionally followed by a colon and a port up to 65535"))?;
         if path.contains('#') {
             return Err(fail("has a fragment (#…), which is never sent: remove it"));
         }
@@ -57,10 +57,10 @@ impl UrlTemplate {
         let slash = if path.starts_with('/') { "" } else { "/" };
         let parts: Vec<Box<str>> = format!("{slash}{path}").split(PLACEHOLDER).map(Box::from).collect();
         if parts.len() < 2 {
-            return Err(fail("has no {key}, so that every key would get the same value"));
+            return Err(fail("has no {key}, so every key would get the same value"));
         }
         if parts.iter().any(|part| part.contains(['{', '}'])) {
-            return Err(fail("has braces beside {key}: write them as %7B and %7D"));
+            return Err(fail("has braces other than {key}: write them as %7B and %7D"));
         }
         let template = Self { scheme, authority, parts };
         // If the URL is valid for the longest encoded key, it is valid for every key.

@@ -107,7 +107,7 @@ impl fmt::Debug for RedbBackend {
 impl RedbBackend {
     fn check_writable(&self) -> io::Result<()> {
         if self.faults.is_retired.load(Ordering::Acquire) {
-            return Err(io::Error::other("the file was opened anew"));
+            return Err(io::Error::other("the file was reopened"));
         }
         match self.faults.fatal_error() {
             Some(cause) => Err(io::Error::other(&*cause)),
@@ -227,12 +227,12 @@ impl JournalDatabase {
                 opened
             }
             Ok(Err(error)) => return Err(open_error(&error, &faults, name)),
-            Err(_) => return Err(damaged("its pages contradict each other".to_owned())),
+            Err(_) => return Err(damaged("its pages are inconsistent".to_owned())),
         };
         match number {
             Some(number) if number >= sealed => Ok((Self { redb, backend }, number)),
             Some(number) => Err(damaged(format!("it ends with commit {number}, and commit {sealed} was acknowledged"))),
-            None => Err(damaged("the number of its last commit is gone".to_owned())),
+            None => Err(damaged("the number of its last commit is missing".to_owned())),
         }
     }
 
@@ -247,7 +247,7 @@ impl JournalDatabase {
         self.faults().allow_reserve(false);
         match compacted {
             Ok(compacted) => Ok(compacted.map(drop)?),
-            Err(_) => Err(redb::Error::Corrupted("its pages contradict each other".to_owned())),
+            Err(_) => Err(redb::Error::Corrupted("its pages are inconsistent".to_owned())),
         }
     }
 
@@ -297,16 +297,16 @@ fn read_header(file: &dyn StorageFile, name: &Arc<str>) -> Result<u64, JournalEr
     let damaged = |what: &str| JournalError::Damaged { file: Arc::clone(name), what: what.into() };
     let unreadable = |error: io::Error| JournalError::Open { file: Arc::clone(name), cause: error.to_string().into() };
     if file.len().map_err(unreadable)? <= HEADER_LEN {
-        return Err(damaged("it is cut short"));
+        return Err(damaged("it is truncated"));
     }
     let mut header = [0; 16];
     file.read(0, &mut header).map_err(unreadable)?;
     let [magic @ .., a, b, c, d] = header;
     if magic[..8] != MAGIC {
-        return Err(damaged("it does not begin as a journal does"));
+        return Err(damaged("it has no journal header"));
     }
     if crc32fast::hash(&magic) != u32::from_be_bytes([a, b, c, d]) {
-        return Err(damaged("the checksum of its head is wrong"));
+        return Err(damaged("its header checksum is wrong"));
     }
     let [.., a, b, c, d] = magic;
     let found = u32::from_be_bytes([a, b, c, d]);
@@ -323,7 +323,7 @@ fn read_header(file: &dyn StorageFile, name: &Arc<str>) -> Result<u64, JournalEr
             sealed = sealed.max(Some(number));
         }
     }
-    sealed.ok_or_else(|| damaged("both its seals are broken"))
+    sealed.ok_or_else(|| damaged("both commit numbers in its header are corrupt"))
 }
 
 /// Converts redb's failure to open the database into a journal error.

@@ -29,13 +29,15 @@ pub enum JournalError {
     #[error("the journal has too many writes waiting for the disk: try again")]
     Busy,
     /// The journal has reached its limit of unflushed bytes. Nothing was written.
-    #[error("the journal holds its {bytes_max} bytes of unflushed writes: try again when the origin has taken some")]
+    #[error(
+        "the journal has reached its limit of {bytes_max} bytes of unflushed writes: try again after some are flushed"
+    )]
     Full {
         /// The configured limit, in bytes.
         bytes_max: u64,
     },
     /// The disk is full. Nothing was written.
-    #[error("the disk of {file} is full: make room, then try again")]
+    #[error("the disk of {file} is full: free some space, then try again")]
     NoRoom {
         /// The journal's file.
         file: Arc<str>,
@@ -44,7 +46,9 @@ pub enum JournalError {
     #[error("{0}")]
     Invalid(Arc<str>),
     /// The disk failed during this write, so its outcome is unknown. Further writes fail until the journal is reopened.
-    #[error("the disk failed under {file} ({cause}): whether this write is kept shows when the node is started again")]
+    #[error(
+        "the disk failed while writing {file} ({cause}): the outcome of this write is unknown until the node restarts"
+    )]
     Unknown {
         /// The journal's file.
         file: Arc<str>,
@@ -53,7 +57,7 @@ pub enum JournalError {
     },
     /// The disk failed earlier. Nothing was written, and writes fail until the journal is reopened.
     #[error(
-        "the disk failed under {file} ({cause}): this node takes no writes until its disk is seen to and it is started again"
+        "the disk failed while writing {file} ({cause}): this node rejects writes until you fix the disk and restart it"
     )]
     Failed {
         /// The journal's file.
@@ -63,7 +67,7 @@ pub enum JournalError {
     },
     /// The file is corrupt.
     #[error(
-        "{file} is damaged: {what}; see `larder journal check`, and take the file away only if what it holds may be lost"
+        "{file} is damaged: {what}; see `larder journal check`, and remove the file only if you can afford to lose its writes"
     )]
     Damaged {
         /// The journal's file.
@@ -72,13 +76,13 @@ pub enum JournalError {
         what: Arc<str>,
     },
     /// Another process has the journal open.
-    #[error("{file} is open in another process: end that one, or give this one a data_dir of its own")]
+    #[error("{file} is open in another process: stop that process, or use a different data_dir")]
     Locked {
         /// The journal's file.
         file: Arc<str>,
     },
     /// The file has an unsupported format version.
-    #[error("{file} has format {found}, and this version of Larder knows {known}: use the version that wrote it")]
+    #[error("{file} has format {found}, and this version of Larder supports {known}: use the version that wrote it")]
     Format {
         /// The journal's file.
         file: Arc<str>,
@@ -88,7 +92,7 @@ pub enum JournalError {
         known: u32,
     },
     /// The file can't be opened.
-    #[error("{file} can't be opened ({cause}): see that this process may read and write it")]
+    #[error("{file} can't be opened ({cause}): check that this process can read and write it")]
     Open {
         /// The journal's file.
         file: Arc<str>,

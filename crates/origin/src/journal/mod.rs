@@ -229,7 +229,7 @@ impl Journal {
             return Err(open_error(error.to_string()));
         }
         let (shared, floor, members) =
-            receiver.await.map_err(|_| open_error("its thread ended while it was opened".to_owned()))??;
+            receiver.await.map_err(|_| open_error("the journal thread exited during startup".to_owned()))??;
         Ok(Self {
             shared,
             queue,

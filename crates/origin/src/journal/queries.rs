@@ -325,7 +325,7 @@ impl fmt::Display for EntryLabel<'_> {
         match (table_keys::read_record(self.table_key), table_keys::read_key(self.table_key)) {
             (Some(id), _) => write!(f, "{} of {id}", self.kind),
             (_, Some(place)) => write!(f, "{} of {place}", self.kind),
-            _ => write!(f, "{} at no place", self.kind),
+            _ => write!(f, "{} with an invalid key", self.kind),
         }
     }
 }

@@ -304,7 +304,7 @@ fn checksum(place: &[u8], bytes: &[u8]) -> u32 {
 /// Why a stored entry could not be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum Corruption {
-    #[error("its place is none")]
+    #[error("its key is invalid")]
     TableKey,
     #[error("its checksum is wrong")]
     Checksum,

@@ -78,10 +78,10 @@ impl DiskReserve {
         let (file, bytes) = (&self.name, self.step * STEPS);
         match (self.is_missing, bytes > 0 && self.len().is_none()) {
             (false, true) => tracing::warn!(
-                %file, bytes, "the journal has no reserve for a full disk, as there is no room for one: make room, and it is made within a minute"
+                %file, bytes, "the journal has no reserve for a full disk, because space is too low: free some space and it will be created within a minute"
             ),
             (true, false) => {
-                tracing::info!(%file, bytes, "there is room now, and the journal has its reserve for a full disk");
+                tracing::info!(%file, bytes, "space is available again, and the journal has its reserve for a full disk");
             }
             _ => return,
         }

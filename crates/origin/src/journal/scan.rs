@@ -116,7 +116,7 @@ fn check_entry_count(
     if found == expected {
         return Ok(());
     }
-    let what = format!("it has {found} {what}, and {expected} were written");
+    let what = format!("it has {found} {what}, but {expected} were written");
     Err(JournalError::Damaged { file: Arc::clone(name), what: what.into() })
 }
 
@@ -136,13 +136,13 @@ mod tests {
         Version::new(HybridTime::from_bits(number), 1)
     }
 
-    #[expect(clippy::unwrap_used, reason = "a helper that can't go on fails its test")]
+    #[expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
     fn mark(group: &str, number: u64) -> Mark {
         let place = RecordKey::new(group, Key::new(format!("k{number}")).unwrap());
         Mark { written_ms: number, ..Mark::new(place, version(number)) }
     }
 
-    #[expect(clippy::unwrap_used, reason = "a helper that can't go on fails its test")]
+    #[expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
     async fn open_journal(disk: &FakeDisk) -> Journal {
         let config = JournalConfig { marks_max: 2, mark_age_max: Duration::MAX, ..JournalConfig::default() };
         Journal::open(disk.clone(), config, TokioClock::new()).await.unwrap()

@@ -262,10 +262,10 @@ impl<'a> Tables<'a> {
                 Appended::Stored => self.store(record, context)?,
                 Appended::Settled => {}
                 Appended::Buried => {
-                    let reason = "it is older than the marks that are kept: nobody knows whether it was flushed; see what the origin has, \
-                                  then retry or drop it";
+                    let reason = "it is older than the marks still retained, so it may already have been flushed; check the origin, \
+                     then retry or drop it";
                     let record = record::decode(&record.table_key, &record.bytes);
-                    let record = record.map_err(|damage| context.damaged(&"a record on its way", damage))?;
+                    let record = record.map_err(|damage| context.damaged(&"an incoming record", damage))?;
                     outcome.dead_letter_ids.push(self.add_dead_letter(record, reason.into(), context)?);
                 }
             }
@@ -452,7 +452,7 @@ impl<'a> Tables<'a> {
                 let reason = if record.id == *id {
                     Arc::clone(reason)
                 } else {
-                    format!("it was gathered with version {}, which was given up: {reason}", id.version).into()
+                    format!("it was coalesced with version {}, which was abandoned: {reason}", id.version).into()
                 };
                 outcome.dead_letter_ids.push(self.add_dead_letter(record, reason, context)?);
             }

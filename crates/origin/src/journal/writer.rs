@@ -231,7 +231,7 @@ impl JournalWriter {
     /// Adds queued operations to the batch. Under concurrent load, waits up to one commit's duration for more.
     #[expect(
         clippy::disallowed_methods,
-        reason = "this thread has nothing else to do, and is not woken for each that comes"
+        reason = "this is a dedicated thread, and sleeping avoids a wakeup per operation"
     )]
     fn fill_batch(&mut self, batch: &mut CommitBatch) {
         self.drain_queue(batch);
@@ -453,6 +453,6 @@ fn log_dead_letters(records: &[EncodedRecord], appended: &[Appended]) {
         *dead_letters.entry(&record.id.place.group).or_default() += 1;
     }
     for (group, count) in dead_letters {
-        tracing::warn!(group, count, "writes that came late are dead letters: nobody knows whether they were flushed");
+        tracing::warn!(group, count, "late writes became dead letters because they may already have been flushed");
     }
 }

@@ -35,7 +35,7 @@ impl ObjectConnector {
 
 impl std::fmt::Debug for ObjectConnector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Wire")
+        f.write_str("ObjectConnector")
     }
 }
 

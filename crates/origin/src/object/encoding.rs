@@ -50,7 +50,7 @@ fn unzip(bytes: &[u8], len_max: usize) -> Result<Bytes, Error> {
     let mut decoder = MultiGzDecoder::new(bytes).take((len_max as u64).saturating_add(1));
     decoder
         .read_to_end(&mut value)
-        .map_err(|_| encoding_error(format_args!("is said to be \"gzip\" and is broken")))?;
+        .map_err(|_| encoding_error(format_args!("is labeled \"gzip\" but can't be decompressed")))?;
     if value.len() > len_max {
         return Err(too_large(len_max));
     }

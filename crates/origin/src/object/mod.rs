@@ -277,7 +277,7 @@ async fn read_body(
 ) -> Result<Bytes, Error> {
     let mut bytes = Vec::with_capacity(len);
     while let Some(part) = stream.next().await {
-        let part = part.map_err(|error| load_error("broke off its answer", &error))?;
+        let part = part.map_err(|error| load_error("sent an incomplete response", &error))?;
         if part.len() > len_max - bytes.len() {
             return Err(too_large(len_max));
         }
@@ -305,13 +305,13 @@ fn describe_cause(error: &object_store::Error) -> String {
         return kind.to_string();
     }
     match error {
-        object_store::Error::NotFound { .. } => "it has no such bucket or folder".to_owned(),
-        object_store::Error::PermissionDenied { .. } => "it does not allow it".to_owned(),
-        object_store::Error::Unauthenticated { .. } => "it does not know us".to_owned(),
+        object_store::Error::NotFound { .. } => "no such bucket or directory".to_owned(),
+        object_store::Error::PermissionDenied { .. } => "permission denied".to_owned(),
+        object_store::Error::Unauthenticated { .. } => "authentication failed".to_owned(),
         object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. } => {
-            "it can't do that".to_owned()
+            "operation not supported".to_owned()
         }
-        _ => "it says no more".to_owned(),
+        _ => "unknown cause".to_owned(),
     }
 }
 

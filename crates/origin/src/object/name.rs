@@ -65,7 +65,7 @@ pub(super) type Signer = Arc<OnceLock<AwsCredentialProvider>>;
 
 /// The request could not be re-signed, so it was not sent.
 #[derive(Debug, thiserror::Error)]
-#[error("a name with an empty part can't be signed for this store")]
+#[error("a name with an empty segment can't be signed for this store")]
 pub(super) struct SigningError;
 
 /// Replaces the placeholders in a request's path with empty segments, and re-signs the request if needed.

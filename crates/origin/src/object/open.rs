@@ -72,20 +72,20 @@ fn parse(url: &str) -> Result<(Url, ObjectStoreScheme, Path), ConfigError> {
     let url = Url::parse(url)
         .map_err(|_| url_error("must be the URL of an object store, such as s3://bucket/path or file:///path"))?;
     if url.password().is_some() {
-        return Err(url_error("has a password in it, which would not be used: set options"));
+        return Err(url_error("contains a password, which would be ignored: put credentials in options"));
     }
     let (scheme, base) = ObjectStoreScheme::parse(&url)
-        .map_err(|_| url_error("is of no store that there is: use s3, gs, az, http, https, file or memory"))?;
+        .map_err(|_| url_error("has an unsupported scheme: use s3, gs, az, http, https, file or memory"))?;
     Ok((url, scheme, base))
 }
 
 fn local_directory(url: &Url) -> Result<PathBuf, ConfigError> {
-    url.to_file_path().map_err(|()| url_error("must be that of a folder of this machine, file:///path"))
+    url.to_file_path().map_err(|()| url_error("must name a local directory, such as file:///path"))
 }
 
 fn reject_options(options: &StoreOptions) -> Result<(), ConfigError> {
     let refused = |(name, _): &(String, String)| {
-        ConfigError::new("options", format!("{name:?} is no option of this store: remove it"))
+        ConfigError::new("options", format!("{name:?} is not an option of this store: remove it"))
     };
     options.first().map_or(Ok(()), |option| Err(refused(option)))
 }
@@ -113,7 +113,7 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
         ObjectStoreScheme::Local => {
             let path = local_directory(&url)?;
             let store = LocalFileSystem::new_with_prefix(&path).map_err(|error| {
-                url_error(&format!("{} can't be opened as a folder: {}", path.display(), root_cause(&error)))
+                url_error(&format!("{} can't be opened as a directory: {}", path.display(), root_cause(&error)))
             })?;
             without_options(Arc::new(store.with_fsync(true)), Path::default(), Some(path.into()), false)
         }
@@ -165,7 +165,7 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
             let builder = builder.with_http_connector(cloud_connector(options, roots)?).with_retry(no_retries());
             Ok(remote(Arc::new(map_build_error(builder.build())?), true))
         }
-        _ => Err(url_error("is of a store that this version does not know")),
+        _ => Err(url_error("names a store that this version does not support")),
     }
 }
 
@@ -183,7 +183,7 @@ fn cloud_connector(options: &StoreOptions, roots: TrustRoots<'_>) -> Result<Obje
 
 fn parse_option_name<K: std::str::FromStr>(name: &str) -> Result<K, ConfigError> {
     let unknown =
-        || ConfigError::new("options", format!("{name:?} is no option of this store: see the crate object_store"));
+        || ConfigError::new("options", format!("{name:?} is not an option of this store: see the crate object_store"));
     name.to_ascii_lowercase().parse().map_err(|_| unknown())
 }
 
@@ -192,11 +192,11 @@ fn parse_option_name<K: std::str::FromStr>(name: &str) -> Result<K, ConfigError>
 fn check_client_option(name: &str, key: &ClientConfigKey) -> Result<(), ConfigError> {
     match key {
         ClientConfigKey::AllowHttp => Ok(()),
-        _ => Err(ConfigError::new("options", format!("{name:?} can't be set: connections are Larder's own"))),
+        _ => Err(ConfigError::new("options", format!("{name:?} can't be set: Larder manages the connections itself"))),
     }
 }
 
 fn map_build_error<S>(result: object_store::Result<S>) -> Result<S, ConfigError> {
     // The root cause names the missing or invalid option without revealing any values.
-    result.map_err(|error| ConfigError::new("options", format!("don't make a store: {}", root_cause(&error))))
+    result.map_err(|error| ConfigError::new("options", format!("are incomplete or invalid: {}", root_cause(&error))))
 }

@@ -39,10 +39,10 @@ impl Store for ObjectOrigin {
             let name = match self.object_name(&update.key) {
                 Some(name) => name,
                 None if update.change == Change::Delete => return Ok(()),
-                None => return Err(UpdateError::refused("no object can have the key as its name")),
+                None => return Err(UpdateError::refused("the key is not a valid object name")),
             };
             if !content_type.is_none_or(is_valid_header_value) {
-                return Err(UpdateError::refused("no object can have the value's content type"));
+                return Err(UpdateError::refused("the value's content type is not a valid header value"));
             }
             match self.has_conditional_put {
                 true => self.compare_and_write(&name, &update).await,
@@ -75,9 +75,7 @@ impl ObjectOrigin {
                 Err(error) => return Err(update_error(&error)),
             }
         }
-        Err(UpdateError::unreached(
-            "the object was changed again and again while it was to be written: see who else writes it",
-        ))
+        Err(UpdateError::unreached("the object kept changing during the write: check for other writers"))
     }
 
     async fn fetch_metadata(&self, name: &Path, deadline: Instant) -> object_store::Result<Option<ExistingObject>> {
@@ -121,10 +119,10 @@ fn update_error(error: &Error) -> UpdateError {
     let detail = describe_cause(error);
     let refused = || UpdateError::refused(format_args!("the object store refused the change ({detail}): see its log"));
     let unreached =
-        || UpdateError::unreached(format_args!("the object store did not take the change ({detail}): see its log"));
+        || UpdateError::unreached(format_args!("the object store did not accept the change ({detail}): see its log"));
     let unknown = || {
         UpdateError::unknown(format_args!(
-            "the object store did not say what became of a change ({detail}): see its log"
+            "the object store did not confirm the write, so its outcome is unknown ({detail}): see its log"
         ))
     };
     match error {
@@ -136,7 +134,7 @@ fn update_error(error: &Error) -> UpdateError {
             // Conditional puts are the only optional feature we use, so 501 means that the store lacks them.
             Some(StatusError { status: http::StatusCode::NOT_IMPLEMENTED, .. }) => {
                 UpdateError::unreached(format_args!(
-                    "the object store did not take the change ({detail}): if it knows no If-Match, set aws_conditional_put to disabled in options"
+                    "the object store did not accept the change ({detail}): if it does not support If-Match, set aws_conditional_put to disabled in options"
                 ))
             }
             // The server timed out, but it may have received the whole request.

@@ -81,7 +81,7 @@ impl ColumnType {
             Self::Int2 => out.put_i16(str::from_utf8(bytes)?.parse()?),
             Self::Int4 => out.put_i32(str::from_utf8(bytes)?.parse()?),
             Self::Int8 => out.put_i64(str::from_utf8(bytes)?.parse()?),
-            Self::Uuid => out.put_u128(parse_uuid(str::from_utf8(bytes)?).ok_or("no UUID")?),
+            Self::Uuid => out.put_u128(parse_uuid(str::from_utf8(bytes)?).ok_or("invalid UUID")?),
         }
         Ok(())
     }
@@ -152,7 +152,7 @@ pub(super) struct ColumnValue<'row>(pub(super) Cow<'row, [u8]>);
 impl<'row> FromSql<'row> for ColumnValue<'row> {
     fn from_sql(sql_type: &Type, wire: &'row [u8]) -> Result<Self, BoxError> {
         let column_type =
-            ColumnType::from_type(sql_type).ok_or_else(|| format!("it is of the type {}", sql_type.name()))?;
+            ColumnType::from_type(sql_type).ok_or_else(|| format!("unsupported column type {}", sql_type.name()))?;
         Ok(Self(column_type.decode(wire)?))
     }
 

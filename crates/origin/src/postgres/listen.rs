@@ -40,7 +40,8 @@ const PING_INTERVAL: Duration = Duration::from_millis(2_400);
 const _: () = assert!(2 * PING_INTERVAL.as_millis() <= SILENCE_MAX.as_millis());
 
 /// The error for a transaction pooler, which doesn't forward notifications.
-const POOLER_ERROR: &str = "the URL leads to a pooler that lends connections for a transaction each, and so tells no changes: set listen_url to the server itself";
+const POOLER_ERROR: &str =
+    "the URL points to a transaction pooler, which does not forward notifications: set listen_url to the server itself";
 
 /// The maximum number of queued notifications. Beyond this, the server buffers them.
 const QUEUED_NOTIFICATIONS_MAX: usize = 4_096;

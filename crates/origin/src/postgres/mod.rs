@@ -179,15 +179,15 @@ impl PostgresConfig {
     /// Validates the settings and parses the URL.
     fn parse_url(&self) -> Result<PostgresUrl, ConfigError> {
         if self.batch_len_max == 0 {
-            return Err(ConfigError::new("batch_len_max", "is 0: give it at least 1"));
+            return Err(ConfigError::new("batch_len_max", "must be at least 1"));
         }
         if self.connections_max == 0 {
-            return Err(ConfigError::new("connections_max", "is 0: give it at least 1"));
+            return Err(ConfigError::new("connections_max", "must be at least 1"));
         }
         if self.sql.upsert.is_none() && self.sql.upsert_many.is_some() {
             return Err(ConfigError::new(
                 "upsert_many",
-                "needs upsert beside it, for what it can't take: set that too",
+                "needs upsert for writes that can't be batched: set upsert too",
             ));
         }
         PostgresUrl::parse(&self.url)
@@ -223,7 +223,7 @@ impl std::fmt::Debug for PostgresConfig {
 /// let config = PostgresConfig::new("postgres://larder@127.0.0.1/users", "SELECT body FROM users WHERE id = $1");
 /// let origin = PostgresOrigin::new(config)?;
 /// if !origin.check().await? {
-///     println!("PostgreSQL is away: mistakes in the statements will show later");
+///     println!("PostgreSQL is unreachable: the statements will be checked later");
 /// }
 /// let request = LoadRequest {
 ///     key: Key::new("42")?,
@@ -358,7 +358,7 @@ async fn refresh_types_for_keys(connection: &mut PooledConnection, keys: &[&Key]
         let _reprepared = connection.reprepare(None).await;
     }
     if connection.is_poisoned() {
-        return Err(Error::origin("the PostgreSQL origin can't be reached: see that it runs"));
+        return Err(Error::origin("the PostgreSQL origin can't be reached: check that it is running"));
     }
     Ok(())
 }
@@ -438,7 +438,7 @@ fn load_error(error: &tokio_postgres::Error) -> Error {
             if ["22", "23"].contains(&&code[..2]) { error.about_one_key() } else { error }
         }
         None => Error::origin(format_args!(
-            "the PostgreSQL origin broke off its answer ({}): see its log",
+            "the PostgreSQL origin sent an incomplete response ({}): see its log",
             crate::root_cause(error)
         )),
     }

@@ -171,9 +171,9 @@ impl From<PrepareError> for ConnectError {
     fn from(failure: PrepareError) -> Self {
         match failure {
             PrepareError::Invalid(error) => Self::Misconfigured(error),
-            PrepareError::NameConflict => {
-                Self::Unavailable("its pooler has statements of others under our names".to_owned())
-            }
+            PrepareError::NameConflict => Self::Unavailable(
+                "prepared statement names collide with those of another client of the pooler".to_owned(),
+            ),
             PrepareError::Failed(error) => connect_error(&error),
         }
     }
@@ -182,24 +182,27 @@ impl From<PrepareError> for ConnectError {
 pub(super) fn connect_error(error: &PostgresError) -> ConnectError {
     match error.as_db_error() {
         // SQLSTATE classes: 28 is authentication, 3D is an unknown database, 42 is privileges.
-        Some(db_error) if ["28", "3D", "42"].contains(&&db_error.code().code()[..2]) => {
-            ConnectError::Misconfigured(ConfigError::new("url", format!("doesn't let us in: {}", db_error.message())))
-        }
+        Some(db_error) if ["28", "3D", "42"].contains(&&db_error.code().code()[..2]) => ConnectError::Misconfigured(
+            ConfigError::new("url", format!("was rejected by the server: {}", db_error.message())),
+        ),
         // PgBouncer rejects `options` by default, and rejects transactions in statement pooling mode.
         Some(db_error)
             if ["startup parameter", "statement pooling"].iter().any(|phrase| db_error.message().contains(phrase)) =>
         {
             ConnectError::Misconfigured(ConfigError::new(
                 "url",
-                format!("names a pooler that refuses us: {}", db_error.message()),
+                format!("names a pooler that rejected the connection: {}", db_error.message()),
             ))
         }
         Some(db_error) => ConnectError::Unavailable(format!("SQLSTATE {}", db_error.code().code())),
         None if error.to_string() == "invalid configuration" || error.to_string() == "authentication error" => {
-            ConnectError::Misconfigured(ConfigError::new("url", format!("doesn't let us in: {}", root_cause(error))))
+            ConnectError::Misconfigured(ConfigError::new(
+                "url",
+                format!("was rejected by the server: {}", root_cause(error)),
+            ))
         }
         None if error.to_string() == "error performing TLS handshake" => ConnectError::Unavailable(format!(
-            "{}; whom to trust is said by ca_file, or by sslrootcert and sslmode in url",
+            "{}; set the trusted certificates with ca_file, or with sslrootcert and sslmode in url",
             root_cause(error)
         )),
         None => ConnectError::Unavailable(root_cause(error)),
@@ -211,10 +214,12 @@ impl ConnectError {
     pub(super) fn client_message(&self) -> String {
         match self {
             Self::Unavailable(reason) => {
-                format!("the PostgreSQL origin can't be reached ({reason}): see that it runs and that url names it")
+                format!(
+                    "the PostgreSQL origin can't be reached ({reason}): check that it is running and that url is correct"
+                )
             }
             Self::Misconfigured(error) => {
-                format!("the PostgreSQL origin is set up wrongly: see its {} and the server's log", error.setting())
+                format!("the PostgreSQL origin is misconfigured: see its {} and the server's log", error.setting())
             }
         }
     }

@@ -180,7 +180,7 @@ impl PreparedStatements {
             let fences =
                 |write: &Option<PreparedWrite>| write.as_ref().is_some_and(|write| write.version_type.is_some());
             if many.is_some() && fences(&many) != fences(&upsert) {
-                let message = "must name $3, the version, if upsert does, and else not";
+                let message = "must name $3, the version, if and only if upsert does";
                 return Err(PrepareError::Invalid(ConfigError::new("upsert_many", message)));
             }
             Ok((upsert, many))
@@ -248,7 +248,12 @@ fn check_type(setting: &'static str, label: &str, sql_type: &Type, is_array: boo
     let expected =
         if is_array { format!("an array of {}", ColumnType::EXPECTED) } else { ColumnType::EXPECTED.to_owned() };
     column_type.map_or_else(
-        || invalid_statement(setting, format!("{label} is of the type {}: cast it to {expected}", sql_type.name())),
+        || {
+            invalid_statement(
+                setting,
+                format!("{label} has unsupported type {}: cast it to {expected}", sql_type.name()),
+            )
+        },
         Ok,
     )
 }
@@ -268,7 +273,8 @@ impl PreparedSelect {
         let key = check_type(setting, "its $1", key, is_many)?;
         let expected = if is_many { "the key and the value" } else { "the value" };
         if statement.columns().len() != if is_many { 2 } else { 1 } {
-            let message = format!("returns {} columns, and should only {expected}: {sql:?}", statement.columns().len());
+            let message =
+                format!("returns {} columns, but should return only {expected}: {sql:?}", statement.columns().len());
             return invalid_statement(setting, message);
         }
         for column in statement.columns() {

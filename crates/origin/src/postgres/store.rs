@@ -22,7 +22,7 @@ enum PostgresWriteOutcome {
 }
 
 fn unreachable_error() -> UpdateError {
-    UpdateError::unreached("the PostgreSQL origin can't be reached: see that it runs")
+    UpdateError::unreached("the PostgreSQL origin can't be reached: check that it is running")
 }
 
 impl PostgresOrigin {
@@ -60,7 +60,11 @@ impl PostgresOrigin {
         if let Err(error) = apply_in_batches(&connection, &updates, &mut results).await {
             // The transaction may still be open, which would make the next write on this connection fail.
             connection.close_after_error(&error);
-            let not_sent = || Err(UpdateError::unreached("the PostgreSQL origin was not asked, as it failed before"));
+            let not_sent = || {
+                Err(UpdateError::unreached(
+                    "the write was not sent, because the PostgreSQL origin failed earlier in the batch",
+                ))
+            };
             return results.into_iter().map(|result| result.unwrap_or_else(not_sent)).collect();
         }
         // Pipeline the remaining writes, each in its own transaction.
@@ -132,8 +136,8 @@ fn release_connection(connection: PooledConnection, error: Option<&Error>) {
 async fn apply_update(connection: &PooledConnection, update: &Update) -> Result<PostgresWriteOutcome, Error> {
     let Some(write) = statement_for(connection.prepared(), &update.change) else {
         return Ok(PostgresWriteOutcome::Refused(match update.change {
-            Change::Put(_) => "has no statement that puts: set its upsert",
-            Change::Delete => "has no statement that deletes: set its delete",
+            Change::Put(_) => "has no statement for puts: set its upsert",
+            Change::Delete => "has no statement for deletes: set its delete",
         }));
     };
     let value: &[u8] = if let Change::Put(value) = &update.change { value } else { &[] };
@@ -178,9 +182,11 @@ async fn refresh_types_for_updates(connection: &mut PooledConnection, updates: &
 /// Returns an error message if the key or value doesn't fit its column's type.
 fn type_mismatch(write: &PreparedWrite, key: &Key, change: &Change) -> Option<&'static str> {
     match change {
-        _ if !write.key_type.can_hold(key.as_bytes()) => Some("can't have such a key in a column of its type"),
+        _ if !write.key_type.can_hold(key.as_bytes()) => {
+            Some("can't store this key: it is invalid for the column's type")
+        }
         Change::Put(value) if !write.value_type.can_hold(value) => {
-            Some("can't have such a value in a column of its type")
+            Some("can't store this value: it is invalid for the column's type")
         }
         _ => None,
     }
@@ -315,10 +321,10 @@ fn to_update_result(
             UpdateError::refused(format_args!("the PostgreSQL origin refused the change ({detail}): see its log"))
         }
         Some(RejectionCause::Transient | RejectionCause::Server) => UpdateError::unreached(format_args!(
-            "the PostgreSQL origin did not take the change ({detail}): see its log"
+            "the PostgreSQL origin did not accept the change ({detail}): see its log"
         )),
         None => UpdateError::unknown(format_args!(
-            "the PostgreSQL origin broke off in the middle of a change ({detail}): see its log"
+            "the PostgreSQL origin failed in the middle of a change ({detail}): see its log"
         )),
     })
 }

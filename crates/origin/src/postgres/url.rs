@@ -152,13 +152,14 @@ impl UrlParser {
             "host" => self.hosts.extend(value.split(',').map(str::to_owned)),
             "hostaddr" => {
                 for address in value.split(',') {
-                    self.addresses.push(address.parse().map_err(|_| invalid_value("IP addresses, with commas"))?);
+                    self.addresses.push(address.parse().map_err(|_| invalid_value("comma-separated IP addresses"))?);
                 }
             }
             "port" => {
                 for port in value.split(',') {
                     let port = if port.is_empty() { "5432" } else { port };
-                    self.ports.push(port.parse().map_err(|_| invalid_value("numbers from 1 to 65535, with commas"))?);
+                    self.ports
+                        .push(port.parse().map_err(|_| invalid_value("comma-separated numbers from 1 to 65535"))?);
                 }
             }
             "sslmode" => {
@@ -233,12 +234,12 @@ impl UrlParser {
         }
         let len = self.hosts.len().max(self.addresses.len());
         if len == 0 || self.hosts.iter().any(String::is_empty) {
-            return Err(url_error("must name a host, or the folder of a socket"));
+            return Err(url_error("must name a host, or a socket directory"));
         }
         let fits = |count: usize| count == 0 || count == len;
         if !fits(self.hosts.len()) || !fits(self.addresses.len()) || !(fits(self.ports.len()) || self.ports.len() == 1)
         {
-            return Err(url_error("must have as many ports and as many of hostaddr as it has hosts, or none"));
+            return Err(url_error("must have one port and one hostaddr per host, if it lists any"));
         }
         // With only `hostaddr` there is no name to verify, so TLS must be requested explicitly.
         let is_local = self.hosts.iter().all(|host| is_local_host(host));
@@ -253,7 +254,7 @@ impl UrlParser {
         common.ssl_mode(ssl_mode);
         let uses_channel_binding = common.get_channel_binding() == ChannelBinding::Require;
         if uses_channel_binding && mode == LibpqSslMode::Disable {
-            return Err(url_error("has channel_binding=require, which needs TLS: add sslmode=require, or take it out"));
+            return Err(url_error("has channel_binding=require, which needs TLS: add sslmode=require, or remove it"));
         }
         let hosts = (0..len).map(|index| {
             let mut config = common.clone();
@@ -283,18 +284,18 @@ impl UrlParser {
 fn unsupported_parameter(name: &str) -> ConfigError {
     let advice = match name {
         "schema" | "currentSchema" | "search_path" => {
-            "take it out, and name the schema in the statements or write options=-csearch_path=NAME"
+            "remove it, and name the schema in the statements or write options=-csearch_path=NAME"
         }
-        "sslcert" | "sslkey" | "sslpassword" => "take it out: users come in by password, not by certificate",
-        "ssl" | "sslaccept" | "tls" => "write sslmode=require in its place",
-        "connection_limit" | "pool_size" | "max_connections" => "take it out, and set connections beside url",
-        "service" | "servicefile" | "passfile" => "write what stands in that file into the URL",
-        _ => "take it out",
+        "sslcert" | "sslkey" | "sslpassword" => "remove it and authenticate with a password",
+        "ssl" | "sslaccept" | "tls" => "write sslmode=require instead",
+        "connection_limit" | "pool_size" | "max_connections" => "remove it, and set connections next to url",
+        "service" | "servicefile" | "passfile" => "copy the settings from that file into the URL",
+        _ => "remove it",
     };
     // If a password contains an unescaped ? or &, this name may be part of it and must not be shown.
     let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
     let shown = if is_name && name.len() <= SHOWN_LEN_MAX { name } else { "with an odd name" };
-    url_error(format!("has a parameter {shown} that means nothing here: {advice}"))
+    url_error(format!("has a parameter {shown} that is not supported: {advice}"))
 }
 
 fn is_local_host(host: &str) -> bool {
@@ -396,11 +397,11 @@ mod tests {
     #[test]
     fn unsupported_parameter_is_reported_with_advice() {
         for (parameter, expected) in [
-            ("schema=public", "a parameter schema that means nothing here: take it out, and name the schema"),
-            ("connection_limit=5", "connection_limit that means nothing here: take it out, and set connections"),
-            ("sslcert=me.pem", "sslcert that means nothing here: take it out: users come in by password"),
-            ("ssl=true", "ssl that means nothing here: write sslmode=require"),
-            ("supa=base", "a parameter supa that means nothing here: take it out"),
+            ("schema=public", "a parameter schema that is not supported: remove it, and name the schema"),
+            ("connection_limit=5", "connection_limit that is not supported: remove it, and set connections"),
+            ("sslcert=me.pem", "sslcert that is not supported: remove it and authenticate with a password"),
+            ("ssl=true", "ssl that is not supported: write sslmode=require"),
+            ("supa=base", "a parameter supa that is not supported: remove it"),
             ("sslmode=no-verify", "a sslmode that can't be used: it can be disable, prefer, require, verify-ca"),
             ("target_session_attrs=prefer-standby", "target_session_attrs that can't be used"),
             ("connect_timeout=soon", "a connect_timeout that can't be used"),

@@ -72,26 +72,22 @@ impl RedisServers {
             .map_err(|_| fail("must be the URL of a Redis server, such as redis://user:password@host:6379/0"))?;
         let is_tls = servers.iter().any(|server| matches!(server.addr(), ConnectionAddr::TcpTls { .. }));
         if servers.iter().any(|server| matches!(server.addr(), ConnectionAddr::TcpTls { insecure: true, .. })) {
-            return Err(fail("asks for TLS without a check of certificates: leave #insecure out, and name a ca_file"));
+            return Err(fail("disables certificate verification: remove #insecure and set ca_file"));
         }
         let certificates = load_certificates(config)?;
         if certificates.is_some() && !is_tls {
             let setting = if config.ca_file.is_some() { "ca_file" } else { "cert_file" };
-            return Err(ConfigError::new(
-                setting,
-                "is for TLS, which the url doesn't ask for: begin it with rediss://",
-            ));
+            return Err(ConfigError::new(setting, "requires TLS: begin the url with rediss://"));
         }
-        let unusable = |_: RedisError| fail("can't be that of a Redis server");
+        let unusable = |_: RedisError| fail("is not a valid Redis URL");
         let client_of = |server: ConnectionInfo| match &certificates {
             Some(certificates) => Client::build_with_tls(server, certificates.clone()).map_err(unusable),
             None => Client::open(server).map_err(unusable),
         };
         match &config.sentinel {
-            Some(_) if config.is_cluster => Err(ConfigError::new(
-                "sentinel",
-                "is of no use to a cluster, which finds its primaries itself: remove one",
-            )),
+            Some(_) if config.is_cluster => {
+                Err(ConfigError::new("sentinel", "can't be combined with cluster: remove one of them"))
+            }
             Some(name) => {
                 let sentinels = build_sentinel_client(config, name, &servers, certificates);
                 Ok(Self::Sentinels(Box::new(sentinels.map_err(unusable)?)))
@@ -107,13 +103,12 @@ impl RedisServers {
                     builder = builder.certs(certificates);
                 }
                 let cluster = builder.build();
-                let cluster =
-                    cluster.map_err(|_| fail("can't be that of a cluster, whose nodes have a host and a port"))?;
+                let cluster = cluster.map_err(|_| fail("must have a host and a port for each cluster node"))?;
                 Ok(Self::Cluster { client: Box::new(cluster), seeds })
             }
             None => {
-                let [server] = <[_; 1]>::try_from(servers)
-                    .map_err(|_| fail("names several servers: say by cluster or sentinel what they are"))?;
+                let [server] =
+                    <[_; 1]>::try_from(servers).map_err(|_| fail("names several servers: set cluster or sentinel"))?;
                 Ok(Self::Standalone(Box::new(client_of(server)?)))
             }
         }
@@ -195,8 +190,8 @@ fn load_certificates(config: &RedisConfig) -> Result<Option<TlsCertificates>, Co
     let client_tls = match (client_cert, client_key) {
         (Some(client_cert), Some(client_key)) => Some(ClientTlsConfig { client_cert, client_key }),
         (None, None) => None,
-        (Some(_), None) => return Err(ConfigError::new("key_file", "is missing: it is the key of cert_file")),
-        (None, Some(_)) => return Err(ConfigError::new("cert_file", "is missing: it is the certificate of key_file")),
+        (Some(_), None) => return Err(ConfigError::new("key_file", "is missing: cert_file requires it")),
+        (None, Some(_)) => return Err(ConfigError::new("cert_file", "is missing: key_file requires it")),
     };
     let is_configured = root_cert.is_some() || client_tls.is_some();
     Ok(is_configured.then_some(TlsCertificates { client_tls, root_cert }))
@@ -205,7 +200,7 @@ fn load_certificates(config: &RedisConfig) -> Result<Option<TlsCertificates>, Co
 /// Reads a PEM file and checks that it contains the expected section label.
 fn read_pem(setting: &'static str, path: &Path, label: &str) -> Result<Vec<u8>, ConfigError> {
     let fail = |reason: &dyn std::fmt::Display| {
-        ConfigError::new(setting, format!("{} is no PEM file to read: {reason}", path.display()))
+        ConfigError::new(setting, format!("{} is not a readable PEM file: {reason}", path.display()))
     };
     let text = fs::read(path).map_err(|error| fail(&error))?;
     if !text.windows(label.len()).any(|found| found == label.as_bytes()) {

@@ -18,8 +18,8 @@ use rusqlite::{Connection, OpenFlags, ffi};
 const WAL_SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 
 /// The error for a replaced database whose old write-ahead log still exists.
-pub(super) const STALE_WAL_ERROR: &str = "another file took the database's place, and the old one's log still lies beside it: \
-    delete the files that have -wal and -shm behind the database's name";
+pub(super) const STALE_WAL_ERROR: &str = "the database file was replaced, but the old write-ahead log still exists: \
+    delete the database's -wal and -shm files";
 
 /// The location and open options of an SQLite database.
 #[derive(Clone)]

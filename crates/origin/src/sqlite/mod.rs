@@ -221,11 +221,11 @@ impl SqliteOrigin {
     /// Fails if `url`, `select`, `select_many`, `upsert`, `delete`, `upsert_many` or `batch_len_max` is invalid.
     pub fn open(config: SqliteConfig) -> Result<Self, ConfigError> {
         if config.batch_len_max == 0 {
-            return Err(ConfigError::new("batch_len_max", "is 0: give it at least 1"));
+            return Err(ConfigError::new("batch_len_max", "must be at least 1"));
         }
         let open_error = |error: rusqlite::Error| {
             let message = error_message(&error);
-            ConfigError::new("url", format!("{} can't be opened to be read: {message}", config.database()))
+            ConfigError::new("url", format!("{} can't be opened for reading: {message}", config.database()))
         };
         let connections = SqliteReadPool::open(config.database()).map_err(open_error)?;
         connections

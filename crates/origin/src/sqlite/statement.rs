@@ -27,7 +27,10 @@ pub(super) fn check_read(
     }
     if statement.column_count() != columns.len() {
         let columns = columns.join(" and ");
-        return fail(format!("returns {} columns, and should only {columns}: {sql:?}", statement.column_count()));
+        return fail(format!(
+            "returns {} columns, but should return only {columns}: {sql:?}",
+            statement.column_count()
+        ));
     }
     Ok(())
 }

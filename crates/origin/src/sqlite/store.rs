@@ -59,7 +59,7 @@ impl SqliteWriteContext {
         if upsert.is_none() && upsert_many.is_some() {
             return Err(ConfigError::new(
                 "upsert_many",
-                "needs upsert beside it, for what it can't take: set that too",
+                "needs upsert for writes that can't be batched: set upsert too",
             ));
         }
         if upsert.is_none() && delete.is_none() {
@@ -67,13 +67,13 @@ impl SqliteWriteContext {
         }
         let open_error = |error: rusqlite::Error| {
             let message = super::connections::error_message(&error);
-            ConfigError::new("url", format!("{} can't be opened to be written: {message}", config.database()))
+            ConfigError::new("url", format!("{} can't be opened for writing: {message}", config.database()))
         };
         let writer = SqliteWriter::open(config.database()).map_err(open_error)?;
         let statements = writer
             .run_blocking(|connection| {
                 if connection.is_readonly("main").is_ok_and(|is_readonly| is_readonly) {
-                    return Err(ConfigError::new("url", format!("{} may only be read", config.database())));
+                    return Err(ConfigError::new("url", format!("{} is read-only", config.database())));
                 }
                 let check = |setting, sql: &Option<String>, takes_value| {
                     sql.as_deref().map(|sql| WriteStatement::check(connection, setting, sql, takes_value)).transpose()
@@ -88,7 +88,7 @@ impl SqliteWriteContext {
             .map_err(open_error)??;
         let fences = |write: &Option<WriteStatement>| write.as_ref().is_some_and(|write| write.fences);
         if statements.upsert_many.is_some() && fences(&statements.upsert_many) != fences(&statements.upsert) {
-            return Err(ConfigError::new("upsert_many", "must name $3, the version, if upsert does, and else not"));
+            return Err(ConfigError::new("upsert_many", "must name $3, the version, if and only if upsert does"));
         }
         Ok(Some(Self { writer, statements: statements.into() }))
     }
@@ -200,7 +200,7 @@ fn to_sql_value(value: &[u8]) -> ValueRef<'_> {
 
 impl SqliteOrigin {
     fn writes(&self) -> Result<&SqliteWriteContext, UpdateError> {
-        self.writes.as_ref().ok_or_else(|| UpdateError::refused("the SQLite origin takes no writes: set its upsert"))
+        self.writes.as_ref().ok_or_else(|| UpdateError::refused("the SQLite origin is read-only: set its upsert"))
     }
 
     async fn write(&self, update: Update) -> Result<(), UpdateError> {

@@ -147,7 +147,7 @@ fn is_locked(error: &rusqlite::Error) -> bool {
 }
 
 /// Classifies the error of an uncommitted transaction. I/O errors and corruption leave the outcome unknown.
-#[expect(clippy::needless_pass_by_value, reason = "takes it as `map_err` gives it")]
+#[expect(clippy::needless_pass_by_value, reason = "`map_err` passes the error by value")]
 fn classify_error(error: rusqlite::Error) -> TransactionError {
     let detail = client_message(&error);
     match error.sqlite_error_code() {
@@ -175,11 +175,11 @@ impl From<TransactionError> for UpdateError {
     fn from(failed: TransactionError) -> Self {
         match failed {
             TransactionError::Locked(detail) => Self::unreached(format!(
-                "the SQLite origin was locked for {LOCK_TIME_MAX:?} ({detail}): keep the writes of others to it short, or set its \
+                "the SQLite origin was locked for {LOCK_TIME_MAX:?} ({detail}): keep other writers' transactions short, or set its \
                  journal_mode to WAL"
             )),
             TransactionError::Unavailable(detail) => Self::unreached(format!(
-                "the SQLite origin did not take the change ({detail}): see its file and its disk"
+                "the SQLite origin did not accept the change ({detail}): see its file and its disk"
             )),
             TransactionError::Rejected(detail) => Self::refused(format!(
                 "the SQLite origin refused the change ({detail}): see its statements and constraints"

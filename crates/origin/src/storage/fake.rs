@@ -27,7 +27,7 @@ const BLOCK: usize = 4096;
 /// file.sync()?;
 /// file.write(0, b"forgot")?;
 /// disk.crash();
-/// assert!(file.len().is_err(), "what was open before the crash is gone");
+/// assert!(file.len().is_err(), "a crash invalidates open files");
 /// assert!(disk.image().is_some());
 /// # Ok::<(), std::io::Error>(())
 /// ```
@@ -362,7 +362,7 @@ impl FakeFile {
     fn with_state<T>(&self, work: impl FnOnce(&mut FakeDiskState) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.disk.0.state.lock();
         if state.boots != self.boot {
-            return Err(io::Error::other("the machine was started anew since this file was opened"));
+            return Err(io::Error::other("the machine was restarted since this file was opened"));
         }
         work(&mut state)
     }

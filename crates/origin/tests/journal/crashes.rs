@@ -91,7 +91,7 @@ async fn check(journal: &Journal, history: &History) {
     assert!(found.is_sorted_by_key(|record| (record.id.place.slot, record.id.version)));
     let stored: BTreeMap<RecordId, Record> = found.into_iter().map(|record| (record.id.clone(), record)).collect();
     for (id, record) in &stored {
-        assert_eq!(Some(record), history.attempted.get(id), "it is what was appended, and was not invented");
+        assert_eq!(Some(record), history.attempted.get(id), "the record must match an attempted append");
         assert!(
             history.acknowledged_marks.get(&id.place).is_none_or(|settled| *settled < id.version),
             "{id} was settled"

@@ -25,7 +25,7 @@ async fn images() -> (Vec<Vec<u8>>, Vec<Record>) {
 /// Returns true if the image fails to open. Otherwise asserts that all acknowledged data is present.
 async fn is_refused(image: Vec<u8>, acknowledged: &[Record], damage: &str) -> bool {
     let Ok(journal) = open(FakeDisk::from_image(1, image)).await else { return true };
-    assert_eq!(all_records(&journal).await, acknowledged, "{damage}: silently short");
+    assert_eq!(all_records(&journal).await, acknowledged, "{damage}: records were silently lost");
     assert!(journal.mark(group_key("k3")).await.unwrap().is_some(), "{damage}: a mark is gone");
     assert!(!journal.dead_letters(0, 10).await.unwrap().is_empty(), "{damage}: a dead letter is gone");
     journal.close().await;
@@ -110,9 +110,9 @@ async fn unknown_format_is_rejected_with_a_clear_error() {
     let error = open(FakeDisk::from_image(1, newer)).await.unwrap_err();
     assert!(error.to_string().starts_with("the fake disk's file has format 2, and this version"), "{error}");
     let error = open(FakeDisk::from_image(1, vec![b'{'; 9000])).await.unwrap_err();
-    assert!(error.to_string().contains("does not begin as a journal does"), "{error}");
+    assert!(error.to_string().contains("has no journal header"), "{error}");
     let error = open(FakeDisk::from_image(1, Vec::new())).await.unwrap_err();
-    assert!(error.to_string().contains("it is cut short"), "an emptied file is no new one: {error}");
+    assert!(error.to_string().contains("it is truncated"), "an empty file must not count as a new journal: {error}");
 }
 
 #[tokio::test]

@@ -31,13 +31,13 @@ async fn failed_sync_stops_all_writes_and_is_never_retried() {
         let syncs = disk.syncs();
         for number in 1..=3 {
             let error = journal.append(record("after", number)).await.unwrap_err();
-            assert!(error.to_string().contains("takes no writes until its disk is seen to"), "{error}");
+            assert!(error.to_string().contains("rejects writes until you fix the disk"), "{error}");
             assert_eq!(Error::from(error).kind(), ErrorKind::Overloaded);
         }
         assert!(journal.settle(vec![Mark::new(group_key("before"), version(1))]).await.is_err());
         assert!(matches!(journal.failure(), Some(JournalError::Failed { .. })));
         journal.close().await;
-        assert_eq!(disk.syncs(), syncs, "nothing was synced as if nothing had happened");
+        assert_eq!(disk.syncs(), syncs, "no sync may follow a failed sync");
 
         disk.crash();
         let journal = open(disk).await.unwrap();
@@ -75,7 +75,7 @@ async fn full_disk_rejects_writes_until_space_is_freed() {
         acknowledged.push(id("z", 1000));
         let check = async |journal: &Journal| {
             let found = ids(journal).await;
-            assert_eq!(found.len(), acknowledged.len(), "seed {seed}: what was refused is not there");
+            assert_eq!(found.len(), acknowledged.len(), "seed {seed}: rejected records must not be stored");
             assert!(acknowledged.iter().all(|id| found.contains(id)));
             assert_eq!(journal.stats().held.records, found.len() as u64);
         };
@@ -100,7 +100,7 @@ async fn full_disk_fails_appends_fast_and_still_serves_reads() {
     for _ in 0..10 {
         assert!(matches!(journal.append(large_record("k", number + 1)).await, Err(JournalError::NoRoom { .. })));
     }
-    assert_eq!(disk.syncs(), syncs, "who asks at once is answered from memory");
+    assert_eq!(disk.syncs(), syncs, "immediate retries must not touch the disk");
     assert_eq!(journal.newest(group_key("k")).await.unwrap().unwrap().id, id("k", number));
     disk.set_free_space(None);
     // Operations that add no records ignore the backoff.
@@ -143,7 +143,7 @@ async fn journal_drains_a_full_disk_and_accepts_writes_again() {
             let pending = fill(&journal, 9000, next).await;
             let first = *first.get_or_insert(pending.len());
             assert!(pending.len() > first / 2, "seed {seed}, round {round}: {} writes of {first}", pending.len());
-            assert_eq!(disk.reserve_len(), reserve_len, "seed {seed}, round {round}: it is there for the next time");
+            assert_eq!(disk.reserve_len(), reserve_len, "seed {seed}, round {round}: the reserve must be refilled");
             next += pending.len() as u64;
             for id in pending {
                 let settled = journal.settle(vec![mark(&id)]).await;

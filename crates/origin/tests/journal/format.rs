@@ -49,7 +49,7 @@ async fn original_format_1_journal_is_readable_and_writable() {
         assert_eq!(
             (journal.horizon(), journal.horizon_of("users")),
             (version(3), version(1)),
-            "it was one for all groups"
+            "the old release had one horizon for all groups"
         );
         let letters = journal.dead_letters(0, 10).await.unwrap();
         assert_eq!(letters.len(), 1);

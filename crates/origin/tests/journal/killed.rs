@@ -121,6 +121,6 @@ async fn acknowledged_writes_survive_a_killed_process() {
     }
     for (caller, settled) in reports.settled.iter().enumerate() {
         let is_stored = |number: u64| stored.contains(&id(&format!("k{caller}"), number));
-        assert!((0..=*settled).rev().take(10).all(|number| !is_stored(number)), "what was flushed is back");
+        assert!((0..=*settled).rev().take(10).all(|number| !is_stored(number)), "a flushed record reappeared");
     }
 }

@@ -1,6 +1,6 @@
 //! Integration tests for the journal: normal operation, limits and disk failures.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod crashes;
 mod damage;

@@ -148,11 +148,15 @@ async fn abandoned_write_and_its_coalesced_records_become_dead_letters() {
     assert_eq!(ids(&journal).await, [id("a", 3)]);
     let dead = journal.dead_letters(0, 10).await.unwrap();
     assert_eq!(dead.iter().map(|letter| letter.id).collect::<Vec<_>>(), [1, 2]);
-    assert!(dead[0].reason.starts_with("it was gathered with version"), "{}", dead[0].reason);
+    assert!(dead[0].reason.starts_with("it was coalesced with version"), "{}", dead[0].reason);
     assert_eq!(&*dead[1].reason, "no such table");
     assert_eq!(dead[1].record.change, record("a", 2).change);
     assert_eq!(journal.dead_letter(2).await.unwrap().unwrap(), dead[1]);
-    assert_eq!(journal.mark(group_key("a")).await.unwrap().unwrap().version, version(2), "copies of it go as well");
+    assert_eq!(
+        journal.mark(group_key("a")).await.unwrap().unwrap().version,
+        version(2),
+        "the mark also removes replicas"
+    );
     assert_eq!(journal.group_stats("users").dead_letters, 2);
 
     journal.drop_dead_letter(1).await.unwrap();
@@ -168,7 +172,7 @@ async fn records_can_change_holder_and_be_dropped_without_a_mark() {
     journal.append_all(vec![replica("a"), replica("b"), record("c", 1)]).await.unwrap();
     let stats = journal.group_stats("users");
     assert_eq!((stats.records, stats.copies), (1, 2));
-    assert_eq!(journal.oldest("users", 10), [id("c", 1)], "copies are others' to flush");
+    assert_eq!(journal.oldest("users", 10), [id("c", 1)], "replicas are flushed by their owners");
 
     assert_eq!(journal.hold(vec![id("a", 1), id("z", 1)], Holder::Owner).await.unwrap(), 1);
     assert_eq!(journal.record(id("a", 1)).await.unwrap().unwrap().holder, Holder::Owner);
@@ -226,7 +230,7 @@ async fn overlong_text_field_is_rejected() {
     assert_eq!(error.to_string(), "the idempotency key has more than 4096 bytes");
     journal.append(record("b", 1)).await.unwrap();
     journal.bury(vec![(id("b", 1), "é".repeat(5000).into())]).await.unwrap();
-    assert!(journal.dead_letter(1).await.unwrap().unwrap().reason.len() <= 4096, "a reason is cut");
+    assert!(journal.dead_letter(1).await.unwrap().unwrap().reason.len() <= 4096, "the reason is truncated");
 }
 
 #[tokio::test]

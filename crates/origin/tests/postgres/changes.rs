@@ -20,8 +20,8 @@ fn changes(url: String) -> PostgresChanges {
 }
 
 async fn next(changes: &mut Changes) -> Result<Changed, String> {
-    let next = timeout(TIMEOUT, changes.next()).await.expect("it is told soon");
-    next.expect("it ends with an error").map_err(|error| error.to_string())
+    let next = timeout(TIMEOUT, changes.next()).await.expect("a change is reported");
+    next.expect("the stream reports an error before it ends").map_err(|error| error.to_string())
 }
 
 /// Uses the trigger from the user guide.
@@ -69,7 +69,7 @@ async fn a_connection_that_breaks_or_goes_silent_is_noticed() {
     let mut stream = feed.listen().await.unwrap();
     server.stop();
     assert!(next(&mut stream).await.is_err());
-    let Err(error) = feed.listen().await else { panic!("nobody is there") };
+    let Err(error) = feed.listen().await else { panic!("listening on a stopped server must fail") };
     assert!(error.to_string().contains("can't be reached"), "{error}");
 }
 
@@ -80,6 +80,6 @@ async fn listening_through_a_transaction_pooler_is_rejected() {
     }
     let server = Server::start();
     let pooler = PgBouncer::start(&server, 3);
-    let Err(error) = changes(pooler.url()).listen().await else { panic!("it would hear nothing") };
+    let Err(error) = changes(pooler.url()).listen().await else { panic!("listening through a pooler must fail") };
     assert!(error.to_string().contains("set listen_url"), "{error}");
 }

@@ -1,6 +1,6 @@
 //! Tests the PostgreSQL origin against a real server.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 #[cfg(feature = "journal")]
 #[path = "../support/behind.rs"]
@@ -8,7 +8,7 @@ mod behind;
 mod changes;
 mod pooled;
 mod round_trips;
-#[expect(dead_code, reason = "a benchmark has it do more")]
+#[expect(dead_code, reason = "some helpers are used only by a benchmark")]
 mod server;
 mod types;
 mod urls;
@@ -355,7 +355,7 @@ async fn poison_writes_are_isolated_in_few_statements() {
         }
     }
     let within = written.0.admin.run_with("SELECT FROM asked WHERE last_value <= $1", vec![Box::new(32_i64)]);
-    assert_eq!(within, 1, "more statements than that for two of a hundred");
+    assert_eq!(within, 1, "isolating 2 of 100 writes took more than 32 statements");
 }
 
 /// The database reports an I/O error inside the batch's transaction.
@@ -435,7 +435,7 @@ async fn write_rejected_before_commit_changes_nothing() {
     locked.update(put(&key("k"), "v", 1)).await.unwrap();
     written.0.admin.run("BEGIN; UPDATE written SET value = 'held'");
     let result = locked.update(put(&key("k"), "w", 2)).await;
-    let Err(UpdateError::Unreached(error)) = result else { panic!("whoever holds it lets go of it: {result:?}") };
+    let Err(UpdateError::Unreached(error)) = result else { panic!("a lock timeout must be retryable: {result:?}") };
     assert!(error.to_string().contains("55P03"), "{error}");
     written.0.admin.run("ROLLBACK");
     assert_eq!(load(&written.0.origin, "k").await.unwrap(), Loaded::value("v"));
@@ -454,9 +454,9 @@ async fn invalid_statement_is_reported_with_its_setting() {
         ("SELEC body FROM users WHERE id = $1", "syntax error at or near \"SELEC\""),
         ("SELECT bdy FROM users WHERE id = $1", "column \"bdy\" does not exist"),
         ("SELECT body FROM user_s WHERE id = $1", "relation \"user_s\" does not exist"),
-        ("SELECT id, body FROM users WHERE id = $1", "returns 2 columns, and should only the value"),
-        ("SELECT now() FROM users WHERE id = $1", "its column now is of the type timestamptz: cast it to text"),
-        ("SELECT body FROM users WHERE id = $1::numeric", "its $1 is of the type numeric: cast it to text"),
+        ("SELECT id, body FROM users WHERE id = $1", "returns 2 columns, but should return only the value"),
+        ("SELECT now() FROM users WHERE id = $1", "its column now has unsupported type timestamptz: cast it to text"),
+        ("SELECT body FROM users WHERE id = $1::numeric", "its $1 has unsupported type numeric: cast it to text"),
         ("SELECT body FROM users WHERE id = $1; DROP TABLE users", "multiple commands"),
     ];
     for (select, message) in selects {
@@ -468,7 +468,7 @@ async fn invalid_statement_is_reported_with_its_setting() {
     let upsert = "INSERT INTO users VALUES ($1, $2)";
     let fenced = "UPDATE users SET body = $2 WHERE id = $1 AND '' < $3";
     let others = [
-        (config().select_many(SELECT), "select_many", "its $1 is of the type int4: cast it to an array of text"),
+        (config().select_many(SELECT), "select_many", "its $1 has unsupported type int4: cast it to an array of text"),
         (config().select_many("SELECT id FROM users WHERE id = ANY($1)"), "select_many", "returns 1 columns"),
         (config().upsert("DELETE FROM users WHERE id = $1"), "upsert", "must take $1, the key, and $2, the value"),
         (config().upsert("UPDATE users SET body = $2 WHERE id = $1 OR id = $4"), "upsert", "parameter $3"),
@@ -480,7 +480,7 @@ async fn invalid_statement_is_reported_with_its_setting() {
         (
             config().upsert(fenced).upsert_many("INSERT INTO users SELECT * FROM unnest($1::int[], $2::text[])"),
             "upsert_many",
-            "must name $3, the version, if upsert does",
+            "must name $3, the version, if and only if upsert does",
         ),
     ];
     for (config, setting, message) in others {
@@ -628,7 +628,7 @@ async fn passwords_and_certificates_are_verified_and_never_revealed() {
     }
     let wrong = PostgresOrigin::new(config("wrong", "")).unwrap();
     let error: ConfigError = wrong.check().await.unwrap_err();
-    assert_eq!(error.to_string(), "url: doesn't let us in: password authentication failed for user \"me\"");
+    assert_eq!(error.to_string(), "url: was rejected by the server: password authentication failed for user \"me\"");
     let error = load(&wrong, "k").await.unwrap_err().to_string();
     assert!(error.contains("url") && !error.contains("me\"") && !error.contains("wrong\""), "{error}");
 }

@@ -188,7 +188,7 @@ async fn write_after_an_interrupted_prepare_is_committed() {
     // The non-numeric key makes the origin prepare its statements again, which blocks on the lock.
     let batch = vec![put(&key("no number"), "v", 1), put(&key("1"), "v", 1)];
     let (loaded, results) = join(load(&origin, "no number"), origin.update_many(batch)).await;
-    assert!(loaded.is_err(), "nobody knows whether there is such a key");
+    assert!(loaded.is_err(), "the load must fail while the column type is unknown");
     assert!(results.iter().all(|results| matches!(results, Err(UpdateError::Unreached(_)))), "{results:?}");
     admin.run("COMMIT");
     origin.update(put(&key("2"), "kept", 1)).await.unwrap();

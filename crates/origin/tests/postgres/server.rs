@@ -153,14 +153,14 @@ impl Server {
 
     /// Stops the server immediately, dropping all connections.
     pub(crate) fn stop(&mut self) {
-        let mut child = self.child.take().expect("it runs");
+        let mut child = self.child.take().expect("the server is running");
         kill_process(Pid::from_raw(child.id().cast_signed()).unwrap(), Signal::QUIT).unwrap();
         child.wait().unwrap();
     }
 
     /// Sends a signal to the server and all of its child processes.
     pub(crate) fn signal_all(&self, signal: Signal) {
-        let server = self.child.as_ref().expect("it runs").id();
+        let server = self.child.as_ref().expect("the server is running").id();
         let workers = fs::read_to_string(format!("/proc/{server}/task/{server}/children")).unwrap();
         for id in workers.split_whitespace().map(|id| id.parse().unwrap()).chain([server.cast_signed()]) {
             kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
@@ -186,7 +186,7 @@ impl Drop for Server {
             let log = self.log.lock().unwrap();
             let end = log[log.len().saturating_sub(SHOWN_LINES_MAX)..].join("\n");
             // Best effort: there is nowhere to report a failure.
-            let _shown = writeln!(std::io::stderr(), "── what postgres said ──\n{end}");
+            let _shown = writeln!(std::io::stderr(), "── postgres log ──\n{end}");
         }
     }
 }
@@ -204,7 +204,8 @@ impl Admin {
         thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async move {
-                let (client, driver) = tokio_postgres::connect(&url, NoTls).await.expect("it answers");
+                let (client, driver) =
+                    tokio_postgres::connect(&url, NoTls).await.expect("the server accepts connections");
                 tokio::spawn(driver);
                 while let Some((sql, parameters, reply)) = receive.recv().await {
                     let rows = if parameters.is_empty() {

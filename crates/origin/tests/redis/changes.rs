@@ -60,7 +60,7 @@ async fn every_kind_of_change_below_the_prefix_is_reported() {
         assert_eq!(next(&mut changes).await, Ok(Changed::Everything), "{command}");
     }
     drop(changes);
-    wait_until("the connection's end", || server.reply_contains("INFO clients", "tracking_clients:0")).await;
+    wait_until("closing the connection", || server.reply_contains("INFO clients", "tracking_clients:0")).await;
 }
 
 #[tokio::test]

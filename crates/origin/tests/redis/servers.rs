@@ -121,7 +121,7 @@ async fn origin_follows_a_sentinel_failover() {
 
 async fn put_with_retries(origin: &RedisOrigin, value: &'static str) {
     let retry = async { while origin.update(put(&key("k"), value, 2)).await.is_err() {} };
-    timeout(TIMEOUT, retry).await.expect("it is made");
+    timeout(TIMEOUT, retry).await.expect("the put eventually succeeds");
 }
 
 #[tokio::test]

@@ -107,7 +107,7 @@ impl FlushFixture {
 
     /// Flushes every record and returns the keys that the origin rejected permanently.
     async fn flush_all(&self) -> Vec<Key> {
-        assert_eq!(self.flush.drain(Instant::now() + TEST_TIMEOUT).await, 0, "all has come to its end");
+        assert_eq!(self.flush.drain(Instant::now() + TEST_TIMEOUT).await, 0, "no record should remain unflushed");
         self.dead_letter_keys().await
     }
 
@@ -122,7 +122,7 @@ impl FlushFixture {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(TEST_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("{what} takes too long"));
+        timeout(TEST_TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
     }
 }
 
@@ -208,7 +208,7 @@ pub(crate) async fn temporary_failure_is_retried(origin: &impl StoreFixture) {
     }
     behind(origin, async |behind| {
         behind.put(&unavailable, b"value", 1).await;
-        behind.wait_until("another try", async |behind| behind.flush.stats().failed >= 2).await;
+        behind.wait_until("a retry", async |behind| behind.flush.stats().failed >= 2).await;
         assert!(behind.dead_letter_keys().await.is_empty() && behind.flush.pending() == 1);
     })
     .await;
@@ -225,7 +225,7 @@ pub(crate) async fn hanging_write_does_not_block_others(origin: &impl StoreFixtu
         for key in &others {
             behind.put(key, b"value", 1).await;
         }
-        behind.wait_until("what hangs", async |behind| behind.flush.pending() == 1).await;
+        behind.wait_until("the other keys to be flushed", async |behind| behind.flush.pending() == 1).await;
         for key in &others {
             assert_eq!(load_from_origin(origin, key).await.as_deref(), Some(&b"value"[..]), "{key:?}");
         }

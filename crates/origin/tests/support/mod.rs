@@ -75,7 +75,7 @@ impl MockResponse {
 
     /// Delays the body until after the client has processed the headers.
     pub(crate) fn late(self) -> Self {
-        let Self::Keep(mut head) = self else { panic!("it has no body to be late") };
+        let Self::Keep(mut head) = self else { panic!("only a keep-alive response can be delayed") };
         let end = head.windows(4).position(|bytes| bytes == b"\r\n\r\n").unwrap() + 4;
         let body = head.split_off(end);
         Self::Late(head, body)

@@ -42,7 +42,7 @@ impl FlusherHarness {
     /// Advances the clock to the next due batch and takes it.
     fn next(&mut self) -> Batch {
         self.now = self.now.max(self.flusher.wake_at().expect("something is due"));
-        self.take().expect("what is due is given")
+        self.take().expect("a due batch is returned")
     }
 
     /// Reports the batch's outcomes and confirms its settlements.
@@ -92,9 +92,9 @@ fn next_flush_of_a_key_waits_until_the_previous_is_settled() {
     let batch = harness.next();
     harness.record("a", 2);
     harness.now += DELAY * 2;
-    assert!(harness.take().is_none(), "it is under way");
+    assert!(harness.take().is_none(), "the first flush is in flight");
     harness.flusher.answered(harness.now, batch.id, vec![Outcome::Flushed]);
-    assert!(harness.take().is_none(), "it is not taken down");
+    assert!(harness.take().is_none(), "the first flush is not settled");
     harness.flusher.settled(harness.now, [&key("a")]);
     assert_eq!(harness.take().unwrap().items, [(key("a"), version(2))]);
 }
@@ -121,7 +121,7 @@ fn keys_due_in_one_window_share_a_batch_and_are_never_early() {
     let late = DELAY + BATCH_WINDOW_MAX + step;
     assert!(delays.iter().all(|delays| *delays >= DELAY && *delays < late), "{delays:?}");
     let parts = (step * (count - 1)).div_duration_f64(BATCH_WINDOW_MAX).ceil();
-    assert_eq!(f64::from(batches), parts + 1.0, "one for each part, and the first key's");
+    assert_eq!(f64::from(batches), parts + 1.0, "one batch per window, plus one for the first key");
 }
 
 #[test]
@@ -326,7 +326,7 @@ fn released_slot_finishes_in_flight_flushes_and_starts_no_more() {
     harness.record("{y}elsewhere", 1);
     let slot = slot(&key("{x}"));
     assert_eq!(harness.flusher.release(slot), 1);
-    assert_eq!(harness.complete(&batch, |_| Outcome::Flushed).len(), 1, "its end is taken down");
+    assert_eq!(harness.complete(&batch, |_| Outcome::Flushed).len(), 1, "the result is still persisted");
     assert_eq!(harness.flusher.under_way(slot), 0);
     harness.now += DELAY;
     assert_eq!(names(&harness.take().unwrap()), ["{y}elsewhere"]);
@@ -397,7 +397,7 @@ impl FlushModel {
             assert!(self.busy.insert(key.clone()), "one flush of a key at a time");
             assert!(
                 self.settled.get(key).is_none_or(|settled| settled < version),
-                "what is settled is not flushed again"
+                "a settled version is not flushed again"
             );
             let before = self.sent.insert(key.clone(), *version);
             assert!(before.is_none_or(|before| before <= *version), "versions go in order");
@@ -472,7 +472,7 @@ proptest! {
         let mut rounds = 0;
         while !harness.flusher.is_empty() {
             rounds += 1;
-            prop_assert!(rounds < 10_000, "it comes to an end");
+            prop_assert!(rounds < 10_000, "flushing must terminate");
             for batch in std::mem::take(&mut model.in_flight) {
                 let settlements = harness.flusher.answered(harness.now, batch.id, model.outcomes(&batch));
                 model.on_response(&batch, settlements);

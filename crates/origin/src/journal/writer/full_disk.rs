@@ -179,7 +179,7 @@ impl JournalWriter {
                 None
             }
             Err(error) => {
-                tracing::error!(%error, "the journal can't be opened again: this node takes no writes");
+                tracing::error!(%error, "the journal can't be reopened: this node rejects writes");
                 *self.shared.failure.lock() = Some(error);
                 None
             }

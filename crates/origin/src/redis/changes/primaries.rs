@@ -41,7 +41,8 @@ impl Discovery {
             Self::Standalone(server) => Ok([by_address((**server).clone())].into()),
             Self::Sentinels(sentinels) => {
                 let found = timeout(RESPONSE_TIMEOUT, async { sentinels.lock().await.async_get_client().await }).await;
-                let found = found.map_err(|_| "the Redis origin's Sentinels don't answer: see that they run")?;
+                let found =
+                    found.map_err(|_| "the Redis origin's Sentinels don't answer: check that they are running")?;
                 let primary = found.map_err(|error| command_error("role", &error))?;
                 Ok([by_address(primary.get_connection_info().clone())].into())
             }
@@ -102,7 +103,7 @@ async fn slot_owners(node: &ConnectionInfo, mut connection: MultiplexedConnectio
         _ => command_error("cluster|slots", &error),
     })?;
     let owners: Option<Primaries> = ranges.iter().map(|range| parse_slot_owner(node, range).map(by_address)).collect();
-    let unusable = "the Redis origin names no address for its slots: see that the cluster is set up";
+    let unusable = "the Redis origin reports no address for its slots: check that the cluster is set up";
     owners.filter(|owners| !owners.is_empty()).ok_or_else(|| unusable.to_owned())
 }
 

@@ -28,7 +28,7 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 const _: () = assert!(PING_INTERVAL.as_millis() + RESPONSE_TIMEOUT.as_millis() <= SILENCE_MAX.as_millis());
 
 /// The advice for old servers and for proxies.
-const UNSUPPORTED: &str = "listen needs Redis 6 or later with client tracking, and no proxy before it";
+const UNSUPPORTED: &str = "listen needs Redis 6 or later with client tracking, and no proxy in front of it";
 
 /// Tracks key changes on one Redis server. Dropping it closes the connection.
 pub(super) struct KeyTracker {
@@ -88,7 +88,7 @@ pub(super) async fn connect(
 /// Returns the error message for a failed command. `command` is its name in ACL rules.
 pub(super) fn command_error(command: &str, error: &RedisError) -> String {
     match error.code() {
-        Some("NOPERM") => format!("the Redis origin's user lacks a right that listen needs: grant it +{command}"),
+        Some("NOPERM") => format!("the Redis origin's user lacks a permission that listen needs: grant it +{command}"),
         _ => connect_error_message(error),
     }
 }
