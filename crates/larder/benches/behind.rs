@@ -8,7 +8,7 @@
 #![expect(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods, reason = "a benchmark")]
 
 #[path = "../../origin/tests/postgres/server.rs"]
-#[expect(dead_code, reason = "tests have it do more")]
+#[expect(dead_code, reason = "shared with tests, which use more of it")]
 mod server;
 mod support;
 
@@ -392,7 +392,7 @@ impl Bench {
         let deadline = Instant::now() + TIMEOUT;
         for number in 0..WARM_UP_PUTS.get() {
             while let Err(error) = self.groups[0].put(key(WARM_UP_KEY_START + number), value()).await {
-                assert!(Instant::now() < deadline, "nothing can be written: {error}");
+                assert!(Instant::now() < deadline, "the cluster did not become writable: {error}");
             }
         }
     }

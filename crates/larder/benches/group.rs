@@ -59,7 +59,7 @@ fn main() {
     spreads.iter().for_each(|spread| println!("{spread}"));
     println!("group hit / store look-up {:.2}", spreads[2].median / spreads[0].median);
     let misses = group.core().stats().misses.sum();
-    assert_eq!(misses, KEYS.get(), "after the group was filled, only hits were to be measured");
+    assert_eq!(misses, KEYS.get(), "every measured get should be a hit");
 }
 
 fn nanos_per_get(gets: impl FnOnce()) -> f64 {

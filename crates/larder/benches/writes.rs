@@ -282,7 +282,11 @@ fn tag(runtime: &Runtime) {
             }
             filling.join_all().await;
             let items: usize = groups.iter().map(|group| group.core().store_stats().items() as usize).sum();
-            assert_eq!((items, sample_presence(&groups, &keys).await.0), (TAGGED.get(), true), "all are there");
+            assert_eq!(
+                (items, sample_presence(&groups, &keys).await.0),
+                (TAGGED.get(), true),
+                "all entries should be cached"
+            );
             // Issue the invalidation from a different node each round.
             let group = groups[round % groups.len()].clone();
             let invalidating = tokio::spawn(async move {
@@ -291,7 +295,7 @@ fn tag(runtime: &Runtime) {
                 started.elapsed()
             });
             latencies.push(invalidating.await.unwrap());
-            assert!(!sample_presence(&groups, &keys).await.1, "none is there");
+            assert!(!sample_presence(&groups, &keys).await.1, "all entries should be invalidated");
         }
         let worst = *latencies.iter().max().unwrap();
         println!(

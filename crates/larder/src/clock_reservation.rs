@@ -33,8 +33,8 @@ pub(crate) fn restore_clock(node: &Node, journal: &Journal, is_fixed: bool) {
     if ahead > WALL_CLOCK_MARGIN {
         let ahead = ahead.as_secs();
         tracing::warn!(
-            "the node's clock goes on {ahead} s ahead of the wall clock, which was turned back or was wrong before: from 60 s \
-             on the other nodes do not listen"
+            "the node's clock is {ahead} s ahead of the wall clock, which was set back or was wrong earlier: peers reject \
+             its messages once it is 60 s ahead"
         );
     }
     standing.start_above(floor);
@@ -72,7 +72,7 @@ pub(crate) async fn renew_reservation(node: Node, journal: Journal) {
             Err(error) => {
                 // The journal is closed or has failed permanently, so the node must stop accepting writes (B7).
                 if !matches!(error, JournalError::Closed) {
-                    tracing::error!(%error, "this node takes no writes any more");
+                    tracing::error!(%error, "this node no longer accepts writes");
                 }
                 return reserve.end(Error::from(error));
             }
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn locks_of_earlier_run_expire_a_minute_after_last_reservation() {
         let remaining = |floor_ms: u64, now_ms| earlier_locks_remaining(HybridTime::from_bits(floor_ms << 16), now_ms);
-        assert_eq!(remaining(0, 5), Duration::ZERO, "there was none");
+        assert_eq!(remaining(0, 5), Duration::ZERO, "no earlier run");
         assert_eq!(remaining(100_000, 130_000), Duration::from_secs(30));
         assert_eq!(remaining(100_000, 160_000), Duration::ZERO);
         assert_eq!(remaining(100_000, 50_000), LOCK_TTL_MAX, "the clock was set back");

@@ -12,7 +12,7 @@
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
 //! let node = Node::builder().name("a").start().await?;
 //! let loader = loader_fn(|key: Key| async move {
-//!     // Ask a database or a service here.
+//!     // Query a database or a service here.
 //!     Ok::<_, std::io::Error>(Some(format!("the value of {}", key.as_bytes().escape_ascii())))
 //! });
 //! let users = node.group("users", loader).capacity(ByteSize::mib(64)).ttl(Duration::from_secs(300)).open()?;

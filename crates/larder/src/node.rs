@@ -76,7 +76,7 @@ impl Node {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
     /// let node = larder::Node::builder().start().await?;
     /// let guard = node.lock("nightly-job").ttl(Duration::from_secs(10)).wait(Duration::ZERO).acquire().await?;
-    /// println!("my number is {}", guard.fence());
+    /// println!("my fencing token is {}", guard.fence());
     /// guard.release().await?;
     /// # Ok(()) }
     /// ```
@@ -237,7 +237,7 @@ impl NodeBuilder {
     ///
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a member's address is invalid.
     // No current membership needs to wait here, but another might wait for its first view or claim.
-    #[expect(clippy::unused_async, reason = "starting waits for the cluster where there is something to wait for")]
+    #[expect(clippy::unused_async, reason = "async so that startup can wait for the cluster without an API change")]
     pub async fn start(self) -> Result<Node, Error> {
         let Self {
             name,
@@ -302,7 +302,7 @@ impl NodeBuilder {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "this is where a node's chance begins")]
+#[expect(clippy::disallowed_methods, reason = "seeds the node's random number generator")]
 fn random_seed() -> u64 {
     fastrand::u64(..)
 }
@@ -312,7 +312,7 @@ fn secure_token_generator() -> impl Fn() -> Result<u128, Error> + Send + Sync {
     let random = SystemRandom::new();
     move || {
         let mut bits = [0; 16];
-        let rng_error = |_| Error::new(ErrorKind::Draining, "the machine gives no random numbers: try again");
+        let rng_error = |_| Error::new(ErrorKind::Draining, "the system's random number generator failed: try again");
         random.fill(&mut bits).map_err(rng_error)?;
         Ok(u128::from_ne_bytes(bits))
     }

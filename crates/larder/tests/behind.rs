@@ -1,6 +1,6 @@
 //! Tests, through the library API, that unflushed writes survive a restart.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{
     collections::BTreeMap,

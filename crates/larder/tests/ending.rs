@@ -1,6 +1,6 @@
 //! Tests that dropping all handles to a node frees its memory and stops its tasks.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{future::pending, time::Duration};
 
@@ -19,7 +19,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A clock that detects leaks. Every group, link, lock and task holds its node's clock, so the clock is dropped only
 /// after all of them are.
 #[derive(Clone)]
-struct TrackedClock(#[expect(dead_code, reason = "its drop is what is waited for")] watch::Sender<()>);
+struct TrackedClock(#[expect(dead_code, reason = "only held so that tests can observe the drop")] watch::Sender<()>);
 
 impl Clock for TrackedClock {
     fn now(&self) -> Moment {
@@ -40,7 +40,7 @@ impl DropWatcher {
 
     async fn wait_until_dropped(mut self) {
         let ended = timeout(TEST_TIMEOUT, self.0.changed()).await;
-        assert!(matches!(ended, Ok(Err(_))), "a part of a node is held though the program has dropped its handles");
+        assert!(matches!(ended, Ok(Err(_))), "part of a node leaked after all handles were dropped");
     }
 }
 
@@ -97,7 +97,7 @@ async fn node_and_group_handles_keep_each_other_usable() {
     let (clock, nodes) = tracked_clock();
     let node = Node::builder().clock(clock).start().await.unwrap();
     drop(filled_group(&node).await);
-    assert!(node.plain_group("plain").open().is_err(), "it is open still");
+    assert!(node.plain_group("plain").open().is_err(), "the group should still be open");
     let group = node.core().group("plain").unwrap();
     assert!(group.get_now(b"7").is_some());
     // A node handle obtained from a group keeps the node alive too.
@@ -141,7 +141,7 @@ async fn connected_nodes_are_freed_after_their_listeners_stop() {
         }
     }
     drop(nodes);
-    assert!(!ended.is_dropped(), "the listeners still answer");
+    assert!(!ended.is_dropped(), "the listeners should keep the nodes alive");
     serving.shutdown().await;
     ended.wait_until_dropped().await;
 }
