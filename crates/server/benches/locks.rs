@@ -144,7 +144,7 @@ impl Daemon {
         // The lock backend may still be starting.
         let deadline = Instant::now() + START_TIME_MAX;
         while !daemon.lock(&["--wait", "0s"]).status().unwrap().success() {
-            assert!(Instant::now() < deadline, "no lock is to be had");
+            assert!(Instant::now() < deadline, "timed out acquiring the first lock");
             thread::sleep(Duration::from_millis(50));
         }
         daemon

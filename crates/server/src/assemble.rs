@@ -184,7 +184,7 @@ pub async fn assemble_around(
     wrap_loader: impl Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
 ) -> Result<Daemon, Failure> {
     let daemon = assemble_parts(config, listeners, is_first_start, wrap_loader, pending()).await?;
-    daemon.ok_or_else(|| Failure::failed("the start was given up"))
+    daemon.ok_or_else(|| Failure::failed("startup was cancelled"))
 }
 
 async fn assemble_parts(
@@ -315,7 +315,7 @@ async fn join<T>(
         () = stop => Ok(None),
     };
     if !matches!(joined, Ok(Some(_))) && timeout(leave_time_max, membership.leave()).await.is_err() {
-        tracing::warn!("the other nodes could not be told in time that this one does not join them");
+        tracing::warn!("timed out notifying peers that this node will not join");
     }
     joined
 }
@@ -331,7 +331,7 @@ async fn open_origins(
         let Origin { loader, store, changes } =
             opened.map_err(|error| Failure::failed(format!("groups.{name}.origin: {error}")))?;
         if group.write != WriteMode::None && store.is_none() {
-            return Err(Failure::failed(format!("groups.{name}.write: the origin takes no writes")));
+            return Err(Failure::failed(format!("groups.{name}.write: the origin does not support writes")));
         }
         origins.insert(name.clone(), Origin { loader: loader.map(&wrap_loader), store, changes });
     }
@@ -441,7 +441,8 @@ fn open_lock_expiry_file(config: &Config, name: &str) -> Result<Option<LockExpir
         return Ok(None);
     }
     let dir = config.node.data_dir.as_deref().unwrap_or(Path::new(DATA_DIR));
-    let read_error = |error| Failure::failed(format!("the note of locks in {} can't be read: {error}", dir.display()));
+    let read_error =
+        |error| Failure::failed(format!("the lock expiry file in {} can't be read: {error}", dir.display()));
     LockExpiryFile::open(dir, name).map(Some).map_err(read_error)
 }
 
@@ -496,7 +497,7 @@ async fn resolve_advertised(host: &str, bound: SocketAddr) -> Result<SocketAddr,
     reachability::best_address(bound, found).ok_or_else(|| not_found("it has no address"))
 }
 
-#[expect(clippy::disallowed_methods, reason = "this is where a daemon's chance begins")]
+#[expect(clippy::disallowed_methods, reason = "seeds the daemon's random number generator")]
 fn new_rng() -> fastrand::Rng {
     fastrand::Rng::with_seed(fastrand::u64(..))
 }
@@ -576,6 +577,6 @@ mod tests {
         let started = tokio::time::Instant::now();
         assert_eq!(join(&registry, second, async { Ok(()) }, stop).await.unwrap(), None);
         assert_eq!(registry.events.lock().split_off(0), ["joins", "leaves"]);
-        assert_eq!(started.elapsed(), 2 * second, "nobody waits longer for those who are away");
+        assert_eq!(started.elapsed(), 2 * second, "leaving should time out when the registry is unreachable");
     }
 }

@@ -493,7 +493,7 @@ const RATE_MAX: f64 = 1e8;
 
 fn rate(text: &str) -> Result<f64, String> {
     let rate = text.parse().ok().filter(|rate| *rate > 0.0 && *rate <= RATE_MAX);
-    rate.ok_or_else(|| format!("expected gets a second: more than 0, at most {RATE_MAX}"))
+    rate.ok_or_else(|| format!("expected gets per second: more than 0, at most {RATE_MAX}"))
 }
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ impl LockExpiryFile {
     /// use larder_server::lock_note::LockExpiryFile;
     ///
     /// let folder = tempfile::tempdir()?;
-    /// assert!(Note::open(folder.path(), "a")?.is_over(), "no lock was ever granted");
+    /// assert!(LockExpiryFile::open(folder.path(), "a")?.is_over(), "no lock was ever granted");
     /// # Ok::<(), std::io::Error>(())
     /// ```
     pub fn open(dir: &Path, node: &str) -> io::Result<Self> {
@@ -91,7 +91,7 @@ impl LockExpiryFile {
         written.map_err(|error| {
             let path = self.path.display();
             let message =
-                format!("no lock can be noted in {path}: {error}; set node.data_dir to a folder that can be written");
+                format!("can't record lock expiry in {path}: {error}; set node.data_dir to a writable directory");
             Error::new(ErrorKind::NoAuthority, message)
         })?;
         *until_ms = new;
@@ -171,12 +171,12 @@ mod tests {
         let locks = Locks::new(ExpiryRecordingLocks::new(FakeLocks::new(clock), expiry_file), clock);
         let guard = locks.lock("job").acquire().await.unwrap();
         assert!(!LockExpiryFile::open(&dir, "a").unwrap().is_over());
-        assert!(LockExpiryFile::open(&dir, "b").unwrap().is_over(), "another node has its own");
+        assert!(LockExpiryFile::open(&dir, "b").unwrap().is_over(), "each node has its own file");
         guard.release().await.unwrap();
         fs::write(dir.join("locks-a"), (SystemClock.wall_ms() - 1).to_string()).unwrap();
         assert!(LockExpiryFile::open(&dir, "a").unwrap().is_over());
         fs::write(dir.join("locks-a"), "").unwrap();
-        assert!(!LockExpiryFile::open(&dir, "a").unwrap().is_over(), "it may have been any time");
+        assert!(!LockExpiryFile::open(&dir, "a").unwrap().is_over(), "a corrupt file must not count as expired");
     }
 
     #[tokio::test]

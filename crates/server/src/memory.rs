@@ -36,8 +36,8 @@ fn capacity_warning_at(root: &Path, config: &Config) -> Option<String> {
     let (name, largest) = config.groups.iter().max_by_key(|(_, group)| group.capacity)?;
     let (wanted, most) = (ByteSize(wanted), ByteSize(largest.capacity));
     Some(format!(
-        "the groups may take {wanted}, but this process is granted {grant} and killed when it takes more: lower the capacities, first \
-         groups.{name}.capacity, which is {most}"
+        "the groups may take {wanted}, but this process is granted {grant} and will be killed if it uses more: lower the capacities, \
+         starting with groups.{name}.capacity, which is {most}"
     ))
 }
 

@@ -98,7 +98,7 @@ mod tests {
             ),
         ];
         for (ips, lines, advice) in cases {
-            let message = check_error(ips, lines).unwrap_or_else(|| panic!("it is taken: {lines}"));
+            let message = check_error(ips, lines).unwrap_or_else(|| panic!("should be rejected: {lines}"));
             assert!(message.starts_with("node.advertise: \"web1\" is ") && message.ends_with(advice), "{message}");
         }
     }

@@ -1,6 +1,6 @@
 //! Black-box tests of the CLI: the requests it sends, its output and its exit codes.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{
     ffi::OsStr,
@@ -175,7 +175,11 @@ fn problem_types_map_to_exit_codes() {
 fn response_from_a_non_larder_server_is_a_failure() {
     let output =
         run_against(&FakeNode::with_response(404, "text/html", b"<h1>Not Found</h1>"), &["get", "users", "42"]);
-    assert_fails(&output, 1, "larder: the node answered 404 Not Found, which no Larder node would: is it one?\n");
+    assert_fails(
+        &output,
+        1,
+        "larder: unexpected response 404 Not Found: check that the address is that of a Larder node\n",
+    );
     let output = run_against(&FakeNode::with_response(200, "text/html", b"<h1>Hello</h1>"), &["owner", "users", "42"]);
     assert_eq!(output.status.code(), Some(1));
 }
@@ -202,7 +206,7 @@ fn truncated_value_is_a_failure() {
     let node = FakeNode::with_responses(vec![b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".to_vec()]);
     let output = run_against(&node, &["get", "users", "42"]);
     assert_eq!((output.status.code(), output.stdout.as_slice()), (Some(1), b"half".as_slice()));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("what was written is not all"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the output is incomplete"));
 }
 
 #[test]
@@ -439,7 +443,7 @@ async fn journal_command_reads_a_journal_only_if_no_node_has_it_open() {
     create_journal(dir.path()).await;
     let path = dir.path().join("journal.larder");
     let message =
-        format!("larder: {} is open: end the node that runs on it, or ask it for its dead letters\n", path.display());
+        format!("larder: {} is open: stop the node that uses it, or ask it for its dead letters\n", path.display());
     assert_fails(&run_journal_command(dir.path(), &["check"]), 1, &message);
 
     // A copy looks like the journal of a killed node: unclosed, but not locked.
@@ -463,7 +467,7 @@ async fn journal_command_reads_a_journal_only_if_no_node_has_it_open() {
     let deleted = objects.iter().map(|object| &object["record"]).find(|record| record["change"] == "delete").unwrap();
     assert!(deleted["key_b64"] == "/w==" && deleted["copy_for"] == "n2" && deleted["bytes"].is_null());
     assert_eq!(objects[2]["dead_letter"]["reason"], "no such table");
-    assert_eq!(fs::read(&copied).unwrap(), before, "looking changes nothing");
+    assert_eq!(fs::read(&copied).unwrap(), before, "inspection must not modify the journal");
 }
 
 #[tokio::test]
@@ -475,7 +479,7 @@ async fn journal_command_reports_corruption() {
     assert!(output.status.code() == Some(1) && stderr.contains("can't be opened"), "{stderr}");
     fs::write(&path, "something else").unwrap();
     let message = format!(
-        "larder: {} is damaged: it is cut short; see `larder journal check`, and take the file away only if what it holds may be lost\n",
+        "larder: {} is damaged: it is truncated; see `larder journal check`, and remove the file only if you can afford to lose its writes\n",
         path.display()
     );
     assert_fails(&run_journal_command(dir.path(), &["check", "--json"]), 1, &message);
@@ -601,7 +605,7 @@ fn not_found_advice_depends_on_whether_the_group_has_an_origin() {
     let serving = ServerProcess::start(&format!("{node}data_dir = '{dir}'\n{groups}"));
     let advice = [
         ("plain", "check the key, or put a value there with `larder set`, as it may have expired or been evicted"),
-        ("files", "check the key, or add it at the group's origin, which has none such"),
+        ("files", "check the key, or add it at the group's origin, which does not have it"),
     ];
     for (group, advice) in advice {
         let output = larder().args(["get", group, "a\u{7}b", "--node", &serving.client_address]).output().unwrap();

@@ -47,7 +47,7 @@ pub async fn origin(origin: &OriginConfig) -> Result<Origin, ConfigError> {
         OriginConfig::Postgres(origin) => {
             let postgres = PostgresOrigin::new(origin.settings())?;
             if !postgres.check().await? {
-                tracing::warn!("a PostgreSQL origin can't be reached: keys are loaded from it once it is there");
+                tracing::warn!("a PostgreSQL origin can't be reached: loads will fail until it is available");
             }
             let is_writable = postgres.takes_writes();
             let changes = origin.changes()?.map(|changes| Arc::new(changes) as Arc<dyn ChangeFeed>);

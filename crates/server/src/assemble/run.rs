@@ -127,7 +127,7 @@ impl Daemon {
                     node.core().drain_records(now, now + budget.hand_over).await;
                 };
                 if timeout(budget.hand_over, handed_over).await.is_err() && !budget.hand_over.is_zero() {
-                    tracing::warn!("the other nodes did not take over all slots in time: they load them anew");
+                    tracing::warn!("the other nodes did not take over all slots in time: they will reload those keys");
                 }
                 let until = until(budget.leave + budget.flush / 2);
                 closing.send_replace(Some(until));
@@ -145,9 +145,7 @@ impl Daemon {
             };
             let until = last_step_until(budget.flush / 2);
             if timeout_at(until, membership.leave()).await.is_err() {
-                tracing::warn!(
-                    "the other nodes could not be told in time that this one leaves: they find out by its silence"
-                );
+                tracing::warn!("timed out notifying peers that this node is leaving: they will detect it as failed");
             }
             ending.send_replace(Some(until));
             cut_off
@@ -191,7 +189,7 @@ async fn wait_for_deadline(mut ending: watch::Receiver<Option<Instant>>) -> Inst
 async fn announce_states(membership: &dyn Membership, drain_started: impl Future<Output = ()>) -> Infallible {
     let announce = async |state| {
         if let Err(error) = membership.announce(state).await {
-            tracing::error!(%state, %error, "the other nodes can't be told what this one does");
+            tracing::error!(%state, %error, "failed to announce this node's state to its peers");
         }
     };
     tokio::pin!(drain_started);

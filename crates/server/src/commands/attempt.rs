@@ -88,7 +88,7 @@ async fn fetch_groups(node: &NodeUrl) -> Option<Vec<Value>> {
 async fn advice(node: &NodeUrl, group: &str, problem: &str) -> Option<String> {
     Some(match problem {
         "not-found" => match fetch_setting(node, group, "has_origin").await.and_then(|has| has.as_bool()) {
-            Some(true) => "check the key, or add it at the group's origin, which has none such",
+            Some(true) => "check the key, or add it at the group's origin, which does not have it",
             Some(false) => {
                 "check the key, or put a value there with `larder set`, as it may have expired or been evicted"
             }

@@ -57,6 +57,6 @@ fn startup_warnings(config: &Config) -> Vec<String> {
     });
     let dir = config.data_dir().or_else(|| node.data_dir.clone());
     let dir = dir.filter(|path| path.exists() && !path.is_dir());
-    let dir = dir.map(|path| format!("node.data_dir: {} is no folder", path.display()));
+    let dir = dir.map(|path| format!("node.data_dir: {} is not a directory", path.display()));
     origins.chain(files).chain(dir).map(to_warning).collect()
 }

@@ -144,7 +144,7 @@ impl NodeClient {
             .method(method)
             .uri(format!("{node}{path}"))
             .body(Full::new(body))
-            .map_err(|error| Failure::usage(format!("{node} can't be asked: {error}")))?;
+            .map_err(|error| Failure::usage(format!("can't build a request for {node}: {error}")))?;
         self.http.request(request).await.map_err(|error| self.unreachable(&root_cause(&error)))
     }
 
@@ -213,10 +213,10 @@ pub(super) async fn read_body(response: Response<Incoming>) -> Result<Bytes, Fai
     match tokio::time::timeout(RESPONSE_TIMEOUT, body).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            Err(Failure::failed(format!("the answer is longer than {JSON_BYTES_MAX} bytes")))
+            Err(Failure::failed(format!("the response is longer than {JSON_BYTES_MAX} bytes")))
         }
-        Ok(Err(error)) => Err(Failure::failed(format!("the answer broke off: {error}"))),
-        Err(_) => Err(Failure::failed("the answer did not end in time")),
+        Ok(Err(error)) => Err(Failure::failed(format!("the response was interrupted: {error}"))),
+        Err(_) => Err(Failure::failed("timed out reading the response")),
     }
 }
 
@@ -238,7 +238,9 @@ pub(super) async fn read_problem(response: Response<Incoming>) -> Option<ErrorRe
 async fn response_failure(response: Response<Incoming>, flag: &str) -> Failure {
     let status = response.status();
     let Some(problem) = read_problem(response).await else {
-        return Failure::failed(format!("the node answered {status}, which no Larder node would: is it one?"));
+        return Failure::failed(format!(
+            "unexpected response {status}: check that the address is that of a Larder node"
+        ));
     };
     let exit = match (status, problem.r#type.as_str()) {
         (StatusCode::NOT_FOUND, "not-found" | "unknown-dead-letter") => Exit::NotFound,

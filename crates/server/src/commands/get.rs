@@ -28,10 +28,10 @@ pub fn run(args: &KeyArgs) -> Result<(), Failure> {
         let mut body = response.into_body();
         while let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, body.frame())
             .await
-            .map_err(|_| Failure::failed("the value stopped coming: what was written is not all of it"))?
+            .map_err(|_| Failure::failed("timed out reading the value: the output is incomplete"))?
         {
             let frame = frame.map_err(|error| {
-                Failure::failed(format!("the value broke off, what was written is not all: {error}"))
+                Failure::failed(format!("the transfer was interrupted, so the output is incomplete: {error}"))
             })?;
             if let Some(bytes) = frame.data_ref() {
                 print(bytes)?;

@@ -81,7 +81,7 @@ fn inspect(args: &JournalArgs, visit: impl FnMut(JournalItem)) -> Result<Report,
     journal::inspect(&path, visit).map_err(|error| match error {
         JournalError::Locked { .. } => {
             let path = path.display();
-            Failure::failed(format!("{path} is open: end the node that runs on it, or ask it for its dead letters"))
+            Failure::failed(format!("{path} is open: stop the node that uses it, or ask it for its dead letters"))
         }
         error => Failure::failed(error.to_string()),
     })
@@ -93,7 +93,8 @@ fn ensure_intact(args: &JournalArgs, report: &Report) -> Result<(), Failure> {
     }
     let path = journal::path_in(&args.data_dir);
     let bad: Vec<String> = report.bad.iter().map(ToString::to_string).collect();
-    let summary = format!("{} is damaged in {} places: no node starts on it", path.display(), report.bad_count);
+    let summary =
+        format!("{} is damaged in {} places: a node will refuse to start with it", path.display(), report.bad_count);
     Err(Failure::failed(format!("{summary}\n{}", bad.join("\n"))))
 }
 

@@ -131,7 +131,7 @@ fn run_single_threaded<T>(future: impl Future<Output = Result<T, Failure>>) -> R
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::failed(format!("the process can't wait for the network: {error}")))?
+        .map_err(|error| Failure::failed(format!("can't start the async runtime: {error}")))?
         .block_on(future)
 }
 

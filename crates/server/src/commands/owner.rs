@@ -36,7 +36,7 @@ pub fn run(args: &OwnerArgs) -> Result<(), Failure> {
         return print(format!("{response}\n").as_bytes());
     }
     let placement: OwnerResponse = serde_json::from_value(response)
-        .map_err(|error| Failure::failed(format!("the node's answer can't be understood: {error}")))?;
+        .map_err(|error| Failure::failed(format!("can't parse the node's response: {error}")))?;
     let or_dash = |field: Option<String>| field.unwrap_or_else(|| "-".to_owned());
     let slot = or_dash(placement.slot.map(|slot| slot.to_string()));
     let (owner, stand_in) = (or_dash(placement.owner), or_dash(placement.stand_in));

@@ -50,7 +50,7 @@ fn load_config(args: &ServeArgs) -> Result<Config, Failure> {
 }
 
 async fn serve(config: &Config, args: ServeArgs) -> Result<(), Failure> {
-    let signal_error = |error: io::Error| Failure::failed(format!("signals can't be heard: {error}"));
+    let signal_error = |error: io::Error| Failure::failed(format!("can't install signal handlers: {error}"));
     let signals = ShutdownSignals::listen().map_err(signal_error)?;
     let hangup = signal(SignalKind::hangup()).map_err(signal_error)?;
     let (stop, stopped) = watch::channel(false);
@@ -71,7 +71,7 @@ async fn serve(config: &Config, args: ServeArgs) -> Result<(), Failure> {
     tokio::spawn(reload_on_hangup(hangup, daemon.reload()));
     let cut_off = daemon.run(wait_for_stop(stopped)).await;
     if cut_off > 0 {
-        tracing::warn!(cut_off, "drain_timeout passed with requests under way; their connections were cut");
+        tracing::warn!(cut_off, "drain_timeout passed with requests in flight; their connections were closed");
     }
     tracing::info!("stopped");
     Ok(())
@@ -98,10 +98,10 @@ async fn reload_on_hangup(mut hangup: Signal, reload: Reload) {
         let reload = reload.clone();
         match spawn_blocking(move || reload.reload()).await {
             Ok(Ok(Reloaded { changed, needs_restart })) => {
-                tracing::info!(?changed, ?needs_restart, "the configuration was read anew");
+                tracing::info!(?changed, ?needs_restart, "the configuration was reloaded");
             }
-            Ok(Err(failure)) => tracing::error!(%failure, "the configuration has mistakes; nothing was changed"),
-            Err(error) => tracing::error!(%error, "the configuration can't be read anew"),
+            Ok(Err(failure)) => tracing::error!(%failure, "the configuration is invalid; nothing was changed"),
+            Err(error) => tracing::error!(%error, "the configuration can't be reloaded"),
         }
     }
 }
@@ -120,7 +120,7 @@ impl ShutdownSignals {
     /// Starts a graceful shutdown on the first signal and exits immediately on the second.
     async fn handle(mut self, stop: watch::Sender<bool>) {
         self.next().await;
-        tracing::info!("stopping; a second signal ends this at once");
+        tracing::info!("stopping; send a second signal to exit immediately");
         stop.send_replace(true);
         self.next().await;
         process::exit(1);

@@ -62,7 +62,7 @@ fn from_stdin() -> Result<Bytes, Failure> {
         .read_to_end(&mut value)
         .map_err(|error| Failure::failed(format!("stdin can't be read: {error}")))?;
     if value.len() as u64 > VALUE_BYTES_MAX {
-        return Err(Failure::failed(format!("the value is too long: {VALUE_BYTES_MAX} bytes is the most")));
+        return Err(Failure::failed(format!("the value is too long: the limit is {VALUE_BYTES_MAX} bytes")));
     }
     Ok(value.into())
 }

@@ -28,13 +28,13 @@ pub(super) const SEED: Text =
     Text { expected: r#"a host and a port such as "10.0.0.1:5275""#, is_valid: is_host_and_port };
 
 pub(super) const ETCD: Text =
-    Text { expected: "the URL of a member of etcd such as \"http://127.0.0.1:2379\"", is_valid: is_bare_url };
+    Text { expected: "the URL of an etcd member such as \"http://127.0.0.1:2379\"", is_valid: is_bare_url };
 
 pub(super) const ETCD_PREFIX: Text =
-    Text { expected: "what keys begin with, such as \"/larder/\", at most 253 bytes", is_valid: is_label };
+    Text { expected: "a key prefix such as \"/larder/\", at most 253 bytes", is_valid: is_label };
 
 pub(super) const CONSUL: Text =
-    Text { expected: "the URL of an agent of Consul such as \"http://127.0.0.1:8500\"", is_valid: is_bare_url };
+    Text { expected: "the URL of a Consul agent such as \"http://127.0.0.1:8500\"", is_valid: is_bare_url };
 
 pub(super) const CONSUL_SERVICE: Text =
     Text { expected: "the name of a service: letters, digits and \"-\", at most 63", is_valid: is_service_name };

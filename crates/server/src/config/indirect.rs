@@ -44,7 +44,7 @@ fn read_file(path: &str) -> Result<String, String> {
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
         .map_err(|error| format!("the file {path:?} can't be read: {error}"))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(format!("the file {path:?} is too long: {FILE_BYTES_MAX} bytes is the most"));
+        return Err(format!("the file {path:?} is too long: the limit is {FILE_BYTES_MAX} bytes"));
     }
     // Do not report the invalid byte, since it may be part of a secret.
     let mut text =

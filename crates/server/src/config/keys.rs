@@ -185,7 +185,7 @@ section! {
         seeds: Vec<String> = List { element: formats::SEED, len_max: SEEDS_MAX }, Default("[]");
         /// The shared secret that encrypts and authenticates gossip: 32 bytes in base64. Generate one with `head -c 32
         /// /dev/urandom | base64`.
-        gossip_key: Option<GossipKey> = GossipKeyText, Optional("whoever reaches `gossip` can read it and join; only taken on loopback, or if `security.insecure`");
+        gossip_key: Option<GossipKey> = GossipKeyText, Optional("anyone who can reach `gossip` can read it and join; allowed only on loopback or with `security.insecure`");
         /// The etcd endpoint URLs. The node uses one at a time and fails over to the next.
         etcd: Vec<String> = List { element: formats::ETCD, len_max: ETCD_ENDPOINTS_MAX }, Default(r#"["http://127.0.0.1:2379"]"#);
         /// The prefix of this cluster's keys in etcd, which separates it from other clusters.
@@ -195,11 +195,11 @@ section! {
         /// The password of `etcd_user`.
         etcd_password: Secret = SecretText, Default("");
         /// A PEM file with the CA certificates for verifying an `https` etcd.
-        etcd_ca: Option<PathBuf> = PEM_FILE, Optional("those that the system trusts");
+        etcd_ca: Option<PathBuf> = PEM_FILE, Optional("the system's trust store");
         /// A PEM file with the client certificate for etcd.
-        etcd_cert: Option<PathBuf> = PEM_FILE, Optional("it shows none");
+        etcd_cert: Option<PathBuf> = PEM_FILE, Optional("no client certificate");
         /// A PEM file with the private key for `etcd_cert`.
-        etcd_key: Option<PathBuf> = PEM_FILE, Optional("it has none");
+        etcd_key: Option<PathBuf> = PEM_FILE, Optional("no client certificate");
         /// The URL of a Consul agent, preferably the local one.
         consul: String = formats::CONSUL, Default("http://127.0.0.1:8500");
         /// The Consul service that this cluster's nodes register under.
@@ -208,11 +208,11 @@ section! {
         /// able to write sessions and the keys under `SERVICE/locks/`.
         consul_token: Secret = SecretText, Default("");
         /// A PEM file with the CA certificates for verifying an `https` Consul agent.
-        consul_ca: Option<PathBuf> = PEM_FILE, Optional("those that the system trusts");
+        consul_ca: Option<PathBuf> = PEM_FILE, Optional("the system's trust store");
         /// A PEM file with the client certificate for Consul.
-        consul_cert: Option<PathBuf> = PEM_FILE, Optional("it shows none");
+        consul_cert: Option<PathBuf> = PEM_FILE, Optional("no client certificate");
         /// A PEM file with the private key for `consul_cert`.
-        consul_key: Option<PathBuf> = PEM_FILE, Optional("it has none");
+        consul_key: Option<PathBuf> = PEM_FILE, Optional("no client certificate");
         /// The Consul datacenter, which must match the agent's; `""` uses the agent's.
         consul_datacenter: String = formats::LABEL, Default("");
         /// The admin partition (Consul Enterprise), which must match the agent's; `""` uses the agent's.
@@ -236,11 +236,11 @@ section! {
         /// The server URL for `locks = "redis"`. May include a user and password; `rediss://` enables TLS.
         redis: Secret = RedisUrl { schemes: &["redis://", "rediss://", "redis+unix://", "unix://"] }, Default("redis://127.0.0.1:6379");
         /// A PEM file with the CA certificates for verifying a `rediss://` server.
-        redis_ca: Option<PathBuf> = PEM_FILE, Optional("those that the system trusts");
+        redis_ca: Option<PathBuf> = PEM_FILE, Optional("the system's trust store");
         /// A PEM file with the client certificate for Redis.
-        redis_cert: Option<PathBuf> = PEM_FILE, Optional("it shows none");
+        redis_cert: Option<PathBuf> = PEM_FILE, Optional("no client certificate");
         /// A PEM file with the private key for `redis_cert`.
-        redis_key: Option<PathBuf> = PEM_FILE, Optional("it has none");
+        redis_key: Option<PathBuf> = PEM_FILE, Optional("no client certificate");
         /// How keys are assigned to nodes. `"slots"` is Larder's own placement. `"groupcache"` is golang/groupcache's
         /// ring, for clusters with Go peers.
         ring: Ring = Choice(&[Keyword("slots", Ring::Slots), Keyword("groupcache", Ring::Groupcache)]), Default("slots");

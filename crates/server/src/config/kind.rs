@@ -234,7 +234,7 @@ impl Scalar for DurationRange {
     fn parse(&self, value: &Value) -> Result<Duration, ValueError> {
         let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
         let duration = units::parse_duration(text).map_err(|error| match error {
-            DurationError::Ambiguous(reason) => ValueError::Custom(format!("{value} can't be told: {reason}")),
+            DurationError::Ambiguous(reason) => ValueError::Custom(format!("{value} is ambiguous: {reason}")),
             DurationError::Invalid => ValueError::Unexpected,
         })?;
         if (self.min..=self.max).contains(&duration) { Ok(duration) } else { Err(ValueError::Unexpected) }

@@ -140,7 +140,7 @@ fn read_file(path: &Path) -> Result<String, ValidationErrors> {
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(ValidationErrors::single(
             Location::Unwritten,
-            format!("the file is too long: {FILE_BYTES_MAX} bytes is the most"),
+            format!("the file is too long: the limit is {FILE_BYTES_MAX} bytes"),
         ));
     }
     encoding::decode(bytes).map_err(|DecodeError { before, why }| {

@@ -90,11 +90,11 @@ section! {
             len_max: HEADERS_MAX,
         }, Default("{}");
         /// A PEM file with the CA certificates for verifying an `https` origin.
-        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
+        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("the system's trust store");
         /// A PEM file with the client certificate for an `https` origin.
-        cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("it shows none");
+        cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("no client certificate");
         /// A PEM file with the private key for `cert_file`.
-        key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("it shows none");
+        key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("no client certificate");
     }
 }
 
@@ -146,11 +146,11 @@ section! {
         connections: usize = IntegerRange { min: 1_usize, max: 1_000 }, Default("10");
         /// The notification channel that reports changed rows, exactly as passed to `pg_notify`. The reported keys are
         /// invalidated on every node immediately. See docs/guide.md for the trigger.
-        listen: Option<String> = formats::LABEL, Optional("changes by others show when the ttl has passed");
+        listen: Option<String> = formats::LABEL, Optional("external changes become visible when the TTL expires");
         /// A direct connection for `listen`, needed if `url` points to a pooler that does not forward notifications.
         listen_url: Option<Secret> = PostgresUrl, Optional("`url`");
         /// A PEM file with the CA certificates for verifying the server. Overrides `sslrootcert` in `url`.
-        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
+        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("the system's trust store");
     }
 }
 
@@ -158,7 +158,7 @@ section! {
     /// A directory with one file per key. Paths outside it are "not found". Writes rename a new file over the old one.
     pub struct DirectoryOriginConfig {
         /// The path of the directory.
-        path: PathBuf = FilePath { expected: "the path of a folder" }, Required;
+        path: PathBuf = FilePath { expected: "the path of a directory" }, Required;
     }
 }
 
@@ -183,7 +183,7 @@ section! {
             len_max: OPTIONS_MAX,
         }, Default("{}");
         /// A PEM file with the CA certificates for verifying the store.
-        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
+        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("the system's trust store");
     }
 }
 
@@ -205,11 +205,11 @@ section! {
         /// user, password and database apply to the primary.
         sentinel: Option<String> = formats::LABEL, Optional("`url` names the server itself");
         /// The password of the Sentinels themselves.
-        sentinel_password: Option<Secret> = SecretText, Optional("they have none");
+        sentinel_password: Option<Secret> = SecretText, Optional("no password");
         /// A PEM file with the CA certificates for verifying the servers.
-        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("those that the system trusts");
+        ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("the system's trust store");
         /// A PEM file with the client certificate and its chain.
-        cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("none is shown");
+        cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("no client certificate");
         /// A PEM file with the private key for `cert_file`.
         key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("needed with `cert_file`");
     }
@@ -520,8 +520,8 @@ impl Override {
     /// | form | origin |
     /// |---|---|
     /// | `http://HOST/PATH/{key}`, `https://…` | a web server |
-    /// | `sqlite:FILE?select=STATEMENT` | an SQLite database; the statement stands as it is, `$1` in it is the key |
-    /// | `postgres://USER@HOST/DATABASE?select=STATEMENT` | a PostgreSQL database; the statement comes last and stands as it is |
+    /// | `sqlite:FILE?select=STATEMENT` | an SQLite database; the statement is used verbatim, with `$1` as the key |
+    /// | `postgres://USER@HOST/DATABASE?select=STATEMENT` | a PostgreSQL database; the statement comes last and is used verbatim |
     /// | `redis://HOST:PORT/DATABASE` | a Redis server |
     /// | `directory:PATH`, or a path with a `/` in it, or `.` | a directory |
     ///

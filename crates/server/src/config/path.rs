@@ -59,7 +59,7 @@ fn expand_to(home: Option<PathBuf>, text: OsString) -> Result<OsString, String> 
     };
     let home = home.filter(|home| !home.as_os_str().is_empty());
     let mut path =
-        home.ok_or("\"~\" is the home folder, and this user has none: write the whole path")?.into_os_string();
+        home.ok_or("\"~\" is the home directory, and this user has none: write the whole path")?.into_os_string();
     path.push(rest);
     Ok(path)
 }

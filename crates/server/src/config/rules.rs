@@ -142,7 +142,10 @@ impl RuleChecker<'_> {
             && !is_standalone
             && self.all_parsed(&["cluster.discovery", "node.transport"])
         {
-            self.report(key, "\"behind\" needs node.transport = \"grpc\", over which nodes pass each other what is not at the origin yet");
+            self.report(
+                key,
+                "\"behind\" needs node.transport = \"grpc\", which nodes use to replicate unflushed writes",
+            );
         }
     }
 
@@ -161,10 +164,7 @@ impl RuleChecker<'_> {
             };
             let key = |key: &str| format!("groups.{name}.origin.{key}");
             if upsert.is_none() && upsert_many.is_some() && self.all_parsed(&[&key("upsert"), &key("upsert_many")]) {
-                self.report(
-                    &key("upsert_many"),
-                    "upsert_many needs upsert beside it, for what it can't take: set it too",
-                );
+                self.report(&key("upsert_many"), "upsert_many needs upsert as a fallback: set it too");
             }
         }
     }
@@ -221,7 +221,7 @@ impl RuleChecker<'_> {
                 self.report("cluster.dns_name", message);
             }
             (Discovery::Dns, Some(_)) if node.weight != 1 => {
-                self.report("node.weight", "expected 1: what a DNS name has carries no weights");
+                self.report("node.weight", "expected 1: DNS discovery does not support weights");
             }
             (_, Some(_)) if self.document.get("cluster.discovery").is_none() => {
                 self.report("cluster.dns_name", "the name is only used with discovery = \"dns\": set it too");
@@ -279,7 +279,7 @@ impl RuleChecker<'_> {
             let is_remote = |seed: &String| seed.parse().is_ok_and(|seed| !is_loopback(&seed));
             if let Some(seed) = cluster.seeds.iter().find(|seed| gossips && is_remote(seed)) {
                 let message = format!(
-                    "{advertised} is this machine alone, but {seed}, one of cluster.seeds, is elsewhere: set the address at which others reach this node"
+                    "{advertised} is a loopback address, but {seed}, one of cluster.seeds, is elsewhere: set the address at which others reach this node"
                 );
                 self.report("node.advertise", message);
             }
@@ -290,7 +290,7 @@ impl RuleChecker<'_> {
             if is_loopback(&bound) {
                 let suggested = SocketAddr::new(advertised, bound.port());
                 let message = format!(
-                    "the others are told to reach this node at {advertised}, but {key} listens on {bound}, which only this machine reaches: set {key} = \"{suggested}\" too"
+                    "this node advertises {advertised}, but {key} listens on {bound}, which only this machine reaches: set {key} = \"{suggested}\" too"
                 );
                 self.report("node.advertise", message);
             }
@@ -337,13 +337,10 @@ impl RuleChecker<'_> {
         let redis = &self.config.cluster.redis;
         if self.config.cluster.locks == LockBackend::Redis && RedisConfig::new(redis.reveal()).check().is_err() {
             // Omit the parse error, because it might quote a password.
-            self.report(
-                "cluster.redis",
-                "that is no URL of a Redis server: expected one such as \"redis://127.0.0.1:6379/0\"",
-            );
+            self.report("cluster.redis", "invalid Redis URL: expected one such as \"redis://127.0.0.1:6379/0\"");
         }
         if is_set("cluster.locks") && self.are_locks_unsupported() {
-            let message = "\"cluster\" needs node.transport = \"grpc\": nodes that speak HTTP don't tell each other of locks; use \"etcd\", \"consul\" or \"redis\"";
+            let message = "\"cluster\" needs node.transport = \"grpc\": the HTTP transport does not support locks; use \"etcd\", \"consul\" or \"redis\"";
             self.report("cluster.locks", message);
         }
     }
@@ -364,7 +361,7 @@ impl RuleChecker<'_> {
             if group.origin == OriginConfig::None {
                 self.report(&key, "a lock around loads needs an origin to load from: set groups.NAME.origin too");
             } else if self.are_locks_unsupported() {
-                let message = "a lock around loads needs somebody who keeps locks: nodes that speak HTTP don't, so set cluster.locks to \"etcd\", \"consul\" or \"redis\"";
+                let message = "a lock around loads needs a lock backend: the HTTP transport does not support locks, so set cluster.locks to \"etcd\", \"consul\" or \"redis\"";
                 self.report(&key, message);
             }
         }
@@ -397,7 +394,7 @@ impl RuleChecker<'_> {
             };
             let key = format!("groups.{name}.origin.listen");
             if has_url && !listens {
-                self.report(&format!("{key}_url"), "listen names no channel to hear there: set that too");
+                self.report(&format!("{key}_url"), "listen_url needs a channel in listen: set that too");
             } else if listens && self.config.node.transport == Transport::Http {
                 let message = "nodes that speak HTTP can't invalidate whole groups, as is needed after a lost connection: set node.transport to \"grpc\"";
                 self.report(&key, message);

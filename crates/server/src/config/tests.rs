@@ -53,7 +53,7 @@ fn non_loopback_gossip_is_allowed_with_key_or_insecure() {
     for rest in [key, "[security]\ninsecure = true"] {
         let config = Config::parse(&format!("{gossip}\n{rest}"), &[]).unwrap();
         assert_eq!(config.cluster.seeds, ["web1:5275", "[::1]:5275"]);
-        assert!(!format!("{config:?}").contains("AAEC"), "the secret stays one");
+        assert!(!format!("{config:?}").contains("AAEC"), "the key should be redacted");
     }
 }
 
@@ -70,12 +70,15 @@ fn locks_key_selects_the_backend() {
         let parsed = Config::parse(&format!("[cluster]\n{settings}"), &[]);
         if settings.contains("env:") {
             let errors = parsed.unwrap_err().to_string();
-            assert!(errors.starts_with("line 3: cluster.redis: expected the URL"), "it is followed: {errors}");
+            assert!(
+                errors.starts_with("line 3: cluster.redis: expected the URL"),
+                "the reference should be resolved: {errors}"
+            );
             continue;
         }
         let cluster = parsed.unwrap().cluster;
         assert_eq!(cluster.locks, backend, "{settings}");
-        assert!(!format!("{cluster:?}").contains("hunter2"), "a password stays one");
+        assert!(!format!("{cluster:?}").contains("hunter2"), "the password should be redacted");
     }
 }
 
@@ -132,7 +135,7 @@ fn data_dir_is_used_only_when_state_must_be_durable() {
     assert_eq!(data_dir("node.data_dir = 'x'\n[groups.a]\nwrite = 'behind'"), Some("x".into()));
     assert_eq!(data_dir("node.data_dir = 'x'\n[groups.a]\nwrite = 'through'"), Some("x".into()));
     assert_eq!(data_dir("[groups.a]\nwrite = 'through'"), None);
-    assert_eq!(data_dir("node.data_dir = 'x'\n[groups.a]"), Some("x".into()), "for the fences of locks");
+    assert_eq!(data_dir("node.data_dir = 'x'\n[groups.a]"), Some("x".into()), "needed for fencing tokens");
     let by_etcd = "cluster = { locks = 'etcd', etcd = ['http://127.0.0.1:2379'] }";
     assert_eq!(data_dir(&format!("node.data_dir = 'x'\n{by_etcd}\n[groups.a]")), None);
     assert_eq!(data_dir("[groups.a]"), None);

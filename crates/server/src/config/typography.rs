@@ -17,7 +17,7 @@ pub(crate) fn lookalike_hint(ch: char) -> Option<String> {
             format!("there is a no-break or other special space (U+{code:04X}): write a plain one in its place")
         }
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2064}' | '\u{feff}' => {
-            format!("there is a character that can't be seen (U+{code:04X}): delete it, or type the line anew")
+            format!("there is an invisible character (U+{code:04X}): delete it, or retype the line")
         }
         '\u{ff01}'..='\u{ff5e}' => {
             let plain = char::from_u32(code - 0xff01 + u32::from('!')).unwrap_or(ch);

@@ -33,7 +33,9 @@ mod tests {
     #[test]
     fn capital_m_is_rejected_with_advice() {
         for text in ["5M", "1h 5M", "5 M", "5M30s", "PT5M"] {
-            let Err(DurationError::Ambiguous(message)) = parse_duration(text) else { panic!("{text} is taken") };
+            let Err(DurationError::Ambiguous(message)) = parse_duration(text) else {
+                panic!("{text} should be rejected")
+            };
             assert!(message.contains("write \"5m\" for minutes"), "{message}");
         }
     }

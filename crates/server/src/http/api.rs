@@ -143,7 +143,7 @@ impl ApiState {
             return Err(Problem::new(ErrorKind::Draining, "The node is leaving: send requests to another one."));
         }
         if !self.node.view().is_serving() {
-            let detail = "The node is not a serving member of the cluster: check that the members name it.";
+            let detail = "The node is not a serving member of the cluster: check that it is in the member list.";
             return Err(Problem::new(ErrorKind::NoAuthority, detail));
         }
         if let Some(failure) = self.node.records_failure() {
@@ -151,12 +151,12 @@ impl ApiState {
         }
         if !self.node.is_settled() {
             let detail =
-                "The node claims slots from the nodes that had them: this takes milliseconds, if those answer.";
+                "The node is claiming slots from their previous owners: this takes milliseconds if they respond.";
             return Err(Problem::new(ErrorKind::NoAuthority, detail));
         }
         if !self.node.has_established_authority() {
-            let detail = "The node can't prove yet that it has its keys, which groups with strong consistency demand: after a \
-                          start without anybody who had them before, this takes as long as the registry's lease.";
+            let detail = "The node can't prove yet that it owns its keys, which strong consistency requires: if no previous owner \
+             is running, this takes as long as the registry's lease.";
             return Err(Problem::new(ErrorKind::NoAuthority, detail));
         }
         Ok(())

@@ -170,7 +170,7 @@ impl Upload<'_> {
             while bytes.len() <= len {
                 let Some(frame) = body.frame().await else { return Ok(false) };
                 let frame =
-                    frame.map_err(|_| Problem::bad_request("The body broke off, or its chunks are malformed."))?;
+                    frame.map_err(|_| Problem::bad_request("The body is truncated, or its chunks are malformed."))?;
                 let Ok(data) = frame.into_data() else { continue };
                 if data.len() > *len_max - bytes.len() {
                     return Err(too_large(*len_max));
@@ -182,7 +182,7 @@ impl Upload<'_> {
         timeout_at(*deadline, read).await.unwrap_or_else(|_| {
             Err(Problem::new(
                 ErrorKind::TimedOut,
-                "The body had not come by the deadline: send it faster, or allow more time with Larder-Timeout-Ms.",
+                "The body did not arrive by the deadline: send it faster, or allow more time with Larder-Timeout-Ms.",
             ))
         })
     }

@@ -117,7 +117,7 @@ pub(super) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
         (None, Some(EntityTags::Any)) => Precondition::Simple(Condition::IfAbsent),
         // No version can match, so fail without contacting the owner.
         (Some(EntityTags::Listed(tags)), _) if tags.iter().all(|tag| tag.is_weak) => {
-            let detail = "No value has such an ETag, or it is a weak one, which If-Match never takes: read the key and try again.";
+            let detail = "No value has such an ETag, or it is a weak one, which If-Match never matches: read the key and try again.";
             return Err(Problem::new(ErrorKind::VersionMismatch, detail));
         }
         (Some(EntityTags::Listed(tags)), None) if tags.len() == 1 => {
@@ -134,7 +134,7 @@ pub(super) fn check_match(headers: &HeaderMap, version: Option<Version>) -> Resu
         Some(tags) if version.is_some_and(|version| tags.matches(version, false)) => Ok(()),
         Some(_) => Err(Problem::new(
             ErrorKind::VersionMismatch,
-            "The key has another version than If-Match names: read it without the condition.",
+            "The key's version does not match If-Match: read it without the condition.",
         )),
     }
 }
@@ -207,7 +207,7 @@ pub(super) fn tags(headers: &HeaderMap) -> Result<Tags, Problem> {
     for name in names.filter(|name| !name.is_empty()) {
         let tag = Tag::of(name);
         if !tags.iter().any(|known| known == tag) && !tags.push(tag) {
-            return Err(Problem::bad_request(format!("Larder-Tags has too many tags: {TAGS_MAX} is the most.")));
+            return Err(Problem::bad_request(format!("Larder-Tags has too many tags: the limit is {TAGS_MAX}.")));
         }
     }
     Ok(tags)
@@ -236,7 +236,7 @@ fn single_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option
     let mut values = headers.get_all(name).iter();
     match (values.next(), values.next()) {
         (value, None) => Ok(value),
-        _ => Err(Problem::bad_request(format!("The header {name} stands more than once: give it once."))),
+        _ => Err(Problem::bad_request(format!("The header {name} appears more than once: give it once."))),
     }
 }
 

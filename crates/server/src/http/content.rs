@@ -12,7 +12,7 @@ pub(super) fn check(parts: &Parts) -> Result<(), Problem> {
     if is_encoded(&parts.headers) {
         return Err(Problem::new(
             ProblemKind::ContentEncoding,
-            "Send the body as it is, without Content-Encoding; or have a value keep its coding as its type: Content-Type: application/gzip.",
+            "Send the body as it is, without Content-Encoding; or declare the encoding as the value's type: Content-Type: application/gzip.",
         ));
     }
     // RFC 9110, section 14.5.

@@ -64,7 +64,7 @@ impl DeadLetterApi<'_> {
             Retried::Written(version) => Ok(no_content(version)),
             Retried::Overtaken(version) => {
                 let detail = format!(
-                    "The key was written again as version {version}, which this write would undo: drop the dead letter, or put the key anew."
+                    "The key was written again as version {version}, which this write would undo: drop the dead letter, or put the key again."
                 );
                 Err(Problem::new(ProblemKind::Overtaken, detail))
             }

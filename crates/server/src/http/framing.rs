@@ -72,7 +72,7 @@ fn parse_framing(head: &[u8]) -> Result<Framing, &'static str> {
             14 if name.eq_ignore_ascii_case(b"content-length") => {
                 let parsed = parse_length(value).ok_or("the Content-Length is not a number")?;
                 if length.replace(parsed).is_some() {
-                    return Err("the Content-Length stands twice");
+                    return Err("the Content-Length appears twice");
                 }
             }
             17 if name.eq_ignore_ascii_case(b"transfer-encoding") => {
@@ -114,7 +114,7 @@ mod tests {
                 Ok(framing)
             }
             HeaderScan::Rejected(reason) => Err(reason),
-            HeaderScan::Partial { .. } => panic!("{head:?} is whole"),
+            HeaderScan::Partial { .. } => panic!("{head:?} should be complete"),
         }
     }
 

@@ -29,7 +29,7 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T
         } else {
             syntax_hint(text.trim_ascii_start())
         };
-        return Err(invalid_body(example, hint.as_deref().unwrap_or("this is no object")));
+        return Err(invalid_body(example, hint.as_deref().unwrap_or("this is not an object")));
     }
     serde_json::from_str(&text).map_err(|error| match hint_for_error(&text, &error) {
         Some(hint) => invalid_body(example, &format!("at line {} column {}, {hint}", error.line(), error.column())),

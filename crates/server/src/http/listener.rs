@@ -252,6 +252,6 @@ async fn serve_connection(
 }
 
 fn overloaded_response() -> Response {
-    Problem::new(ErrorKind::Overloaded, "This node has all the connections it takes: ask another one, or try again.")
+    Problem::new(ErrorKind::Overloaded, "This node has reached its connection limit: use another node, or try again.")
         .into()
 }

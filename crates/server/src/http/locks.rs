@@ -81,7 +81,7 @@ impl LockApi {
         let acquired = tokio::select! {
             // Check for a disconnect first, so that a departed client is never granted the lock.
             biased;
-            () = wait_for_eof(client_eof) => Err(Error::new(ErrorKind::TimedOut, "the client has gone: keep the connection while waiting")),
+            () = wait_for_eof(client_eof) => Err(Error::new(ErrorKind::TimedOut, "the client disconnected: keep the connection open while waiting")),
             acquired = with_deadline(deadline, self.locks.take_for_another(request)) => acquired,
             // This cannot fail, because the sender outlives the listeners.
             _ = draining.wait_for(|draining| *draining) => {
@@ -89,7 +89,8 @@ impl LockApi {
             }
         };
         let Some(delivery) = acquired? else {
-            let detail = "Another held the lock all the time: wait longer with wait_ms, or try again later.";
+            let detail =
+                "Another client held the lock for the whole wait: wait longer with wait_ms, or try again later.";
             return Err(Problem::new(ProblemKind::LockHeld, detail));
         };
         let grant = delivery.grant();
@@ -117,8 +118,7 @@ impl LockApi {
     /// Releases the lock held by the token in `query`.
     pub(super) async fn release(&self, name: &str, query: &str, parts: &Parts) -> Result<Response, Problem> {
         let (name, deadline) = parse_name_and_deadline(name, parts)?;
-        let missing =
-            || Problem::bad_request("Say with which token the lock is held: DELETE /v1/locks/NAME?token=TOKEN.");
+        let missing = || Problem::bad_request("Pass the lock's token: DELETE /v1/locks/NAME?token=TOKEN.");
         let token = query.strip_prefix("token=").filter(|token| !token.contains('&')).ok_or_else(missing)?;
         let token = String::from_utf8(route::decode(token)?.into_owned()).map_err(|_| lock_lost())?;
         let token = parse_token(token)?;
@@ -197,8 +197,7 @@ fn parse_token(token: String) -> Result<LockToken, Problem> {
 }
 
 fn lock_lost() -> Problem {
-    let detail =
-        "The lock ran out, was freed, or never was held with this token: stop what it protects, and take it anew.";
+    let detail = "The lock expired, was released, or was never held with this token: stop the protected work and acquire it again.";
     Problem::new(ProblemKind::LockLost, detail)
 }
 

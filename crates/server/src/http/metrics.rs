@@ -50,7 +50,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_gets",
         kind: MetricType::Counter,
         labels: &["group"],
-        help: "Gets that clients and callers asked of this node",
+        help: "Gets received from clients and local callers",
         read: |sources, samples| sources.each_group(|name, served| samples.count(&[name], served.group.stats().gets())),
     },
     MetricFamily {
@@ -70,7 +70,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_misses",
         kind: MetricType::Counter,
         labels: &["group"],
-        help: "Gets that the node's own store could not answer, but for those that another node answered with a stale value",
+        help: "Gets that missed the node's own store, except those that a peer answered with a stale value",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.count(&[name], served.group.stats().misses.sum()))
         },
@@ -79,7 +79,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_stale_hits",
         kind: MetricType::Counter,
         labels: &["group"],
-        help: "Gets answered with a value past its ttl, as the group allows; whichever node had it",
+        help: "Gets answered with a stale value, from this node or a peer",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.count(&[name], served.group.stats().stale_hits.sum()))
         },
@@ -101,7 +101,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_loads_deduped",
         kind: MetricType::Counter,
         labels: &["group"],
-        help: "Gets that shared the load of another",
+        help: "Gets that joined a load already in flight",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.count(&[name], served.group.stats().loads_deduped.sum()))
         },
@@ -123,7 +123,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_load_locks",
         kind: MetricType::Counter,
         labels: &["group", "result"],
-        help: "Loads that were to be made under a lock; `bypassed` ones were made without",
+        help: "Loads that required a lock; `bypassed` loads ran without it",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 LoadLockResult::ALL.iter().try_for_each(|result| {
@@ -136,7 +136,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_server_requests",
         kind: MetricType::Counter,
         labels: &["group", "transport"],
-        help: "Requests that other nodes made of this one",
+        help: "Requests received from peers",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 Protocol::ALL.iter().try_for_each(|over| {
@@ -149,7 +149,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_evictions",
         kind: MetricType::Counter,
         labels: &["group", "tier", "reason"],
-        help: "Entries that left the store",
+        help: "Entries removed from the store",
         read: |sources, samples| {
             sources.each_tier(|name, tier, stats| {
                 let evictions = &stats.evictions;
@@ -164,7 +164,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_invalidations",
         kind: MetricType::Counter,
         labels: &["group"],
-        help: "Deletes and invalidations carried out at this node",
+        help: "Deletes and invalidations applied by this node",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.count(&[name], served.group.stats().invalidations.sum()))
         },
@@ -173,7 +173,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_handoff_entries",
         kind: MetricType::Counter,
         labels: &["group", "direction"],
-        help: "Entries that came with slots from other nodes, or went with slots to them",
+        help: "Entries received or sent in slot handoffs",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 let handoffs = &served.group.stats().handoffs;
@@ -187,7 +187,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_peer_requests",
         kind: MetricType::Counter,
         labels: &["peer", "result"],
-        help: "Requests that this node made of another",
+        help: "Requests sent to peers",
         read: |sources, samples| {
             sources.node.view().peers().try_for_each(|peer| {
                 RequestResult::ALL.iter().try_for_each(|result| {
@@ -200,7 +200,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_writes",
         kind: MetricType::Counter,
         labels: &["group", "mode", "result"],
-        help: "Writes that this node carried out as the owner; mode is the group's `write`",
+        help: "Writes that this node applied as the owner; mode is the group's `write`",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 let mode = match (served.group.writes_through(), served.group.writes_behind()) {
@@ -218,7 +218,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_dead_letters",
         kind: MetricType::Counter,
         labels: &["group"],
-        help: "Writes that were acknowledged and that the origin refused for good",
+        help: "Acknowledged writes that the origin rejected permanently",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.count(&[name], served.group.stats().dead_letters.sum()))
         },
@@ -227,14 +227,14 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_view_changes",
         kind: MetricType::Counter,
         labels: &[],
-        help: "How often the members changed",
+        help: "Membership changes",
         read: |sources, samples| samples.count(&[], sources.node.view_changes()),
     },
     MetricFamily {
         name: "larder_origin_requests",
         kind: MetricType::Counter,
         labels: &["group", "op", "result"],
-        help: "Requests to the origin; summed over the nodes, what it saw",
+        help: "Requests to the origin; the sum over all nodes is the total that the origin received",
         read: |sources, samples| {
             sources.each_origin(|name, op, stats| {
                 RequestResult::ALL
@@ -247,7 +247,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_lock_acquisitions",
         kind: MetricType::Counter,
         labels: &["result"],
-        help: "Locks that somebody wanted at this node",
+        help: "Attempts to acquire a lock through this node",
         read: |sources, samples| {
             let acquisitions = &sources.locks.stats().acquisitions;
             LockResult::ALL
@@ -259,7 +259,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_locks_lost",
         kind: MetricType::Counter,
         labels: &[],
-        help: "Locks that were had at this node and not freed: their ttl ran out, or they were taken away",
+        help: "Locks acquired through this node that expired or were revoked before release",
         read: |sources, samples| samples.count(&[], sources.locks.stats().lost.sum()),
     },
     MetricFamily {
@@ -293,7 +293,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_member_reached",
         kind: MetricType::Gauge,
         labels: &["member"],
-        help: "Whether this node reaches another member: 1, or 0 since it last failed to",
+        help: "1 if this node can reach the member, 0 if its last attempt failed",
         read: |sources, samples| {
             sources
                 .node
@@ -313,14 +313,14 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_locks_held",
         kind: MetricType::Gauge,
         labels: &[],
-        help: "Locks that were had at this node and are held",
+        help: "Locks acquired through this node that are still held",
         read: |sources, samples| samples.gauge(&[], sources.locks.held().len() as u64),
     },
     MetricFamily {
         name: "larder_origin_in_flight",
         kind: MetricType::Gauge,
         labels: &["group"],
-        help: "Requests to the origin under way",
+        help: "In-flight requests to the origin",
         read: |sources, samples| {
             sources.each_group(|name, served| samples.gauge(&[name], served.group.origin_in_flight() as u64))
         },
@@ -329,14 +329,14 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_write_behind_pending",
         kind: MetricType::Gauge,
         labels: &["group"],
-        help: "Writes in this node's journal that it is to bring to the origin",
+        help: "Writes in this node's journal that it has yet to flush to the origin",
         read: |sources, samples| sources.each_write_behind_group(|name, stats| samples.gauge(&[name], stats.pending)),
     },
     MetricFamily {
         name: "larder_write_behind_oldest_seconds",
         kind: MetricType::Gauge,
         labels: &["group"],
-        help: "How long ago the oldest of them was acknowledged; 0 if there is none",
+        help: "Age of the oldest unflushed write; 0 if there is none",
         read: |sources, samples| {
             let now_ms = sources.node.clock().wall_ms();
             sources.each_write_behind_group(|name, stats| {
@@ -349,7 +349,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_write_behind_failed",
         kind: MetricType::Gauge,
         labels: &[],
-        help: "1 once the journal's disk has failed: the node takes no writes that go behind until it is started again",
+        help: "1 once the journal's disk has failed: the node rejects write-behind writes until it is restarted",
         read: |sources, samples| samples.gauge(&[], sources.node.records_failure().is_some().into()),
     },
     MetricFamily {
@@ -363,7 +363,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_get_duration_seconds",
         kind: MetricType::Histogram,
         labels: &["group", "outcome"],
-        help: "How long clients' gets of single keys took in this node",
+        help: "Time that this node took to serve single-key gets from clients",
         read: |sources, samples| {
             sources.each_group(|name, served| {
                 let durations = &served.group.stats().get_durations;
@@ -386,7 +386,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_lock_wait_seconds",
         kind: MetricType::Histogram,
         labels: &[],
-        help: "How long it took until a lock was had, or not",
+        help: "Time spent waiting for a lock, whether or not it was acquired",
         read: |sources, samples| samples.histogram(&[], &sources.locks.stats().waits.snapshot()),
     },
     MetricFamily {
@@ -404,7 +404,7 @@ const FAMILIES: &[MetricFamily] = &[
         name: "larder_peer_batch_size",
         kind: MetricType::Histogram,
         labels: &["peer"],
-        help: "Requests that went to another node in one frame; of gRPC between nodes",
+        help: "Requests per frame sent to a peer over gRPC",
         read: |sources, samples| {
             let view = sources.node.view();
             view.peers().try_for_each(|peer| {
@@ -450,7 +450,7 @@ impl MetricSources {
 
 impl fmt::Debug for MetricSources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sources").field("node", self.node.name()).finish_non_exhaustive()
+        f.debug_struct("MetricSources").field("node", self.node.name()).finish_non_exhaustive()
     }
 }
 

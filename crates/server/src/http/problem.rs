@@ -84,35 +84,36 @@ impl ProblemKind {
         use ErrorKind as E;
         match self {
             Self::NotFound => (StatusCode::NOT_FOUND, "There is no such key."),
-            Self::LockHeld => (StatusCode::CONFLICT, "Another holds the lock."),
-            Self::LockLost => (StatusCode::CONFLICT, "The lock is not held with this token, or not any more."),
+            Self::LockHeld => (StatusCode::CONFLICT, "Another client holds the lock."),
+            Self::LockLost => (StatusCode::CONFLICT, "The lock is not, or no longer, held with this token."),
             Self::UnknownPath => (StatusCode::NOT_FOUND, "There is nothing at this path."),
-            Self::MethodNotAllowed => (StatusCode::METHOD_NOT_ALLOWED, "The path does not take this method."),
+            Self::MethodNotAllowed => (StatusCode::METHOD_NOT_ALLOWED, "The path does not support this method."),
             Self::BadConfiguration => {
-                (StatusCode::BAD_REQUEST, "The configuration has mistakes, and nothing was changed.")
+                (StatusCode::BAD_REQUEST, "The configuration is invalid, so nothing was changed.")
             }
             Self::UnknownDeadLetter => (StatusCode::NOT_FOUND, "The node has no such dead letter."),
-            Self::Overtaken => (StatusCode::CONFLICT, "The dead letter's key was written since."),
+            Self::Overtaken => (StatusCode::CONFLICT, "A newer write has superseded the dead letter."),
             Self::ContentEncoding => {
-                (StatusCode::UNSUPPORTED_MEDIA_TYPE, "The body has a content coding, and is taken only as it is.")
+                (StatusCode::UNSUPPORTED_MEDIA_TYPE, "Request bodies with a Content-Encoding are not supported.")
             }
             Self::Error(kind) => match kind {
                 E::Invalid => (StatusCode::BAD_REQUEST, "The key, the group, a header or the body is malformed."),
                 E::UnknownGroup => (StatusCode::NOT_FOUND, "There is no such group."),
-                E::ReadOnly => (StatusCode::METHOD_NOT_ALLOWED, "The group has an origin and takes no writes."),
+                E::ReadOnly => (StatusCode::METHOD_NOT_ALLOWED, "The group has an origin and is read-only."),
                 E::VersionMismatch => {
                     (StatusCode::PRECONDITION_FAILED, "The condition of If-Match or If-None-Match does not hold.")
                 }
-                E::IdempotencyKeyReused => {
-                    (StatusCode::UNPROCESSABLE_ENTITY, "The Idempotency-Key stands for another write of the key.")
-                }
+                E::IdempotencyKeyReused => (
+                    StatusCode::UNPROCESSABLE_ENTITY,
+                    "The Idempotency-Key was already used for a different write to the key.",
+                ),
                 E::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "The key or the value is over its limit."),
-                E::Overloaded => (StatusCode::SERVICE_UNAVAILABLE, "A limit on waiting work was reached."),
+                E::Overloaded => (StatusCode::SERVICE_UNAVAILABLE, "Too many requests are pending."),
                 E::OwnerUnreachable => {
-                    (StatusCode::SERVICE_UNAVAILABLE, "No node that may answer for the key can be reached.")
+                    (StatusCode::SERVICE_UNAVAILABLE, "No node that may serve the key is reachable.")
                 }
                 E::NoAuthority => {
-                    (StatusCode::SERVICE_UNAVAILABLE, "The node has no proof that it may answer for the key.")
+                    (StatusCode::SERVICE_UNAVAILABLE, "The node has no proof of its authority to serve the key.")
                 }
                 E::Draining => (StatusCode::SERVICE_UNAVAILABLE, "The node is leaving."),
                 E::TimedOut => (StatusCode::GATEWAY_TIMEOUT, "The deadline passed."),
@@ -165,7 +166,7 @@ impl Problem {
     /// Creates a 405. `allow` lists the supported methods, in the format of the `Allow` header.
     #[must_use]
     pub fn method_not_allowed(allow: &'static str) -> Self {
-        let detail = format!("Use one of the methods that this path takes: {allow}.");
+        let detail = format!("Use one of the methods that this path supports: {allow}.");
         Self { allow: Some(allow), ..Self::new(ProblemKind::MethodNotAllowed, detail) }
     }
 

@@ -21,7 +21,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         name: "process_cpu_seconds",
         kind: MetricType::Counter,
         labels: &[],
-        help: "Time that processors spent on the process, in seconds",
+        help: "CPU time used by the process, in seconds",
         read: |_, samples| {
             let spent = clock_gettime(ClockId::ProcessCPUTime);
             samples.seconds(spent.tv_sec as f64 + spent.tv_nsec as f64 / 1e9)
@@ -42,7 +42,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         name: "process_max_fds",
         kind: MetricType::Gauge,
         labels: &[],
-        help: "How many file descriptors may be open",
+        help: "Maximum number of open file descriptors",
         read: |_, samples| getrlimit(Resource::Nofile).current.map_or(Ok(()), |max| samples.gauge(&[], max)),
     },
     MetricFamily {
@@ -56,7 +56,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         name: "process_resident_memory_bytes",
         kind: MetricType::Gauge,
         labels: &[],
-        help: "Memory that the process takes, in bytes",
+        help: "Resident memory size, in bytes",
         read: |_, samples| read_memory_size("VmRSS:").map_or(Ok(()), |bytes| samples.gauge(&[], bytes)),
     },
     MetricFamily {

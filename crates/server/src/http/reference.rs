@@ -19,62 +19,62 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
     (
         "`Larder-Timeout-Ms`",
         "any",
-        "How long the whole work may take, in milliseconds: 10,000 unless given, 60,000 at most.",
+        "Timeout for the whole request, in milliseconds: 10,000 by default, 60,000 at most.",
     ),
-    ("`If-None-Match: \"<version>\"`", "GET, HEAD", "304 without the value if the client has it."),
+    ("`If-None-Match: \"<version>\"`", "GET, HEAD", "Returns 304 without a body if the version matches."),
     (
         "`If-Match: \"<version>\"`",
         "GET, HEAD, PUT, DELETE",
-        "Only while the key has this version; else 412. Also a list of versions, or `*` for any. A read of a missing key is 404.",
+        "Requires that the key has this version, otherwise 412. Also accepts a list of versions, or `*` for any. A read of a missing key is 404.",
     ),
     (
         "`If-None-Match: *`",
         "PUT, DELETE",
-        "Only where a get would find nothing; else 412. With a list of versions: only while the key has none of them.",
+        "Requires that a get would find nothing, otherwise 412. With a list of versions, requires that the key has none of them.",
     ),
     (
         "`Cache-Control: max-age=<seconds>`",
         "PUT",
-        "The key's own ttl. One of 0 is refused, with a 400; but a `Cache-Control` of `max-age=0` and nothing else sets none if the request has \
-         `Origin` or `Sec-Fetch-Mode` too: browsers add it on their own, as `fetch` does with `cache: \"no-cache\"`.",
+        "The ttl for this key. 0 is rejected with a 400. A bare `max-age=0` is ignored if the request also has \
+         `Origin` or `Sec-Fetch-Mode`, because browsers add it automatically, as `fetch` does with `cache: \"no-cache\"`.",
     ),
-    ("`Larder-Ttl-Ms`", "PUT", "The same in milliseconds, at least 1; stands above `max-age`."),
+    ("`Larder-Ttl-Ms`", "PUT", "The ttl in milliseconds, at least 1. Overrides `max-age`."),
     (
         "`Content-Type`",
         "PUT",
-        "Kept, and told to whoever gets the value. Plain `application/x-www-form-urlencoded` is not: curl and others say so of whatever they send.",
+        "Stored and returned with the value. A bare `application/x-www-form-urlencoded` is ignored, because curl and other clients send it by default.",
     ),
     (
         "`Content-Encoding`",
         "PUT, POST",
-        "Refused, with a 415: values are kept as they come. Send them as they are, or with a type such as `application/gzip`.",
+        "Rejected with a 415, because values are stored as received. Send them unencoded, or with a type such as `application/gzip`.",
     ),
-    ("`Content-Range`", "PUT", "Refused, with a 400: a PUT replaces the whole value."),
-    ("`Larder-Tags: <tag>, <tag>`", "PUT", "By which the value can be invalidated together with others: at most 15."),
+    ("`Content-Range`", "PUT", "Rejected with a 400: a PUT replaces the whole value."),
+    ("`Larder-Tags: <tag>, <tag>`", "PUT", "Up to 15 tags, for invalidating related values together."),
     (
         "`Idempotency-Key`",
         "PUT, DELETE",
-        "A repetition under the same key is answered as the first was, for 10 minutes, unless a crash of the key's owner makes it \
-         forget. Another operation or body under it is refused, with a 422. At most 256 characters.",
+        "For 10 minutes, a retry with the same idempotency key gets the original response, unless the key's owner crashes. \
+         Reusing it with a different operation or body is rejected with a 422. At most 256 characters.",
     ),
     (
         "`Accept`",
         "GET, HEAD of `/metrics`",
-        "`text/plain` for Prometheus' text format 0.0.4; OpenMetrics 1.0.0 unless that is preferred.",
+        "`text/plain` for Prometheus' text format 0.0.4; the default is OpenMetrics 1.0.0.",
     ),
 ];
 
 /// The response headers sent with a value: name and description.
 const RESPONSE_HEADERS: &[(&str, &str)] = &[
-    ("`ETag`", "The version in quotes: 24 hexadecimal digits, later versions greater. Also on the answer to a PUT."),
+    ("`ETag`", "The version in quotes: 24 hexadecimal digits, later versions greater. Also in the response to a PUT."),
     ("`Age`", "Seconds since the value's load began."),
-    ("`Larder-Ttl-Ms`", "What is left of its ttl, in milliseconds; absent if it has none."),
+    ("`Larder-Ttl-Ms`", "The remaining ttl in milliseconds. Absent if the value has no ttl."),
     (
         "`Cache-Control`",
-        "`no-cache`, or `max-age` if the group has a `downstream_max_age`: from the start of the load, as `Age`, and never beyond the ttl or what an HTTP origin allows. `no-store` if that says so, or `private`.",
+        "`no-cache`, or `max-age` if the group has a `downstream_max_age`. Like `Age`, it counts from the start of the load, and it never exceeds the ttl or what an HTTP origin allows. `no-store` if the origin sent `no-store` or `private`.",
     ),
-    ("`Content-Type`", "As the origin or the writer gave it, else `application/octet-stream`."),
-    ("`Cache-Status`", "How the value was come by, see below. Also on a 404."),
+    ("`Content-Type`", "As set by the origin or the writer, otherwise `application/octet-stream`."),
+    ("`Cache-Status`", "How the value was obtained; see below. Also on a 404."),
 ];
 
 /// Renders `docs/http.md`.
@@ -125,15 +125,19 @@ fn append_errors_table(text: &mut String) {
 fn append_limits_table(text: &mut String) {
     let limits = HttpLimits::default();
     let seconds = |duration: std::time::Duration| format!("{} s", duration.as_secs());
-    let long = format!("bodies over {} KiB, all together", SHORT_LEN_MAX >> 10);
+    let long = format!("bodies over {} KiB, in total", SHORT_LEN_MAX >> 10);
     let rows = [
-        ("connections of a listener", limits.connections_max.to_string(), "the next are answered 503 and closed"),
-        ("a request's head", format!("{} KiB, 100 headers", limits.head_len_max / 1024), "431"),
-        ("from connecting, or from the first byte, to the end of a head", seconds(limits.head_time_max), "closed"),
-        ("between two requests, and for a client that does not read", seconds(limits.idle_time_max), "closed"),
+        ("connections per listener", limits.connections_max.to_string(), "new connections get a 503 and are closed"),
+        ("request headers", format!("{} KiB, 100 headers", limits.head_len_max / 1024), "431"),
+        (
+            "time from connecting, or from the first byte, to the end of the headers",
+            seconds(limits.head_time_max),
+            "closed",
+        ),
+        ("idle time between requests, or while the client does not read", seconds(limits.idle_time_max), "closed"),
         ("a body", "the request's deadline".to_owned(), "504"),
         (&*long, format!("{} MiB", UPLOAD_LEN_MAX >> 20), "they wait until their deadlines, then 503"),
-        ("a value that is put", "`max_value` of its group".to_owned(), "413"),
+        ("value size in a PUT", "`max_value` of its group".to_owned(), "413"),
     ];
     append_table(
         text,

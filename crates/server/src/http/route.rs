@@ -31,7 +31,7 @@ const GET_MANY: Endpoint =
 const INVALIDATE: Endpoint = Endpoint {
     path: "/v1/groups/{group}/invalidate",
     methods: "POST",
-    description: "Drops what is cached on every node, the origin untouched: of `{\"keys\":[…]}` (or `keys_b64`), at most 1,000, of `{\"tags\":[…]}`, or of the whole group, `{\"all\":true}`. 204.",
+    description: "Invalidates cached entries on every node without touching the origin: by key with `{\"keys\":[…]}` (or `keys_b64`), at most 1,000, by tag with `{\"tags\":[…]}`, or the whole group with `{\"all\":true}`. 204.",
 };
 const GROUPS: Endpoint = Endpoint {
     path: "/v1/groups",
@@ -41,26 +41,26 @@ const GROUPS: Endpoint = Endpoint {
 const CLUSTER: Endpoint = Endpoint {
     path: "/v1/cluster",
     methods: READ_METHODS,
-    description: "The members as this node sees them; `unreached_ms` is for how long it has not reached one, or null; `http` is empty for one that has not said yet where its API is. \
-            `journal_failure` says what is wrong with the journal's disk, if it has failed.",
+    description: "The members as this node sees them. `unreached_ms` is how long a member has been unreachable, or null. `http` is empty until the member reports its API address. \
+     `journal_failure` holds the error if the journal's disk has failed.",
 };
 const OWNER: Endpoint = Endpoint {
     path: "/v1/cluster/owner/{group}/{key}",
     methods: READ_METHODS,
-    description: "The key's slot, its owner, and who answers while the owner can't be reached.",
+    description: "The key's slot, its owner, and the stand-in that serves it while the owner is unreachable.",
 };
 const LOCKS: Endpoint = Endpoint {
     path: "/v1/locks",
     methods: READ_METHODS,
-    description: "The locks that this node keeps, and those that were had at it, at most 1,000 and how many there are beyond: `{\"locks\":[{\"name\":\"…\",\"name_b64\":null,\"node\":\"a\",\"fence\":42,\"ttl_left_ms\":9000,\"waiters\":0}],\"more\":0}`; \
+    description: "Up to 1,000 locks that this node manages or that were acquired through it, and the number omitted: `{\"locks\":[{\"name\":\"…\",\"name_b64\":null,\"node\":\"a\",\"fence\":42,\"ttl_left_ms\":9000,\"waiters\":0}],\"more\":0}`; \
             a name that is not UTF-8 is in `name_b64`.",
 };
 const LOCK: Endpoint = Endpoint {
     path: "/v1/locks/{name}",
     methods: "POST, PUT, DELETE",
-    description: "A lock. POST of `{\"ttl_ms\":10000,\"wait_ms\":5000}` (those are the defaults) takes it: 200 and \
+    description: "A lock. POST of `{\"ttl_ms\":10000,\"wait_ms\":5000}` (those are the defaults) acquires it: 200 and \
             `{\"token\":\"…\",\"fence\":42,\"ttl_ms\":10000}`, or 409 `lock-held`. PUT of `{\"token\":\"…\"}` renews it: 200 and `{\"ttl_ms\":10000}`, \
-            and DELETE with `?token=…` frees it: 204; or 409 `lock-lost`.",
+            and DELETE with `?token=…` releases it: 204; or 409 `lock-lost`.",
 };
 const PEER: Endpoint = Endpoint {
     path: "/_groupcache/{group}/{key}",
@@ -71,7 +71,7 @@ const PEER: Endpoint = Endpoint {
 const PROBLEM: Endpoint = Endpoint {
     path: "/problems/{type}",
     methods: READ_METHODS,
-    description: "What the `type` of a problem means. Both listeners have it.",
+    description: "Explains a problem `type`. Served on both listeners.",
 };
 
 /// The endpoints of the client listener.
@@ -90,40 +90,40 @@ const METRICS: Endpoint = Endpoint { path: "/metrics", methods: READ_METHODS, de
 const DRAIN: Endpoint = Endpoint {
     path: "/v1/drain",
     methods: "POST",
-    description: "Has the node leave, as SIGTERM does: answers 202 at once; when all is done, the process ends.",
+    description: "Drains the node, like SIGTERM. Returns 202 immediately; the process exits when the drain completes.",
 };
 const RELOAD: Endpoint = Endpoint {
     path: "/v1/reload",
     methods: "POST",
-    description: "Reads the configuration anew, as SIGHUP does, and takes up what can change while the node runs. Answers \
-            `{\"changed\":[…],\"needs_restart\":[…]}`, each a list of keys; or 400 and every mistake, and nothing has changed.",
+    description: "Reloads the configuration, like SIGHUP, and applies the settings that can change at runtime. Returns \
+            `{\"changed\":[…],\"needs_restart\":[…]}`, each a list of keys; or 400 with all errors, in which case nothing is changed.",
 };
 
 const DEAD_LETTERS: Endpoint = Endpoint {
     path: "/v1/dead-letters",
     methods: READ_METHODS,
-    description: "The writes that this node gave up because the origin refused them: `{\"dead_letters\":[…],\"next\":17}`, the oldest first, each \
+    description: "The writes that this node abandoned because the origin rejected them: `{\"dead_letters\":[…],\"next\":17}`, the oldest first, each \
             with `id`, `group`, `key` (or `key_b64`), `version`, `op`, `len`, `content_type`, `ttl_ms`, `idempotency_key`, `reason`, `written_ms` and \
-            `buried_ms`. `?n=` says how many (100; 1,024 at most), `?after=` from where to go on: after the `next` of the page before, \
+            `buried_ms`. `?n=` sets the page size (default 100, at most 1,024). To continue, set `?after=` to the previous page's `next`, \
             until that is null.",
 };
 const DEAD_LETTER: Endpoint = Endpoint {
     path: "/v1/dead-letters/{id}",
     methods: "GET, HEAD, DELETE",
-    description: "One of them, with its `value` in Base64, null for a delete. DELETE drops it for good: 204.",
+    description: "One dead letter, with its `value` in Base64, or null for a delete. DELETE discards it permanently: 204.",
 };
 const RETRY: Endpoint = Endpoint {
     path: "/v1/dead-letters/{id}/retry",
     methods: "POST",
-    description: "Writes it anew, as any write of its key, and drops it once that is acknowledged: 204 with the new `ETag`. 409 if this node \
+    description: "Retries the dead letter as a normal write, and discards it once the write is acknowledged: 204 with the new `ETag`. 409 if this node \
             knows of a later write of the key.",
 };
 
 const TAKEOVER: Endpoint = Endpoint {
     path: "/v1/takeover",
     methods: "POST",
-    description: "Has the node answer for slots that wait for members which may have acknowledged writes and don't come back: \
-            `{\"slots\":5461,\"without\":[\"c\"],\"told\":\"…\"}`. What only those had is given up.",
+    description: "Forces the node to serve slots that are waiting for departed members which may hold acknowledged writes: \
+            `{\"slots\":5461,\"without\":[\"c\"],\"told\":\"…\"}`. Writes held only by those members are lost.",
 };
 
 /// The endpoints of the admin listener.
@@ -248,7 +248,9 @@ pub(super) fn match_admin_route<'a>(method: &Method, path: &'a str) -> Result<Ad
 fn match_dead_letter_route(method: &Method, rest: &str) -> Result<AdminRoute<'static>, Problem> {
     let number = |id: &str| {
         let id = id.parse().ok().filter(|_| id.bytes().all(|byte| byte.is_ascii_digit()));
-        id.ok_or_else(|| Problem::bad_request("The id of a dead letter is a number, as GET /v1/dead-letters has it."))
+        id.ok_or_else(|| {
+            Problem::bad_request("The id of a dead letter is a number, as listed by GET /v1/dead-letters.")
+        })
     };
     match rest.split_once('/') {
         None => match *method {
@@ -293,7 +295,7 @@ fn reject_query<'a>(key: &'a str, uri: &Uri) -> Result<&'a str, Problem> {
 }
 
 pub(super) fn unknown_path() -> Problem {
-    Problem::new(ProblemKind::UnknownPath, "Look the paths up in docs/http.md.")
+    Problem::new(ProblemKind::UnknownPath, "See docs/http.md for the valid paths.")
 }
 
 /// Percent-decodes part of a path, exactly once.

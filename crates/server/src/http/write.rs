@@ -47,8 +47,8 @@ impl HttpWrite<'_> {
     /// compare a single version atomically with a write.
     async fn write_if_allowed(&self, op: WriteOp, versions: &VersionFilter) -> Result<Option<Version>, Problem> {
         if self.idempotency_key.is_some() && !versions.is_explicit_list() {
-            let detail = "An Idempotency-Key goes with one If-Match that names versions, or with If-None-Match: *. What other conditions come to may \
-                          change with each try: leave one of the two out.";
+            let detail = "An Idempotency-Key requires one If-Match that lists versions, or If-None-Match: *. Other conditions may \
+             evaluate differently on each retry: remove the Idempotency-Key or the condition.";
             return Err(Problem::bad_request(detail));
         }
         let mut backoff = INITIAL_BACKOFF;
@@ -81,7 +81,7 @@ impl HttpWrite<'_> {
             sleep(backoff.min(time_remaining(self.deadline))).await;
             backoff *= 2;
         }
-        let detail = "Others write the key all the time, so that its version could not be compared: try again.";
+        let detail = "The version could not be compared because the key kept changing: try again.";
         Err(Problem::new(ErrorKind::Overloaded, detail))
     }
 
@@ -98,8 +98,5 @@ impl HttpWrite<'_> {
 }
 
 fn version_mismatch() -> Problem {
-    Problem::new(
-        ErrorKind::VersionMismatch,
-        "The key has another version than the condition allows: read it and try again.",
-    )
+    Problem::new(ErrorKind::VersionMismatch, "The key's version does not match the condition: read it and try again.")
 }

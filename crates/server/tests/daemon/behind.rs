@@ -79,7 +79,7 @@ async fn writes_to_a_key_are_coalesced_and_the_newest_is_flushed() {
     sink.wait_for_rows("the newest", |rows| rows.get("k").is_some_and(|value| *value == (writes - 1).to_string()))
         .await;
     let applied = sink.applied_writes().len();
-    eprintln!("{applied} writes of the origin for {writes} of a key at 100 a second");
+    eprintln!("{applied} origin writes for {writes} writes to one key at 100/s");
     assert!(applied < writes / 2, "{applied} writes of the origin for {writes} that were acknowledged");
     sink.assert_in_order();
     assert_eq!(daemon.send(delete_key("k")).await.status, 204);
@@ -101,7 +101,7 @@ async fn origin_outage_causes_backpressure_and_backlog_is_flushed_afterwards() {
             204 => acknowledged.push(key),
             _ => break response,
         }
-        assert!(acknowledged.len() < 64, "a quarter of the capacity is the most");
+        assert!(acknowledged.len() < 64, "the backlog exceeds a quarter of the capacity");
     };
     assert_eq!(rejection.problem(), (503, "overloaded".to_owned()));
     assert!(!rejection.header("retry-after").is_empty() && acknowledged.len() > 8, "{rejection:?} {acknowledged:?}");
@@ -136,7 +136,7 @@ async fn draining_node_flushes_before_exiting() {
     }
     assert!(sink.applied_writes().is_empty());
     assert_eq!(daemon.post_admin("/v1/drain").await.status, 202);
-    assert_eq!(within(DRAIN_TIME_MAX, "its end", daemon.exit_code()).await, Some(0));
+    assert_eq!(within(DRAIN_TIME_MAX, "shutdown", daemon.exit_code()).await, Some(0));
     assert_eq!(sink.applied_writes().len(), 20);
 }
 
@@ -148,10 +148,10 @@ async fn node_that_cannot_flush_exits_on_time_and_retains_its_records() {
     sink.set_mode(SinkMode::Hanging);
     put(&daemon, "k", "v").await;
     assert_eq!(daemon.post_admin("/v1/drain").await.status, 202);
-    let exit_code = within(DRAIN_TIME_MAX + SHUTDOWN_TIMEOUT, "its end", daemon.exit_code()).await;
+    let exit_code = within(DRAIN_TIME_MAX + SHUTDOWN_TIMEOUT, "shutdown", daemon.exit_code()).await;
     assert_eq!(exit_code, Some(0), "{}", daemon.stderr());
     assert_eq!(sink.row("k"), None);
     sink.set_mode(SinkMode::Healthy);
     let _daemon = Daemon::start(&config).await;
-    sink.wait_for_rows("what it kept", |rows| rows.len() == 1).await;
+    sink.wait_for_rows("the retained record", |rows| rows.len() == 1).await;
 }

@@ -132,7 +132,7 @@ async fn first_gossip_node_to_restart_waits_for_the_peer_with_newer_records() {
     sink.assert_in_order();
     assert!(
         sink.applied_writes().iter().all(|write| write.value.as_deref() == Some("new")),
-        "what was overtaken is not made"
+        "a superseded write was flushed"
     );
 }
 
@@ -219,15 +219,15 @@ async fn check_loss_of_one_node(discovery: DiscoveryMode) {
     assert_eq!(
         get_available(&cluster[1], &second_keys).await.len(),
         0,
-        "the third may have gone on alone, and had later writes"
+        "the third node may have accepted newer writes alone"
     );
     let loss_reports = take_over_until_served(&cluster[1], &keys).await;
     assert!(
-        !loss_reports.is_empty() && loss_reports.iter().all(|report| report.contains("what only c has")),
+        !loss_reports.is_empty() && loss_reports.iter().all(|report| report.contains("stored only on c are")),
         "{loss_reports:?}"
     );
     for (key, response) in get_available(&cluster[0], &keys).await {
-        assert_eq!(response.as_deref(), Some(value(&key)), "{key}: nothing is only there");
+        assert_eq!(response.as_deref(), Some(value(&key)), "{key}: no record was only on the lost node");
     }
     put_all(&[&cluster[1]], &second_keys, "w").await;
     sink.set_mode(SinkMode::Healthy);
@@ -264,7 +264,7 @@ async fn check_loss_of_two_nodes(discovery: DiscoveryMode) {
     sink.set_mode(SinkMode::Healthy);
     let loss_reports = take_over_until_served(&cluster[0], &keys).await;
     assert!(
-        !loss_reports.is_empty() && loss_reports.iter().all(|report| report.contains("what only b, c has")),
+        !loss_reports.is_empty() && loss_reports.iter().all(|report| report.contains("stored only on b, c are")),
         "{loss_reports:?}"
     );
     let mut lost = Vec::new();
@@ -298,9 +298,9 @@ async fn fencing_origin_rejects_a_late_flush_from_a_paused_node() {
     cluster[owner].signal(Signal::STOP);
     cluster.wait_for_view(&survivors).await;
     put_with_retry(&cluster[survivors[0]], "k", "new").await;
-    sink.wait_for_rows("what the successor has", |rows| rows.get("k").is_some_and(|value| value == "new")).await;
+    sink.wait_for_rows("the successor's write", |rows| rows.get("k").is_some_and(|value| value == "new")).await;
     late.resume();
-    within(CONVERGENCE_TIMEOUT, "the late one", async {
+    within(CONVERGENCE_TIMEOUT, "rejecting the late flush", async {
         while sink.fenced_writes() == 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -311,7 +311,7 @@ async fn fencing_origin_rejects_a_late_flush_from_a_paused_node() {
     for node in &cluster.nodes {
         assert_eq!(get_with_retry(node, "k").await, "new");
     }
-    within(CONVERGENCE_TIMEOUT, "an end of what is pending", async {
+    within(CONVERGENCE_TIMEOUT, "flushing the backlog", async {
         while cluster.metric("larder_write_behind_pending").await > 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

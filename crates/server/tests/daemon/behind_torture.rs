@@ -115,7 +115,8 @@ fn env_number(name: &str) -> Option<u64> {
 }
 
 fn rounds() -> usize {
-    env_number("LARDER_TORTURE_ROUNDS").map_or(DEFAULT_ROUNDS, |rounds| usize::try_from(rounds).expect("not that many"))
+    env_number("LARDER_TORTURE_ROUNDS")
+        .map_or(DEFAULT_ROUNDS, |rounds| usize::try_from(rounds).expect("the round count fits in usize"))
 }
 
 /// The write history of one key. A single writer stores increasing numbers in it.
@@ -214,7 +215,7 @@ impl BehindWorkload {
     /// Waits until `KEYS` more writes have been acknowledged.
     async fn wait_for_progress(&self) {
         let begin = self.acknowledged.load(Relaxed);
-        within(RECOVERY_TIME_MAX, "writes that are acknowledged", async {
+        within(RECOVERY_TIME_MAX, "resuming writes", async {
             while self.acknowledged.load(Relaxed) < begin + KEYS {
                 sleep(POLL_INTERVAL).await;
             }
@@ -367,15 +368,15 @@ impl BehindTorture {
         };
         let lost: Vec<_> = written.iter().filter(is_lost).map(|(key, writes)| (key, &writes.version)).collect();
         eprintln!(
-            "{name} of seed {seed}: {acknowledged} writes acknowledged, {} of them made one by one, {} lost, {refused} not acknowledged; \
-             {applied_count} made at the origin, {} turned down there; {read} read",
+            "{name} of seed {seed}: {acknowledged} writes acknowledged, {} of them flushed individually, {} lost, {refused} not acknowledged; \
+             {applied_count} applied by the origin, {} rejected by it; {read} read",
             applied_acknowledged.len(),
             lost.len(),
             sink.fenced_writes(),
         );
         assert!(lost.is_empty(), "acknowledged and lost, of seed {seed}: {lost:?}");
         sink.assert_in_order();
-        assert!(applied_acknowledged.len() < acknowledged, "changes of a key are gathered");
+        assert!(applied_acknowledged.len() < acknowledged, "writes to a key should be coalesced");
         assert_eq!(cluster.metric("larder_dead_letters_total").await, 0);
         for (key, writes) in &written {
             let Some(acknowledged) = writes.acknowledged else { continue };
@@ -386,7 +387,9 @@ impl BehindTorture {
                         let (answer, row) = (node.send(get_key(key)).await, sink.row(key));
                         if answer.status < 500 {
                             let answered = Some(answer.text());
-                            for (source, number) in [("the origin has", row.as_deref()), ("is answered", answered)] {
+                            for (source, number) in
+                                [("the origin has", row.as_deref()), ("the node returned", answered)]
+                            {
                                 let number: u64 = number.unwrap().parse().unwrap();
                                 assert!(
                                     writes.is_valid_read(number, acknowledged),
@@ -400,7 +403,7 @@ impl BehindTorture {
                         sleep(POLL_INTERVAL).await;
                     }
                 };
-                within(FLUSH_TIME_MAX, "a node that answers what the origin has", agrees).await;
+                within(FLUSH_TIME_MAX, "converging with the origin", agrees).await;
             }
         }
     }

@@ -169,7 +169,7 @@ async fn text_report_has_the_expected_lines() {
     assert_eq!(
         (output.status.code(), output.stderr.len()),
         (Some(0), 0),
-        "no bar where there is no terminal: {output:?}"
+        "no progress bar without a terminal: {output:?}"
     );
     let stdout = String::from_utf8(output.stdout).unwrap();
     let names: Vec<&str> = stdout.lines().map(|line| line.split("  ").next().unwrap()).collect();
@@ -255,7 +255,7 @@ async fn value_size_on_a_read_only_group_fails_before_any_get() {
         let output = bench(&[&target[..], &["--value-size", "10"]].concat()).await;
         assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "{output:?}");
         let stderr = String::from_utf8_lossy(&output.stderr);
-        let prefix = "larder: the keys can't be written, and without --value-size none are: ";
+        let prefix = "larder: the keys can't be written (omit --value-size to skip writing): ";
         assert!(stderr.starts_with(prefix) && stderr.lines().count() == 1, "{stderr}");
     }
     assert_eq!(node.metric("larder_gets_total").await, 0);

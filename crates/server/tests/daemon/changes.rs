@@ -122,5 +122,5 @@ async fn assert_fresh(cluster: &Cluster, commit: impl Fn(u64)) {
         is_done.store(true, SeqCst);
     };
     let (hits, ()) = join(reads, writes).await;
-    assert!(hits.iter().all(|hits| *hits > CHANGES / 10), "it is cached all the same: {hits:?}");
+    assert!(hits.iter().all(|hits| *hits > CHANGES / 10), "too few cache hits: {hits:?}");
 }

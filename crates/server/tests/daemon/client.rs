@@ -18,7 +18,7 @@ pub(crate) type RequestError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Awaits `future`, and panics if it takes longer than `time`.
 pub(crate) async fn within<T>(time: Duration, what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(time, future).await.unwrap_or_else(|_| panic!("{what} takes more than {time:?}"))
+    tokio::time::timeout(time, future).await.unwrap_or_else(|_| panic!("{what} timed out after {time:?}"))
 }
 
 /// An HTTP response with its body fully read.

@@ -106,7 +106,7 @@ async fn locks_move_with_their_slots_on_join_and_leave() {
     renew_all(&b).await;
     assert_all_held(&c).await;
     c.signal(Signal::TERM);
-    assert_eq!(within(LOCK_TIMEOUT, "its end", c.exit_code()).await, Some(0));
+    assert_eq!(within(LOCK_TIMEOUT, "shutdown", c.exit_code()).await, Some(0));
     wait_for_members(&[&a, &b], &["a", "b"]).await;
     renew_all(&a).await;
     assert_all_held(&b).await;
@@ -135,7 +135,7 @@ async fn single_node_grants_immediately_but_not_twice_after_a_crash() {
     assert!(next > fence, "{next} after {fence}");
     assert_eq!(node.send(release_request("job", &token)).await.status, 204);
     node.signal(Signal::TERM);
-    assert_eq!(within(LOCK_TIMEOUT, "its end", node.exit_code()).await, Some(0));
+    assert_eq!(within(LOCK_TIMEOUT, "shutdown", node.exit_code()).await, Some(0));
     assert!(!node.file(marker_file).exists(), "nobody holds a lock that it granted");
 }
 

@@ -29,7 +29,7 @@ fn assert_exits_with(output: &Output, code: i32, stdout: &str) {
     assert_eq!(output.status.code(), Some(code), "{output:?}");
     assert_eq!(String::from_utf8_lossy(&output.stdout), stdout);
     let lines = String::from_utf8_lossy(&output.stderr).lines().count();
-    assert_eq!(lines, usize::from(code != 0), "one sentence, if it failed: {output:?}");
+    assert_eq!(lines, usize::from(code != 0), "stderr should have one line on failure, none on success: {output:?}");
 }
 
 #[tokio::test]

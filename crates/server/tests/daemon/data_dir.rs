@@ -77,10 +77,10 @@ async fn versions_keep_increasing_after_the_wall_clock_is_set_back() {
         last = version;
         daemon.kill();
         let floor = read_clock_floor(dir.path()).await;
-        assert!(floor >= version.reading(), "{version} went out and only {floor:?} is reserved");
+        assert!(floor >= version.reading(), "{version} was issued, but only {floor:?} is reserved");
     }
     let drift_ms = last.reading().wall_ms() - ahead_ms;
-    assert!(drift_ms < 10_000, "each start takes it {drift_ms} ms further from the wall");
+    assert!(drift_ms < 10_000, "restarts added {drift_ms} ms of clock drift");
 }
 
 #[tokio::test]
@@ -113,7 +113,7 @@ async fn unusable_data_directory_is_reported_at_startup() {
     let daemon = Daemon::start(&config).await;
     let message = startup_error(config.clone()).await;
     assert!(message.contains("node.data_dir") && message.contains("is open in another process"), "{message}");
-    assert!(put(&daemon, "value").await > Version::ZERO, "the first goes on");
+    assert!(put(&daemon, "value").await > Version::ZERO, "the first node should keep running");
     drop(daemon);
 
     fs::write(path_in(dir.path().join("data")), "something else").unwrap();

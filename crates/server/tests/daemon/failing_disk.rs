@@ -63,11 +63,11 @@ async fn node_rejects_writes_after_a_disk_failure_until_restarted() {
     fs::remove_file(&flag).unwrap();
     let refused = daemon.send(put_key("more", "v")).await;
     assert_eq!(refused.problem(), (503, "overloaded".to_owned()));
-    assert!(refused.text().contains("until its disk is seen to and it is started again"), "{}", refused.text());
+    assert!(refused.text().contains("until you fix the disk and restart it"), "{}", refused.text());
     assert_eq!(daemon.readiness_status().await, 503);
     assert_eq!(daemon.metric("larder_write_behind_failed").await, 1);
     let status = String::from_utf8(run(&daemon, &["status"]).await.stdout).unwrap();
-    assert!(status.contains("takes no writes until its disk is seen to"), "{status}");
+    assert!(status.contains("rejects writes until you fix the disk"), "{status}");
     assert!(daemon.stderr().contains("the journal failed"), "{}", daemon.stderr());
     assert_eq!(daemon.send(get_key("k")).await.text(), "kept");
 

@@ -38,7 +38,7 @@ async fn get_all(cluster: &Cluster, node: usize, keys: &[String]) -> Duration {
 /// Gets new keys of `owner` through `requester` until the owner loads one itself.
 async fn wait_until_owner_is_used(cluster: &Cluster, requester: usize, owner: usize) {
     let before = cluster[owner].metric("larder_origin_requests_total").await;
-    within(RECONNECT_TIME_MAX, "to be asked again", async {
+    within(RECONNECT_TIME_MAX, "reconnecting to the owner", async {
         for number in 0.. {
             let key = format!("again{number}");
             if cluster.owner(&key).await != owner {

@@ -80,7 +80,7 @@ async fn fill(daemon: &Daemon, prefix: &str) -> (Vec<String>, HttpResponse) {
         }
         acknowledged.push(key);
     }
-    panic!("the disk has room for everything");
+    panic!("the disk never filled up");
 }
 
 #[tokio::test]
@@ -96,7 +96,7 @@ async fn full_disk_rejects_writes_loses_nothing_and_recovers_with_space() {
     let (mut acknowledged, response) = fill(&daemon, "first").await;
     assert_eq!(response.problem(), (503, "overloaded".to_owned()));
     let detail = response.json()["detail"].as_str().unwrap().to_owned();
-    assert!(detail.contains("is full: make room") && !response.header("retry-after").is_empty(), "{response:?}");
+    assert!(detail.contains("is full: free some space") && !response.header("retry-after").is_empty(), "{response:?}");
     assert!(acknowledged.len() > 4, "{acknowledged:?}");
     // Reads still work.
     assert_eq!(daemon.send(get_key(&acknowledged[0])).await.text(), value(&acknowledged[0]));
@@ -190,10 +190,10 @@ async fn failed_sync_blocks_writes_until_restart_and_loses_nothing() {
         let response = daemon.send(put_key(format!("after{number}"), value("after"))).await;
         assert_eq!(response.problem(), (503, "overloaded".to_owned()));
         let detail = response.json()["detail"].as_str().unwrap().to_owned();
-        assert!(detail.contains("takes no writes until its disk is seen to"), "{detail}");
+        assert!(detail.contains("rejects writes until you fix the disk"), "{detail}");
     }
-    assert!(daemon.stderr().contains("takes no writes until its disk is seen to"), "{}", daemon.stderr());
-    assert_eq!(daemon.send(get_key(&acknowledged[0])).await.text(), value(&acknowledged[0]), "reads go on");
+    assert!(daemon.stderr().contains("rejects writes until you fix the disk"), "{}", daemon.stderr());
+    assert_eq!(daemon.send(get_key(&acknowledged[0])).await.text(), value(&acknowledged[0]), "reads should still work");
 
     // Remount to discard the kernel's page cache too.
     daemon.kill();
@@ -203,10 +203,7 @@ async fn failed_sync_blocks_writes_until_restart_and_loses_nothing() {
     let daemon = Daemon::start(&config).await;
     let has_all = |rows: &HashMap<String, String>| acknowledged.iter().all(|key| rows.get(key) == Some(&value(key)));
     sink.wait_for_rows("all that was acknowledged", has_all).await;
-    assert!(
-        sink.applied_writes().iter().all(|write| !write.key.starts_with("after")),
-        "what was refused was not written"
-    );
+    assert!(sink.applied_writes().iter().all(|write| !write.key.starts_with("after")), "a rejected write was flushed");
     assert_eq!(daemon.send(put_key("last", value("last"))).await.status, 204);
     drop(daemon);
 }

@@ -89,7 +89,7 @@ pub(crate) async fn wait_for_members_within(timeout: Duration, nodes: &[&Daemon]
                 sleep(POLL_INTERVAL).await;
             }
         };
-        within(timeout, "the same list everywhere", converged).await;
+        within(timeout, "view convergence", converged).await;
     }
     start.elapsed()
 }
@@ -170,7 +170,10 @@ async fn terminated_node_announces_its_departure() {
     wait_for_members(&[&a, &b], &["a", "b"]).await;
     b.signal(Signal::TERM);
     let removal_time = wait_for_members(&[&a], &["a"]).await;
-    assert!(removal_time < Duration::from_millis(2_500), "nobody had to find out: {removal_time:?}");
+    assert!(
+        removal_time < Duration::from_millis(2_500),
+        "removal should not need the failure detector: {removal_time:?}"
+    );
     assert_eq!(b.exit_code().await, Some(0));
     assert_eq!(get_all_keys(&[&a]).await, 0);
 }
@@ -249,7 +252,7 @@ async fn both_sides_of_a_partition_serve_and_converge_after_healing() {
     relays.partition();
     tokio::join!(wait_for_members(one, &["a", "b"]), wait_for_members(other, &["c", "d"]));
     assert_eq!(get_all_keys(&all).await, 0);
-    assert!(keys().map(|key| origin.loads(key)).sum::<usize>() < KEYS_LEN * 3, "what each half had it kept");
+    assert!(keys().map(|key| origin.loads(key)).sum::<usize>() < KEYS_LEN * 3, "each side should retain its entries");
     relays.heal();
     let healed = wait_for_members(&all, &["a", "b", "c", "d"]).await;
     assert!(healed <= HEAL_TIME_MAX, "it took {healed:?}");

@@ -212,13 +212,13 @@ async fn shutdown_notifies_health_watchers_and_finishes_calls() {
         origin.wait_for_requests(running.len()).await;
     }
     cluster[0].signal(Signal::TERM);
-    let told = within(TIME_MAX, "the word", watched.message()).await.unwrap().unwrap();
+    let told = within(TIME_MAX, "the health update", watched.message()).await.unwrap().unwrap();
     assert_eq!((told.status(), cluster[0].readiness_status().await), (ServingStatus::NotServing, 503));
-    assert!(within(TIME_MAX, "the last word", watched.next()).await.is_none());
+    assert!(within(TIME_MAX, "closing the health stream", watched.next()).await.is_none());
     origin.release();
     for call in running {
         let (response, key) = call.await.unwrap();
         assert_eq!(response.unwrap().into_inner().value.unwrap().data, origin_value(&key));
     }
-    assert_eq!(within(TIME_MAX, "the end", cluster[0].exit_code()).await, Some(0));
+    assert_eq!(within(TIME_MAX, "shutdown", cluster[0].exit_code()).await, Some(0));
 }

@@ -30,7 +30,7 @@ pub(crate) fn run_failing_serve(config: &str) -> Output {
     let path = dir.path().join("larder.toml");
     fs::write(&path, config).unwrap();
     let output = larder().arg("serve").arg("--config").arg(path).output().unwrap();
-    assert!(output.stdout.is_empty(), "it says that it serves: {output:?}");
+    assert!(output.stdout.is_empty(), "the daemon started unexpectedly: {output:?}");
     output
 }
 
@@ -79,9 +79,9 @@ kind = \"carrier pigeon\"
     ] {
         let location = format!("line {line}: ");
         let reported = stderr.lines().any(|reported| reported.contains(&location) && reported.contains(key));
-        assert!(reported, "nothing of line {line}, {key}:\n{stderr}");
+        assert!(reported, "no error for line {line}, {key}:\n{stderr}");
     }
-    assert_eq!(stderr.lines().count(), 9, "each mistake once, and nothing else:\n{stderr}");
+    assert_eq!(stderr.lines().count(), 9, "expected exactly one line per error:\n{stderr}");
     for port in [listen, admin] {
         assert!(TcpStream::connect(port.address()).is_err());
     }
@@ -119,7 +119,7 @@ async fn a_node_that_cannot_open_an_origin_never_joins_its_cluster() {
     let (output, etcd) = tokio::task::spawn_blocking(move || (run_failing_serve(&config), etcd)).await.unwrap();
     assert_eq!(output.status.code(), Some(1));
     let entries = etcd.ctl(&["get", "--prefix", "/larder/members/", "--keys-only"]);
-    assert_eq!(entries.trim(), "", "the others wait for it until its lease ends");
+    assert_eq!(entries.trim(), "", "the failed node left a registration behind");
 }
 
 #[tokio::test]
@@ -130,14 +130,14 @@ async fn node_waiting_for_its_registry_exits_on_signal() {
         [format!("discovery = 'etcd'\netcd = ['{url}']"), format!("discovery = 'consul'\nconsul = '{url}'")];
     for (registry, signal) in registries.into_iter().zip([Signal::TERM, Signal::INT]) {
         let node = Daemon::start_without_waiting(&node_config(&registry));
-        within(CONVERGENCE_TIMEOUT, "that it finds nobody", async {
+        within(CONVERGENCE_TIMEOUT, "logging the registry error", async {
             while !node.stderr().contains("can't be read") {
                 sleep(POLL_INTERVAL).await;
             }
         })
         .await;
         node.signal(signal);
-        assert_eq!(within(SHUTDOWN_TIMEOUT, "the end", node.exit_code()).await, Some(0), "{registry}");
+        assert_eq!(within(SHUTDOWN_TIMEOUT, "shutdown", node.exit_code()).await, Some(0), "{registry}");
     }
 }
 
@@ -158,7 +158,7 @@ async fn stopping_takes_no_longer_than_drain_timeout() {
     etcd.kill();
     let start = Instant::now();
     node.signal(Signal::TERM);
-    assert_eq!(within(2 * SHUTDOWN_TIMEOUT, "the end", node.exit_code()).await, Some(0));
+    assert_eq!(within(2 * SHUTDOWN_TIMEOUT, "shutdown", node.exit_code()).await, Some(0));
     let elapsed = start.elapsed();
     assert!(elapsed < Duration::from_millis(3_500), "{elapsed:?} instead of 2 s");
     assert!(running.await.unwrap().is_err());
@@ -196,7 +196,7 @@ async fn default_configuration_serves_one_group_without_an_origin() {
     assert_eq!(cluster["members"].as_array().unwrap().len(), 1);
     assert_eq!(cluster["members"][0]["slots"], 16384);
     daemon.signal(Signal::INT);
-    assert_eq!(within(SHUTDOWN_TIMEOUT, "the end", daemon.exit_code()).await, Some(0));
+    assert_eq!(within(SHUTDOWN_TIMEOUT, "shutdown", daemon.exit_code()).await, Some(0));
 }
 
 #[tokio::test]
@@ -214,7 +214,7 @@ over_each_transport!(sigterm_fails_readiness_and_finishes_in_flight_requests, dr
 async fn sigterm_fails_readiness_and_finishes_in_flight_requests(transport: TransportKind) {
     check_graceful_shutdown(transport, async |node: &Daemon| {
         node.signal(Signal::TERM);
-        within(SHUTDOWN_TIMEOUT, "to say so", async {
+        within(SHUTDOWN_TIMEOUT, "failing readiness", async {
             while node.readiness_status().await != 503 {
                 tokio::task::yield_now().await;
             }
@@ -227,7 +227,7 @@ async fn sigterm_fails_readiness_and_finishes_in_flight_requests(transport: Tran
 async fn drain_endpoint_behaves_like_sigterm(transport: TransportKind) {
     check_graceful_shutdown(transport, async |node: &Daemon| {
         assert_eq!(node.post_admin("/v1/drain").await.status, 202);
-        assert_eq!(node.readiness_status().await, 503, "at once");
+        assert_eq!(node.readiness_status().await, 503, "readiness should fail immediately");
     })
     .await;
 }
@@ -244,7 +244,7 @@ async fn check_graceful_shutdown(transport: TransportKind, trigger: impl AsyncFn
         origin.wait_for_requests(running.len()).await;
     }
     trigger(&cluster[0]).await;
-    within(SHUTDOWN_TIMEOUT, "that it takes no more connections", async {
+    within(SHUTDOWN_TIMEOUT, "closing the listener", async {
         while TcpStream::connect(cluster[0].client_address).is_ok() {
             tokio::task::yield_now().await;
         }
@@ -255,7 +255,7 @@ async fn check_graceful_shutdown(transport: TransportKind, trigger: impl AsyncFn
         let (response, key) = request.await.unwrap();
         assert_eq!(response.unwrap().text(), origin_value(&key));
     }
-    assert_eq!(within(SHUTDOWN_TIMEOUT, "the end", cluster[0].exit_code()).await, Some(0));
+    assert_eq!(within(SHUTDOWN_TIMEOUT, "shutdown", cluster[0].exit_code()).await, Some(0));
     assert_eq!(cluster[1].send(get_key("other")).await.text(), origin_value("other"));
 }
 
@@ -271,7 +271,7 @@ async fn requests_exceeding_drain_timeout_are_aborted() {
     origin.wait_for_requests(1).await;
     let start = Instant::now();
     daemon.signal(Signal::TERM);
-    assert_eq!(within(SHUTDOWN_TIMEOUT, "the end", daemon.exit_code()).await, Some(0));
+    assert_eq!(within(SHUTDOWN_TIMEOUT, "shutdown", daemon.exit_code()).await, Some(0));
     let elapsed = start.elapsed();
     assert!(elapsed > Duration::from_millis(650) && elapsed < Duration::from_secs(3), "{elapsed:?}");
     assert!(running.await.unwrap().is_err());
@@ -295,7 +295,7 @@ async fn second_signal_exits_immediately() {
     .await;
     let start = Instant::now();
     cluster[0].signal(Signal::TERM);
-    let code = within(SHUTDOWN_TIMEOUT, "the end", cluster[0].exit_code()).await;
+    let code = within(SHUTDOWN_TIMEOUT, "shutdown", cluster[0].exit_code()).await;
     assert!(code.is_none_or(|code| code != 0), "{code:?}");
     assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
     assert!(running.await.unwrap().is_err());

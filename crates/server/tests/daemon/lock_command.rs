@@ -47,7 +47,7 @@ impl LockProcess {
 
     /// Reads the next line of the command's stdout.
     async fn read_line(&mut self) -> String {
-        within(LOCK_TIMEOUT, "a line", self.lines.next_line()).await.unwrap().expect("it has ended")
+        within(LOCK_TIMEOUT, "a line", self.lines.next_line()).await.unwrap().expect("the command closed stdout")
     }
 
     fn signal(&self, signal: Signal) {
@@ -67,7 +67,7 @@ impl LockProcess {
             let message: String = stderr.split_inclusive('\n').filter(|line| line.starts_with("larder: ")).collect();
             drop(sender.send((status.code(), message)));
         });
-        within(LOCK_TIMEOUT, "its end", exited).await.unwrap()
+        within(LOCK_TIMEOUT, "the command's exit", exited).await.unwrap()
     }
 }
 
@@ -111,7 +111,7 @@ async fn command_receives_the_fence_and_its_exit_code_is_propagated() {
         assert_lock_is_free(&node).await;
     }
     let missing = LockProcess::start(&node, &[], "exec /no/such/program").wait().await;
-    assert_eq!(missing.0, Some(127), "sh says so");
+    assert_eq!(missing.0, Some(127), "the shell's code for a missing program");
     assert_lock_is_free(&node).await;
 }
 
@@ -220,7 +220,7 @@ async fn losing_the_lock_terminates_the_command() {
     assert_eq!(redis.cli(&["DEL", "larder:lock:job"]).trim(), "1");
     assert_eq!(locker.read_line().await, "TERM");
     let (code, message) = locker.wait().await;
-    assert!(code == Some(1) && lost(&message), "it did not end well: {code:?} {message}");
+    assert!(code == Some(1) && lost(&message), "a lost lock must be reported as a failure: {code:?} {message}");
 
     // A command that ignores SIGTERM is killed, along with its children.
     let mut locker = LockProcess::start(&node, &flags, &format!("trap '' TERM; echo ready; ({LOOP}) & wait"));

@@ -171,7 +171,7 @@ async fn with_renewals<T>(node: &Daemon, locks: &mut [AcquiredLock], work: impl 
         }
     };
     tokio::select! {
-        () = renewals => unreachable!("they go on"),
+        () = renewals => unreachable!("the renewal loop never returns"),
         done = work => done,
     }
 }
@@ -270,7 +270,10 @@ async fn handed_off_lock_expires_with_its_original_ttl() {
     for (lock, (next, granted_at)) in locks.iter().zip(&next) {
         lock.assert_followed_by(next, SHORT_TTL, *granted_at);
     }
-    assert!(!locks_owned_by(&a).await.is_empty() && locks_owned_by(&a).await.len() < LOCKS_LEN, "some have passed on");
+    assert!(
+        !locks_owned_by(&a).await.is_empty() && locks_owned_by(&a).await.len() < LOCKS_LEN,
+        "some locks should have moved"
+    );
 }
 
 /// Starts two gossip nodes that communicate through relays and proxies, so that they can be partitioned.
@@ -400,7 +403,7 @@ async fn owner_without_proof_grants_nothing_and_its_successor_waits<R: Registry>
             sleep(POLL_INTERVAL).await;
         }
     };
-    within(REGRANT_TIMEOUT, "the end of the last proof", no_proof).await;
+    within(REGRANT_TIMEOUT, "expiry of the last proof", no_proof).await;
     for lock in &mut a_locks {
         assert_eq!(lock.renew(a).await, 503, "{}", lock.name);
     }

@@ -224,7 +224,7 @@ pub(crate) async fn check_contention(nodes: &[Daemon; 3], is_fifo: bool) {
         for _ in 0..turns_each {
             let before = fences.lock().len();
             let (token, fence) = parse_grant(&node.send(acquire_request("turns", TTL, LOCK_TIMEOUT)).await?);
-            assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two at once");
+            assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two holders at the same time");
             let others = {
                 let mut fences = fences.lock();
                 assert!(fences.last().is_none_or(|(last, _)| *last < fence), "{fence} after {fences:?}");
@@ -284,7 +284,7 @@ async fn unavailable_lock_service_returns_503(mut backend: impl LockServer) {
         assert_eq!(response.problem(), (503, "owner-unreachable".to_owned()));
         assert!(!response.header("retry-after").is_empty());
     }
-    assert_eq!(a.readiness_status().await, 200, "the rest goes on");
+    assert_eq!(a.readiness_status().await, 200, "the node should stay ready");
     backend.restart();
     within(LOCK_TIMEOUT, "the service", async {
         // The lock survives the server's restart.

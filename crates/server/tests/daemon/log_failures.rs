@@ -27,7 +27,7 @@ async fn check_node_lifecycle(stderr: impl Into<Stdio>) {
         assert_eq!(other.send(get_key(&key)).await.text(), "value");
     }
     node.signal(Signal::TERM);
-    assert_eq!(within(CONVERGENCE_TIMEOUT, "the end", node.exit_code()).await, Some(0));
+    assert_eq!(within(CONVERGENCE_TIMEOUT, "shutdown", node.exit_code()).await, Some(0));
 }
 
 #[tokio::test]

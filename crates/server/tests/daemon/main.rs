@@ -1,9 +1,9 @@
 //! End-to-end tests that run daemons as processes, with real sockets, signals and crashes.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "the helpers of tests fail them")]
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail by panicking")]
 
 #[path = "../http/answer.rs"]
-#[expect(dead_code, reason = "the fuzzing test needs less of it than the tests of the listener")]
+#[expect(dead_code, reason = "shared with the HTTP tests, which use more of it")]
 mod answer;
 mod behind;
 mod behind_cluster;
@@ -14,7 +14,7 @@ mod bench;
 mod broken;
 mod changes;
 #[path = "../../../peer/tests/cache/channel.rs"]
-#[expect(dead_code, reason = "nothing is sent as it is here")]
+#[expect(dead_code, reason = "these tests send no raw requests")]
 mod channel;
 mod churn;
 mod client;
@@ -52,11 +52,11 @@ mod origin;
 mod outage;
 mod poison;
 #[path = "../../../origin/tests/postgres/server.rs"]
-#[expect(dead_code, reason = "the origin's tests have it do more")]
+#[expect(dead_code, reason = "shared with the origin tests, which use more of it")]
 mod postgres;
 mod process;
 #[path = "../../../peer/tests/shared/proxy.rs"]
-#[expect(dead_code, reason = "no node is gone for good here")]
+#[expect(dead_code, reason = "these tests never remove a node permanently")]
 mod proxy;
 mod reads;
 mod redis;

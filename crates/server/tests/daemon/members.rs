@@ -50,14 +50,14 @@ async fn every_node_reports_the_client_addresses_of_all_members(transport: Trans
     }
     cluster[2].kill();
     cluster.restart(2).await;
-    let back = within(RESPONSE_TIME_MAX, "the word of its return", async {
+    let back = within(RESPONSE_TIME_MAX, "learning the new address", async {
         while reported(&cluster[0]).await.0 != addresses(&cluster) {
             // Any request to or from the restarted node reveals its new address.
             cluster[0].send(get_key(cluster.key_owned_by(2, "key").await)).await;
         }
         reported(&cluster[0]).await
     });
-    assert_eq!(back.await.1, digest, "nothing hangs on it");
+    assert_eq!(back.await.1, digest, "the digest must not depend on client addresses");
 }
 
 async fn member_list_order_does_not_affect_ownership(transport: TransportKind) {
@@ -119,6 +119,6 @@ async fn write_that_reaches_no_owner_is_rejected_not_forwarded(transport: Transp
             }
         }
     }
-    assert!(refused > 0, "some of the keys have no owner who knows it");
+    assert!(refused > 0, "some writes should find no owner");
     assert!(cluster.metric("larder_server_requests_total").await <= 8 * 3 * 2 * 6, "six tries each at most");
 }

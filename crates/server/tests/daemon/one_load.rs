@@ -133,7 +133,7 @@ async fn origin_error_reaches_all_waiters_with_one_request_per_flight(transport:
         origin.wait_for_requests(flight).await;
         let others = ConcurrentGets::start(&cluster, &others, vec!["broken".to_owned(); 2]).await;
         // A single failure is not cached, so a late request would start its own flight. Wait until both have arrived.
-        within(TIME_MAX, "both questions", async {
+        within(TIME_MAX, "both peer requests", async {
             while cluster[owner].metric("larder_server_requests_total").await < requested + 2 {
                 tokio::task::yield_now().await;
             }

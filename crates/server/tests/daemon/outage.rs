@@ -138,8 +138,8 @@ async fn outage_rejects_writers_promptly_and_recovery_respects_the_origin_budget
     let overloaded = shared.overloaded.load(Relaxed);
     let slowest = report.iter().map(|report| report.slowest).max().unwrap();
     println!(
-        "away for {downtime:?}: {acknowledged} writes acknowledged, {overloaded} told to wait, after {slowest:?} at most; {pending} waited \
-         at its end, asked for {attempts} times; {} MiB resident of {}; all there {:?} after, {} requests at once at most",
+        "down for {downtime:?}: {acknowledged} writes acknowledged, {overloaded} rejected, latency {slowest:?} at most; {pending} waited \
+         at its end, flush attempted {attempts} times; {} MiB resident of {}; all there {:?} after, {} requests at once at most",
         resident / MIB,
         RESIDENT_MAX / MIB,
         recovered_at.elapsed(),
@@ -153,7 +153,7 @@ async fn outage_rejects_writers_promptly_and_recovery_respects_the_origin_budget
     for (key, value) in report.iter().flat_map(|report| &report.acknowledged) {
         assert!(sink.row(key).as_ref() == Some(value), "{key}");
     }
-    assert_eq!(sink.in_flight_max(), BUDGET, "as many as it bears, and no more");
+    assert_eq!(sink.in_flight_max(), BUDGET, "peak concurrency should equal the budget");
     sink.assert_in_order();
     let applied = sink.applied_writes().len();
     assert!(applied <= acknowledged, "{applied} changes made of {acknowledged}: none twice");

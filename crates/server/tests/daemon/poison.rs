@@ -131,7 +131,7 @@ async fn count_flush_transactions(valid: usize, poison: usize) -> usize {
     let before = database.transactions();
     let daemon = Daemon::start(&config(dir.path(), &database.group())).await;
     wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
-    assert_eq!(database.rows(), valid, "each good one is there");
+    assert_eq!(database.rows(), valid, "all valid writes should be applied");
     let dead = dead_letters(&daemon).await;
     assert!(dead.len() == poison && dead.iter().all(|key| key.starts_with("poison")), "{dead:?}");
     database.transactions() - before
@@ -157,7 +157,7 @@ async fn unbatched_poison_write_costs_one_request() {
     fill_journal(dir.path(), valid, 10).await;
     let daemon = Daemon::start(&config(dir.path(), &sink.group("write_delay = '1ms'"))).await;
     wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
-    assert_eq!(sink.applied_writes().len(), valid, "each good one once");
-    assert_eq!(sink.writes(), valid + 10, "and each other one, which is refused at once");
+    assert_eq!(sink.applied_writes().len(), valid, "each valid write should be applied once");
+    assert_eq!(sink.writes(), valid + 10, "poison writes should not be retried");
     assert_eq!(dead_letters(&daemon).await.len(), 10);
 }

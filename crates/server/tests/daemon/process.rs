@@ -152,12 +152,12 @@ impl Daemon {
     async fn wait_for_addresses(&mut self) {
         let stdout = self.child.stdout.take().unwrap();
         (self.client_address, self.peer_address, self.gossip_address, self.admin_address) =
-            within(START_TIME_MAX, "its start", read_addresses(stdout)).await;
+            within(START_TIME_MAX, "startup", read_addresses(stdout)).await;
     }
 
     /// Polls `/readyz` until it returns 200.
     pub(crate) async fn wait_until_ready(&self) {
-        within(START_TIME_MAX, "its start", async {
+        within(START_TIME_MAX, "becoming ready", async {
             while self.readiness_status().await != 200 {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -269,7 +269,7 @@ async fn read_addresses(stdout: ChildStdout) -> (SocketAddr, Option<SocketAddr>,
     let mut lines = BufReader::new(Receiver::from_owned_fd(OwnedFd::from(stdout)).unwrap()).lines();
     let (mut clients, mut peers, mut gossip) = (None, None, None);
     loop {
-        let line = lines.next_line().await.unwrap().expect("it ended before it served");
+        let line = lines.next_line().await.unwrap().expect("the daemon exited during startup");
         let Some((listener, address)) = line.trim().split_once(' ') else { continue };
         let address = address.trim().trim_start_matches("http://").parse();
         match listener {

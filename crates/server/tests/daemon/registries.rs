@@ -188,7 +188,7 @@ async fn view_changes(nodes: &[&Daemon; 3]) -> [u64; 3] {
 /// node's view change count before the fault.
 async fn assert_unaffected(nodes: &[&Daemon; 3], changes: [u64; 3], origin: &Origin, report: &GetReport) {
     assert!(report.failed.is_empty(), "{:?}", report.failed);
-    assert!(report.keys.len() > 100, "{} keys are no load", report.keys.len());
+    assert!(report.keys.len() > 100, "only {} keys were requested", report.keys.len());
     assert!(report.slowest < Duration::from_secs(2), "a get took {:?}", report.slowest);
     let unexpected = unexpected_load_counts(origin, report);
     assert!(unexpected.is_empty(), "{unexpected:?}");
@@ -294,7 +294,7 @@ async fn departing_node_is_removed_before_its_lease_expires(registry: impl Regis
     assert_eq!(get_all_keys(&[&a, &b]).await, 0);
     b.signal(Signal::TERM);
     let removal_time = wait_for_members(&[&a], &["a"]).await;
-    assert!(removal_time < LONG_LEASE_TTL, "nobody had to wait for a lease: {removal_time:?}");
+    assert!(removal_time < LONG_LEASE_TTL, "removal should not wait for the lease: {removal_time:?}");
     assert_eq!(b.exit_code().await, Some(0));
     assert_eq!(get_all_keys(&[&a]).await, 0);
 }

@@ -37,7 +37,7 @@ async fn a_node_that_is_added_to_every_list_gets_its_share(transport: TransportK
     cluster[2].signal(Signal::HUP);
     let nodes: Vec<&Daemon> = cluster.nodes.iter().collect();
     wait_for_members(&nodes, &["a", "b", "c", "d"]).await;
-    wait_for_log(nodes[1], "the configuration was read anew", 1).await;
+    wait_for_log(nodes[1], "the configuration was reloaded", 1).await;
     assert_eq!(get_all_keys(&nodes).await, 0);
     assert!(nodes[3].metric("larder_owned_slots").await > 3_000);
     let moved = keys().filter(|key| origin.loads(key) > 1).count();

@@ -192,7 +192,7 @@ impl Sink {
     /// Waits until all connections are closed, so that no request from a killed node is still pending.
     pub(crate) async fn wait_until_disconnected(&self) {
         let mut open = self.open_connections.subscribe();
-        within(FLUSH_TIMEOUT, "an end of all connections", open.wait_for(|open| *open == 0)).await.unwrap();
+        within(FLUSH_TIMEOUT, "closing all connections", open.wait_for(|open| *open == 0)).await.unwrap();
     }
 
     /// Holds back the next write until the returned handle resumes it.

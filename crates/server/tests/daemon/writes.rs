@@ -93,7 +93,7 @@ async fn write_at_one_node_is_immediately_visible_at_all_nodes(transport: Transp
         for reader in &cluster.nodes {
             assert_eq!(reader.send(get_key(&key)).await.problem(), (404, "not-found".to_owned()));
         }
-        assert_eq!(cluster[number % 3].send(delete_key(&key)).await.status, 204, "gone is gone");
+        assert_eq!(cluster[number % 3].send(delete_key(&key)).await.status, 204, "deletes are idempotent");
     }
 }
 
@@ -173,7 +173,7 @@ async fn a_value_over_the_limit_is_refused_before_it_is_sent(transport: Transpor
         let mut connection = Connection::open(cluster[0].client_address).await.unwrap();
         let response = connection.send(put_key(&key, vec![0; (1 << 20) + 1])).await.unwrap();
         assert_eq!(response.problem(), (413, "too-large".to_owned()));
-        assert_eq!(cluster[1].send(get_key(&key)).await.body.len(), 1 << 20, "what was there is still there");
+        assert_eq!(cluster[1].send(get_key(&key)).await.body.len(), 1 << 20, "the old value should remain");
     }
 }
 

@@ -108,7 +108,7 @@ async fn metrics_reflect_the_requests_served() {
     let samples = samples(response.text());
     let sample = |name: &str| {
         let found: Vec<_> = samples.iter().filter(|sample| sample.0 == name).collect();
-        assert_eq!(found.len(), 1, "{name} stands {} times in {}", found.len(), response.text());
+        assert_eq!(found.len(), 1, "{name} appears {} times in {}", found.len(), response.text());
         found[0].1
     };
     for (name, expected) in [

@@ -57,7 +57,7 @@ impl RawResponse {
     pub(crate) fn parse_for_method(method: &str, bytes: &mut Vec<u8>) -> Option<Self> {
         let end = bytes.windows(4).position(|window| window == b"\r\n\r\n")? + 4;
         let head = String::from_utf8(bytes[..end].to_vec()).expect("the head is text");
-        let status = head.strip_prefix("HTTP/1.").expect("an answer begins so")[2..5].parse().expect("a status");
+        let status = head.strip_prefix("HTTP/1.").expect("an HTTP/1 status line")[2..5].parse().expect("a status");
         let length = Self::body_length(method, head.as_bytes());
         let body = bytes.get(end..end + length)?.to_vec();
         bytes.drain(..end + length);

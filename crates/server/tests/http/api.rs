@@ -142,7 +142,7 @@ async fn different_encodings_of_a_key_address_the_same_entry() {
         }
     }
     let stats = daemon.node.core().group("plain").unwrap().store_stats();
-    assert_eq!(stats.main.items, edge_case_keys().len() as u64, "no two of them are one");
+    assert_eq!(stats.main.items, edge_case_keys().len() as u64, "distinct keys must not collide");
 }
 
 #[tokio::test(start_paused = true)]

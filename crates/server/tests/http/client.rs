@@ -165,7 +165,7 @@ impl Client {
             match self.0.read_u8().await {
                 Ok(byte) => bytes.push(byte),
                 Err(_) => {
-                    assert!(bytes.is_empty(), "cut off within an answer");
+                    assert!(bytes.is_empty(), "the connection closed mid-response");
                     return None;
                 }
             }
@@ -186,14 +186,14 @@ impl Client {
         let mut bytes = Vec::new();
         let _ = self.0.read_to_end(&mut bytes).await;
         let responses = std::iter::from_fn(|| RawResponse::parse(&mut bytes)).collect();
-        assert!(bytes.is_empty(), "{} bytes are no answer", bytes.len());
+        assert!(bytes.is_empty(), "{} trailing bytes", bytes.len());
         responses
     }
 
     /// Waits for the connection to close and returns the elapsed time. Panics if data arrives.
     pub(crate) async fn wait_for_close(&mut self) -> Duration {
         let start = tokio::time::Instant::now();
-        assert_eq!(self.0.read(&mut [0]).await.unwrap_or(0), 0, "something came instead of the end");
+        assert_eq!(self.0.read(&mut [0]).await.unwrap_or(0), 0, "expected EOF but received data");
         start.elapsed()
     }
 }

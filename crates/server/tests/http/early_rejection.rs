@@ -28,7 +28,7 @@ async fn a_refused_request_with_a_short_body_leaves_its_connection_usable() {
         let refused = client.read_response().await.unwrap();
         assert_eq!((refused.status, refused.closes_connection()), (status, false), "{line}");
         client.send(get("/v1/groups/users/keys/next")).await;
-        assert_eq!(client.read_response().await.expect("the connection goes on").text(), "user next", "{line}");
+        assert_eq!(client.read_response().await.expect("the connection stays open").text(), "user next", "{line}");
     }
 }
 

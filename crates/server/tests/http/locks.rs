@@ -187,5 +187,5 @@ async fn lock_waiter_gets_503_when_the_node_drains() {
     let mut waiter = daemon.start_waiter("a", r#"{"wait_ms":60000}"#).await;
     daemon.draining.send_replace(true);
     assert_problem(&waiter.read_response_to("POST").await.unwrap(), 503, "draining");
-    assert_eq!(daemon.renew("a", &held).await.status, 200, "what is held stays held");
+    assert_eq!(daemon.renew("a", &held).await.status, 200, "draining must not release held locks");
 }

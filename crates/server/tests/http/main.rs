@@ -1,6 +1,6 @@
 //! Tests of the HTTP API, and of how the listener handles valid, slow, malformed and hostile connections.
 
-#![expect(clippy::unwrap_used, clippy::expect_used, reason = "the helpers of tests fail them")]
+#![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail by panicking")]
 
 mod admin;
 mod answer;

@@ -53,7 +53,7 @@ async fn idempotency_key_cannot_be_reused_for_a_different_write() {
     let deleted = daemon.request("DELETE", KEY, "Idempotency-Key: 2\r\n", "").await;
     assert_eq!((deleted.status, daemon.get(KEY).await.status), (204, 404));
     assert_eq!(daemon.request("DELETE", KEY, "Idempotency-Key: 2\r\n", "").await.status, 204);
-    assert_eq!(put(&daemon, "Idempotency-Key: 2\r\n", "").await.status, 422, "an empty value is no delete");
+    assert_eq!(put(&daemon, "Idempotency-Key: 2\r\n", "").await.status, 422, "an empty value is not a delete");
 }
 
 #[tokio::test(start_paused = true)]
@@ -80,7 +80,7 @@ async fn if_match_accepts_wildcard_and_lists() {
 async fn if_none_match_on_a_write_accepts_lists() {
     let daemon = TestNode::start().await;
     let one = put(&daemon, "If-None-Match: \"a\"\r\n", "1").await;
-    assert_eq!(one.status, 204, "there is none, so that none matches");
+    assert_eq!(one.status, 204, "a missing key matches no tag");
     let one = one.header("etag");
     for (headers, status) in [
         (format!("If-None-Match: \"a\", {one}\r\n"), 412),
@@ -178,7 +178,7 @@ async fn max_age_zero_added_by_a_browser_is_ignored() {
         assert_eq!(put(&daemon, headers, "new").await.status, 204, "{headers}");
         tokio::time::sleep(Duration::from_secs(1)).await;
         let response = daemon.get(KEY).await;
-        assert_eq!((response.text(), response.header("larder-ttl-ms")), ("new", ""), "as the group has it");
+        assert_eq!((response.text(), response.header("larder-ttl-ms")), ("new", ""), "the group's ttl should apply");
     }
     let explicit = put(&daemon, "Origin: http://h\r\nCache-Control: max-age=5\r\n", "x").await;
     assert_eq!(explicit.status, 204);

@@ -108,7 +108,7 @@ async fn populate<T: Target>(target: &T, args: &BenchArgs) -> Result<(), Failure
         }
     });
     written.await.map_err(|failure: Failure| {
-        let message = format!("the keys can't be written, and without --value-size none are: {failure}");
+        let message = format!("the keys can't be written (omit --value-size to skip writing): {failure}");
         Failure::new(failure.exit(), message)
     })
 }

@@ -53,9 +53,9 @@ impl DemoCluster {
     /// Creates the origin and starts the nodes on free ports.
     pub(super) async fn start(nodes: u16, rows: u32) -> Result<Self, Failure> {
         let failed = |context: &str, error: &dyn std::fmt::Display| Failure::failed(format!("{context}: {error}"));
-        let dir = tempfile::tempdir().map_err(|error| failed("no temporary folder", &error))?;
+        let dir = tempfile::tempdir().map_err(|error| failed("can't create a temporary directory", &error))?;
         let file = dir.path().join("users.db");
-        create_database(&file, rows).map_err(|error| failed("the origin can't be made", &error))?;
+        create_database(&file, rows).map_err(|error| failed("can't create the origin", &error))?;
 
         let mut config = Config::parse(&configuration(&file), &[])
             .map_err(|errors| failed("the demonstration's own configuration", &errors))?;

@@ -130,7 +130,7 @@ async fn stampede(cluster: &Arc<DemoCluster>) -> Result<StampedeResult, Failure>
     Ok(StampedeResult { origin_loads: cluster.origin_requests() - before, slowest: start.elapsed() })
 }
 
-#[expect(clippy::print_stdout, reason = "the summary is what the command is for")]
+#[expect(clippy::print_stdout, reason = "the summary is the command's output")]
 fn print_summary(report: &Report, counts: &ClusterCounts, stampede: &StampedeResult) {
     let per_thousand = counts.origin_requests as f64 * 1_000.0 / report.gets.max(1) as f64;
     println!();

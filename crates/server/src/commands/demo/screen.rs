@@ -37,7 +37,7 @@ impl Screen {
         self.live
     }
 
-    #[expect(clippy::print_stdout, reason = "what is shown is what the command is for")]
+    #[expect(clippy::print_stdout, reason = "this is the command's output")]
     pub(super) fn print_paragraph(&self, text: &str) {
         println!("{text}\n");
     }
@@ -81,7 +81,7 @@ impl Screen {
         terminal.draw(|frame| snapshot.render(frame)).map(drop)
     }
 
-    #[expect(clippy::print_stdout, reason = "what is shown is what the command is for")]
+    #[expect(clippy::print_stdout, reason = "this is the command's output")]
     fn print(&self, snapshot: &ScreenSnapshot<'_>) {
         let ScreenSnapshot { counts, report, elapsed, .. } = snapshot;
         let latency = &report.latency;

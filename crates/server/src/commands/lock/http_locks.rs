@@ -131,7 +131,7 @@ impl HttpLocks {
                 Exit::Unreachable => unreachable(&failure.to_string()),
                 _ => Error::new(ErrorKind::Invalid, failure.to_string()),
             })?,
-            Err(_) => return Err(unreachable("the node did not answer in time: is it overloaded, or standing still?")),
+            Err(_) => return Err(unreachable("the node did not answer in time: it may be overloaded or paused")),
         };
         let status = response.status();
         if status.is_success() {
@@ -141,7 +141,7 @@ impl HttpLocks {
                 .map_err(|failure| unreachable(&failure.to_string()));
         }
         let Some(problem) = read_problem(response).await else {
-            let message = format!("the node answered {status}, which no Larder node would: is it one?");
+            let message = format!("unexpected response {status}: check that the address is that of a Larder node");
             return Err(Error::new(ErrorKind::Origin, message));
         };
         if status == StatusCode::CONFLICT {

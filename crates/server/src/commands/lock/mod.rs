@@ -68,7 +68,7 @@ pub fn run(args: &LockArgs) -> Result<u8, Failure> {
 
 async fn run_with_lock(args: &LockArgs) -> Result<u8, Failure> {
     let mut signals =
-        SignalQueue::listen().map_err(|error| Failure::failed(format!("signals can't be heard: {error}")))?;
+        SignalQueue::listen().map_err(|error| Failure::failed(format!("can't install signal handlers: {error}")))?;
     let node = Arc::new(HttpLocks::new(args.node.url.clone(), args.ttl));
     let locks = Locks::new(node.clone(), SystemClock);
     let lock = locks.lock(args.name.as_bytes().to_vec()).ttl(args.ttl).wait(args.wait);
@@ -79,7 +79,7 @@ async fn run_with_lock(args: &LockArgs) -> Result<u8, Failure> {
     };
     let name = &args.name;
     let Some(guard) = acquired.map_err(|error| failure(args, &error))? else {
-        let message = format!("another holds the lock {name:?}: wait longer with --wait, or try again later");
+        let message = format!("another client holds the lock {name:?}: wait longer with --wait, or try again later");
         return Err(Failure::new(Exit::NotAcquired, message));
     };
     let outcome = match Child::start(&args.command, guard.fence()) {
@@ -122,7 +122,7 @@ async fn supervise(
             () = guard.lost() => break,
         }
     }
-    print_error(&format!("the lock {:?} is lost, or can't be renewed: the command is ended", guard.name()));
+    print_error(&format!("the lock {:?} is lost, or can't be renewed: terminating the command", guard.name()));
     child.signal(Signal::TERM);
     let now = SystemClock.now();
     let kill_at = node.held_until().max(now + GRACE_MIN).min(now + GRACE_MAX);

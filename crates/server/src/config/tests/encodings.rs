@@ -88,7 +88,7 @@ fn unreadable_input_is_rejected_with_cause_and_advice() {
         (sample_with("name = ", "name =\u{a0}"), "line 3", "space (U+00A0): write a plain one in its place"),
         (sample_with("name = ", "\u{a0}name = "), "line 3", "space (U+00A0): write a plain one in its place"),
         (sample_with("weight = 1", "weight = 1\u{a0}"), "line 5", "space (U+00A0): write a plain one in its place"),
-        (sample_with("[cluster]", "\u{200b}[cluster]"), "line 7", "(U+200B): delete it, or type the line anew"),
+        (sample_with("[cluster]", "\u{200b}[cluster]"), "line 7", "(U+200B): delete it, or retype the line"),
         (sample_with("# Drei", "```toml\n# Drei"), "line 1", "copied from: delete it"),
         (format!("{SAMPLE}```\n").into_bytes(), "line 21", "copied from: delete it"),
         (sample_with("weight = 1", "weight = \"1\""), "line 5", "write 1 without quotation marks"),

@@ -97,7 +97,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[cluster]\ndiscovery = 'etcd'\netcd = ['10.0.0.1:2379']",
-            "line 3: cluster.etcd[0]: expected the URL of a member of etcd such as \"http://127.0.0.1:2379\", but found \"10.0.0.1:2379\"",
+            "line 3: cluster.etcd[0]: expected the URL of an etcd member such as \"http://127.0.0.1:2379\", but found \"10.0.0.1:2379\"",
         ),
         (
             "[cluster]\nconsul_service = 'a/b'",
@@ -147,7 +147,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[node]\nname = 'a'\ntransport = 'http'\n[cluster]\ndiscovery = 'static'\nmembers = ['a=x:1']\nlocks = 'cluster'",
-            "line 7: cluster.locks: \"cluster\" needs node.transport = \"grpc\": nodes that speak HTTP don't tell each other of locks; use \"etcd\", \"consul\" or \"redis\"",
+            "line 7: cluster.locks: \"cluster\" needs node.transport = \"grpc\": the HTTP transport does not support locks; use \"etcd\", \"consul\" or \"redis\"",
         ),
         (
             "[cluster]\nlocks = 'consul'\nconsul_session_ttl_min = '2m'",
@@ -159,7 +159,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[node]\nname = 'a'\ntransport = 'http'\n[cluster]\ndiscovery = 'static'\nmembers = ['a=x:1']\n[groups.a]\nwrite = 'behind'\norigin = { kind = 'directory', path = '.' }",
-            "line 8: groups.a.write: \"behind\" needs node.transport = \"grpc\", over which nodes pass each other what is not at the origin yet",
+            "line 8: groups.a.write: \"behind\" needs node.transport = \"grpc\", which nodes use to replicate unflushed writes",
         ),
         (
             "[groups.a]\nload_lock = 'on'",
@@ -167,7 +167,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[node]\nname = 'a'\ntransport = 'http'\n[cluster]\ndiscovery = 'static'\nmembers = ['a=x:1']\n[groups.a]\nload_lock = 'strict'\n[groups.a.origin]\nkind = 'directory'\npath = 'x'",
-            "line 8: groups.a.load_lock: a lock around loads needs somebody who keeps locks: nodes that speak HTTP don't, so set cluster.locks to \"etcd\", \"consul\" or \"redis\"",
+            "line 8: groups.a.load_lock: a lock around loads needs a lock backend: the HTTP transport does not support locks, so set cluster.locks to \"etcd\", \"consul\" or \"redis\"",
         ),
         // Writes.
         (
@@ -205,7 +205,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[groups.a.origin]\nkind = 'directory'",
-            "line 1: groups.a.origin.path: this key is missing: expected the path of a folder",
+            "line 1: groups.a.origin.path: this key is missing: expected the path of a directory",
         ),
         (
             "groups.a.origin = { kind = 'sqlite', url = 'x.db', select = 'SELECT $10' }",
@@ -225,7 +225,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[groups.a.origin]\nkind = 'sqlite'\nurl = 'x.db'\nselect = 'SELECT $1'\nupsert_many = 'SELECT $1, $2'",
-            "line 5: groups.a.origin.upsert_many: upsert_many needs upsert beside it, for what it can't take: set it too",
+            "line 5: groups.a.origin.upsert_many: upsert_many needs upsert as a fallback: set it too",
         ),
         (
             "[groups.a.origin]\nkind = 'http'\nurl = 'http://{key}/x'",
@@ -302,7 +302,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[node]\nweight = 2\n[cluster]\ndiscovery = 'dns'\ndns_name = '_larder._tcp.x'",
-            "line 2: node.weight: expected 1: what a DNS name has carries no weights",
+            "line 2: node.weight: expected 1: DNS discovery does not support weights",
         ),
         (
             "[node]\ntransport = 'http'\n[cluster]\ndiscovery = 'gossip'",
@@ -319,15 +319,15 @@ fn every_error_is_reported_with_its_key_and_line() {
         // Unreachable advertised addresses.
         (
             "[node]\nadvertise = '10.0.0.1'\n[cluster]\ndiscovery = 'etcd'",
-            "line 2: node.advertise: the others are told to reach this node at 10.0.0.1, but node.peer listens on 127.0.0.1:5274, which only this machine reaches: set node.peer = \"10.0.0.1:5274\" too",
+            "line 2: node.advertise: this node advertises 10.0.0.1, but node.peer listens on 127.0.0.1:5274, which only this machine reaches: set node.peer = \"10.0.0.1:5274\" too",
         ),
         (
             "[node]\nadvertise = '10.0.0.1'\npeer = '0.0.0.0:5274'\n[security]\ninsecure = true\n[cluster]\ndiscovery = 'gossip'",
-            "line 2: node.advertise: the others are told to reach this node at 10.0.0.1, but cluster.gossip listens on 127.0.0.1:5275, which only this machine reaches: set cluster.gossip = \"10.0.0.1:5275\" too",
+            "line 2: node.advertise: this node advertises 10.0.0.1, but cluster.gossip listens on 127.0.0.1:5275, which only this machine reaches: set cluster.gossip = \"10.0.0.1:5275\" too",
         ),
         (
             "[node]\nadvertise = '127.0.0.1'\n[cluster]\ndiscovery = 'gossip'\nseeds = ['127.0.0.1:1', '10.0.0.2:5275']",
-            "line 2: node.advertise: 127.0.0.1 is this machine alone, but 10.0.0.2:5275, one of cluster.seeds, is elsewhere: set the address at which others reach this node",
+            "line 2: node.advertise: 127.0.0.1 is a loopback address, but 10.0.0.2:5275, one of cluster.seeds, is elsewhere: set the address at which others reach this node",
         ),
         (
             "[cluster]\nseeds = ['10.0.0.1:5275']",
@@ -348,19 +348,19 @@ fn every_error_is_reported_with_its_key_and_line() {
         // Errors from the origins' own validation.
         (
             "[groups.a.origin]\nkind = 'http'\nurl = 'http://x/{group}/{key}'",
-            "line 3: groups.a.origin.url: has braces beside {key}: write them as %7B and %7D",
+            "line 3: groups.a.origin.url: has braces other than {key}: write them as %7B and %7D",
         ),
         (
             "[groups.a.origin]\nkind = 'http'\nurl = 'http://x:99999/{key}'",
-            "line 3: groups.a.origin.url: must name a host, and after a colon its port, a number up to 65535",
+            "line 3: groups.a.origin.url: must have a host, optionally followed by a colon and a port up to 65535",
         ),
         (
             "[groups.a.origin]\nkind = 'object'\nurl = 's3://bucket/path'\noptions = { aws_regon = 'x' }",
-            "line 4: groups.a.origin.options: \"aws_regon\" is no option of this store: see the crate object_store",
+            "line 4: groups.a.origin.options: \"aws_regon\" is not an option of this store: see the crate object_store",
         ),
         (
             "[groups.a.origin]\nkind = 'object'\nurl = 'file:///no/such/folder'\noptions = { aws_region = 'x' }",
-            "line 4: groups.a.origin.options: \"aws_region\" is no option of this store: remove it",
+            "line 4: groups.a.origin.options: \"aws_region\" is not an option of this store: remove it",
         ),
         (
             "[groups.a.origin]\nkind = 'redis'\nurl = 'redis://x/word'",
@@ -368,15 +368,15 @@ fn every_error_is_reported_with_its_key_and_line() {
         ),
         (
             "[groups.a.origin]\nkind = 'postgres'\nselect = '$1'\nurl = 'postgres://x:99999/users'",
-            "line 4: groups.a.origin.url: has a port that can't be used: it can be numbers from 1 to 65535, with commas",
+            "line 4: groups.a.origin.url: has a port that can't be used: it can be comma-separated numbers from 1 to 65535",
         ),
         (
             "[cluster]\nlocks = 'redis'\nredis = 'redis://x/word'",
-            "line 3: cluster.redis: that is no URL of a Redis server: expected one such as \"redis://127.0.0.1:6379/0\"",
+            "line 3: cluster.redis: invalid Redis URL: expected one such as \"redis://127.0.0.1:6379/0\"",
         ),
         (
             "[cluster]\ndiscovery = 'consul'\nconsul = 'http://x:99999'",
-            "line 3: cluster.consul: expected the URL of an agent of Consul such as \"http://127.0.0.1:8500\", but found \"http://x:99999\"",
+            "line 3: cluster.consul: expected the URL of a Consul agent such as \"http://127.0.0.1:8500\", but found \"http://x:99999\"",
         ),
         // TOML syntax errors.
         ("[node]\nname = a", "line 2: this is not TOML: string values must be quoted, expected literal string"),
@@ -431,7 +431,7 @@ fn undecodable_oversized_or_missing_file_is_an_error() {
     );
     fs::write(file.path(), "#".repeat(FILE_BYTES_MAX as usize + 1)).unwrap();
     let errors = Config::load(Some(file.path()), &[]).unwrap_err();
-    assert_eq!(errors.to_string(), "the file is too long: 4194304 bytes is the most");
+    assert_eq!(errors.to_string(), "the file is too long: the limit is 4194304 bytes");
     let errors = Config::load(Some(&file.path().join("x")), &[]).unwrap_err();
     assert!(errors.to_string().starts_with("the file can't be read: "), "{errors}");
 }

@@ -19,7 +19,7 @@ fn file_reference_is_read_without_trailing_newline() {
     assert_eq!(Config::parse(&text, &[]).unwrap().cluster.members[1].address, "x:2");
 
     fs::write(file.path(), "7".repeat(70_000)).unwrap();
-    let expected = format!("line 1: node.zone: the file {path:?} is too long: 65536 bytes is the most");
+    let expected = format!("line 1: node.zone: the file {path:?} is too long: the limit is 65536 bytes");
     assert_eq!(error_text(&format!("node.zone = 'file:{path}'")), expected);
 }
 

@@ -80,7 +80,7 @@ fn assert_undisturbed(report: &TrafficReport) {
 
 async fn stop(node: &Daemon) {
     node.signal(Signal::TERM);
-    assert_eq!(within(LEAVE_TIME_MAX, "to leave", node.exit_code()).await, Some(0));
+    assert_eq!(within(LEAVE_TIME_MAX, "shutdown", node.exit_code()).await, Some(0));
 }
 
 /// Starts three nodes and loads every key.

@@ -253,7 +253,7 @@ impl RecordingClient {
             connections.insert(address, connection);
             Ok(response)
         };
-        (name, timeout(time, exchange).await.unwrap_or_else(|_| Err("given up".into())))
+        (name, timeout(time, exchange).await.unwrap_or_else(|_| Err("timed out".into())))
     }
 
     fn record(
@@ -286,7 +286,7 @@ fn outcome_of_write(
         Ok(response) if response.status == 503 => Outcome::Failed,
         // The write may have been applied before the timeout or connection error.
         Ok(response) if response.status == 504 => Outcome::Unknown,
-        Ok(response) => panic!("nobody expects {response:?}"),
+        Ok(response) => panic!("unexpected response: {response:?}"),
         Err(_) => Outcome::Unknown,
     }
 }

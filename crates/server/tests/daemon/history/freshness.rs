@@ -67,19 +67,19 @@ pub(crate) fn check(
         match read.outcome {
             Outcome::Found(id, version) => {
                 let Some(write) = writes.by_id.get(&id) else {
-                    return violation("a read brings what nobody wrote".into());
+                    return violation("a read returned a value that nobody wrote".into());
                 };
                 if !write.may_have_applied() {
-                    return violation(format!("a read brings what was answered as not done, {write}"));
+                    return violation(format!("a read returned a write that was reported as not done, {write}"));
                 }
                 if write.began > read.ended {
-                    return violation("a read brings what had not been written yet".into());
+                    return violation("a read returned a value that had not been written yet".into());
                 }
                 if *versions.entry(version).or_insert(id) != id
                     || matches!(write.outcome, Outcome::Acknowledged(Some(reported)) if reported != version)
                 {
                     return violation(
-                        "a version has two values, or a value another version than its writer was told".into(),
+                        "a version has two values, or a value was acknowledged with another version".into(),
                     );
                 }
                 if let Some(newer) =
@@ -98,7 +98,7 @@ pub(crate) fn check(
                 if let Some(put) = acked.and_then(|acked| acked.last_put)
                     && !writes.deletes.iter().any(|delete| may_follow(delete, put, read))
                 {
-                    return violation(format!("a value is lost that nobody deleted, {put}"));
+                    return violation(format!("a value was lost without a delete, {put}"));
                 }
             }
             _ => {}

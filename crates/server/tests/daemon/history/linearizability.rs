@@ -180,7 +180,7 @@ fn format_failure(operations: &[&Operation], (count, due): (usize, usize)) -> St
     let shown: Vec<Operation> = operations.iter().map(|operation| (*operation).clone()).collect();
     let around = format_context(&shown, due);
     let len = operations.len();
-    format!("there is no order in which each answer is right; {count} of {len} have one, and not this:\n{around}")
+    format!("not linearizable; ordered {count} of {len} operations, then failed at:\n{around}")
 }
 
 #[cfg(test)]

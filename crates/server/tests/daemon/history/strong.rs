@@ -79,7 +79,7 @@ async fn history_is_linearizable_under_node_and_registry_faults(mut registry: im
                 let drained = fleet.remove("d");
                 clients.set_nodes(fleet.addresses());
                 drained.signal(Signal::TERM);
-                assert_eq!(within(LEAVE_TIME_MAX, "to leave", drained.exit_code()).await, Some(0));
+                assert_eq!(within(LEAVE_TIME_MAX, "shutdown", drained.exit_code()).await, Some(0));
             }
             3 => {
                 registry.pause();

@@ -82,7 +82,7 @@ fn start_clients(addresses: Vec<(String, SocketAddr)>, ledger: &Arc<Ledger>) -> 
         let id = ledger.change(key);
         let (began, ended) = (Duration::ZERO, Duration::ZERO);
         let (op, outcome) = (OpKind::Put(id), Outcome::Acknowledged(Some(id.into())));
-        let (node, summary) = (String::new(), "before all others".to_owned());
+        let (node, summary) = (String::new(), "initial value".to_owned());
         clients.history().add(Operation { client: 0, node, key: key.clone(), op, began, ended, outcome, summary });
     }
     let specs = [
@@ -173,7 +173,7 @@ async fn no_stale_reads_without_faults() {
     }
     for node in fleet.iter() {
         for group in ["plain", "users"] {
-            assert!(hot_hits(node, group).await > 0, "{group}: nothing was lent");
+            assert!(hot_hits(node, group).await > 0, "{group}: no hot copies were used");
         }
     }
 }
@@ -227,7 +227,7 @@ async fn no_stale_reads_when_nodes_join_drain_and_crash() {
         let drained = fleet.remove("d");
         clients.set_nodes(fleet.addresses());
         drained.signal(Signal::TERM);
-        assert_eq!(within(LEAVE_TIME_MAX, "to leave", drained.exit_code()).await, Some(0));
+        assert_eq!(within(LEAVE_TIME_MAX, "shutdown", drained.exit_code()).await, Some(0));
         fleet.wait_for_view().await;
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
         if Instant::now() > deadline {
