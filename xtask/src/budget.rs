@@ -51,7 +51,7 @@ pub(crate) fn warning(took: Duration, time_max: Duration, earlier: &CpuTicks, no
         let (took, time_max) = (minutes(took), minutes(time_max));
         format!(
             "WARNING: {took:.1} minutes, though nothing else kept the machine busy. It should be {time_max} at most: make the slowest \
-             step faster, or move what searches by chance to a command of its own."
+             step faster, or move randomized tests to a separate command."
         )
     })
 }

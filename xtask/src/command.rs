@@ -75,7 +75,7 @@ pub(crate) fn wait_within(mut child: Child, time_max: Duration) -> TaskResult<Ex
     // Use the `kill` binary, because dash's builtin doesn't accept a process group after `--`.
     let killed = Command::new("kill").args(["-KILL", "--", &format!("-{group}")]).status();
     let is_gone = killed.is_ok_and(|killed| killed.success()) && end.recv_timeout(KILL_TIMEOUT).is_ok();
-    let left = if is_gone { "" } else { ", and could not be ended" };
+    let left = if is_gone { "" } else { ", and could not be killed" };
     Err(format!("did not end within {} s{left}", time_max.as_secs_f64()).into())
 }
 

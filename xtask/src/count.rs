@@ -75,7 +75,7 @@ pub(crate) fn count(arguments: &[&str]) -> TaskResult {
 /// Runs the comparison as a step of `cargo xtask test`.
 pub(crate) fn check(without: &needs::SkipList) -> TaskResult {
     if without.contains(&needs::VALGRIND) {
-        println!("Without valgrind no instructions can be counted. The step is left out.");
+        println!("Skipped: counting instructions requires valgrind.");
         return Ok(());
     }
     compare(&[])
@@ -89,7 +89,10 @@ fn compare(requests: &[&str]) -> TaskResult {
     if record.compiler == compiler {
         errors.extend(differing);
     } else if !differing.is_empty() {
-        println!("The recorded figures are of {}, this is {compiler}. So these are only warnings:", record.compiler);
+        println!(
+            "The recorded figures are from {}, but this is {compiler}. So these are only warnings:",
+            record.compiler
+        );
         println!("{}", differing.join("\n"));
     }
     fail_if_any(&errors)
@@ -99,7 +102,7 @@ fn update(requests: &[&str]) -> TaskResult {
     let compiler = compiler()?;
     let record = Baseline::read().ok().filter(|record| record.compiler == compiler);
     if record.is_none() && !requests.is_empty() {
-        return Err("The recorded figures are of another compiler: record all of them.".into());
+        return Err("The recorded figures are from another compiler: record all of them.".into());
     }
     let figures = measure(requests, KEYS)?;
     let errors = growth_errors(&figures);
@@ -120,7 +123,7 @@ impl Baseline {
         let text = fs::read_to_string(workspace::root().join(BASELINE_PATH))
             .map_err(|error| format!("{BASELINE_PATH}: {error}."))?;
         Self::parse(&text)
-            .ok_or_else(|| format!("{BASELINE_PATH} can't be read: write it anew with `count --update`.").into())
+            .ok_or_else(|| format!("{BASELINE_PATH} can't be read: regenerate it with `count --update`.").into())
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -160,7 +163,7 @@ impl Baseline {
             } else if change < -DIFFERENCE_MAX {
                 // An unrecorded improvement could regress again unnoticed.
                 errors.push(format!(
-                    "{request} takes {percent:.0}% fewer instructions than recorded ({old:?}, now {new:?}). Keep it so: record \
+                    "{request} takes {percent:.0}% fewer instructions than recorded ({old:?}, now {new:?}). To keep the gain, record \
                      it with `cargo xtask count --update`."
                 ));
             }
@@ -223,7 +226,7 @@ fn compiler() -> TaskResult<String> {
     let output = Command::new("rustc").args(["--version", "--verbose"]).current_dir(workspace::root()).output()?;
     let version_info = String::from_utf8(output.stdout)?;
     let host = version_info.lines().find_map(|line| line.strip_prefix("host: "));
-    let (version, host) = version_info.lines().next().zip(host).ok_or("rustc does not tell its version.")?;
+    let (version, host) = version_info.lines().next().zip(host).ok_or("rustc did not report its version.")?;
     Ok(format!("{version} {host}"))
 }
 
@@ -256,7 +259,7 @@ fn measure(requests: &[&str], keys: [usize; 2]) -> TaskResult<Vec<RequestCost>> 
     });
     let mut figures: Vec<RequestCost> =
         counted.iter().map(|name| RequestCost { request: (*name).to_owned(), counts: [0; 2] }).collect();
-    for (name, index, count) in counts.into_inner().map_err(|_| "A run came to no end.")? {
+    for (name, index, count) in counts.into_inner().map_err(|_| "A measurement thread panicked.")? {
         let figure = figures.iter_mut().find(|figure| figure.request == name);
         let count = count?;
         figure.into_iter().for_each(|figure| figure.counts[index] = count);

@@ -51,7 +51,7 @@ const BANNED: &[(&str, &str)] = &[
     ("boring", TLS),
 ];
 
-const TLS: &str = "TLS is rustls with its ring provider, everywhere the same one";
+const TLS: &str = "all TLS must use rustls with the ring provider";
 
 pub(crate) fn check(workspace: &Workspace) -> TaskResult {
     let graph = &workspace.graph;
@@ -64,7 +64,7 @@ pub(crate) fn check(workspace: &Workspace) -> TaskResult {
         println!("{} packages, {} of them linked.", graph.packages.len(), graph.linked().len());
         return Ok(());
     }
-    Err(format!("Complaints: {}.\n{}", violations.len(), violations.join("\n")).into())
+    Err(format!("Violations: {}.\n{}", violations.len(), violations.join("\n")).into())
 }
 
 fn check_licences(graph: &DependencyGraph) -> Vec<String> {
@@ -91,7 +91,7 @@ fn check_sources(graph: &DependencyGraph) -> Vec<String> {
     let is_off_registry = |package: &&Package| package.source.as_deref().is_some_and(|source| source != REGISTRY);
     let message = |package: &Package| {
         let source = package.source.as_deref().unwrap_or_default();
-        format!("{} {} comes from {source}; only crates.io is kept for ever.", package.name, package.version)
+        format!("{} {} comes from {source}; only crates.io keeps packages permanently.", package.name, package.version)
     };
     graph.packages.iter().filter(is_off_registry).map(message).collect()
 }
@@ -107,7 +107,7 @@ fn check_duplicates(graph: &DependencyGraph) -> Vec<String> {
         excess.map(|(name, versions)| format!("{name} is linked more than once: {}.", versions.join(", "))).collect();
     let unused =
         ALLOWED_DUPLICATES.iter().filter(|(name, _)| versions.get(name).is_none_or(|versions| versions.len() < 2));
-    violations.extend(unused.map(|(name, _)| format!("{name} is linked once: take it out of DOUBLED.")));
+    violations.extend(unused.map(|(name, _)| format!("{name} is linked once: remove it from ALLOWED_DUPLICATES.")));
     violations
 }
 
@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn unused_duplicate_exemption_is_rejected() {
         let (name, _) = ALLOWED_DUPLICATES[0];
-        let line = format!("{name} is linked once: take it out of DOUBLED.");
+        let line = format!("{name} is linked once: remove it from ALLOWED_DUPLICATES.");
         assert!(check_duplicates(&graph(vec![(package(name, "1.0.0"), None)])).contains(&line));
         assert!(
             !check_duplicates(&graph(vec![(package(name, "1.0.0"), None), (package(name, "2.0.0"), None)]))

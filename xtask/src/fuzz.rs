@@ -14,7 +14,8 @@ const SIDES: u64 = 2;
 pub(crate) fn peer(arguments: &[&str]) -> TaskResult {
     let (seconds, seed) = parse_seconds_and_seed(arguments)?;
     let seconds = seconds.unwrap_or(DEFAULT_SECONDS);
-    let mut command = cargo(["test", "--package", "larder-peer", "--locked", "--test", "fuzz", "harms_nobody", "--"]);
+    let mut command =
+        cargo(["test", "--package", "larder-peer", "--locked", "--test", "fuzz", "survives_a_hostile", "--"]);
     command.arg("--nocapture").env("LARDER_FUZZ_SECONDS", seconds.div_ceil(SIDES).to_string());
     if let Some(seed) = seed {
         command.env("LARDER_FUZZ_SEED", seed.to_string());

@@ -38,31 +38,31 @@ const HELP: &str = "\
 cargo xtask COMMAND
 
   test     everything a change must pass: format, tidy, dependencies, all tests, clippy, docs, the store under the
-           address sanitizer, all states of a slot, a moment of every benchmark, the README's commands
+           address sanitizer, state exploration, a smoke run of every benchmark, the README's commands
   quick    the inner loop: format, tidy, clippy, unit tests
   needs    install the real servers that tests run against; `test` does it too
   tidy     layering, leftovers, sizes, links
-  deps     licences and sources of what others wrote, one version of each, one TLS library
-  bench    group: a hit in process beside the bare store; http: one over HTTP beside a bare handler;
-           gossip: what it costs and how soon it tells; view: owner tables of many members
-           writes: puts beside gets, copies of hot keys, tags of many entries
-           behind: puts that are acknowledged from disks, and how fast they go on to the origin
-           locks: turns of a lock by each service, beside etcdctl lock and redis-cli
-  count    [--update] [--long] [REQUEST…]: instructions of requests, compared with those recorded; recorded anew;
+  deps     licences and sources of dependencies, one version of each, one TLS library
+  bench    group: an in-process hit vs. the bare store; http: a hit over HTTP vs. a bare handler;
+           gossip: overhead and propagation time; view: owner tables of many members
+           writes: puts vs. gets, copies of hot keys, tags of many entries
+           behind: write-behind puts, and the flush rate to the origin
+           locks: acquisitions with each lock service, vs. etcdctl lock and redis-cli
+  count    [--update] [--long] [REQUEST…]: compare instructions per request with the baseline; --update rewrites it,
            --long uses 3,000,000 keys
-  docs     write the generated pages of docs/ anew
+  docs     regenerate the reference pages in docs/
   readme   run the README's commands as written
-  protos   write the Rust that is made of the files in proto/ anew
-  compare  store|memory|latency|hit-ratio [--trace FILE] [--capacity N] [--json]: the store beside the crates people use
+  protos   regenerate the Rust code for the files in proto/
+  compare  store|memory|latency|hit-ratio [--trace FILE] [--capacity N] [--json]: the store vs. other cache crates
            peer [--only SYSTEM] [--callers N] [--value-size B] [--dist D] [--rounds N] [--json]: gets of keys that another process owns
-           churn [--nodes N,…] [--events EVENT,…] [--only SYSTEM] [--json]: loads at the origin while nodes come and go
-  smoke    all benchmarks and comparisons for a moment each, to see that they still work; `test` does it too
+           churn [--nodes N,…] [--events EVENT,…] [--only SYSTEM] [--json]: origin loads while nodes join and leave
+  smoke    run every benchmark and comparison briefly, to check that they still work; `test` does it too
   fuzz     peer [--seconds N] [--seed S]: hostile frames, for longer than `test` has time for
   sanitize the tests of unsafe code under the address sanitizer
-  torture  [--seconds N] [--seed S]: what clients of a cluster see while its nodes and links fail, for longer than `test` has
+  torture  [--seconds N] [--seed S]: check client histories while nodes and links fail, for longer than `test` has
            time for
-  outages  [--seconds N]: etcd, Consul and an origin away for a minute, where `test` has them away for seconds
-  explore  every state that three nodes can bring a slot into, and every one that small scopes of writes reach
+  outages  [--seconds N]: minute-long outages of etcd, Consul and an origin; `test` uses a few seconds
+  explore  check every reachable state of a slot on three nodes, and of small sets of writes
   help     this text
 ";
 
@@ -115,7 +115,7 @@ fn main() -> ExitCode {
 
 fn test() -> ExitCode {
     if env::var_os(RUNNING_ENV).is_some() {
-        println!("cargo xtask test is under way already.");
+        println!("cargo xtask test is already running.");
         return ExitCode::SUCCESS;
     }
     let mut skipped = needs::SkipList::default();

@@ -41,7 +41,7 @@ const GO: Prerequisite = Prerequisite {
     probe: "go version && test -d /usr/share/gocode/src/github.com/golang/groupcache",
     debian_packages: &["golang-go", "golang-github-golang-groupcache-dev"],
     older_release: None,
-    used_by: "the tests beside real golang/groupcache peers",
+    used_by: "the tests with real golang/groupcache peers",
 };
 
 const ETCD: Prerequisite = Prerequisite {
@@ -57,7 +57,7 @@ const CONSUL: Prerequisite = Prerequisite {
     probe: "consul version || target/needs/consul version",
     debian_packages: &["consul"],
     older_release: Some("bullseye"),
-    used_by: "the tests with real agents of Consul",
+    used_by: "the tests with real Consul agents",
 };
 
 const REDIS: Prerequisite = Prerequisite {
@@ -81,7 +81,7 @@ const PGBOUNCER: Prerequisite = Prerequisite {
     probe: "pgbouncer --version || /usr/sbin/pgbouncer --version",
     debian_packages: &["pgbouncer", "postgresql"],
     older_release: None,
-    used_by: "the tests with a real pooler before PostgreSQL",
+    used_by: "the tests with a real pooler in front of PostgreSQL",
 };
 
 pub(crate) const VALGRIND: Prerequisite = Prerequisite {
@@ -89,7 +89,7 @@ pub(crate) const VALGRIND: Prerequisite = Prerequisite {
     probe: "valgrind --version",
     debian_packages: &["valgrind"],
     older_release: None,
-    used_by: "the counts of instructions",
+    used_by: "instruction counting",
 };
 
 const RCLONE: Prerequisite = Prerequisite {
@@ -97,7 +97,7 @@ const RCLONE: Prerequisite = Prerequisite {
     probe: "rclone version",
     debian_packages: &["rclone"],
     older_release: None,
-    used_by: "the tests with a real server of WebDAV",
+    used_by: "the tests with a real WebDAV server",
 };
 
 const MEMCACHED: Prerequisite = Prerequisite {
@@ -113,7 +113,7 @@ const PROMTOOL: Prerequisite = Prerequisite {
     probe: "promtool --version",
     debian_packages: &["prometheus"],
     older_release: None,
-    used_by: "the test that has Prometheus' own tool judge the metrics",
+    used_by: "the test that lints the metrics",
 };
 
 /// Permission to mount file systems. Root usually has it, but not in every container.
@@ -176,7 +176,7 @@ impl Prerequisite {
     /// Describes how to obtain the prerequisite.
     fn install_hint(&self) -> String {
         match self.debian_packages {
-            [] => "no package has it: run as somebody who may".to_owned(),
+            [] => "not installable: run with the required privileges".to_owned(),
             packages => format!("Debian: {}", packages.join(" ")),
         }
     }
@@ -212,7 +212,7 @@ pub(crate) fn install_for_tests(without: &mut SkipList) -> TaskResult {
     *without = install_missing(PREREQUISITES);
     let verdict = check_skip_list(without, env::var(CI).is_ok_and(|value| value == "true"));
     for need in PREREQUISITES {
-        println!("{:<8} {}", need.name, if without.0.contains(need.name) { "left out" } else { "there" });
+        println!("{:<8} {}", need.name, if without.0.contains(need.name) { "skipped" } else { "available" });
     }
     verdict
 }
@@ -220,7 +220,7 @@ pub(crate) fn install_for_tests(without: &mut SkipList) -> TaskResult {
 /// Installs a comparison's prerequisites and reports the skipped ones on stderr.
 pub(crate) fn install_for_comparison(needs: &'static [Prerequisite]) -> SkipList {
     let without = install_missing(needs);
-    skip_messages(needs, &without).for_each(|line| eprintln!("{line} It is left out."));
+    skip_messages(needs, &without).for_each(|line| eprintln!("{line} Skipped."));
     without
 }
 
@@ -283,10 +283,10 @@ fn check_skip_list(without: &SkipList, is_ci: bool) -> TaskResult {
     let missing = SkipList(without.0.iter().filter(installable).cloned().collect());
     let missing: Vec<String> = skip_messages(PREREQUISITES, &missing).collect();
     if is_ci && !missing.is_empty() {
-        return Err(format!("Under {CI}=true no test may be left out. {}", missing.join(" ")).into());
+        return Err(format!("Under {CI}=true no test may be skipped. {}", missing.join(" ")).into());
     }
     for line in skip_messages(PREREQUISITES, without) {
-        println!("{line} They are left out.");
+        println!("{line} Skipped.");
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ pub(crate) fn build_during<T>(builds: &[Command], work: impl FnOnce() -> T) -> T
         scope.spawn(|| {
             for build in builds {
                 if !in_background(build).status().is_ok_and(|status| status.success()) {
-                    println!("`{}` could not be built ahead: it is left to its step.", command_line(build));
+                    println!("`{}` failed in the background; its step will run it again.", command_line(build));
                 }
             }
         });

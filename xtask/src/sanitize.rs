@@ -17,7 +17,7 @@ const TESTS: &[&str] = &["--package", "larder-core", "--lib", "--locked", "store
 /// Runs the tests, or prints a notice if the toolchain has no sanitizer for the host.
 pub(crate) fn sanitize() -> TaskResult {
     let Some(mut tests) = test_command(&[])? else {
-        println!("Without the address sanitizer: the toolchain has none for this machine. It is left out.");
+        println!("Skipped: the toolchain has no address sanitizer for this machine.");
         return Ok(());
     };
     run(&mut tests)
@@ -31,7 +31,7 @@ pub(crate) fn test_command(arguments: &[&str]) -> TaskResult<Option<Command>> {
     };
     let version_info = rustc(&["--version", "--verbose"])?;
     let host =
-        version_info.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("rustc does not tell its host.")?;
+        version_info.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("rustc did not report its host.")?;
     let libraries = rustc(&["--print", "target-libdir"])?;
     if !has_address_sanitizer(Path::new(libraries.trim()))? {
         return Ok(None);

@@ -93,7 +93,7 @@ fn run(name: &str, command: &mut Command, time_max: Duration) -> TaskResult {
     let log = dir.join(name).with_extension("log");
     let file = File::create(&log)?;
     command.current_dir(workspace::root()).stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
-    #[expect(clippy::disallowed_methods, reason = "how long it takes on this machine is real time")]
+    #[expect(clippy::disallowed_methods, reason = "measures real elapsed time")]
     let started = Instant::now();
     let status = wait_within(command.process_group(0).spawn()?, time_max);
     println!("{name:<16} {:>5.1} s", started.elapsed().as_secs_f64());

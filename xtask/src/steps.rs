@@ -75,7 +75,7 @@ impl Steps {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "how long a step takes on this machine is real time")]
+#[expect(clippy::disallowed_methods, reason = "measures real elapsed time")]
 fn now() -> Instant {
     Instant::now()
 }

@@ -3,7 +3,7 @@
 //! The output is committed, so that building Larder doesn't require building the generator. It is generated here
 //! because the crates that use it may not compile while it is stale.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by its panic")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{collections::BTreeMap, env, fs, path::Path};
 

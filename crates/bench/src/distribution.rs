@@ -30,7 +30,7 @@ pub enum Distribution {
 
 /// The error for a string that is neither `uniform` nor `zipf:` followed by a valid exponent.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-#[error("`{0}` is no distribution: write `uniform`, or `zipf:0.99` with an exponent of 0 or more")]
+#[error("`{0}` is not a distribution: write `uniform`, or `zipf:0.99` with an exponent of 0 or more")]
 pub struct DistributionError(String);
 
 impl FromStr for Distribution {
@@ -86,7 +86,7 @@ impl Keys {
     /// If `count` is 0, or an exponent is negative or not finite.
     #[must_use]
     pub fn new(distribution: Distribution, count: u64, seed: u64) -> Self {
-        assert!(count > 0, "there is no key to draw");
+        assert!(count > 0, "the key count must be positive");
         let drawn = match distribution {
             Distribution::Zipf { exponent } => Sampler::Zipf(Zipf::new(count, exponent)),
             Distribution::Uniform => Sampler::Uniform { count },
@@ -119,7 +119,7 @@ mod tests {
     fn invalid_distribution_is_quoted_in_the_error() {
         for text in ["", "zipf", "zipf:", "zipf:-1", "zipf:nan", "zipf:inf", "zipf:1e999", "Uniform", "uniform:1"] {
             let error = text.parse::<Distribution>().unwrap_err().to_string();
-            assert!(error.starts_with(&format!("`{text}` is no distribution")), "{error}");
+            assert!(error.starts_with(&format!("`{text}` is not a distribution")), "{error}");
         }
         assert_eq!("zipf:1".parse(), Ok(Distribution::Zipf { exponent: 1.0 }));
         assert_eq!("uniform".parse(), Ok(Distribution::Uniform));

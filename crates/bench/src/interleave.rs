@@ -35,12 +35,12 @@ impl fmt::Display for Spread<'_> {
 ///
 /// If `rounds` is 0, or a measurement is NaN.
 pub fn interleave<'a>(rounds: usize, measured: &mut [(&'a str, &mut dyn FnMut() -> f64)]) -> Vec<Spread<'a>> {
-    assert!(rounds > 0, "there is nothing to measure in no rounds");
+    assert!(rounds > 0, "at least one round is required");
     let mut results = vec![Vec::with_capacity(rounds); measured.len()];
     for _ in 0..rounds {
         for ((_, measure), results) in measured.iter_mut().zip(&mut results) {
             let result = measure();
-            assert!(!result.is_nan(), "a measurement is no number");
+            assert!(!result.is_nan(), "a measurement is NaN");
             results.push(result);
         }
     }

@@ -360,7 +360,7 @@ mod tests {
         let report = Load::start(&plan(Pace::Closed { callers: 2 }, 11), refused).finish().await;
         assert_eq!((report.gets, report.failed), (2000, 2000));
         let report = Load::start(&plan(Pace::Open { callers: 2, per_second: 500.0 }, 11), refused).finish().await;
-        assert_eq!((report.gets, report.failed), (5500, 5500), "a timetable is kept all the same");
+        assert_eq!((report.gets, report.failed), (5500, 5500), "an open loop must keep its rate");
         assert!(report.latency.max_us < 3_000.0, "{report:?}");
     }
 
@@ -389,7 +389,7 @@ mod tests {
         assert_eq!((report.failed, &report.failures), (3, &[("no-answer", 3)].into()));
         assert!((report.seconds - 25.0).abs() < 0.1, "{report:?}");
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(load.ended().await, report, "what has ended does not change");
+        assert_eq!(load.ended().await, report, "the final report must not change");
     }
 
     #[tokio::test(start_paused = true)]

@@ -74,7 +74,7 @@ impl Recorder {
 }
 
 impl Shard {
-    #[expect(clippy::expect_used, reason = "the bounds are constants, and fit each other")]
+    #[expect(clippy::expect_used, reason = "the bounds are valid constants")]
     fn new() -> Self {
         let latencies_ns = Histogram::new_with_bounds(1, LATENCY_NS_MAX, SIGNIFICANT_DIGITS).expect("fitting bounds");
         Self { latencies_ns, found: 0, not_found: 0, failures: BTreeMap::new() }

@@ -36,7 +36,7 @@ impl Timetable {
     /// If an open pace is not a finite number above 0.
     pub(crate) fn new(pace: Pace, start: Instant, duration: Duration) -> Self {
         let Pace::Open { per_second, .. } = pace else { return Self::Closed { end: start + duration } };
-        assert!(per_second > 0.0 && per_second.is_finite(), "an open load starts more than 0 gets a second");
+        assert!(per_second > 0.0 && per_second.is_finite(), "the rate must be finite and positive");
         let total = (duration.as_secs_f64() * per_second).ceil() as u64;
         Self::Open { start, per_second, total, issued: Mutex::new(0) }
     }
@@ -134,6 +134,6 @@ mod tests {
             }
             medians.push(median);
         }
-        panic!("of each load, half of the gets were this late at least: {medians:?}");
+        panic!("the median delay was too high in every run: {medians:?}");
     }
 }

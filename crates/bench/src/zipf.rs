@@ -38,7 +38,7 @@ impl Zipf {
     /// If `count` is 0, or `exponent` is negative or not finite. An exponent of 0 is the uniform distribution.
     #[must_use]
     pub fn new(count: u64, exponent: f64) -> Self {
-        assert!(count > 0, "there is no rank to draw");
+        assert!(count > 0, "the rank count must be positive");
         assert!(exponent.is_finite() && exponent >= 0.0, "the exponent must be finite and not negative");
         Self {
             count,

@@ -33,7 +33,7 @@ pub(crate) fn granted(count: usize) -> usize {
         owner.request_lease(key);
     }
     let leased = owner.measure_requests(&requested);
-    assert!(leased * 10 > requested.len() * 9, "{leased} keys were lent");
+    assert!(leased * 10 > requested.len() * 9, "{leased} keys were leased");
     requested.len()
 }
 
@@ -88,7 +88,7 @@ impl Owner {
         };
         match self.setup.group.serve_all(vec![request], Protocol::Grpc).pop() {
             Some(ServeResult::Ready(Ok(PeerResponse::Found { value: Some(_), lease, .. }))) => lease.is_some(),
-            _ => panic!("{key} is held and was not answered"),
+            _ => panic!("{key} is cached but was not served"),
         }
     }
 

@@ -88,11 +88,11 @@ pub(crate) fn miss(count: usize) -> usize {
 /// Measures overwriting a cached key in a group without an origin.
 pub(crate) fn overwrite(count: usize) -> usize {
     let setup = NodeFixture::standalone(GroupConfig::default());
-    let group = setup.group.node().open_group("plain", GroupConfig::default(), None).expect("settings that can be");
+    let group = setup.group.node().open_group("plain", GroupConfig::default(), None).expect("the settings are valid");
     let keys = keys(0, count);
     let put = async |keys: &[&String]| {
         for key in keys {
-            group.put(key, value(), None, Condition::Always, TIMEOUT).await.expect("nothing is in its way");
+            group.put(key, value(), None, Condition::Always, TIMEOUT).await.expect("an unconditional put succeeds");
         }
     };
     setup.runtime.block_on(put(&keys.iter().collect::<Vec<_>>()));
@@ -110,7 +110,7 @@ pub(crate) fn get_many(count: usize) -> usize {
     count_instructions(&mut || {
         setup.runtime.block_on(async {
             for keys in requested.chunks(BATCH_LEN) {
-                let answers = setup.group.get_many(keys, TIMEOUT).await.expect("few enough");
+                let answers = setup.group.get_many(keys, TIMEOUT).await.expect("the batch is within the limit");
                 assert!(black_box(answers).iter().flatten().all(|answer| matches!(answer.outcome, Outcome::Hit(_))));
             }
         });

@@ -49,7 +49,7 @@ fn main() -> ExitCode {
         [name, keys] => {
             let path = SCENARIOS.iter().find(|(known, _)| known == name);
             let (Some((_, path)), Ok(keys)) = (path, keys.parse()) else {
-                eprintln!("There is no path `{name}`, or `{keys}` is no number of keys.");
+                eprintln!("There is no path `{name}`, or `{keys}` is not a number.");
                 return ExitCode::from(2);
             };
             println!("{}", path(keys));

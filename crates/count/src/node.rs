@@ -81,7 +81,7 @@ impl PeerClient for NullTransport {
 }
 
 fn unreachable() -> PeerError {
-    PeerError::not_sent("this node asks nobody")
+    PeerError::not_sent("this node sends no peer requests")
 }
 
 /// An origin that responds immediately.
@@ -137,9 +137,9 @@ impl NodeFixture {
             clock: Arc::new(clock.clone()),
             transport: Arc::new(transport),
         };
-        let members = Members::new(members).expect("members that can be");
-        let node = Node::new(node_config, members).expect("addresses that can be");
-        let group = node.open_group(GROUP, config, Some(Arc::new(ReadyLoader))).expect("settings that can be");
+        let members = Members::new(members).expect("the members are valid");
+        let node = Node::new(node_config, members).expect("the addresses are valid");
+        let group = node.open_group(GROUP, config, Some(Arc::new(ReadyLoader))).expect("the settings are valid");
         Self { runtime, clock, group }
     }
 
@@ -147,7 +147,7 @@ impl NodeFixture {
     pub(crate) fn fill(&self, keys: &[String]) {
         self.runtime.block_on(async {
             for keys in keys.chunks(LOAD_BATCH_LEN) {
-                let answers = self.group.get_many(keys, TIMEOUT).await.expect("few enough");
+                let answers = self.group.get_many(keys, TIMEOUT).await.expect("the batch is within the limit");
                 assert!(answers.iter().all(Result::is_ok), "the origin has all keys");
             }
         });

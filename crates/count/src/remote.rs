@@ -110,7 +110,7 @@ fn run_owner(
     side: MeasuredSide,
 ) {
     let NodeFixture { runtime, group, .. } = owner;
-    listener.set_nonblocking(true).expect("a listener that can wait");
+    listener.set_nonblocking(true).expect("a non-blocking listener");
     let listener = {
         let _entered = runtime.enter();
         tokio::net::TcpListener::from_std(listener).expect("a listener")
@@ -119,7 +119,7 @@ fn run_owner(
     let mut served = pin!(serve(listener, node.service(Protocol::Grpc), node.identity().clone(), pending()));
     lockstep.run(|| drop(runtime.block_on(select(&mut served, begun))));
     let mut answer = Some(|| lockstep.run(|| drop(runtime.block_on(select(&mut served, ended)))));
-    ready.send(()).expect("the asker waits");
+    ready.send(()).expect("the requester is waiting");
     let mut answer = || answer.take().into_iter().for_each(|answer| answer());
     if side == MeasuredSide::Owner { count_instructions(&mut answer) } else { answer() }
 }

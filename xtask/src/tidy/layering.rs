@@ -42,7 +42,7 @@ const IMPORT_RULES: &[ImportRule] = &[
             "tokio::process",
             "tokio::signal",
         ],
-        reason: "the core has no sockets, no files and no environment; they are handed in",
+        reason: "the core has no sockets, no files and no environment; they are injected",
     },
     ImportRule {
         file_prefix: "crates/core/src/placement/",
@@ -72,7 +72,7 @@ pub(super) fn check_crate_dependencies(workspace: &Workspace) -> Vec<Violation> 
     let mut violations = Vec::new();
     for member in &members {
         let Some((_, allowed)) = LAYERS.iter().find(|(name, _)| *name == member.name) else {
-            violations.push(Violation::new(&member.name, "has no place in LAYERS: say what it may depend on"));
+            violations.push(Violation::new(&member.name, "is missing from LAYERS: list its allowed dependencies"));
             continue;
         };
         let ours = |name: &str| name == "larder" || name.starts_with("larder-") || name == "xtask";
@@ -110,7 +110,7 @@ pub(super) fn check_imports(workspace: &Workspace) -> Vec<Violation> {
         for (line, path) in rust::extract_paths(&file.text) {
             let violated =
                 rules.iter().filter(|rule| rule.forbidden.iter().any(|forbidden| is_within(&path, forbidden)));
-            let message = |rule: &&ImportRule| format!("must not name {path}: {}", rule.reason);
+            let message = |rule: &&ImportRule| format!("must not use {path}: {}", rule.reason);
             violations.extend(violated.map(|rule| Violation::on_line(&file.path, line, message(rule))));
         }
     }

@@ -12,14 +12,12 @@ const LOCAL_DIRS: &[&str] =
 
 pub(super) fn check_unfinished_work(workspace: &Workspace) -> Vec<Violation> {
     let marks = |line: &str| MARKERS.iter().find(|mark| has_word(line, mark)).copied();
-    check_each_line(workspace, |line| marks(line).map(|mark| format!("{mark}: do it, or leave it out")))
+    check_each_line(workspace, |line| marks(line).map(|mark| format!("{mark}: finish the work or remove the marker")))
 }
 
 pub(super) fn check_local_paths(workspace: &Workspace) -> Vec<Violation> {
     let dir = |line: &str| LOCAL_DIRS.iter().find(|dir| has_absolute(line, dir)).copied();
-    check_each_line(workspace, |line| {
-        dir(line).map(|dir| format!("names {dir}…, which is elsewhere on others' machines"))
-    })
+    check_each_line(workspace, |line| dir(line).map(|dir| format!("names {dir}…, which is specific to one machine")))
 }
 
 fn check_each_line(workspace: &Workspace, check: impl Fn(&str) -> Option<String>) -> Vec<Violation> {

@@ -51,7 +51,7 @@ pub(crate) fn check(workspace: &Workspace) -> TaskResult {
     }
     let lines: Vec<String> =
         violations.iter().map(|violation| format!("{}: {}", violation.location, violation.message)).collect();
-    Err(format!("Complaints: {}.\n{}", lines.len(), lines.join("\n")).into())
+    Err(format!("Violations: {}.\n{}", lines.len(), lines.join("\n")).into())
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
     fn violations_of_all_rules_are_reported_together() {
         let text = format!("fn f() {{}} // {}\n", concat!("TO", "DO"));
         let failure = check(&with_file("crates/core/src/x.rs", &text)).unwrap_err().to_string();
-        assert!(failure.starts_with("Complaints: 2.\n"), "{failure}");
+        assert!(failure.starts_with("Violations: 2.\n"), "{failure}");
         assert!(check(&Workspace::default()).is_ok());
     }
 }

@@ -20,7 +20,7 @@ pub(super) fn check_print_macros(workspace: &Workspace) -> Vec<Violation> {
         let code = strip_comments_and_literals(&file.text);
         for pair in tokenize(&code).windows(2) {
             if let [(line, name @ ("print" | "println" | "eprint" | "eprintln")), (_, "!")] = pair {
-                let message = format!("{name}! in a library: use tracing, or give the text back");
+                let message = format!("{name}! in a library: use tracing, or return the text");
                 violations.push(Violation::on_line(&file.path, *line, message));
             }
         }

@@ -4,11 +4,11 @@
 //! Throughput is reported as ratios from interleaved rounds, so that noise affects all systems equally. Memory is the
 //! resident size of a dedicated process.
 
-#![expect(clippy::print_stdout, reason = "what it prints is what it is for")]
+#![expect(clippy::print_stdout, reason = "this program prints its results")]
 
 mod churn;
 #[path = "../../../server/tests/daemon/client.rs"]
-#[expect(dead_code, clippy::unwrap_used, reason = "what tests ask for and how, of which less is needed here")]
+#[expect(dead_code, clippy::unwrap_used, reason = "shared with the daemon tests, which use more of it")]
 mod client;
 mod clock;
 mod go;
@@ -20,7 +20,7 @@ mod memory;
 mod moves;
 mod needs;
 #[path = "../../../server/tests/daemon/origin.rs"]
-#[expect(dead_code, clippy::unwrap_used, reason = "the origin of tests, of which less is needed here")]
+#[expect(dead_code, clippy::unwrap_used, reason = "shared with the daemon tests, which use more of it")]
 mod origin;
 mod peer;
 mod picture;
@@ -29,7 +29,7 @@ mod speed;
 mod systems;
 mod trace;
 #[path = "../../../server/tests/daemon/traffic.rs"]
-#[expect(clippy::unwrap_used, reason = "the traffic of tests")]
+#[expect(clippy::unwrap_used, reason = "shared with the daemon tests")]
 mod traffic;
 
 use clap::{CommandFactory, Parser, Subcommand};
@@ -44,7 +44,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Parser)]
-#[command(name = "cargo xtask compare", about = "Larder beside what people use in its place")]
+#[command(name = "cargo xtask compare", about = "Compare Larder with alternatives")]
 struct Arguments {
     #[command(subcommand)]
     what: Comparison,
@@ -85,7 +85,7 @@ enum Comparison {
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let Arguments { what, json, systems, smoke: is_smoke } = Arguments::parse();
     if is_smoke {
-        eprintln!("a smoke run: what it measures says nothing");
+        eprintln!("smoke run: the numbers are meaningless");
     }
     let all: &[&str] = match what {
         Comparison::Peer(_) => &peer::NAMES,

@@ -206,7 +206,7 @@ impl<'a> Cluster<'a> {
                 let watch = Stopwatch::start();
                 while !self.has_converged() {
                     if watch.elapsed() > CONVERGENCE_TIMEOUT {
-                        return Err("the nodes do not come to know each other".into());
+                        return Err("the nodes' views did not converge".into());
                     }
                     #[expect(clippy::disallowed_methods, reason = "nothing else is done on this thread")]
                     thread::sleep(POLL_INTERVAL);

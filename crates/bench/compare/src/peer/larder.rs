@@ -68,7 +68,7 @@ pub(crate) async fn serve(protocol: Protocol, hot_lease: Duration, dataset: Data
 /// Starts the client node and opens its group.
 async fn start_client(protocol: Protocol, address: &str) -> Result<(Node, Group), Error> {
     let node = start("asking", address, protocol).await?;
-    let no_loads = loader_fn(|_: Key| async { Err::<Option<Vec<u8>>, _>("the asking node is to load nothing") });
+    let no_loads = loader_fn(|_: Key| async { Err::<Option<Vec<u8>>, _>("the client node must not load") });
     let group = node.group(GROUP, no_loads).open()?;
     Ok((node, group))
 }

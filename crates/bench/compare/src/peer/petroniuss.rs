@@ -55,7 +55,7 @@ impl ValueLoader for FailingLoader {
     type Value = Bytes;
 
     async fn load(&self, _: &str) -> Result<Bytes, LoadError> {
-        Err("the asking node is to load nothing".into())
+        Err("the client node must not load".into())
     }
 }
 

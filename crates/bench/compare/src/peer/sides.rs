@@ -88,9 +88,7 @@ impl Target {
             let load = Load::start(&plan, move |index| {
                 let get = get.clone();
                 // Create the future inside the block. Moving it in would copy it and store it twice.
-                async move {
-                    if get(index).await { Outcome::Found } else { Outcome::Failed("the right value did not come") }
-                }
+                async move { if get(index).await { Outcome::Found } else { Outcome::Failed("wrong or missing value") } }
             });
             let Report { gets, found, seconds, latency, .. } = load.finish().await;
             let measured = ClientStats {

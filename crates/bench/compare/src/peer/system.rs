@@ -82,7 +82,7 @@ impl SystemKind {
     }
 }
 
-const NOT_IN_RUST: &str = "golang/groupcache is a program of its own";
+const NOT_IN_RUST: &str = "golang/groupcache is a separate program";
 
 /// The arguments for running this program as a system's client or server.
 #[derive(clap::Args)]
@@ -170,10 +170,10 @@ impl RunningSystem {
         };
         let mut server = start(&[])?;
         let line = server.read_line()?;
-        let (address, server_pid) = line.split_once(' ').ok_or("a server tells its address and its process")?;
+        let (address, server_pid) = line.split_once(' ').ok_or("expected the server's address and PID")?;
         let mut client = start(&["--ask", address])?;
         if client.read_line()? != READY {
-            return Err(format!("{name}: an asker does not say that it is ready").into());
+            return Err(format!("{name}: the client did not report that it is ready").into());
         }
         Ok(Some(Self { name, kind, client, server, server_pid: server_pid.parse()? }))
     }
@@ -198,11 +198,12 @@ impl RunningSystem {
         let ClientStats { gets, wrong, unsent: LocalGets { copied, shared }, .. } = measured;
         let answered = self.server.request("")?.parse::<u64>()? - answered;
         if gets == 0 || wrong > 0 {
-            return Err(format!("{}: of {gets} gets {wrong} did not bring the right value", self.name).into());
+            return Err(format!("{}: {wrong} of {gets} gets did not return the right value", self.name).into());
         }
         if answered + copied + shared != gets {
-            let parts =
-                format!("the server answered {answered}, copies at the asker {copied}, and {shared} shared an answer");
+            let parts = format!(
+                "the server answered {answered}, the client's hot copies {copied}, and {shared} shared an answer"
+            );
             return Err(format!("{}: the counts of {gets} gets don't agree: {parts}", self.name).into());
         }
         Ok(TrialResult { measured, client_cpu_seconds: after.0 - before.0, server_cpu_seconds: after.1 - before.1 })

@@ -33,7 +33,7 @@ impl FromStr for Trial {
 
     fn from_str(line: &str) -> BenchResult<Self> {
         let numbers = line.split_whitespace().map(str::parse).collect::<Result<Vec<u64>, _>>()?;
-        let &[callers, millis, seed] = &numbers[..] else { return Err("a turn is three numbers".into()) };
+        let &[callers, millis, seed] = &numbers[..] else { return Err("expected CALLERS MILLISECONDS SEED".into()) };
         Ok(Self { callers: usize::try_from(callers)?, duration: Duration::from_millis(millis), seed })
     }
 }

@@ -160,7 +160,10 @@ pub(crate) fn serve(wire: WireProtocol, dataset: Dataset) -> ExitResult {
     sides::run_external_server_control(server.0.id(), &address, || read_hit_count(wire, &mut connection))
 }
 
-#[expect(clippy::disallowed_methods, reason = "this process has nothing else to do, and the server says nothing")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "this process has nothing else to do, and the server does not signal readiness"
+)]
 fn connect(address: &str) -> WireResult<TcpStream> {
     let watch = Stopwatch::start();
     loop {
@@ -182,7 +185,7 @@ fn load(wire: WireProtocol, connection: &mut TcpStream, dataset: Dataset) -> Wir
         connection.write_all(&out)?;
         connection.read_exact(&mut responses)?;
         if responses.chunks(wire.stored_reply().len()).any(|response| response != wire.stored_reply()) {
-            return Err("a server did not take its keys".into());
+            return Err("the server rejected a write during preloading".into());
         }
     }
     Ok(())
@@ -200,7 +203,8 @@ fn read_hit_count(wire: WireProtocol, connection: &mut TcpStream) -> WireResult<
         }
     }
     let response = String::from_utf8(response)?;
-    let count = response.lines().find_map(|line| line.strip_prefix(name)).ok_or("a server does not count its gets")?;
+    let count =
+        response.lines().find_map(|line| line.strip_prefix(name)).ok_or("the server's stats have no hit counter")?;
     Ok(count.trim().parse()?)
 }
 
