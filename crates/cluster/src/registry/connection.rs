@@ -94,7 +94,7 @@ impl ResolvesClientCert for ReloadingCertificate {
         match load_certified_key(&self.cert, &self.key, &self.provider) {
             Ok(reloaded) => *self.last.lock() = reloaded,
             Err(error) => {
-                tracing::warn!("can't reload the client certificate, using the previous one: {}", error.message())
+                tracing::warn!("can't reload the client certificate, using the previous one: {}", error.message());
             }
         }
         Some(self.last.lock().clone())

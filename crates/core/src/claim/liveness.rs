@@ -522,7 +522,7 @@ impl Node {
             while let Some(call) = self.ownership().pending_round(&member) {
                 match self.reconcile_with(&member).await {
                     Ok(ReconcileStatus { is_premature: false, .. }) | Err(ContactFailure::Unreachable) => {
-                        self.ownership().mark_reconciled(&member, call)
+                        self.ownership().mark_reconciled(&member, call);
                     }
                     Ok(_) | Err(ContactFailure::NoResponse) => sleep(RECONCILE_BACKOFF).await,
                 }

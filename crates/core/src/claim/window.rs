@@ -95,7 +95,7 @@ impl ClaimTable {
     /// Records that this node has finished pushing the `slots` that it released under `term`.
     pub(crate) fn end_push(&mut self, slots: &SlotSet, term: Version) {
         self.slots.change_all(slots, |_, entry| {
-            entry.is_pushing &= entry.retained.is_some_and(|(known_term, _)| known_term != term)
+            entry.is_pushing &= entry.retained.is_some_and(|(known_term, _)| known_term != term);
         });
     }
 

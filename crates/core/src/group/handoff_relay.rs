@@ -44,7 +44,7 @@ impl Group {
                 // Taking the key's lock waits for any write that raced with the claim.
                 Some(_) if self.0.loads.with_key_locked(&entry.key, || self.is_superseded(&entry.key, slot, term)) => {}
                 Some(RelayRoute { to, outbound_term: went_under, .. }) => {
-                    by_owner.entry((to, went_under)).or_default().push(entry)
+                    by_owner.entry((to, went_under)).or_default().push(entry);
                 }
             }
         }

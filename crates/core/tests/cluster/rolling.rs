@@ -157,7 +157,7 @@ async fn concurrent_drains_lose_no_writes() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_joins_lose_no_writes() {
     assert_no_stale_reads(&[Serving, Serving, Joining, Joining, Joining], async |fleet| {
-        drain_and_join(fleet, 0..0, 2..5).await
+        drain_and_join(fleet, 0..0, 2..5).await;
     })
     .await;
 }
@@ -165,7 +165,7 @@ async fn concurrent_joins_lose_no_writes() {
 #[tokio::test(start_paused = true)]
 async fn nodes_that_join_while_others_drain_lose_nothing() {
     assert_no_stale_reads(&[Serving, Serving, Serving, Joining, Joining], async |fleet| {
-        drain_and_join(fleet, 0..2, 3..5).await
+        drain_and_join(fleet, 0..2, 3..5).await;
     })
     .await;
 }

@@ -218,7 +218,7 @@ impl StorageFile for Overlay {
             match changes.pages.get(&page) {
                 Some(bytes) => part.copy_from_slice(&bytes[page_offset..page_offset + chunk_len]),
                 None => {
-                    part.copy_from_slice(&self.read_base_page(&changes, page)?[page_offset..page_offset + chunk_len])
+                    part.copy_from_slice(&self.read_base_page(&changes, page)?[page_offset..page_offset + chunk_len]);
                 }
             }
             rest = after;

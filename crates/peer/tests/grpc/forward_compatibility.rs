@@ -233,7 +233,7 @@ async fn unknown_operation_role_or_condition_fails_only_its_request() {
     type Change = fn(&NewerSchema, &mut DynamicMessage);
     let changes: [(Op, Change); 4] = [
         (Op::Get(proto::Get::default()), |newer, request| {
-            request.set_field_by_name("newer_op", newer.unknown_message())
+            request.set_field_by_name("newer_op", newer.unknown_message());
         }),
         (Op::Get(proto::Get::default()), |_, request| {
             nested_mut(request, "get").set_field_by_name("asked_as", Value::EnumNumber(ADDED_ENUM_VALUE));

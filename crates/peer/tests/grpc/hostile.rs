@@ -91,7 +91,7 @@ async fn link_rejects_a_peer_with_the_wrong_name_or_incarnation() {
     {
         match transport().link(&member).unwrap().get(get_request("k")).await {
             Err(PeerError::Unreachable { message, sent: false, .. }) => {
-                assert!(message.contains(expected), "{message}")
+                assert!(message.contains(expected), "{message}");
             }
             other => panic!("{other:?}"),
         }

@@ -105,7 +105,7 @@ section! {
         /// The directory for durable state: unflushed writes, the node's clock reservation and, with gossip, the other
         /// members' addresses. Each node needs its own directory on its own disk. Used if a group writes to its origin,
         /// the nodes manage locks, or discovery is gossip.
-        data_dir: Option<PathBuf> = FilePath { expected: "the path of a folder" }, Optional("`larder-data` if a group is written behind; else nothing is kept, and should the wall clock be turned back while the node is down, its versions and the fences of its locks go back with it");
+        data_dir: Option<PathBuf> = FilePath { expected: "the path of a directory" }, Optional("`larder-data` if a group uses write-behind; otherwise nothing is stored, so versions and fencing tokens go backwards if the wall clock is set back while the node is down");
         /// This node's share of the keys, relative to the other nodes' weights. Static members all have weight 1.
         weight: u32 = IntegerRange { min: 1_u32, max: 1000 }, Default("1");
         /// A label for the node's location. Informational only.

@@ -134,7 +134,7 @@ fn parse_page(query: &str) -> Result<(u64, usize), Problem> {
     for part in query.split('&').filter(|part| !part.is_empty()) {
         match part.split_once('=') {
             Some(("after", number)) => {
-                after = number.parse().map_err(|_| invalid_parameter("after", "the id of a dead letter"))?
+                after = number.parse().map_err(|_| invalid_parameter("after", "the id of a dead letter"))?;
             }
             Some(("n", number)) => {
                 let is_in_range = |n: &usize| (1..=PAGE_LEN_MAX).contains(n);

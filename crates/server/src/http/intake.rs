@@ -196,7 +196,7 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
                         self.finish_headers(framing);
                     }
                     HeaderScan::Partial { .. } if self.buffer.len() >= self.head_len_max => {
-                        self.stage = ReadStage::Passthrough
+                        self.stage = ReadStage::Passthrough;
                     }
                     HeaderScan::Partial { scanned } => self.scanned = scanned,
                     HeaderScan::Rejected(reason) => {

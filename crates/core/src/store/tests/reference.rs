@@ -119,7 +119,7 @@ fn apply_and_compare(op: &StoreOp, store: &MemoryStore, reference: &mut Referenc
     match *op {
         StoreOp::Get(number) => assert_eq!(contents(store.get(&key(number), now)), reference.live_entry(number)),
         StoreOp::GetWhen(number) => {
-            assert_eq!(contents(store.get_when(&key(number), || now)), reference.live_entry(number))
+            assert_eq!(contents(store.get_when(&key(number), || now)), reference.live_entry(number));
         }
         StoreOp::Peek(number) => assert_eq!(contents(store.peek(&key(number), now)), reference.live_entry(number)),
         StoreOp::GetMany(ref numbers) => {

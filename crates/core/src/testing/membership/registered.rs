@@ -198,7 +198,7 @@ pub async fn member_lists_converge_after_churn(cluster: &impl RegistryFixture) {
     for step in 0..CHURN_STEPS {
         match rng.u8(..10) {
             0 | 1 if nodes.len() < 6 => {
-                nodes.push(RegisteredNode::join(cluster, member(&format!("node-{step}"))).await)
+                nodes.push(RegisteredNode::join(cluster, member(&format!("node-{step}"))).await);
             }
             2 if nodes.len() > 3 => {
                 nodes.swap_remove(rng.usize(1..nodes.len())).leave().await;

@@ -315,7 +315,7 @@ fn read_found(reader: FieldReader<'_>, found: &mut Found) -> Option<()> {
             found::LEASE_MS => found.lease_ms = Some(reader.varint()?),
             found::CONTENT_TYPE => found.content_type = str::from_utf8(reader.length_delimited()?).ok()?.to_owned(),
             found::REUSE if found.reuse.is_none() => {
-                found.reuse = Some(Reuse::decode(reader.length_delimited()?).ok()?)
+                found.reuse = Some(Reuse::decode(reader.length_delimited()?).ok()?);
             }
             _ => return None,
         }
