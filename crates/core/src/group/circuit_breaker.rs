@@ -64,7 +64,7 @@ pub(super) struct CircuitBreaker {
 
 /// How the circuit breaker admitted a load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum LoadAdmission {
+pub(super) enum BreakerVerdict {
     /// A normal load. It is still rejected if an outage starts while it waits for a permit.
     Load,
     /// A load that is sent despite an outage, to test whether the origin has recovered.
@@ -133,9 +133,9 @@ impl CircuitBreaker {
     /// # Errors
     ///
     /// During a backoff, returns the last failure with a retry hint.
-    pub(super) fn admit(&self, key: &Key) -> Result<LoadAdmission, Error> {
+    pub(super) fn admit(&self, key: &Key) -> Result<BreakerVerdict, Error> {
         if self.is_healthy.load(Ordering::Acquire) {
-            return Ok(LoadAdmission::Load);
+            return Ok(BreakerVerdict::Load);
         }
         let (now, hash) = (Instant::now(), self.hash(key));
         let mut state = self.state.lock();
@@ -155,7 +155,7 @@ impl CircuitBreaker {
             state.reset();
             self.is_healthy.store(true, Ordering::Release);
         }
-        Ok(LoadAdmission::Load)
+        Ok(BreakerVerdict::Load)
     }
 
     /// Returns whether [`admit`](Self::admit) would reject `key`, without using up a probe.
@@ -242,12 +242,12 @@ impl BreakerState {
     }
 
     /// Admits a load during an outage if a probe is due.
-    fn try_probe(&mut self, hash: u64, now: Instant) -> Result<LoadAdmission, Error> {
+    fn try_probe(&mut self, hash: u64, now: Instant) -> Result<BreakerVerdict, Error> {
         let has_failed = self.has_failed(hash);
-        let Some(outage) = &mut self.outage else { return Ok(LoadAdmission::Load) };
+        let Some(outage) = &mut self.outage else { return Ok(BreakerVerdict::Load) };
         if now >= outage.fresh_keys.next.max(outage.failed_keys.next) + OUTAGE_EXPIRY {
             (self.outage, self.streak) = (None, None);
-            return Ok(LoadAdmission::Load);
+            return Ok(BreakerVerdict::Load);
         }
         let probes = outage.probes(has_failed);
         if now < probes.next {
@@ -258,7 +258,7 @@ impl BreakerState {
             probes.next = now + backoff(probes.count, PROBE_BACKOFF_MAX, &mut self.random);
             probes.count += 1;
         }
-        Ok(LoadAdmission::Probe)
+        Ok(BreakerVerdict::Probe)
     }
 
     fn record_key_failure(&mut self, hash: u64, error: &Error, now: Instant) {
@@ -427,7 +427,7 @@ mod tests {
             advance(Duration::from_secs(cooldown) - MS).await;
             assert!(breaker.would_reject(&key(2)) && breaker.outage_error().is_some(), "queued loads are rejected too");
             advance(MS).await;
-            assert_eq!(breaker.admit(&key(2)).unwrap(), LoadAdmission::Load);
+            assert_eq!(breaker.admit(&key(2)).unwrap(), BreakerVerdict::Load);
             assert!(!breaker.would_reject(&key(2)) && breaker.outage_error().is_none());
         }
         let key_error = Error::origin("403").leave_origin_alone(Duration::from_secs(9)).about_one_key();
@@ -442,7 +442,7 @@ mod tests {
         let mut probes = 0;
         for _ in 0..10_000 {
             if let Ok(admitted) = breaker.admit(&key(7)) {
-                assert_eq!(admitted, LoadAdmission::Probe);
+                assert_eq!(admitted, BreakerVerdict::Probe);
                 fail(&breaker, 7);
                 probes += 1;
             }
@@ -451,7 +451,7 @@ mod tests {
         assert!((6..=20).contains(&probes), "{probes} in ten seconds");
         breaker.record_success(&key(7));
         for name in 0..10 {
-            assert_eq!(breaker.admit(&key(name)).ok(), Some(LoadAdmission::Load));
+            assert_eq!(breaker.admit(&key(name)).ok(), Some(BreakerVerdict::Load));
         }
     }
 
@@ -497,7 +497,7 @@ mod tests {
         let breaker = tripped_breaker().await;
         assert!(breaker.admit(&key(0)).is_err() && breaker.would_reject(&key(0)));
         assert!(!breaker.would_reject(&key(99)), "checking does not use up a probe");
-        assert!((90..100).all(|name| breaker.admit(&key(name)).ok() == Some(LoadAdmission::Probe)));
+        assert!((90..100).all(|name| breaker.admit(&key(name)).ok() == Some(BreakerVerdict::Probe)));
         fail(&breaker, 99);
         assert!(breaker.would_reject(&key(98)), "a new key failed too, so all keys back off");
     }
@@ -506,7 +506,7 @@ mod tests {
     async fn outage_is_forgotten_after_an_idle_period() {
         let breaker = tripped_breaker().await;
         advance(Duration::from_secs(60)).await;
-        assert!((0..100).all(|name| breaker.admit(&key(name)).ok() == Some(LoadAdmission::Load)));
+        assert!((0..100).all(|name| breaker.admit(&key(name)).ok() == Some(BreakerVerdict::Load)));
     }
 
     #[tokio::test(start_paused = true)]

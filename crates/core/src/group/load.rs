@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{
     FetchedValue, FlightResult, Group, JoinedFlight, LoadLock,
     behind::incomplete_replica_error,
-    circuit_breaker::LoadAdmission,
+    circuit_breaker::BreakerVerdict,
     handoff::{PeekResult, TransferredEntry},
     origin::{LoadContext, LoadPermit, OriginValue},
     retention::must_revalidate,
@@ -205,8 +205,8 @@ impl Group {
                         if is_cached { FlightResult::Reroute } else { FlightResult::Fetched(self.not_found_value()) };
                     return Err(LoadOutcome::Finished(result));
                 }
-                let admitted = match self.admit_load(&key) {
-                    Ok(admitted) => admitted,
+                let verdict = match self.check_breaker(&key) {
+                    Ok(verdict) => verdict,
                     Err(error) => return Err(LoadOutcome::Finished(self.fail_flight(error))),
                 };
                 match self.acquire_load_lock(&key).await {
@@ -227,7 +227,7 @@ impl Group {
                     }
                     Err(error) => return Err(LoadOutcome::Finished(self.fail_flight(error))),
                 }
-                self.acquire_flight_permit(admitted, || leader.deadline())
+                self.acquire_flight_permit(verdict, || leader.deadline())
                     .await
                     .map_err(|error| LoadOutcome::Finished(self.fail_flight(error)))
             });
@@ -328,7 +328,7 @@ impl Group {
 
     /// Reads `key` from the origin, bypassing the cache. The request runs to completion even if this future is dropped.
     pub(super) async fn read_uncached(&self, key: &Key, deadline: Instant) -> Result<Option<Value>, Error> {
-        let permit = self.acquire_load_permit(self.admit_load(key)?, deadline).await?;
+        let permit = self.acquire_load_permit(self.check_breaker(key)?, deadline).await?;
         let (group, key) = (self.clone(), key.clone());
         let request = tokio::spawn(async move { group.load_from_origin(permit, &key).await });
         request
@@ -339,26 +339,26 @@ impl Group {
     }
 
     /// Rejects the load if the key or the origin is backing off after failures.
-    fn admit_load(&self, key: &Key) -> Result<LoadAdmission, Error> {
-        self.0.origin.as_ref().map_or(Ok(LoadAdmission::Load), |origin| origin.admit(key))
+    fn check_breaker(&self, key: &Key) -> Result<BreakerVerdict, Error> {
+        self.0.origin.as_ref().map_or(Ok(BreakerVerdict::Load), |origin| origin.admit(key))
     }
 
     /// Waits for an origin permit until `deadline`, but no longer than `hard_timeout`.
-    async fn acquire_load_permit(&self, admitted: LoadAdmission, deadline: Instant) -> Result<LoadPermit, Error> {
+    async fn acquire_load_permit(&self, verdict: BreakerVerdict, deadline: Instant) -> Result<LoadPermit, Error> {
         let Some(origin) = &self.0.origin else { return Err(unreachable_error("the group has no origin")) };
         let hard_deadline = Instant::now() + self.0.settings.get().hard_timeout;
-        origin.acquire_load_permit(admitted, deadline.min(hard_deadline)).await
+        origin.acquire_load_permit(verdict, deadline.min(hard_deadline)).await
     }
 
     /// Waits for an origin permit for a flight, retrying if a caller with a later deadline has joined.
     async fn acquire_flight_permit(
         &self,
-        admitted: LoadAdmission,
+        verdict: BreakerVerdict,
         latest_deadline: impl Fn() -> Option<Instant>,
     ) -> Result<LoadPermit, Error> {
         let mut deadline = latest_deadline().unwrap_or_else(Instant::now);
         loop {
-            match self.acquire_load_permit(admitted, deadline).await {
+            match self.acquire_load_permit(verdict, deadline).await {
                 Err(error) if error.kind() == ErrorKind::Overloaded && latest_deadline() > Some(deadline) => {
                     deadline = latest_deadline().unwrap_or(deadline);
                 }
@@ -394,7 +394,7 @@ impl Group {
         self.0.node.confirm_membership().await;
         let pause_count = self.0.node.doubt_count();
         // The batch is one request, so a key that is admitted as a probe admits the rest.
-        let (mut ready, mut admitted) = (Vec::with_capacity(batch.len()), LoadAdmission::Load);
+        let (mut ready, mut verdict) = (Vec::with_capacity(batch.len()), BreakerVerdict::Load);
         for pending in batch {
             // A key that must wait or check another source first would delay the batch, so it is loaded separately.
             let is_locked = self.0.settings.get().load_lock != LoadLock::Off;
@@ -408,10 +408,10 @@ impl Group {
                 pending.leader.complete(|_| result);
             } else {
                 let admission =
-                    if admitted == LoadAdmission::Probe { Ok(admitted) } else { self.admit_load(&pending.key) };
+                    if verdict == BreakerVerdict::Probe { Ok(verdict) } else { self.check_breaker(&pending.key) };
                 match admission {
                     Ok(admission) => {
-                        admitted = admission;
+                        verdict = admission;
                         ready.push(pending);
                     }
                     Err(error) => pending.leader.complete(|_| self.fail_flight(error)),
@@ -423,7 +423,7 @@ impl Group {
         }
         let latest_deadline = || ready.iter().filter_map(|pending| pending.leader.deadline()).max();
         let permit = tokio::select! {
-            permit = self.acquire_flight_permit(admitted, latest_deadline) => permit,
+            permit = self.acquire_flight_permit(verdict, latest_deadline) => permit,
             () = all_abandoned(&ready) => return,
         };
         ready.retain(|pending| pending.leader.keep_alive());

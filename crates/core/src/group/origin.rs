@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::{
     GroupConfig,
-    circuit_breaker::{CircuitBreaker, LoadAdmission},
+    circuit_breaker::{BreakerVerdict, CircuitBreaker},
     origin_limiter::{OriginLimiter, OriginPermit},
     origin_queue::PermitKind,
 };
@@ -93,7 +93,7 @@ impl Origin {
     /// # Errors
     ///
     /// During a backoff, returns the last failure of the key or the origin, with a retry hint.
-    pub(super) fn admit(&self, key: &Key) -> Result<LoadAdmission, Error> {
+    pub(super) fn admit(&self, key: &Key) -> Result<BreakerVerdict, Error> {
         self.breaker.admit(key)
     }
 
@@ -105,13 +105,13 @@ impl Origin {
     /// Waits until `deadline` for a permit to run an admitted load.
     pub(super) async fn acquire_load_permit(
         &self,
-        admitted: LoadAdmission,
+        admitted: BreakerVerdict,
         deadline: Instant,
     ) -> Result<LoadPermit, Error> {
         let permit = self.limiter.acquire(PermitKind::Load(deadline)).await?;
         // An outage may have started during the wait.
         match self.breaker.outage_error() {
-            Some(error) if admitted == LoadAdmission::Load => Err(error),
+            Some(error) if admitted == BreakerVerdict::Load => Err(error),
             _ => Ok(LoadPermit { permit: permit.for_load(), response_count: self.breaker.response_count() }),
         }
     }
