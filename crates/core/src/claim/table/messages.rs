@@ -1,0 +1,181 @@
+//! The part of [`ClaimTable`] that builds claims, answers them and applies the responses.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::{ClaimTable, HANDOFF_TIME};
+use crate::{
+    Moment, Version,
+    claim::{
+        message::{ClaimResponse, SlotsClaim},
+        outcomes::{ClaimProgress, ReleaseOutcome},
+        slots::{HandoffWindow, SlotPhase},
+        state::{ClaimDecision, ClaimRequest, ClaimStep, NodeId, SlotRole},
+    },
+    lock::QUIET_PERIOD,
+    placement::SlotSet,
+    rules::{Rule, is_enabled},
+};
+
+impl ClaimTable {
+    /// Returns the claims to send and their recipients. Identical claims to one peer are merged.
+    pub(crate) fn claims_to_send(&self) -> Vec<(Arc<str>, SlotsClaim)> {
+        let mut requests: BTreeMap<(NodeId, ClaimRequest), SlotSet> = BTreeMap::new();
+        for (claim, slots) in self.slots.claims.iter().filter(|(claim, _)| !claim.is_dirty) {
+            let asked = requests.entry((claim.from, claim.request)).or_default();
+            *asked = asked.union(slots);
+        }
+        let named = |((to, request), slots)| (self.nodes.name(to), self.to_claim_message(request, slots));
+        requests.into_iter().map(named).collect()
+    }
+
+    /// Handles a peer's claim and returns the response for each slot.
+    pub(crate) fn handle_claim(&mut self, claimer: &Arc<str>, asked: &SlotsClaim, now: Moment) -> ReleaseOutcome {
+        let claimer = self.nodes.id(claimer);
+        let SlotsClaim { term, last_active_term: acted, redirected_by: gave_up, is_polite, slots } = asked;
+        let gave_up = gave_up.as_ref().map(|(name, given_up)| (self.nodes.id(name), *given_up));
+        let request =
+            ClaimRequest { term: *term, last_active_term: *acted, redirected_by: gave_up, is_polite: *is_polite };
+        let mut answers: BTreeMap<ClaimDecision, SlotSet> = BTreeMap::new();
+        let mut claimed = ReleaseOutcome::default();
+        self.slots.change_all(slots, |slots, entry| {
+            let is_unready =
+                matches!(entry.state.role(), SlotRole::Active { .. }) && entry.published != SlotPhase::Active;
+            if is_unready || (entry.held_term().is_some() && (entry.pending_purges > 0 || entry.is_pinned(now))) {
+                // The stores still hold stale entries, or a handoff is still arriving. Refuse; the claimer will retry
+                // shortly.
+                let refused = answers
+                    .entry(ClaimDecision::Refused { known: entry.state.last_active_term(), owner: None })
+                    .or_default();
+                *refused = refused.union(slots);
+                return;
+            }
+            claimed.decided = claimed.decided.union(slots);
+            let (before, was_held, answered) =
+                (entry.state, entry.held_term().is_some(), entry.phase() != SlotPhase::Inactive);
+            let answer = entry.state.handle_claim(claimer, request, entry.is_mine);
+            if !is_enabled(Rule::C2) {
+                entry.state = before;
+            }
+            // Hand off again under a new term: the earlier claimer may have given up before it received any entries.
+            let is_released_again = answer == ClaimDecision::Released { was_active: true }
+                && entry.retained.is_some_and(|(term, _)| term != request.term);
+            if (was_held && matches!(answer, ClaimDecision::Released { .. })) || is_released_again {
+                (entry.retained, entry.is_pushing) = (Some((request.term, now + HANDOFF_TIME)), true);
+                claimed.to_hand_off = claimed.to_hand_off.union(slots);
+            }
+            (entry.grace_until, entry.is_intact) = (None, false);
+            if answered && entry.phase() == SlotPhase::Inactive {
+                claimed.stopped = claimed.stopped.union(slots);
+            }
+            let merged = answers.entry(answer).or_default();
+            *merged = merged.union(slots);
+        });
+        claimed.responses =
+            answers.into_iter().map(|(answer, slots)| (slots, self.to_response_message(answer))).collect();
+        claimed
+    }
+
+    /// Handles the response of `from` to the claim with `term`. `fresh` must be greater than every known term,
+    /// including those in the response.
+    pub(crate) fn handle_response(
+        &mut self,
+        from: &Arc<str>,
+        term: Version,
+        answers: Vec<(SlotSet, ClaimResponse)>,
+        fresh: Version,
+        now: Moment,
+    ) -> ClaimProgress {
+        let (from, me) = (self.nodes.id(from), self.me);
+        let mut answered = ClaimProgress::default();
+        for (slots, answer) in answers {
+            let answer = match answer {
+                ClaimResponse::Released { was_active: was_held } => ClaimDecision::Released { was_active: was_held },
+                ClaimResponse::Refused { known, owner } => {
+                    ClaimDecision::Refused { known, owner: owner.map(|owner| self.nodes.id(&owner)) }
+                }
+                ClaimResponse::Redirect { at, waiver: given_up } => {
+                    ClaimDecision::Redirect { at: self.nodes.id(&at), waiver: given_up }
+                }
+            };
+            let hands_over = answer == ClaimDecision::Released { was_active: true };
+            self.slots.change_all(&slots, |slots, entry| {
+                let (before, was_left) = (entry.phase(), entry.state.deferred_to().is_some());
+                // If the slot was read early or left to a peer, that peer may have newer versions of the local entries.
+                let is_stale = before == SlotPhase::ReadOnly || was_left;
+                match entry.state.handle_response(me, from, term, answer, fresh) {
+                    ClaimStep::Ignore | ClaimStep::FollowRedirect => {}
+                    outcome @ (ClaimStep::Activate | ClaimStep::Resume) => {
+                        answered.needs_reconciliation |= was_left;
+                        entry.is_intact |= outcome == ClaimStep::Resume && entry.retained.is_some();
+                        // An earlier incarnation of the responder may have granted leases and locks (C4).
+                        let is_unaccounted = !hands_over && !entry.is_intact;
+                        if is_unaccounted && (was_left || !entry.is_first) {
+                            answered.unaccounted = answered.unaccounted.union(slots);
+                        }
+                        // A slot that was left to a peer has no fresh quiet period, so start one. Receiving the peer's
+                        // locks cancels it.
+                        if was_left && (hands_over || is_unaccounted) {
+                            entry.quiet_until = entry.quiet_until.max(now + QUIET_PERIOD);
+                        }
+                        let window =
+                            HandoffWindow { from, term, until: now + HANDOFF_TIME, pinned_until: Moment::default() };
+                        entry.handoff_window = hands_over.then_some(window);
+                        (entry.retained, entry.is_pushing, entry.grace_until) = (None, false, None);
+                        answered.activated = answered.activated.union(slots);
+                        if hands_over {
+                            answered.served_by_responder = answered.served_by_responder.union(slots);
+                        }
+                        if entry.is_intact && hands_over {
+                            answered.superseded = answered.superseded.union(slots);
+                        }
+                        if is_stale || (entry.is_intact && hands_over) {
+                            entry.pending_purges += 1;
+                            answered.to_purge = answered.to_purge.union(slots);
+                            if entry.is_intact && !hands_over {
+                                answered.intact = answered.intact.union(slots);
+                            }
+                        }
+                    }
+                    ClaimStep::RetryLater => {
+                        answered.is_refused = true;
+                        if before != SlotPhase::Inactive && entry.phase() == SlotPhase::Inactive {
+                            (entry.is_first, entry.is_intact) = (true, false);
+                            answered.deferred = answered.deferred.union(slots);
+                        }
+                    }
+                }
+            });
+        }
+        answered
+    }
+
+    /// Handles the claimer's confirmation that it stored the state sent with the release. Returns the newly confirmed
+    /// slots.
+    pub(crate) fn handle_confirm(&mut self, claimer: &Arc<str>, term: Version, slots: &SlotSet) -> SlotSet {
+        let (claimer, mut confirmed) = (self.nodes.id(claimer), SlotSet::default());
+        self.slots.change_all(slots, |slots, entry| {
+            if entry.state.handle_confirm(claimer, term) {
+                confirmed = confirmed.union(slots);
+            }
+        });
+        confirmed
+    }
+
+    fn to_claim_message(&self, request: ClaimRequest, slots: SlotSet) -> SlotsClaim {
+        let ClaimRequest { term, last_active_term: acted, redirected_by: gave_up, is_polite } = request;
+        let gave_up = gave_up.map(|(node, given_up)| (self.nodes.name(node), given_up));
+        SlotsClaim { term, last_active_term: acted, redirected_by: gave_up, is_polite, slots }
+    }
+
+    fn to_response_message(&self, answer: ClaimDecision) -> ClaimResponse {
+        match answer {
+            ClaimDecision::Released { was_active: was_held } => ClaimResponse::Released { was_active: was_held },
+            ClaimDecision::Refused { known, owner } => {
+                ClaimResponse::Refused { known, owner: owner.map(|owner| self.nodes.name(owner)) }
+            }
+            ClaimDecision::Redirect { at, waiver: given_up } => {
+                ClaimResponse::Redirect { at: self.nodes.name(at), waiver: given_up }
+            }
+        }
+    }
+}
