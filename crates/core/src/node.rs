@@ -262,6 +262,11 @@ impl Node {
         &self.0.ownership
     }
 
+    #[inline]
+    pub(crate) fn ring(&self) -> Ring {
+        self.0.config.ring
+    }
+
     /// Returns whether a slot must be claimed before it is served.
     pub(crate) fn uses_claims(&self) -> bool {
         self.0.config.uses_claims()
@@ -274,34 +279,6 @@ impl Node {
             Ring::Slots => self.0.ownership.phase(slot),
             Ring::Groupcache if self.peek_view().is_mine(slot, key) => SlotPhase::Active,
             Ring::Groupcache => SlotPhase::Inactive,
-        }
-    }
-
-    /// Returns whether this node is active for a key and is sure that it was not paused and replaced (A1).
-    pub(crate) fn is_active_now(&self, slot: Slot, key: &[u8]) -> bool {
-        self.phase(slot, key) == SlotPhase::Active && self.contact().is_confirmed(|| self.clock().now())
-    }
-
-    /// Returns whether this node is active for `slot` and its handoff window has closed.
-    #[inline]
-    pub(crate) fn is_settled_at(&self, slot: Slot) -> bool {
-        self.0.config.ring == Ring::Groupcache || self.0.ownership.is_settled_at(slot)
-    }
-
-    /// Waits until it is decided whether this node serves `slot`.
-    pub(crate) async fn wait_until_claimed(&self, slot: Slot) {
-        self.confirm_membership().await;
-        if self.0.config.ring == Ring::Slots {
-            self.0.ownership.wait_until_claimed(slot, self.clock()).await;
-        }
-    }
-
-    /// Waits until this node is active for a key. Returns `false` if the key belongs to another node.
-    pub(crate) async fn wait_until_active(&self, slot: Slot, key: &[u8]) -> bool {
-        self.confirm_membership().await;
-        match self.0.config.ring {
-            Ring::Slots => self.0.ownership.wait_until_active(slot).await,
-            Ring::Groupcache => self.phase(slot, key) == SlotPhase::Active,
         }
     }
 

@@ -11,9 +11,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     FetchedValue, FlightResult, Group, GroupInner,
+    admission::{Acknowledgement, LoadCompletion, LockedWrite, StorePermit},
     idempotency::{CompletedWrite, WriteFingerprint},
     load::LoadStart,
-    owner_write::{OnSuccess, SlotTerm, not_owner_error, placeholder_idempotency_key},
+    owner_write::{OnSuccess, not_owner_error, placeholder_idempotency_key},
     unreachable_error,
 };
 use crate::{
@@ -23,7 +24,6 @@ use crate::{
         UNFLUSHED_PART, unconfirmed_replica_error,
     },
     claim::SlotPhase,
-    flight::Writer,
     group::load::LoadRole,
     peer::{Condition, PeerWrite, WriteOp},
     placement::Slot,
@@ -199,8 +199,9 @@ impl Group {
         (key, slot, role): (&Key, Slot, LoadRole),
         start: LoadStart,
         record: Record,
-        attached: bool,
+        completion: LoadCompletion,
     ) -> FlightResult {
+        let attached = completion.is_attached();
         let Record { id, change, ttl, .. } = record;
         let value = match change {
             Change::Put(value) => Some(value),
@@ -238,60 +239,50 @@ impl Group {
     pub(super) async fn write_behind(
         &self,
         write: &PeerWrite,
-        slot_term: SlotTerm,
-        writer: Writer<FlightResult>,
+        locked: LockedWrite,
         on_success: OnSuccess<'_>,
-    ) -> Result<Version, Error> {
+    ) -> Result<Acknowledgement, Error> {
         let GroupInner { records: Some(records), node, .. } = &*self.0 else { return Err(not_owner_error()) };
-        let (key, slot) = (&write.key, slot_term.slot);
+        let (key, slot) = (&write.key, locked.slot());
         let (change, ttl) = match &write.op {
             WriteOp::Put { value, ttl } => (Change::Put(value.clone()), *ttl),
             WriteOp::Delete | WriteOp::Invalidate { .. } => (Change::Delete, None),
         };
         self.check_journal_room(&change)?;
-        node.confirm_membership().await;
-        let version = node.next_version();
-        // Either this check sees a concurrent claim, or the claimer is notified of this write.
-        if !writer.begin_commit(|| self.can_commit(key, slot_term) && node.can_accept_records(self.name(), slot)) {
-            return Err(not_owner_error());
-        }
+        let (commit, version) = self.begin_journal_write(key, &locked).await?;
         let id = RecordKey { group: self.name().clone(), slot, key: key.clone() }.at(version);
         let record = Record { idempotency_key: write.idempotency_key.clone(), ..Record::new(id.clone(), change) };
         let record = record.with_ttl(ttl);
         let appended = node.persist_record(&record, write.deadline).await?;
         // The write is already journaled, so the hot copies must go even if the deadline passes.
         self.end_leases(key, slot, None).await?;
-        // This node may have been paused and replaced while it waited.
-        node.confirm_membership().await;
-        let has_slot = writer.end(|| {
-            let has_slot = self.is_still_active(key, slot_term);
-            if has_slot {
-                // The condition was checked under the write lock, which is still held.
-                let write = PeerWrite { condition: Condition::Always, ..write.clone() };
-                if self.apply_to_store(&write, slot, version).is_err() {
-                    // The value is too large for the store. Gets will read it from the record.
-                    self.0.store.remove(key.as_bytes());
-                }
-                if appended != RecordDurability::Unknown {
-                    on_success(version);
-                }
+        let apply = |permit: &StorePermit| {
+            // The condition was checked under the write lock, which is still held.
+            let write = PeerWrite { condition: Condition::Always, ..write.clone() };
+            if self.apply_to_store(&write, slot, version, permit).is_err() {
+                // The value is too large for the store. Gets will read it from the record.
+                self.0.store.remove(key.as_bytes());
             }
-            has_slot
-        });
-        if !has_slot {
+            (appended != RecordDurability::Unknown).then_some(version)
+        };
+        let Some(permit) = self.finish_write(key, locked, commit, on_success, apply).await else {
             return self.redo_on_new_owner(write, id).await;
-        }
+        };
         records.recorded(&id);
         if !node.ownership().holds(slot) {
             // A concurrent claim may have stopped the flusher just before it was notified of this record.
             node.stop_flushing_inactive(&[slot].into_iter().collect());
         }
-        if appended == RecordDurability::Unknown { Err(unconfirmed_replica_error()) } else { Ok(version) }
+        if appended == RecordDurability::Unknown {
+            Err(unconfirmed_replica_error())
+        } else {
+            self.acknowledge(key, version, &permit)
+        }
     }
 
     /// Repeats a write on the new owner after the slot moved during journaling. The new owner may have recovered the
     /// slot's records before this one existed (W3).
-    async fn redo_on_new_owner(&self, write: &PeerWrite, id: RecordId) -> Result<Version, Error> {
+    async fn redo_on_new_owner(&self, write: &PeerWrite, id: RecordId) -> Result<Acknowledgement, Error> {
         let (version, indeterminate) = (id.version, |error: Error| {
             let message = format!("the key's owner changed while it was written: {}", error.message());
             Error::new(ErrorKind::Indeterminate, message)
@@ -299,8 +290,9 @@ impl Group {
         if let Some(records) = &self.0.records {
             records.discard(vec![id]).await.map_err(indeterminate)?;
         }
-        self.notify_new_owner(write, Some(placeholder_idempotency_key(version))).await?;
-        Ok(self.route_write(write.clone()).await.map_err(indeterminate)?.unwrap_or(version))
+        let permit = self.notify_new_owner(write, Some(placeholder_idempotency_key(version))).await?;
+        let version = self.route_write(write.clone()).await.map_err(indeterminate)?.unwrap_or(version);
+        self.acknowledge(&write.key, version, &permit)
     }
 
     /// Takes over a record: drops any older cached value and remembers the record's idempotency key. A tombstone stops

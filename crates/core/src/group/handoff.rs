@@ -8,7 +8,10 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
-use super::{FetchedValue, FlightResult, Group, GroupInner, ROUTE_TRIES_MAX, load::LoadRole, unreachable_error};
+use super::{
+    FetchedValue, FlightResult, Group, GroupInner, ROUTE_TRIES_MAX, admission::LoadCompletion, load::LoadRole,
+    unreachable_error,
+};
 use crate::{
     Error, ErrorKind, Key, Moment, Value, Version,
     claim::{PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PurgeExemptions, PushedEntry},
@@ -278,7 +281,7 @@ impl Group {
 
     /// Fetches `key` from the previous owner if needed, so that a conditional write sees the same value as a get (P7).
     pub(super) async fn pull_from_previous_owner(&self, key: &Key, slot: Slot) -> Result<(), Error> {
-        if self.0.node.is_settled_at(slot) || self.0.store.peek(key.as_bytes(), self.now()).is_some() {
+        if !self.is_handoff_open(slot) || self.0.store.peek(key.as_bytes(), self.now()).is_some() {
             return Ok(());
         }
         match self.peek_previous_owner(key, slot).await {
@@ -308,7 +311,7 @@ impl Group {
     }
 
     /// Completes a flight in a group without an origin after the previous owner has departed.
-    pub(super) fn complete_as_lost(&self, key: &Key, slot: Slot) -> FlightResult {
+    pub(super) fn complete_as_lost(&self, key: &Key, slot: Slot, _: LoadCompletion) -> FlightResult {
         self.mark_lost(key, slot);
         self.recheck_before_load(key, slot, LoadRole::Owner, None)
             .unwrap_or_else(|| FlightResult::Fetched(self.not_found_value()))
@@ -320,8 +323,9 @@ impl Group {
         key: &Key,
         slot: Slot,
         transferred: TransferredEntry,
-        attached: bool,
+        completion: LoadCompletion,
     ) -> FlightResult {
+        let attached = completion.is_attached();
         let GroupInner { node, stats, .. } = &*self.0;
         if !attached && !self.has_origin() && !node.ownership().holds(slot) {
             // The slot has moved again. Retry through the current owner, or no node would end up with the value.

@@ -37,8 +37,9 @@ impl Group {
     /// Adds to a release the keys in `slots` that must not be cached after an indeterminate write (P3). They have
     /// priority over other state, but use at most half the space.
     pub(crate) fn export_uncacheable(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
-        let GroupInner { name, uncacheable: unsettled, .. } = &*self.0;
-        let (keys, mut all_left) = unsettled.matching(|key| slots.contains(Slot::of(name, key.as_bytes())), self.now());
+        let GroupInner { name, uncacheable, .. } = &*self.0;
+        let (keys, mut all_left) =
+            uncacheable.matching(|key| slots.contains(Slot::of(name, key.as_bytes())), self.now());
         let hard_timeout = self.config().hard_timeout;
         let in_doubt = |key: Key, outcome, left| {
             let (group, idempotency_key, age) = (name.clone(), "".into(), hard_timeout.saturating_sub(left));
@@ -63,7 +64,7 @@ impl Group {
 
     /// Adds the leases, write guards and idempotency results of `slots` to a release, using at most `room` bytes.
     pub(crate) fn export_write_state(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
-        let GroupInner { name, leases, loads, idempotency: memory, .. } = &*self.0;
+        let GroupInner { name, leases, loads, idempotency, .. } = &*self.0;
         let slot_of = |key: &Key| Slot::of(name, key.as_bytes());
         let in_slots = |key: &Key| slots.contains(slot_of(key));
         let now = self.now();
@@ -78,41 +79,45 @@ impl Group {
                 carried.guards.push((name.clone(), key));
             }
         }
-        memory.visit(in_slots, now, |key, idempotency_key, CompletedWrite { version: outcome, fingerprint }, age| {
-            // On the wire an empty idempotency key marks an uncacheable key. No client retries with one.
-            if idempotency_key.is_empty() {
-                return true;
-            }
-            let has_room = carried.write_outcomes.len() < REMEMBERED_MAX
-                && fits(name.len() + key.as_bytes().len() + idempotency_key.len());
-            if has_room {
-                let (group, key, idempotency_key) = (name.clone(), key.clone(), idempotency_key.clone());
-                let fingerprint = fingerprint.map_or(0, WriteFingerprint::to_bits);
-                carried.write_outcomes.push(PastWrite {
-                    group,
-                    key,
-                    idempotency_key,
-                    version: outcome,
-                    fingerprint,
-                    age,
-                });
-            }
-            has_room
-        });
+        idempotency.visit(
+            in_slots,
+            now,
+            |key, idempotency_key, CompletedWrite { version: outcome, fingerprint }, age| {
+                // On the wire an empty idempotency key marks an uncacheable key. No client retries with one.
+                if idempotency_key.is_empty() {
+                    return true;
+                }
+                let has_room = carried.write_outcomes.len() < REMEMBERED_MAX
+                    && fits(name.len() + key.as_bytes().len() + idempotency_key.len());
+                if has_room {
+                    let (group, key, idempotency_key) = (name.clone(), key.clone(), idempotency_key.clone());
+                    let fingerprint = fingerprint.map_or(0, WriteFingerprint::to_bits);
+                    carried.write_outcomes.push(PastWrite {
+                        group,
+                        key,
+                        idempotency_key,
+                        version: outcome,
+                        fingerprint,
+                        age,
+                    });
+                }
+                has_room
+            },
+        );
     }
 
     /// Imports an idempotency result or an uncacheable key from the previous owner.
     pub(crate) fn import_write_outcome(&self, report: &PastWrite) {
         let PastWrite { key, idempotency_key, version: outcome, fingerprint, age, .. } = report;
-        let (GroupInner { idempotency: memory, uncacheable: unsettled, .. }, now) = (&*self.0, self.now());
+        let (GroupInner { idempotency, uncacheable, .. }, now) = (&*self.0, self.now());
         if !idempotency_key.is_empty() {
             let done = CompletedWrite { version: *outcome, fingerprint: WriteFingerprint::from_bits(*fingerprint) };
-            return memory.insert(key, idempotency_key, done, now.before(*age));
+            return idempotency.insert(key, idempotency_key, done, now.before(*age));
         }
         let left = self.config().hard_timeout.saturating_sub(*age);
         match outcome {
-            None => unsettled.add(key, now, left),
-            Some(_) => unsettled.add_all(now, left),
+            None => uncacheable.add(key, now, left),
+            Some(_) => uncacheable.add_all(now, left),
         }
     }
 
@@ -161,15 +166,14 @@ impl Group {
     /// Releases the guard after the previous owner has finished its write. If the outcome is known, the idempotency key
     /// deduplicates retries. Otherwise the key is not cached for a while (P3).
     pub(super) fn finish_inherited_write(&self, key: &Key, outcome_key: Option<Arc<str>>) {
-        let GroupInner { inherited_guards: inherited, idempotency: memory, uncacheable: unsettled, node, .. } =
-            &*self.0;
+        let GroupInner { inherited_guards: inherited, idempotency, uncacheable, node, .. } = &*self.0;
         // Record the outcome before releasing the guard, because the waiting requests depend on it.
         match outcome_key {
             Some(outcome_key) => {
                 let done = CompletedWrite { version: Some(node.next_version()), fingerprint: None };
-                memory.insert(key, &outcome_key, done, self.now());
+                idempotency.insert(key, &outcome_key, done, self.now());
             }
-            None => unsettled.add(key, self.now(), self.config().hard_timeout),
+            None => uncacheable.add(key, self.now(), self.config().hard_timeout),
         }
         if let Some(done_tx) = inherited.0.lock().remove(key) {
             // The guard's task may have timed out already.

@@ -22,7 +22,9 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, timeout};
 
-use super::{FetchedValue, FlightResult, Group, GroupInner, handoff::TransferredEntry, load::LoadRole};
+use super::{
+    FetchedValue, FlightResult, Group, GroupInner, admission::LoadCompletion, handoff::TransferredEntry, load::LoadRole,
+};
 use crate::{
     Error, ErrorKind, Key, LockGuard, Locks, Moment, Version,
     link::Peer,
@@ -199,11 +201,12 @@ impl Group {
         slot: Slot,
         role: LoadRole,
         found: TransferredEntry,
-        attached: bool,
+        completion: LoadCompletion,
     ) -> FlightResult {
-        let GroupInner { stats, node, uncacheable: unsettled, .. } = &*self.0;
+        let attached = completion.is_attached();
+        let GroupInner { stats, node, uncacheable, .. } = &*self.0;
         stats.loads.of(Source::Peer).add(1);
-        let can_cache = attached && role == LoadRole::Owner && unsettled.is_cacheable(key, || self.now());
+        let can_cache = attached && role == LoadRole::Owner && uncacheable.is_cacheable(key, || self.now());
         let stored = can_cache && self.install(key, slot, &found);
         let TransferredEntry { value, meta, as_of, .. } = found;
         FlightResult::Fetched(FetchedValue {

@@ -1,13 +1,59 @@
 //! [`Group`]: a named set of keys that share one origin and one configuration, distributed over all nodes.
 //!
-//! - Reads start at [`Group::get`], which checks the local store and joins a flight on a miss. The flight goes to the
-//!   origin if this node owns the key (`load.rs`), and to the owner otherwise (`remote_get.rs`).
-//! - Requests from peers arrive at [`Group::serve`] (`serve.rs`). They are never forwarded, with one exception
-//!   described there.
-//! - Writes start in `write.rs` and run on the key's owner (`owner_write.rs`, and `behind.rs` for write-behind).
-//! - Tags and whole groups are invalidated in `marks.rs`.
+//! Each key hashes to a *slot*, and the current member list (the *view*) gives each slot one *owner*. The owner loads,
+//! caches and writes the key. It may lease a short-lived *hot copy* of a popular key to a peer. Callers that miss the
+//! same key share one fetch, called a *flight*. A *detached* flight keeps running, but no caller can join it and its
+//! value is not cached. Codes such as (G6) name rules in `docs/protocol.md`.
+//!
+//! To follow the code, read `load` in `load.rs`, `write_queued` in `owner_write.rs`, and the top of `admission/mod.rs`.
+//!
+//! # A get that misses
+//!
+//! 1. [`Group::get`] finds nothing in the local store, and joins or starts the key's flight (`get.rs`).
+//! 2. If a peer owns the key, the flight sends it a request (`remote_get.rs`, received in `serve.rs`). If that peer is
+//!    unreachable, the next member in line loads the key as a *stand-in*. Strong groups and groups without an origin
+//!    fail instead.
+//! 3. On the owner, the flight waits for *admission*: may this node answer for the slot? It then tries the store again,
+//!    unflushed write-behind records, the slot's previous owner, and finally the origin (`load.rs`).
+//! 4. A final check caches the value if the flight is still attached, and all waiters get the result.
+//!
+//! # A put
+//!
+//! 1. [`Group::put`] sends the write to the owner (`write.rs`). Deletes and invalidations take the same path.
+//! 2. The owner waits for admission, detaches the key's flight and *guards* the key, so that no load starts until the
+//!    write ends. Writes of one key run in order (`owner_write.rs`).
+//! 3. It checks the write's condition. A write-through group then writes to the origin, and a write-behind group to
+//!    its journal (`behind.rs`).
+//! 4. It revokes the key's hot copies, or waits until their leases expire (`revoke.rs`).
+//! 5. A final check confirms that it still owns the key. It updates the store and acknowledges the write.
+//!
+//! # When the owner changes
+//!
+//! Both nodes detach the slot's flights. The new owner *claims* the slot from the previous owner, which stops serving
+//! it and *releases* it together with its leases and guards (`inherited.rs`). Cached entries follow (`handoff.rs`).
+//!
+//! | Request | What happens |
+//! |---|---|
+//! | get that reaches the previous owner after the release | It is rerouted to the new owner. |
+//! | get that is already loading there | Its waiters get the value, but it is not cached. |
+//! | get that reaches the new owner before the release | It waits. If the release is late, it loads anyway. |
+//! | put that reaches the new owner before the release | It waits for the release, or until the claim times out. |
+//! | put that has changed nothing yet | The previous owner rejects it, and the sender retries at the new owner. |
+//! | put that was sent to the origin | It finishes, the new owner invalidates the key, and then it is acknowledged. |
+//! | put that was sent to the journal | Its record is discarded, and the write is repeated on the new owner. |
+//!
+//! In the last two cases the new owner guards the key meanwhile. If it cannot be reached, the put fails with
+//! [`ErrorKind::Indeterminate`]. Strong groups are stricter with gets: a node that cannot prove that it owns the key
+//! fails them with [`ErrorKind::NoAuthority`].
+//!
+//! # Other files
+//!
+//! `marks.rs` invalidates tags and whole groups. `origin*.rs`, `circuit_breaker.rs` and `load_lock.rs` protect the
+//! origin from overload. `demand.rs` and `leases.rs` choose and track hot copies.
 
+mod admission;
 mod answer;
+mod batch_load;
 mod behind;
 mod circuit_breaker;
 mod config;
@@ -15,6 +61,7 @@ mod demand;
 #[cfg(all(test, feature = "testing"))]
 #[expect(clippy::expect_used, reason = "tests may panic")]
 mod explore;
+mod get;
 mod handoff;
 mod handoff_relay;
 mod idempotency;
@@ -31,9 +78,9 @@ mod origin_queue;
 mod owner_write;
 mod remote_get;
 mod retention;
+mod revoke;
 mod serve;
 mod settings;
-mod strong;
 mod tombstones;
 mod uncacheable;
 mod wait;
@@ -41,8 +88,6 @@ mod weak;
 mod write;
 
 use std::{sync::Arc, time::Duration};
-
-use tokio::time::Instant;
 
 pub(crate) use self::marks::{MarkQuorum, marks_for_tags};
 pub use answer::{Answer, Outcome};
@@ -56,30 +101,19 @@ pub(crate) use write::GroupWriteMode;
 pub use write::{INVALIDATE_MANY_MAX, WriteOptions};
 
 use self::{
-    answer::FetchedValue,
-    demand::HotKeySketch,
-    idempotency::IdempotencyCache,
-    inherited::InheritedGuards,
-    jitter::Jitter,
-    leases::LeaseTable,
-    load::{LoadRole, PendingLoad},
-    load_lock::LoadLocks,
-    marks::MarkState,
-    origin::Origin,
-    settings::LiveConfig,
-    tombstones::Tombstones,
-    uncacheable::UncacheableKeys,
+    answer::FetchedValue, demand::HotKeySketch, idempotency::IdempotencyCache, inherited::InheritedGuards,
+    jitter::Jitter, leases::LeaseTable, load_lock::LoadLocks, marks::MarkState, origin::Origin, settings::LiveConfig,
+    tombstones::Tombstones, uncacheable::UncacheableKeys,
 };
 use crate::{
     Error, ErrorKind, Key, Loader, Moment, Node,
     behind::Records,
-    claim::SlotPhase,
     flight::{Flights, JoinOutcome, Leader, WaitError, Waiter},
     placement::Slot,
     stats::{GroupStats, LoadErrorKind},
-    store::{Hit, MemoryStore, Meta, StoreConfig, StoreStats, Tier},
+    store::{MemoryStore, StoreConfig, StoreStats},
     version::HybridTime,
-    view::{KeyRoute, View, no_owner_error},
+    view::{KeyRoute, View},
 };
 
 /// The timeout of a get whose caller does not specify one.
@@ -143,12 +177,6 @@ enum FlightResult {
 struct JoinedFlight {
     waiter: Waiter<FlightResult>,
     collapsed: bool,
-}
-
-/// The state of a get after the steps that need no waiting.
-enum GetProgress {
-    Done(Result<Answer, Error>),
-    InFlight(JoinedFlight),
 }
 
 impl Group {
@@ -235,6 +263,12 @@ impl Group {
         &self.0.node
     }
 
+    /// Returns whether the group uses strong consistency.
+    #[must_use]
+    pub fn is_strong(&self) -> bool {
+        self.0.is_strong
+    }
+
     /// Returns whether the group has an origin.
     #[must_use]
     pub fn has_origin(&self) -> bool {
@@ -276,261 +310,8 @@ impl Group {
         self.0.store.sweep(self.now(), entries_max)
     }
 
-    /// Looks up `key` in the local store only, without waiting or allocating.
-    #[inline]
-    #[must_use]
-    pub fn get_now(&self, key: &[u8]) -> Option<Answer> {
-        Some(self.count_answer(self.lookup_local(key)?))
-    }
-
-    /// Gets the value of `key` from the local store, the key's owner or the origin. `timeout` is capped at
-    /// [`TIMEOUT_MAX`].
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`Error`] if the key is malformed, the origin fails, the timeout elapses, or no node that can serve
-    /// the key is reachable. A missing value is not an error.
-    pub async fn get(&self, key: impl AsRef<[u8]>, timeout: Duration) -> Result<Answer, Error> {
-        let key = key.as_ref();
-        match self.get_now(key) {
-            Some(answer) => Ok(answer),
-            None => self.fetch(key, timeout).await,
-        }
-    }
-
-    /// Runs the miss path of [`get`](Self::get). Call this after [`get_now`](Self::get_now) returned `None`.
-    ///
-    /// # Errors
-    ///
-    /// As for [`get`](Self::get).
-    pub async fn fetch(&self, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
-        Key::check(key)?;
-        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        let mut joined = match self.join_flight(key, deadline) {
-            Ok(GetProgress::InFlight(joined)) => joined,
-            Ok(GetProgress::Done(answer)) => return self.count_result(answer),
-            Err(error) => return self.count_result(Err(error)),
-        };
-        if !self.0.settings.has_soft_timeout()
-            && let Some(answer) = self.wait_for_success(&mut joined).await
-        {
-            return Ok(answer);
-        }
-        // Boxed so that the slow path's timers do not enlarge every caller's future.
-        self.count_result(Box::pin(self.fetch_with_reroute(key, Some(joined), deadline)).await)
-    }
-
-    /// Gets several keys concurrently and returns the results in the order of `keys`. Misses on keys that this node
-    /// owns are loaded in batches if the loader supports it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorKind::Invalid`] if there are more than [`GET_MANY_MAX`] keys. All other errors are reported per
-    /// key.
-    pub async fn get_many<K: AsRef<[u8]>>(
-        &self,
-        keys: &[K],
-        timeout: Duration,
-    ) -> Result<Vec<Result<Answer, Error>>, Error> {
-        if keys.len() > GET_MANY_MAX {
-            let message = format!("{} keys in one request: the limit is {GET_MANY_MAX}", keys.len());
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
-        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        // Start all flights before waiting for any of them.
-        let mut batch = Vec::new();
-        let progress: Vec<GetProgress> =
-            keys.iter().map(|key| self.start_batched_get(key.as_ref(), deadline, &mut batch)).collect();
-        self.spawn_loads(batch);
-        let mut answers = Vec::with_capacity(progress.len());
-        for (progress, key) in progress.into_iter().zip(keys) {
-            let key = key.as_ref();
-            let answer = match progress {
-                GetProgress::Done(answer) => answer,
-                GetProgress::InFlight(joined) => match self.wait_for_flight(key, joined, deadline).await {
-                    Ok(Some(answer)) => Ok(answer),
-                    Ok(None) => self.fetch_with_reroute(key, None, deadline).await,
-                    Err(error) => Err(error),
-                },
-            };
-            answers.push(self.count_result(answer));
-        }
-        Ok(answers)
-    }
-
-    /// Serves one key of a `get_many` from the store, or joins its flight. New loads are added to `batch` for the
-    /// caller to run.
-    fn start_batched_get(&self, key: &[u8], deadline: Instant, batch: &mut Vec<PendingLoad>) -> GetProgress {
-        if let Err(error) = Key::check(key) {
-            return GetProgress::Done(Err(error));
-        }
-        if let Some(answer) = self.lookup_local(key) {
-            return GetProgress::Done(Ok(answer));
-        }
-        let joined = Key::copy_from(key).and_then(|key| {
-            let slot = Slot::of(self.name(), key.as_bytes());
-            let joined = match self.locate_owner(slot, key.as_bytes()) {
-                KeyRoute::Local => {
-                    if let Some(answer) = self.authoritative_answer(&key, slot) {
-                        return Ok(GetProgress::Done(Ok(answer)));
-                    }
-                    let (leader, joined) = split_join(self.0.loads.join(&key, deadline))?;
-                    batch.extend(leader.map(|leader| PendingLoad { leader, key: key.clone(), slot }));
-                    joined
-                }
-                KeyRoute::Remote(_) => self.join_remote_get(&key, slot, deadline)?,
-                KeyRoute::NoOwner => return Err(no_owner_error()),
-            };
-            Ok(GetProgress::InFlight(joined))
-        });
-        joined.unwrap_or_else(|error| GetProgress::Done(Err(error)))
-    }
-
-    /// Serves `key` from the local store if possible, without waiting or allocating.
-    #[inline]
-    fn lookup_local(&self, key: &[u8]) -> Option<Answer> {
-        let store = &self.0.store;
-        // An entry that never expires needs no clock read, so `now` stays zero for it.
-        let mut now = Moment::default();
-        let hit = store.get_when(key, || {
-            now = self.now();
-            now
-        })?;
-        self.answer_from_hit(key, hit, now)
-    }
-
-    /// Turns a store hit into an answer if this node may serve it, and starts a refresh if one is due. `now` may be
-    /// zero for an entry that never expires.
-    #[inline]
-    fn answer_from_hit(&self, key: &[u8], hit: Hit, now: Moment) -> Option<Answer> {
-        let settings = &self.0.settings;
-        let time = || if now == Moment::default() { self.now() } else { now };
-        match hit.meta().tier {
-            Tier::Main if self.can_serve_at(key, &hit.meta(), time) && self.is_proven(hit.meta().slot) => {}
-            // Safe to serve: the owner revokes hot copies before it acknowledges a write.
-            Tier::Hot if now < hit.meta().fresh_until => return Some(Answer::from_store(hit, now)),
-            // A stand-in's copy is only served after a request to the owner has failed.
-            Tier::Main | Tier::Hot | Tier::StandIn => return None,
-        }
-        if now < hit.meta().fresh_until {
-            if settings.refreshes_ahead() && self.is_refresh_due(&hit, now) {
-                self.refresh_in_background(key, &hit);
-            }
-            return Some(Answer::from_store(hit, now));
-        }
-        if settings.get().can_serve_while_revalidating(&hit, now) {
-            self.refresh_in_background(key, &hit);
-            return Some(Answer::from_store(hit, now));
-        }
-        None
-    }
-
-    /// Fetches a key after a miss, retrying if its owner changes. `first` is the flight that the caller has already
-    /// joined, if any.
-    async fn fetch_with_reroute(
-        &self,
-        key: &[u8],
-        mut first: Option<JoinedFlight>,
-        deadline: Instant,
-    ) -> Result<Answer, Error> {
-        for attempt in 0..ROUTE_TRIES_MAX {
-            let joined = match first.take() {
-                Some(joined) => joined,
-                None => match self.join_flight(key, deadline)? {
-                    GetProgress::InFlight(joined) => joined,
-                    GetProgress::Done(answer) => return answer,
-                },
-            };
-            if let Some(answer) = self.wait_for_flight(key, joined, deadline).await? {
-                return Ok(answer);
-            }
-            self.back_off_before_reroute(attempt, deadline).await?;
-        }
-        Err(owner_unstable_error())
-    }
-
-    /// Joins or starts the key's flight to the origin or the owner. Returns the answer directly if there is nothing to
-    /// fetch.
-    fn join_flight(&self, key: &[u8], deadline: Instant) -> Result<GetProgress, Error> {
-        let key = Key::copy_from(key)?;
-        let slot = Slot::of(self.name(), key.as_bytes());
-        match self.locate_owner(slot, key.as_bytes()) {
-            KeyRoute::Local => match self.authoritative_answer(&key, slot) {
-                Some(answer) => Ok(GetProgress::Done(Ok(answer))),
-                None => self.join_load(&key, slot, LoadRole::Owner, deadline).map(GetProgress::InFlight),
-            },
-            KeyRoute::Remote(_) => self.join_remote_get(&key, slot, deadline).map(GetProgress::InFlight),
-            KeyRoute::NoOwner => Err(no_owner_error()),
-        }
-    }
-
-    #[inline]
-    fn count_answer(&self, answer: Answer) -> Answer {
-        let stats = &self.0.stats;
-        match answer.outcome {
-            Outcome::Hit(tier) => stats.hits(tier).add(1),
-            Outcome::Stale { .. } => stats.stale_hits.add(1),
-            Outcome::Miss { .. } => stats.misses.add(1),
-        }
-        answer
-    }
-
-    fn count_result(&self, answer: Result<Answer, Error>) -> Result<Answer, Error> {
-        match answer {
-            Ok(answer) => Ok(self.count_answer(answer)),
-            Err(error) => {
-                self.0.stats.misses.add(1);
-                Err(error)
-            }
-        }
-    }
-
-    /// Returns a stale value that may be served instead of an error or a long wait.
-    fn stale_fallback(&self, key: &[u8]) -> Option<Answer> {
-        let GroupInner { store, settings, .. } = &*self.0;
-        let now = self.now();
-        let hit = store.peek(key, now)?;
-        let allowed = hit.meta().tier == Tier::Main
-            && self.can_serve(key, &hit.meta())
-            && self.is_proven(hit.meta().slot)
-            && settings.get().can_serve_on_error(&hit, now);
-        allowed.then(|| Answer::from_store(hit, now))
-    }
-
-    /// Returns whether this node may serve a main-tier entry. It may not after releasing the slot (C2), and only for
-    /// `hot_lease` while its claim is unanswered (C4).
-    #[inline]
-    fn can_serve(&self, key: &[u8], meta: &Meta) -> bool {
-        self.can_serve_at(key, meta, || self.now())
-    }
-
-    /// Like [`can_serve`](Self::can_serve), with a supplied time. `now` must be read after the request arrived.
-    #[inline]
-    fn can_serve_at(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
-        // A paused node may have been removed from the cluster, so it must check with a peer first (A1).
-        if !self.0.node.contact().is_confirmed(now) {
-            return false;
-        }
-        match self.0.node.phase(meta.slot, key) {
-            SlotPhase::Active | SlotPhase::GracePeriod => true,
-            // The previous owner has not released the slot yet and may still be accepting writes.
-            SlotPhase::ReadOnly => self.age_of(meta.load_start) < self.0.settings.get().hot_lease,
-            SlotPhase::Claiming | SlotPhase::Inactive => false,
-        }
-    }
-
     fn age_of(&self, load_start: HybridTime) -> Duration {
         Duration::from_millis(self.0.node.clock().wall_ms().saturating_sub(load_start.wall_ms()))
-    }
-
-    /// Returns whether enough of the ttl has elapsed to trigger `refresh_ahead`.
-    fn is_refresh_due(&self, hit: &Hit, now: Moment) -> bool {
-        if hit.meta().fresh_until == Moment::NEVER {
-            return false;
-        }
-        let left = hit.meta().fresh_until.since(now);
-        let age = self.age_of(hit.meta().load_start);
-        age.as_secs_f64() >= self.0.settings.get().refresh_ahead * (age + left).as_secs_f64()
     }
 
     fn now(&self) -> Moment {
@@ -539,16 +320,33 @@ impl Group {
 
     /// Detaches the flights of keys that this node lost or gained (W3, W4), and resizes its share of the origin budget.
     pub(crate) fn change_view(&self, old: &View, new: &View) {
-        let GroupInner { name, loads, remote_gets: asks, origin, .. } = &*self.0;
+        let GroupInner { name, loads, remote_gets, origin, .. } = &*self.0;
         let moved = |key: &Key| {
             let slot = Slot::of(name, key.as_bytes());
             old.is_mine(slot, key.as_bytes()) != new.is_mine(slot, key.as_bytes())
         };
         loads.detach_all(moved);
-        asks.detach_all(moved);
+        remote_gets.detach_all(moved);
         if let Some(origin) = origin {
             origin.resize_limit(&self.config(), new.members().len());
         }
+    }
+
+    /// Detaches all loads and peer requests in flight.
+    pub(crate) fn detach_all_flights(&self) {
+        self.0.loads.detach_all(|_| true);
+        self.0.remote_gets.detach_all(|_| true);
+    }
+
+    /// Drops all cached entries.
+    pub(crate) fn clear_store(&self) {
+        self.0.store.clear();
+    }
+
+    /// Returns where requests for `key` should be sent.
+    fn locate_owner(&self, slot: Slot, key: &[u8]) -> KeyRoute {
+        let node = &self.0.node;
+        if self.0.is_strong { node.route_by_view(slot, key) } else { node.route_to_owner(slot, key) }
     }
 
     fn count_failure(&self, error: &Error) {

@@ -25,13 +25,4 @@ impl Group {
     pub(super) fn not_found_answer(&self) -> Answer {
         Answer::not_found(self.0.node.next_version().reading())
     }
-
-    /// Returns whether the local store holds every value that exists in `slot`.
-    fn is_store_authoritative(&self, slot: Slot) -> bool {
-        let node = &self.0.node;
-        self.0.origin.is_none()
-            && node.is_settled_at(slot)
-            && node.contact().is_confirmed(|| self.now())
-            && self.is_proven(slot)
-    }
 }

@@ -9,43 +9,26 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::{BoxFuture, join_all};
-use tokio::time::{Instant, sleep, timeout_at};
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, timeout_at};
 
 use super::{
-    FlightResult, Group,
+    Group,
+    admission::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, StorePermit},
     idempotency::{CompletedWrite, WriteFingerprint, WrittenVersion},
-    leases::KeyLease,
     unreachable_error,
 };
 use crate::{
     Change, Error, ErrorKind, Key, Moment, Update, UpdateError, Version,
-    claim::{SlotCall, SlotReply},
-    flight::Writer,
     peer::{Condition, PeerWrite, WriteOp},
     placement::Slot,
-    rules::{Rule, is_enabled},
     stats::WriteResult,
     store::{ConditionalInsert, Hit, Meta, Tier},
 };
 
-/// How long to wait for a holder to confirm a revocation before retrying. Even a busy node needs only milliseconds.
-const REVOKE_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// The delay between revocation attempts.
-const REVOKE_BACKOFF: Duration = Duration::from_millis(20);
-
 /// Extra time to wait past a write's deadline, so that a write that changed nothing can report that instead of being
 /// indeterminate.
-const DEADLINE_GRACE: Duration = Duration::from_millis(100);
-
-/// A slot and its term at the time a write acquired the key's lock. While the term is unchanged, no other node has
-/// owned the slot.
-#[derive(Clone, Copy)]
-pub(super) struct SlotTerm {
-    pub(super) slot: Slot,
-    term: Option<Version>,
-}
+pub(super) const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
 /// Called with the version of a successful write before the key's next writer runs, since that writer may be a retry of
 /// this one.
@@ -63,21 +46,55 @@ enum OriginOutcome {
     Unknown(Error),
 }
 
-impl Group {
-    /// Executes a write to a key that this node owns, and records the result in the metrics.
-    pub(super) async fn write_as_owner(&self, mut write: PeerWrite, slot: Slot) -> Result<Version, Error> {
-        let has_slot = self.wait_until_writable(&write, slot).await;
-        // This must follow the wait, because inherited guards arrive with the slot.
-        if let WriteOp::Invalidate { ends_guard: true } = write.op {
-            self.finish_inherited_write(&write.key, write.idempotency_key.take());
+impl OriginOutcome {
+    /// Returns the idempotency key that reports this outcome to a new owner, or `None` if the outcome is in doubt.
+    fn idempotency_key(&self, write: &PeerWrite, version: Version) -> Option<Arc<str>> {
+        match self {
+            Self::Done => Some(write.idempotency_key.clone().unwrap_or_else(|| placeholder_idempotency_key(version))),
+            Self::Refused(_) => Some(placeholder_idempotency_key(version)),
+            Self::Conflict | Self::Unknown(_) => None,
         }
-        let result = match has_slot {
-            Ok(()) => match self.try_write_immediately(&write, slot) {
-                Some(done) => done,
-                None => self.spawn_queued_write(write, slot).await,
-            },
-            Err(error) => Err(error),
+    }
+
+    fn into_result(self) -> Result<(), Error> {
+        match self {
+            Self::Done => Ok(()),
+            Self::Refused(error) => Err(error),
+            Self::Conflict => {
+                let message = "the origin has a newer version of the key than this write: read the key and try again";
+                Err(Error::new(ErrorKind::Indeterminate, message))
+            }
+            Self::Unknown(error) => {
+                let message = format!("the origin may or may not have applied the write: {}", error.message());
+                Err(Error::new(ErrorKind::Indeterminate, message))
+            }
+        }
+    }
+}
+
+impl Group {
+    /// Admits a write, executes it immediately or through the [queue](Self::write_queued), and counts the result.
+    pub(super) async fn write_as_owner(&self, mut write: PeerWrite, slot: Slot) -> Result<Version, Error> {
+        let admitted = {
+            let admission = self.admit_write(&write, slot).await;
+            // This must follow the wait for admission, because inherited guards arrive with the slot.
+            if let WriteOp::Invalidate { ends_guard: true } = write.op {
+                self.finish_inherited_write(&write.key, write.idempotency_key.take());
+            }
+            match admission {
+                Ok(admitted) => admitted,
+                Err(error) => return self.count_write(Err(error)),
+            }
         };
+        if let Some(result) = self.try_write_immediately(&write, admitted) {
+            return self.count_write(result);
+        }
+        let result = self.spawn_queued_write(write, admitted).await;
+        self.count_write(result)
+    }
+
+    #[inline]
+    fn count_write(&self, result: Result<Acknowledgement, Error>) -> Result<Version, Error> {
         let label = match &result {
             Ok(_) => WriteResult::Ok,
             Err(error) if error.kind() == ErrorKind::VersionMismatch => WriteResult::Conflict,
@@ -85,14 +102,18 @@ impl Group {
             Err(_) => WriteResult::Error,
         };
         self.0.stats.writes.of(label).add(1);
-        result
+        result.map(|ack| ack.version())
     }
 
     /// Runs a queued write in its own task, so that it finishes even if the caller cancels.
-    fn spawn_queued_write(&self, write: PeerWrite, slot: Slot) -> BoxFuture<'static, Result<Version, Error>> {
+    fn spawn_queued_write(
+        &self,
+        write: PeerWrite,
+        admitted: AdmittedWrite,
+    ) -> BoxFuture<'static, Result<Acknowledgement, Error>> {
         let (group, deadline) = (self.clone(), write.deadline);
         Box::pin(async move {
-            let queued = tokio::spawn(async move { group.write_queued(&write, slot).await });
+            let queued = tokio::spawn(async move { group.write_queued(&write, admitted).await });
             match timeout_at(deadline + DEADLINE_GRACE, queued).await {
                 Ok(Ok(done)) => done,
                 Ok(Err(_)) | Err(_) => Err(Error::new(
@@ -103,95 +124,37 @@ impl Group {
         })
     }
 
-    /// Waits until this node is active for `slot` and any leases granted by its previous incarnation have expired (C4).
-    async fn wait_until_writable(&self, write: &PeerWrite, slot: Slot) -> Result<(), Error> {
-        let node = &self.0.node;
-        match timeout_at(write.deadline, node.wait_until_active(slot, write.key.as_bytes())).await {
-            Ok(true) => {}
-            Ok(false) => return Err(not_owner_error()),
-            Err(_) => {
-                return Err(unreachable_error(
-                    "the previous owner has not released the key and may still be writing it: nothing was written",
-                ));
-            }
-        }
-        if self.is_strong() {
-            return self.wait_for_proof(slot, write.key.as_bytes(), write.deadline).await;
-        }
-        if !matches!(write.op, WriteOp::Invalidate { .. }) {
-            self.wait_until_appendable(slot, write.key.as_bytes(), write.deadline).await?;
-        }
-        let lease = self.0.settings.get().hot_lease;
-        self.wait_for_lease_expiry(node.startup_lease_expiry(lease), write.deadline).await
-    }
-
-    /// Sleeps until leases that cannot be revoked expire at `until`. Fails immediately if that is past `deadline`.
-    async fn wait_for_lease_expiry(&self, until: Moment, deadline: Instant) -> Result<(), Error> {
-        let left = until.since(self.now());
-        if left.is_zero() {
-            return Ok(());
-        }
-        if Instant::now() + left > deadline {
-            let message = "other nodes may hold copies of the key past this write's deadline: nothing was written";
-            return Err(unreachable_error(message));
-        }
-        sleep(left).await;
-        Ok(())
-    }
-
-    /// Returns whether this node has held the slot without interruption. If it lost and regained the slot, another node
-    /// may have accepted writes.
-    pub(super) fn is_term_current(&self, SlotTerm { slot, term }: SlotTerm) -> bool {
-        self.0.node.ownership().held_term(slot) == term
-    }
-
-    /// Returns whether this node is still active for `key` under the same term.
-    pub(super) fn is_still_active(&self, key: &Key, held: SlotTerm) -> bool {
-        self.0.node.is_active_now(held.slot, key.as_bytes()) && self.is_term_current(held)
-    }
-
-    /// Returns whether a write may be sent to the origin or journal, which cannot be undone. Call this after the
-    /// [liveness check](crate::Node::confirm_membership). If this node was paused and replaced, the term has changed
-    /// and the write's condition must be checked again.
-    pub(super) fn can_commit(&self, key: &Key, held: SlotTerm) -> bool {
-        self.is_still_active(key, held) && self.is_proven(held.slot)
-    }
-
     /// Tries to apply a write without waiting. Returns `None` if it has to be queued.
-    fn try_write_immediately(&self, write: &PeerWrite, slot: Slot) -> Option<Result<Version, Error>> {
-        let Self(inner) = self;
+    fn try_write_immediately(
+        &self,
+        write: &PeerWrite,
+        admitted: AdmittedWrite,
+    ) -> Option<Result<Acknowledgement, Error>> {
         let reaches_origin =
             (self.writes_through() || self.writes_behind()) && !matches!(write.op, WriteOp::Invalidate { .. });
-        let needs_read = write.condition != Condition::Always && (self.has_origin() || !inner.node.is_settled_at(slot));
+        let needs_read =
+            write.condition != Condition::Always && (self.has_origin() || self.is_handoff_open(admitted.slot()));
         if reaches_origin || needs_read || write.idempotency_key.is_some() {
             return None;
         }
-        let is_leased = || self.is_leased(&write.key, slot);
-        let try_apply = || {
-            if !inner.node.is_active_now(slot, write.key.as_bytes()) {
-                return Some(Err(not_owner_error()));
-            }
-            if is_leased() {
-                return None;
-            }
-            Some(self.write_with_proof(slot, || self.apply_to_store(write, slot, inner.node.next_version())))
-        };
-        inner.loads.try_write(&write.key, try_apply).flatten()
+        self.try_commit_unqueued(write, admitted)
     }
 
-    /// Returns whether any peer may hold a hot copy of `key`.
-    fn is_leased(&self, key: &Key, slot: Slot) -> bool {
-        if !is_enabled(Rule::P4) {
-            return false;
-        }
-        let now = self.now();
-        self.0.leases.is_leased(key, now) || now < self.0.node.ownership().inherited_lease_expiry(slot, now)
-    }
-
-    /// Waits for the key's write lock and executes the write, unless its idempotency key shows that it already ran.
-    async fn write_queued(&self, write: &PeerWrite, slot: Slot) -> Result<Version, Error> {
+    /// Runs an admitted write from the key's queue to its acknowledgement.
+    ///
+    /// The slot can move at any point. Until the write is sent to the origin or the journal, it then fails without
+    /// effect and the sender retries at the new owner. After that point there is a race:
+    ///
+    /// 1. This node sends the write to the origin.
+    /// 2. A peer takes over the slot. It inherits the key's guard only if its claim reaches this node.
+    /// 3. Without the guard, the peer loads and caches the old value.
+    /// 4. The origin applies the write.
+    ///
+    /// So a node that has lost the slot makes the new owner invalidate the key before it acknowledges (W3).
+    async fn write_queued(&self, write: &PeerWrite, admitted: AdmittedWrite) -> Result<Acknowledgement, Error> {
         let Self(inner) = self;
-        // Raise the write guard: from here on the key is not loaded, cached from a load or leased (P2).
+
+        // 1. Guard the key and wait for earlier writes. A guarded key is not loaded, cached from a load or leased (P2).
         let Some(mut writer) = inner.loads.write(&write.key) else {
             let message = "too many writes of the key are queued: try again";
             return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)));
@@ -201,13 +164,15 @@ impl Group {
                 "the deadline passed while waiting for earlier writes of the key: nothing was written, try again";
             return Err(Error::new(ErrorKind::TimedOut, message));
         }
-        let held = SlotTerm { slot, term: inner.node.ownership().held_term(slot) };
+        let locked = self.record_term(admitted, writer);
+
+        // 2. If this is a retry of a completed write, repeat its response.
         let idempotency = write.idempotency_key.as_ref().map(|id| (id, WriteFingerprint::from_op(&write.op)));
         if let Some((id, fingerprint)) = idempotency
             && let Some(done) = inner.idempotency.get(&write.key, id, self.now())
         {
             return if done.matches(fingerprint) {
-                done.version.ok_or_else(version_mismatch_error)
+                Acknowledgement::replay(&done).ok_or_else(version_mismatch_error)
             } else {
                 Err(idempotency_key_reused_error())
             };
@@ -219,10 +184,54 @@ impl Group {
             let fingerprint = (!matches!(write.op, WriteOp::Invalidate { .. })).then_some(fingerprint);
             inner.idempotency.insert(&write.key, id, CompletedWrite { version: outcome, fingerprint }, self.now());
         };
-        let result = self.write_locked(write, held, writer, &|version| remember(Some(version))).await;
+        let on_success = |version| remember(Some(version));
+
+        let result = async {
+            let (key, slot) = (&write.key, locked.slot());
+
+            // 3. Check the condition against the value that a get would return.
+            if write.condition != Condition::Always {
+                timeout_at(write.deadline, self.check_condition(write, slot))
+                    .await
+                    .map_err(|_| Error::timed_out("the key was read"))??;
+            }
+
+            // 4. Write to the origin. Write-behind runs steps 4 to 7 with the journal instead. A write that changes
+            //    only the cache needs just steps 5 and 6.
+            let is_change = !matches!(write.op, WriteOp::Invalidate { .. });
+            if is_change && self.writes_behind() {
+                return self.write_behind(write, locked, &on_success).await;
+            }
+            if !(is_change && self.writes_through()) {
+                self.end_leases(key, slot, Some(write.deadline)).await?;
+                return self.commit_to_store(write, locked, &on_success).await;
+            }
+            let (commit, version, outcome) = self.write_to_origin(write, &locked).await?;
+
+            // 5. Revoke the hot copies. The origin may have changed, so this ignores the outcome and the deadline.
+            self.end_leases(key, slot, None).await?;
+
+            // 6. Run the final check, which updates the store and lowers the guard.
+            let apply = |permit: &StorePermit| {
+                self.apply_origin_outcome(write, slot, version, &outcome, permit);
+                matches!(outcome, OriginOutcome::Done).then_some(version)
+            };
+            let permit = self.finish_write(key, locked, commit, &on_success, apply).await;
+
+            // 7. Acknowledge. If the slot has moved, notify its new owner first.
+            let permit = match permit {
+                Some(permit) => permit,
+                None => self.notify_new_owner(write, outcome.idempotency_key(write, version)).await?,
+            };
+            outcome.into_result()?;
+            self.acknowledge(key, version, &permit)
+        }
+        .await;
+
+        // 8. Remember the response for retries.
         match &result {
             // The write may have completed on another owner.
-            Ok(version) => remember(Some(*version)),
+            Ok(ack) => remember(Some(ack.version())),
             Err(error) if error.kind() == ErrorKind::VersionMismatch => remember(None),
             // Other errors are not remembered, so that a retry runs again.
             Err(_) => {}
@@ -230,86 +239,12 @@ impl Group {
         result
     }
 
-    /// Executes a write that holds the key's write lock: checks the condition, writes to the origin, revokes hot
-    /// copies, and then updates the store atomically.
-    async fn write_locked(
-        &self,
-        write: &PeerWrite,
-        held: SlotTerm,
-        writer: Writer<FlightResult>,
-        on_success: OnSuccess<'_>,
-    ) -> Result<Version, Error> {
-        let Self(inner) = self;
-        let (key, slot) = (&write.key, held.slot);
-        if write.condition != Condition::Always {
-            timeout_at(write.deadline, self.check_condition(write, slot))
-                .await
-                .map_err(|_| Error::timed_out("the key was read"))??;
-        }
-        let is_change = !matches!(write.op, WriteOp::Invalidate { .. });
-        if is_change && self.writes_behind() {
-            return self.write_behind(write, held, writer, on_success).await;
-        }
-        let reaches_origin = is_change && self.writes_through();
-        if !reaches_origin {
-            self.end_leases(key, slot, Some(write.deadline)).await?;
-            inner.node.confirm_membership().await;
-            return writer.end(|| {
-                if !self.is_still_active(key, held) {
-                    return Err(not_owner_error());
-                }
-                let written =
-                    self.write_with_proof(slot, || self.apply_to_store(write, slot, inner.node.next_version()));
-                written.inspect(|version| on_success(*version))
-            });
-        }
-        let (origin_outcome, version) = self.write_to_origin(write, held, &writer).await?;
-        // The origin may have changed, so the hot copies must go regardless of the outcome and the deadline.
-        self.end_leases(key, slot, None).await?;
-        inner.node.confirm_membership().await;
-        let has_slot = writer.end(|| {
-            let has_slot = self.is_still_active(key, held);
-            if has_slot {
-                self.apply_origin_outcome(write, slot, version, &origin_outcome);
-                if matches!(origin_outcome, OriginOutcome::Done) && self.is_proven(slot) {
-                    on_success(version);
-                }
-            }
-            has_slot
-        });
-        if !has_slot && is_enabled(Rule::W3) {
-            let outcome_key = match &origin_outcome {
-                OriginOutcome::Done => {
-                    Some(write.idempotency_key.clone().unwrap_or_else(|| placeholder_idempotency_key(version)))
-                }
-                OriginOutcome::Refused(_) => Some(placeholder_idempotency_key(version)),
-                OriginOutcome::Conflict | OriginOutcome::Unknown(_) => None,
-            };
-            self.notify_new_owner(write, outcome_key).await?;
-        } else if let OriginOutcome::Done = origin_outcome {
-            self.check_proof_after_write(key, slot)?;
-        }
-        match origin_outcome {
-            OriginOutcome::Done => Ok(version),
-            OriginOutcome::Refused(error) => Err(error),
-            OriginOutcome::Conflict => {
-                let message = "the origin has a newer version of the key than this write: read the key and try again";
-                Err(Error::new(ErrorKind::Indeterminate, message))
-            }
-            OriginOutcome::Unknown(error) => {
-                let message = format!("the origin may or may not have applied the write: {}", error.message());
-                Err(Error::new(ErrorKind::Indeterminate, message))
-            }
-        }
-    }
-
     /// Assigns the write's version and sends the change to the origin (P3).
     async fn write_to_origin(
         &self,
         write: &PeerWrite,
-        held: SlotTerm,
-        writer: &Writer<FlightResult>,
-    ) -> Result<(OriginOutcome, Version), Error> {
+        locked: &LockedWrite,
+    ) -> Result<(CommitPermit, Version, OriginOutcome), Error> {
         let Self(inner) = self;
         let Some(origin) = &inner.origin else { return Err(not_owner_error()) };
         let change = match &write.op {
@@ -322,11 +257,7 @@ impl Group {
         timeout_at(write.deadline, covered)
             .await
             .map_err(|_| Error::timed_out("the clock was reserved on the disk"))??;
-        inner.node.confirm_membership().await;
-        // Either this check sees a concurrent claim, or the claimer is notified of this write.
-        if !writer.begin_commit(|| self.can_commit(&write.key, held)) {
-            return Err(not_owner_error());
-        }
+        let commit = self.begin_origin_write(&write.key, locked).await?;
         let (key, idempotency_key) = (write.key.clone(), write.idempotency_key.clone());
         let config = self.config();
         let deadline = Instant::now() + config.hard_timeout;
@@ -340,18 +271,25 @@ impl Group {
             Err(UpdateError::Conflict) => OriginOutcome::Conflict,
             Err(UpdateError::Unknown(error)) => OriginOutcome::Unknown(super::origin::into_error(error)),
         };
-        Ok((origin_outcome, version))
+        Ok((commit, version, origin_outcome))
     }
 
     /// Updates the local store to match the outcome at the origin. Called under the key's lock.
-    fn apply_origin_outcome(&self, write: &PeerWrite, slot: Slot, version: Version, origin_outcome: &OriginOutcome) {
+    fn apply_origin_outcome(
+        &self,
+        write: &PeerWrite,
+        slot: Slot,
+        version: Version,
+        origin_outcome: &OriginOutcome,
+        permit: &StorePermit,
+    ) {
         let Self(inner) = self;
         match origin_outcome {
             OriginOutcome::Refused(_) => {}
             OriginOutcome::Done => {
                 // The condition was checked under the write lock, which is still held.
                 let write = PeerWrite { condition: Condition::Always, ..write.clone() };
-                if self.apply_to_store(&write, slot, version).is_err() {
+                if self.apply_to_store(&write, slot, version, permit).is_err() {
                     inner.store.remove(write.key.as_bytes());
                 }
             }
@@ -362,27 +300,6 @@ impl Group {
                 inner.uncacheable.add(&write.key, self.now(), wait);
             }
         }
-    }
-
-    /// Invalidates the key on its new owner after the slot moved during a write (W3). The
-    /// [invalidation](WriteOp::Invalidate) carries an idempotency key only if the write's outcome is known.
-    pub(super) async fn notify_new_owner(&self, write: &PeerWrite, outcome_key: Option<Arc<str>>) -> Result<(), Error> {
-        let hard_timeout = self.0.settings.get().hard_timeout;
-        let invalidate = PeerWrite {
-            op: WriteOp::Invalidate { ends_guard: true },
-            condition: Condition::Always,
-            idempotency_key: outcome_key,
-            deadline: Instant::now() + hard_timeout,
-            ..write.clone()
-        };
-        let indeterminate = |error: Error| {
-            let message = format!(
-                "the key's owner changed while it was written, and the new owner could not be notified: {}",
-                error.message()
-            );
-            Error::new(ErrorKind::Indeterminate, message)
-        };
-        self.route_write(invalidate).await.map(drop).map_err(indeterminate)
     }
 
     /// Evaluates a write's condition against the value that a get would return, fetching it if necessary (P7).
@@ -410,68 +327,15 @@ impl Group {
         (hit.meta().tier == Tier::Main).then_some(hit)
     }
 
-    /// Revokes all hot copies of `key`, or waits for their leases to expire (P4). Without a deadline this can take up
-    /// to the maximum lease.
-    pub(super) async fn end_leases(&self, key: &Key, slot: Slot, deadline: Option<Instant>) -> Result<(), Error> {
-        let Self(inner) = self;
-        if !is_enabled(Rule::P4) {
-            return Ok(());
-        }
-        let deadline = deadline.unwrap_or_else(|| Instant::now() + super::HOT_LEASE_MAX + DEADLINE_GRACE);
-        // Leases granted by a previous owner have unknown holders, so wait for them to expire.
-        self.wait_for_lease_expiry(inner.node.ownership().inherited_lease_expiry(slot, self.now()), deadline).await?;
-        let Some(KeyLease { holders, expires_at, departures, .. }) = inner.leases.get(key, self.now()) else {
-            return Ok(());
-        };
-        // A departed member cannot confirm a revocation.
-        if departures != inner.node.departures() || !self.revoke(key, holders.as_deref(), expires_at).await {
-            self.wait_for_lease_expiry(expires_at, deadline).await?;
-        }
-        inner.leases.remove(key);
-        Ok(())
-    }
-
-    /// Sends a revocation to every holder. Returns whether all confirmed it before the lease expired.
-    async fn revoke(&self, key: &Key, holders: Option<&[Arc<str>]>, expires_at: Moment) -> bool {
-        let node = &self.0.node;
-        let holders: Vec<Arc<str>> = match holders {
-            Some(holders) => holders.to_vec(),
-            None => node.view().peers().map(|peer| peer.member().name.clone()).collect(),
-        };
-        let revoke_from = async |holder: Arc<str>| {
-            loop {
-                let left = expires_at.since(self.now());
-                if left.is_zero() {
-                    return false;
-                }
-                let call = SlotCall::Revoke { group: self.name().clone(), key: key.clone() };
-                if let Ok(SlotReply::Revoked) =
-                    node.call_peer(&holder, call, Instant::now() + REVOKE_TIMEOUT.min(left)).await
-                {
-                    return true;
-                }
-                sleep(REVOKE_BACKOFF.min(expires_at.since(self.now()))).await;
-            }
-        };
-        join_all(holders.into_iter().map(revoke_from)).await.into_iter().all(|confirmed| confirmed)
-    }
-
-    /// Handles a revocation from the owner: drops the hot copy of `key`, including one still in flight (P5). This may
-    /// also drop a newer copy, which only costs an extra request.
-    pub(crate) fn handle_revoke(&self, key: &Key) {
-        let Self(inner) = self;
-        let drop_copy = || inner.store.remove_if(key.as_bytes(), |hit| hit.meta().tier == Tier::Hot);
-        if is_enabled(Rule::P5) {
-            // Detach requests in flight, since their responses may carry the revoked lease.
-            inner.remote_gets.try_write(key, drop_copy);
-        } else {
-            drop_copy();
-        }
-    }
-
     /// Applies a write to the local store if its condition holds. Called under the key's lock in the flight table,
     /// which serializes the key's writes and load completions.
-    pub(super) fn apply_to_store(&self, write: &PeerWrite, slot: Slot, version: Version) -> Result<Version, Error> {
+    pub(super) fn apply_to_store(
+        &self,
+        write: &PeerWrite,
+        slot: Slot,
+        version: Version,
+        _: &StorePermit,
+    ) -> Result<Version, Error> {
         let Self(inner) = self;
         let (key, now) = (&write.key, self.now());
         // Check first: making room for the new value could evict the entry that the condition refers to.

@@ -5,12 +5,11 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use super::{
-    Group, GroupInner, JoinedFlight, ROUTE_TRIES_MAX, load::LoadRole, load::PendingLoad, owner_unstable_error,
+    Group, GroupInner, JoinedFlight, ROUTE_TRIES_MAX, admission::PendingLoad, load::LoadRole, owner_unstable_error,
     split_join,
 };
 use crate::{
     Error, Key, Members, Moment,
-    claim::SlotPhase,
     link::Peer,
     peer::{PeerError, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole, ServeResult},
     placement::Slot,
@@ -117,7 +116,7 @@ impl Group {
             // A write may have replaced the value since the lookup.
             let is_current = store.peek(key.as_bytes(), now).is_some_and(|hit| hit.meta().version == meta.version);
             // Either this check sees a concurrent claim, or the claimer is notified of the lease.
-            let is_active = || node.phase(slot, key.as_bytes()) == SlotPhase::Active;
+            let is_active = || self.admit_lease(key, slot);
             is_current && leases.grant(key, requester, (now, now + lease), node.departures(), is_active)
         });
         if is_granted != Some(true) {
@@ -156,7 +155,7 @@ impl Group {
                 match split_join(self.0.loads.join(key, *deadline)) {
                     Err(error) => return ServeResult::Ready(Err(error)),
                     Ok((leader, joined)) => {
-                        batch.extend(leader.map(|leader| PendingLoad { leader, key: key.clone(), slot }));
+                        batch.extend(leader.map(|leader| PendingLoad::new(leader, key.clone(), slot)));
                         Some(joined)
                     }
                 }

@@ -43,8 +43,9 @@ pub use self::{
     table::CarriedLock,
 };
 pub(crate) use self::{
-    owner::{LockManager, QUIET_PERIOD},
+    owner::{LockManager, QUIET_PERIOD, lock_moved_error},
     startup::EarlierLocks,
+    table::GrantGate,
 };
 use crate::{Error, ErrorKind, Moment};
 

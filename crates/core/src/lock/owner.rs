@@ -12,7 +12,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep},
 };
 
 use super::{
@@ -26,7 +26,6 @@ use super::{
 };
 use crate::{
     Error, ErrorKind, Moment, Node,
-    claim::SlotPhase,
     placement::{Slot, SlotSet},
     standing::READING_AHEAD_MS_MAX,
     version::HybridTime,
@@ -37,9 +36,6 @@ const GROUP: &str = "!locks";
 
 /// How long a new owner grants no locks in a slot if the previous owner did not hand over its locks.
 pub(crate) const QUIET_PERIOD: Duration = LOCK_TTL_MAX;
-
-/// Minimum time a lock request waits for a pending claim of its slot. A successful claim takes milliseconds.
-const CLAIM_WAIT_MIN: Duration = Duration::from_millis(500);
 
 /// How often a waiter rechecks while the node cannot grant locks. Timers stop during system suspend, and some events
 /// that allow grants again do not wake waiters.
@@ -122,12 +118,7 @@ impl Node {
         let slot = slot_of(call.name());
         let wait = if let LockCall::Acquire { wait, .. } = &call { *wait } else { Duration::ZERO };
         let deadline = Instant::now() + wait;
-        let active = self.wait_until_active(slot, call.name().as_bytes());
-        match timeout_at(deadline.max(Instant::now() + CLAIM_WAIT_MIN), active).await {
-            Ok(true) => {}
-            Ok(false) => return Err(not_owner_error()),
-            Err(_) => return Err(claim_pending_error()),
-        }
+        self.admit_lock_call(slot, call.name(), deadline).await?;
         match call {
             LockCall::Acquire { name, token, ttl, .. } => {
                 let deadline = self.clock().now() + deadline.saturating_duration_since(Instant::now());
@@ -136,18 +127,6 @@ impl Node {
             }
             LockCall::Renew { name, token } => self.renew_lock(&name, slot, &token).map(LockReply::Renewed),
             LockCall::Release { name, token } => self.release_lock(&name, slot, &token).map(LockReply::Released),
-        }
-    }
-
-    /// Determines whether this node may grant locks in `slot` now. Call with the table's mutex held.
-    fn lock_gate(&self, slot: Slot, name: &LockName, now: Moment) -> GrantGate {
-        let active = self.phase(slot, name.as_bytes()) == SlotPhase::Active && self.contact().is_confirmed(|| now);
-        let Some(lease) = self.lock_proof(slot).filter(|_| active) else { return GrantGate::Closed };
-        match self.ownership().quiet_until(slot) {
-            until if until == Moment::default() => GrantGate::Open,
-            // The previous owner's proof of authority may have stayed valid for one more lease.
-            until if now < until + lease => GrantGate::Quiet(until + lease),
-            _ => GrantGate::Open,
         }
     }
 
@@ -173,7 +152,7 @@ impl Node {
             AcquireOutcome::Queued(_) => {}
             AcquireOutcome::Quiet(until) => return Err(self.quiet_period_error(until)),
             AcquireOutcome::Closed => return Err(self.gate_closed_error(slot, &name)),
-            AcquireOutcome::Cancelled => return Err(not_owner_error()),
+            AcquireOutcome::Cancelled => return Err(lock_moved_error()),
             AcquireOutcome::Full => {
                 let message = "the lock's owner has too many locks or waiters: try again later";
                 return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)));
@@ -190,7 +169,7 @@ impl Node {
                     queued.is_accepted = true;
                     return Ok(Some(granted));
                 }
-                LockWaitStatus::Removed => return Err(not_owner_error()),
+                LockWaitStatus::Removed => return Err(lock_moved_error()),
                 LockWaitStatus::Pending => {}
             }
             let now = self.clock().now();
@@ -292,14 +271,6 @@ impl Node {
             remaining.as_secs() + 1,
         );
         Error::new(ErrorKind::NoAuthority, message).with_retry_after(remaining)
-    }
-
-    fn gate_closed_error(&self, slot: Slot, name: &LockName) -> Error {
-        if self.phase(slot, name.as_bytes()) != SlotPhase::Active {
-            return not_owner_error();
-        }
-        let message = "the node can't prove that it owns the lock: the membership registry may be unavailable";
-        Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
     }
 
     /// Lists the held cluster locks in this node's slots, sorted by name.
@@ -410,13 +381,8 @@ impl Drop for LockQueueGuard<'_> {
     }
 }
 
-fn not_owner_error() -> Error {
+pub(crate) fn lock_moved_error() -> Error {
     let message = "the lock has moved to another node: try again";
-    Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1))
-}
-
-fn claim_pending_error() -> Error {
-    let message = "the lock's previous owner has not handed it over yet: try again";
     Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1))
 }
 

@@ -1,0 +1,53 @@
+//! Admission of lock requests. A cluster lock maps to a slot like a key in a reserved group.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+
+use crate::{
+    Error, ErrorKind, Moment, Node,
+    claim::SlotPhase,
+    lock::{GrantGate, LockName, lock_moved_error},
+    placement::Slot,
+};
+
+/// Minimum time a lock request waits for a pending claim of its slot. A successful claim takes milliseconds.
+const CLAIM_WAIT_MIN: Duration = Duration::from_millis(500);
+
+impl Node {
+    /// Waits until this node is active for a lock's slot. Fails if another node serves it, or if the claim is late.
+    pub(crate) async fn admit_lock_call(&self, slot: Slot, name: &LockName, deadline: Instant) -> Result<(), Error> {
+        let active = self.wait_until_active(slot, name.as_bytes());
+        match timeout_at(deadline.max(Instant::now() + CLAIM_WAIT_MIN), active).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(lock_moved_error()),
+            Err(_) => Err(claim_pending_error()),
+        }
+    }
+
+    /// The final check: determines whether this node may grant locks in `slot` now. The lock table needs the result for
+    /// every grant, renewal and release. Call with the table's mutex held, so that a claim cannot miss a grant.
+    pub(crate) fn lock_gate(&self, slot: Slot, name: &LockName, now: Moment) -> GrantGate {
+        let active = self.phase(slot, name.as_bytes()) == SlotPhase::Active && self.contact().is_confirmed(|| now);
+        let Some(lease) = self.lock_proof(slot).filter(|_| active) else { return GrantGate::Closed };
+        match self.ownership().quiet_until(slot) {
+            until if until == Moment::default() => GrantGate::Open,
+            // The previous owner's proof of authority may have stayed valid for one more lease.
+            until if now < until + lease => GrantGate::Quiet(until + lease),
+            _ => GrantGate::Open,
+        }
+    }
+
+    pub(crate) fn gate_closed_error(&self, slot: Slot, name: &LockName) -> Error {
+        if self.phase(slot, name.as_bytes()) != SlotPhase::Active {
+            return lock_moved_error();
+        }
+        let message = "the node can't prove that it owns the lock: the membership registry may be unavailable";
+        Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
+    }
+}
+
+fn claim_pending_error() -> Error {
+    let message = "the lock's previous owner has not handed it over yet: try again";
+    Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1))
+}

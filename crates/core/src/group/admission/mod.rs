@@ -1,0 +1,126 @@
+//! Admission: may this node answer for this slot?
+//!
+//! A request asks once before it does any work. The slot can move during that work, so a final check follows when a
+//! load completes or a write is acknowledged. Both combine the same four conditions:
+//!
+//! 1. **Membership.** A peer has answered this node recently. Otherwise the node may have been paused and replaced, and
+//!    it first checks with its peers (A1).
+//! 2. **Phase.** The slot's [`SlotPhase`] allows the request. See the table below.
+//! 3. **Proof.** In a strong group, the membership registry has recently confirmed this node as the owner (A2).
+//! 4. **Records.** In a write-behind group, this node has all the unflushed records of the slot (B4).
+//!
+//! | Phase | Meaning | Gets | Writes and locks |
+//! |---|---|---|---|
+//! | `Claiming` | waiting for the previous owner's release | wait | wait |
+//! | `ReadOnly` | the release is late | served, up to `hot_lease` old | wait |
+//! | `Active` | this node serves the slot | served | served |
+//! | `GracePeriod` | lost in a view change, but not claimed yet | served | rejected |
+//! | `Inactive` | another node serves the slot | rerouted | rejected |
+//!
+//! Strong groups serve gets only in `Active`. A miss in a group without an origin also waits in `ReadOnly`.
+//!
+//! | Request | File | Admission | Final check |
+//! |---|---|---|---|
+//! | hit | `read.rs` | `admit_hit` | none, because a hit never waits |
+//! | load | `read.rs` | `admit_load` | `complete_load` |
+//! | write to the cache only | `write.rs` | `admit_write` | `try_commit_unqueued`, `commit_to_store` |
+//! | write to the origin or journal | `write.rs` | `admit_write` | `finish_write` |
+//! | lock | `lock.rs` | `admit_lock_call` | `lock_gate` |
+//!
+//! Each check returns a token that the next step requires. Only this module can create the tokens for loads and writes,
+//! so a path that skips a check does not compile.
+
+mod lock;
+mod read;
+mod write;
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout, timeout_at};
+
+pub(super) use self::{
+    read::{AdmittedLoad, BatchAdmission, LoadCompletion, PendingLoad},
+    write::{Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, StorePermit},
+};
+use super::Group;
+use crate::{Error, ErrorKind, Node, Ring, claim::SlotPhase, placement::Slot};
+
+/// How long a request waits for a proof. Proofs normally arrive once per second.
+const AUTHORITY_WAIT: Duration = Duration::from_secs(2);
+
+impl Node {
+    /// Returns whether this node is active for a key and is sure that it was not paused and replaced (A1).
+    fn is_active_now(&self, slot: Slot, key: &[u8]) -> bool {
+        self.phase(slot, key) == SlotPhase::Active && self.contact().is_confirmed(|| self.clock().now())
+    }
+
+    /// Returns whether this node is active for `slot` and its handoff window has closed.
+    #[inline]
+    fn is_settled_at(&self, slot: Slot) -> bool {
+        self.ring() == Ring::Groupcache || self.ownership().is_settled_at(slot)
+    }
+
+    /// Waits until it is decided whether this node serves `slot`.
+    async fn wait_until_claimed(&self, slot: Slot) {
+        self.confirm_membership().await;
+        if self.ring() == Ring::Slots {
+            self.ownership().wait_until_claimed(slot, self.clock()).await;
+        }
+    }
+
+    /// Waits until this node is active for a key. Returns `false` if the key belongs to another node.
+    async fn wait_until_active(&self, slot: Slot, key: &[u8]) -> bool {
+        self.confirm_membership().await;
+        match self.ring() {
+            Ring::Slots => self.ownership().wait_until_active(slot).await,
+            Ring::Groupcache => self.phase(slot, key) == SlotPhase::Active,
+        }
+    }
+}
+
+impl Group {
+    /// Returns whether the previous owner of `slot` may still have entries that this node lacks.
+    #[inline]
+    pub(super) fn is_handoff_open(&self, slot: Slot) -> bool {
+        !self.0.node.is_settled_at(slot)
+    }
+
+    /// Returns whether this node has proof of authority for `slot`, or the group needs none. Must be checked after the
+    /// value is read.
+    #[inline]
+    fn is_proven(&self, slot: Slot) -> bool {
+        !self.0.is_strong || (self.0.node.has_authority(slot) && !self.is_in_doubt())
+    }
+
+    /// Returns whether the cached entries may be outdated, with no origin to reload them from.
+    fn is_in_doubt(&self) -> bool {
+        !self.has_origin() && self.0.node.is_in_doubt()
+    }
+
+    /// Waits for proof of authority over `slot`. Fails after [`AUTHORITY_WAIT`] or at `deadline`.
+    async fn wait_for_proof(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
+        let node = &self.0.node;
+        let until = deadline.min(Instant::now() + AUTHORITY_WAIT);
+        let proven = async {
+            let mut proofs = node.proofs();
+            while node.wait_until_active(slot, key).await && !self.is_proven(slot) {
+                let due_in = node.time_until_provable(slot);
+                if due_in.is_zero() && !node.has_authority(slot) {
+                    node.request_proof();
+                }
+                let wait = if due_in.is_zero() { AUTHORITY_WAIT } else { due_in };
+                // Check again after either a new proof or the timeout.
+                drop(timeout(wait, proofs.changed()).await);
+            }
+        };
+        match timeout_at(until, proven).await {
+            Ok(()) => Ok(()),
+            Err(_) => Err(no_authority_error()),
+        }
+    }
+}
+
+fn no_authority_error() -> Error {
+    let message = "the node can't prove that it owns the key: the membership registry may be unavailable, or the owner has just changed";
+    Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
+}

@@ -1,0 +1,398 @@
+//! Admission of hits and loads, and the final check that completes a load.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::time::Instant;
+
+use super::no_authority_error;
+use crate::{
+    Error, Key, Moment,
+    behind::{CoverageLease, Record},
+    claim::SlotPhase,
+    flight::Leader,
+    group::{
+        FetchedValue, FlightResult, Group, LoadLock,
+        behind::incomplete_replica_error,
+        load::{LoadOutcome, LoadRole, LoadStart, source},
+        origin::OriginValue,
+    },
+    placement::Slot,
+    store::{Meta, Tier},
+    version::HybridTime,
+    view::KeyRoute,
+};
+
+/// The minimum time that a load stays open to new callers while its slot is being claimed, so that a burst shares one
+/// load.
+const JOIN_WINDOW_MIN: Duration = Duration::from_millis(50);
+
+/// A flight to the origin that has not completed yet. It only lends out its leader, so only this module can complete
+/// it.
+pub(in crate::group) struct PendingLoad {
+    leader: Leader<FlightResult>,
+    pub(in crate::group) key: Key,
+    pub(in crate::group) slot: Slot,
+}
+
+impl PendingLoad {
+    pub(in crate::group) fn new(leader: Leader<FlightResult>, key: Key, slot: Slot) -> Self {
+        Self { leader, key, slot }
+    }
+
+    pub(in crate::group) fn leader(&self) -> &Leader<FlightResult> {
+        &self.leader
+    }
+}
+
+/// The conditions under which a load started. The final check verifies that they still hold.
+pub(in crate::group) struct LoadConditions {
+    role: LoadRole,
+    /// See [`Node::doubt_count`](crate::Node::doubt_count).
+    doubt_count: u64,
+    /// See [`Group::mark_epoch`].
+    mark_epoch: u64,
+    /// Set for a stand-in in a write-behind group, which serves from its replicas of the owner's records.
+    coverage: Option<CoverageLease>,
+}
+
+impl LoadConditions {
+    pub(in crate::group) fn relies_on_replicas(&self) -> bool {
+        self.coverage.is_some()
+    }
+
+    /// Returns whether `record` is a replica that may be outdated, because another owner has taken it over.
+    pub(in crate::group) fn is_outdated_replica(&self, record: &Record) -> bool {
+        self.coverage.as_ref().is_some_and(|coverage| !coverage.is_pending_replica(record))
+    }
+
+    /// Returns the time after which the loaded value must not be served.
+    pub(in crate::group) fn valid_until(&self) -> Moment {
+        self.coverage.as_ref().map_or(Moment::NEVER, |coverage| coverage.until)
+    }
+}
+
+/// Shows that a load was admitted. Every [`LoadOutcome`] that can change the store carries one.
+pub(in crate::group) struct AdmittedLoad(());
+
+impl AdmittedLoad {
+    fn into_completion(self, is_attached: bool) -> LoadCompletion {
+        LoadCompletion { is_attached }
+    }
+}
+
+/// The result of [`Group::check_for_pause`], which a load needs in order to complete.
+#[derive(Clone, Copy)]
+pub(in crate::group) struct PauseCheck {
+    was_paused: bool,
+}
+
+/// Shows that a load is in its final check, under the key's lock. Required to cache a loaded value.
+#[derive(Clone, Copy)]
+pub(in crate::group) struct LoadCompletion {
+    is_attached: bool,
+}
+
+impl LoadCompletion {
+    /// Returns `false` if a write, invalidation or change of owner has superseded the load. Its value must then not be
+    /// cached (G6).
+    pub(in crate::group) fn is_attached(self) -> bool {
+        self.is_attached
+    }
+}
+
+/// Whether a load may share an origin request with other keys.
+pub(in crate::group) enum BatchAdmission {
+    Admitted(AdmittedLoad, PendingLoad),
+    /// The load must wait or check another source first, which would delay the batch.
+    LoadSeparately(PendingLoad),
+    /// No load was needed, and the flight is complete.
+    Completed,
+}
+
+impl Group {
+    /// Returns whether this node may serve a main-tier entry that it has just read. Never waits. `now` must be read
+    /// after the request arrived.
+    #[inline]
+    pub(in crate::group) fn admit_hit(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
+        self.can_serve(key, meta, now) && self.is_proven(meta.slot)
+    }
+
+    /// Returns whether the local store holds every value that exists in `slot`.
+    pub(in crate::group) fn is_store_authoritative(&self, slot: Slot) -> bool {
+        let node = &self.0.node;
+        self.0.origin.is_none()
+            && node.is_settled_at(slot)
+            && node.contact().is_confirmed(|| self.now())
+            && self.is_proven(slot)
+    }
+
+    /// Returns whether this node may lease a hot copy of `key` to a peer.
+    pub(in crate::group) fn admit_lease(&self, key: &Key, slot: Slot) -> bool {
+        self.0.node.phase(slot, key.as_bytes()) == SlotPhase::Active
+    }
+
+    /// Records the current conditions. A load must call this before it waits for anything.
+    #[inline]
+    pub(in crate::group) fn load_conditions(&self, role: LoadRole) -> LoadConditions {
+        LoadConditions { role, mark_epoch: self.mark_epoch(), doubt_count: self.0.node.doubt_count(), coverage: None }
+    }
+
+    /// Returns when a load must stop accepting new callers, if ever. A node that is not the active owner can miss
+    /// writes, so callers that arrive more than a lease later must start a new load.
+    #[inline]
+    pub(in crate::group) fn seal_time(&self, load: &PendingLoad, role: LoadRole) -> Option<Instant> {
+        let lease = || self.0.settings.get().hot_lease;
+        if role != LoadRole::Owner {
+            return Some(Instant::now() + lease());
+        }
+        match self.0.node.phase(load.slot, load.key.as_bytes()) {
+            SlotPhase::Active | SlotPhase::GracePeriod => None,
+            _ => Some(Instant::now() + lease().max(JOIN_WINDOW_MIN)),
+        }
+    }
+
+    /// Waits until this node may load a key. Returns the flight's result instead if the load must not or need not run:
+    /// an error, a reroute, or a value that was cached meanwhile.
+    pub(in crate::group) async fn admit_load(
+        &self,
+        load: &PendingLoad,
+        conditions: &mut LoadConditions,
+        replaces: Option<HybridTime>,
+    ) -> Result<AdmittedLoad, FlightResult> {
+        let (node, slot, key) = (&self.0.node, load.slot, load.key.as_bytes());
+        let deadline = load.leader.deadline().unwrap_or_else(Instant::now);
+        if conditions.role == LoadRole::Owner {
+            if self.is_strong() {
+                self.wait_for_proof(slot, key, deadline).await.map_err(|error| self.fail_flight(error))?;
+            }
+            node.wait_until_claimed(slot).await;
+            // Wait for the claim instead of reporting "not found": the previous owner may have the value.
+            if !self.has_origin() && node.phase(slot, key) == SlotPhase::ReadOnly {
+                node.wait_until_active(slot, key).await;
+            }
+            if self.writes_behind() {
+                self.wait_for_records(slot, key, deadline).await.map_err(|error| self.fail_flight(error))?;
+            }
+        } else if self.writes_behind() {
+            conditions.coverage = self.replica_coverage(slot, conditions.role);
+            if conditions.coverage.is_none() {
+                return Err(self.fail_flight(incomplete_replica_error()));
+            }
+        }
+        self.recheck_before_load(&load.key, slot, conditions.role, replaces).map_or(Ok(AdmittedLoad(())), Err)
+    }
+
+    /// Checks the ownership and the store again, and returns the flight's result if no load is needed. The second
+    /// lookup covers this race:
+    ///
+    /// 1. Caller A misses the store while B's load is in flight.
+    /// 2. B's load stores the value and leaves the flight table.
+    /// 3. A finds no flight and starts a new one.
+    ///
+    /// Ownership is checked after the flight is in the table, so a view change is either visible here or detaches the
+    /// flight.
+    pub(in crate::group) fn recheck_before_load(
+        &self,
+        key: &Key,
+        slot: Slot,
+        role: LoadRole,
+        replaces: Option<HybridTime>,
+    ) -> Option<FlightResult> {
+        let now = self.now();
+        let has_role = match role {
+            LoadRole::Owner => {
+                matches!(
+                    self.0.node.phase(slot, key.as_bytes()),
+                    SlotPhase::Active | SlotPhase::ReadOnly | SlotPhase::GracePeriod
+                )
+            }
+            LoadRole::StandIn | LoadRole::NonOwner => {
+                !matches!(self.locate_owner(slot, key.as_bytes()), KeyRoute::Local)
+            }
+        };
+        if !has_role {
+            return Some(FlightResult::Reroute);
+        }
+        let tier = match role {
+            LoadRole::Owner => Tier::Main,
+            // The record may be newer than the stand-in's cached copy.
+            LoadRole::StandIn if self.newest_record_version(key).is_some() => return None,
+            LoadRole::StandIn => Tier::StandIn,
+            LoadRole::NonOwner => return None,
+        };
+        let hit = self.0.store.peek(key.as_bytes(), now)?;
+        let renewed = replaces.is_none_or(|replaces| hit.meta().load_start > replaces);
+        let can_serve = hit.meta().tier == tier
+            && (role != LoadRole::Owner || self.can_serve(key.as_bytes(), &hit.meta(), || self.now()));
+        (can_serve && now < hit.meta().fresh_until && renewed).then(|| {
+            FlightResult::Fetched(FetchedValue {
+                version: Some(hit.meta().version),
+                load_start: hit.meta().load_start,
+                fresh_until: hit.meta().fresh_until,
+                value: hit.into_value(),
+                source: source(role),
+                stored: true,
+            })
+        })
+    }
+
+    /// Confirms that the owner is still a member before it serves a loaded value (A1). Also detects a pause during the
+    /// load that another task noticed first. This can wait, so it runs before the key is locked for the final check.
+    pub(in crate::group) async fn check_for_pause(&self, conditions: &LoadConditions) -> PauseCheck {
+        if conditions.role != LoadRole::Owner {
+            return PauseCheck { was_paused: false };
+        }
+        let node = &self.0.node;
+        let is_confirmed = node.contact().is_confirmed(|| self.now());
+        if !is_confirmed {
+            node.confirm_membership().await;
+        }
+        PauseCheck { was_paused: !is_confirmed || node.doubt_count() != conditions.doubt_count }
+    }
+
+    /// The final check of a load. Under the key's lock, caches the value if the flight is still attached, and decides
+    /// what the waiters get.
+    ///
+    /// The waiters of a detached flight normally still get its value, because they joined before the write or view
+    /// change that detached it. After a pause they are rerouted instead:
+    ///
+    /// 1. This node starts a load and is paused.
+    /// 2. A peer takes over the slot and acknowledges a write.
+    /// 3. This node resumes, and a new caller joins the flight before the node learns of step 2 and detaches it.
+    #[inline]
+    pub(in crate::group) fn complete_load(
+        &self,
+        load: PendingLoad,
+        conditions: &LoadConditions,
+        pause: PauseCheck,
+        outcome: LoadOutcome,
+    ) {
+        let (PendingLoad { leader, key, slot }, role) = (load, conditions.role);
+        let has_same_marks = || conditions.mark_epoch == self.mark_epoch();
+        let verify = |result, attached: bool| match self.verify_authority(slot, conditions, result) {
+            FlightResult::Fetched(_) if pause.was_paused && !attached => FlightResult::Reroute,
+            result => result,
+        };
+        match outcome {
+            LoadOutcome::Finished(result) => leader.complete(|attached| verify(result, attached)),
+            LoadOutcome::FromHandoff(admitted, entry) => leader.complete(|attached| {
+                // Without an origin the value's age is exact, so it cannot escape an invalidation mark.
+                let attached = attached && (has_same_marks() || !self.has_origin());
+                verify(self.complete_from_handoff(&key, slot, entry, admitted.into_completion(attached)), attached)
+            }),
+            LoadOutcome::Lost(admitted) => leader.complete(|attached| {
+                verify(self.complete_as_lost(&key, slot, admitted.into_completion(attached)), attached)
+            }),
+            LoadOutcome::FromRecord(admitted, start, record) => leader.complete(|attached| {
+                let completion = admitted.into_completion(attached);
+                verify(self.complete_from_record((&key, slot, role), start, record, completion), attached)
+            }),
+            LoadOutcome::FromPeer(admitted, entry) => leader.complete(|attached| {
+                let attached = attached && has_same_marks();
+                verify(self.complete_from_peer(&key, slot, role, entry, admitted.into_completion(attached)), attached)
+            }),
+            LoadOutcome::FromOrigin(admitted, start, loaded) => {
+                let raced_with_write = role == LoadRole::Owner && self.may_have_raced_with_write(&key, &loaded);
+                leader.complete(|attached| {
+                    let completion = admitted.into_completion(attached);
+                    let result = self.complete_from_origin(&key, slot, role, start, loaded, completion);
+                    if raced_with_write && !attached { FlightResult::Reroute } else { verify(result, attached) }
+                });
+            }
+        }
+    }
+
+    /// Completes a load with an error, which needs no final check.
+    pub(in crate::group) fn fail_load(&self, load: PendingLoad, error: Error) {
+        load.leader.complete(|_| self.fail_flight(error));
+    }
+
+    /// Records the conditions for a batch of loads. Confirms this node's membership first, once for all keys.
+    pub(in crate::group) async fn batch_conditions(&self) -> LoadConditions {
+        self.0.node.confirm_membership().await;
+        self.load_conditions(LoadRole::Owner)
+    }
+
+    /// Like [`admit_load`](Self::admit_load), but for one key of a batch. Never waits.
+    pub(in crate::group) fn admit_to_batch(&self, load: PendingLoad, conditions: &LoadConditions) -> BatchAdmission {
+        let needs_lock = self.0.settings.get().load_lock != LoadLock::Off;
+        let is_ready = self.0.node.is_settled_at(load.slot)
+            && self.is_proven(load.slot)
+            && self.has_no_record(&load.key, load.slot)
+            && !needs_lock
+            && load.leader.cleared().now_or_never().is_some();
+        if !is_ready {
+            return BatchAdmission::LoadSeparately(load);
+        }
+        match self.recheck_before_load(&load.key, load.slot, conditions.role, None) {
+            None => BatchAdmission::Admitted(AdmittedLoad(()), load),
+            Some(result) => {
+                load.leader.complete(|_| result);
+                BatchAdmission::Completed
+            }
+        }
+    }
+
+    /// Like [`complete_load`](Self::complete_load), but for one key of a batch. After a pause, the waiters of a
+    /// detached flight are rerouted even if the load failed.
+    pub(in crate::group) fn complete_batched_load(
+        &self,
+        (admitted, load): (AdmittedLoad, PendingLoad),
+        conditions: &LoadConditions,
+        pause: PauseCheck,
+        start: LoadStart,
+        loaded: Result<OriginValue, Error>,
+    ) {
+        let PendingLoad { leader, key, slot } = load;
+        let raced_with_write = self.may_have_raced_with_write(&key, &loaded);
+        leader.complete(|attached| {
+            let completion = admitted.into_completion(attached);
+            let result = self.complete_from_origin(&key, slot, conditions.role, start, loaded, completion);
+            if (pause.was_paused || raced_with_write) && !attached {
+                return FlightResult::Reroute;
+            }
+            self.verify_authority(slot, conditions, result)
+        });
+    }
+
+    /// Checks the membership and the phase for a main-tier entry. A node may not serve it after releasing the slot
+    /// (C2), and only for `hot_lease` while its claim is unanswered (C4).
+    #[inline]
+    fn can_serve(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
+        // A paused node may have been removed from the cluster, so it must check with a peer first (A1).
+        if !self.0.node.contact().is_confirmed(now) {
+            return false;
+        }
+        match self.0.node.phase(meta.slot, key) {
+            SlotPhase::Active | SlotPhase::GracePeriod => true,
+            // The previous owner has not released the slot yet and may still be accepting writes.
+            SlotPhase::ReadOnly => self.age_of(meta.load_start) < self.0.settings.get().hot_lease,
+            SlotPhase::Claiming | SlotPhase::Inactive => false,
+        }
+    }
+
+    /// Turns a fetched value into an error if this node may no longer serve it. The owner in a strong group still needs
+    /// its proof (A2), and a stand-in still needs a complete set of records (S1). One check covers all waiters, since
+    /// they joined earlier.
+    fn verify_authority(&self, slot: Slot, conditions: &LoadConditions, result: FlightResult) -> FlightResult {
+        let coverage = conditions.coverage.as_ref();
+        match result {
+            FlightResult::Fetched(_) if conditions.role == LoadRole::Owner && !self.is_proven(slot) => {
+                self.fail_flight(no_authority_error())
+            }
+            FlightResult::Fetched(_) if coverage.is_some_and(|coverage| !self.0.node.is_coverage_valid(coverage)) => {
+                self.fail_flight(incomplete_replica_error())
+            }
+            result => result,
+        }
+    }
+
+    /// Returns whether a load may have read the value of a write-through that is still in flight. The load would report
+    /// a different version than the write, which breaks compare-and-set. Its waiters must retry and wait for the write
+    /// instead.
+    fn may_have_raced_with_write(&self, key: &Key, loaded: &Result<OriginValue, Error>) -> bool {
+        let found = matches!(loaded, Ok(OriginValue { value: Some(_), .. }));
+        found && self.writes_through() && self.0.loads.is_committing(key)
+    }
+}

@@ -1,0 +1,292 @@
+//! Admission of writes, and the final check before they are acknowledged.
+//!
+//! A write trades each token for the next:
+//!
+//! ```text
+//! not queued:         AdmittedWrite -> Acknowledgement
+//! cache only:         AdmittedWrite -> LockedWrite -> Acknowledgement
+//! origin or journal:  AdmittedWrite -> LockedWrite -> CommitPermit -> AckPermit -> Acknowledgement
+//! ```
+
+use std::sync::Arc;
+
+use tokio::time::{Instant, timeout_at};
+
+use super::no_authority_error;
+use crate::{
+    Error, ErrorKind, Key, Version,
+    flight::Writer,
+    group::{
+        FlightResult, Group,
+        idempotency::CompletedWrite,
+        owner_write::{OnSuccess, not_owner_error},
+        unreachable_error,
+    },
+    peer::{Condition, PeerWrite, WriteOp},
+    placement::Slot,
+    rules::{Rule, is_enabled},
+};
+
+/// Shows that a write was admitted for a slot.
+#[derive(Clone, Copy)]
+pub(in crate::group) struct AdmittedWrite(Slot);
+
+impl AdmittedWrite {
+    pub(in crate::group) fn slot(self) -> Slot {
+        self.0
+    }
+}
+
+/// An admitted write at the front of its key's queue. Dropping it lets the next write run.
+pub(in crate::group) struct LockedWrite {
+    writer: Writer<FlightResult>,
+    held: SlotTerm,
+}
+
+impl LockedWrite {
+    pub(in crate::group) fn slot(&self) -> Slot {
+        self.held.slot
+    }
+}
+
+/// A slot and its term when a write reached the front of the queue. While the term is unchanged, no other node has
+/// owned the slot.
+#[derive(Clone, Copy)]
+struct SlotTerm {
+    slot: Slot,
+    term: Option<Version>,
+}
+
+/// Permission to send a write to the origin or the journal, which cannot be undone.
+pub(in crate::group) struct CommitPermit(());
+
+/// Permission to apply a write to the store. It is only lent out during a final check, under the key's lock.
+pub(in crate::group) struct StorePermit(());
+
+/// Permission to [acknowledge](Group::acknowledge) a write that reached the origin or the journal.
+pub(in crate::group) struct AckPermit {
+    /// The write's slot, or `None` if it has moved and its new owner knows of the write.
+    slot: Option<Slot>,
+}
+
+/// The version of a write that has passed its final check. The owner needs one to report success.
+pub(in crate::group) struct Acknowledgement(Version);
+
+impl Acknowledgement {
+    /// Repeats the acknowledgement of an earlier attempt with the same idempotency key, if that attempt succeeded.
+    pub(in crate::group) fn replay(earlier: &CompletedWrite) -> Option<Self> {
+        earlier.version.map(Self)
+    }
+
+    pub(in crate::group) fn version(&self) -> Version {
+        self.0
+    }
+}
+
+impl Group {
+    /// Waits until this node may write a key. Fails without effect if another node serves it or time runs out.
+    pub(in crate::group) async fn admit_write(&self, write: &PeerWrite, slot: Slot) -> Result<AdmittedWrite, Error> {
+        let node = &self.0.node;
+        match timeout_at(write.deadline, node.wait_until_active(slot, write.key.as_bytes())).await {
+            Ok(true) => {}
+            Ok(false) => return Err(not_owner_error()),
+            Err(_) => {
+                return Err(unreachable_error(
+                    "the previous owner has not released the key and may still be writing it: nothing was written",
+                ));
+            }
+        }
+        if self.is_strong() {
+            self.wait_for_proof(slot, write.key.as_bytes(), write.deadline).await?;
+            return Ok(AdmittedWrite(slot));
+        }
+        if self.writes_behind() && !matches!(write.op, WriteOp::Invalidate { .. }) {
+            self.wait_until_appendable(slot, write.key.as_bytes(), write.deadline).await?;
+        }
+        // Peers may still hold hot copies from this node's previous incarnation (C4).
+        let lease = self.0.settings.get().hot_lease;
+        self.wait_for_lease_expiry(node.startup_lease_expiry(lease), write.deadline).await?;
+        Ok(AdmittedWrite(slot))
+    }
+
+    /// Runs the final check and applies a write to the store in one step. Returns `None` if the write has to wait for
+    /// other writes or for hot copies.
+    #[inline]
+    pub(in crate::group) fn try_commit_unqueued(
+        &self,
+        write: &PeerWrite,
+        AdmittedWrite(slot): AdmittedWrite,
+    ) -> Option<Result<Acknowledgement, Error>> {
+        let try_apply = || {
+            if !self.0.node.is_active_now(slot, write.key.as_bytes()) {
+                return Some(Err(not_owner_error()));
+            }
+            if self.is_leased(&write.key, slot) {
+                return None;
+            }
+            Some(self.apply_with_proof(write, slot))
+        };
+        self.0.loads.try_write(&write.key, try_apply).flatten()
+    }
+
+    /// Records the slot's term for a write that has reached the front of the queue. The later checks compare it to
+    /// catch this race:
+    ///
+    /// 1. The write checks its condition.
+    /// 2. The slot moves to a peer, which accepts another write of the key.
+    /// 3. The slot moves back. This node is active again, but the condition may no longer hold.
+    pub(in crate::group) fn record_term(
+        &self,
+        AdmittedWrite(slot): AdmittedWrite,
+        writer: Writer<FlightResult>,
+    ) -> LockedWrite {
+        LockedWrite { writer, held: SlotTerm { slot, term: self.0.node.ownership().held_term(slot) } }
+    }
+
+    /// The final check of a queued write that changes only the cache. Applies it if this node has kept the slot.
+    pub(in crate::group) async fn commit_to_store(
+        &self,
+        write: &PeerWrite,
+        locked: LockedWrite,
+        on_success: OnSuccess<'_>,
+    ) -> Result<Acknowledgement, Error> {
+        self.0.node.confirm_membership().await;
+        let LockedWrite { writer, held } = locked;
+        writer.end(|| {
+            if !self.is_still_active(&write.key, held) {
+                return Err(not_owner_error());
+            }
+            self.apply_with_proof(write, held.slot).inspect(|ack| on_success(ack.version()))
+        })
+    }
+
+    /// Checks that a write may still be sent to the origin.
+    pub(in crate::group) async fn begin_origin_write(
+        &self,
+        key: &Key,
+        locked: &LockedWrite,
+    ) -> Result<CommitPermit, Error> {
+        self.0.node.confirm_membership().await;
+        self.begin_commit(key, locked)
+    }
+
+    /// Assigns a write's version and checks that it may still be sent to the journal.
+    pub(in crate::group) async fn begin_journal_write(
+        &self,
+        key: &Key,
+        locked: &LockedWrite,
+    ) -> Result<(CommitPermit, Version), Error> {
+        self.0.node.confirm_membership().await;
+        let version = self.0.node.next_version();
+        Ok((self.begin_commit(key, locked)?, version))
+    }
+
+    /// The final check of a write that was sent to the origin or the journal.
+    ///
+    /// If this node has kept the slot, `apply` updates the store and returns the write's version if it is known to
+    /// have succeeded. Otherwise the result is `None`, and the caller must [notify](Self::notify_new_owner) the new
+    /// owner to get its permit.
+    pub(in crate::group) async fn finish_write(
+        &self,
+        key: &Key,
+        locked: LockedWrite,
+        _: CommitPermit,
+        on_success: OnSuccess<'_>,
+        apply: impl FnOnce(&StorePermit) -> Option<Version>,
+    ) -> Option<AckPermit> {
+        // This node may have been paused and replaced while it waited.
+        self.0.node.confirm_membership().await;
+        let LockedWrite { writer, held } = locked;
+        let has_slot = writer.end(|| {
+            let has_slot = self.is_still_active(key, held);
+            if has_slot
+                && let Some(version) = apply(&StorePermit(()))
+                && self.is_proven(held.slot)
+            {
+                on_success(version);
+            }
+            has_slot
+        });
+        let must_notify = !has_slot && (self.writes_behind() || is_enabled(Rule::W3));
+        (!must_notify).then_some(AckPermit { slot: Some(held.slot) })
+    }
+
+    /// Invalidates the key on its new owner after the slot moved during a write (W3). The
+    /// [invalidation](WriteOp::Invalidate) carries an idempotency key only if the write's outcome is known.
+    pub(in crate::group) async fn notify_new_owner(
+        &self,
+        write: &PeerWrite,
+        outcome_key: Option<Arc<str>>,
+    ) -> Result<AckPermit, Error> {
+        let hard_timeout = self.0.settings.get().hard_timeout;
+        let invalidate = PeerWrite {
+            op: WriteOp::Invalidate { ends_guard: true },
+            condition: Condition::Always,
+            idempotency_key: outcome_key,
+            deadline: Instant::now() + hard_timeout,
+            ..write.clone()
+        };
+        let indeterminate = |error: Error| {
+            let message = format!(
+                "the key's owner changed while it was written, and the new owner could not be notified: {}",
+                error.message()
+            );
+            Error::new(ErrorKind::Indeterminate, message)
+        };
+        self.route_write(invalidate).await.map(|_| AckPermit { slot: None }).map_err(indeterminate)
+    }
+
+    /// Acknowledges a write that reached the origin or the journal. The owner in a strong group must still have its
+    /// proof (A2).
+    pub(in crate::group) fn acknowledge(
+        &self,
+        key: &Key,
+        version: Version,
+        permit: &AckPermit,
+    ) -> Result<Acknowledgement, Error> {
+        if permit.slot.is_none_or(|slot| self.is_proven(slot)) {
+            return Ok(Acknowledgement(version));
+        }
+        // The current owner may not know of this write. Drop the entry, so that it is reloaded if this node still owns
+        // it.
+        self.0.store.remove(key.as_bytes());
+        Err(unproven_write_error())
+    }
+
+    /// Marks a write as irreversible if this node has kept the slot. Both happen under the key's lock, so either the
+    /// check sees a concurrent claim, or the claimer inherits the write's guard.
+    fn begin_commit(&self, key: &Key, LockedWrite { writer, held }: &LockedWrite) -> Result<CommitPermit, Error> {
+        let can_commit = || {
+            self.is_still_active(key, *held)
+                && self.is_proven(held.slot)
+                && (!self.writes_behind() || self.0.node.can_accept_records(self.name(), held.slot))
+        };
+        if writer.begin_commit(can_commit) { Ok(CommitPermit(())) } else { Err(not_owner_error()) }
+    }
+
+    /// Returns whether this node is still active for `key` under the same term.
+    fn is_still_active(&self, key: &Key, SlotTerm { slot, term }: SlotTerm) -> bool {
+        self.0.node.is_active_now(slot, key.as_bytes()) && self.0.node.ownership().held_term(slot) == term
+    }
+
+    /// Applies a write to the store. In a strong group, the proof must be valid both before and after. Called under the
+    /// key's lock.
+    #[inline]
+    fn apply_with_proof(&self, write: &PeerWrite, slot: Slot) -> Result<Acknowledgement, Error> {
+        let node = &self.0.node;
+        let apply = || self.apply_to_store(write, slot, node.next_version(), &StorePermit(())).map(Acknowledgement);
+        if !self.is_strong() {
+            return apply();
+        }
+        let until = node.authority_until(slot).filter(|until| self.now() < *until && !self.is_in_doubt());
+        let Some(until) = until else { return Err(no_authority_error()) };
+        // A concurrent claim is answered only after this step, so the claimer sees the write.
+        let ack = apply()?;
+        if self.now() < until { Ok(ack) } else { Err(unproven_write_error()) }
+    }
+}
+
+fn unproven_write_error() -> Error {
+    let message = "the node's proof of ownership expired during the write: read the key to see whether it was applied";
+    Error::new(ErrorKind::Indeterminate, message)
+}

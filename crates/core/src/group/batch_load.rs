@@ -1,0 +1,94 @@
+//! Loads several keys that this node owns with one origin request.
+
+use super::{
+    Group,
+    admission::{AdmittedLoad, BatchAdmission, PendingLoad},
+    circuit_breaker::BreakerVerdict,
+    load::LoadRole,
+    origin::{LoadContext, LoadPermit, OriginValue},
+};
+use crate::{Error, Key};
+
+impl Group {
+    /// Spawns the loads of several flights, in the largest batches that the loader accepts.
+    pub(super) fn spawn_loads(&self, mut batch: Vec<PendingLoad>) {
+        let len_max = self.0.origin.as_ref().map_or(1, |origin| origin.batch_len_max().max(1));
+        while !batch.is_empty() {
+            let rest = batch.split_off(batch.len().min(len_max));
+            let mut part = std::mem::replace(&mut batch, rest);
+            if part.len() > 1 {
+                tokio::spawn(self.clone().run_batch_load(part));
+            } else if let Some(pending) = part.pop() {
+                tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+            }
+        }
+    }
+
+    /// Like [`load`](Self::load), but serves several flights with one origin request.
+    async fn run_batch_load(self, batch: Vec<PendingLoad>) {
+        let conditions = self.batch_conditions().await;
+        let (mut ready, mut verdict) = (Vec::with_capacity(batch.len()), BreakerVerdict::Load);
+        for pending in batch {
+            match self.admit_to_batch(pending, &conditions) {
+                BatchAdmission::Completed => {}
+                BatchAdmission::LoadSeparately(pending) => {
+                    tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+                }
+                // The batch is one request, so a key that passes the circuit breaker as a probe takes the rest along.
+                BatchAdmission::Admitted(admitted, pending) if verdict == BreakerVerdict::Probe => {
+                    ready.push((admitted, pending));
+                }
+                BatchAdmission::Admitted(admitted, pending) => match self.check_breaker(&pending.key) {
+                    Ok(key_verdict) => {
+                        verdict = key_verdict;
+                        ready.push((admitted, pending));
+                    }
+                    Err(error) => self.fail_load(pending, error),
+                },
+            }
+        }
+        if ready.is_empty() {
+            return;
+        }
+        let latest_deadline = || ready.iter().filter_map(|(_, pending)| pending.leader().deadline()).max();
+        let permit = tokio::select! {
+            permit = self.acquire_flight_permit(verdict, latest_deadline) => permit,
+            () = all_abandoned(&ready) => return,
+        };
+        ready.retain(|(_, pending)| pending.leader().keep_alive());
+        if ready.is_empty() {
+            return;
+        }
+        let start = self.stamp_load_start();
+        let loaded = match permit {
+            Ok(permit) => self.load_many_from_origin(permit, &ready).await,
+            Err(error) => ready.iter().map(|_| Err(error.clone())).collect(),
+        };
+        let pause = self.check_for_pause(&conditions).await;
+        for (load, loaded) in ready.into_iter().zip(loaded) {
+            self.complete_batched_load(load, &conditions, pause, start, loaded);
+        }
+    }
+
+    /// Like [`load_from_origin`](Self::load_from_origin), but loads several keys in one request.
+    async fn load_many_from_origin(
+        &self,
+        permit: LoadPermit,
+        flights: &[(AdmittedLoad, PendingLoad)],
+    ) -> Vec<Result<OriginValue, Error>> {
+        let Some(origin) = &self.0.origin else { return Vec::new() };
+        if let [(_, pending)] = flights {
+            return vec![self.load_from_origin(permit, &pending.key).await];
+        }
+        let keys: Vec<Key> = flights.iter().map(|(_, pending)| pending.key.clone()).collect();
+        let (config, stats) = (self.config(), &self.0.stats.origin_load_many);
+        let context = LoadContext { config: &config, clock: self.0.node.clock(), stats };
+        origin.load_many(permit, &keys, context).await
+    }
+}
+
+async fn all_abandoned(batch: &[(AdmittedLoad, PendingLoad)]) {
+    for (_, pending) in batch {
+        pending.leader().abandoned().await;
+    }
+}

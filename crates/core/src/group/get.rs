@@ -1,0 +1,254 @@
+//! The caller's side of a get: looks in the local store, and on a miss joins a flight to the origin or the owner.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{
+    Answer, GET_MANY_MAX, Group, GroupInner, JoinedFlight, Outcome, ROUTE_TRIES_MAX, TIMEOUT_MAX,
+    admission::PendingLoad, load::LoadRole, owner_unstable_error, split_join,
+};
+use crate::{
+    Error, ErrorKind, Key, Moment,
+    placement::Slot,
+    store::{Hit, Tier},
+    view::{KeyRoute, no_owner_error},
+};
+
+/// The state of a get after the steps that need no waiting.
+enum GetProgress {
+    Done(Result<Answer, Error>),
+    InFlight(JoinedFlight),
+}
+
+impl Group {
+    /// Looks up `key` in the local store only, without waiting or allocating.
+    #[inline]
+    #[must_use]
+    pub fn get_now(&self, key: &[u8]) -> Option<Answer> {
+        Some(self.count_answer(self.lookup_local(key)?))
+    }
+
+    /// Gets the value of `key` from the local store, the key's owner or the origin. `timeout` is capped at
+    /// [`TIMEOUT_MAX`].
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`Error`] if the key is malformed, the origin fails, the timeout elapses, or no node that can serve
+    /// the key is reachable. A missing value is not an error.
+    pub async fn get(&self, key: impl AsRef<[u8]>, timeout: Duration) -> Result<Answer, Error> {
+        let key = key.as_ref();
+        match self.get_now(key) {
+            Some(answer) => Ok(answer),
+            None => self.fetch(key, timeout).await,
+        }
+    }
+
+    /// Runs the miss path of [`get`](Self::get). Call this after [`get_now`](Self::get_now) returned `None`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`get`](Self::get).
+    pub async fn fetch(&self, key: &[u8], timeout: Duration) -> Result<Answer, Error> {
+        Key::check(key)?;
+        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+        let mut joined = match self.join_flight(key, deadline) {
+            Ok(GetProgress::InFlight(joined)) => joined,
+            Ok(GetProgress::Done(answer)) => return self.count_result(answer),
+            Err(error) => return self.count_result(Err(error)),
+        };
+        if !self.0.settings.has_soft_timeout()
+            && let Some(answer) = self.wait_for_success(&mut joined).await
+        {
+            return Ok(answer);
+        }
+        // Boxed so that the slow path's timers do not enlarge every caller's future.
+        self.count_result(Box::pin(self.fetch_with_reroute(key, Some(joined), deadline)).await)
+    }
+
+    /// Joins or starts the key's flight to the origin or the owner. Returns the answer directly if there is nothing to
+    /// fetch.
+    fn join_flight(&self, key: &[u8], deadline: Instant) -> Result<GetProgress, Error> {
+        let key = Key::copy_from(key)?;
+        let slot = Slot::of(self.name(), key.as_bytes());
+        match self.locate_owner(slot, key.as_bytes()) {
+            KeyRoute::Local => match self.authoritative_answer(&key, slot) {
+                Some(answer) => Ok(GetProgress::Done(Ok(answer))),
+                None => self.join_load(&key, slot, LoadRole::Owner, deadline).map(GetProgress::InFlight),
+            },
+            KeyRoute::Remote(_) => self.join_remote_get(&key, slot, deadline).map(GetProgress::InFlight),
+            KeyRoute::NoOwner => Err(no_owner_error()),
+        }
+    }
+
+    /// Fetches a key after a miss, retrying if its owner changes. `first` is the flight that the caller has already
+    /// joined, if any.
+    async fn fetch_with_reroute(
+        &self,
+        key: &[u8],
+        mut first: Option<JoinedFlight>,
+        deadline: Instant,
+    ) -> Result<Answer, Error> {
+        for attempt in 0..ROUTE_TRIES_MAX {
+            let joined = match first.take() {
+                Some(joined) => joined,
+                None => match self.join_flight(key, deadline)? {
+                    GetProgress::InFlight(joined) => joined,
+                    GetProgress::Done(answer) => return answer,
+                },
+            };
+            if let Some(answer) = self.wait_for_flight(key, joined, deadline).await? {
+                return Ok(answer);
+            }
+            self.back_off_before_reroute(attempt, deadline).await?;
+        }
+        Err(owner_unstable_error())
+    }
+
+    /// Gets several keys concurrently and returns the results in the order of `keys`. Misses on keys that this node
+    /// owns are loaded in batches if the loader supports it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Invalid`] if there are more than [`GET_MANY_MAX`] keys. All other errors are reported per
+    /// key.
+    pub async fn get_many<K: AsRef<[u8]>>(
+        &self,
+        keys: &[K],
+        timeout: Duration,
+    ) -> Result<Vec<Result<Answer, Error>>, Error> {
+        if keys.len() > GET_MANY_MAX {
+            let message = format!("{} keys in one request: the limit is {GET_MANY_MAX}", keys.len());
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+        // Start all flights before waiting for any of them.
+        let mut batch = Vec::new();
+        let progress: Vec<GetProgress> =
+            keys.iter().map(|key| self.start_batched_get(key.as_ref(), deadline, &mut batch)).collect();
+        self.spawn_loads(batch);
+        let mut answers = Vec::with_capacity(progress.len());
+        for (progress, key) in progress.into_iter().zip(keys) {
+            let key = key.as_ref();
+            let answer = match progress {
+                GetProgress::Done(answer) => answer,
+                GetProgress::InFlight(joined) => match self.wait_for_flight(key, joined, deadline).await {
+                    Ok(Some(answer)) => Ok(answer),
+                    Ok(None) => self.fetch_with_reroute(key, None, deadline).await,
+                    Err(error) => Err(error),
+                },
+            };
+            answers.push(self.count_result(answer));
+        }
+        Ok(answers)
+    }
+
+    /// Serves one key of a `get_many` from the store, or joins its flight. New loads are added to `batch` for the
+    /// caller to run.
+    fn start_batched_get(&self, key: &[u8], deadline: Instant, batch: &mut Vec<PendingLoad>) -> GetProgress {
+        if let Err(error) = Key::check(key) {
+            return GetProgress::Done(Err(error));
+        }
+        if let Some(answer) = self.lookup_local(key) {
+            return GetProgress::Done(Ok(answer));
+        }
+        let joined = Key::copy_from(key).and_then(|key| {
+            let slot = Slot::of(self.name(), key.as_bytes());
+            let joined = match self.locate_owner(slot, key.as_bytes()) {
+                KeyRoute::Local => {
+                    if let Some(answer) = self.authoritative_answer(&key, slot) {
+                        return Ok(GetProgress::Done(Ok(answer)));
+                    }
+                    let (leader, joined) = split_join(self.0.loads.join(&key, deadline))?;
+                    batch.extend(leader.map(|leader| PendingLoad::new(leader, key.clone(), slot)));
+                    joined
+                }
+                KeyRoute::Remote(_) => self.join_remote_get(&key, slot, deadline)?,
+                KeyRoute::NoOwner => return Err(no_owner_error()),
+            };
+            Ok(GetProgress::InFlight(joined))
+        });
+        joined.unwrap_or_else(|error| GetProgress::Done(Err(error)))
+    }
+
+    /// Serves `key` from the local store if possible, without waiting or allocating.
+    #[inline]
+    pub(super) fn lookup_local(&self, key: &[u8]) -> Option<Answer> {
+        let store = &self.0.store;
+        // An entry that never expires needs no clock read, so `now` stays zero for it.
+        let mut now = Moment::default();
+        let hit = store.get_when(key, || {
+            now = self.now();
+            now
+        })?;
+        self.answer_from_hit(key, hit, now)
+    }
+
+    /// Turns a store hit into an answer if this node may serve it, and starts a refresh if one is due. `now` may be
+    /// zero for an entry that never expires.
+    #[inline]
+    pub(super) fn answer_from_hit(&self, key: &[u8], hit: Hit, now: Moment) -> Option<Answer> {
+        let settings = &self.0.settings;
+        let time = || if now == Moment::default() { self.now() } else { now };
+        match hit.meta().tier {
+            Tier::Main if self.admit_hit(key, &hit.meta(), time) => {}
+            // Safe to serve: the owner revokes hot copies before it acknowledges a write.
+            Tier::Hot if now < hit.meta().fresh_until => return Some(Answer::from_store(hit, now)),
+            // A stand-in's copy is only served after a request to the owner has failed.
+            Tier::Main | Tier::Hot | Tier::StandIn => return None,
+        }
+        if now < hit.meta().fresh_until {
+            if settings.refreshes_ahead() && self.is_refresh_due(&hit, now) {
+                self.refresh_in_background(key, &hit);
+            }
+            return Some(Answer::from_store(hit, now));
+        }
+        if settings.get().can_serve_while_revalidating(&hit, now) {
+            self.refresh_in_background(key, &hit);
+            return Some(Answer::from_store(hit, now));
+        }
+        None
+    }
+
+    #[inline]
+    pub(super) fn count_answer(&self, answer: Answer) -> Answer {
+        let stats = &self.0.stats;
+        match answer.outcome {
+            Outcome::Hit(tier) => stats.hits(tier).add(1),
+            Outcome::Stale { .. } => stats.stale_hits.add(1),
+            Outcome::Miss { .. } => stats.misses.add(1),
+        }
+        answer
+    }
+
+    fn count_result(&self, answer: Result<Answer, Error>) -> Result<Answer, Error> {
+        match answer {
+            Ok(answer) => Ok(self.count_answer(answer)),
+            Err(error) => {
+                self.0.stats.misses.add(1);
+                Err(error)
+            }
+        }
+    }
+
+    /// Returns a stale value that may be served instead of an error or a long wait.
+    pub(super) fn stale_fallback(&self, key: &[u8]) -> Option<Answer> {
+        let GroupInner { store, settings, .. } = &*self.0;
+        let now = self.now();
+        let hit = store.peek(key, now)?;
+        let allowed = hit.meta().tier == Tier::Main
+            && self.admit_hit(key, &hit.meta(), || self.now())
+            && settings.get().can_serve_on_error(&hit, now);
+        allowed.then(|| Answer::from_store(hit, now))
+    }
+
+    /// Returns whether enough of the ttl has elapsed to trigger `refresh_ahead`.
+    fn is_refresh_due(&self, hit: &Hit, now: Moment) -> bool {
+        if hit.meta().fresh_until == Moment::NEVER {
+            return false;
+        }
+        let left = hit.meta().fresh_until.since(now);
+        let age = self.age_of(hit.meta().load_start);
+        age.as_secs_f64() >= self.0.settings.get().refresh_ahead * (age + left).as_secs_f64()
+    }
+}
