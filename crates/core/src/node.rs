@@ -2,7 +2,7 @@
 //! generator.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::HashMap,
     sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
@@ -17,7 +17,7 @@ use crate::{
     Transport, Version,
     authority::Authority,
     behind::ReplicaTracker,
-    claim::{MemberHistory, PeerContact, PurgeExemptions, SlotOwnership, SlotPhase},
+    claim::{PeerContact, PurgeExemptions, SlotOwnership, SlotPhase},
     group::{Group, GroupConfig, GroupWriteMode},
     link::Peer,
     lock::{EarlierLocks, LockManager},
@@ -31,11 +31,14 @@ use crate::{
 };
 
 mod groups;
+mod known_members;
 mod locks;
 mod member_changes;
 mod records;
 
 use groups::{GroupRegistry, NodeResources};
+pub(crate) use known_members::REPORT_TTL;
+use known_members::{KnownMembers, ServingStatus};
 
 /// The maximum number of groups on one node.
 pub const GROUPS_MAX: usize = 1024;
@@ -102,8 +105,7 @@ struct NodeInner {
     identity: Arc<NodeIdentity>,
     view: ArcSwap<View>,
     ownership: SlotOwnership,
-    /// Links to departed members and when they left. Kept so that slots can still be claimed from them.
-    departed: Mutex<Vec<(Moment, Arc<Peer>)>>,
+    known_members: KnownMembers,
     /// The address that this incarnation had when it was removed from the member list, if it ever was.
     former_address: Mutex<Option<Arc<str>>>,
     /// The cluster locks that this node manages as their owner.
@@ -118,12 +120,6 @@ struct NodeInner {
     authority: Authority,
     /// Held while the node asks a peer whether its view is still current.
     liveness_lock: Arc<tokio::sync::Mutex<()>>,
-    /// When each member joined, and which members were removed.
-    member_history: Mutex<MemberHistory>,
-    /// Members that joined or started serving and must be asked which slots they served (W5).
-    newcomers: Mutex<Vec<Arc<str>>>,
-    /// Members that still need reconciliation, because they did not respond or joined before this node.
-    unreconciled: Mutex<BTreeSet<Arc<str>>>,
     /// The number of members that have left or restarted.
     departures: Counter,
     /// When this incarnation started; peers may still hold leases from the previous one. [`Moment::NEVER`] if there
@@ -131,9 +127,6 @@ struct NodeInner {
     started_at: Moment,
     /// Write-behind state, set if the node has a journal.
     replica_tracker: OnceLock<ReplicaTracker>,
-    /// Nodes outside the view that fetched this node's invalidation marks, and when. Invalidations must wait for them
-    /// to join (T1).
-    pending_joiners: Mutex<HashMap<Arc<str>, Moment>>,
     /// Serializes view changes.
     view_change_lock: Mutex<()>,
     view_changes: Counter,
@@ -188,23 +181,23 @@ impl Node {
         }
         ownership.gain(&owned, previous, identity.next_version(), now, true);
         contact.set_has_peers(config.uses_claims() && view.peers().next().is_some(), now);
-        let mut member_history = MemberHistory::default();
+        let known_members = KnownMembers::default();
         // Existing members may have served any slot, for example if they saw all their peers as joining.
-        let mut unreconciled: BTreeSet<Arc<str>> =
-            member_history.record_view(view.members(), now).all.into_iter().collect();
-        unreconciled.remove(&config.name);
+        let existing = known_members.record_view(view.members(), ServingStatus::NotYet, now).all;
+        for name in existing.into_iter().filter(|name| *name != config.name) {
+            known_members.mark_unreconciled(name);
+        }
         let lock_manager = LockManager::default();
-        lock_manager.set_tag(member_history.rank(&config.name));
+        lock_manager.set_tag(known_members.rank(&config.name));
         let started_at = if view.peers().next().is_some() { now } else { Moment::NEVER };
         let resources = Arc::new(NodeResources::default());
         let inner = Arc::new(NodeInner {
             departures: Counter::default(),
             started_at,
-            pending_joiners: Mutex::default(),
             replica_tracker: OnceLock::new(),
             identity,
             ownership,
-            departed: Mutex::default(),
+            known_members,
             former_address: Mutex::default(),
             lock_manager,
             earlier_locks: Mutex::new(EarlierLocks::new(now)),
@@ -212,9 +205,6 @@ impl Node {
             authority: Authority::default(),
             contact,
             liveness_lock: Arc::default(),
-            member_history: Mutex::new(member_history),
-            newcomers: Mutex::default(),
-            unreconciled: Mutex::new(unreconciled),
             view: ArcSwap::from_pointee(view),
             view_change_lock: Mutex::default(),
             view_changes: Counter::default(),
@@ -307,11 +297,7 @@ impl Node {
 
     /// Returns the link to a current or recently departed member.
     pub(crate) fn link_to(&self, name: &str) -> Option<Arc<Peer>> {
-        let departed = || {
-            let departed = self.0.departed.lock();
-            departed.iter().rev().find(|(_, peer)| *peer.member().name == *name).map(|(_, peer)| peer.clone())
-        };
-        self.peek_view().peer(name).cloned().or_else(departed)
+        self.peek_view().peer(name).cloned().or_else(|| self.known_members().link_to_departed(name))
     }
 
     /// Returns the number of view changes so far.
@@ -457,8 +443,12 @@ impl Node {
         }
         self.gain_slots(&gained, &old);
         ownership.mark_intact(&kept.intact);
-        self.finish_view_change(&new, newcomers);
+        self.finish_view_change(&new, &newcomers);
         Ok(())
+    }
+
+    pub(crate) fn known_members(&self) -> &KnownMembers {
+        &self.0.known_members
     }
 
     pub(crate) fn authority(&self) -> &Authority {
@@ -469,7 +459,7 @@ impl Node {
         &self.0.contact
     }
 
-    pub(crate) fn waking(&self) -> &Arc<tokio::sync::Mutex<()>> {
+    pub(crate) fn liveness_lock(&self) -> &Arc<tokio::sync::Mutex<()>> {
         &self.0.liveness_lock
     }
 

@@ -98,7 +98,7 @@ pub(crate) async fn drive(node: Node) {
             let node = node.clone();
             background.spawn(async move { node.reconcile_with_awaited(awaited).await });
         }
-        let newcomers = node.take_newcomers();
+        let newcomers = node.known_members().take_newcomers();
         if !newcomers.is_empty() {
             let (marks_node, asks, members) = (node.clone(), node.clone(), newcomers.clone());
             background.spawn(async move { marks_node.sync_marks_with(members).await });
@@ -212,7 +212,7 @@ async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt
     let (term, count) = (claim.term, claim.slots.len());
     match node.call_peer(&to, SlotCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await {
         Ok(SlotReply::Claimed(answers, carried)) => {
-            node.ownership().set_last_failure(&to, None);
+            node.known_members().set_claim_failure(&to, None);
             tracing::debug!(%to, slots = count, "slots were claimed");
             let is_dead_end = |(_, answer): &(SlotSet, ClaimResponse)| match answer {
                 ClaimResponse::Released { was_active: had } => !had,
@@ -232,7 +232,7 @@ async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt
         Ok(_) => ClaimAttempt::Unanswered,
         Err(error) => {
             let is_unreachable = matches!(error, PeerError::Unreachable { .. });
-            node.ownership().set_last_failure(
+            node.known_members().set_claim_failure(
                 &to,
                 Some(if is_unreachable { ContactFailure::Unreachable } else { ContactFailure::NoResponse }),
             );
@@ -257,7 +257,7 @@ impl Node {
         let ownership = self.ownership();
         if ownership.is_claiming() || ownership.has_handoffs() || ownership.is_reconciling() {
             Some(POLL_INTERVAL)
-        } else if ownership.has_slots_to_claim_back() || self.has_unreconciled() {
+        } else if ownership.has_slots_to_claim_back() || self.known_members().has_unreconciled() {
             Some(IDLE_POLL_INTERVAL)
         } else {
             ownership.next_deadline().map(|end| end.since(self.clock().now()))
@@ -269,7 +269,8 @@ impl Node {
         let now = self.clock().now();
         // A removed member may still be running, so it gets the full timeout unless it is known to be unreachable.
         let lost = |name: &str| {
-            self.link_to(name).is_none() || self.ownership().last_failure(name) == Some(ContactFailure::Unreachable)
+            self.link_to(name).is_none()
+                || self.known_members().claim_failure(name) == Some(ContactFailure::Unreachable)
         };
         self.shorten_startup_quiet_period();
         self.ownership().expire_reconciliation(now);
@@ -296,7 +297,7 @@ impl Node {
 
     async fn claim_back(&self) {
         let (view, now) = (self.view(), self.clock().now());
-        let is_unreachable = |name: &str| self.ownership().last_failure(name) == Some(ContactFailure::Unreachable);
+        let is_unreachable = |name: &str| self.known_members().claim_failure(name) == Some(ContactFailure::Unreachable);
         let is_unavailable =
             |name: &str| view.peer(name).is_none_or(|peer| !peer.is_admitted()) || is_unreachable(name);
         let claimed = self.ownership().claim_back(is_unavailable, self.next_version(), now);

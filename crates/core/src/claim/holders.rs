@@ -72,7 +72,7 @@ impl Node {
     pub(super) fn overdue_claims(&self) -> SlotSet {
         let (view, lease) = (self.view(), self.hot_lease());
         let wait = |name: &str| {
-            let is_unresponsive = self.link_to(name).is_none() || self.ownership().last_failure(name).is_some();
+            let is_unresponsive = self.link_to(name).is_none() || self.known_members().claim_failure(name).is_some();
             // Wait longer for a node that still responds: it may be this node that was removed.
             let wait = if is_unresponsive { lease } else { lease.max(DISAGREEMENT_WAIT) };
             view.peer(name).is_none().then_some(wait)
@@ -83,8 +83,9 @@ impl Node {
     /// Takes over the slots of [overdue](Self::overdue_claims) claims without a release, unless a member holds them.
     pub(super) async fn take_over_overdue(self, overdue: SlotSet) {
         let ownership = self.ownership();
-        let is_waited_for =
-            |name: &str| ownership.last_failure(name).is_some() && ownership.is_claiming_from(|from| from == name);
+        let is_waited_for = |name: &str| {
+            self.known_members().claim_failure(name).is_some() && ownership.is_claiming_from(|from| from == name)
+        };
         ownership.distrust(&overdue);
         let found = self.find_holders(&overdue, is_waited_for).await;
         // Check again, since a response or a new view may have arrived during the search.

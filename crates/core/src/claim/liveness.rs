@@ -5,7 +5,6 @@
 //! *reconciles* with it: it asks which slots that member served while their views differed.
 
 use std::{
-    collections::{HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -22,8 +21,8 @@ use super::{
     ownership::ContactFailure,
 };
 use crate::{
-    Member, Members, Moment, Node,
-    membership::MEMBERS_MAX,
+    Moment, Node,
+    node::REPORT_TTL,
     peer::PeerError,
     placement::{Slot, SlotSet},
 };
@@ -52,10 +51,6 @@ const RECONCILE_CONCURRENCY_MAX: usize = 32;
 
 /// How long to wait for a reconciliation reply before retrying.
 const RECONCILE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How long a member's report of its slots is trusted. This outlasts failure detection, after which the slots may have
-/// moved.
-const REPORT_TTL: Duration = Duration::from_secs(30);
 
 /// The delay before retrying a reconciliation that is blocking requests.
 const RECONCILE_BACKOFF: Duration = Duration::from_millis(10);
@@ -139,156 +134,6 @@ impl PeerContact {
     }
 }
 
-/// Tracks when each member entered or left this node's view, and what it reported during reconciliation.
-#[derive(Default)]
-pub(crate) struct MemberHistory {
-    seen: HashMap<Arc<str>, MemberPresence>,
-    /// The incarnations that reconciled with this node without having served its slots. From then on they claim a slot
-    /// before serving it. Some are not members yet.
-    reconciled: HashMap<Arc<str>, u32>,
-    /// The members that were notified, in this view, that this node served their slots. Each is notified only once, or
-    /// two nodes that disagree would reconcile forever.
-    notified: HashSet<Arc<str>>,
-    /// Slots that a member reported holding although this node's view assigns them to a third node. This happens when
-    /// the member learned of a departure first.
-    reported_slots: HashMap<Arc<str>, (Moment, SlotSet)>,
-    /// When each member rejoined after serving on the other side of a partition.
-    reunited: HashMap<Arc<str>, Moment>,
-}
-
-/// The members that are new in a view.
-#[derive(PartialEq, Eq, Default, Debug)]
-pub(crate) struct NewMembers {
-    /// Members that joined or started to own keys.
-    pub(crate) all: Vec<Arc<str>>,
-    /// The subset that may have served keys without knowing about this node.
-    pub(crate) unreconciled: Vec<Arc<str>>,
-}
-
-struct MemberPresence {
-    incarnation: u32,
-    takes_keys: bool,
-    /// When the member entered the view, or `None` if it was removed.
-    since: Option<Moment>,
-}
-
-impl MemberHistory {
-    /// Records a view and returns its new members. These include members that just started to own keys, since by their
-    /// own view they may have been the sole owner for a while.
-    pub(crate) fn record_view(&mut self, members: &Members, now: Moment) -> NewMembers {
-        let Self { seen: all, reconciled: acquainted, notified: told, reported_slots: holds, reunited } = self;
-        reunited.retain(|_, joined| now.since(*joined) < REPORT_TTL);
-        told.clear();
-        if all.len() > 2 * MEMBERS_MAX {
-            all.retain(|_, seen| seen.since.is_some());
-        }
-        for (name, seen) in all.iter_mut() {
-            if members.position(name).is_none() && seen.since.take().is_some() {
-                // Outside this view it may serve any slot, so it must reconcile again.
-                acquainted.remove(name);
-            }
-        }
-        holds.retain(|name, _| members.position(name).is_some());
-        let mut joined = NewMembers::default();
-        for member in members.iter() {
-            let Member { name, incarnation, .. } = member;
-            let takes_keys = member.takes_keys();
-            let stays = |seen: &&MemberPresence| seen.incarnation == *incarnation && seen.since.is_some();
-            let before = all.get(name).filter(stays);
-            if before.is_none() {
-                holds.remove(name);
-            }
-            if before.is_none_or(|before| takes_keys && !before.takes_keys) {
-                joined.all.push(name.clone());
-                // Membership backends that do not track incarnations report zero.
-                let is_known = |known: &u32| *known == *incarnation || *incarnation == 0;
-                if takes_keys && !acquainted.get(name).is_some_and(is_known) {
-                    joined.unreconciled.push(name.clone());
-                }
-            }
-            let since = before.map_or(Some(now), |before| before.since);
-            all.insert(name.clone(), MemberPresence { incarnation: *incarnation, takes_keys, since });
-        }
-        joined
-    }
-
-    /// Records a reconciliation request from a node. `served_our_slots` says whether it served slots that this node
-    /// owns.
-    pub(crate) fn record_request(&mut self, name: &Arc<str>, incarnation: u32, served_our_slots: bool) {
-        if served_our_slots {
-            self.reconciled.remove(name);
-        } else {
-            if self.reconciled.len() >= 2 * MEMBERS_MAX {
-                // Purge the nodes that never became members.
-                self.reconciled.retain(|name, _| self.seen.contains_key(name));
-            }
-            self.reconciled.insert(name.clone(), incarnation);
-        }
-    }
-
-    /// Records that a member holds slots that this node's view assigns to a third node.
-    pub(crate) fn record_held_slots(&mut self, name: &Arc<str>, slots: SlotSet, now: Moment) {
-        if slots.is_empty() {
-            self.reported_slots.remove(name);
-        } else {
-            self.reported_slots.insert(name.clone(), (now, slots));
-        }
-    }
-
-    /// Returns the member that recently reported holding `slot`.
-    pub(crate) fn holder(&self, slot: Slot, now: Moment) -> Option<Arc<str>> {
-        let holds = |(_, (reported_at, slots)): &(_, &(Moment, SlotSet))| {
-            now.since(*reported_at) < REPORT_TTL && slots.contains(slot)
-        };
-        self.reported_slots.iter().find(holds).map(|(name, _)| name.clone())
-    }
-
-    /// Records that `members` have just rejoined after a partition.
-    pub(crate) fn reunite(&mut self, members: &[Arc<str>], now: Moment) {
-        self.reunited.extend(members.iter().map(|name| (name.clone(), now)));
-    }
-
-    /// Returns whether a member was recently serving on the other side of a partition.
-    pub(crate) fn was_partitioned(&self, name: &str, now: Moment) -> bool {
-        self.reunited.get(name).is_some_and(|joined| now.since(*joined) < REPORT_TTL)
-    }
-
-    /// Returns whether a member has yet to be notified that this node served its slots.
-    pub(crate) fn needs_overlap_notice(&self, name: &str) -> bool {
-        !self.notified.contains(name)
-    }
-
-    pub(crate) fn mark_notified(&mut self, name: &Arc<str>) {
-        self.notified.insert(name.clone());
-    }
-
-    /// Forgets reconciliations with non-members. Called when this node takes slots without a claim, which only its
-    /// members will learn about.
-    pub(crate) fn forget_non_members(&mut self, members: &Members) {
-        self.reconciled.retain(|name, _| members.position(name).is_some());
-    }
-
-    /// Counts the current and former members whose names sort before `name`.
-    pub(crate) fn rank(&self, name: &str) -> u64 {
-        self.seen.keys().filter(|known| ***known < *name).count() as u64
-    }
-
-    /// Returns how long this incarnation has continuously been a member, or `None` if it was removed or another
-    /// incarnation has its name. An unknown name gives `Duration::MAX`: it was never removed, and static member lists
-    /// may differ.
-    pub(crate) fn member_for(&self, name: &str, incarnation: u32, now: Moment) -> Option<Duration> {
-        match self.seen.get(name) {
-            None => Some(Duration::MAX),
-            // Membership backends that do not track incarnations report zero.
-            Some(seen) if seen.incarnation == incarnation || seen.incarnation == 0 => {
-                seen.since.map(|since| now.since(since))
-            }
-            // A node that just restarted waits until its new incarnation is in the view.
-            Some(_) => None,
-        }
-    }
-}
-
 fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -318,7 +163,7 @@ impl Node {
     pub(crate) async fn confirm_membership(&self) {
         let is_confirmed = || self.contact().is_confirmed(|| self.clock().now());
         while !is_confirmed() {
-            let check_lock = self.waking().clone().lock_owned().await;
+            let check_lock = self.liveness_lock().clone().lock_owned().await;
             if is_confirmed() {
                 return;
             }
@@ -467,7 +312,8 @@ impl Node {
         let view = self.view();
         let (mine, others): (Vec<Slot>, Vec<Slot>) = slots.iter().partition(|slot| view.is_mine(*slot, &[]));
         let is_theirs = |slot: &Slot| view.owner(*slot, &[]).is_some_and(|owner| owner.name == *from);
-        self.note_slots_held_by(from, others.into_iter().filter(|slot| !is_theirs(slot)).collect());
+        let held = others.into_iter().filter(|slot| !is_theirs(slot)).collect();
+        self.known_members().record_held_slots(from, held, self.clock().now());
         let mine: SlotSet = mine.into_iter().collect();
         let was_partitioned = member_for.is_none_or(|time| time < REPORT_TTL || time == Duration::MAX);
         let ReconcileOutcome { is_complete: is_all, is_premature: is_early, .. } =
@@ -534,13 +380,14 @@ impl Node {
     async fn send_reconcile_request(&self, from: Arc<str>, wait: Duration) -> Result<ReconcileReport, ContactFailure> {
         let (view, sent) = (self.view(), self.clock().now());
         let is_theirs = |slot| view.owner(slot, &[]).is_some_and(|owner| owner.name == from);
-        let has_yours = self.needs_overlap_notice(&from) && self.ownership().lost().iter().any(is_theirs);
+        let has_yours =
+            self.known_members().needs_overlap_notice(&from) && self.ownership().lost().iter().any(is_theirs);
         let call = SlotCall::Reconcile { served_your_slots: has_yours, is_starting: self.ownership().is_starting() };
         match self.call_peer(&from, call, Instant::now() + wait).await {
             Ok(SlotReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }) => {
                 self.record_earlier_locks(&from, incarnation, earlier_locks);
                 if has_yours {
-                    self.mark_notified(&from);
+                    self.known_members().mark_notified(&from);
                 }
                 // Ignore the member's claims on slots that were handed to this node: they will be redirected here.
                 let slots = slots.difference(&self.ownership().acquired_by_release(&claimed));
@@ -564,7 +411,7 @@ impl Node {
         is_starting: bool,
     ) -> SlotReply {
         let now = self.clock().now();
-        self.note_reconcile_request(from, incarnation, served_our_slots);
+        self.known_members().record_reconcile_request(from, incarnation, served_our_slots);
         // The name is untrusted input, so only schedule work for members.
         let is_member = self.peek_view().members().position(from).is_some();
         if served_our_slots && is_member {
@@ -573,7 +420,8 @@ impl Node {
         }
         let (slots, claimed) = self.ownership().report_slots(self.name(), (from, is_member), is_starting, now);
         let earlier_locks = if is_member { self.earlier_locks_left(from, incarnation) } else { None };
-        let (member_for, incarnation) = (self.membership_duration(from, incarnation), self.identity().incarnation());
+        let member_for = self.known_members().member_for(from, incarnation, self.clock().now());
+        let incarnation = self.identity().incarnation();
         SlotReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }
     }
 }

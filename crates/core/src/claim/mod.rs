@@ -33,12 +33,12 @@ mod window;
 mod explore;
 
 pub(crate) use handoff::PUSH_TIMEOUT;
-pub(crate) use liveness::{MemberHistory, NewMembers, PeerContact};
+pub(crate) use liveness::PeerContact;
 pub use message::{
     CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, MARKS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX,
     PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, SlotCall, SlotReply, SlotRequest, SlotsClaim,
 };
 pub(crate) use outcomes::PurgeExemptions;
-pub(crate) use ownership::SlotOwnership;
+pub(crate) use ownership::{ContactFailure, SlotOwnership};
 pub(crate) use slots::SlotPhase;
 pub(crate) use window::RelayRoute;

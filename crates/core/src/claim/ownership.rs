@@ -6,7 +6,7 @@ mod reconcile;
 mod windows;
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering},
@@ -61,8 +61,6 @@ pub(crate) struct SlotOwnership {
     handoffs: Mutex<HandoffQueue>,
     /// The maximum number of key and value bytes that one handoff pushes.
     pub(crate) handoff_len_max: AtomicUsize,
-    /// The peers that did not answer the last claim, and why.
-    failures: Mutex<HashMap<Arc<str>, ContactFailure>>,
 }
 
 /// The reason a member did not answer a claim or another request.
@@ -94,7 +92,6 @@ impl SlotOwnership {
             retry_requested: AtomicBool::new(false),
             handoffs: Mutex::default(),
             handoff_len_max: AtomicUsize::new(HANDOFF_LEN_MAX),
-            failures: Mutex::default(),
         }
     }
 
@@ -456,20 +453,6 @@ impl SlotOwnership {
         }
         self.work.notify_one();
         confirmed
-    }
-
-    /// Returns why the last claim sent to `name` failed, if it did.
-    pub(crate) fn last_failure(&self, name: &str) -> Option<ContactFailure> {
-        self.failures.lock().get(name).copied()
-    }
-
-    /// Records the result of a claim sent to `name`. `None` means that the peer answered.
-    pub(crate) fn set_last_failure(&self, name: &Arc<str>, failure: Option<ContactFailure>) {
-        let mut failures = self.failures.lock();
-        match failure {
-            Some(reason) => drop(failures.insert(name.clone(), reason)),
-            None => drop(failures.remove(name)),
-        }
     }
 
     /// Returns the claims to send and their recipients.

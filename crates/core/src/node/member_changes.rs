@@ -2,30 +2,21 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::Node;
+use super::{
+    Node,
+    known_members::{NewMembers, ServingStatus},
+};
 use crate::{
     Error, ErrorKind, Member, Moment, View,
     behind::RecordsOp,
-    claim::{ClaimResponse, NewMembers, ReleasedState, SlotCall, SlotReply},
+    claim::{ClaimResponse, ReleasedState, SlotCall, SlotReply},
     link::Peer,
-    membership::MEMBERS_MAX,
     placement::{Slot, SlotSet},
     rules::{Rule, is_enabled},
 };
 
-/// How long slots can still be claimed from a departed member. Covers the longest lease and the time a node needs to
-/// notice its removal.
-const DEPARTED_RETENTION: Duration = Duration::from_secs(60);
-
-/// The maximum number of links to departed members. The oldest are dropped first.
-const DEPARTED_MAX: usize = 256;
-
 /// The maximum number of links to non-members. Static member lists differ in only a few entries.
 const NON_MEMBER_LINKS_MAX: usize = 64;
-
-/// How long a node that fetched the invalidation marks may take to appear in the view. Sized for the slowest membership
-/// backend.
-const JOINER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Node {
     /// Records the members of a new view, and blocks requests until those that may have served this node's slots have
@@ -34,19 +25,17 @@ impl Node {
     /// These are the previously unknown members or, if this node is starting to serve, all that it did not know to be
     /// serving. Returns the newcomers and whether requests are blocked.
     pub(super) fn record_arrivals(&self, old: &View, new: &View, now: Moment) -> (Vec<Arc<str>>, bool) {
-        let mut history = self.0.member_history.lock();
+        let known = self.known_members();
         let was_serving =
             |name: &str| old.members().position(name).is_some_and(|index| old.members()[index].takes_keys());
         let is_starting = new.is_serving() && !old.is_serving();
-        if is_starting {
-            history.forget_non_members(new.members());
-        }
-        let NewMembers { mut all, unreconciled: mut unknown } = history.record_view(new.members(), now);
-        if old.is_serving() {
-            history.reunite(&unknown, now);
-        }
-        self.0.lock_manager.set_tag(history.rank(self.name()));
-        drop(history);
+        let status = match (old.is_serving(), new.is_serving()) {
+            (true, _) => ServingStatus::AlreadyServing,
+            (false, true) => ServingStatus::Starting,
+            (false, false) => ServingStatus::NotYet,
+        };
+        let NewMembers { mut all, unreconciled: mut unknown } = known.record_view(new.members(), status, now);
+        self.0.lock_manager.set_tag(known.rank(self.name()));
         if !self.uses_claims() {
             return (Vec::new(), false);
         }
@@ -57,8 +46,7 @@ impl Node {
             unknown = others.filter(|name| !was_serving(name)).cloned().collect();
         }
         // Do not block again for a member that already failed to respond. It is retried in the background.
-        let unreconciled = self.0.unreconciled.lock().clone();
-        unknown.retain(|name| is_starting || !unreconciled.contains(name));
+        unknown.retain(|name| is_starting || !known.is_unreconciled(name));
         let must_wait = !unknown.is_empty();
         self.block_until_reconciled(unknown, is_starting, now);
         (all, must_wait)
@@ -79,35 +67,14 @@ impl Node {
         self.groups().iter().for_each(|group| group.detach(&held));
     }
 
-    /// Records a peer's reconciliation request. `has_mine` means that the peer served some of this node's slots.
-    pub(crate) fn note_reconcile_request(&self, name: &Arc<str>, incarnation: u32, has_mine: bool) {
-        self.0.member_history.lock().record_request(name, incarnation, has_mine);
-    }
-
-    /// See [`MemberHistory::needs_overlap_notice`](crate::claim::MemberHistory::needs_overlap_notice).
-    pub(crate) fn needs_overlap_notice(&self, name: &str) -> bool {
-        self.0.member_history.lock().needs_overlap_notice(name)
-    }
-
-    /// See [`MemberHistory::record_held_slots`](crate::claim::MemberHistory::record_held_slots).
-    pub(crate) fn note_slots_held_by(&self, name: &Arc<str>, slots: SlotSet) {
-        let now = self.clock().now();
-        self.0.member_history.lock().record_held_slots(name, slots, now);
-    }
-
-    /// See [`MemberHistory::was_partitioned`](crate::claim::MemberHistory::was_partitioned).
+    /// Returns whether a member was recently serving on the other side of a partition.
     pub(crate) fn was_partitioned_from(&self, name: &str) -> bool {
-        self.0.member_history.lock().was_partitioned(name, self.clock().now())
-    }
-
-    /// Records that member `name` knows that this node served some of its slots.
-    pub(crate) fn mark_notified(&self, name: &Arc<str>) {
-        self.0.member_history.lock().mark_notified(name);
+        self.known_members().was_partitioned(name, self.clock().now())
     }
 
     /// Queues the newcomers for reconciliation, and handles a view in which another incarnation has this node's name.
-    pub(super) fn finish_view_change(&self, view: &View, newcomers: Vec<Arc<str>>) {
-        self.0.newcomers.lock().extend(newcomers);
+    pub(super) fn finish_view_change(&self, view: &View, newcomers: &[Arc<str>]) {
+        self.known_members().mark_newcomers(newcomers);
         let now = self.clock().now();
         let has_others = self.uses_claims() && view.peers().next().is_some();
         self.0.contact.set_has_peers(has_others, now);
@@ -131,12 +98,13 @@ impl Node {
         if !self.uses_claims() {
             return ownership.gain(slots, |_| None, self.next_version(), now, false);
         }
-        let (new, history) = (self.view(), self.0.member_history.lock());
+        let (new, reports) = (self.view(), self.known_members().reported_holders(now));
+        let holder = |slot| reports.iter().find(|(_, slots)| slots.contains(slot)).map(|(name, _)| name.clone());
         let owner = |slot| {
             let owner = old.owner(slot, &[]).map(|member| member.name.clone());
             // Another node may have taken over before this one learned that the owner had left.
             let has_departed = owner.as_ref().is_some_and(|owner| new.members().position(owner).is_none());
-            if has_departed { history.holder(slot, now).or(owner) } else { owner }
+            if has_departed { holder(slot).or(owner) } else { owner }
         };
         let from_other_incarnation = |slot: &_| old.has_duplicate_name() && owner(*slot).as_ref() == Some(self.name());
         let inherited: SlotSet = slots.iter().filter(from_other_incarnation).collect();
@@ -196,38 +164,22 @@ impl Node {
         }
     }
 
-    /// Returns the members that joined or started serving since the last call.
-    pub(crate) fn take_newcomers(&self) -> Vec<Arc<str>> {
-        std::mem::take(&mut self.0.newcomers.lock())
-    }
-
     /// Queues member `name` to be asked which slots it served.
     pub(crate) fn reconcile_later(&self, name: Arc<str>) {
-        self.0.unreconciled.lock().insert(name);
+        self.known_members().mark_unreconciled(name);
         self.0.ownership.work.notify_one();
-    }
-
-    /// Returns whether any member is queued for reconciliation.
-    pub(crate) fn has_unreconciled(&self) -> bool {
-        !self.0.unreconciled.lock().is_empty()
     }
 
     /// Removes and returns the members queued for reconciliation. Departed members are skipped; they are reconciled if
     /// they return.
     pub(crate) fn take_unreconciled(&self) -> Vec<Arc<str>> {
-        let (unreconciled, view) = (std::mem::take(&mut *self.0.unreconciled.lock()), self.peek_view());
+        let (unreconciled, view) = (self.known_members().take_unreconciled(), self.peek_view());
         unreconciled.into_iter().filter(|name| view.members().position(name).is_some()).collect()
-    }
-
-    /// See [`MemberHistory::member_for`].
-    pub(crate) fn membership_duration(&self, name: &str, incarnation: u32) -> Option<Duration> {
-        self.0.member_history.lock().member_for(name, incarnation, self.clock().now())
     }
 
     /// Returns the names of recently departed members.
     pub(crate) fn departed(&self) -> Vec<Arc<str>> {
-        let departed = self.0.departed.lock();
-        departed.iter().map(|(_, peer)| peer.member().name.clone()).filter(|name| name != self.name()).collect()
+        self.known_members().departed().into_iter().filter(|name| name != self.name()).collect()
     }
 
     /// Returns the number of members that have left or restarted so far.
@@ -251,14 +203,8 @@ impl Node {
 
     /// Records that node `name` fetched the invalidation marks, if it is not a member yet.
     pub(crate) fn note_marks_fetched_by(&self, name: &Arc<str>) {
-        if self.peek_view().peer(name).is_some() {
-            return;
-        }
-        let now = self.clock().now();
-        let mut joiners = self.0.pending_joiners.lock();
-        joiners.retain(|_, fetched_at| now.since(*fetched_at) < JOINER_TIMEOUT);
-        if joiners.len() < MEMBERS_MAX {
-            joiners.insert(name.clone(), now);
+        if self.peek_view().peer(name).is_none() {
+            self.known_members().record_joiner(name, self.clock().now());
         }
     }
 
@@ -266,9 +212,7 @@ impl Node {
     /// cannot be sent any.
     pub(crate) fn pending_joiner(&self) -> Option<Arc<str>> {
         let (now, view) = (self.clock().now(), self.view());
-        let mut joiners = self.0.pending_joiners.lock();
-        joiners.retain(|name, fetched_at| now.since(*fetched_at) < JOINER_TIMEOUT && view.peer(name).is_none());
-        joiners.keys().next().cloned()
+        self.known_members().pending_joiner(&view, now)
     }
 
     /// Returns a link to the node `name` at `address`, whether or not it is a member.
@@ -296,13 +240,11 @@ impl Node {
         if name == &**self.name() { self.link_to(name) } else { self.view().peer(name).cloned() }
     }
 
-    /// Makes this node's own name resolve to its other incarnation at `address`, for [`DEPARTED_RETENTION`]. Returns
+    /// Makes this node's own name resolve to its other incarnation at `address`, like a departed member. Returns
     /// `false` if no link can be created.
     pub(crate) fn link_other_incarnation(&self, address: &str) -> bool {
         let Some(peer) = self.link_to_address(self.name(), address) else { return false };
-        let mut departed = self.0.departed.lock();
-        departed.retain(|(_, known)| known.member().name != *self.name());
-        departed.push((self.clock().now(), peer));
+        self.known_members().keep_link(&peer, self.clock().now());
         true
     }
 
@@ -311,7 +253,7 @@ impl Node {
         self.0.former_address.lock().clone()
     }
 
-    /// Remembers the members that a view change removed, for [`DEPARTED_RETENTION`].
+    /// Counts and remembers the members that a view change removed.
     pub(super) fn record_departures(&self, old: &View, new: &View, now: Moment) {
         if let Some(me) = old.me().filter(|_| !new.contains_self()) {
             *self.0.former_address.lock() = Some(me.address.clone());
@@ -322,11 +264,6 @@ impl Node {
         };
         let left = old.members().iter().filter(|member| !is_unchanged(member)).count();
         self.0.departures.add(left as u64);
-        let is_member = |peer: &Arc<Peer>| new.peer(&peer.member().name).is_some();
-        let mut departed = self.0.departed.lock();
-        departed.retain(|(left, peer)| now.since(*left) < DEPARTED_RETENTION && !is_member(peer));
-        departed.extend(old.peers().filter(|peer| !is_member(peer)).map(|peer| (now, peer.clone())));
-        let excess = departed.len().saturating_sub(DEPARTED_MAX);
-        departed.drain(..excess);
+        self.known_members().record_departures(old, new, now);
     }
 }

@@ -1,0 +1,340 @@
+//! [`KnownMembers`] keeps one record for each node that is a member, was one, or is about to join.
+
+use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+
+use crate::{Members, Moment, View, claim::ContactFailure, link::Peer, membership::MEMBERS_MAX, placement::SlotSet};
+
+/// How long a member's report of its slots is trusted. This outlasts failure detection, after which the slots may have
+/// moved.
+pub(crate) const REPORT_TTL: Duration = Duration::from_secs(30);
+
+/// How long slots can still be claimed from a departed member. Covers the longest lease and the time a node needs to
+/// notice its removal.
+const DEPARTED_RETENTION: Duration = Duration::from_secs(60);
+
+/// The maximum number of links to departed members. The oldest are dropped first.
+const DEPARTED_MAX: usize = 256;
+
+/// How long a node that fetched the invalidation marks may take to appear in the view. Sized for the slowest membership
+/// backend.
+const JOINER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How many nodes are remembered before the non-members among them are forgotten. Allows every member to be replaced.
+const HISTORY_MAX: usize = 2 * MEMBERS_MAX;
+
+/// The facts about each member that a view does not contain, by name.
+///
+/// No method calls into the rest of the node, so all are safe to call while the claim table is locked.
+#[derive(Default)]
+pub(crate) struct KnownMembers(Mutex<MemberRecords>);
+
+type MemberRecords = BTreeMap<Arc<str>, MemberRecord>;
+
+/// Everything that this node remembers about one member. An empty record is removed.
+#[derive(Default)]
+struct MemberRecord {
+    /// The member's entry in the last view that listed it.
+    presence: Option<MemberPresence>,
+    /// When it fetched the invalidation marks from outside the view. Invalidations must wait for it to join (T1).
+    marks_fetched_at: Option<Moment>,
+    /// When it left the view, and the link over which slots can still be claimed from it.
+    departure: Option<(Moment, Arc<Peer>)>,
+    /// When it rejoined after serving on the other side of a partition.
+    reunited_at: Option<Moment>,
+    /// Whether it has just joined or started serving, and must be asked which slots it served (W5).
+    is_newcomer: bool,
+    /// Whether it still has to be asked that, because it did not respond or joined before this node.
+    is_unreconciled: bool,
+    /// The incarnation that reconciled with this node without having served its slots. From then on that incarnation
+    /// claims a slot before serving it.
+    reconciled_incarnation: Option<u32>,
+    /// Whether it was notified, in this view, that this node served its slots. It is notified only once, or two nodes
+    /// that disagree would reconcile forever.
+    is_notified: bool,
+    /// Slots that it reported holding although this node's view assigns them to a third node, and when. This happens
+    /// if the member learned of a departure first.
+    reported_slots: Option<(Moment, SlotSet)>,
+    /// Why the last claim sent to it failed, if it did.
+    claim_failure: Option<ContactFailure>,
+}
+
+struct MemberPresence {
+    incarnation: u32,
+    takes_keys: bool,
+    /// When the member entered the view, or `None` if it was removed.
+    since: Option<Moment>,
+}
+
+/// The members that are new in a view.
+#[derive(PartialEq, Eq, Default, Debug)]
+pub(crate) struct NewMembers {
+    /// Members that joined or started to own keys.
+    pub(crate) all: Vec<Arc<str>>,
+    /// The subset that may have served keys without knowing about this node.
+    pub(crate) unreconciled: Vec<Arc<str>>,
+}
+
+/// Whether this node serves keys, as of a view change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ServingStatus {
+    /// It serves in neither view, or this is its first view.
+    NotYet,
+    /// It starts to serve with the new view.
+    Starting,
+    /// It served in the old view.
+    AlreadyServing,
+}
+
+impl MemberRecord {
+    fn is_empty(&self) -> bool {
+        matches!(
+            self,
+            Self {
+                presence: None,
+                marks_fetched_at: None,
+                departure: None,
+                reunited_at: None,
+                is_newcomer: false,
+                is_unreconciled: false,
+                reconciled_incarnation: None,
+                is_notified: false,
+                reported_slots: None,
+                claim_failure: None,
+            }
+        )
+    }
+}
+
+impl KnownMembers {
+    /// Records a view and returns its new members. These include members that just started to own keys, since by their
+    /// own view they may have been the sole owner for a while.
+    pub(super) fn record_view(&self, members: &Members, status: ServingStatus, now: Moment) -> NewMembers {
+        let mut records = self.0.lock();
+        let is_full = records.values().filter(|record| record.presence.is_some()).count() > HISTORY_MAX;
+        update_all(&mut records, |name, record| {
+            record.is_notified = false;
+            record.reunited_at.take_if(|at| now.since(*at) >= REPORT_TTL);
+            record.presence.take_if(|presence| is_full && presence.since.is_none());
+            if members.position(name).is_none() {
+                record.reported_slots = None;
+                let has_just_left = record.presence.as_mut().and_then(|presence| presence.since.take()).is_some();
+                // A removed node may serve any slot, so it must reconcile again. So must all non-members when this
+                // node starts serving: it may take slots without a claim, which only its members learn about.
+                if has_just_left || status == ServingStatus::Starting {
+                    record.reconciled_incarnation = None;
+                }
+            }
+        });
+        let mut joined = NewMembers::default();
+        for member in members.iter() {
+            let (incarnation, takes_keys) = (member.incarnation, member.takes_keys());
+            let record = records.entry(member.name.clone()).or_default();
+            let before =
+                record.presence.take().filter(|before| before.incarnation == incarnation && before.since.is_some());
+            if before.is_none() {
+                record.reported_slots = None;
+            }
+            if before.as_ref().is_none_or(|before| takes_keys && !before.takes_keys) {
+                joined.all.push(member.name.clone());
+                // Membership backends that do not track incarnations report zero.
+                let is_reconciled =
+                    record.reconciled_incarnation.is_some_and(|known| known == incarnation || incarnation == 0);
+                if takes_keys && !is_reconciled {
+                    joined.unreconciled.push(member.name.clone());
+                    if status == ServingStatus::AlreadyServing {
+                        record.reunited_at = Some(now);
+                    }
+                }
+            }
+            let since = before.map_or(Some(now), |before| before.since);
+            record.presence = Some(MemberPresence { incarnation, takes_keys, since });
+        }
+        joined
+    }
+
+    /// Counts the current and former members whose names sort before `name`.
+    pub(super) fn rank(&self, name: &str) -> u64 {
+        self.0.lock().iter().filter(|(known, record)| record.presence.is_some() && ***known < *name).count() as u64
+    }
+
+    /// Returns how long this incarnation has continuously been a member, or `None` if it was removed or another
+    /// incarnation has its name. An unknown name gives `Duration::MAX`: it was never removed, and static member lists
+    /// may differ.
+    pub(crate) fn member_for(&self, name: &str, incarnation: u32, now: Moment) -> Option<Duration> {
+        match self.0.lock().get(name).and_then(|record| record.presence.as_ref()) {
+            None => Some(Duration::MAX),
+            // Membership backends that do not track incarnations report zero.
+            Some(seen) if seen.incarnation == incarnation || seen.incarnation == 0 => {
+                seen.since.map(|since| now.since(since))
+            }
+            // A node that just restarted waits until its new incarnation is in the view.
+            Some(_) => None,
+        }
+    }
+
+    /// Keeps the links to the members that a view change removed, for [`DEPARTED_RETENTION`].
+    pub(super) fn record_departures(&self, old: &View, new: &View, now: Moment) {
+        let mut records = self.0.lock();
+        for peer in old.peers().filter(|peer| new.peer(&peer.member().name).is_none()) {
+            records.entry(peer.member().name.clone()).or_default().departure = Some((now, peer.clone()));
+        }
+        update_all(&mut records, |name, record| {
+            record
+                .departure
+                .take_if(|(left_at, _)| now.since(*left_at) >= DEPARTED_RETENTION || new.peer(name).is_some());
+        });
+        for name in departed_oldest_first(&records).iter().rev().skip(DEPARTED_MAX) {
+            update(&mut records, name, |record| record.departure = None);
+        }
+    }
+
+    /// Keeps the link to `peer` as if it had left the view at `now`.
+    pub(super) fn keep_link(&self, peer: &Arc<Peer>, now: Moment) {
+        update(&mut self.0.lock(), &peer.member().name, |record| record.departure = Some((now, peer.clone())));
+    }
+
+    pub(super) fn link_to_departed(&self, name: &str) -> Option<Arc<Peer>> {
+        self.0.lock().get(name)?.departure.as_ref().map(|(_, peer)| peer.clone())
+    }
+
+    pub(super) fn departed(&self) -> Vec<Arc<str>> {
+        departed_oldest_first(&self.0.lock())
+    }
+
+    /// Records that a node outside the view fetched the invalidation marks.
+    pub(super) fn record_joiner(&self, name: &Arc<str>, now: Moment) {
+        let mut records = self.0.lock();
+        update_all(&mut records, |_, record| {
+            record.marks_fetched_at.take_if(|at| now.since(*at) >= JOINER_TIMEOUT);
+        });
+        if records.values().filter(|record| record.marks_fetched_at.is_some()).count() < MEMBERS_MAX {
+            update(&mut records, name, |record| record.marks_fetched_at = Some(now));
+        }
+    }
+
+    /// Returns a node that recently fetched the invalidation marks and is not in `view` yet.
+    pub(super) fn pending_joiner(&self, view: &View, now: Moment) -> Option<Arc<str>> {
+        let mut records = self.0.lock();
+        update_all(&mut records, |name, record| {
+            record.marks_fetched_at.take_if(|at| now.since(*at) >= JOINER_TIMEOUT || view.peer(name).is_some());
+        });
+        records.iter().find(|(_, record)| record.marks_fetched_at.is_some()).map(|(name, _)| name.clone())
+    }
+
+    pub(super) fn mark_newcomers(&self, names: &[Arc<str>]) {
+        let mut records = self.0.lock();
+        for name in names {
+            update(&mut records, name, |record| record.is_newcomer = true);
+        }
+    }
+
+    /// Returns the members that joined or started serving since the last call.
+    pub(crate) fn take_newcomers(&self) -> Vec<Arc<str>> {
+        self.take_flagged(|record| &mut record.is_newcomer)
+    }
+
+    pub(super) fn mark_unreconciled(&self, name: Arc<str>) {
+        self.0.lock().entry(name).or_default().is_unreconciled = true;
+    }
+
+    pub(super) fn is_unreconciled(&self, name: &str) -> bool {
+        self.0.lock().get(name).is_some_and(|record| record.is_unreconciled)
+    }
+
+    /// Returns whether any member is queued for reconciliation.
+    pub(crate) fn has_unreconciled(&self) -> bool {
+        self.0.lock().values().any(|record| record.is_unreconciled)
+    }
+
+    pub(super) fn take_unreconciled(&self) -> Vec<Arc<str>> {
+        self.take_flagged(|record| &mut record.is_unreconciled)
+    }
+
+    /// Records a reconciliation request from a node, which need not be a member yet.
+    pub(crate) fn record_reconcile_request(&self, name: &Arc<str>, incarnation: u32, served_our_slots: bool) {
+        let mut records = self.0.lock();
+        let count = || records.values().filter(|record| record.reconciled_incarnation.is_some()).count();
+        if !served_our_slots && records.len() >= HISTORY_MAX && count() >= HISTORY_MAX {
+            // Forget the nodes that never became members.
+            update_all(&mut records, |_, record| {
+                record.reconciled_incarnation.take_if(|_| record.presence.is_none());
+            });
+        }
+        update(&mut records, name, |record| record.reconciled_incarnation = (!served_our_slots).then_some(incarnation));
+    }
+
+    /// Returns whether a member has yet to be notified that this node served its slots.
+    pub(crate) fn needs_overlap_notice(&self, name: &str) -> bool {
+        self.0.lock().get(name).is_none_or(|record| !record.is_notified)
+    }
+
+    pub(crate) fn mark_notified(&self, name: &Arc<str>) {
+        update(&mut self.0.lock(), name, |record| record.is_notified = true);
+    }
+
+    /// Records that a member holds slots that this node's view assigns to a third node.
+    pub(crate) fn record_held_slots(&self, name: &Arc<str>, slots: SlotSet, now: Moment) {
+        update(&mut self.0.lock(), name, |record| record.reported_slots = (!slots.is_empty()).then_some((now, slots)));
+    }
+
+    /// Returns the members that recently [reported](Self::record_held_slots) holding slots, each with those slots.
+    pub(super) fn reported_holders(&self, now: Moment) -> Vec<(Arc<str>, SlotSet)> {
+        let recent_report = |(name, record): (&Arc<str>, &MemberRecord)| {
+            let (reported_at, slots) = record.reported_slots.as_ref()?;
+            (now.since(*reported_at) < REPORT_TTL).then(|| (name.clone(), slots.clone()))
+        };
+        self.0.lock().iter().filter_map(recent_report).collect()
+    }
+
+    /// Returns whether a member was recently serving on the other side of a partition.
+    pub(super) fn was_partitioned(&self, name: &str, now: Moment) -> bool {
+        self.0.lock().get(name).and_then(|record| record.reunited_at).is_some_and(|at| now.since(at) < REPORT_TTL)
+    }
+
+    /// Returns why the last claim sent to `name` failed, if it did.
+    pub(crate) fn claim_failure(&self, name: &str) -> Option<ContactFailure> {
+        self.0.lock().get(name)?.claim_failure
+    }
+
+    /// Records the result of a claim sent to `name`. `None` means that the peer answered.
+    pub(crate) fn set_claim_failure(&self, name: &Arc<str>, failure: Option<ContactFailure>) {
+        update(&mut self.0.lock(), name, |record| record.claim_failure = failure);
+    }
+
+    /// Clears a flag in all records, and returns the names for which it was set.
+    fn take_flagged(&self, flag: impl Fn(&mut MemberRecord) -> &mut bool) -> Vec<Arc<str>> {
+        let mut names = Vec::new();
+        update_all(&mut self.0.lock(), |name, record| {
+            if take(flag(record)) {
+                names.push(name.clone());
+            }
+        });
+        names
+    }
+}
+
+/// Changes one record. Creates it if necessary, and removes it if it ends up empty.
+fn update(records: &mut MemberRecords, name: &Arc<str>, change: impl FnOnce(&mut MemberRecord)) {
+    let record = records.entry(name.clone()).or_default();
+    change(record);
+    if record.is_empty() {
+        records.remove(name);
+    }
+}
+
+/// Changes every record, and removes those that end up empty.
+fn update_all(records: &mut MemberRecords, mut change: impl FnMut(&Arc<str>, &mut MemberRecord)) {
+    records.retain(|name, record| {
+        change(name, record);
+        !record.is_empty()
+    });
+}
+
+fn departed_oldest_first(records: &MemberRecords) -> Vec<Arc<str>> {
+    let mut departed: Vec<_> =
+        records.iter().filter_map(|(name, record)| Some((record.departure.as_ref()?.0, name))).collect();
+    departed.sort_unstable();
+    departed.into_iter().map(|(_, name)| name.clone()).collect()
+}
