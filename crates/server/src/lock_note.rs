@@ -8,6 +8,7 @@
 //! The file contains only a timestamp. The locks themselves do not survive a restart.
 
 use std::{
+    ffi::OsString,
     fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
@@ -18,7 +19,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use larder::SystemClock;
 use larder_core::{
-    Clock, Error, ErrorKind, LockService,
+    Clock, Error, ErrorKind, LockService, Moment,
     lock::{Acquired, Hold, LOCK_TTL_MAX, LOCK_WAIT_MAX, LockName, LockRequest, LockToken},
 };
 use tokio::{sync::Mutex, task::spawn_blocking};
@@ -34,6 +35,8 @@ pub struct LockExpiryFile {
     path: PathBuf,
     /// The recorded expiry in wall-clock milliseconds, or 0 if there is no file.
     until_ms: Mutex<u64>,
+    /// When all locks granted by earlier runs will have expired.
+    earlier_locks_expire_at: Moment,
 }
 
 impl LockExpiryFile {
@@ -54,13 +57,15 @@ impl LockExpiryFile {
     /// ```
     pub fn open(dir: &Path, node: &str) -> io::Result<Self> {
         let path = dir.join(format!("locks-{node}"));
-        let until_ms = match fs::read_to_string(&path) {
+        let until_ms: u64 = match fs::read_to_string(&path) {
             // If the file is corrupt, assume that locks are still held.
             Ok(text) => text.trim().parse().unwrap_or(u64::MAX),
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
             Err(error) => return Err(error),
         };
-        Ok(Self { path, until_ms: Mutex::new(until_ms) })
+        // Earlier runs have ended, so none of their locks lasts longer than one TTL from now.
+        let remaining = Duration::from_millis(until_ms.saturating_sub(SystemClock.wall_ms())).min(LOCK_TTL_MAX);
+        Ok(Self { path, until_ms: Mutex::new(until_ms), earlier_locks_expire_at: SystemClock.now() + remaining })
     }
 
     /// Returns whether all locks from earlier runs have expired. Call this at startup.
@@ -69,9 +74,14 @@ impl LockExpiryFile {
         self.until_ms.try_lock().is_ok_and(|until_ms| *until_ms <= SystemClock.wall_ms())
     }
 
-    /// Removes the file so that the next start need not wait. Call this only when no lock is held and no more will be
-    /// granted.
+    /// Removes the file so that the next start need not wait. Call this only when no lock granted by this run is held
+    /// and no more will be granted.
+    ///
+    /// Keeps the file if a lock granted by an earlier run may still be held, because nothing else records that lock.
     pub fn remove(&self) {
+        if SystemClock.now() < self.earlier_locks_expire_at {
+            return;
+        }
         // A failure only makes the next start wait unnecessarily.
         let _ignored = fs::remove_file(&self.path);
     }
@@ -103,7 +113,10 @@ impl LockExpiryFile {
 fn write(path: &Path, until_ms: u64) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(dir)?;
-    let new = path.with_extension("new");
+    // Use a prefix: with a suffix, the temporary name could be that of another node's file.
+    let mut new_name = OsString::from("new-");
+    new_name.push(path.file_name().ok_or(io::ErrorKind::InvalidInput)?);
+    let new = dir.join(new_name);
     let mut file = File::create(&new)?;
     file.write_all(format!("{until_ms}\n").as_bytes())?;
     file.sync_all()?;
@@ -180,11 +193,43 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn file_is_not_removed_while_locks_of_an_earlier_run_may_be_held() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = || LockExpiryFile::open(dir.path(), "a").unwrap();
+        // The first run grants a lock and crashes. The second grants none and stops cleanly.
+        start().extend_if_needed().await.unwrap();
+        start().remove();
+        assert!(!start().is_over(), "the third run must wait for the first run's lock");
+
+        let mut third = start();
+        assert!(third.earlier_locks_expire_at <= SystemClock.now() + LOCK_TTL_MAX);
+        third.earlier_locks_expire_at = SystemClock.now();
+        third.remove();
+        assert!(start().is_over(), "a run that outlasts the earlier locks removes the file");
+    }
+
+    #[tokio::test]
+    async fn nodes_with_dotted_names_do_not_overwrite_each_others_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = ["a.new", "a.1", "a.2", "a"];
+        for node in nodes {
+            LockExpiryFile::open(dir.path(), node).unwrap().extend_if_needed().await.unwrap();
+        }
+        for node in nodes {
+            assert!(!LockExpiryFile::open(dir.path(), node).unwrap().is_over(), "{node} lost its file");
+        }
+    }
+
+    #[tokio::test]
     async fn lock_is_not_granted_if_expiry_cannot_be_recorded() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("file"), "").unwrap();
         let clock = TokioClock::new();
-        let expiry_file = LockExpiryFile { path: dir.path().join("file/locks-a"), until_ms: Mutex::default() };
+        let expiry_file = LockExpiryFile {
+            path: dir.path().join("file/locks-a"),
+            until_ms: Mutex::default(),
+            earlier_locks_expire_at: Moment::default(),
+        };
         let service = FakeLocks::new(clock);
         let locks = Locks::new(ExpiryRecordingLocks::new(service.clone(), Arc::new(expiry_file)), clock);
         let error = locks.lock("job").acquire().await.unwrap_err();
