@@ -89,7 +89,7 @@ pub(crate) enum AcquireOutcome {
     Held,
     /// The slot's quiet period lasts beyond the request's deadline.
     Quiet(Moment),
-    /// The node cannot grant locks now, and the request has no time left to wait.
+    /// The node cannot grant locks now, and the request has no time left to wait or is a retry by the holder.
     Closed,
     /// The token was cancelled before this request arrived.
     Cancelled,
@@ -181,6 +181,10 @@ impl LockEntry {
 
     fn expire(&mut self, now: Moment) {
         self.holder.take_if(|holder| holder.expires_at <= now);
+        // A past time must not become a waiter's wake-up time, or the waiter would spin while the gate is closed.
+        if self.free_from <= now {
+            self.free_from = Moment::default();
+        }
     }
 
     fn first_ticket(&self) -> Option<LockTicket> {
@@ -227,6 +231,10 @@ impl LockTable {
         if let Some(lock) = self.locks.get_mut(&request.name) {
             lock.expire(now);
             if let Some(holder) = lock.holder_with_token(&request.token) {
+                // A retry extends the lock, so it needs the same authority as a renewal.
+                if gate == GrantGate::Closed {
+                    return AcquireOutcome::Closed;
+                }
                 holder.expires_at = holder.expires_at.max(now + holder.ttl);
                 holder.ticket = None;
                 return AcquireOutcome::Granted { fence: holder.fence, ttl: holder.ttl };
@@ -306,7 +314,7 @@ impl LockTable {
     }
 
     /// Returns when a waiter should next check the lock, or `None` if it is no longer queued. The first waiter checks
-    /// when the lock may become free, the others at their deadline.
+    /// when the lock may become free, the others at their deadline. Call `grant_next` first, which clears past times.
     pub(crate) fn next_check_at(&self, name: &LockName, ticket: LockTicket, gate: GrantGate) -> Option<Moment> {
         let lock = self.locks.get(name)?;
         let index = lock.queue.iter().position(|waiter| waiter.ticket == ticket)?;

@@ -203,6 +203,27 @@ fn no_locks_are_granted_during_the_quiet_period() {
 }
 
 #[test]
+fn retried_acquire_does_not_extend_the_lock_while_the_gate_is_closed() {
+    let mut fixture = LockTableFixture::default();
+    let first = fence(fixture.acquire(request_by("x", 0), 0));
+    let outcome = fixture.table.acquire(request_by("x", 60), GrantGate::Closed, time_at(5), &mut fixture.events);
+    assert_eq!(outcome, AcquireOutcome::Closed);
+    assert!(!fixture.table.is_held(&lock_name("a"), at(10)), "the lock keeps its original expiry");
+    assert_eq!(fence(fixture.acquire(request_by("x", 60), 6)), first, "the grant survives until the gate opens");
+}
+
+#[test]
+fn waiter_at_a_closed_gate_does_not_spin_after_a_handoff() {
+    let (mut fixture, name) = (LockTableFixture::default(), lock_name("a"));
+    let carried =
+        CarriedLock { name: name.clone(), token: token("x"), fence: 1, ttl: TTL, left: TTL, holder: "n0".into() };
+    fixture.table.import(slot(), &carried, at(0));
+    let waiter = ticket(fixture.acquire(request_by("y", 60), 1));
+    fixture.table.grant_next(&name, GrantGate::Closed, time_at(10), &mut fixture.events);
+    assert_eq!(fixture.table.next_check_at(&name, waiter, GrantGate::Closed), Some(at(60)));
+}
+
+#[test]
 fn handoff_preserves_holder_fence_and_expiry() {
     let (mut fixture, mut next) = (LockTableFixture::default(), LockTableFixture::default());
     let first = fence(fixture.acquire(request_by("x", 0), 0));
