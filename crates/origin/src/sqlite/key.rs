@@ -67,13 +67,14 @@ fn trailing_identifier(text: &str) -> Option<&str> {
         '"' => quoted('"')?,
         '`' => quoted('`')?,
         ']' => quoted('[')?,
-        _ => &text[text.rfind(|char| !is_identifier_char(char)).map_or(0, |at| at + 1)..],
+        _ => &text[text.trim_end_matches(is_identifier_char).len()..],
     };
     (!name.is_empty()).then_some(name)
 }
 
+/// Returns whether `char` can be part of an unquoted name. SQLite allows every non-ASCII character there.
 fn is_identifier_char(char: char) -> bool {
-    char.is_ascii_alphanumeric() || char == '_'
+    char.is_ascii_alphanumeric() || char == '_' || !char.is_ascii()
 }
 
 /// Returns the tables from which `select` reads `column`, as reported by SQLite's authorizer.
@@ -100,6 +101,16 @@ fn tables_with_column(connection: &mut Connection, select: &str, column: &str) -
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn blob_column_with_a_non_ascii_name_is_detected() {
+        let mut connection = Connection::open_in_memory().unwrap();
+        connection.execute_batch("CREATE TABLE users (schlüssel BLOB, 键 BLOB, body TEXT)").unwrap();
+        for condition in ["schlüssel = $1", "$1 = schlüssel", "users.键=?", "$1 = \"键\""] {
+            let select = format!("SELECT body FROM users WHERE {condition}");
+            assert_eq!(KeyColumn::detect(&mut connection, &select).unwrap(), KeyColumn::Blob, "{select}");
+        }
+    }
 
     #[test]
     fn key_column_is_found_in_simple_comparisons() {
