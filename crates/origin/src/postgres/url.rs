@@ -89,12 +89,20 @@ impl PostgresUrl {
 
 impl UrlParser {
     fn parse_url(&mut self, url: &str) -> Result<(), ConfigError> {
-        let (login, url) = url.split_once('@').map_or((None, url), |(login, url)| (Some(login), url));
+        let (login, url) = url
+            .split_once('@')
+            .filter(|(before, _)| !ends_in_query_value(before))
+            .map_or((None, url), |(login, url)| (Some(login), url));
         if let Some(login) = login {
             let (user, password) = login.split_once(':').map_or((login, None), |(user, rest)| (user, Some(rest)));
             self.user = Some(decode(user)?.into_owned());
             self.password = password.map(|password| percent_decode_str(password).collect());
         }
+        self.parse_after_login(url)
+    }
+
+    /// Parses the hosts, database and query parameters of a URL.
+    fn parse_after_login(&mut self, url: &str) -> Result<(), ConfigError> {
         let (url, parameters) = url.split_once('?').unwrap_or((url, ""));
         let (hosts, database) = url.split_once('/').unwrap_or((url, ""));
         if hosts.contains('@') {
@@ -280,6 +288,20 @@ impl UrlParser {
     }
 }
 
+/// Returns whether the text before a URL's first `@` ends in a query parameter's value, as `db/app?user=me` does.
+///
+/// Passwords may contain an unescaped `/` or `?`, so the text counts as a login unless it has valid hosts and ports and
+/// ends in a supported parameter.
+fn ends_in_query_value(text: &str) -> bool {
+    let Some((location, query)) = text.split_once('?') else { return false };
+    let parameter = query.rsplit_once('&').map_or(query, |(_, last)| last);
+    // Like libpq, read `a:1?user=b` as a user and a password.
+    let is_login = location.contains(':') && !location.contains('/');
+    !is_login
+        && !parameter.is_empty()
+        && UrlParser::default().parse_after_login(&format!("{location}?{parameter}")).is_ok()
+}
+
 /// Returns the error for an unsupported parameter, with advice on what to use instead.
 fn unsupported_parameter(name: &str) -> ConfigError {
     let advice = match name {
@@ -364,6 +386,25 @@ mod tests {
         assert_eq!(target.hosts[0].get_hosts(), [Host::Unix("/cloudsql/shop:eu:main".into())]);
         assert_eq!((target.hosts.len(), target.hosts[0].get_ports()), (1, &[6543][..]));
         assert!(parse("postgres://u@db/app?sslrootcert=system").security.mode == TlsUsage::Always);
+    }
+
+    #[test]
+    fn at_sign_ends_the_login_unless_it_is_in_a_query_parameter() {
+        for password in ["p/ss", "p?ss", "1/2", "1/?", "1/a?b=c", "1?user=x", "p/a?user=x", "1/a?user=x&"] {
+            let host = &parse(&format!("postgres://me:{password}@db/app")).hosts[0];
+            assert_eq!((host.get_user(), host.get_password()), (Some("me"), Some(password.as_bytes())));
+        }
+        for url in [
+            "postgres://other:secret@db/app?user=me@corp",
+            "postgres://db/app?user=me@corp",
+            "postgres://db?user=me@corp",
+            "postgres://db:6543/app?sslmode=require&password=@p@ss&user=me@corp",
+            "postgres:///app?user=me@corp&host=db",
+        ] {
+            let host = &parse(url).hosts[0];
+            assert_eq!(host.get_hosts(), [Host::Tcp("db".to_owned())], "{url}");
+            assert_eq!(host.get_user(), Some("me@corp"), "{url}");
+        }
     }
 
     #[test]
