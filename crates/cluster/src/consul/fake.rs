@@ -51,6 +51,8 @@ struct FakeConsulState {
     /// For each locked key: the session that holds it and its modify index.
     keys: BTreeMap<String, (String, u64)>,
     sessions: BTreeMap<String, String>,
+    /// How many more successful lock transactions are answered with an error.
+    lock_responses_to_lose: usize,
     requests: Vec<String>,
 }
 
@@ -66,6 +68,7 @@ impl FakeConsul {
             critical_until: HashMap::new(),
             keys: BTreeMap::new(),
             sessions: BTreeMap::new(),
+            lock_responses_to_lose: 0,
             requests: Vec::new(),
         }));
         let mut task = JoinSet::new();
@@ -89,6 +92,21 @@ impl FakeConsul {
 
     pub(crate) fn set_permissions(&self, permissions: ReadPermissions) {
         self.state.lock().permissions = permissions;
+    }
+
+    /// Applies the next `count` successful lock transactions, but answers them with an error.
+    pub(crate) fn lose_lock_responses(&self, count: usize) {
+        self.state.lock().lock_responses_to_lose = count;
+    }
+
+    /// Gives all locked keys to the newest session, as if its delayed lock request had arrived just after a release.
+    pub(crate) fn pass_locks_to_newest_session(&self) {
+        let mut state = self.state.lock();
+        state.index += 1;
+        let holder = (state.sessions.keys().next_back().unwrap().clone(), state.index);
+        for key in state.keys.values_mut() {
+            key.clone_from(&holder);
+        }
     }
 
     /// The paths and queries of all requests so far.
@@ -233,6 +251,10 @@ impl FakeConsulState {
             return (StatusCode::CONFLICT, json!({ "Results": null, "Errors": errors }));
         }
         (self.keys, self.index) = (keys, index);
+        if self.lock_responses_to_lose > 0 && operations[0]["KV"]["Verb"] == "lock" {
+            self.lock_responses_to_lose -= 1;
+            return (StatusCode::INTERNAL_SERVER_ERROR, "the response was lost".into());
+        }
         (StatusCode::OK, json!({ "Results": results, "Errors": null }))
     }
 

@@ -309,33 +309,32 @@ impl ConsulLockDriver {
         ttl: Duration,
         wait_limit: &mut WaitLimit<'_>,
     ) -> Result<ConsulAttempt, RegistryError> {
-        let mut attempt = self.try_lock(keys, session).await?;
+        let mut attempt = Ok(self.try_lock(keys, session).await?);
         let renew = || async { self.renew_session(session).await.ok().map(|ttl| ttl.is_some()) };
         let mut keep_alive = pin!(renew_until_expired(ttl, renew));
         let mut backoff = self.backoff();
-        while matches!(attempt, ConsulAttempt::HeldByOther | ConsulAttempt::Delayed) && !wait_limit.is_reached() {
-            let is_free = async {
-                if matches!(attempt, ConsulAttempt::Delayed) {
-                    sleep(DELAYED_RETRY_INTERVAL).await;
-                    return;
-                }
-                while let Err(_unavailable) = self.wait_until_free(&keys.key).await {
-                    sleep(backoff.next()).await;
+        while !matches!(attempt, Ok(ConsulAttempt::Granted(_) | ConsulAttempt::SessionLost)) && !wait_limit.is_reached()
+        {
+            let retry_is_due = async {
+                match attempt {
+                    // The attempt may have succeeded. Repeating it is safe, because a session can lock its own keys.
+                    Err(_) => sleep(backoff.next()).await,
+                    Ok(ConsulAttempt::Delayed) => sleep(DELAYED_RETRY_INTERVAL).await,
+                    Ok(_) => {
+                        while let Err(_unavailable) = self.wait_until_free(&keys.key, session).await {
+                            sleep(backoff.next()).await;
+                        }
+                    }
                 }
             };
             tokio::select! {
-                () = is_free => {}
+                () = retry_is_due => {}
                 () = &mut keep_alive => return Ok(ConsulAttempt::SessionLost),
-                () = wait_limit.reached() => return Ok(attempt),
+                () = wait_limit.reached() => break,
             }
-            // After an error the outcome is unknown, so keep waiting.
-            attempt = match self.try_lock(keys, session).await {
-                Ok(attempt) => attempt,
-                Err(failure) if wait_limit.is_reached() => return Err(failure),
-                Err(_) => ConsulAttempt::HeldByOther,
-            };
+            attempt = self.try_lock(keys, session).await;
         }
-        Ok(attempt)
+        attempt
     }
 
     /// Locks all keys atomically, unless another session holds any of them.
@@ -389,12 +388,12 @@ impl ConsulLockDriver {
         self.request(Method::PUT, "/v1/txn?consistent", Some(operations.collect())).await
     }
 
-    /// Waits until no session holds `key`.
-    async fn wait_until_free(&self, key: &str) -> Result<(), RegistryError> {
+    /// Waits until no other session holds `key`. `session` itself may hold it, if a timed-out attempt arrived late.
+    async fn wait_until_free(&self, key: &str, session: &str) -> Result<(), RegistryError> {
         let mut query = "consistent".to_owned();
         loop {
             let (entry, index) = self.read_key(key, &query).await?;
-            if entry.is_none_or(|entry| entry.session.is_none()) {
+            if entry.and_then(|entry| entry.session).is_none_or(|holder| holder == session) {
                 return Ok(());
             }
             // A query with index 0 would not block.

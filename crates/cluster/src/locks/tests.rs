@@ -448,6 +448,49 @@ mod by_consul {
         assert_mutual_exclusion_with_legacy_node(&FakeConsul::start().await.url()).await;
     }
 
+    /// Acquires a lock and starts a second acquisition of it. Returns once the second is watching the lock's key.
+    async fn holder_and_waiter(consul: &FakeConsul) -> (LockGuard, JoinHandle<Result<LockGuard, Error>>) {
+        let service = ConsulLocks::new(ConsulConfig::new(consul.url()), TTL, BootClock, next_seed()).unwrap();
+        let locks = Locks::new(service, BootClock);
+        let holder = locks.lock("job").ttl(TEST_TIMEOUT).acquire().await.unwrap();
+        let waiter = tokio::spawn(async move { locks.lock("job").ttl(TEST_TIMEOUT).wait(TTL * 2).acquire().await });
+        let watching = async {
+            while !consul.requests().iter().any(|request| request.starts_with("/v1/kv/")) {
+                tokio::task::yield_now().await;
+            }
+        };
+        within("the waiter's first attempt", watching).await;
+        (holder, waiter)
+    }
+
+    #[tokio::test]
+    async fn waiter_gets_the_lock_although_a_response_is_lost() {
+        let consul = FakeConsul::start().await;
+        let (holder, waiter) = holder_and_waiter(&consul).await;
+        let fence = holder.fence();
+        consul.lose_lock_responses(1);
+        holder.release().await.unwrap();
+        assert!(waiter.await.unwrap().unwrap().fence() > fence);
+    }
+
+    #[tokio::test]
+    async fn waiter_gets_the_lock_although_its_request_arrives_late() {
+        let consul = FakeConsul::start().await;
+        let (holder, waiter) = holder_and_waiter(&consul).await;
+        consul.pass_locks_to_newest_session();
+        assert!(waiter.await.unwrap().unwrap().fence() > holder.fence());
+    }
+
+    #[tokio::test]
+    async fn waiter_backs_off_and_reports_the_error_if_all_responses_are_lost() {
+        let consul = FakeConsul::start().await;
+        let (holder, waiter) = holder_and_waiter(&consul).await;
+        consul.lose_lock_responses(usize::MAX);
+        holder.release().await.unwrap();
+        assert_eq!(waiter.await.unwrap().unwrap_err().kind(), ErrorKind::OwnerUnreachable);
+        assert!(consul.requests().len() < 100, "{} requests", consul.requests().len());
+    }
+
     /// However a session ends, the holder must give up the lock before another client acquires it.
     #[tokio::test]
     async fn holder_notices_a_destroyed_session_before_the_lock_is_regranted() {
