@@ -20,7 +20,7 @@ mod instances;
 #[cfg(test)]
 mod tests;
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use http::{Method, StatusCode};
 use larder_core::{Clock, Error, ErrorKind, Member, Members};
@@ -63,7 +63,7 @@ const SERVICE_LEN_MAX: usize = 63;
 /// let config = ConsulConfig::new("http://127.0.0.1:8500");
 /// assert_eq!((config.service.as_str(), config.lease_ttl.as_secs()), ("larder", 5));
 /// ```
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct ConsulConfig {
     /// The URL of a Consul agent, preferably on the same machine as the node.
     pub url: String,
@@ -75,6 +75,20 @@ pub struct ConsulConfig {
     pub tls: TlsFiles,
     /// How long a node remains a member without renewing its registration.
     pub lease_ttl: Duration,
+}
+
+/// Hides the token.
+impl fmt::Debug for ConsulConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { url, service, token, tls, lease_ttl } = self;
+        f.debug_struct("ConsulConfig")
+            .field("url", url)
+            .field("service", service)
+            .field("token", &token.as_ref().map(|_| "<hidden>"))
+            .field("tls", tls)
+            .field("lease_ttl", lease_ttl)
+            .finish()
+    }
 }
 
 impl ConsulConfig {

@@ -338,3 +338,10 @@ async fn mutual_tls_authenticates_both_ends() {
         assert!(matches!(failure, RegistryError::Unavailable(_)), "{failure}");
     }
 }
+
+#[test]
+fn debug_output_omits_the_token() {
+    let config = ConsulConfig { token: Some("hunter2".into()), ..ConsulConfig::new("http://agent:8500") };
+    let output = format!("{config:?}");
+    assert!(output.contains("agent:8500") && !output.contains("hunter2"), "{output}");
+}

@@ -13,7 +13,7 @@ pub(crate) mod client;
 #[cfg(test)]
 mod tests;
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use larder_core::{Clock, Error, Member, Members};
 use parking_lot::Mutex;
@@ -64,7 +64,7 @@ const LIST_LEN_MAX: usize = 16 << 20;
 /// let config = EtcdConfig::new(["http://127.0.0.1:2379"]);
 /// assert_eq!((config.prefix.as_str(), config.lease_ttl.as_secs()), ("/larder/", 5));
 /// ```
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct EtcdConfig {
     /// The URLs of the etcd servers, in any order. The client uses one at a time and fails over to the next.
     pub endpoints: Vec<String>,
@@ -77,6 +77,20 @@ pub struct EtcdConfig {
     /// How long a node remains a member without renewing its lease. Rounded up to whole seconds. etcd enforces a
     /// minimum based on its election timeout, usually 2 s.
     pub lease_ttl: Duration,
+}
+
+/// Hides the password.
+impl fmt::Debug for EtcdConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { endpoints, prefix, user, tls, lease_ttl } = self;
+        f.debug_struct("EtcdConfig")
+            .field("endpoints", endpoints)
+            .field("prefix", prefix)
+            .field("user", &user.as_ref().map(|(name, _)| (name, "<hidden>")))
+            .field("tls", tls)
+            .field("lease_ttl", lease_ttl)
+            .finish()
+    }
 }
 
 impl EtcdConfig {

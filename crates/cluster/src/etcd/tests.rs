@@ -370,3 +370,10 @@ impl WatchDroppingProxy {
         Self { url, _task: task }
     }
 }
+
+#[test]
+fn debug_output_omits_the_password() {
+    let config = EtcdConfig { user: Some(("alice".into(), "hunter2".into())), ..EtcdConfig::new(["http://etcd:2379"]) };
+    let output = format!("{config:?}");
+    assert!(output.contains("alice") && !output.contains("hunter2"), "{output}");
+}
