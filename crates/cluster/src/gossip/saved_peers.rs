@@ -20,7 +20,7 @@ const FILE: &str = "gossip-members";
 const FORMAT: &str = "larder gossip 1";
 
 /// The maximum number of saved addresses. Matches the seed fan-out; one reachable peer is enough to rejoin.
-const SAVED_PEERS_MAX: usize = super::SEED_FANOUT_MAX;
+const SAVED_PEERS_MAX: usize = super::seeds::SEED_FANOUT_MAX;
 
 /// The maximum number of bytes to read from the file. An address takes at most 60 bytes.
 const LEN_MAX: u64 = 4_096;
