@@ -4,7 +4,7 @@
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    Policy as Choice, StoreStats,
+    Policy, StoreStats,
     entry::{self, Entry},
     hash::{KeyHasher, Locator},
     index::{self, IndexWriter, OwnedBuckets, PinnedIndex, ShardIndex, TableRebuild},
@@ -81,7 +81,7 @@ pub(super) struct LockedShard<'a> {
 }
 
 impl StoreShard {
-    pub(super) fn new(policy: Choice, limit: u64, hasher: KeyHasher) -> Self {
+    pub(super) fn new(policy: Policy, limit: u64, hasher: KeyHasher) -> Self {
         let (index, writer) = index::new_index(usize::try_from(limit / SLOT_BYTES).unwrap_or(usize::MAX), hasher);
         let state = StoreShardState { stats: StoreStats::default(), limit, eviction: ShardPolicy::new(policy), writer };
         Self { index: CachePadded(index), state: CachePadded(Mutex::new(state)) }

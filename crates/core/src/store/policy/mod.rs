@@ -5,7 +5,7 @@ mod lru;
 mod s3_fifo;
 
 use super::{
-    Policy as Choice,
+    Policy,
     entry::{Entry, EntryRef},
     hash::Locator,
     index::PinnedIndex,
@@ -48,10 +48,10 @@ pub(super) enum ShardPolicy {
 }
 
 impl ShardPolicy {
-    pub(super) fn new(choice: Choice) -> Self {
-        match choice {
-            Choice::Lru => Self::Lru(lru::Lru::new()),
-            Choice::S3Fifo => Self::S3Fifo(s3_fifo::S3Fifo::new()),
+    pub(super) fn new(policy: Policy) -> Self {
+        match policy {
+            Policy::Lru => Self::Lru(lru::Lru::new()),
+            Policy::S3Fifo => Self::S3Fifo(s3_fifo::S3Fifo::new()),
         }
     }
 
