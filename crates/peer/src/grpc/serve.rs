@@ -16,8 +16,7 @@ use larder_core::{Locks, Node, NodeIdentity, PeerService, stats::Protocol};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
-    task::JoinSet,
-    time::{sleep, timeout},
+    time::timeout,
 };
 use tonic::{Status, Streaming, body::Body};
 
@@ -29,6 +28,7 @@ use super::{
     limits,
     streams::{CloseMode, StreamTracker},
 };
+use crate::accept::{DrainSignal, accept_until};
 
 /// The gRPC path of the peer exchange.
 pub(super) const EXCHANGE_PATH: &str = "/larder.peer.v1.Peer/Exchange";
@@ -58,7 +58,7 @@ pub async fn serve(
 ) {
     let (end, shutting_down) = watch::channel(false);
     let context = ListenerContext { service, standing, clients: None, shutting_down };
-    accept_loop(listener, context, end, shutdown).await;
+    serve_listener(listener, context, end, shutdown).await;
 }
 
 /// Serves peers as [`serve()`] does, and also serves clients on the same `listener`.
@@ -91,7 +91,7 @@ pub async fn serve_node(
     let (service, standing) = (node.service(Protocol::Grpc), node.identity().clone());
     let clients = ClientServices::new(node, locks, Arc::new(is_ready), shutting_down.clone());
     let context = ListenerContext { service, standing, clients: Some(Arc::new(clients)), shutting_down };
-    accept_loop(listener, context, end, shutdown).await;
+    serve_listener(listener, context, end, shutdown).await;
 }
 
 /// The services and state shared by all connections of a listener.
@@ -104,40 +104,22 @@ struct ListenerContext {
     shutting_down: watch::Receiver<bool>,
 }
 
-async fn accept_loop(
+async fn serve_listener(
     listener: TcpListener,
     context: ListenerContext,
     end: watch::Sender<bool>,
     shutdown: impl Future<Output = ()>,
 ) {
-    let mut connections = JoinSet::new();
-    let mut shutdown = pin!(shutdown);
-    loop {
-        tokio::select! {
-            () = &mut shutdown => break,
-            accepted = listener.accept(), if connections.len() < limits::CONNECTIONS_MAX => match accepted {
-                Ok((stream, _)) => {
-                    connections.spawn(serve_connection(stream, context.clone()));
-                }
-                // This usually means too many open files, so wait for some to close.
-                Err(error) => {
-                    tracing::warn!(%error, "accepting a connection for gRPC failed");
-                    sleep(limits::TICK).await;
-                }
-            },
-            Some(_) = connections.join_next() => {}
-        }
-    }
-    drop(listener);
+    let (connections, ()) = accept_until(listener, limits::CONNECTIONS_MAX, shutdown, |accepted| {
+        serve_connection(accepted.io, context.clone(), accepted.draining)
+    })
+    .await;
     end.send_replace(true);
-    while connections.join_next().await.is_some() {}
+    connections.drain().await;
 }
 
-async fn serve_connection(stream: TcpStream, context: ListenerContext) {
-    if stream.set_nodelay(true).is_err() {
-        return;
-    }
-    let (streams, mut shutting_down) = (StreamTracker::new(), context.shutting_down.clone());
+async fn serve_connection(stream: TcpStream, context: ListenerContext, draining: DrainSignal) {
+    let streams = StreamTracker::new();
     let connection = ConnectionRouter::new(context, streams.clone());
     let mut http = http2::Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
@@ -157,7 +139,7 @@ async fn serve_connection(stream: TcpStream, context: ListenerContext) {
             tracing::debug!("aborting a connection whose client is not reading responses");
             return;
         },
-        _ = shutting_down.wait_for(|shutting_down| *shutting_down) => {}
+        () = draining => {}
     }
     http.as_mut().graceful_shutdown();
     tokio::select! {

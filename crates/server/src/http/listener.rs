@@ -1,21 +1,18 @@
 //! [`serve`] accepts connections, dispatches their requests and shuts down gracefully.
 //!
-//! The accept loop is custom because the ready-made ones do not limit the number of connections, the time to send
-//! headers ([`GuardedSocket`]) or the time to drain. It knows nothing about paths or groups, and leaves TLS to the
-//! [`Accept`] implementation.
+//! This module adds HTTP/1.1 to the shared accept loop, [`accept_until`]: it limits the time to send headers
+//! ([`GuardedSocket`]) and responds with 503 when there are too many connections. It knows nothing about paths or groups.
 
-use std::{collections::HashMap, convert::Infallible, io, pin::pin, time::Duration};
+use std::{convert::Infallible, pin::pin, time::Duration};
 
 use futures_util::future::{Either, ready};
 use http::{HeaderValue, Method, header};
 use hyper::{body::Body as _, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use larder::peer::accept::{Accept, DrainSignal, accept_until};
 use larder_core::ErrorKind;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpListener,
-    sync::oneshot,
-    task::JoinSet,
     time::Instant,
 };
 
@@ -30,10 +27,6 @@ use super::{
 /// A rejected client can try another node, while one in the kernel's accept queue waits until it times out. Rejecting
 /// also costs work, so any further connections stay in that queue.
 const OVERFLOW_CONNECTIONS_MAX: usize = 64;
-
-/// The range of the exponential backoff after an accept fails for lack of file descriptors or memory. The wait ends
-/// early when a connection closes.
-const ACCEPT_BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(5)..=Duration::from_secs(1);
 
 /// The size limit of hyper's per-connection buffer. Larger bodies are streamed through it. The value balances
 /// throughput against memory for thousands of connections.
@@ -77,32 +70,6 @@ impl Default for HttpLimits {
     }
 }
 
-/// A source of connections, such as a TCP listener, a TLS acceptor or a test double.
-pub trait Accept {
-    /// The stream type of an accepted connection.
-    type Io: AsyncRead + AsyncWrite + Unpin + Send + 'static;
-
-    /// Accepts the next connection. Must be cancel safe.
-    ///
-    /// # Errors
-    ///
-    /// `ConnectionAborted` or `ConnectionReset` means that only this connection failed. Any other kind means that the
-    /// next attempt is likely to fail too.
-    fn accept(&mut self) -> impl Future<Output = io::Result<Self::Io>> + Send;
-}
-
-impl Accept for TcpListener {
-    type Io = tokio::net::TcpStream;
-
-    async fn accept(&mut self) -> io::Result<Self::Io> {
-        let (stream, _) = TcpListener::accept(self).await?;
-        // Responses are written in one piece, so Nagle's algorithm would only add delay. This call fails only if the
-        // client has already disconnected.
-        let _ = stream.set_nodelay(true);
-        Ok(stream)
-    }
-}
-
 /// An HTTP request handler. Implemented for async functions from a request to a response.
 pub trait Handler: Clone + Send + Sync + 'static {
     /// Handles one request. The handler must enforce its own deadline for reading the body.
@@ -141,61 +108,18 @@ pub async fn serve<A: Accept>(
 
 /// Like [`serve`], but `shutdown` returns the drain deadline, which overrides the one in `limits`.
 pub(crate) async fn serve_until<A: Accept>(
-    mut listener: A,
+    listener: A,
     handler: impl Handler,
     limits: HttpLimits,
     shutdown: impl Future<Output = Instant>,
 ) -> usize {
-    let mut connections = JoinSet::new();
-    // Dropping a connection's sender tells it to finish.
-    let mut drain_senders = HashMap::new();
-    let mut shutdown = pin!(shutdown);
-    let deadline = loop {
-        let has_capacity = connections.len() < limits.connections_max.saturating_add(OVERFLOW_CONNECTIONS_MAX);
-        tokio::select! {
-            biased;
-            deadline = &mut shutdown => break deadline,
-            Some(ended) = connections.join_next_with_id() => {
-                let id = match ended {
-                    Ok((id, ())) => id,
-                    Err(panicked) => {
-                        tracing::error!("a request's handler panicked; its connection is closed");
-                        panicked.id()
-                    }
-                };
-                drain_senders.remove(&id);
-            }
-            io = next_connection(&mut listener), if has_capacity => {
-                let is_full = connections.len() >= limits.connections_max;
-                let (sender, draining) = oneshot::channel::<Infallible>();
-                let task = connections.spawn(serve_connection(io, handler.clone(), limits.clone(), is_full, draining));
-                drain_senders.insert(task.id(), sender);
-            }
-        }
-    };
-    drop(listener);
-    drop(drain_senders);
-    while let Ok(Some(_)) = tokio::time::timeout_at(deadline, connections.join_next()).await {}
-    let cut_off = connections.len();
-    connections.shutdown().await;
-    cut_off
-}
-
-/// Accepts the next connection, retrying indefinitely on errors.
-async fn next_connection<A: Accept>(listener: &mut A) -> A::Io {
-    let mut backoff = *ACCEPT_BACKOFF.start();
-    loop {
-        match listener.accept().await {
-            Ok(io) => return io,
-            Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {
-            }
-            Err(error) => {
-                tracing::warn!(%error, "could not accept a connection; trying again");
-                tokio::time::sleep(backoff).await;
-                backoff = (backoff * 2).min(*ACCEPT_BACKOFF.end());
-            }
-        }
-    }
+    let accepted_max = limits.connections_max.saturating_add(OVERFLOW_CONNECTIONS_MAX);
+    let (connections, deadline) = accept_until(listener, accepted_max, shutdown, |accepted| {
+        let is_full = accepted.already_open >= limits.connections_max;
+        serve_connection(accepted.io, handler.clone(), limits.clone(), is_full, accepted.draining)
+    })
+    .await;
+    connections.drain_until(deadline).await
 }
 
 /// Serves one connection until it closes, or shuts it down gracefully when `draining` completes.
@@ -204,7 +128,7 @@ async fn serve_connection(
     handler: impl Handler,
     limits: HttpLimits,
     is_full: bool,
-    mut draining: oneshot::Receiver<Infallible>,
+    mut draining: DrainSignal,
 ) {
     let (handler, progress) = (&handler, &ConnectionProgress::default());
     let (ended, client_eof) = ClientEof::new();
@@ -239,7 +163,7 @@ async fn serve_connection(
         tokio::select! {
             biased;
             outcome = connection.as_mut() => outcome,
-            _ = &mut draining => {
+            () = &mut draining => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }

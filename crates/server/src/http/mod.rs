@@ -34,8 +34,9 @@ mod write;
 pub use admin::{Admin, Operations};
 pub use api::{Api, ApiConfig, Clients};
 pub use body::Body;
+pub use larder::peer::accept::Accept;
 pub(crate) use listener::serve_until;
-pub use listener::{Accept, Handler, HttpLimits, serve};
+pub use listener::{Handler, HttpLimits, serve};
 pub use problem::{Problem, ProblemKind};
 pub use reference::reference;
 
