@@ -26,8 +26,8 @@ pub struct Cli {
     pub command: Command,
 }
 
-const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed, 2 wrong usage, 3 key not found, 4 could not reach a node, 5 lock not acquired; \
-    lock otherwise exits as its command does.";
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 key not found, 4 node unreachable, \
+    5 lock not acquired. If `larder lock` runs its command, it exits with that command's code.";
 
 /// The subcommands of `larder`.
 #[derive(Subcommand, Debug)]
@@ -118,7 +118,8 @@ pub struct ServeArgs {
     /// The configuration file. Without one, the node has a single group named `default`.
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     pub config: Option<PathBuf>,
-    /// The origin of the group `default`: http://HOST/PATH/{key}, sqlite:FILE?select=STATEMENT or directory:PATH.
+    /// The origin of the group `default`: http://HOST/PATH/{key}, sqlite:FILE?select=STATEMENT,
+    /// postgres://USER@HOST/DATABASE?select=STATEMENT, redis://HOST:PORT/DATABASE or directory:PATH.
     #[arg(long, value_name = "URL", value_parser = Override::origin)]
     pub origin: Option<Override>,
     /// The address to listen on for clients (node.listen).
@@ -192,7 +193,7 @@ pub struct CheckArgs {
     /// The configuration file.
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     pub config: PathBuf,
-    /// Sets any key of the configuration by its dotted path, as `serve` would.
+    /// Sets any configuration key by its dotted path, as `serve` would.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub set: Vec<Override>,
 }
@@ -236,6 +237,8 @@ pub struct SetArgs {
 /// Arguments of `larder invalidate`.
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("what").args(["keys", "tags", "all"]).required(true).multiple(true)))]
+// The generated usage line would put the keys before the group.
+#[command(override_usage = "larder invalidate [OPTIONS] <GROUP> <KEY...|--tag <TAG>|--all>")]
 pub struct InvalidateArgs {
     /// The group name.
     #[arg(value_parser = group)]
