@@ -33,7 +33,7 @@ async fn trigger_reports_external_row_changes() {
     let server = Server::start();
     let admin = server.admin();
     admin.run("CREATE TABLE users (id int PRIMARY KEY, body text)");
-    let (_, trigger) = include_str!("../../../../docs/guide.md").split_once("CREATE FUNCTION users_changed").unwrap();
+    let (_, trigger) = include_str!("../../../../docs/origins.md").split_once("CREATE FUNCTION users_changed").unwrap();
     let (trigger, _) = trigger.split_once("```").unwrap();
     admin.run(&format!("CREATE FUNCTION users_changed{trigger}"));
     let feed = PostgresChanges::new(&PostgresConfig::new(server.url(), SELECT), "users_changed").unwrap();
