@@ -74,7 +74,7 @@ fn write_limits_table(text: &mut String) {
     ];
     write_table(
         text,
-        ["what", "limit", "beyond"],
+        ["resource", "limit", "when exceeded"],
         rows.map(|(what, limit, beyond)| [what.into(), limit, beyond.into()]),
     );
 }

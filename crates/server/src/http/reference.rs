@@ -90,7 +90,7 @@ pub fn reference() -> String {
                     REQUEST_HEADERS.iter().map(|(name, methods, about)| [*name, methods, about].map(String::from));
                 append_table(&mut text, ["header", "methods", "meaning"], rows);
             }
-            "<!-- headers: answers -->" => {
+            "<!-- headers: responses -->" => {
                 let rows = RESPONSE_HEADERS.iter().map(|(name, about)| [*name, about].map(String::from));
                 append_table(&mut text, ["header", "meaning"], rows);
             }
@@ -141,7 +141,7 @@ fn append_limits_table(text: &mut String) {
     ];
     append_table(
         text,
-        ["what", "limit", "beyond"],
+        ["resource", "limit", "when exceeded"],
         rows.map(|(what, limit, beyond)| [what.into(), limit, beyond.into()]),
     );
 }
