@@ -116,6 +116,22 @@ const PROMTOOL: Prerequisite = Prerequisite {
     used_by: "the test that lints the metrics",
 };
 
+const CURL: Prerequisite = Prerequisite {
+    name: "curl",
+    probe: "curl --version",
+    debian_packages: &["curl"],
+    older_release: None,
+    used_by: "the test that runs the guide",
+};
+
+const PYTHON: Prerequisite = Prerequisite {
+    name: "python",
+    probe: "python3 --version",
+    debian_packages: &["python3"],
+    older_release: None,
+    used_by: "the test that runs the guide",
+};
+
 /// Permission to mount file systems. Root usually has it, but not in every container.
 const MOUNT: Prerequisite = Prerequisite {
     name: "mount",
@@ -137,8 +153,9 @@ const LOOP: Prerequisite = Prerequisite {
 const PRIVILEGES: [&str; 2] = [MOUNT.name, LOOP.name];
 
 /// The prerequisites of the tests and of the benchmarks' smoke runs.
-const PREREQUISITES: &[Prerequisite] =
-    &[GO, ETCD, CONSUL, POSTGRES, PGBOUNCER, REDIS, RCLONE, VALGRIND, MEMCACHED, WRK, PROMTOOL, MOUNT, LOOP];
+const PREREQUISITES: &[Prerequisite] = &[
+    GO, ETCD, CONSUL, POSTGRES, PGBOUNCER, REDIS, RCLONE, VALGRIND, MEMCACHED, WRK, PROMTOOL, MOUNT, LOOP, CURL, PYTHON,
+];
 
 const COMPARED_GO: Prerequisite = Prerequisite { used_by: "the comparison with golang/groupcache", ..GO };
 

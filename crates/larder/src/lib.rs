@@ -53,6 +53,17 @@ mod node;
 mod store;
 mod typed;
 
+// Runs the manual's Rust examples as doc tests.
+#[cfg(doctest)]
+mod manual {
+    #[doc = include_str!("../../../README.md")]
+    mod readme {}
+    #[doc = include_str!("../../../docs/guide.md")]
+    mod guide {}
+    #[doc = include_str!("../../../docs/locks.md")]
+    mod locks {}
+}
+
 pub use bytesize::ByteSize;
 pub use clock::SystemClock;
 pub use group::{Group, GroupBuilder};

@@ -166,20 +166,3 @@ fn clusters_on_one_machine_may_stay_on_loopback() {
         assert!(Config::parse(&config, &[]).is_ok(), "{config}");
     }
 }
-
-#[test]
-fn configurations_in_the_manual_are_valid() {
-    let pages = [include_str!("../../../../docs/guide.md"), include_str!("../../../../docs/registries.md")];
-    let mut checked = 0;
-    for example in pages.iter().flat_map(|page| page.split("```toml\n").skip(1)) {
-        let example = example.split("```").next().unwrap();
-        let example = example.replace("env:POD_IP", "10.0.0.1");
-        // A valid gossip key also works as any other secret.
-        let secrets = example.split('"').filter(|part| part.starts_with("env:"));
-        let secret = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-        let text = secrets.fold(example.clone(), |text, variable| text.replace(variable, secret));
-        assert!(Config::parse(&text, &[]).is_ok(), "{}\n{text}", error_text(&text));
-        checked += 1;
-    }
-    assert!(checked > 5, "{checked} configurations were found");
-}
