@@ -1,7 +1,11 @@
 //! The write-behind background task. It recovers the records of gained slots, replicates them, and tells peers to drop
 //! copies that are no longer needed.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::{FutureExt, future::join_all};
 use tokio::{
@@ -9,9 +13,10 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{ReplicaTracker, message::RecordsOp, replica_tracker::FinishedRecovery};
+use super::{RecordId, ReplicaTracker, message::RecordsOp, replica_tracker::FinishedRecovery};
 use crate::{
-    Error, Node,
+    Error, Node, View,
+    claim::SlotsClaim,
     placement::SlotSet,
     rules::{Rule, is_enabled},
 };
@@ -67,7 +72,10 @@ impl Node {
 
     async fn run_replication_pass(&self, tracker: &ReplicaTracker) -> Result<(), Error> {
         let (view, generation) = (self.view(), tracker.generation());
-        if tracker.is_settled(view.number()) {
+        let is_unconfirmed = self.is_unconfirmed_member(tracker, &view);
+        let is_listed = tracker.records.members().is_some_and(|names| names.contains(self.name()));
+        let is_listing_outdated = view.contains_self() && is_listed == is_unconfirmed;
+        if tracker.is_settled(view.number()) && !is_listing_outdated {
             // More recoveries may have finished since the view settled.
             self.clean_up_recovery_sources(tracker).await;
             return Ok(());
@@ -86,6 +94,9 @@ impl Node {
             members.extend(missing);
             members.extend(tracker.records.members().into_iter().flatten());
         }
+        if is_unconfirmed {
+            members.remove(self.name());
+        }
         let members: Vec<Arc<str>> = members.into_iter().collect();
         if tracker.records.members().as_ref() != Some(&members) {
             tracker.records.remember_members(members).await?;
@@ -98,6 +109,24 @@ impl Node {
             self.clean_up_recovery_sources(tracker).await;
         }
         Ok(())
+    }
+
+    /// Returns whether this is a restarted static node that has not recovered its slots yet. Such a node leaves itself
+    /// off the journal's member list, so that the next start does not trust its old records (B5, B6). Otherwise:
+    ///
+    /// 1. The peers remove this node from their lists, flush and overwrite its records, and drop the flush marks.
+    /// 2. This node starts, which advances the journal's timestamp, and stops before it has checked its records.
+    /// 3. The next start takes the records as pending at that timestamp, ignores the peers' horizon, and flushes them.
+    fn is_unconfirmed_member(&self, tracker: &ReplicaTracker, view: &View) -> bool {
+        let is_restart = tracker.is_static && tracker.previous_members.is_some() && view.peers().next().is_some();
+        if !is_restart || tracker.has_recovered_once.load(Ordering::Relaxed) {
+            return false;
+        }
+        let groups = self.write_behind_groups();
+        let has_recovered =
+            !groups.is_empty() && tracker.is_startup_recovery_done(&groups) && self.has_all_records(view);
+        tracker.has_recovered_once.store(has_recovered, Ordering::Relaxed);
+        !has_recovered
     }
 
     /// Tells the sources of finished recoveries to drop their records. Call this only when replication is complete.
@@ -124,6 +153,27 @@ impl Node {
         }
     }
 
+    /// Schedules a journaled write for flushing, unless its slot has since moved or is being recovered under a new term.
+    /// In both cases a recovery finds the record and decides whether to flush it.
+    pub(crate) fn schedule_flush(&self, id: &RecordId) {
+        let Some(tracker) = self.replica_tracker() else { return };
+        let (slot, ownership) = (id.place.slot, self.ownership());
+        let _order = tracker.flush_order.lock();
+        let is_active = ownership.holds(slot) || self.active_slots().contains(slot);
+        if is_active && self.has_recovered_slot(&id.place.group, slot) {
+            tracker.records.recorded(id);
+        }
+    }
+
+    /// Stops flushing the `slots` that this node gave up for `claim` (C2). If the claim shows that this node had been
+    /// replaced, it also stops confirming their records as pending, because a redirected claimer cannot know that.
+    pub(crate) fn release_records(&self, slots: &SlotSet, claim: &SlotsClaim) {
+        let Some(tracker) = self.replica_tracker().filter(|_| !slots.is_empty()) else { return };
+        self.stop_flushing_inactive(slots);
+        let redirector = claim.redirected_by.as_ref().map(|(_, waiver)| waiver.last_active_term);
+        tracker.forget_recoveries_before(claim.last_active_term.max(redirector.unwrap_or_default()), slots);
+    }
+
     /// Stops new flushes of `slots` (C2). Flushes in flight finish before this node reports the slots' records.
     pub(crate) fn stop_flushing(&self, slots: &SlotSet) {
         if let Some(tracker) = self.replica_tracker().filter(|_| !slots.is_empty()) {
@@ -139,10 +189,12 @@ impl Node {
 
     /// Stops flushing the `slots` that this node is not active for. If they return, recovery restarts their flushes.
     pub(crate) fn stop_flushing_inactive(&self, slots: &SlotSet) {
-        self.with_flush_order_lock(|| {
-            let active = self.ownership().unclaimed().difference(&self.ownership().lost());
-            self.stop_flushing(&slots.difference(&active));
-        });
+        self.with_flush_order_lock(|| self.stop_flushing(&slots.difference(&self.active_slots())));
+    }
+
+    /// Returns the slots that this node holds and has not lost in a view change.
+    pub(super) fn active_slots(&self) -> SlotSet {
+        self.ownership().unclaimed().difference(&self.ownership().lost())
     }
 
     /// Runs `stop`, which chooses flushers and stops them, under a lock. A concurrent takeover restarts them only after

@@ -161,6 +161,9 @@ pub trait Records: Send + Sync + 'static {
     fn take_up(&self, slots: Arc<SlotSet>) -> BoxFuture<'_, Result<(), Error>>;
 
     /// Like [`take_up`](Self::take_up), for one group. The default implementation applies to all groups.
+    ///
+    /// The records should be scheduled by the future's first poll, so that a later [`release`](Self::release) covers
+    /// them.
     fn take_up_in(&self, _group: &Arc<str>, slots: Arc<SlotSet>) -> BoxFuture<'_, Result<(), Error>> {
         self.take_up(slots)
     }

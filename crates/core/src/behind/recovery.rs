@@ -59,7 +59,7 @@ pub(super) struct Recovery {
     /// Pending members that could not be reached.
     unreachable: BTreeSet<Arc<str>>,
     responded: BTreeSet<Arc<str>>,
-    /// The members that released the slots. They have the records or know which members do.
+    /// The members that released the slots, and the members that those were still waiting for.
     releasers: BTreeSet<Arc<str>>,
     /// Departed members that are asked only while a releaser can't be reached.
     departed: BTreeSet<Arc<str>>,
@@ -176,6 +176,11 @@ impl ReplicaTracker {
         self.with_recovery(id, |recovery| {
             recovery.pending.remove(name);
             recovery.responded.insert(name.clone());
+            if recovery.releasers.contains(name) {
+                // A releaser that had not finished its own recovery lacks records. The members that it was waiting for
+                // have them, and may rely on departed members for the replicas.
+                recovery.releasers.extend(missing.iter().filter(|other| *other != me).cloned());
+            }
             for other in missing {
                 recovery.departed.remove(&other);
                 if other != *me && !recovery.responded.contains(&other) && recovery.pending.insert(other.clone()) {
@@ -223,7 +228,11 @@ impl Node {
         let (before, remembered) = (&tracker.previous_members, tracker.records.members());
         let present: BTreeSet<Arc<str>> = view.members().iter().map(|member| member.name.clone()).collect();
         // A journal without a member list is new and may have replaced a lost one.
-        let has_same_members = before.as_ref().is_some_and(|names| names.iter().cloned().eq(present.iter().cloned()));
+        let is_peer = |name: &&Arc<str>| *name != self.name();
+        let has_same_members =
+            before.as_ref().is_some_and(|names| names.iter().filter(is_peer).eq(present.iter().filter(is_peer)));
+        // The previous incarnation is not listed if it never recovered its slots (`is_unconfirmed_member`).
+        let was_listed = before.as_ref().is_some_and(|names| names.contains(self.name())) || !is_enabled(Rule::B6);
         let trusts_journal = (tracker.is_static && has_same_members) || !is_enabled(Rule::B6);
         let mut started = Vec::with_capacity(batches.len());
         for (is_past_startup, slots, groups) in batches {
@@ -256,7 +265,7 @@ impl Node {
             departed.retain(|name| !missing.contains(name));
             let to_query = missing.clone();
             let unreachable = if is_enabled(Rule::B4) { BTreeSet::new() } else { missing.clone() };
-            let is_only_owner = missing.is_empty() || (trusts_journal && !is_past_startup);
+            let is_only_owner = missing.is_empty() || (trusts_journal && was_listed && !is_past_startup);
             let own = if is_only_owner { OwnRecords::PendingAt(tracker.startup_floor) } else { OwnRecords::InDoubt };
             started.push(Recovery {
                 id: tracker.next_recovery_id.fetch_add(1, Ordering::Relaxed),
@@ -445,7 +454,7 @@ impl Node {
                     }
                     // The age check runs later, once the members have responded.
                     if !fetched.is_empty() {
-                        tracker.records.append_of_any_age(fetched).await?;
+                        tracker.start_in_order(self.append_fetched(tracker, id, fetched)).await?;
                     }
                     Ok::<(), Error>(())
                 };
@@ -460,6 +469,20 @@ impl Node {
         *has_marks = true;
         // The member counts as having responded only if all its records were stored.
         append_error.map_or(Ok(all_missing), |error| Err(PeerError::Remote(error)))
+    }
+
+    /// Appends the records of a page. Their slots may have moved since the request:
+    ///
+    /// - If a slot has returned under a later term, that term's recovery fetches the records itself. Appending them
+    ///   here could turn records that it has taken over back into replicas.
+    /// - If a slot is elsewhere, its new owner may still fetch the records from here, but its replicas must stay.
+    async fn append_fetched(&self, tracker: &ReplicaTracker, id: u64, mut fetched: Vec<Record>) -> Result<(), Error> {
+        let (recovering, active) = (self.recovering_slots(tracker, id), self.active_slots());
+        fetched.retain(|Record { id: RecordId { place, version }, .. }| {
+            recovering.contains(place.slot)
+                || (!active.contains(place.slot) && tracker.records.newest_version(place) < Some(*version))
+        });
+        tracker.records.append_of_any_age(fetched).await.map(drop)
     }
 
     /// Returns the complete record, fetching its value in pieces if it was too large to send inline.
@@ -487,21 +510,24 @@ impl Node {
         let terms = slots.pairs();
         // A cancelled fetch may still have an append queued. The journal runs operations in order, so this empty one
         // acts as a barrier.
-        tracker.records.discard(Vec::new()).await?;
+        tracker.start_in_order(async { tracker.records.discard(Vec::new()).await }).await?;
         for group in &groups {
             self.adopt_group_records(tracker, group, &terms, age_check).await?;
         }
-        let held = Arc::new(self.ownership().still_held(&terms));
+        let held = self.ownership().still_held(&terms);
         tracker.mark_unreplicated(&held);
-        // Wait for any flusher stop that was decided before these slots arrived. Later stops skip them.
-        drop(tracker.flush_order.lock());
         for group in &groups {
-            tracker.records.take_up_in(group.name(), held.clone()).await?;
+            let take_up = async {
+                // A slot with a later term must not be flushed until that term's recovery has checked its records.
+                let held = Arc::new(self.ownership().still_held(&terms));
+                tracker.records.take_up_in(group.name(), held).await
+            };
+            tracker.start_in_order(take_up).await?;
         }
-        // A claim may have stopped the flushers just before they were started above.
+        // A journal that queues records only after its first poll may have missed a claim's stop.
         self.stop_flushing_inactive(&held);
         tracker.recoveries.lock().retain(|recovery| recovery.id != id);
-        let slots = slots.intersection(&held);
+        let slots = slots.intersection(&self.ownership().still_held(&terms));
         tracker.mark_recovered(&groups, &slots);
         self.publish_recovered(tracker, slots.clone());
         tracker.pending_cleanup.lock().push(FinishedRecovery { sources: responded, groups: names, slots });

@@ -7,13 +7,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
+    pin::pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::{
@@ -65,7 +67,12 @@ pub(crate) struct ReplicaTracker {
     /// Departed members that were removed from the journal's member list, but whose replicas a peer may still rely on
     /// (`departed.rs`).
     pub(super) departed: Mutex<BTreeSet<Arc<str>>>,
-    /// Held from the decision to stop flushers until they are stopped, so that a late stop does not undo a takeover.
+    /// Whether this incarnation has had all records of its slots at some time since the last group was opened.
+    pub(super) has_recovered_once: AtomicBool,
+    /// Serializes the opening of write-behind groups.
+    pub(crate) opening: Mutex<()>,
+    /// Held from a check of the claims until the journal has received the resulting call, so that a decision from an
+    /// earlier term cannot undo one from a later term. Taken before all other locks.
     pub(super) flush_order: Mutex<()>,
     /// The next recovery ID. IDs are never reused, because the task of a replaced recovery may still be running.
     pub(super) next_recovery_id: AtomicU64,
@@ -174,6 +181,8 @@ impl ReplicaTracker {
             partial: ValueAssembler::default(),
             recoveries: Mutex::default(),
             departed: Mutex::default(),
+            has_recovered_once: AtomicBool::new(false),
+            opening: Mutex::default(),
             flush_order: Mutex::default(),
             next_recovery_id: AtomicU64::new(0),
             pending_cleanup: Mutex::default(),
@@ -186,6 +195,27 @@ impl ReplicaTracker {
         &self.records
     }
 
+    /// Runs `call`, holding `flush_order` during its first poll, in which the journal queues the operation.
+    pub(super) async fn start_in_order<T>(&self, call: impl Future<Output = T>) -> T {
+        let mut call = pin!(call);
+        let immediate = {
+            let _order = self.flush_order.lock();
+            call.as_mut().now_or_never()
+        };
+        match immediate {
+            Some(result) => result,
+            None => call.await,
+        }
+    }
+
+    /// Forgets the recoveries of `slots` under terms before `term`, in which another node served them. That node may
+    /// have flushed and overwritten the local records, so they are no longer reported as pending (B5).
+    pub(super) fn forget_recoveries_before(&self, term: Version, slots: &SlotSet) {
+        for recovered in self.progress.lock().groups.values_mut() {
+            *recovered = recovered.map_slots(|own, all| if *own < term { all.difference(slots) } else { all.clone() });
+        }
+    }
+
     /// Restarts recovery for a newly opened group. Peers may hold its records, and any recovered earlier were never
     /// scheduled for flushing.
     pub(crate) fn on_group_opened(&self, group: &str, ownership: &SlotOwnership) {
@@ -194,6 +224,7 @@ impl ReplicaTracker {
         progress.groups_opened += 1;
         drop(progress);
         ownership.reset_recovered();
+        self.has_recovered_once.store(false, Ordering::Relaxed);
         self.changed.send_replace(());
         self.work.notify_one();
     }

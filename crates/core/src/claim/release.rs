@@ -59,7 +59,8 @@ impl Node {
             self.groups().iter().for_each(|group| group.detach(&stops));
             self.redirect_lock_waiters(|slot| stops.contains(slot));
         }
-        self.stop_flushing(&stops);
+        // A slot whose grace period has ended is no longer served, but is still flushed until now.
+        self.release_records(&stops.union(&hands_over), claim);
         if !hands_over.is_empty() {
             tracing::info!(to = %claimer, slots = hands_over.len(), "released slots");
         }

@@ -242,7 +242,7 @@ impl Group {
         locked: LockedWrite,
         on_success: OnSuccess<'_>,
     ) -> Result<Acknowledgement, Error> {
-        let GroupInner { records: Some(records), node, .. } = &*self.0 else { return Err(not_owner_error()) };
+        let GroupInner { records: Some(_), node, .. } = &*self.0 else { return Err(not_owner_error()) };
         let (key, slot) = (&write.key, locked.slot());
         let (change, ttl) = match &write.op {
             WriteOp::Put { value, ttl } => (Change::Put(value.clone()), *ttl),
@@ -268,11 +268,7 @@ impl Group {
         let Some(permit) = self.finish_write(key, locked, commit, on_success, apply).await else {
             return self.redo_on_new_owner(write, id).await;
         };
-        records.recorded(&id);
-        if !node.ownership().holds(slot) {
-            // A concurrent claim may have stopped the flusher just before it was notified of this record.
-            node.stop_flushing_inactive(&[slot].into_iter().collect());
-        }
+        node.schedule_flush(&id);
         if appended == RecordDurability::Unknown {
             Err(unconfirmed_replica_error())
         } else {

@@ -6,7 +6,7 @@ use super::Node;
 use crate::{
     Error, ErrorKind, Loader, Ring, Store,
     behind::{Records, ReplicaTracker},
-    group::{Consistency, Group, GroupConfig, GroupWriteMode},
+    group::{Consistency, Group, GroupConfig, GroupWriteMode, WeakGroup},
 };
 
 impl Node {
@@ -62,6 +62,11 @@ impl Node {
         let is_alone = self.view().peers().next().is_none();
         if self.0.config.ring != Ring::Slots || !(is_alone || self.uses_claims()) {
             return invalid("a group that writes behind needs slot handoff: use the slot ring and gRPC between nodes");
+        }
+        // Check the name first, because resetting the recovery of an open group would put its records in doubt.
+        let _opening = tracker.opening.lock();
+        if self.0.groups.read().by_name.get(name).is_some_and(WeakGroup::is_open) {
+            return invalid(&format!("group {name:?} is open already"));
         }
         let records = tracker.records().clone();
         // Reset recovery twice: before the group can receive requests, and again once recovery can see it.

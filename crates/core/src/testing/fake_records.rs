@@ -70,6 +70,7 @@ struct VolatileState {
     held: watch::Sender<bool>,
     appends: watch::Sender<usize>,
     next_discard: Mutex<Option<oneshot::Receiver<Error>>>,
+    next_take_up: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
 impl FakeRecords {
@@ -106,6 +107,14 @@ impl FakeRecords {
     pub fn hold_next_discard(&self) -> oneshot::Sender<Error> {
         let (sender, receiver) = oneshot::channel();
         *self.volatile.next_discard.lock() = Some(receiver);
+        sender
+    }
+
+    /// Lets the next take-up queue its records but delays its result until the returned sender is dropped.
+    #[must_use]
+    pub fn hold_next_take_up(&self) -> oneshot::Sender<()> {
+        let (sender, receiver) = oneshot::channel();
+        *self.volatile.next_take_up.lock() = Some(receiver);
         sender
     }
 
@@ -198,6 +207,10 @@ impl FakeRecords {
         Box::pin(async move {
             let queued = queued.await?;
             self.volatile.to_flush.lock().extend(queued);
+            let held = self.volatile.next_take_up.lock().take();
+            if let Some(held) = held {
+                let _released = held.await;
+            }
             Ok(())
         })
     }

@@ -8,10 +8,12 @@ use std::{
 use futures_util::future::BoxFuture;
 use larder_core::{
     PeerService, Version,
+    behind::RecordsReply,
     claim::{SlotCall, SlotReply, SlotRequest},
     peer::{PeerResponse, PeerWrite, ReceivedGet},
 };
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use super::*;
 
@@ -22,6 +24,7 @@ pub(crate) struct MessageFilter {
     is_disabled: AtomicBool,
     call_count: AtomicUsize,
     withheld: Mutex<Vec<SlotRequest>>,
+    next_page: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
 impl MessageFilter {
@@ -33,6 +36,7 @@ impl MessageFilter {
             is_disabled: AtomicBool::new(false),
             call_count: AtomicUsize::new(0),
             withheld: Mutex::default(),
+            next_page: Mutex::default(),
         });
         cluster.network.add(cluster.nodes[index].name().clone(), this.clone());
         this
@@ -41,6 +45,24 @@ impl MessageFilter {
     /// Lets all further messages through.
     pub(crate) fn disable(&self) {
         self.is_disabled.store(true, Ordering::Relaxed);
+    }
+
+    /// Delays the node's next reply that contains write-behind records until the returned sender is used or dropped.
+    pub(crate) fn hold_next_page(&self) -> oneshot::Sender<()> {
+        let (sender, receiver) = oneshot::channel();
+        *self.next_page.lock() = Some(receiver);
+        sender
+    }
+
+    async fn forward(&self, request: SlotRequest) -> Result<SlotReply, Error> {
+        let reply = self.service.slots(request).await?;
+        let has_records =
+            matches!(&reply, SlotReply::Records(RecordsReply::Page { records, .. }) if !records.is_empty());
+        let held = self.next_page.lock().take_if(|_| has_records);
+        if let Some(held) = held {
+            let _released = held.await;
+        }
+        Ok(reply)
     }
 
     /// Returns the number of slot calls sent to the node, including withheld ones.
@@ -70,7 +92,7 @@ impl PeerService for MessageFilter {
     fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
         self.call_count.fetch_add(1, Ordering::Relaxed);
         if self.is_disabled.load(Ordering::Relaxed) || !(self.should_withhold)(&request.call) {
-            return self.service.slots(request);
+            return Box::pin(self.forward(request));
         }
         self.withheld.lock().push(request);
         Box::pin(pending())

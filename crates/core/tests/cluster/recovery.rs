@@ -2,9 +2,10 @@
 //! be lost or flushed over a newer one (B4, B5).
 
 use larder_core::{
-    ErrorKind, MemberState,
+    ErrorKind, MemberState, Value,
     behind::{Holder, Records},
     claim::SlotCall,
+    peer::Condition,
     testing::fake_records::FakeRecords,
 };
 use tokio::time::sleep;
@@ -13,7 +14,7 @@ use super::{
     behind::{WriteBehindCluster, some},
     handoff::{members_with_states, wait_until_settled},
     message_filter::MessageFilter,
-    replicated::{start_nodes, start_static_nodes, three_nodes},
+    replicated::{disks, start_nodes, start_static_nodes, three_nodes},
     *,
 };
 
@@ -41,6 +42,25 @@ async fn drain(fixture: &WriteBehindCluster, index: Option<usize>) {
     }
     wait_until_settled(&fixture.cluster).await;
     sleep(HANDOFF_WAIT).await;
+}
+
+/// Gives the `present` nodes a view of themselves in which all but the `serving` ones are draining.
+async fn serve_only(fixture: &WriteBehindCluster, present: &[usize], serving: &[usize]) {
+    let nodes = &fixture.cluster.nodes;
+    let draining = present.iter().filter(|index| !serving.contains(index));
+    let states: Vec<_> = draining.map(|index| (*index, MemberState::Draining)).collect();
+    let all = members_with_states(&fixture.cluster, &states);
+    let listed = all.iter().filter(|member| present.iter().any(|index| *nodes[*index].name() == member.name));
+    let view = Members::new(listed.cloned()).unwrap();
+    for index in present {
+        nodes[*index].change_view(view.clone()).unwrap();
+    }
+    sleep(HANDOFF_WAIT).await;
+}
+
+fn open_group(fixture: &WriteBehindCluster, index: usize, name: &str) -> Result<Group, Error> {
+    let origin = Arc::new(fixture.table.clone());
+    fixture.cluster.nodes[index].open_group_behind(name, GroupConfig::default(), origin.clone(), origin, Duration::ZERO)
 }
 
 fn disk_full_error() -> Error {
@@ -257,4 +277,122 @@ async fn paused_owner_does_not_flush_over_its_dead_successors_writes() {
     drop(fixture.cluster.groups[owner].origin_turn().await);
     fixture.flush_all(&[owner]).await;
     assert_eq!(fixture.table.row("k"), some("new"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_page_of_a_superseded_recovery_does_not_demote_records() {
+    let (fixture, all @ [_, stand_in, third]) = with_pending_write().await;
+    let page = MessageFilter::install(&fixture.cluster, stand_in, |_| false).hold_next_page();
+    serve_only(&fixture, &all, &[third]).await;
+    // The key's slot leaves and returns, while other slots of the first recovery stay.
+    serve_only(&fixture, &all, &[third, stand_in]).await;
+    serve_only(&fixture, &all, &[third]).await;
+    assert_eq!(fixture.records(third, "k")[0].holder, Holder::Owner);
+    page.send(()).unwrap();
+    sleep(HANDOFF_WAIT).await;
+    assert_eq!(fixture.records(third, "k")[0].holder, Holder::Owner, "the late page demoted the record");
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_recovery_does_not_start_flushes_under_a_later_term() {
+    let (fixture, all) = (start_nodes(disks(2), &FakeTable::new(), 2).await, [0, 1]);
+    let second = all.map(|index| open_group(&fixture, index, "h").unwrap());
+    // Once both groups are past their startup recovery, they share the later ones.
+    sleep(HANDOFF_WAIT).await;
+    serve_only(&fixture, &all, &[0]).await;
+    second[0].put("k", Value::from("x"), None, Condition::Always, TIMEOUT).await.unwrap();
+    let first_group = fixture.disks[1].hold_next_take_up();
+    serve_only(&fixture, &all, &[1]).await;
+    serve_only(&fixture, &all, &[0]).await;
+    let later_recovery = fixture.disks[1].hold_next_discard();
+    serve_only(&fixture, &all, &[1]).await;
+    first_group.send(()).unwrap();
+    sleep(HANDOFF_WAIT).await;
+    assert_eq!(fixture.disks[1].flush().await.unwrap(), 0, "the record's age has not been checked");
+    drop(later_recovery);
+    sleep(HANDOFF_WAIT).await;
+    assert_eq!(fixture.disks[1].flush().await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slot_that_is_claimed_after_its_grace_period_is_no_longer_flushed() {
+    let (fixture, all @ [owner, stand_in, third]) = with_pending_write().await;
+    MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Records(_)));
+    let draining = members_with_states(&fixture.cluster, &[(owner, MemberState::Draining)]);
+    fixture.cluster.nodes[owner].change_view(draining).unwrap();
+    sleep(2 * GroupConfig::default().hot_lease).await;
+    serve_only(&fixture, &all, &[stand_in, third]).await;
+    sleep(2 * FAILOVER_WAIT).await;
+    fixture.put(stand_in, "k", "new").await.unwrap();
+    fixture.flush_all(&[stand_in, owner]).await;
+    assert_eq!(fixture.table.row("k"), some("new"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn opening_a_group_twice_does_not_restart_its_recovery() {
+    let (fixture, [owner, ..]) = with_pending_write().await;
+    fixture.disks[owner].clear_flush_queue();
+    fixture.advance_horizon(&[0, 1, 2]).await;
+    assert_eq!(open_group(&fixture, owner, "g").map(drop).unwrap_err().kind(), ErrorKind::Invalid);
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.dead_letters(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn static_node_distrusts_its_old_records_after_an_interrupted_start() {
+    let (fixture, [owner, ..]) = with_replaced_owner().await;
+    fixture.disks.iter().for_each(FakeRecords::forget_marks);
+    let restarted_disks = || fixture.disks.iter().map(FakeRecords::restarted).collect::<Vec<_>>();
+    let disks = restarted_disks();
+    // The first start stores the members' horizon, but never reaches the age check.
+    let _takeover = disks[owner].hold_next_discard();
+    let first = start_static_nodes(disks, &fixture.table).await;
+    sleep(HANDOFF_WAIT).await;
+    (0..3).for_each(|index| first.kill(index));
+    first.disks.iter().for_each(|disk| disk.fail(disk_full_error()));
+    assert_eq!(first.records(owner, "k").len(), 1);
+    let second = start_static_nodes(restarted_disks(), &fixture.table).await;
+    sleep(FAILOVER_WAIT).await;
+    second.flush_all(&[owner]).await;
+    assert_eq!((second.table.row("k"), second.dead_letters()), (some("new"), vec![(owner, "k".to_owned())]));
+    assert_eq!(second.disks[owner].members().unwrap().len(), 3, "the next start trusts the journal again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_owner_does_not_confirm_old_records_to_a_redirected_claimer() {
+    let (mut fixture, all @ [owner, stand_in, third]) = with_replaced_owner().await;
+    fixture.disks.iter().for_each(FakeRecords::forget_marks);
+    resume(&mut fixture, owner);
+    // The successor's own claim is lost, so it redirects the third node to the replaced owner.
+    let claims = MessageFilter::install(
+        &fixture.cluster,
+        owner,
+        |call| matches!(call, SlotCall::Claim(claim) if claim.redirected_by.is_none()),
+    );
+    serve_only(&fixture, &all, &[stand_in, third]).await;
+    serve_only(&fixture, &all, &[third]).await;
+    claims.disable();
+    sleep(FAILOVER_WAIT).await;
+    fixture.flush_all(&[third]).await;
+    assert_eq!((fixture.table.row("k"), fixture.dead_letters()), (some("new"), vec![(third, "k".to_owned())]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn departed_member_still_counts_if_the_slot_moves_on_during_recovery() {
+    let fixture = start_nodes(disks(4), &FakeTable::new(), 4).await;
+    let (owner, stand_in) = (fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
+    let others: Vec<usize> = (0..4).filter(|index| ![owner, stand_in].contains(index)).collect();
+    let present @ [_, next, last] = [owner, others[0], others[1]];
+    fixture.put(owner, "k", "x").await.unwrap();
+    others.iter().for_each(|index| fixture.disks[*index].reject_appends(Some(disk_full_error())));
+    fixture.kill(stand_in);
+    fixture.shrink_view_to(&present);
+    sleep(FAILOVER_WAIT).await;
+    fixture.cluster.nodes[owner].limit_handoffs(0);
+    MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Records(_)));
+    serve_only(&fixture, &present, &[next]).await;
+    serve_only(&fixture, &present, &[last]).await;
+    fixture.kill(owner);
+    sleep(4 * FAILOVER_WAIT).await;
+    assert_eq!(fixture.cluster.get(last, "k").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }

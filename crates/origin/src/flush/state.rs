@@ -543,7 +543,7 @@ impl Flusher {
         self.keys.is_empty()
     }
 
-    /// Returns when a write that arrived at `successes_at_start` is due, rounded up to the end of a batching window.
+    /// Returns when a write that arrived at `since` is due, rounded up to the end of a batching window.
     fn due_at(&mut self, since: Instant) -> Instant {
         if self.draining_until.is_some() || self.delay_suspensions > 0 {
             return since;

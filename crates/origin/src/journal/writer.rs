@@ -13,8 +13,8 @@
 //! *A full disk* fails a write before the sync. redb then rejects all operations, so the writer reopens the database on
 //! the same file handle. This is safe because a power failure could have left the file in the same state: a commit
 //! writes unreferenced pages first, then the header, whose two halves are checksummed. Synced data is untouched and no
-//! sync has failed. After reopening, the last commit number shows whether the commit succeeded anyway. See `full` for
-//! how the writer continues.
+//! sync has failed. After reopening, the last commit number shows whether the commit succeeded anyway. See `full_disk`
+//! for how the writer continues.
 //!
 //! Some network file systems report a full disk only during the sync. That counts as a failed sync.
 
