@@ -4,7 +4,7 @@
 //! - [`Records`] is the interface to the journal, which stores them locally and flushes them.
 //! - `replica_tracker.rs` tracks the slots for which this node has every record.
 //! - `maintenance.rs` is the background task. It recovers records from peers (`recovery.rs`) and replicates them
-//!   (`replicas.rs`).
+//!   (`replicas.rs`). `peer_requests.rs` answers both kinds of request.
 //! - `group/behind.rs` connects all this to a group's reads and writes.
 //!
 //! **The journal makes no decisions.** This module decides which records the node flushes, when a slot is served, where
@@ -17,6 +17,7 @@ mod explore;
 mod horizon;
 mod maintenance;
 mod message;
+mod peer_requests;
 mod pieces;
 mod record;
 mod recovery;

@@ -1,4 +1,4 @@
-//! Replicates records and flush marks to peers, and stores the replicas that peers send (B1, B5).
+//! Replicates records and flush marks to peers (B1, B5). `peer_requests.rs` is the receiving side.
 //!
 //! A record is written to the owner's journal and a peer's concurrently. A write therefore waits for one sync instead
 //! of two, and twice as many writes share each sync. If the local append fails, the replica is rolled back; if that
@@ -19,13 +19,13 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::{
-    Appended, Holder, Mark, Record, RecordId, ReplicaTracker,
-    coverage::{replica_owner, slots_by_stand_in},
-    message::{FetchCursor, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply, SentRecord},
-    pieces::{split_for_sending, take_message, take_replica_batch},
+    Holder, Mark, Record, ReplicaTracker,
+    coverage::slots_by_stand_in,
+    message::{PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply},
+    pieces::{split_for_sending, take_replica_batch},
 };
 use crate::{
-    Change, Error, ErrorKind, Node, Version, View,
+    Error, ErrorKind, Node, Version, View,
     claim::{SlotCall, SlotReply},
     peer::PeerError,
     placement::{Slot, SlotSet},
@@ -43,12 +43,6 @@ const REPLICATE_ATTEMPTS_MAX: usize = 3;
 
 /// The maximum number of flush mark messages in flight to one member.
 const MARK_MESSAGES_MAX: usize = 8;
-
-/// The time, beyond the origin's timeout, that flushes in flight get to persist their results.
-const RELEASE_GRACE: Duration = Duration::from_secs(1);
-
-/// How long to wait for flushes in flight if the group is not open, so that its timeout is unknown.
-const RELEASE_WAIT: Duration = Duration::from_secs(10);
 
 /// How durable a record is after it was appended locally.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -410,171 +404,6 @@ impl Node {
         }
         Ok(())
     }
-
-    /// Handles a peer's replication or recovery request.
-    pub(crate) async fn handle_records_call(&self, from: &Arc<str>, call: RecordsCall) -> Result<RecordsReply, Error> {
-        let Some(tracker) = self.replica_tracker() else {
-            return Err(Error::new(
-                ErrorKind::Invalid,
-                "this node has no journal: configure one on every node of a write-behind group",
-            ));
-        };
-        let RecordsCall { group, op } = call;
-        match op {
-            RecordsOp::Replicate { records, marks, horizon } => {
-                if horizon > tracker.records.horizon(&group) {
-                    tracker.records.raise_horizon(group, horizon).await?;
-                }
-                self.store_replicas(tracker, from, records, marks).await
-            }
-            RecordsOp::Piece { id, offset, bytes } => {
-                tracker.partial.add(from, id, offset, &bytes, self.clock().now())?;
-                Ok(RecordsReply::Done)
-            }
-            RecordsOp::Fetch { slots, .. } if slots.is_empty() => {
-                let missing = self.members_relied_on(tracker).await;
-                Ok(RecordsReply::Page { records: Vec::new(), marks: Vec::new(), missing, horizon: Version::ZERO })
-            }
-            RecordsOp::Fetch { slots, after } => self.read_records_page(tracker, group, slots, after).await,
-            RecordsOp::FetchPiece { id, offset } => {
-                let record = tracker.records.record(id).await?;
-                let value = match record.map(|record| record.change) {
-                    Some(Change::Put(value)) => value.into_bytes(),
-                    _ => bytes::Bytes::new(),
-                };
-                let start = usize::try_from(offset).unwrap_or(usize::MAX).min(value.len());
-                Ok(RecordsReply::Piece(value.slice(start..value.len().min(start + PIECE_LEN))))
-            }
-            RecordsOp::RollBack { id } => self.drop_replica(tracker, from, id).await,
-            RecordsOp::Forget { slots } => {
-                self.forget_records(tracker, from, group, slots).await?;
-                tracker.changed.send_replace(());
-                Ok(RecordsReply::Done)
-            }
-        }
-    }
-
-    async fn store_replicas(
-        &self,
-        tracker: &ReplicaTracker,
-        from: &Arc<str>,
-        records: Vec<SentRecord>,
-        marks: Vec<Mark>,
-    ) -> Result<RecordsReply, Error> {
-        if records.iter().any(|sent| self.ownership().holds(sent.record.id.place.slot)) {
-            return Err(slot_active_error());
-        }
-        let assemble =
-            |sent| tracker.partial.assemble(from, sent).map(|record| record.held_as(Holder::CopyFor(from.clone())));
-        let records = records.into_iter().map(assemble).collect::<Result<Vec<_>, Error>>()?;
-        let slots: Vec<Slot> = records.iter().map(|record| record.id.place.slot).collect();
-        let appended = async {
-            // The age of a replica is checked only when it is taken over.
-            let appended =
-                if records.is_empty() { Vec::new() } else { tracker.records.append_of_any_age(records).await? };
-            let buried = slots.into_iter().zip(appended).filter(|(_, outcome)| *outcome == Appended::Buried);
-            tracker.reports.note_dropped(buried.map(|(slot, _)| (slot, from.clone())));
-            Ok(())
-        };
-        let settled = async { if marks.is_empty() { Ok(()) } else { tracker.records.settle(marks).await } };
-        let (appended, settled) = tokio::join!(appended, settled);
-        appended.and(settled)?;
-        Ok(RecordsReply::Done)
-    }
-
-    /// Drops a replica that this node stores for `owner`.
-    async fn drop_replica(
-        &self,
-        tracker: &ReplicaTracker,
-        owner: &Arc<str>,
-        id: RecordId,
-    ) -> Result<RecordsReply, Error> {
-        if self.ownership().holds(id.place.slot) {
-            return Err(slot_active_error());
-        }
-        let replica = tracker.records.record(id.clone()).await?;
-        if replica.is_some_and(|record| record.holder == Holder::CopyFor(owner.clone())) {
-            tracker.records.discard(vec![id]).await?;
-        }
-        Ok(RecordsReply::Done)
-    }
-
-    /// Stops flushing `slots` and returns the next page of their records or flush marks. Fails if any of them is active
-    /// here (C2, B4).
-    async fn read_records_page(
-        &self,
-        tracker: &ReplicaTracker,
-        group: Arc<str>,
-        slots: SlotSet,
-        after: FetchCursor,
-    ) -> Result<RecordsReply, Error> {
-        if self.ownership().is_active_for_any(&slots) {
-            return Err(slot_active_error());
-        }
-        let slots = Arc::new(slots);
-        if after == FetchCursor::Start {
-            let wait = self.group(&group).map_or(RELEASE_WAIT, |group| group.config().hard_timeout + RELEASE_GRACE);
-            tracker.records.release(slots.clone(), Instant::now() + wait).await;
-        }
-        let mut missing = tracker.missing_members_for(&group, &slots);
-        let after_mark = match after {
-            FetchCursor::Mark(place) => Some(place),
-            FetchCursor::Start | FetchCursor::Record(_) => {
-                let after = if let FetchCursor::Record(id) = after { Some(id) } else { None };
-                let page = tracker.records.records(group.clone(), slots.clone(), after, RECORDS_LEN).await?;
-                if let Some(first) = page.first() {
-                    let has_all = |slot| tracker.is_recovered(&group, slot, self.ownership().last_active_term(slot));
-                    let is_recovered = has_all(first.id.place.slot);
-                    if !is_recovered {
-                        missing.push(self.name().clone());
-                    }
-                    // The recovery status applies to the whole page, so end the page where it changes.
-                    let page = page.into_iter().take_while(|record| has_all(record.id.place.slot) == is_recovered);
-                    let records = take_message(&mut page.map(|record| split_for_sending(record).0).peekable());
-                    return Ok(RecordsReply::Page { records, marks: Vec::new(), missing, horizon: Version::ZERO });
-                }
-                None
-            }
-        };
-        let mut marks = tracker.records.marks(group.clone(), slots, after_mark).await?;
-        marks.truncate(RECORDS_MAX);
-        // Read the horizon after the marks, so that it covers marks dropped in between.
-        let horizon = tracker.records.horizon(&group);
-        Ok(RecordsReply::Page { records: Vec::new(), marks, missing, horizon })
-    }
-
-    /// Drops the records in `slots` after `owner` has recovered them, except replicas stored for that owner.
-    async fn forget_records(
-        &self,
-        tracker: &ReplicaTracker,
-        owner: &Arc<str>,
-        group: Arc<str>,
-        slots: SlotSet,
-    ) -> Result<(), Error> {
-        let (slots, replica) = (Arc::new(slots), Holder::CopyFor(owner.clone()));
-        let mut after: Option<RecordId> = None;
-        loop {
-            let page = tracker.records.records(group.clone(), slots.clone(), after, RECORDS_LEN).await?;
-            // Check on every page: if the slots returned during the disk read, this node owns their records again.
-            if self.ownership().is_active_for_any(&slots) {
-                return Err(slot_active_error());
-            }
-            let Some(last) = page.last() else {
-                tracker.mark_recovered_elsewhere(&group, &slots);
-                return Ok(());
-            };
-            after = Some(last.id.clone());
-            let (mut ids, mut replicas) = (Vec::new(), Vec::new());
-            for Record { id, holder, .. } in page.into_iter().filter(|record| record.holder != replica) {
-                replicas.extend(replica_owner(&holder).map(|owner| (id.place.slot, owner)));
-                ids.push(id);
-            }
-            if !ids.is_empty() {
-                tracker.reports.note_dropped(replicas);
-                tracker.records.discard(ids).await?;
-            }
-        }
-    }
 }
 
 /// Returns whether the peer may have applied the request despite `error`.
@@ -594,8 +423,4 @@ pub(crate) fn unconfirmed_replica_error() -> Error {
 fn no_replica_target_error() -> Error {
     let message = "no other member can be reached to store second copies of writes: restart one";
     Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1))
-}
-
-fn slot_active_error() -> Error {
-    Error::new(ErrorKind::OwnerUnreachable, "the receiving node still serves the slot: claim it first")
 }
