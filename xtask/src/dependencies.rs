@@ -1,14 +1,15 @@
 //! Checks third-party dependencies: allowed licences and sources, one version of each, and a single TLS library.
 //!
+//! cargo resolves the graph and the `spdx` crate evaluates licences, so this module holds only the policy. cargo-deny
+//! could enforce it too, but takes minutes to compile.
+//!
 //! Security advisories are not checked, because that would need network access on every run.
-
-use std::collections::BTreeMap;
 
 use spdx::{Expression, LicenseReq, ParseMode};
 
 use crate::{
     TaskResult,
-    workspace::{DependencyGraph, Package, Workspace},
+    workspace::{DependencyGraph, Package, PackageVersions, Workspace, linked_packages},
 };
 
 /// Licences that require at most a notice when linked into an MIT or Apache-2.0 binary.
@@ -54,14 +55,14 @@ const BANNED: &[(&str, &str)] = &[
 const TLS: &str = "all TLS must use rustls with the ring provider";
 
 pub(crate) fn check(workspace: &Workspace) -> TaskResult {
-    let graph = &workspace.graph;
+    let (graph, linked) = (&workspace.graph, linked_packages()?);
     let violations: Vec<String> =
-        [check_licences(graph), check_sources(graph), check_duplicates(graph), check_banned(graph)]
+        [check_licences(graph), check_sources(graph), check_duplicates(&linked), check_banned(graph)]
             .into_iter()
             .flatten()
             .collect();
     if violations.is_empty() {
-        println!("{} packages, {} of them linked.", graph.packages.len(), graph.linked().len());
+        println!("{} packages, {} of them linked.", graph.packages.len(), linked.values().flatten().count());
         return Ok(());
     }
     Err(format!("Violations: {}.\n{}", violations.len(), violations.join("\n")).into())
@@ -96,17 +97,13 @@ fn check_sources(graph: &DependencyGraph) -> Vec<String> {
     graph.packages.iter().filter(is_off_registry).map(message).collect()
 }
 
-fn check_duplicates(graph: &DependencyGraph) -> Vec<String> {
-    let mut versions: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for (package, dependents) in graph.linked().into_values() {
-        let dependents = dependents.join(", ");
-        versions.entry(&package.name).or_default().push(format!("{} (for {dependents})", package.version));
-    }
-    let excess = versions.iter().filter(|(name, versions)| versions.len() > 1 && !is_allowed_duplicate(name));
-    let mut violations: Vec<String> =
-        excess.map(|(name, versions)| format!("{name} is linked more than once: {}.", versions.join(", "))).collect();
-    let unused =
-        ALLOWED_DUPLICATES.iter().filter(|(name, _)| versions.get(name).is_none_or(|versions| versions.len() < 2));
+fn check_duplicates(linked: &PackageVersions) -> Vec<String> {
+    let is_duplicate = |name: &str| linked.get(name).is_some_and(|versions| versions.len() > 1);
+    let excess = linked.keys().filter(|name| is_duplicate(name) && !is_allowed_duplicate(name));
+    let message =
+        |name| format!("{name} is linked more than once: `cargo tree --all-features --duplicates` shows why.");
+    let mut violations: Vec<String> = excess.map(message).collect();
+    let unused = ALLOWED_DUPLICATES.iter().filter(|(name, _)| !is_duplicate(name));
     violations.extend(unused.map(|(name, _)| format!("{name} is linked once: remove it from ALLOWED_DUPLICATES.")));
     violations
 }
@@ -124,7 +121,6 @@ fn check_banned(graph: &DependencyGraph) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workspace::{Edge, EdgeKind, Node, Resolve, Target};
 
     fn package(name: &str, version: &str) -> Package {
         Package {
@@ -137,19 +133,14 @@ mod tests {
         }
     }
 
-    /// Builds a graph in which `ours` depends on each package with the given dependency kind.
-    fn graph(others: Vec<(Package, Option<&str>)>) -> DependencyGraph {
-        let edge = |(other, kind): &(Package, Option<&str>)| Edge {
-            pkg: other.id.clone(),
-            dep_kinds: vec![EdgeKind { kind: kind.map(str::to_owned) }],
-        };
-        let ours = package("ours", "0.1.0");
-        let node = Node { id: ours.id.clone(), deps: others.iter().map(edge).collect() };
-        DependencyGraph {
-            workspace_members: vec![ours.id.clone()],
-            packages: others.into_iter().map(|(other, _)| other).chain([ours]).collect(),
-            resolve: Resolve { nodes: vec![node] },
-        }
+    fn graph(package: Package) -> DependencyGraph {
+        DependencyGraph { packages: vec![package], ..DependencyGraph::default() }
+    }
+
+    /// Returns whether `name` is reported when it is linked in the given versions.
+    fn is_reported(name: &str, versions: &[&str]) -> bool {
+        let linked = [(name.into(), versions.iter().map(|&version| version.into()).collect())].into();
+        check_duplicates(&linked).iter().any(|line| line.starts_with(name))
     }
 
     fn licence_of(text: Option<&str>) -> Option<String> {
@@ -171,37 +162,26 @@ mod tests {
     #[test]
     fn package_not_from_crates_io_is_rejected() {
         let git = Package { source: Some("git+https://example.org/x".into()), ..package("other", "1.0.0") };
-        assert_eq!(check_sources(&graph(vec![(git, None)])).len(), 1);
-        assert!(check_sources(&graph(vec![(package("other", "1.0.0"), None)])).is_empty());
+        assert_eq!(check_sources(&graph(git)).len(), 1);
+        assert!(check_sources(&graph(package("other", "1.0.0"))).is_empty());
     }
 
     #[test]
-    fn duplicate_versions_are_rejected_except_in_tests_and_macros() {
-        let twice = |kind| graph(vec![(package("other", "1.0.0"), None), (package("other", "2.0.0"), kind)]);
-        let about = |graph: &DependencyGraph| {
-            check_duplicates(graph).into_iter().filter(|line| line.starts_with("other")).count()
-        };
-        assert_eq!(about(&twice(None)), 1);
-        assert_eq!(about(&twice(Some("dev"))), 0);
-        let mut macros = twice(None);
-        macros.packages[1].targets = vec![Target { kind: vec!["proc-macro".into()] }];
-        assert_eq!(about(&macros), 0);
+    fn duplicate_versions_are_rejected() {
+        assert!(is_reported("other", &["v1.0.0", "v2.0.0"]));
+        assert!(!is_reported("other", &["v1.0.0"]));
     }
 
     #[test]
     fn unused_duplicate_exemption_is_rejected() {
         let (name, _) = ALLOWED_DUPLICATES[0];
-        let line = format!("{name} is linked once: remove it from ALLOWED_DUPLICATES.");
-        assert!(check_duplicates(&graph(vec![(package(name, "1.0.0"), None)])).contains(&line));
-        assert!(
-            !check_duplicates(&graph(vec![(package(name, "1.0.0"), None), (package(name, "2.0.0"), None)]))
-                .contains(&line)
-        );
+        assert!(is_reported(name, &["v1.0.0"]));
+        assert!(!is_reported(name, &["v1.0.0", "v2.0.0"]));
     }
 
     #[test]
     fn a_second_tls_library_is_refused() {
-        assert_eq!(check_banned(&graph(vec![(package("native-tls", "0.2.0"), Some("build"))])).len(), 1);
-        assert!(check_banned(&graph(vec![(package("ring", "0.17.0"), None)])).is_empty());
+        assert_eq!(check_banned(&graph(package("native-tls", "0.2.0"))).len(), 1);
+        assert!(check_banned(&graph(package("ring", "0.17.0"))).is_empty());
     }
 }

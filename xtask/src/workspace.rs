@@ -1,11 +1,12 @@
 //! Loads the input of the checks: the project's text files and its dependency graph.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
 };
 
+use proc_macro2::{LexError, TokenStream};
 use serde::Deserialize;
 
 use crate::{TaskResult, command::cargo};
@@ -24,6 +25,8 @@ pub(crate) struct Workspace {
 pub(crate) struct TextFile {
     pub(crate) path: String,
     pub(crate) text: String,
+    /// Empty unless this is a Rust file.
+    pub(crate) tokens: TokenStream,
 }
 
 /// The output of `cargo metadata`: workspace members and their dependencies.
@@ -31,7 +34,6 @@ pub(crate) struct TextFile {
 pub(crate) struct DependencyGraph {
     pub(crate) packages: Vec<Package>,
     pub(crate) workspace_members: Vec<String>,
-    pub(crate) resolve: Resolve,
 }
 
 #[derive(Clone, Default, Deserialize)]
@@ -42,7 +44,6 @@ pub(crate) struct Package {
     pub(crate) license: Option<String>,
     pub(crate) source: Option<String>,
     pub(crate) dependencies: Vec<Dependency>,
-    pub(crate) targets: Vec<Target>,
 }
 
 #[derive(Clone, Default, Deserialize)]
@@ -53,32 +54,8 @@ pub(crate) struct Dependency {
     pub(crate) features: Vec<String>,
 }
 
-#[derive(Clone, Default, Deserialize)]
-pub(crate) struct Target {
-    pub(crate) kind: Vec<String>,
-}
-
-#[derive(Default, Deserialize)]
-pub(crate) struct Resolve {
-    pub(crate) nodes: Vec<Node>,
-}
-
-#[derive(Default, Deserialize)]
-pub(crate) struct Node {
-    pub(crate) id: String,
-    pub(crate) deps: Vec<Edge>,
-}
-
-#[derive(Default, Deserialize)]
-pub(crate) struct Edge {
-    pub(crate) pkg: String,
-    pub(crate) dep_kinds: Vec<EdgeKind>,
-}
-
-#[derive(Default, Deserialize)]
-pub(crate) struct EdgeKind {
-    pub(crate) kind: Option<String>,
-}
+/// The versions of each package, by name.
+pub(crate) type PackageVersions = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns the project root, regardless of the working directory.
 pub(crate) fn root() -> PathBuf {
@@ -101,6 +78,13 @@ impl Workspace {
 }
 
 impl TextFile {
+    /// Fails if a Rust file cannot be split into tokens.
+    pub(crate) fn new(path: String, text: String) -> TaskResult<Self> {
+        let invalid = |error: LexError| format!("{path}:{}: is not valid Rust.", error.span().start().line);
+        let tokens = if path.ends_with(".rs") { text.parse().map_err(invalid)? } else { TokenStream::new() };
+        Ok(Self { path, text, tokens })
+    }
+
     /// Returns whether this is Rust source of the product or a tool, excluding tests and generated code.
     pub(crate) fn is_rust_source(&self) -> bool {
         self.is_rust() && self.path.contains("src/") && !self.is_test() && !self.path.contains("/generated/")
@@ -118,48 +102,38 @@ impl TextFile {
 impl DependencyGraph {
     /// Reads the graph for the host platform only. Other platforms' dependencies are neither built nor fetched.
     fn read() -> TaskResult<Self> {
-        let version = cargo(["-vV"]).output()?;
-        let version = String::from_utf8(version.stdout)?;
+        let version = cargo_output("-vV")?;
         let host = version.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("`cargo -vV` names no host.")?;
         let metadata =
-            cargo(["metadata", "--format-version", "1", "--locked", "--all-features", "--filter-platform", host])
-                .output()?;
-        if !metadata.status.success() {
-            return Err(String::from_utf8_lossy(&metadata.stderr).trim().to_owned().into());
-        }
-        Ok(serde_json::from_slice(&metadata.stdout)?)
+            cargo_output(&format!("metadata --format-version 1 --locked --all-features --filter-platform {host}"))?;
+        Ok(serde_json::from_str(&metadata)?)
     }
 
     pub(crate) fn members(&self) -> impl Iterator<Item = &Package> {
         self.packages.iter().filter(|package| self.workspace_members.contains(&package.id))
     }
-
-    /// Returns the packages linked into our binaries, each with the names of its dependents. Follows only normal
-    /// dependencies, and stops at procedural macros.
-    pub(crate) fn linked(&self) -> BTreeMap<&str, (&Package, Vec<&str>)> {
-        let packages: BTreeMap<&str, &Package> = self.packages.iter().map(|p| (p.id.as_str(), p)).collect();
-        let nodes: BTreeMap<&str, &Node> = self.resolve.nodes.iter().map(|n| (n.id.as_str(), n)).collect();
-        let mut linked: BTreeMap<&str, (&Package, Vec<&str>)> = BTreeMap::new();
-        let mut stack: Vec<(&str, &str)> = self.workspace_members.iter().map(|id| (id.as_str(), "")).collect();
-        while let Some((id, dependent)) = stack.pop() {
-            let Some(package) = packages.get(id).filter(|package| !package.is_procedural_macro()) else { continue };
-            let visited = linked.contains_key(id);
-            linked.entry(id).or_insert((package, Vec::new())).1.push(dependent);
-            if visited {
-                continue;
-            }
-            let edges = nodes.get(id).map_or(&[][..], |node| &node.deps);
-            let ordinary = edges.iter().filter(|edge| edge.dep_kinds.iter().any(|kind| kind.kind.is_none()));
-            stack.extend(ordinary.map(|edge| (edge.pkg.as_str(), package.name.as_str())));
-        }
-        linked
-    }
 }
 
-impl Package {
-    fn is_procedural_macro(&self) -> bool {
-        self.targets.iter().any(|target| target.kind.iter().any(|kind| kind == "proc-macro"))
+/// Returns the packages linked into our binaries. Dependencies of tests, build scripts and macros are not linked.
+pub(crate) fn linked_packages() -> TaskResult<PackageVersions> {
+    let tree = cargo_output(
+        "tree --workspace --locked --all-features --edges normal,no-proc-macro --prefix none --color never",
+    )?;
+    let mut linked = PackageVersions::new();
+    for mut words in tree.lines().map(str::split_whitespace) {
+        if let (Some(name), Some(version)) = (words.next(), words.next()) {
+            linked.entry(name.into()).or_default().insert(version.into());
+        }
     }
+    Ok(linked)
+}
+
+fn cargo_output(arguments: &str) -> TaskResult<String> {
+    let output = cargo(arguments.split(' ')).output()?;
+    if !output.status.success() {
+        return Err(String::from_utf8_lossy(&output.stderr).trim().into());
+    }
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 fn collect_files(root: &Path, dir: &Path, files: &mut Vec<TextFile>) -> TaskResult {
@@ -175,7 +149,7 @@ fn collect_files(root: &Path, dir: &Path, files: &mut Vec<TextFile>) -> TaskResu
             let name = path.strip_prefix(root)?.to_string_lossy().replace('\\', "/");
             // Skip files that aren't UTF-8.
             if let Ok(text) = fs::read_to_string(&path) {
-                files.push(TextFile { path: name, text });
+                files.push(TextFile::new(name, text)?);
             }
         }
     }
@@ -193,6 +167,20 @@ mod tests {
         assert!(workspace.file("xtask/src/workspace.rs").is_some_and(TextFile::is_rust_source));
         assert!(workspace.files.iter().all(|file| !file.path.starts_with("target/")));
         assert!(workspace.graph.members().any(|package| package.name == "larder-core"));
-        assert!(workspace.graph.linked().values().any(|(package, _)| package.name == "tokio"));
+    }
+
+    #[test]
+    fn dependencies_of_tests_and_macros_are_not_linked() {
+        let linked = linked_packages().unwrap();
+        assert_eq!(linked["tokio"].len(), 1);
+        for name in ["protox", "serde_derive", "syn", "cc"] {
+            assert!(!linked.contains_key(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn invalid_rust_is_reported_with_its_line() {
+        let error = TextFile::new("a.rs".into(), "\nuse a::{b".into()).err().unwrap();
+        assert_eq!(error.to_string(), "a.rs:2: is not valid Rust.");
     }
 }

@@ -1,5 +1,7 @@
 //! Checks for broken links between the project's Markdown files.
 
+use pulldown_cmark::{Event, LinkType, Options, Parser, Tag, TagEnd};
+
 use super::Violation;
 use crate::workspace::Workspace;
 
@@ -7,7 +9,7 @@ pub(super) fn check_links(workspace: &Workspace) -> Vec<Violation> {
     let mut violations = Vec::new();
     for file in workspace.files.iter().filter(|file| file.path.ends_with(".md")) {
         for (line, link) in links(&file.text) {
-            if let Some(reason) = link_error(workspace, &file.path, link) {
+            if let Some(reason) = link_error(workspace, &file.path, &link) {
                 violations.push(Violation::on_line(&file.path, line, format!("links to {link}: {reason}")));
             }
         }
@@ -15,26 +17,30 @@ pub(super) fn check_links(workspace: &Workspace) -> Vec<Violation> {
     violations
 }
 
-/// Returns the line and target of each `[text](target)` and `[name]: target` outside code blocks.
-fn links(markdown: &str) -> Vec<(usize, &str)> {
-    let mut links = Vec::new();
-    for (number, line) in prose(markdown) {
-        let inline = line.split("](").skip(1).filter_map(|rest| rest.split([')', ' ']).next());
-        let definition =
-            line.strip_prefix('[').and_then(|rest| rest.split_once("]: ")).map(|(_, target)| target.trim());
-        links.extend(inline.chain(definition).map(|link| (number, link)));
-    }
-    links
+pub(super) fn parse(markdown: &str) -> Parser<'_> {
+    Parser::new_ext(markdown, Options::ENABLE_TABLES)
 }
 
-/// The lines outside fenced blocks, numbered from 1.
-fn prose(markdown: &str) -> impl Iterator<Item = (usize, &str)> {
-    let mut fenced = false;
-    markdown.lines().enumerate().filter_map(move |(number, line)| {
-        let fence = line.trim_start().starts_with("```");
-        fenced ^= fence;
-        (!fenced && !fence).then_some((number + 1, line))
-    })
+/// Returns the 1-based line of a byte offset.
+pub(super) fn line_at(text: &str, offset: usize) -> usize {
+    text[..offset].matches('\n').count() + 1
+}
+
+/// Returns the line and target of each `[text](target)` and `[name]: target`.
+fn links(markdown: &str) -> Vec<(usize, String)> {
+    let parser = parse(markdown);
+    let definitions = parser.reference_definitions().iter();
+    let mut links: Vec<_> =
+        definitions.map(|(_, link)| (line_at(markdown, link.span.start), link.dest.to_string())).collect();
+    for (event, range) in parser.into_offset_iter() {
+        if let Event::Start(Tag::Link { link_type, dest_url, .. } | Tag::Image { link_type, dest_url, .. }) = event
+            && link_type == LinkType::Inline
+        {
+            links.push((line_at(markdown, range.start), dest_url.to_string()));
+        }
+    }
+    links.sort();
+    links
 }
 
 /// Returns the reason if a link in the document `from` is broken. External URLs are not checked.
@@ -51,7 +57,7 @@ fn link_error(workspace: &Workspace, from: &str, link: &str) -> Option<&'static 
         return Some("there is no such file");
     }
     let markdown = target.filter(|file| file.path.ends_with(".md") && !heading.is_empty())?;
-    let found = prose(&markdown.text).any(|(_, line)| line.starts_with('#') && anchor(line) == heading);
+    let found = headings(&markdown.text).iter().any(|text| anchor(text) == heading);
     (!found).then_some("there is no such heading")
 }
 
@@ -72,9 +78,23 @@ fn resolve_link(from: &str, link: &str) -> Option<String> {
     Some(parts.join("/"))
 }
 
+/// Returns the text of each heading, without markup.
+fn headings(markdown: &str) -> Vec<String> {
+    let (mut headings, mut text) = (Vec::new(), String::new());
+    for event in parse(markdown) {
+        match event {
+            Event::Start(Tag::Heading { .. }) => text.clear(),
+            Event::Text(part) | Event::Code(part) => text.push_str(&part),
+            Event::End(TagEnd::Heading(_)) => headings.push(text.clone()),
+            _ => {}
+        }
+    }
+    headings
+}
+
 /// Returns the anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
-    let text = heading.trim_start_matches('#').trim().to_lowercase();
+    let text = heading.to_lowercase();
     let kept = text.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
     kept.map(|c| if c == ' ' { '-' } else { c }).collect()
 }
@@ -85,7 +105,7 @@ mod tests {
     use crate::workspace::TextFile;
 
     fn link_violations(link: &str) -> Vec<String> {
-        let file = |path: &str, text: &str| TextFile { path: path.into(), text: text.into() };
+        let file = |path: &str, text: &str| TextFile::new(path.into(), text.into()).unwrap();
         let files = vec![
             file("docs/http.md", &format!("x\n\nsee [it]({link}).\n")),
             file("docs/config.md", "# The `[node]` table\n```\n# no heading\n```\n"),
@@ -121,7 +141,7 @@ mod tests {
 
     #[test]
     fn links_are_found_in_text_and_definitions_but_not_in_blocks() {
-        let markdown = "[a](b) and [c](d \"title\")\n[e]: f\n```sh\n[g](h)\n```\n";
-        assert_eq!(links(markdown), [(1, "b"), (1, "d"), (2, "f")]);
+        let markdown = "[a](b) and [c](d \"title\") `[x](y)` ![i](j)\n\n[e]: f\n```sh\n[g](h)\n```\n";
+        assert_eq!(links(markdown), [(1, "b".into()), (1, "d".into()), (1, "j".into()), (3, "f".into())]);
     }
 }

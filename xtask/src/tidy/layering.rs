@@ -107,7 +107,7 @@ pub(super) fn check_imports(workspace: &Workspace) -> Vec<Violation> {
         if rules.is_empty() {
             continue;
         }
-        for (line, path) in rust::extract_paths(&file.text) {
+        for (line, path) in rust::extract_paths(file.tokens.clone(), "") {
             let violated =
                 rules.iter().filter(|rule| rule.forbidden.iter().any(|forbidden| is_within(&path, forbidden)));
             let message = |rule: &&ImportRule| format!("must not use {path}: {}", rule.reason);

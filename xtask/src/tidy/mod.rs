@@ -62,17 +62,18 @@ mod testing {
     use crate::workspace::{Dependency, DependencyGraph, Package, TextFile};
 
     pub(super) fn with_file(path: &str, text: &str) -> Workspace {
-        Workspace { files: vec![TextFile { path: path.into(), text: text.into() }], ..Workspace::default() }
+        with_files(&[(path, text)])
+    }
+
+    pub(super) fn with_files(files: &[(&str, &str)]) -> Workspace {
+        let files = files.iter().map(|&(path, text)| TextFile::new(path.into(), text.into()).unwrap()).collect();
+        Workspace { files, ..Workspace::default() }
     }
 
     /// Returns a workspace with one member that has the given dependencies.
     pub(super) fn with_member(name: &str, dependencies: Vec<Dependency>) -> Workspace {
         let package = Package { id: name.into(), name: name.into(), dependencies, ..Package::default() };
-        let graph = DependencyGraph {
-            workspace_members: vec![name.into()],
-            packages: vec![package],
-            ..DependencyGraph::default()
-        };
+        let graph = DependencyGraph { workspace_members: vec![name.into()], packages: vec![package] };
         Workspace { graph, ..Workspace::default() }
     }
 
