@@ -1,14 +1,16 @@
-//! Checks that the compiler and clippy can't do: layering, leftovers, file sizes and links.
+//! Checks that the compiler and clippy can't do: layering, leftovers, file sizes, type names, links and citations.
 //!
 //! Each rule in [`RULES`] maps the project to a list of violations. Anything clippy can check belongs in the root
 //! manifest's lints table instead: unwrap and expect, dbg!, todo!, and `allow` without a reason.
 
+mod citations;
 mod documents;
 mod layering;
 mod leftovers;
 mod manifests;
 mod rust;
 mod sizes;
+mod type_names;
 
 use crate::{TaskResult, workspace::Workspace};
 
@@ -40,7 +42,9 @@ const RULES: &[fn(&Workspace) -> Vec<Violation>] = &[
     rust::check_module_docs,
     rust::check_print_macros,
     sizes::check_file_lengths,
+    type_names::check_unique_type_names,
     documents::check_links,
+    citations::check_citations,
 ];
 
 pub(crate) fn check(workspace: &Workspace) -> TaskResult {
