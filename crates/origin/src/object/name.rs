@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use http::{
     HeaderValue, Uri,
     header::AUTHORIZATION,
@@ -95,17 +96,12 @@ pub(super) async fn restore_empty_segments(request: &mut HttpRequest, signer: &S
         request.headers().get(PAYLOAD_HASH_HEADER).and_then(|hash| hash.to_str().ok()).unwrap_or_default().to_owned();
     request.headers_mut().remove(AUTHORIZATION);
     let authorizer = AwsAuthorizer::new(&credentials, "s3", &region).with_sign_payload(hash != "UNSIGNED-PAYLOAD");
-    let signed = authorizer.try_authorize(request, from_hex(&hash).as_deref());
+    let signed = authorizer.try_authorize(request, HEXLOWER_PERMISSIVE.decode(hash.as_bytes()).ok().as_deref());
     signed.map_err(|error| HttpError::new(HttpErrorKind::Request, error))
 }
 
 /// The header with the hash of a request's body.
 const PAYLOAD_HASH_HEADER: &str = "x-amz-content-sha256";
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits = text.chars().map(|digit| u8::try_from(digit.to_digit(16)?).ok()).collect::<Option<Vec<u8>>>()?;
-    Some(digits.chunks(2).map(|pair| pair.iter().fold(0, |byte, digit| byte << 4 | digit)).collect())
-}
 
 /// Extracts the region from `AWS4-HMAC-SHA256 Credential=ID/20260101/eu-central-1/s3/aws4_request, …`.
 fn parse_region(signed: &HeaderValue) -> Option<&str> {

@@ -4,6 +4,7 @@ use std::{borrow::Cow, error::Error as StdError, fmt};
 
 use bytes::{BufMut, BytesMut};
 use tokio_postgres::types::{FromSql, IsNull, Kind, ToSql, Type};
+use uuid::{Uuid, fmt::Hyphenated};
 
 type BoxError = Box<dyn StdError + Send + Sync>;
 
@@ -61,7 +62,7 @@ impl ColumnType {
             Self::Int2 => text.parse().is_ok_and(|number: i16| number.to_string() == text),
             Self::Int4 => text.parse().is_ok_and(|number: i32| number.to_string() == text),
             Self::Int8 => text.parse().is_ok_and(|number: i64| number.to_string() == text),
-            Self::Uuid => parse_uuid(text).is_some(),
+            Self::Uuid => text.len() == Hyphenated::LENGTH && Uuid::try_parse(text).is_ok(),
         }
     }
 
@@ -81,7 +82,7 @@ impl ColumnType {
             Self::Int2 => out.put_i16(str::from_utf8(bytes)?.parse()?),
             Self::Int4 => out.put_i32(str::from_utf8(bytes)?.parse()?),
             Self::Int8 => out.put_i64(str::from_utf8(bytes)?.parse()?),
-            Self::Uuid => out.put_u128(parse_uuid(str::from_utf8(bytes)?).ok_or("invalid UUID")?),
+            Self::Uuid => out.put_slice(Uuid::try_parse_ascii(bytes).map_err(|_| "invalid UUID")?.as_bytes()),
         }
         Ok(())
     }
@@ -94,24 +95,13 @@ impl ColumnType {
             Self::Int2 => i16::from_be_bytes(wire.try_into()?).to_string().into_bytes().into(),
             Self::Int4 => i32::from_be_bytes(wire.try_into()?).to_string().into_bytes().into(),
             Self::Int8 => i64::from_be_bytes(wire.try_into()?).to_string().into_bytes().into(),
-            Self::Uuid => format_uuid(u128::from_be_bytes(wire.try_into()?)).into_bytes().into(),
+            Self::Uuid => Uuid::from_bytes(wire.try_into()?).to_string().into_bytes().into(),
         })
     }
 }
 
 /// The version byte that precedes `jsonb` text on the wire.
 const JSONB_VERSION: u8 = 1;
-
-/// Parses a hyphenated UUID.
-fn parse_uuid(text: &str) -> Option<u128> {
-    let number = u128::from_str_radix(&text.replace('-', ""), 16).ok()?;
-    format_uuid(number).eq_ignore_ascii_case(text).then_some(number)
-}
-
-fn format_uuid(number: u128) -> String {
-    let digits = format!("{number:032x}");
-    [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]].join("-")
-}
 
 /// A statement parameter, already validated for its type. `Debug` shows only the length, because the bytes may be
 /// secret.
