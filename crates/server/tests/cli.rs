@@ -541,7 +541,7 @@ fn check_and_serve_reject_the_same_configurations() {
 #[test]
 fn check_warns_about_files_missing_on_this_machine() {
     let cases = [
-        ("kind = 'directory'\npath = 'FOLDER/none'", "path: FOLDER/none can't be opened as a folder: "),
+        ("kind = 'directory'\npath = 'FOLDER/none'", "path: FOLDER/none can't be opened as a directory: "),
         ("kind = 'sqlite'\nurl = 'FOLDER/none.db'\nselect = '$1'", "url: FOLDER/none.db can't be read: "),
         (
             "kind = 'http'\nurl = 'https://127.0.0.1/{key}'\nca_file = 'FOLDER/ca.pem'",
