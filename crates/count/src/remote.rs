@@ -90,9 +90,9 @@ fn measure_remote_gets(count: usize, batch_len: usize, side: MeasuredSide) -> us
         begin.send(()).expect("the owner is there");
         is_ready.recv().expect("the owner is there");
         if side == MeasuredSide::Requester {
-            count_instructions(&mut || send_gets());
+            lockstep.run(|| count_instructions(&mut || send_gets()));
         } else {
-            send_gets();
+            lockstep.run(send_gets);
         }
         end.send(()).expect("the owner is there");
     });
