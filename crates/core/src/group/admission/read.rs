@@ -328,7 +328,8 @@ impl Group {
         match self.recheck_before_load(&load.key, load.slot, conditions.role, None) {
             None => BatchAdmission::Admitted(AdmittedLoad(()), load),
             Some(result) => {
-                load.leader.complete(|_| result);
+                // The proof may have expired during the lookup, so check it again after reading the value (A2).
+                load.leader.complete(|_| self.verify_authority(load.slot, conditions, result));
                 BatchAdmission::Completed
             }
         }
