@@ -1,15 +1,15 @@
 //! [`Authority`] decides whether this node may serve as owner in strongly consistent groups (A2, C6).
 //!
-//! A proof is a linearizable read of the member list from the registry. It is valid for the view that it returns. It
-//! covers a slot only if it was requested after the previous owner stopped: either that owner released the slot while
-//! holding a proof, or any proof it could have had has expired.
+//! A *proof* is a linearizable read of the member list from the registry (etcd or Consul), valid for a limited time. It
+//! lets this node serve a slot only if the read was sent after the previous owner stopped. That owner has stopped once
+//! it gives up the slot while holding a proof, or once any proof it could have had has expired.
 //!
-//! A releasing node usually has the new view but no proof of it yet, so it relies on its last earlier proof. That is
-//! safe because the new owner waits for either the release or that proof's expiry.
+//! A node that gives up a slot usually has no proof of the new member list yet, so it uses its previous proof. That is
+//! safe, because the new owner waits until it is given the slot or that proof expires.
 //!
-//! During a gap between proofs, a node may have been removed and replaced. Afterwards it waits as if it had just
-//! received its view. It drops the entries of groups with an origin. Entries of other groups stay *in doubt* until all
-//! peers confirm that they did not serve its slots.
+//! If a proof expires before the next arrives, peers may replace this node during the *gap*. So afterwards it waits as
+//! if it had just gained its slots, and drops the entries that an origin can reload. It keeps the others *in doubt*:
+//! they count as possibly stale until all peers confirm that they did not serve its slots.
 //!
 //! Proofs arrive once a second. A request that needs a newer one triggers a membership refresh, so a slot released by a
 //! live node is served within milliseconds.
@@ -50,8 +50,8 @@ const RECONCILE_TIMEOUT: Duration = Duration::from_millis(500);
 
 const CONCURRENT_REQUESTS_MAX: usize = 32;
 
-/// How long entries of groups without an origin may stay in doubt after this node regains authority. Without a limit,
-/// one listed but unreachable member would block their keys forever.
+/// How long this node waits for peers to confirm that they did not serve its slots while it had no proof. It then drops
+/// the entries of groups without an origin. Otherwise one unreachable member would block their keys forever.
 const DOUBT_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// A proof that this node has accepted.
@@ -60,9 +60,9 @@ struct AcceptedProof {
     members: Members,
     sent: Moment,
     until: Moment,
-    /// The send time of the first proof after the last gap.
+    /// Since when this node has had a valid proof without interruption: the send time of the first in that series.
     unbroken_since: Moment,
-    /// The time by which the proof of any node that replaced this one during the gap has expired.
+    /// When any node that replaced this one during the last interruption can no longer have a valid proof.
     settled_at: Moment,
 }
 
@@ -78,7 +78,8 @@ pub(crate) struct Authority {
     refresh_requested: Notify,
     /// The number of gaps during which this node had no valid proof.
     gaps: AtomicU64,
-    /// The last proof before a gap. Set while entries of groups without an origin may be stale.
+    /// The last proof that expired before the next arrived. Set while entries of groups without an origin may be stale
+    /// as a result.
     before_gap: ArcSwapOption<AcceptedProof>,
     /// Whether this node has ever had authority for all its slots at once.
     had_full_authority: AtomicBool,
@@ -90,8 +91,8 @@ impl AcceptedProof {
         self.until.since(self.sent) * LEASE_NINTHS / 9
     }
 
-    /// Returns the time after which a proof must be sent to cover a slot, given when the slot was gained and when a
-    /// proven release arrived.
+    /// Returns the time after which a registry read must be sent to let this node serve a slot. `gained` is when the
+    /// slot was assigned here. `released_at` is when the previous owner gave it up while holding a proof, if it did.
     fn earliest_send_time(&self, (gained, released_at): (Moment, Option<Moment>)) -> Moment {
         match released_at {
             Some(released_at) if released_at >= self.unbroken_since => released_at,
@@ -116,15 +117,15 @@ impl Node {
         (proven.sent > proven.earliest_send_time(self.ownership().takeover_times(slot))).then_some(proven.until)
     }
 
-    /// Returns the time until which no other node can be active for a held slot.
+    /// Returns the time until which no other node can serve `slot`, which this node holds.
     ///
-    /// This can be known before this node has authority itself, if the release was proven and there has been no gap
-    /// since.
+    /// This can be known before this node may serve the slot itself. The previous owner must have given it up while
+    /// holding a proof, and this node must have had a valid proof ever since.
     fn exclusive_until(&self, slot: Slot) -> Option<Moment> {
         let proven = self.authority().latest.load();
         let proven = (*proven).as_ref().filter(|_| self.ownership().holds(slot))?;
         let (gained, released_at) = self.ownership().takeover_times(slot);
-        // A slot that is in doubt here must not be passed on as proven.
+        // If a peer may have served the slot while this node had no proof, do not tell the next owner that none did.
         let is_known = released_at.is_some_and(|released_at| released_at >= proven.unbroken_since)
             || (proven.sent > proven.earliest_send_time((gained, released_at)) && !self.is_in_doubt());
         is_known.then_some(proven.until)
@@ -159,8 +160,9 @@ impl Node {
         self.authority().is_enabled.load(Ordering::Acquire)
     }
 
-    /// Returns `None` if this node lacks the authority to grant locks in `slot`. Otherwise returns how long a previous
-    /// owner's proof may have lasted, which is zero if the membership has no proofs.
+    /// Returns `None` if this node cannot prove that it owns `slot`, and so must not grant locks in it. Otherwise
+    /// returns how long a removed owner could have gone on granting them: the registry's lease, or zero without a
+    /// registry.
     pub(crate) fn lock_proof(&self, slot: Slot) -> Option<Duration> {
         if !self.uses_proofs() {
             return Some(Duration::ZERO);
@@ -196,7 +198,7 @@ impl Node {
         self.authority().changed.subscribe()
     }
 
-    /// Returns how long it will be until a new proof can cover `slot`.
+    /// Returns how long this node must wait before a new registry read can prove that it alone serves `slot`.
     pub(crate) fn time_until_provable(&self, slot: Slot) -> Duration {
         let proven = self.authority().latest.load();
         let from = (*proven).as_ref().map(|proven| proven.earliest_send_time(self.ownership().takeover_times(slot)));
@@ -285,7 +287,8 @@ impl Node {
         self.authority().changed.send_replace(());
     }
 
-    /// Handles a gap between proofs, after which the entries of strong groups may be stale.
+    /// Handles a period in which this node had no valid proof. A peer may have accepted writes for its slots then, so
+    /// the entries of strongly consistent groups may be stale.
     fn handle_proof_gap(&self, before: Option<Arc<AcceptedProof>>) {
         let (mut is_in_doubt, doubted) = (false, &self.authority().before_gap);
         self.authority().gaps.fetch_add(1, Ordering::AcqRel);
@@ -309,7 +312,8 @@ impl Node {
         self.contact().doubt_count() + self.authority().gaps.load(Ordering::Acquire)
     }
 
-    /// Returns whether a gap is unresolved, so that entries of groups without an origin may be stale.
+    /// Returns whether this node has yet to learn if a peer served its slots while it had no valid proof. Until then,
+    /// entries of groups without an origin may be stale.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.authority().before_gap.load().is_some()
     }
@@ -340,7 +344,7 @@ impl Node {
                 tracing::warn!(
                     "peers may have taken over while this node had no proof: dropping entries of groups without an origin"
                 );
-                // Keep the slots that arrived with a proven release after the gap.
+                // Keep slots that an owner with a valid proof handed over after this node's own proofs resumed.
                 let is_old = |slot: &Slot| {
                     self.ownership()
                         .takeover_times(*slot)

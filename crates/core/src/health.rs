@@ -24,8 +24,8 @@ pub const FAILURES_MAX: u32 = 3;
 /// The shortest backoff, which is about the time a process needs to restart.
 pub const BACK_OFF_MIN: Duration = Duration::from_millis(100);
 
-/// The longest backoff, which bounds how late a recovered peer is noticed. A peer that stays down costs one caller per
-/// backoff a connection attempt of up to a second.
+/// The longest backoff, which bounds how late this node notices that a peer is back. While the peer stays down, one
+/// request after each backoff tries to connect and may lose up to a second.
 pub const BACK_OFF_MAX: Duration = Duration::from_millis(500);
 
 /// Tracks one peer's health from the outcomes of ordinary requests.
@@ -232,8 +232,8 @@ impl HealthMachine {
     }
 }
 
-/// Permission to send one request. Dropping it reports no outcome; if it was for the probe, the next request becomes
-/// the probe.
+/// Permission to send one request. Dropping it reports no outcome. If the request was to test whether a failed peer is
+/// back, the next request does that instead.
 #[derive(Debug)]
 #[must_use]
 pub struct Permit {
@@ -252,7 +252,8 @@ impl Permit {
     /// Reports that the peer was unreachable or the connection broke.
     pub fn failed(self, now: Instant) {
         self.health.update(|machine| {
-            // Concurrent requests tend to fail together, so count a failure only in the generation that admitted it.
+            // Concurrent requests tend to fail together. Ignore this failure if the peer has entered or left a backoff
+            // since the request was allowed.
             if machine.generation == self.generation {
                 machine.on_failure(now);
             }

@@ -42,8 +42,8 @@ enum KeyRepr {
     Shared(Bytes),
 }
 
-/// Exactly five aligned words, so that it is copied word by word. The length comes last and doubles as the enum's
-/// niche.
+/// A key stored inline, in exactly five aligned words so that it is copied word by word. The length is never zero,
+/// which lets the compiler store the enum's tag in that byte.
 #[derive(Clone, Copy)]
 #[repr(C, align(8))]
 struct ShortKey {

@@ -185,8 +185,8 @@ impl std::ops::Deref for Members {
 /// Time-limited proof of the member list, obtained by a linearizable read from the registry. A node needs one to serve
 /// strong groups (A2).
 ///
-/// During a gap between proofs a node may have been removed and replaced, even if the list looks unchanged. It must
-/// then establish ownership of its slots again.
+/// If one proof expires before the next arrives, peers may have replaced the node in between, even if the list looks
+/// unchanged. The node must then establish ownership of its slots again.
 ///
 /// ```
 /// use std::time::Duration;

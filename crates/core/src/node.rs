@@ -116,7 +116,7 @@ struct NodeInner {
     non_member_links: Mutex<HashMap<Arc<str>, Arc<Peer>>>,
     /// Tracks when a peer last responded, to detect that this node was paused.
     contact: Arc<PeerContact>,
-    /// The latest proof of authority, for strong groups.
+    /// The latest registry read that shows this node owns its slots. Strongly consistent groups need it.
     authority: Authority,
     /// Held while the node asks a peer whether its view is still current.
     liveness_lock: Arc<tokio::sync::Mutex<()>>,
@@ -171,7 +171,7 @@ impl Node {
         let ownership = SlotOwnership::new(&config.name);
         let now = config.clock.now();
         let owned = ownership.lose_all_but(|slot| view.is_mine(slot, &[]), |_| false, now, Duration::ZERO);
-        // Claim each slot from its stand-in, which may have served it while this node was down (C1).
+        // Ask for each slot from the member that would have served it while this node was down (C1).
         let stand_in = |slot| view.stand_in(slot, &[]).map(|member| member.name.clone());
         let previous = |slot| if config.uses_claims() { stand_in(slot) } else { None };
         // Members with zero weight never own keys.
@@ -287,7 +287,7 @@ impl Node {
         }
     }
 
-    /// Like [`Self::route_to_owner`], but routes to the new owner even during a lost slot's grace period.
+    /// Like [`Self::route_to_owner`], but picks the new owner even while this node still serves a slot it just lost.
     pub(crate) fn route_by_view(&self, slot: Slot, key: &[u8]) -> KeyRoute {
         match self.phase(slot, key) {
             SlotPhase::GracePeriod => self.peek_view().route_to_owner(slot, key),
@@ -412,9 +412,9 @@ impl Node {
         self.record_departures(&old, &new, self.clock().now());
         // Start reconciliation before any request is served under the new view.
         let (newcomers, must_reconcile) = self.record_arrivals(&old, &new, self.clock().now());
-        // Stop serving hits for slots that are moving in or out. Lost slots get a grace period, because their new owner
-        // may not have this view yet. There is none if this node was removed from the cluster, or if the new owner may
-        // have been serving them all along.
+        // Stop serving hits for slots that are moving in or out. This node serves a lost slot a little longer, because
+        // the new owner may not have this view yet. It stops at once if it was removed from the cluster, or if the new
+        // owner may have been serving the slot all along.
         let allows_grace = new.contains_self() && !must_reconcile;
         let grace = if self.uses_claims() && allows_grace { self.hot_lease() } else { Duration::ZERO };
         self.save_proof_for_lost_slots(|slot| !new.is_mine(slot, &[]));
@@ -423,7 +423,7 @@ impl Node {
         if self.has_group_without_origin() && is_enabled(Rule::H1Back) {
             gained = gained.difference(&ownership.expect_back(&gained, is_member, self.clock().now()));
         }
-        // A flight that starts after this store sees the new view. Earlier flights are detached by the groups below.
+        // Fetches that start after this line see the new view. Earlier ones are dealt with per group below.
         self.0.view.store(new.clone());
         self.0.identity.set_view(new.digest(), new.members());
         self.0.view_changes.add(1);

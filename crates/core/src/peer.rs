@@ -27,9 +27,11 @@ pub enum ReceiverRole {
     Owner,
     /// The stand-in, because the requester could not reach the owner.
     StandIn,
-    /// The owner, for a request forwarded by a stand-in. It must not be forwarded again and gets no lease.
+    /// The owner, asked by the member that a requester turned to when it could not reach the owner. The receiver must
+    /// not forward the request again or allow a cached copy.
     OwnerViaStandIn,
-    /// The previous owner, which released the slot under this term. It returns its cached entry and never loads (H1).
+    /// The previous owner, which gave up the key's slot to the claim with this version. It returns its cached entry and
+    /// never loads (H1).
     PreviousOwner(Version),
     /// A node that may have loaded the key under a different view. It returns its cached entry and never loads.
     CacheOnly,
@@ -57,8 +59,8 @@ pub trait Requester: Send + 'static {
     /// Returns the request to send.
     fn request(&self) -> &PeerGet;
 
-    /// Called just before the request is written, and at the latest when the transport loses control over its timing.
-    /// Callers may join the request's flight only until then (G2).
+    /// Called just before the request is written, or earlier if the transport cannot control when that happens. Callers
+    /// that ask for the key after this must not share the response, which could predate their call (G2).
     fn before_send(&mut self) -> SendDecision;
 
     /// Like [`Self::before_send`], for transports that read the clock once per batch.
@@ -98,8 +100,9 @@ pub struct PeerMeta {
 }
 
 impl PeerMeta {
-    /// Returns the earlier of the reported load start and an `estimate` based on the age. With clock skew, the estimate
-    /// alone could fall after a mark that invalidates the value.
+    /// Returns when the value's load began: the time that the peer reported or the local `estimate`, whichever is
+    /// earlier. With clock skew, the estimate alone could make the value look newer than an invalidation that applies
+    /// to it.
     pub(crate) fn load_start_bound(&self, estimate: HybridTime) -> HybridTime {
         if self.load_start == HybridTime::default() { estimate } else { estimate.min(self.load_start) }
     }
@@ -154,8 +157,8 @@ pub enum WriteOp {
     Delete,
     /// Drops all cached copies of the key without changing the origin.
     Invalidate {
-        /// Set by a previous owner that lost the slot while it was writing the key to the origin. Tells the new owner
-        /// to release the write guard that it inherited (C2, W3).
+        /// Set by a previous owner that lost the slot while it was writing the key to the origin. The new owner blocks
+        /// loads of the key during that write, and this tells it to stop (C2, W3).
         ///
         /// The idempotency key reports the outcome. After a successful write it is that write's key, so that a retry is
         /// not applied twice; for any other known outcome it is a placeholder. If it is absent, the outcome is unknown

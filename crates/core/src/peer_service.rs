@@ -99,14 +99,15 @@ impl PeerService for NodePeerService {
                     SlotReply::Revoked
                 }
                 SlotCall::Lock(call) => SlotReply::Lock(node.handle_lock_call(from, call).await?),
-                // Take a fresh timestamp: hot copies are stamped with the wall clock, which may be ahead of every
-                // version issued or seen here.
+                // Take a fresh timestamp. Copies of peers' values are stamped with the wall clock, which may be ahead
+                // of every version that this node has issued or seen.
                 SlotCall::Clock => SlotReply::Clock { reading: node.next_version().reading() },
                 SlotCall::Raise { group, marks, to } => {
                     SlotReply::Raised { known: node.group(&group)?.handle_raise(&marks, to)? }
                 }
                 SlotCall::Marks { group, marks } => {
-                    // Register the joiner before reading the marks, so that any later invalidation waits for it.
+                    // The sender may not be a member yet. Note it before replying, so that any later invalidation waits
+                    // for it to join.
                     node.note_marks_fetched_by(&from);
                     SlotReply::Marks { marks: node.group(&group)?.exchange_marks(marks)? }
                 }

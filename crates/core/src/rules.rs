@@ -6,15 +6,15 @@
 /// A rule of the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rule {
-    /// On a non-owner, callers may join a flight only until its request is sent.
+    /// On a node that does not own the key, callers may share a request to the owner only until it is sent.
     G2,
-    /// A loaded value is cached only if its flight is still attached.
+    /// A loaded value is not cached if a write or a change of owner has overtaken its load.
     G6,
     /// While a key is being written, no load starts, no lease is granted and no value is cached for it.
     P2,
     /// All hot copies are revoked or expired before a write is acknowledged.
     P4,
-    /// Revoking a lease also detaches the holder's request in flight.
+    /// A node that is told to drop its copy of a key also does not cache the response to a request already in flight.
     P5,
     /// A lease holder counts the lease from when it sent the request.
     L1,
@@ -26,7 +26,7 @@ pub(crate) enum Rule {
     C2,
     /// After a restart, writes wait until the previous incarnation's leases have expired.
     C4,
-    /// A node does not serve a slot if a member that does not list it refuses its claim.
+    /// A node does not serve a slot that a peer refuses to give up, if that peer does not list the node as a member.
     C4Refused,
     /// A node asks all members before it serves a slot that was not released to it.
     W5Search,
@@ -41,20 +41,21 @@ pub(crate) enum Rule {
     B3,
     /// A node that gains a slot recovers its records from all members before serving it.
     B4,
-    /// A flush mark is on two disks before its key is flushed again.
+    /// The fact that a write reached the origin is on two disks before the key's next write is sent there.
     B5,
-    /// A recovered record at or below the horizon becomes a dead letter.
+    /// A recovered write is set aside for an operator if it is too old to tell whether it already reached the origin.
     B5Bury,
-    /// Records left from a node's earlier time as owner are trusted no more than replicas.
+    /// A node that regains a slot assumes that a peer may have flushed the records left from its earlier time as owner.
     B5Doubt,
     /// An owner that releases a slot confirms that its records are pending, however old they are.
     B5Vouch,
-    /// An owner that was active at the same time as the claimer cannot confirm that its records are pending.
+    /// A previous owner that served a slot at the same time as the new one cannot confirm that its records are
+    /// unflushed.
     B5Split,
     /// After a restart with the same static list, replicas from peers do not replace the node's own records.
     B5Own,
-    /// After a restart with the same static list, horizons from before the node stopped do not apply to its own
-    /// records.
+    /// After a restart with the same static member list, a node still flushes its own old records if peers have only
+    /// forgotten flushes from before it stopped.
     B5Floor,
     /// After a restart, nothing is flushed or served until all members of the last view have responded.
     B6,

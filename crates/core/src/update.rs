@@ -23,8 +23,8 @@ pub struct Update {
     pub key: Key,
     /// The put or delete to apply.
     pub change: Change,
-    /// Orders the changes to the key. An origin that *fences* rejects older versions, so a paused node cannot undo a
-    /// newer write.
+    /// Orders the changes to the key. If the origin rejects older versions (*fencing*), a node that was paused cannot
+    /// undo a newer write.
     pub version: Version,
     /// The writer's `Idempotency-Key`, which identifies retries. If it is absent and the origin needs one, use the
     /// version string, which is unique in the cluster.

@@ -47,8 +47,8 @@ pub struct View {
 }
 
 impl View {
-    /// Builds the view of the node with `name` and `incarnation`. If another incarnation is listed under that name, it
-    /// is treated as a peer and this node as a non-member.
+    /// Builds the view for the node `name` in its current run, `incarnation`. If the list has a different run under
+    /// that name, that process counts as a peer and this node as a non-member.
     pub(crate) fn new(
         members: Members,
         (name, incarnation): (&str, u32),

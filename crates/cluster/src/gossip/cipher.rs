@@ -1,7 +1,8 @@
 //! Authenticated encryption and replay protection for gossip datagrams.
 //!
-//! Each incarnation picks a random sender ID and derives its own key from that ID and the cluster key (HKDF, RFC 5869).
-//! Its datagram counter therefore never repeats under one key and can serve as the ChaCha20-Poly1305 nonce (RFC 8439).
+//! At startup, each node picks a random sender ID. It derives its own key from that ID and the cluster key (HKDF, RFC
+//! 5869). Because the key is new, the node's datagram counter never repeats under it and can serve as the
+//! ChaCha20-Poly1305 nonce (RFC 8439).
 //!
 //! A receiver accepts each counter value once per sender ([`ReplayFilter`]). It also rejects timestamps far from its
 //! own clock, which stops old datagrams from being replayed to a node that has restarted or forgotten the sender.

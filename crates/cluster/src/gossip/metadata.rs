@@ -38,7 +38,7 @@ enum AnnouncedState {
     Left,
 }
 
-/// Identifies one incarnation of a node in gossip.
+/// Identifies one run of a node in gossip. A restarted node has a new ID.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct GossipId {
     pub(super) name: Arc<str>,
@@ -79,8 +79,8 @@ pub(super) fn encode(me: &Member, state: Option<MemberState>, named_ms: u64) -> 
 /// The status that a node has announced.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Announcement {
-    /// The node is a member. The number is when it took its name, in Unix milliseconds, and is later than that of any
-    /// previous holder it knew of. It is 0 if the node had no peers to check the name with.
+    /// The node is a member. The number is when it took its name, in Unix milliseconds. If two nodes have the same
+    /// name, the later time wins. The number is 0 if the node had no peers to ask whether the name was in use.
     Member(Member, u64),
     /// The node announced that it left.
     Left,

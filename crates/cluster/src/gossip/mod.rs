@@ -52,8 +52,8 @@ pub use cipher::KEY_LEN;
 /// How often each node exchanges state with three peers.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a dead incarnation is remembered. It is still gossiped for half of that time, so partitioned nodes can find
-/// it again without seeds. Each remembered incarnation makes every datagram longer.
+/// How long a dead node is remembered. Peers gossip about it for half of that time, so that after a partition they can
+/// find it again without seeds. Each remembered node makes every datagram longer.
 const DEAD_NODE_RETENTION: Duration = Duration::from_secs(600);
 
 /// How long a joining node waits for a seed to respond before it continues alone.
@@ -63,7 +63,8 @@ const CONTACT_TIME_MAX: Duration = Duration::from_secs(2);
 /// a member has just crashed.
 const SETTLE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long a node waits to learn whether its name is free. Long enough for a previous incarnation to be declared dead.
+/// How long a starting node waits to learn whether another live node has its name. If the name belongs to this node's
+/// own crashed process, this is long enough to declare that process dead.
 const NAME_CHECK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The number of peers contacted in an on-demand exchange.
@@ -176,7 +177,7 @@ struct GossipState {
     members: watch::Sender<Members>,
     /// Whether initial peer discovery has finished. The lock also serializes taking and giving up the node's name.
     has_joined: tokio::sync::Mutex<bool>,
-    /// Set permanently once this incarnation loses its name to another node.
+    /// Set when another node takes over this node's name. This node then cannot rejoin until it restarts.
     lost_name: OnceLock<Error>,
     clock: Arc<dyn Clock>,
     rng: Mutex<fastrand::Rng>,
@@ -317,8 +318,8 @@ fn chitchat_config(gossip_id: &GossipId, bound: SocketAddr) -> ChitchatConfig {
         listen_addr: bound,
         // `contact_seeds` contacts the seeds instead, because it retries host names that do not resolve yet.
         seed_nodes: Vec::new(),
-        // The roster decides liveness. This detector only affects which peers chitchat contacts more often. A window of
-        // one sample keeps the mean close to the gossip interval, so its threshold roughly matches the roster's.
+        // `Roster` decides which peers are alive. chitchat's own detector only affects which peers it contacts more
+        // often. With a window of one sample, it suspects a silent peer at about the same time as `Roster` does.
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: roster::SILENCE_MAX.as_secs_f64() / GOSSIP_INTERVAL.as_secs_f64(),
             sampling_window_size: 1,
@@ -396,7 +397,8 @@ impl GossipState {
                  name"
             );
             tracing::error!("this node is no longer a member: {message}");
-            // The loss is permanent: passing the name back and forth would resurrect stale values.
+            // Never take the name back: this node's cached values may be older than writes that the other node
+            // accepted.
             return self.lost_name.get_or_init(|| Error::new(ErrorKind::Invalid, message)).clone();
         }
         let taken = || {
@@ -406,8 +408,8 @@ impl GossipState {
         self.lost_name.get().cloned().unwrap_or_else(taken)
     }
 
-    /// Handles another node having taken this node's name during a partition: yields if that node is alive, and retakes
-    /// the name if it is dead.
+    /// Checks whether another node took this node's name during a partition. If that node is alive, this node leaves
+    /// the cluster. If it is dead, this node takes the name back.
     async fn resolve_name_conflict(&self) {
         // An announcement in progress does its own name check.
         let Ok(_announcing) = self.has_joined.try_lock() else { return };
@@ -458,7 +460,7 @@ impl GossipState {
                 }
             }
         };
-        // A previous incarnation would have been declared dead by the timeout, so treat the name as taken.
+        // By the timeout, a crashed process with this name would have been declared dead. So assume a live node has it.
         timeout(NAME_CHECK_TIME_MAX, claimed).await.unwrap_or(false)
     }
 

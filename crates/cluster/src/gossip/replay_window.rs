@@ -9,8 +9,8 @@ use tokio::time::Instant;
 /// How far a datagram's counter may lag behind the sender's highest. A node sends a few dozen datagrams per second.
 const WINDOW_LEN: u64 = u128::BITS as u64;
 
-/// The maximum number of tracked senders. Several times the largest gossip cluster, because each incarnation is a new
-/// sender.
+/// The maximum number of tracked senders. Several times the largest gossip cluster, because a restarted node counts as
+/// a new sender.
 pub(super) const SENDERS_MAX: usize = 1024;
 
 /// How long an idle sender is tracked. This is twice the period in which a timestamp is accepted

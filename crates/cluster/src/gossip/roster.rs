@@ -6,10 +6,10 @@
 //! fixed. chitchat's phi accrual detector (Hayashibara et al. 2004) scales with the mean gap between heartbeats, which
 //! would make detection time depend on cluster size.
 //!
-//! A paused or starved observer receives no heartbeats, but must not declare all its peers dead (compare local health
-//! in Lifeguard, Dadgar et al. 2018). Silence therefore counts only after the observer has listened for a minimum time
-//! since its last pause. It need not have listened throughout, so a busy machine with late updates still detects
-//! crashes.
+//! While this node is paused or starved of CPU, it receives no heartbeats. It must not conclude that all its peers are
+//! dead (compare local health in Lifeguard, Dadgar et al. 2018). So it declares a peer dead only after it has itself
+//! been running for a minimum time since its last pause. Short scheduling delays do not reset that time, so a busy
+//! machine still detects crashes.
 
 use std::{cmp::Reverse, collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -34,10 +34,10 @@ pub(super) const READMIT_AFTER: Duration = Duration::from_secs(1);
 /// propagation, plus two for lost datagrams.
 const LISTENED_MIN: Duration = GOSSIP_INTERVAL.saturating_mul(6);
 
-/// The longest gap between heartbeats that does not restart a peer's readmission.
+/// If a peer declared dead resumes heartbeats but stalls for longer than this, its wait to rejoin starts over.
 const READMIT_GAP_MAX: Duration = Duration::from_secs(1);
 
-/// The most running time credited between two updates. This node is assumed to have been descheduled for the rest.
+/// The most time between two updates that counts as listening. This node was probably not running for the rest.
 const RUNNING_TIME_MAX: Duration = GOSSIP_INTERVAL.saturating_mul(2);
 
 /// A gap this long between updates means that this node was paused and still has datagrams to read.
@@ -72,7 +72,7 @@ struct PeerStatus {
     last_heartbeat_at: Option<Duration>,
     /// The time since the last heartbeat, including pauses of this node.
     silent_for: Duration,
-    /// The part of that silence for which this node has been running since its last pause.
+    /// How long this node has listened for the peer's next heartbeat. Reset when this node is paused.
     listened_for: Duration,
     liveness: PeerLiveness,
 }
@@ -81,7 +81,7 @@ enum PeerLiveness {
     /// The heartbeat has not advanced yet, so this may be stale gossip about a dead node.
     Unconfirmed,
     Live,
-    /// Declared dead. Holds the progress toward readmission.
+    /// Declared dead. Holds how long the peer has been sending heartbeats again.
     Dead(Duration),
 }
 
@@ -90,7 +90,7 @@ enum PeerLiveness {
 pub(super) enum NameStatus {
     /// No other node has a better claim to the name.
     Free,
-    /// An incarnation at another address has the name, and it is not yet known whether it is alive.
+    /// A node at another address has the name, but it may have crashed.
     Unclear,
     /// Another live node has the name.
     Taken,
@@ -182,7 +182,7 @@ impl Roster {
         )
     }
 
-    /// Returns whether no announced peer is still unconfirmed.
+    /// Returns whether this node has seen the heartbeat advance for every peer that claims to be a member.
     pub(super) fn is_settled(&self) -> bool {
         !self.peers.values().any(|other| {
             matches!((&other.announcement, &other.liveness), (Announcement::Member(..), PeerLiveness::Unconfirmed))
@@ -191,8 +191,8 @@ impl Roster {
 
     /// Returns whether this node may use its name.
     ///
-    /// An incarnation at this node's own address is a previous one. If two nodes have announced the name, their
-    /// [claims](NameClaim) decide. If neither has yet, the node that started first wins.
+    /// An entry with this node's own address is left over from before a restart. If two nodes have announced the name,
+    /// their [claims](NameClaim) decide. If neither has yet, the node that started first wins.
     pub(super) fn name_status(&self) -> NameStatus {
         let mut claim = NameStatus::Free;
         let own = self.own_claim();
@@ -244,8 +244,8 @@ impl Roster {
         self.own_claim().map_or_else(|| self.next_name_timestamp(wall_ms), |own| own.named_ms)
     }
 
-    /// Returns the member and a new name timestamp to announce if a later holder of this node's name has died. The new
-    /// timestamp keeps that holder from winning the name back.
+    /// Returns what this node must announce to take its name back from a node that took it and then died. The new
+    /// timestamp is later than that node's, so that node loses the conflict if it reappears.
     pub(super) fn name_renewal(&self, wall_ms: u64) -> Option<(&Member, u64)> {
         let Announcement::Member(member, named_ms) = &self.own else { return None };
         let is_later = self.peers_with_same_name().any(|(candidate, _)| candidate.named_ms > *named_ms);
@@ -258,8 +258,8 @@ impl Roster {
         self.members().into_iter().find(|member| member.name == self.me.name)
     }
 
-    /// Returns a name timestamp later than that of every known holder, or 0 if there is no live peer that could know of
-    /// one.
+    /// Returns the time to announce as when this node took its name. It is later than that of every known node with the
+    /// same name. Returns 0 if there is no live peer that could report such a node.
     fn next_name_timestamp(&self, wall_ms: u64) -> u64 {
         if !self.peers.iter().filter_map(live_member).any(|(_, member)| member.name != self.me.name) {
             return 0;
@@ -281,7 +281,7 @@ fn live_member<'a>(
     }
 }
 
-/// An incarnation's claim to a node name, used to resolve name conflicts.
+/// The facts that decide which of two nodes with the same name keeps it.
 struct NameClaim {
     /// When the name was taken; see [`Announcement::Member`].
     named_ms: u64,

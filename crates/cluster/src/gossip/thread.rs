@@ -22,7 +22,8 @@ use tokio::{
     time::{Instant, interval, timeout},
 };
 
-/// How long without a pulse until the workers count as hung. Far longer than any scheduling delay caused by load.
+/// How long the request workers may go without signalling the gossip thread before they count as hung. Far longer than
+/// any scheduling delay caused by load.
 pub(super) const HUNG_AFTER: Duration = Duration::from_secs(10);
 
 /// The number of pulses sent per watchdog timeout.

@@ -1,9 +1,9 @@
 //! Locks backed by Redis 5 or later, or a compatible server that runs Lua scripts.
 //!
-//! A lock is a key that holds the owner's token and has a TTL. Each operation is one atomic script. All locks share one
-//! fence counter, so released locks leave no keys behind. The counter never falls below the server's wall clock
-//! (milliseconds since 2025, times 4,096), so fences keep increasing after data loss unless the clock also moves
-//! backwards.
+//! A lock is a key that holds the owner's token and has a TTL. Each operation is one atomic script. Each new holder
+//! gets a higher number, its *fence*. All locks share one fence counter, so released locks leave no keys behind. The
+//! counter never falls below the server's wall clock (milliseconds since 2025, times 4,096). Fences therefore keep
+//! increasing after data loss, unless the clock also moves backwards.
 //!
 //! Waiters are served in order of arrival. Each keeps renewing its queue entry, which expires soon after the waiter
 //! crashes. Each node has one subscription for release notifications. Expiry sends no notification, so waiters also set
@@ -70,7 +70,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait before subscribing again after a permission error. Waiters poll in the meantime.
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// How long to keep the note for the next holder. It is out of date after that.
+/// How long Redis keeps the note that a lock's holder leaves for the next holder. An older note is out of date.
 const NOTE_TTL: Duration = Duration::from_secs(60);
 
 /// The backend's name in error messages.

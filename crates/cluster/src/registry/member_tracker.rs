@@ -1,4 +1,5 @@
-//! Turns registry reads into member lists and proofs of authority. A state machine without I/O.
+//! Decides whether to adopt a member list read from the registry, and for how long it proves that this node is a
+//! member. Performs no I/O.
 //!
 //! # Recovering from a registry outage
 //!
@@ -18,27 +19,29 @@
 //! because the registry may not accept any before then. Usually all nodes return within a second and the view does not
 //! change.
 //!
-//! A registry may also *lag*: it responds again but does not yet know which nodes are alive
-//! ([`Registry::RECOVERY_LAG_MAX`]). Consul does, because each agent syncs its own checks. After a full lease without
-//! reads, or a revision rollback, no owner is removed until the lag has passed, even if the first reads showed it as
-//! alive.
+//! A registry may also *lag*: it responds again but does not yet know which nodes are alive. Consul does, because each
+//! agent syncs its own checks. This node expects a lag after a full lease without reads, or when the revision moves
+//! backwards. It then removes no slot owner for [`Registry::RECOVERY_LAG_MAX`], even one that the registry first lists
+//! and then drops.
 //!
 //! [`Registry::RECOVERY_LAG_MAX`]: super::Registry::RECOVERY_LAG_MAX
 //!
 //! There are two exceptions. If this node was itself paused for half a lease or more, its own absence is real and is
 //! accepted. Draining and joining nodes own no slots and may disappear at any time.
 //!
-//! The cost is that a node that really crashed during the outage stays a member for one more lease, while stand-ins
-//! keep serving its keys. Also, no proof is issued while a list is held back, so strong groups have to wait.
+//! The cost is that a node that really crashed during the outage stays a member for one more lease. Other nodes serve
+//! its keys meanwhile. Also, this node cannot prove that it is a member while a list is held back, so requests to
+//! strongly consistent groups have to wait.
 
 use std::{sync::Arc, time::Duration};
 
 use larder_core::{Member, Members, Moment, Proof};
 
-/// The fraction of the lease TTL for which a read proves authority (A2).
+/// After a read lists this node, the node may assume that it is a member for this fraction of the lease TTL (A2).
 const PROOF_TTL_FRACTION: f64 = 0.9;
 
-/// How long a list is held back at most (or one lease, if longer), even if this node fails to register again.
+/// The longest time that this node keeps its old member list after an outage while the registry omits slot owners. If
+/// the lease TTL is longer, that applies instead.
 const HOLD_BACK_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Tracks registry reads and decides which member list is in effect.
@@ -48,18 +51,18 @@ pub(crate) struct MemberTracker {
     incarnation: u32,
     address: Arc<str>,
     lease_ttl: Duration,
-    /// How long the registry may lag after an outage.
+    /// How long after an outage the registry may still report live members as missing.
     recovery_lag_max: Duration,
     /// The member list currently in effect.
     members: Members,
     /// The send time and result of the last successful read.
     last_read: Option<(Moment, Members)>,
     suspect_until: Moment,
-    /// The end of the period in which the registry may lag.
+    /// Until this time, the registry is recovering from an outage and may omit live members.
     lagging_until: Moment,
-    /// When reads started being held back because owners were missing.
+    /// When this node started to ignore the registry's lists because they omitted slot owners.
     held_back_since: Option<Moment>,
-    /// When this node first saw itself listed while reads were being held back.
+    /// When this node first saw itself in one of the ignored lists. Missing nodes get one more lease to register.
     relisted_since: Option<Moment>,
     /// The last time this process was known to be running.
     last_running: Moment,
@@ -72,7 +75,7 @@ pub(crate) struct MemberTracker {
 pub(crate) struct ReadOutcome {
     /// The member list now in effect.
     pub(crate) members: Members,
-    /// The new proof of authority. `None` also revokes any earlier proof.
+    /// Time-limited evidence that this node is still a member. `None` also revokes any earlier proof.
     pub(crate) proof: Option<Proof>,
     /// Whether the read lists this incarnation of the node.
     pub(crate) is_self_listed: bool,
@@ -112,7 +115,7 @@ impl MemberTracker {
         self.last_read.as_ref()
     }
 
-    /// Treats the registry as suspect for one lease TTL from `now`.
+    /// Assumes for one lease TTL from `now` that a node missing from the registry may still be alive.
     pub(crate) fn mark_suspect(&mut self, now: Moment) {
         self.suspect_until = now + self.lease_ttl;
     }
@@ -142,9 +145,9 @@ impl MemberTracker {
         self.pause_detected_at = self.pause_detected_at.filter(|found| sent < *found);
         let has_changed = self.last_read.as_ref().is_none_or(|(_, listed)| *listed != read);
         self.last_read = Some((sent, read.clone()));
-        // If a node at another address has this node's name, it has taken over, so adopt the list even if others are
-        // missing. An entry at this node's own address is only a previous incarnation, restored by a registry that lost
-        // writes.
+        // If a node at another address has this node's name, it has replaced this node. Adopt that list even if others
+        // are missing. An entry at this node's own address does not count: it is from before a restart, and reappeared
+        // because the registry lost writes.
         let is_replaced = me.is_some_and(|other| !is_self_listed && other.address != self.address);
         if !is_replaced && self.is_held_back(now, &read, was_paused, is_self_listed) {
             return ReadOutcome { members: self.members.clone(), proof: None, is_self_listed, has_changed };

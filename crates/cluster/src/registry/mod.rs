@@ -1,9 +1,9 @@
 //! Membership logic shared by the registry backends, etcd and Consul.
 //!
 //! Each node registers itself under a lease and keeps renewing it. It also makes a linearizable read of all members
-//! every second, and whenever the registry hints at a change. Every member list and every proof of authority comes from
-//! such a read (A2). A late or lost hint therefore delays an update by one second at most, and there is no
-//! incrementally maintained list that could drift.
+//! every second, and whenever the registry signals a change. Each read yields the complete member list, so the list
+//! cannot drift, and a lost signal delays an update by one second at most. A read that lists this node also serves as
+//! its *proof of authority*: evidence, valid for a limited time, that it is still a member (A2).
 //!
 //! - [`Registry`] is the interface that etcd and Consul implement. Each call enforces its own timeout.
 //! - [`Registrant`] builds a membership on top of it, with tasks that renew, poll and watch.
@@ -92,6 +92,6 @@ pub trait Registry: Send + Sync + 'static {
     /// Makes a linearizable read of all members.
     fn read(&self) -> impl Future<Output = Result<Members, RegistryError>> + Send;
 
-    /// Waits until the members may have changed since the read with rank `since`. May return spuriously.
+    /// Waits until the members may have changed since registry revision `since`. May return without a change.
     fn wait_for_change(&self, since: u64) -> impl Future<Output = Result<(), RegistryError>> + Send;
 }

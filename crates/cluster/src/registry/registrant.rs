@@ -24,13 +24,14 @@ use super::{
 };
 use crate::backoff::Backoff;
 
-/// How often to read all members when there is no change hint. Each read renews the proof of authority (A2).
+/// How often to read all members when the registry signals no change. Each read extends the time for which this node
+/// may assume that it is a member (A2).
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The minimum number of reads per lease TTL, so that a proof stays valid even if one read is lost.
+/// The minimum number of reads per lease TTL, so that this node can still prove its membership if one read is lost.
 const READS_PER_LEASE: u32 = 4;
 
-/// The minimum interval between reads triggered by hints, which coalesces bursts of changes.
+/// The minimum interval between reads triggered by change notifications, so that a burst of changes shares one read.
 const HINTED_READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// The maximum retry delay. It is below a third of the shortest lease, so that renewals resume in time after an outage.
@@ -75,7 +76,8 @@ pub(super) struct RegistrantState<R> {
 pub(super) struct RegistrationStatus {
     /// When the node registered, or `None` if it is not registered.
     pub(super) since: Option<Moment>,
-    /// Set when a renewal finds the registration missing. The next read clears it and marks the registry as suspect.
+    /// Set when a renewal finds the registration missing. Tells the next read that the registry may have dropped other
+    /// live nodes too.
     pub(super) was_lost: bool,
 }
 
@@ -260,7 +262,7 @@ impl<R: Registry> RegistrantState<R> {
             self.registration_missing.notify_one();
         }
         drop(entry);
-        // Publish the list first, so that a proof never arrives before its view (A2).
+        // Publish the member list first, so that the node never gets a proof for a list that it has not seen (A2).
         self.members.send_if_modified(|current| {
             let has_changed = *current != members;
             *current = members;

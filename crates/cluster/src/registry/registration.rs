@@ -174,14 +174,14 @@ impl<R: Registry> RegistrationTask<R> {
 
     /// Handles finding this node's name taken by `other`. Returns the delay until the next attempt.
     ///
-    /// A previous incarnation's registration expires with its lease, so this waits that long before reporting a
-    /// conflict. A node that took the name while this node was disconnected has been serving its slots, and keeps the
-    /// name permanently, even across its own restarts.
+    /// The entry may be this node's own from before a restart, so this waits for its lease to expire before reporting a
+    /// conflict. If another node took the name while this node was disconnected, that node has been serving the slots.
+    /// This node then stops trying, so it does not retake the name even while the other node restarts.
     fn handle_name_conflict(&mut self, other: &Member, sequence: u64) -> Duration {
         let now = self.shared.clock.now();
         let since = *self.name_taken_since.get_or_insert(now);
-        // Wait even if this node held the name: a registry that lost recent writes may list a previous incarnation
-        // again.
+        // Wait even if this node held the name. A registry that lost recent writes may again list this node's entry
+        // from before a restart.
         if now.since(since) < self.shared.lease_ttl + EXPIRY_LAG_MAX {
             return NAME_POLL_INTERVAL;
         }
@@ -231,8 +231,8 @@ impl<R: Registry> RegistrationTask<R> {
     }
 }
 
-/// Returns whether this node may overwrite `other`'s registration, which must be its own or that of a previous
-/// incarnation at the same address.
+/// Returns whether this node may overwrite `other`'s registration. The entry must have this node's address, so it was
+/// written either by this process or before a restart.
 ///
 /// Only the first registration may replace another incarnation. Otherwise two nodes with the same name and address
 /// would evict each other forever.

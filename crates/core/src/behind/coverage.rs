@@ -1,9 +1,9 @@
-//! Replica coverage: the slots for which a member has all of the owner's records and flush marks. Only for those may it
-//! stand in for an unreachable owner (S1).
+//! A member *covers* a slot if it has a copy of each of the owner's unflushed writes and knows which were flushed. Only
+//! then may it serve the slot's reads as a stand-in while the owner is unreachable (S1).
 //!
-//! The owner tracks coverage in [`ReplicaCoverage`]. Each stand-in polls the owner several times per lease and caches
-//! the reply in [`CoverageReports`]. It trusts a reply for `hot_lease`, counted from when it *sent* the request, as
-//! with a hot copy (L1). Every write acknowledged before then is in its journal or at the origin, so its responses are
+//! The owner tracks who covers each slot in [`ReplicaCoverage`]. A stand-in asks the owner several times per lease and
+//! keeps the reply in [`CoverageReports`]. It trusts a reply for `hot_lease`, counted from when it *sent* the request
+//! (L1). Every write acknowledged before then is in its journal or at the origin. So its responses are
 //! at most `hot_lease` stale, whatever happens to the owner.
 //!
 //! **A member reports dropped replicas in its next poll.** After a restart it reports that it may have dropped all of
@@ -36,8 +36,8 @@ const FALLBACK_LEASE: Duration = Duration::from_secs(20);
 /// arrives.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// How often the owner checks for gaps in coverage. Replication after a view change closes most gaps; new ones appear
-/// when a replica goes to a fallback member or a member restarts.
+/// How often the owner looks for stand-ins that lack copies of its unflushed writes. That happens when a copy had to go
+/// to another member, or when the stand-in restarted.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The owner's record of which member has a complete set of replicas for each slot.
@@ -49,7 +49,7 @@ struct CoverageTable {
     targets: HashMap<Slot, ReplicaTarget>,
     /// The fully replicated slots, by the member that stores the replicas.
     complete: SlotsBy<Arc<str>>,
-    /// Incremented whenever a slot may have lost coverage.
+    /// Incremented whenever a member's set of replicas for a slot may have become incomplete.
     generation: u64,
 }
 
@@ -99,7 +99,8 @@ impl ReplicaCoverage {
         complete.set(&started, Some(&ReplicaTarget { name: name.clone(), is_complete: false }));
     }
 
-    /// Marks the transferred slots as covered, except those with a replica that went to another member in the meantime.
+    /// Records that member `name` now has all replicas of `slots`. Skips a slot if one of its writes was copied to
+    /// another member during the transfer.
     pub(super) fn finish_transfer(&self, slots: &SlotSet, name: &Arc<str>) {
         let mut complete = self.0.lock();
         let is_here = |slot: &Slot| complete.targets.get(slot).is_some_and(|target| target.name == *name);
@@ -107,19 +108,19 @@ impl ReplicaCoverage {
         complete.set(&ended, Some(&ReplicaTarget { name: name.clone(), is_complete: true }));
     }
 
-    /// Notes that a record of `slot` was replicated to `name`, which ends any other member's coverage. Call this before
-    /// acknowledging the write.
+    /// Notes that a write in `slot` was copied to `name`. Any other member lacks it, and so no longer has a complete
+    /// set. Call this before acknowledging the write.
     pub(super) fn note_replica(&self, slot: Slot, name: &str) {
         self.0.lock().retain([slot], |target| *target.name == *name);
     }
 
-    /// Ends the coverage of `slot`, because the location of one of its replicas is unknown.
+    /// Stops counting on any member to have all replicas of `slot`, because it is unknown where one was stored.
     pub(super) fn note_unknown_replica(&self, slot: Slot) {
         self.0.lock().retain([slot], |_| false);
     }
 
-    /// Notes which members stored a flush mark of each slot; any other member loses coverage. Call this before the
-    /// owner applies the marks.
+    /// Notes which members learned that writes in each slot reached the origin. Any other member's replicas are now out
+    /// of date. Call this before the owner stores the flush marks itself.
     pub(super) fn note_marks<'a>(&self, stored_by: impl IntoIterator<Item = (Slot, &'a [Arc<str>])>) {
         let mut complete = self.0.lock();
         for (slot, names) in stored_by {
@@ -127,12 +128,12 @@ impl ReplicaCoverage {
         }
     }
 
-    /// Ends the coverage of `slots` for all members.
+    /// Stops counting on any member to have all replicas of `slots`.
     pub(super) fn invalidate(&self, slots: &SlotSet) {
         self.0.lock().retain(slots.iter(), |_| false);
     }
 
-    /// Ends the coverage of `slots` for a member that may have dropped their replicas.
+    /// Stops counting on `member` to have all replicas of `slots`, because it may have dropped some.
     fn note_dropped(&self, slots: &SlotSet, member: &str) {
         self.0.lock().retain(slots.iter(), |target| *target.name != *member);
     }
@@ -152,7 +153,7 @@ impl ReplicaCoverage {
     }
 }
 
-/// A stand-in's cache of the latest coverage report from each owner.
+/// Each owner's latest answer to the question "for which of your slots do I have every unflushed write?".
 #[derive(Default)]
 pub(super) struct CoverageReports(Mutex<CoverageReportTable>);
 
@@ -196,7 +197,8 @@ pub(crate) struct CoverageLease {
     owner: Arc<str>,
     /// The expiry. A view change or a dropped replica ends the lease earlier.
     pub(crate) until: Moment,
-    /// The group's horizon. A replica this old may have missed a flush mark that the owner has since dropped (B5).
+    /// The version up to which the owner may have forgotten which writes it flushed. A replica this old may already
+    /// have been flushed and overwritten (B5).
     horizon: Version,
     view: u64,
     drops: u64,
@@ -227,7 +229,7 @@ impl CoverageReports {
         (report.slots, report.requested_at, report.view) = (slots, requested_at, view);
     }
 
-    /// Ends the coverage of the given slots. Call this before dropping their replicas.
+    /// Stops this node from serving these slots for their owners. Call this before dropping the slots' replicas.
     pub(super) fn note_dropped(&self, replicas: impl IntoIterator<Item = (Slot, Arc<str>)>) {
         let mut reports = self.0.lock();
         for (slot, owner) in replicas {
@@ -247,7 +249,8 @@ impl CoverageReports {
 }
 
 impl Node {
-    /// Returns a lease for standing in for the owner of `slot`, if its latest report allows that.
+    /// Returns permission to serve reads of `slot` for its owner, if the owner confirmed within `lease` that this node
+    /// has all its unflushed writes there.
     pub(crate) fn coverage_lease(&self, group: &str, slot: Slot, lease: Duration) -> Option<CoverageLease> {
         let tracker = self.replica_tracker()?;
         let view = self.peek_view();
@@ -271,8 +274,8 @@ impl Node {
             && self.clock().now() < coverage.until
     }
 
-    /// Asks each peer, several times per lease, which of its slots this node covers. Idles while there is no
-    /// write-behind group.
+    /// Asks each peer, several times per lease, for which of its slots this node has every unflushed write. Idles while
+    /// there is no write-behind group.
     pub(super) async fn poll_coverage(&self, tracker: &ReplicaTracker) {
         loop {
             let lease = self.wait_for_stand_in_lease(tracker).await;
@@ -312,7 +315,8 @@ impl Node {
         }
     }
 
-    /// Answers a [coverage poll](Self::poll_coverage). `view` is the digest of the requester's view.
+    /// Answers a [poll](Self::poll_coverage) with the slots for which `requester` has all of this node's unflushed
+    /// writes. `view` is the digest of the requester's view.
     pub(crate) fn handle_coverage_poll(&self, requester: &Arc<str>, view: u64, dropped: &SlotSet) -> SlotSet {
         let Some(tracker) = self.replica_tracker() else { return SlotSet::default() };
         tracker.coverage.note_dropped(dropped, requester);
@@ -321,7 +325,8 @@ impl Node {
         if !is_sure {
             return SlotSet::default();
         }
-        // Read the recovered slots first: recovery resets a slot's coverage before it marks the slot as recovered.
+        // Read the recovered slots first. Recovery forgets who has a slot's replicas before it marks the slot as
+        // recovered, so this order never reports an outdated holder.
         let recovered = self.ownership().recovered();
         tracker.coverage.covered_by(requester).intersection(&recovered)
     }

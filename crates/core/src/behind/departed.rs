@@ -62,8 +62,8 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the departed members that only peers may still rely on. Empty during a takeover, because the previous
-    /// owner may have relied on them.
+    /// Returns the departed members that this node no longer needs, although peers may still have replicas on them.
+    /// Empty while this node takes over slots, because their previous owner may have stored replicas there.
     pub(super) fn unneeded_members(&self, tracker: &ReplicaTracker, view: &View) -> Vec<Arc<str>> {
         tracker.departed.lock().retain(|name| view.members().position(name).is_none());
         let departed: Vec<Arc<str>> = tracker.departed.lock().iter().cloned().collect();

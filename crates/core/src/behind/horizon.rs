@@ -23,12 +23,12 @@ pub(super) enum OwnRecords {
     /// A peer may have flushed them at any time, so they are trusted no more than replicas.
     #[default]
     InDoubt,
-    /// They were still pending at this timestamp, when the previous incarnation stopped. Applies if the node has no
-    /// peers or restarts with the same static list.
+    /// No node had flushed them by this timestamp, when this node last stopped. That is known only if the node has no
+    /// peers or restarts with the same static member list.
     PendingAt(HybridTime),
 }
 
-/// The relation of a member to a slot whose records it reports.
+/// The facts that decide whether to believe a member that says a slot's records have not been flushed yet.
 #[derive(Clone, Copy)]
 pub(super) struct Witness {
     /// The member had all records of the slot and released it to this node.
@@ -51,7 +51,8 @@ pub(super) struct AgeCheck {
     own: OwnRecords,
     /// Keys that a [`Witness`] confirmed as pending. Bounded by the size of the members' journals.
     pending: HashSet<RecordKey>,
-    /// The members' horizons that put this node's own records in doubt, by group.
+    /// For each group, the version up to which peers have forgotten what they flushed. A peer may already have flushed
+    /// any of this node's own records that are this old.
     horizons: BTreeMap<Arc<str>, Version>,
 }
 
@@ -71,7 +72,7 @@ impl AgeCheck {
         self.pending.extend(keys);
     }
 
-    /// Adds the horizon that a member reported for `group`.
+    /// Notes that a member has forgotten which writes of `group` were flushed, up to the version `horizon`.
     pub(super) fn add_horizon(&mut self, group: &Arc<str>, horizon: Version) {
         // Marks from before this node stopped say nothing about the records that were still pending here.
         let is_earlier = matches!(self.own, OwnRecords::PendingAt(stopped) if horizon.reading() <= stopped);
@@ -81,10 +82,11 @@ impl AgeCheck {
         }
     }
 
-    /// Returns whether a record must become a dead letter.
+    /// Returns whether a record may already have been flushed and overwritten, and so must be set aside for an
+    /// operator.
     ///
-    /// `newest` is the key's newest version, which decides because only that one is flushed. `horizon` is the maximum
-    /// of the journal's horizon and those that members reported.
+    /// `newest` is the key's newest version, which decides because only that one is flushed. `horizon` is the version
+    /// up to which this node or any member has forgotten what was flushed.
     pub(super) fn is_too_old(&self, id: &RecordId, holder: &Holder, newest: Version, horizon: Version) -> bool {
         let is_own = *holder == Holder::Owner && (self.own != OwnRecords::InDoubt || !is_enabled(Rule::B5Doubt));
         let horizon = if is_own { self.horizons.get(&id.place.group).copied().unwrap_or_default() } else { horizon };

@@ -129,7 +129,8 @@ impl Node {
         !has_recovered
     }
 
-    /// Tells the sources of finished recoveries to drop their records. Call this only when replication is complete.
+    /// Tells the members from which this node fetched records to drop their copies. Call this only once the records are
+    /// on two disks without them.
     async fn clean_up_recovery_sources(&self, tracker: &ReplicaTracker) {
         let finished = std::mem::take(&mut *tracker.pending_cleanup.lock());
         for FinishedRecovery { sources: members, groups, slots } in finished {
@@ -153,8 +154,8 @@ impl Node {
         }
     }
 
-    /// Schedules a journaled write for flushing, unless its slot has since moved or is being recovered under a new term.
-    /// In both cases a recovery finds the record and decides whether to flush it.
+    /// Schedules a journaled write to be sent to the origin. Does nothing if this node has lost the slot, or has
+    /// regained it and is still fetching its records. The node that fetches them decides whether to send this one.
     pub(crate) fn schedule_flush(&self, id: &RecordId) {
         let Some(tracker) = self.replica_tracker() else { return };
         let (slot, ownership) = (id.place.slot, self.ownership());
@@ -165,8 +166,9 @@ impl Node {
         }
     }
 
-    /// Stops flushing the `slots` that this node gave up for `claim` (C2). If the claim shows that this node had been
-    /// replaced, it also stops confirming their records as pending, because a redirected claimer cannot know that.
+    /// Stops flushing the `slots` that this node gave up for `claim` (C2). The claim may show that another node served
+    /// them after this one, and so may have flushed their records. This node then stops reporting those records as
+    /// unflushed, because a claimer that was redirected here cannot tell.
     pub(crate) fn release_records(&self, slots: &SlotSet, claim: &SlotsClaim) {
         let Some(tracker) = self.replica_tracker().filter(|_| !slots.is_empty()) else { return };
         self.stop_flushing_inactive(slots);
@@ -197,8 +199,8 @@ impl Node {
         self.ownership().unclaimed().difference(&self.ownership().lost())
     }
 
-    /// Runs `stop`, which chooses flushers and stops them, under a lock. A concurrent takeover restarts them only after
-    /// it returns.
+    /// Runs `stop`, which stops the flushing of some slots, under a lock. If this node regains the slots meanwhile,
+    /// their flushing restarts only after `stop` returns.
     pub(crate) fn with_flush_order_lock<T>(&self, stop: impl FnOnce() -> T) -> T {
         let _guard = self.replica_tracker().map(|tracker| tracker.flush_order.lock());
         stop()

@@ -110,8 +110,8 @@ pub enum RecordsReply {
         records: Vec<SentRecord>,
         /// At most [`RECORDS_MAX`] flush marks, sent after the last record.
         marks: Vec<Mark>,
-        /// The members that did not respond to the responder's own recovery of these slots. It lists itself if it
-        /// released the slots before recovering them, and so cannot confirm that the records are pending.
+        /// The members from which the responder still lacks records of these slots. It lists itself if it gave up the
+        /// slots before it had all their records. It then cannot tell whether the records were already flushed.
         missing: Vec<Arc<str>>,
         /// The version up to which the responder may have dropped flush marks, or `Version::ZERO` if not reported.
         horizon: Version,

@@ -85,16 +85,16 @@ pub trait Records: Send + Sync + 'static {
     /// Any error other than [`Indeterminate`](crate::ErrorKind::Indeterminate) means that nothing was appended.
     fn append(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>>;
 
-    /// Like [`append`](Self::append), but never turns an old record into a [dead letter](Appended::Buried). The caller
-    /// knows that the records are pending, or checks their age later.
+    /// Like [`append`](Self::append), but never [sets a record aside](Appended::Buried) for being too old. The caller
+    /// knows that the records have not reached the origin, or checks their age later.
     fn append_of_any_age(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
         self.append(records)
     }
 
-    /// Returns the group's horizon: the version up to which flush marks may have been dropped, here or [on a
-    /// peer](Self::raise_horizon).
+    /// Returns the group's *horizon*: the version up to which this node or [a peer](Self::raise_horizon) may have
+    /// forgotten which writes reached the origin.
     ///
-    /// Marks cannot show whether a record this old was flushed (B5). `Version::ZERO` means that no mark was dropped.
+    /// A record this old may already have been flushed (B5). `Version::ZERO` means that nothing was forgotten.
     fn horizon(&self, _group: &str) -> Version {
         Version::ZERO
     }
@@ -107,8 +107,8 @@ pub trait Records: Send + Sync + 'static {
     /// Persists flush marks and removes the records that they cover.
     fn settle(&self, marks: Vec<Mark>) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// Moves records to the dead letters, each with a reason, along with the older records that they supersede. Their
-    /// keys get flush marks.
+    /// Sets records aside for an operator, each with a reason, instead of flushing them. Older records of the same keys
+    /// go with them. Each key gets a flush mark, so that these writes no longer count as pending.
     fn bury(&self, letters: Vec<(RecordId, Arc<str>)>) -> BoxFuture<'_, Result<(), Error>>;
 
     /// Changes the holder of the given records. Missing records are skipped.

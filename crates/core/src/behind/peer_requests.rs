@@ -150,7 +150,7 @@ impl Node {
         };
         let mut marks = tracker.records.marks(group.clone(), slots, after_mark).await?;
         marks.truncate(RECORDS_MAX);
-        // Read the horizon after the marks, so that it covers marks dropped in between.
+        // Read the version up to which marks were dropped last, so that it includes any dropped during the read above.
         let horizon = tracker.records.horizon(&group);
         Ok(RecordsReply::Page { records: Vec::new(), marks, missing, horizon })
     }

@@ -158,7 +158,8 @@ pub enum Appended {
     Stored,
     /// The record was skipped, because a flush mark already covers its version.
     Settled,
-    /// The record became a dead letter. It is older than the horizon, so it may already have been flushed.
+    /// The record was set aside for an operator. It is so old that the journal no longer knows whether it already
+    /// reached the origin.
     Buried,
 }
 

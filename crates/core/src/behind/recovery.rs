@@ -1,10 +1,9 @@
-//! Recovery: a node that becomes active for slots fetches their records from every member that may have any (B4, B6).
+//! Recovery: a node that takes over slots fetches their unflushed writes from every member that may have any (B4, B6).
 //!
-//! Each record is on two disks, so recovery is normally complete once all members but one have responded. After a
-//! restart all must respond, because peers may have taken over and flushed this node's records in the meantime. The
-//! exception is a static member list that matches the journal's. There unreachable members are skipped: a peer can only
-//! have taken over while this node was off the list, and any that did is on it now. A group that is opened later runs
-//! its own startup recovery.
+//! Each record is on two disks, so the node normally waits for all members but one. After a restart it waits for all,
+//! because peers may have taken over and flushed its records meanwhile. If the member list is static and matches the
+//! journal's, it skips unreachable members instead: a peer can only have taken over while this node was off the list,
+//! and any that did is on it now. A group that is opened later runs its own startup recovery.
 //!
 //! A recovered record may be too old to flush. `horizon.rs` decides that after the members have responded (B5).
 
@@ -59,9 +58,9 @@ pub(super) struct Recovery {
     /// Pending members that could not be reached.
     unreachable: BTreeSet<Arc<str>>,
     responded: BTreeSet<Arc<str>>,
-    /// The members that released the slots, and the members that those were still waiting for.
+    /// The previous owners of the slots, plus the members whose records those owners had not received yet.
     releasers: BTreeSet<Arc<str>>,
-    /// Departed members that are asked only while a releaser can't be reached.
+    /// Former members. They are asked for records only while one of the `releasers` is unreachable.
     departed: BTreeSet<Arc<str>>,
     /// How many unreachable members may be skipped.
     missing_max: usize,
@@ -177,8 +176,8 @@ impl ReplicaTracker {
             recovery.pending.remove(name);
             recovery.responded.insert(name.clone());
             if recovery.releasers.contains(name) {
-                // A releaser that had not finished its own recovery lacks records. The members that it was waiting for
-                // have them, and may rely on departed members for the replicas.
+                // This previous owner may not have received all records itself. The members that it was waiting for
+                // have the rest, and their second copies may be on members that have since left.
                 recovery.releasers.extend(missing.iter().filter(|other| *other != me).cloned());
             }
             for other in missing {
@@ -231,7 +230,7 @@ impl Node {
         let is_peer = |name: &&Arc<str>| *name != self.name();
         let has_same_members =
             before.as_ref().is_some_and(|names| names.iter().filter(is_peer).eq(present.iter().filter(is_peer)));
-        // The previous incarnation is not listed if it never recovered its slots (`is_unconfirmed_member`).
+        // This node left itself off the stored list if its last run never finished recovery (`is_unconfirmed_member`).
         let was_listed = before.as_ref().is_some_and(|names| names.contains(self.name())) || !is_enabled(Rule::B6);
         let trusts_journal = (tracker.is_static && has_same_members) || !is_enabled(Rule::B6);
         let mut started = Vec::with_capacity(batches.len());
@@ -283,7 +282,7 @@ impl Node {
                 recovered_elsewhere: HashMap::new(),
             });
         }
-        // Remove slots from older recoveries if they are now being recovered under a new term.
+        // A slot that this node lost and regained now has a new recovery, so remove it from the older ones.
         let restarted =
             started.iter().fold(SlotSet::default(), |restarted, recovery| restarted.union(&recovery.slots.all()));
         for recovery in recoveries.iter_mut() {
@@ -376,7 +375,7 @@ impl Node {
                 // The member stays pending. `run_recovery` sees the same claim change and drops this future.
                 return std::future::pending().await;
             }
-            // Accumulate across retries, because the releaser is known only while the handoff window is open.
+            // Accumulate across retries, because this node remembers a slot's previous owner only for a limited time.
             released = released.union(&self.slots_released_by(tracker, id, from));
             match self.try_fetch_records(tracker, id, from, &slots, &released, &mut has_marks).await {
                 Ok(missing) => return missing,
@@ -473,9 +472,9 @@ impl Node {
 
     /// Appends the records of a page. Their slots may have moved since the request:
     ///
-    /// - If a slot has returned under a later term, that term's recovery fetches the records itself. Appending them
-    ///   here could turn records that it has taken over back into replicas.
-    /// - If a slot is elsewhere, its new owner may still fetch the records from here, but its replicas must stay.
+    /// - If this node lost and regained a slot, skip its records, which a newer recovery fetches. Appending them
+    ///   here could turn records that this node must now flush back into replicas.
+    /// - If another node has the slot, store the records for it to fetch, but do not overwrite its replicas.
     async fn append_fetched(&self, tracker: &ReplicaTracker, id: u64, mut fetched: Vec<Record>) -> Result<(), Error> {
         let (recovering, active) = (self.recovering_slots(tracker, id), self.active_slots());
         fetched.retain(|Record { id: RecordId { place, version }, .. }| {
@@ -518,13 +517,13 @@ impl Node {
         tracker.mark_unreplicated(&held);
         for group in &groups {
             let take_up = async {
-                // A slot with a later term must not be flushed until that term's recovery has checked its records.
+                // Skip slots that were lost and regained. Their newer recovery must check the records first.
                 let held = Arc::new(self.ownership().still_held(&terms));
                 tracker.records.take_up_in(group.name(), held).await
             };
             tracker.start_in_order(take_up).await?;
         }
-        // A journal that queues records only after its first poll may have missed a claim's stop.
+        // A peer may have claimed a slot before the journal queued its records, so stop those flushes again.
         self.stop_flushing_inactive(&held);
         tracker.recoveries.lock().retain(|recovery| recovery.id != id);
         let slots = slots.intersection(&self.ownership().still_held(&terms));

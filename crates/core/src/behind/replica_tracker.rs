@@ -52,11 +52,12 @@ pub(crate) struct ReplicaTracker {
     pub(super) previous_members: Option<Vec<Arc<str>>>,
     /// The greatest timestamp in the journal at startup.
     pub(super) startup_floor: HybridTime,
-    /// The previous incarnation's members that have not been in a view since the first complete recovery. The others
-    /// handed over their records when they left.
+    /// Members from this node's previous run that may still hold its records. One is removed once it is in a view in
+    /// which this node has all records. If it leaves after that, it hands its records over.
     unseen_members: Mutex<BTreeSet<Arc<str>>>,
     progress: Mutex<RecoveryProgress>,
-    /// The number of the view whose members are persisted and under which all records are fully replicated.
+    /// The number of the view in which writes may be accepted: its member list is on disk, and every record has its
+    /// second copy.
     settled_view: AtomicU64,
     replicas: Mutex<ReplicaLocations>,
     suspects: Mutex<HashMap<Arc<str>, Instant>>,
@@ -71,8 +72,8 @@ pub(crate) struct ReplicaTracker {
     pub(super) has_recovered_once: AtomicBool,
     /// Serializes the opening of write-behind groups.
     pub(crate) opening: Mutex<()>,
-    /// Held from a check of the claims until the journal has received the resulting call, so that a decision from an
-    /// earlier term cannot undo one from a later term. Taken before all other locks.
+    /// Held from checking who has a slot until the journal is told to start or stop flushing it. Otherwise an outdated
+    /// decision could reach the journal after a newer one. Taken before all other locks.
     pub(super) flush_order: Mutex<()>,
     /// The next recovery ID. IDs are never reused, because the task of a replaced recovery may still be running.
     pub(super) next_recovery_id: AtomicU64,
@@ -195,7 +196,8 @@ impl ReplicaTracker {
         &self.records
     }
 
-    /// Runs `call`, holding `flush_order` during its first poll, in which the journal queues the operation.
+    /// Runs a journal `call`, holding `flush_order` during its first poll. The journal queues the operation in that
+    /// poll, so operations are queued in the order in which they were decided.
     pub(super) async fn start_in_order<T>(&self, call: impl Future<Output = T>) -> T {
         let mut call = pin!(call);
         let immediate = {
@@ -208,8 +210,8 @@ impl ReplicaTracker {
         }
     }
 
-    /// Forgets the recoveries of `slots` under terms before `term`, in which another node served them. That node may
-    /// have flushed and overwritten the local records, so they are no longer reported as pending (B5).
+    /// Notes that another node served `slots` under the claim version `term`. It may have flushed and overwritten
+    /// records that this node recovered before then, so this node stops reporting those as unflushed (B5).
     pub(super) fn forget_recoveries_before(&self, term: Version, slots: &SlotSet) {
         for recovered in self.progress.lock().groups.values_mut() {
             *recovered = recovered.map_slots(|own, all| if *own < term { all.difference(slots) } else { all.clone() });
@@ -268,7 +270,8 @@ impl ReplicaTracker {
         self.unseen_members.lock().clone()
     }
 
-    /// Marks the members of `view` as seen. Call this once all groups are fully recovered under that view.
+    /// Stops treating the members of `view` as possible holders of records from before the restart. Call this once
+    /// every group has all its records in that view.
     pub(super) fn mark_members_seen(&self, view: &View) {
         self.unseen_members.lock().retain(|name| view.members().position(name).is_none());
     }

@@ -104,8 +104,8 @@ impl Node {
         let Some(tracker) = self.replica_tracker() else { return Err(no_replica_target_error()) };
         let slot = record.id.place.slot;
         let persisted = self.append_and_replicate(tracker, record, deadline).await;
-        // Update coverage after the append but before the acknowledgement: a concurrent full transfer may have missed
-        // this record.
+        // Record which member has the copy, because a concurrent transfer of the whole slot may have missed this write.
+        // This must happen after the append and before the write is acknowledged.
         match &persisted {
             Ok((RecordDurability::Safe, Some(name))) => tracker.coverage.note_replica(slot, name),
             Ok((RecordDurability::Safe, None)) => {}
@@ -138,8 +138,8 @@ impl Node {
         if let Err(error) = local {
             return Err(self.roll_back_replica(record, replicas, error).await);
         }
-        // Replicate again if the view changed. The replica's holder may have left, so that recovery would not ask it,
-        // and the transfer for the new view may have missed this record.
+        // Copy the record again if the view changed. The member with the copy may have left, and a later owner would
+        // not ask it. The bulk transfer for the new view may also have missed this record.
         while matches!(replicas.outcome, ReplicaOutcome::Stored(_)) && replicas.view != self.peek_view().number() {
             let retry = if Instant::now() < deadline {
                 self.replicate_record(tracker, record, deadline).await
@@ -256,8 +256,8 @@ impl Node {
         }
     }
 
-    /// Sends flush marks to the members that hold the replicas, which can then drop them. Each mark must reach at least
-    /// one peer (B5).
+    /// Tells the members that hold replicas which writes have reached the origin, so that they can drop them. Each of
+    /// these flush marks must reach at least one peer (B5).
     pub(crate) async fn replicate_flush_marks(&self, group: &Arc<str>, marks: &[Mark]) -> Result<(), Error> {
         let Some(tracker) = self.replica_tracker() else { return Ok(()) };
         let view = self.view();
@@ -357,7 +357,8 @@ impl Node {
         Ok(())
     }
 
-    /// Sends all owned records and all flush marks in `slots` to member `name`, and updates its coverage.
+    /// Sends this node's unflushed writes and flush marks in `slots` to member `name`, then records that the member has
+    /// a complete set.
     pub(super) async fn replicate_slots(
         &self,
         tracker: &ReplicaTracker,
@@ -395,7 +396,8 @@ impl Node {
                 after = Some(last.place.clone());
                 self.send_flush_marks(name, group, &page).await.map_err(to_error)?;
             }
-            // Read the horizon after the marks, so that it covers marks dropped during the transfer.
+            // Send the version up to which marks were dropped last, so that it includes any dropped during the
+            // transfer.
             let horizon = records.horizon(group);
             if horizon > Version::ZERO {
                 let op = RecordsOp::Replicate { records: Vec::new(), marks: Vec::new(), horizon };

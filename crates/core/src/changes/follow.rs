@@ -20,8 +20,8 @@ use crate::{Error, Group, KeyPlace, LoadError, LockGuard, Locks};
 /// invalidate them.
 const ROLE_TTL: Duration = Duration::from_secs(5);
 
-/// The failover time, in TTLs, for services that grant longer TTLs than requested. Consul takes two to expire the lock
-/// and one of lock delay.
+/// How many TTLs it takes to free a dead node's lock, if the service grants a longer TTL than requested. Consul takes
+/// two to expire the lock, and waits one more before granting it again.
 const COARSE_TTLS: u32 = 3;
 
 /// The wait time of each attempt to acquire the primary lock. The attempt succeeds as soon as the lock is free.
@@ -37,8 +37,8 @@ const LOCK_OUTAGE_MAX: Duration = Duration::from_secs(15);
 /// The timeout for subscribing to the feed.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a standby must listen after a reconnect before it trusts its buffer. The primary may have been disconnected
-/// too, and may not yet have invalidated the changes that both missed.
+/// How long the standby must listen after reconnecting before it can take over without invalidating the whole group.
+/// The primary may have been disconnected too, and needs time to invalidate the changes that both missed.
 const RECONNECT_OVERLAP: Duration = Duration::from_secs(60);
 
 /// The maximum number of changes that the standby buffers. After an overflow, a takeover invalidates the whole group.
@@ -105,8 +105,8 @@ impl FeedFollower {
         time.mul_f64(self.group.node().with_rng(|rng| 0.5 + rng.f64() / 2.0))
     }
 
-    /// Waits until this node gets a role. If `is_urgent`, there may be no other listener, so a lock service outage is
-    /// not waited out.
+    /// Waits until this node becomes the primary or the standby listener. `is_urgent` means that no other node may be
+    /// listening. If the lock service is down, the two fallback nodes then start at once, without a lock.
     async fn acquire_role(&self, is_urgent: bool) -> FeedRole {
         let mut outage_start = None;
         loop {

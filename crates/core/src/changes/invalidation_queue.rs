@@ -1,7 +1,8 @@
 //! [`InvalidationQueue`] queues changes from a feed until they have been invalidated on every node.
 //!
-//! Repeated changes to a key are queued once. An invalidation fails while the key's owner is unreachable, or any member
-//! for tags and whole groups. It is then retried until it succeeds, without blocking the others.
+//! Repeated changes to a key are queued once. Invalidating a key fails while its owner is unreachable. Invalidating a
+//! tag or a whole group fails while any member is. Failures are retried until they succeed, without blocking other
+//! changes.
 
 use std::{
     collections::{HashSet, VecDeque},

@@ -41,21 +41,22 @@ const CLAIM_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The driver's polling interval while claims are pending.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The polling interval when only polite claims or reconciliation retries are pending.
+/// The polling interval when nothing is urgent: this node is only asking for slots that peers may keep, or retrying
+/// members that did not say which slots they served.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often this node tries to claim back slots that it owns but has released (C5). Until then they may be unserved,
 /// since the holder's view does not make it the owner.
 const CLAIM_BACK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The delay before a failed reconciliation is retried (W5). The member may stay unreachable for a long time.
+/// The delay before asking a member again which slots it served (W5). It may stay unreachable for a long time.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often to check that a peer has responded recently.
 const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The node that a claim is sent to, and whether the claim is polite. Polite claims are tracked separately so that they
-/// never delay urgent ones.
+/// The node that a claim is sent to, and whether the claim is polite, meaning that the node may keep the slots. The two
+/// kinds are retried separately, so that polite claims never delay those that requests are waiting for.
 type ClaimTarget = (Arc<str>, bool);
 
 /// The retry state for one target, which has at most one claim in flight.
@@ -120,7 +121,7 @@ pub(crate) async fn drive(node: Node) {
                 reconciling.spawn(async move { node.reconcile_with_all(late).await });
             }
         }
-        // A node must fetch the invalidation marks before it claims any slot (T2).
+        // Before it claims any slot, a node must learn which tags and groups its peers have invalidated (T2).
         let lacks_marks = node.is_awaiting_marks();
         if fetching_marks.is_empty() && lacks_marks {
             fetching_marks.spawn(node.clone().fetch_initial_marks());
@@ -134,8 +135,8 @@ pub(crate) async fn drive(node: Node) {
         let asks = if lacks_marks { Vec::new() } else { node.ownership().claims_to_send() };
         retries.retain(|(to, is_polite), retry| {
             let is_pending = |(target, claim): &(Arc<str>, SlotsClaim)| target == to && claim.is_polite == *is_polite;
-            // A refused claim restarts at its first node and is soon redirected here again, so keep the backoff
-            // meanwhile.
+            // After a refusal, a claim starts over at the first node it was sent to, and is soon redirected to this
+            // target again. Keep the target's backoff until then.
             retry.retry_at.is_none_or(|at| now < at && retry.failures == 0) || asks.iter().any(is_pending)
         });
         for (to, claim) in asks {
@@ -225,7 +226,8 @@ async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt
                 return sent;
             }
             let slots = dead_ends.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
-            // Claims that the search redirects will ignore the response below.
+            // Ask the other members whether they hold these slots. If one does, the claim moves to that member and the
+            // response below is ignored.
             node.find_holders(&slots, |member| member == &*to).await;
             sent.max(node.handle_claim_response(&to, term, dead_ends, &carried).await)
         }
@@ -331,8 +333,8 @@ impl Node {
             if matches!(answer, ClaimResponse::Refused { owner: Some(_), .. }) && !is_enabled(Rule::C4Refused) {
                 *answer = ClaimResponse::Released { was_active: false };
             }
-            // If the named owner is not in this view, go through the node that named it. If that node is unknown too,
-            // both sides eventually serve the slot.
+            // The peer named an owner that this node does not know, so treat the peer itself as the owner. If this node
+            // does not know the peer either, both sides end up serving the slot.
             if let ClaimResponse::Refused { owner, .. } = answer
                 && owner.as_ref().is_some_and(|owner| view.peer(owner).is_none())
             {
@@ -387,8 +389,8 @@ impl Node {
         if is_turned_down { ClaimAttempt::Refused } else { ClaimAttempt::Answered }
     }
 
-    /// Imports the locks and proofs of slots that this node now holds. A node that claims the slots before this step
-    /// gets no proof and delays granting locks.
+    /// Takes over the previous owner's locks in `slots`, and records whether it had proof that it owned them. If a
+    /// third node claims the slots before this runs, it gets neither and must wait before it grants locks.
     fn import_locks_and_proofs(
         &self,
         slots: &SlotSet,
@@ -397,7 +399,8 @@ impl Node {
         now: Moment,
     ) {
         if let Some(locks) = locks.as_ref().filter(|locks| self.has_plausible_fences(locks)) {
-            // If the membership gives proofs, a releaser without one may not have been the last node to grant locks.
+            // If a registry confirms owners, trust only a confirmed owner's list of locks. Otherwise another node may
+            // have granted locks after it.
             let is_trusted = |slot: &Slot| !self.uses_proofs() || vouched.contains(*slot);
             self.import_locks(&heard.iter().filter(is_trusted).collect(), locks, now);
         }
@@ -419,8 +422,8 @@ impl Node {
         }
     }
 
-    /// Cancels the inherited guards of slots whose claim this node had already abandoned. The writers will report to
-    /// another node.
+    /// Unblocks the keys that the previous owner is still writing, in slots that this node has stopped claiming. The
+    /// previous owner will report the end of those writes to another node.
     fn cancel_inherited_guards(&self, slots: &SlotSet, carried: &ReleasedState) {
         if !slots.is_empty() {
             self.keys_in_slots(slots, &carried.guards).for_each(|(group, key)| group.cancel_inherited_guard(key));

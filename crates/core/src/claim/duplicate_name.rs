@@ -23,7 +23,7 @@ use crate::{Error, ErrorKind, Node, Version, peer::PeerError, placement::SlotSet
 const GIVE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Reports the slots that this node served to the incarnation that now has its name.
+    /// Tells the process that has taken over this node's name which slots this one served, so that it can claim them.
     pub(super) async fn give_back(&self) -> Result<(), ContactFailure> {
         let Some(address) = self.former_address().filter(|_| self.peek_view().has_duplicate_name()) else {
             return Ok(());

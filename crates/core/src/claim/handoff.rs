@@ -32,9 +32,9 @@ const PUSH_BACKOFF: Duration = Duration::from_millis(500);
 /// How long to wait for the claimer's confirmation. It normally takes milliseconds, but can be lost.
 pub(crate) const CONFIRM_WAIT: Duration = Duration::from_millis(200);
 
-/// The longest time that a slot is pinned to its claimer while entries without an origin are arriving: about 200 MB on
-/// a gigabit link. Writes for the next owner wait meanwhile. If the slot moves before the transfer ends, the rest is
-/// lost should it move back or the relaying node leave.
+/// How long a new owner may refuse to pass a slot on while it receives entries that have no origin to reload from. This
+/// allows about 200 MB on a gigabit link. The next owner's writes wait meanwhile. Entries that arrive after the slot
+/// has moved on are forwarded, but are lost if the slot moves back or the forwarding node leaves.
 pub(crate) const PINNED_FOR: Duration = Duration::from_secs(2);
 
 /// How many large values a claimer pulls concurrently.
@@ -92,11 +92,11 @@ pub(crate) async fn push(node: Node, handoffs: Vec<Handoff>) -> Vec<HandoffRemai
     remaining
 }
 
-/// Notifies the claimer that no more entries are coming, which unpins the slots.
+/// Tells the new owner that no more entries are coming, so it is free to pass the slots on.
 async fn send_handoff_end(node: &Node, Handoff { to, term, slots, .. }: Handoff) {
     node.ownership().end_push(&slots, term);
     if let Err(error) = node.call_peer(&to, SlotCall::HandedOver { term, slots }, Instant::now() + CONFIRM_WAIT).await {
-        // The claimer will unpin the slots after `PINNED_FOR` instead.
+        // The new owner stops waiting for entries after `PINNED_FOR` anyway.
         tracing::debug!(%to, %error, "the end of a handoff was not confirmed");
     }
 }

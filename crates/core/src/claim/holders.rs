@@ -61,7 +61,7 @@ impl Node {
                 trails.push((member, in_transit));
             }
         }
-        // Follow slots in transit only as a last resort, because the trail may end at a dead node.
+        // As a last resort, ask the members that have just released the slots. They may point to a dead node.
         for (releaser, in_transit) in trails {
             missing = missing.difference(&self.ownership().follow_trail(&in_transit.intersection(&missing), &releaser));
         }
@@ -98,8 +98,9 @@ impl Node {
 }
 
 impl ClaimTable {
-    /// Returns the slots that this node holds and the slots in transit from it. A slot is in transit if its release is
-    /// unconfirmed, or so recent that the claimer may have answered the same search before receiving it.
+    /// Returns the slots that this node holds, and the slots that may still be on their way from it to a new owner. The
+    /// second set covers unconfirmed releases. It also covers very recent ones, because the new owner may have answered
+    /// the same question just before it got the slots.
     pub(crate) fn held_and_in_transit(&self, now: Moment) -> (SlotSet, SlotSet) {
         if self.reconciliation.is_starting() {
             // A starting node has served nothing yet, so it reports only slots that were released to it
@@ -118,9 +119,9 @@ impl ClaimTable {
         received.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
     }
 
-    /// Starts a new term for `slots`, so that their records are recovered again. Skips slots with an open handoff
-    /// window. Returns the renewed slots, whose requests wait until they are [purged](Self::mark_purged) and
-    /// [published](Self::show).
+    /// Treats `slots` as newly acquired under `term`, so that this node fetches their write-behind records from its
+    /// peers again. Skips slots that still accept entries from a previous owner. Returns the affected slots. Their
+    /// requests wait until the slots are [purged](Self::mark_purged) and [published](Self::publish).
     pub(crate) fn renew(&mut self, slots: &SlotSet, term: Version) -> SlotSet {
         let renewed = slots.intersection(self.served()).difference(&self.acquired_by_release(slots));
         self.slots.change_all(&renewed, |_, entry| {
@@ -132,8 +133,8 @@ impl ClaimTable {
         renewed
     }
 
-    /// Marks slots that the previous owner has not accounted for. Their holder may have served them concurrently behind
-    /// a partition, so its entries may be stale and its list of locks incomplete (H2, C4).
+    /// Records that whichever node holds `slots` may have served them on the other side of a network partition. Its
+    /// cached entries may then be stale, and its list of locks may be incomplete (H2, C4).
     pub(crate) fn distrust(&mut self, slots: &SlotSet) {
         self.slots.change_all(slots, |_, entry| (entry.is_split, entry.quiet_before) = (true, entry.quiet_until));
     }

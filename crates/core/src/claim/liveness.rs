@@ -127,7 +127,8 @@ impl PeerContact {
     pub(crate) fn set_has_peers(&self, has_peers: bool, now: Moment) {
         match (has_peers, self.is_alone()) {
             (true, true) => self.set(now),
-            // After a pause the peers may only seem to be gone, so trust an empty view only while confirmed.
+            // After a pause, the peers may only seem to be gone. Believe an empty member list only if a peer has
+            // answered recently.
             (false, false) if self.is_confirmed(|| now) => self.set(Moment::NEVER),
             _ => {}
         }
@@ -142,8 +143,8 @@ fn nanos(duration: Duration) -> u64 {
 struct ReconcileStatus {
     /// Whether this node is in that member's view.
     is_member: bool,
-    /// Whether some of its slots are still being claimed from a third node, so that the reconciliation must be
-    /// repeated.
+    /// Whether this node is still claiming some of the reported slots from a third node. If so, it must ask the member
+    /// again afterwards.
     is_premature: bool,
 }
 
@@ -204,7 +205,8 @@ impl Node {
             } else {
                 self.sample_membership(peers.clone()).await
             };
-            // Query all peers only until one replies: waiting for the slowest could outlast the others' confirmations.
+            // Once any peer has replied, go back to asking just a few. While this node waits for the slowest peer, the
+            // other replies could become too old to count.
             query_all &= is_member.is_none();
             match is_member {
                 None if !was_paused && is_paused() => {}
@@ -307,7 +309,8 @@ impl Node {
                 return Err(failure);
             }
         };
-        // A member that replaced this node without reaching it has never claimed these slots.
+        // The member may have taken these slots while it could not reach this node, so no claim ever arrived. Stop
+        // flushing their writes to the origin.
         self.stop_flushing_inactive(&slots.intersection(&self.ownership().lost()));
         let view = self.view();
         let (mine, others): (Vec<Slot>, Vec<Slot>) = slots.iter().partition(|slot| view.is_mine(*slot, &[]));
@@ -361,8 +364,8 @@ impl Node {
         outcome
     }
 
-    /// Reconciles with the members that are blocking requests. An unreachable member stops blocking and is retried
-    /// later.
+    /// Asks `members` which slots they served, while this node's requests wait for the replies. Requests stop waiting
+    /// for an unreachable member, which is asked again later.
     pub(super) async fn reconcile_with_awaited(&self, members: Vec<Arc<str>>) {
         let reconcile = async |member: Arc<str>| {
             while let Some(call) = self.ownership().pending_round(&member) {

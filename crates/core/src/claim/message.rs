@@ -28,8 +28,8 @@ pub const MARKS_MAX: usize = TAG_COUNT as usize + 1;
 /// writes in flight.
 pub const GUARDS_MAX: usize = 4_096;
 
-/// The maximum number of write outcomes in the response to a claim. Indeterminate writes come first, then idempotency
-/// results from newest to oldest.
+/// The maximum number of write outcomes in the response to a claim. Writes with an unknown result are listed first. The
+/// results of writes with an idempotency key follow, newest first.
 pub const REMEMBERED_MAX: usize = 4_096;
 
 /// The maximum bytes of keys and names in the response to a claim. Anything beyond this is omitted.
@@ -66,8 +66,8 @@ pub enum SlotCall {
         /// Whether the sender took its slots without a claim and has not served them yet.
         is_starting: bool,
     },
-    /// Asks the receiver to claim slots from another incarnation with the same name, which served them until the
-    /// receiver replaced it in the member list.
+    /// Sent by a process whose place in the member list went to another process with the same node name. Asks that
+    /// process to claim the slots that the sender was serving.
     GiveBack {
         /// The sender's address, which is no longer in the member list.
         address: Arc<str>,
@@ -76,7 +76,7 @@ pub enum SlotCall {
         /// The slots that have not been claimed from the sender.
         slots: SlotSet,
     },
-    /// Asks which slots the receiver holds. Sent before taking over slots without a release (W5).
+    /// Asks which slots the receiver holds. A node sends this before it takes slots that nobody released to it (W5).
     Held,
     /// Signals the end of a handoff, after which the slots may move again.
     HandedOver {
@@ -123,8 +123,8 @@ pub enum SlotCall {
     },
     /// An operation on write-behind records.
     Records(RecordsCall),
-    /// Asks for which of the receiver's slots the sender has a replica of every record. A stand-in may only serve those
-    /// slots (S1).
+    /// Asks an owner which of its slots have all their write-behind records replicated on the sender. If the owner
+    /// becomes unreachable, the sender may serve only those slots in its place (S1).
     Copies {
         /// The digest of the sender's view, which must match the receiver's.
         view: u64,
@@ -140,21 +140,22 @@ pub struct SlotsClaim {
     pub term: Version,
     /// The last term in which this incarnation of the claimer served the slots, or zero if it never did.
     pub last_active_term: Version,
-    /// The node that redirected the claimer here, and the claims that node waived.
+    /// The node that redirected the claimer here, with that node's promise to drop its own claims to the slots.
     pub redirected_by: Option<(Arc<str>, ClaimWaiver)>,
-    /// If set, the receiver keeps the slots that its own view assigns to it (C5).
+    /// If set, the receiver may keep the slots for as long as its own member list makes it their owner (C5).
     pub is_polite: bool,
     /// The slots being claimed.
     pub slots: SlotSet,
 }
 
-/// A node's promise not to act on its earlier claims to a slot. It is sent with a redirect.
+/// A node's promise that it has dropped its earlier claims to a slot. The node sends it when it redirects another
+/// claimer. That claimer shows it to the next node, which can then safely release the slot a second time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct ClaimWaiver {
-    /// The node waives all its claims up to this term, including those of earlier incarnations.
+    /// The promise covers all of the node's claims up to this term, even those made before a restart.
     pub until: Version,
-    /// The last term in which this incarnation served the slot. If it never did, a zero timestamp with the node's
-    /// incarnation, or zero.
+    /// The last term in which the node served the slot since it started. If it never did, the timestamp is zero, and
+    /// the incarnation is either the node's or zero.
     pub last_active_term: Version,
 }
 
@@ -166,18 +167,19 @@ pub enum ClaimResponse {
         /// Whether this incarnation of the node had served them.
         was_active: bool,
     },
-    /// The node knows a later term, or the claimer is not in its view.
+    /// The claim was rejected, for example because the node has seen a newer one or does not list the claimer as a
+    /// member.
     Refused {
         /// The highest term that the node knows.
         known: Version,
         /// If the claimer is not a member, the slots' owner in the node's view.
         owner: Option<Arc<str>>,
     },
-    /// The node does not hold the slots. It waives its own claims and redirects the claimer.
+    /// The node does not hold the slots. It drops its own claims to them and tells the claimer which node to ask next.
     Redirect {
         /// The name of the node to try next.
         at: Arc<str>,
-        /// The claims that the responding node waives.
+        /// The responding node's promise to drop its own claims.
         waiver: ClaimWaiver,
     },
 }
@@ -257,7 +259,8 @@ pub enum SlotReply {
 /// The state, other than cached entries, that moves to the claimer with released slots (C2).
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ReleasedState {
-    /// Slots for which the releaser had proof of authority. Strong groups only trust such releases (C6).
+    /// Slots for which the membership registry had confirmed the releasing node as the owner. Strongly consistent
+    /// groups trust only these releases (C6).
     pub proven: SlotSet,
     /// Slots of which peers may still hold hot copies.
     pub leased: SlotSet,
@@ -280,11 +283,11 @@ pub struct PastWrite {
     pub group: Arc<str>,
     /// The key that was written.
     pub key: Key,
-    /// The client's idempotency key. An empty one marks an indeterminate write, whose key must not be cached until
-    /// `hard_timeout` after it (P3).
+    /// The client's idempotency key. An empty string marks a write that may or may not have reached the origin. The
+    /// written key must then stay uncached for `hard_timeout` after the write (P3).
     pub idempotency_key: Arc<str>,
-    /// The write's version, or `None` if its condition was not met. For an indeterminate write, any version means that
-    /// there were too many to list, so no key of the group may be cached.
+    /// The write's version, or `None` if its condition was not met. If `idempotency_key` is empty, `Some` means that
+    /// too many writes had an unknown result to list them all. No key of the group may then be cached.
     pub version: Option<Version>,
     /// A checksum of the write, to detect reuse of the idempotency key. Zero if unknown.
     pub fingerprint: u64,

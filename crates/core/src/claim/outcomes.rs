@@ -8,12 +8,12 @@ use crate::placement::SlotSet;
 pub(crate) struct ClaimProgress {
     /// Slots for which this node is now active.
     pub(crate) activated: SlotSet,
-    /// Whether any activated slot had been left to another node. If so, a third node may have served it since the last
-    /// reconciliation.
+    /// Whether this node had been letting a peer keep any of the activated slots. A third node may have served them
+    /// meanwhile, so this node must ask all members again which slots they served.
     pub(crate) needs_reconciliation: bool,
     /// Activated slots that the responder had served itself.
     pub(crate) served_by_responder: SlotSet,
-    /// Activated slots whose last holder has not reported its leases.
+    /// Activated slots whose last holder has not said which values it let peers cache.
     pub(crate) unaccounted: SlotSet,
     /// Activated slots whose entries must be dropped, because they were loaded while the claim was pending (C4).
     pub(crate) to_purge: SlotSet,
@@ -41,7 +41,8 @@ pub(crate) struct PurgeExemptions {
 pub(crate) struct ReconcileOutcome {
     /// Slots that this node now claims from the peer.
     pub(crate) claimed: SlotSet,
-    /// Slots that got a new term, because a node that has since died may have served them.
+    /// Slots that this node keeps but treats as newly acquired, because a node that has since died may have served
+    /// them.
     pub(crate) renewed: SlotSet,
     /// Whether all reported slots were handled. False if a third node may hold some.
     pub(crate) is_complete: bool,

@@ -35,8 +35,8 @@ use crate::{
 /// Flag in a slot's phase byte: misses try the previous owner first.
 const WARMING: u8 = 8;
 
-/// Flag in a slot's phase byte: the slot is active, but requests wait until the node has reconciled with its peers
-/// (W5).
+/// Flag in a slot's phase byte: this node holds the slot, but requests wait until its peers have said whether they
+/// served it too (W5).
 const BLOCKED: u8 = 16;
 
 /// How often a read rechecks a slot that is still blocked after its deadline. Claims are checked at the same interval.
@@ -51,8 +51,8 @@ pub(crate) struct SlotOwnership {
     claims: Mutex<ClaimTable>,
     phases: Box<[AtomicU8]>,
     changed: watch::Sender<()>,
-    /// The expiry of the last lease inherited with a slot, in nanoseconds. Later writes can skip the lease check
-    /// without locking.
+    /// When the last hot copy granted by any previous owner expires, in nanoseconds. After that time, writes need not
+    /// lock `claims` to check for such copies.
     last_lease_expiry: AtomicU64,
     /// Wakes the task that sends claims and handoffs.
     pub(crate) work: Notify,
@@ -296,12 +296,12 @@ impl SlotOwnership {
         }
     }
 
-    /// Returns whether any non-polite claim is pending.
+    /// Returns whether a claim is pending, ignoring polite ones (which let the holder keep the slot).
     pub(crate) fn is_claiming(&self) -> bool {
         self.claims.lock().is_claiming()
     }
 
-    /// Returns whether a non-polite claim is pending against any peer that matches the predicate.
+    /// Like `is_claiming`, but counts only claims sent to a peer that matches `predicate`.
     pub(crate) fn is_claiming_from(&self, predicate: impl Fn(&str) -> bool) -> bool {
         self.claims.lock().is_claiming_from(predicate)
     }
@@ -341,18 +341,18 @@ impl SlotOwnership {
         self.claims.lock().likely_holder(slot)
     }
 
-    /// Returns when this node gained `slot`, and when it received a release from a previous owner with proof of
-    /// authority, if it did.
+    /// Returns when this node gained `slot` and when the previous owner released it. The second time is `None` unless
+    /// the membership registry had confirmed that node as the owner.
     pub(crate) fn takeover_times(&self, slot: Slot) -> (Moment, Option<Moment>) {
         self.claims.lock().takeover_times(slot)
     }
 
-    /// Records that the node that released `slots` had proof of authority for them.
+    /// Records that the membership registry had confirmed the node that released `slots` as their owner.
     pub(crate) fn mark_release_proven(&self, slots: &SlotSet, now: Moment) {
         self.claims.lock().mark_release_proven(slots, now);
     }
 
-    /// Records, just before this node loses `slots`, that no other node can be active for them before `wait_until`.
+    /// Records, just before this node loses `slots`, that no other node can serve them before `until`.
     pub(crate) fn set_proven_until(&self, slots: &SlotSet, until: Moment) {
         self.claims.lock().set_proven_until(slots, until);
     }
@@ -381,7 +381,7 @@ impl SlotOwnership {
         (leased, until.since(now))
     }
 
-    /// Records that peers may hold hot copies from `slots` up to `wait_until`.
+    /// Records that peers may serve their cached copies of keys in `slots` up to `until`.
     pub(crate) fn inherit_leases(&self, slots: &SlotSet, until: Moment) {
         if !slots.is_empty() {
             self.claims.lock().inherit_leases(slots, until);
@@ -510,8 +510,8 @@ impl SlotOwnership {
         let mut reconciled = claims.reconcile(slots, (from, requested_at), term, now);
         if !reconciled.claimed.is_empty() && !claims.reconciliation.is_starting() {
             reconciled.renewed = claims.renew(suspect, term);
-            // Block the renewed slots but keep holding them, so that the node can prove ownership when the next member
-            // responds.
+            // Make requests for the renewed slots wait, but keep the slots marked active. This node must still be able
+            // to prove that it owns them when the next member replies.
             reconciled
                 .renewed
                 .for_each(|slot| self.phase_byte(slot).store(SlotPhase::Active as u8 | BLOCKED, Ordering::Release));

@@ -114,8 +114,9 @@ impl Reconciliation {
         std::mem::take(&mut self.late)
     }
 
-    /// Handles a peer's request and returns whether to report this node's slots. A starting node yields to an
-    /// established member or a smaller name: it reports nothing and queries that peer instead.
+    /// Decides whether to tell the peer `from` which slots this node holds. A node that is still starting lets a member
+    /// keep the slots if that member already serves or has a smaller name. It then reports nothing and asks that member
+    /// instead.
     pub(super) fn should_report_slots(
         &mut self,
         me: &str,

@@ -48,8 +48,8 @@ impl Node {
                     given_up.last_active_term.max(Version::new(HybridTime::default(), self.identity().incarnation()));
             }
         }
-        // Leases granted by this node's previous incarnation may still be valid, so the claimer must wait for them
-        // (C4).
+        // Peers may still serve copies that this node leased to them before it restarted. The claimer's writes must
+        // wait until those expire (C4).
         let earlier_leases_end = self.startup_lease_expiry(self.hot_lease());
         if now < earlier_leases_end {
             self.ownership().inherit_leases(&hands_over, earlier_leases_end);
@@ -59,7 +59,7 @@ impl Node {
             self.groups().iter().for_each(|group| group.detach(&stops));
             self.redirect_lock_waiters(|slot| stops.contains(slot));
         }
-        // A slot whose grace period has ended is no longer served, but is still flushed until now.
+        // Include slots that this node had already stopped serving: it was still flushing their writes to the origin.
         self.release_records(&stops.union(&hands_over), claim);
         if !hands_over.is_empty() {
             tracing::info!(to = %claimer, slots = hands_over.len(), "released slots");

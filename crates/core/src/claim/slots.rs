@@ -42,8 +42,9 @@ pub(super) struct SlotEntry {
     pub(super) published: SlotPhase,
     /// When the slot was gained. Claim timeouts count from here.
     pub(super) gained_at: Moment,
-    /// Whether this is the first claim after a start, sent to a stand-in that accepted no writes. Also set if the claim
-    /// was refused by a node that does not know this one.
+    /// Whether this is the node's first claim since it started. That claim goes to the peer that served reads in its
+    /// absence but accepted no writes. Also set if a peer refused the claim because it does not list this node as a
+    /// member.
     pub(super) is_first: bool,
     /// The open handoff window, if any. It stays open if the slot moves again, so that late entries can be
     /// [relayed](super::table::ClaimTable::relay_route).
@@ -60,18 +61,18 @@ pub(super) struct SlotEntry {
     pub(super) grace_until: Option<Moment>,
     /// When the leases granted by previous owners expire.
     pub(super) leased_until: Moment,
-    /// When this node received a release backed by proof of authority, if it did (C6).
+    /// When the previous owner released the slot, if the membership registry had confirmed it as the owner (C6).
     pub(super) proven_release_at: Option<Moment>,
     /// For a slot that this node lost, the time until which it can prove that no other node served it. Zero if there is
     /// no proof.
     pub(super) proven_until: Moment,
-    /// No locks in this slot are granted before this time, because the existing ones are unknown (C4). Zero if there is
-    /// no wait.
+    /// This node grants no locks in the slot before this time, because clients may still hold locks from an earlier
+    /// owner (C4). Zero if there is no wait.
     pub(super) quiet_until: Moment,
-    /// The end of the quiet period before the pending claim extended it. The response may restore it.
+    /// The value of `quiet_until` before the pending claim raised it. Restored if the previous owner reports its locks.
     pub(super) quiet_before: Moment,
-    /// Set while entries of a slot that this node no longer serves are retained for a handoff: the claim's term (zero
-    /// if still unclaimed) and the expiry.
+    /// Set while this node keeps the entries of a slot that it no longer serves, so that the next owner can fetch them.
+    /// Holds the term of that owner's claim (zero if none has arrived) and the time to drop the entries.
     pub(super) retained: Option<(Version, Moment)>,
     /// Whether this node is still pushing the retained entries to the claimer.
     pub(super) is_pushing: bool,
@@ -138,13 +139,14 @@ impl SlotEntry {
         self.handoff_window.filter(|window| self.held_term() == Some(window.term))
     }
 
-    /// Returns whether the slot must stay here because entries without an origin are still arriving.
+    /// Returns whether this node must not release the slot yet. The previous owner is still sending entries that cannot
+    /// be reloaded from an origin.
     pub(super) fn is_pinned(&self, now: Moment) -> bool {
         self.handoff_window.is_some_and(|window| now < window.pinned_until)
     }
 
-    /// Returns the term in which this node last acquired the slot. Renewals are ignored, since they bring no newer
-    /// values.
+    /// Returns the term in which this node last acquired the slot. A term that it started while already holding the
+    /// slot does not count, since no newer values arrived with it.
     pub(super) fn acquired_term(&self) -> Version {
         match self.renewal {
             Some((renewed, acquired)) if renewed == self.state.last_active_term() => acquired,

@@ -13,8 +13,8 @@ pub(crate) type NodeId = u32;
 /// claimer missed.
 const HOPS_MAX: u8 = 8;
 
-/// How many times a claim follows a slot that a search found in transit. Without a limit, a trail that ends at a dead
-/// node would be followed forever.
+/// How many times a claim is sent on to a member that says it has just released the slot. If the slot went to a node
+/// that has died, the claimer would otherwise keep asking forever.
 const TRAILS_MAX: u8 = 3;
 
 /// One node's claim state for one slot.
@@ -39,8 +39,8 @@ struct UnconfirmedRelease {
 }
 
 impl UnconfirmedRelease {
-    /// Returns whether the claimer may have served the slot under this release, judging by its waiver. A claimer that
-    /// has restarted cannot rule it out.
+    /// Returns whether the node that was sent this release may have gone on to serve the slot. That is so if it reports
+    /// serving in this term or a later one, or if it has restarted and cannot remember.
     fn may_be_used(&self, ClaimWaiver { until, last_active_term: acted }: ClaimWaiver, incarnation: u32) -> bool {
         let has_restarted = ![0, self.term.incarnation()].contains(&incarnation) && self.term < until;
         self.term <= acted || has_restarted
@@ -84,7 +84,7 @@ pub(crate) struct OutgoingClaim {
     pub(crate) from: NodeId,
     /// Another node that may hold the slot, to try if the redirects lead nowhere.
     fallback: Option<NodeId>,
-    /// The node that redirected the claim to its current target, and that node's waiver.
+    /// The node that redirected the claim to its current target, with that node's promise to drop its own claims.
     redirected_by: Option<(NodeId, ClaimWaiver)>,
     hops: u8,
     trails: u8,
@@ -92,7 +92,7 @@ pub(crate) struct OutgoingClaim {
     is_returned: bool,
     /// Whether the response is so late that reads proceed without it (C4).
     pub(crate) is_late: bool,
-    /// A polite claim succeeds only if the holder's own view does not make it the owner (C5).
+    /// If set, the current holder keeps the slot for as long as its own member list makes it the owner (C5).
     pub(crate) is_polite: bool,
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct ClaimRequest {
     pub(crate) term: Version,
     /// The last term in which this incarnation of the claimer served the slot.
     pub(crate) last_active_term: Version,
-    /// The node that redirected the claimer here, and that node's waiver.
+    /// The node that redirected the claimer here, with that node's promise to drop its own claims.
     pub(crate) redirected_by: Option<(NodeId, ClaimWaiver)>,
     /// If set, the receiver keeps the slot as long as its own view makes it the owner.
     pub(crate) is_polite: bool,
@@ -131,7 +131,7 @@ pub(crate) enum ClaimDecision {
     /// Either the node knows a later term, `known`, or the claimer is not in its view, which assigns the slot to
     /// `owner`.
     Refused { known: Version, owner: Option<NodeId> },
-    /// The node does not hold the slot. It waives its own claims and redirects the claimer to `at`.
+    /// The node does not hold the slot. It promises to drop its own claims and tells the claimer to ask `at`.
     Redirect { at: NodeId, waiver: ClaimWaiver },
 }
 
@@ -197,9 +197,9 @@ impl SlotState {
         }
     }
 
-    /// Claims the slot from a peer that may also have served it (W5), provided that this node is active or
-    /// `is_deferred` says that it had left the slot to another node. A polite claim lets the peer keep the slot while
-    /// its view makes it the owner. Returns whether a claim was started.
+    /// Starts claiming the slot from `from`, a peer that may also have served it (W5). Returns whether it did. This
+    /// node must either be serving the slot or have left it to another node (`is_deferred`). With `is_polite`, the peer
+    /// may keep the slot while its own member list makes it the owner.
     pub(crate) fn on_contested(&mut self, from: NodeId, is_polite: bool, is_deferred: bool, term: Version) -> bool {
         let claims = is_deferred || matches!(self.role, SlotRole::Active { .. });
         if claims {
@@ -208,7 +208,8 @@ impl SlotState {
         claims
     }
 
-    /// Returns the target of a polite claim, which keeps the slot while its view makes it the owner.
+    /// Returns the peer that this node has asked for the slot, if that peer may keep it while it sees itself as the
+    /// owner.
     pub(crate) fn deferred_to(&self) -> Option<NodeId> {
         match self.role {
             SlotRole::Claiming(claim) if claim.is_polite => Some(claim.from),
@@ -216,7 +217,8 @@ impl SlotState {
         }
     }
 
-    /// Returns whether a claim is pending, not counting polite ones.
+    /// Returns whether this node is waiting for a peer to release the slot. A polite claim, which lets the peer keep
+    /// the slot, does not count.
     pub(crate) fn is_claiming(&self) -> bool {
         matches!(self.role, SlotRole::Claiming(claim) if !claim.is_polite)
     }
@@ -249,12 +251,13 @@ impl SlotState {
         for (node, waiver, incarnation) in
             redirector.into_iter().chain([(claimer, claimer_waiver, request.term.incarnation())])
         {
-            // If that node may have used the release, its confirmation was lost and this node's data may be outdated.
+            // If that node may have served the slot since this node released it, its confirmation was lost. Treat the
+            // release as confirmed, because the data kept here may be outdated.
             self.unconfirmed
                 .take_if(|unconfirmed| unconfirmed.to == node && unconfirmed.may_be_used(waiver, incarnation));
         }
-        // If the recipient of the last release has waived its claim, no node holds the slot and it can be released
-        // again.
+        // The node that this one last released the slot to may have dropped its claim since. Then nobody holds the
+        // slot, and this node can release it to the new claimer.
         let is_waived = |release: &UnconfirmedRelease| {
             let waiver = |(by, waiver): (NodeId, ClaimWaiver)| by == release.to && release.term <= waiver.until;
             request.redirected_by.is_some_and(waiver) || (claimer == release.to && release.term < request.term)
@@ -411,10 +414,11 @@ impl SlotState {
         true
     }
 
-    /// Redirects the pending claim to a node that reported the slot as in transit. Returns whether it did.
+    /// Points the pending claim at `releaser`, which has just released the slot and knows who got it. Returns whether
+    /// the claim was redirected.
     pub(crate) fn follow_trail(&mut self, releaser: NodeId) -> bool {
         if self.is_in_transit() {
-            // This node's own release is the end of the trail.
+            // This node itself released the slot and got no confirmation, so `releaser` knows no later holder.
             return false;
         }
         let SlotRole::Claiming(claim) = &mut self.role else { return false };
@@ -431,16 +435,16 @@ impl SlotState {
     /// state changed.
     pub(crate) fn mark_late(&mut self) -> bool {
         match &mut self.role {
-            // During a polite claim the holder still serves the slot.
+            // The peer is allowed to keep serving the slot, so this node must not start serving reads.
             SlotRole::Claiming(claim) if claim.is_polite => false,
             SlotRole::Claiming(claim) => !std::mem::replace(&mut claim.is_late, true),
             _ => false,
         }
     }
 
-    /// Takes over without a release, after the claim's target has departed and its leases have expired. Returns whether
-    /// the node became active. The target of a polite claim still serves the slot, so it must be [claimed
-    /// back](Self::claim_back) first.
+    /// Starts serving the slot although the previous owner never answered the claim. Call this once that node has left
+    /// and the copies it leased to peers have expired. Returns whether this node took the slot. A polite claim lets the
+    /// peer keep serving, so [`claim_back`](Self::claim_back) must first replace it with an ordinary one.
     pub(crate) fn take_over(&mut self) -> bool {
         let gives_up = matches!(self.role, SlotRole::Claiming(claim) if !claim.is_polite);
         if gives_up {
@@ -449,8 +453,8 @@ impl SlotState {
         gives_up
     }
 
-    /// Claims back a slot that this node gave away although its view still makes it the owner (C5). The claim is polite
-    /// unless the holder is unreachable. Returns whether a claim was started.
+    /// Asks for a slot back that this node gave away although its member list still makes it the owner (C5). A
+    /// reachable holder may keep the slot while it sees itself as the owner. Returns whether a claim was started.
     pub(crate) fn claim_back(&mut self, is_unreachable: bool, term: Version) -> bool {
         let to = match self.role {
             SlotRole::Released { to } | SlotRole::GaveUp { to: Some(to), .. } => to,

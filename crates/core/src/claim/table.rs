@@ -34,7 +34,7 @@ pub(crate) struct ClaimTable {
     pub(super) nodes: NodeNames,
     me: NodeId,
     pub(super) slots: SlotStates,
-    /// The peers that must be reconciled with before requests are served.
+    /// The peers that must say which slots they served before this node answers requests.
     pub(super) reconciliation: Reconciliation,
     /// Whether it is known that no lock was held when this node started.
     started_without_locks: bool,
@@ -138,14 +138,14 @@ impl ClaimTable {
         self.slots.get(slot).is_split
     }
 
-    /// Returns when this node gained `slot`, and when it received a release from a previous owner with proof of
-    /// authority, if it did.
+    /// Returns when this node gained `slot` and when the previous owner released it. The second time is `None` unless
+    /// the membership registry had confirmed that node as the owner.
     pub(crate) fn takeover_times(&self, slot: Slot) -> (Moment, Option<Moment>) {
         let entry = self.slots.get(slot);
         (entry.gained_at, entry.proven_release_at)
     }
 
-    /// Records that the node that released `slots` had proof of authority for them.
+    /// Records that the membership registry had confirmed the node that released `slots` as their owner.
     pub(crate) fn mark_release_proven(&mut self, slots: &SlotSet, now: Moment) {
         self.slots.change_all(slots, |_, entry| entry.proven_release_at = Some(now));
     }
@@ -160,18 +160,19 @@ impl ClaimTable {
         self.slots.get(slot).proven_until
     }
 
-    /// Returns the end of the slot's quiet period, during which no locks are granted. `Moment::default()` means that
-    /// there is none.
+    /// Returns when this node may start granting locks in `slot`. Until then, clients may still hold locks from an
+    /// earlier owner. `Moment::default()` means that there is no wait.
     pub(crate) fn quiet_until(&self, slot: Slot) -> Moment {
         self.slots.get(slot).quiet_until
     }
 
-    /// Cancels the quiet period that the claim started, because the previous owner has reported its locks.
+    /// Stops waiting for the previous owner's locks in `slots` to expire, because it has now listed them. A wait that
+    /// began before the claim still applies.
     pub(crate) fn cancel_quiet(&mut self, slots: &SlotSet) {
         self.slots.change_all(slots, |_, entry| entry.quiet_until = entry.quiet_before);
     }
 
-    /// Returns the subset of `slots` that cannot grant locks yet, and when the last quiet period ends.
+    /// Returns those of `slots` in which this node may not grant locks yet, and when the longest wait ends.
     pub(crate) fn quiet_slots(&self, slots: &SlotSet, now: Moment) -> (SlotSet, Moment) {
         self.filter_unexpired(slots, now, |entry| entry.quiet_until)
     }
@@ -181,7 +182,8 @@ impl ClaimTable {
         self.slots.change_all(slots, |_, entry| entry.quiet_until = entry.quiet_until.max(until));
     }
 
-    /// Caps the quiet period of slots that this node took without a release. All earlier locks must expire by `until`.
+    /// Lets this node grant locks from `until` at the latest, in the slots that nobody released to it. The caller must
+    /// know that all locks from earlier owners expire by then.
     pub(crate) fn shorten_quiet(&mut self, until: Moment, now: Moment) {
         let (held, until) = (self.slots.held.clone(), if until <= now { Moment::default() } else { until });
         self.slots.change_all(&held, |_, entry| {
@@ -191,7 +193,7 @@ impl ClaimTable {
         });
     }
 
-    /// Declares that no lock has been granted so far, which ends all quiet periods.
+    /// Declares that no lock has been granted so far, so this node need not wait for old locks to expire.
     pub(crate) fn assume_no_locks(&mut self) {
         self.started_without_locks = true;
         self.slots.change_all(&Slot::all().collect(), |_, entry| entry.quiet_until = Moment::default());
@@ -234,8 +236,8 @@ impl ClaimTable {
             entry.is_mine = false;
             if acted && matches!(entry.state.role(), SlotRole::Lost) {
                 entry.retained = Some((Version::ZERO, now + HANDOFF_TIME));
-                // A dirty slot gets no grace period: its entries may be older than writes that the previous owner
-                // acknowledged.
+                // Stop serving reads at once if the slot's entries are waiting to be purged. They may be older than
+                // writes that the previous owner acknowledged.
                 entry.grace_until = (!grace.is_zero() && entry.pending_purges == 0).then(|| now + grace);
             }
         });
@@ -371,7 +373,8 @@ impl ClaimTable {
             .union_where(|claim| !(claim.request.is_polite && **self.nodes.name_ref(claim.from) == *requester))
     }
 
-    /// Returns whether a non-polite claim is pending against any peer that matches the predicate.
+    /// Returns whether this node is waiting for a peer that matches `predicate` to release a slot. Polite claims, which
+    /// let the peer keep the slot, do not count.
     pub(crate) fn is_claiming_from(&self, predicate: impl Fn(&str) -> bool) -> bool {
         let mut claims = self.slots.claims.iter().map(|(claim, _)| claim);
         claims.any(|claim| !claim.request.is_polite && predicate(self.nodes.name_ref(claim.from)))
@@ -409,8 +412,8 @@ impl ClaimTable {
         (forgotten, unclaimed)
     }
 
-    /// Returns the slots whose pending claim matches the predicate, skipping polite claims and slots that still need a
-    /// purge.
+    /// Returns the slots whose pending claim matches `predicate`. Skips slots that their holder is allowed to keep, and
+    /// slots whose old entries this node has yet to drop.
     pub(super) fn pending_where(&self, predicate: impl Fn(&PendingClaim, &str) -> bool) -> SlotSet {
         let waits = |claim: &PendingClaim| !claim.is_dirty && !claim.request.is_polite;
         self.slots.claims.union_where(|claim| waits(claim) && predicate(claim, self.nodes.name_ref(claim.from)))
@@ -429,12 +432,12 @@ impl ClaimTable {
 
     /// Claims back slots that this node owns in its view but that peers hold (C5).
     ///
-    /// Reachable peers get a polite claim, which they may refuse. Returns the slots of unreachable peers; these are
-    /// claimed once the stores are [clean](Self::mark_purged).
+    /// A reachable peer may keep the slots while it sees itself as their owner. Returns the slots of unreachable peers.
+    /// This node claims those once it has [dropped their old entries](Self::mark_purged).
     pub(crate) fn claim_back(&mut self, is_unreachable: impl Fn(&str) -> bool, term: Version, now: Moment) -> SlotSet {
         let is_unreachable = |node: &NodeId| is_unreachable(self.nodes.name_ref(*node));
         let reachable = self.slots.taken.union_where(|by| !is_unreachable(by));
-        // If the recipient of a polite claim has become unreachable, replace the claim with an ordinary one.
+        // A peer that was allowed to keep a slot may have become unreachable. Claim that slot unconditionally.
         let was_asked = |claim: &PendingClaim| claim.request.is_polite && is_unreachable(&claim.from);
         let unreachable = self.slots.taken.union_where(is_unreachable).union(&self.slots.claims.union_where(was_asked));
         self.slots.change_all(&reachable, |_, entry| {

@@ -1,4 +1,5 @@
-//! Handoff windows: which node sends a slot's entries after a claim, under which term, and where they go (H1).
+//! After a node takes over a slot, it accepts cached entries from the previous owner for a limited time: the *handoff
+//! window*. This module tracks who sends those entries and where they go (H1).
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -12,8 +13,8 @@ use crate::{
     placement::{Slot, SlotSet},
 };
 
-/// The route for relaying the entries of a slot that was claimed from this node before its handoff to this node had
-/// finished.
+/// Where to forward a slot's cached entries. Needed when a third node takes the slot from this one while the previous
+/// owner is still sending them.
 pub(crate) struct RelayRoute {
     /// The previous owner, which sends the entries.
     pub(crate) from: Arc<str>,
@@ -39,7 +40,8 @@ impl ClaimTable {
             .collect()
     }
 
-    /// Returns the previous owner of a held slot and the term of its handoff, while the window is open.
+    /// Returns the previous owner that may still send this node entries for `slot`, and the term (claim version) under
+    /// which it gave up the slot. `None` once the time for sending is over.
     pub(crate) fn handoff_source(&self, slot: Slot, now: Moment) -> Option<(Arc<str>, Version)> {
         let window = self.slots.get(slot).handoff().filter(|window| now < window.until)?;
         Some((self.nodes.name(window.from), window.term))
@@ -50,7 +52,8 @@ impl ClaimTable {
         self.slots.entries(slots).map(|(entry, _)| Some(self.nodes.name(entry.handoff()?.from))).collect()
     }
 
-    /// Returns the term of the slot's open handoff window, whether this node stores or relays the entries.
+    /// Returns the term (claim version) under which the previous owner may still send entries for `slot`. This node may
+    /// be storing those entries or forwarding them to a later owner.
     pub(crate) fn open_term(&self, slot: Slot, now: Moment) -> Option<Version> {
         self.slots.get(slot).handoff_window.filter(|window| now < window.until).map(|window| window.term)
     }
@@ -61,7 +64,8 @@ impl ClaimTable {
         let window = entry.handoff_window.filter(|window| now < window.until)?;
         let to = match *entry.state.role() {
             SlotRole::Released { to } | SlotRole::GaveUp { from: to, to: None } => to,
-            // A polite claim may have been redirected, so use its first recipient.
+            // This node is asking for the slot back and may have been redirected since. Forward to the node that it
+            // asked first.
             SlotRole::Claiming(claim) if claim.is_polite => claim.first,
             _ => return None,
         };
@@ -75,15 +79,16 @@ impl ClaimTable {
         self.slots.get(slot).retained.is_some_and(|(known_term, _)| known_term == term)
     }
 
-    /// Returns whether to accept entries for `slot`: `from` released it under `term`, the window is open and the stores
-    /// are ready.
+    /// Returns whether this node accepts cached entries for `slot` from `from`. That node must have given up the slot
+    /// under `term`, its time for sending must not be over, and the local stores must be ready.
     pub(crate) fn accepts_handoff(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
         let entry = self.slots.get(slot);
         entry.published == entry.phase()
             && self.handoff_source(slot, now).is_some_and(|(source, known_term)| *source == *from && known_term == term)
     }
 
-    /// Prevents the `slots` acquired under `term` from being released before `until`.
+    /// Makes this node refuse to give up `slots` before `until`, because their entries are still arriving. Affects only
+    /// slots that it acquired under `term`.
     pub(crate) fn pin(&mut self, slots: &SlotSet, term: Version, until: Moment) {
         self.slots.change_all(slots, |_, entry| {
             if let Some(window) = entry.handoff_window.as_mut().filter(|window| window.term == term) {
@@ -99,10 +104,10 @@ impl ClaimTable {
         });
     }
 
-    /// Returns the subset of `gained` that this node has just released to a member and is still pushing.
+    /// Returns the `gained` slots that this node has just given to a member and is still sending entries for.
     ///
-    /// Gaining these slots normally would drop entries that the member is waiting for, so they are [claimed
-    /// back](Self::claim_back) instead while requests wait.
+    /// A node normally drops its entries for a slot that it gains, but the member is waiting for these. So this node
+    /// keeps them and [asks for the slots back](Self::claim_back). Requests wait meanwhile.
     pub(crate) fn expect_back(&mut self, gained: &SlotSet, is_member: impl Fn(&str) -> bool, now: Moment) -> SlotSet {
         let pinned =
             self.slots.retained.union_where(|until| now + HANDOFF_TIME < *until + PINNED_FOR).intersection(gained);

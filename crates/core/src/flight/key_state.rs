@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use crate::rules::{Rule, is_enabled};
 
-/// The maximum number of running flights per key: an open one, and an earlier one that was sealed or detached (G2, I1).
-/// If the later flight completes first, the earlier one is detached.
+/// The maximum number of running flights per key: one that callers can join, and an earlier one that they no longer can
+/// (G2, I1). If the later flight completes first, the earlier one's result is not cached.
 pub const UNDER_WAY_MAX: usize = 2;
 
 /// The maximum number of queued writers per key. Each belongs to an open request.
@@ -25,7 +25,8 @@ pub const WRITERS_MAX: usize = 1_024;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct FlightId(pub(super) u64);
 
-/// Incremented to seal all flights of a table. A flight that started in an earlier epoch cannot be joined.
+/// A counter that closes all running flights of a table at once. Callers cannot join a flight that started before the
+/// last increment.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct SealEpoch(pub(super) u64);
 

@@ -231,8 +231,8 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         JoinOutcome::Leads(Leader::new(flight.clone()), Waiter::new(flight, deadline))
     }
 
-    /// Detaches the running flights of `key` and runs `write` under the key's lock. Does nothing and returns `None` if
-    /// the key has writers, in which case the caller must [queue](Self::write).
+    /// Runs `write` under the key's lock, and stops the key's running flights from caching their results. If other
+    /// writes of the key are queued, does nothing and returns `None`. The caller must then [queue](Self::write) too.
     pub fn try_write<R>(&self, key: &Key, write: impl FnOnce() -> R) -> Option<R> {
         let hash = self.0.hash(key);
         let mut locked = self.0.lock_shard(hash);
@@ -307,7 +307,8 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         self.0.lock_shard(hash).rows.find(hash, key).is_some_and(|(_, state)| state.is_committing())
     }
 
-    /// Seals all running flights in constant time, so that later callers never share work that started earlier.
+    /// Closes all running flights to new callers, so that those never share work that started earlier. Takes constant
+    /// time.
     pub fn seal_all(&self) {
         self.0.seal_epoch.fetch_add(1, Ordering::Release);
     }
@@ -423,7 +424,7 @@ impl<T> Flight<T> {
         locked.rows.get_mut(self.row)
     }
 
-    /// Completes the flight with the result of `install`, whose argument says whether the flight is still attached.
+    /// Completes the flight with the result of `install`, whose argument says whether the result may be cached.
     fn complete(&self, install: impl FnOnce(bool) -> T) {
         let mut locked = self.lock_shard();
         let Some(is_attached) = self.state(&mut locked).map(|state| state.is_attached(self.id)) else { return };

@@ -66,7 +66,7 @@ impl<T> FlightShard<T> {
         state
     }
 
-    /// Marks the key busy and runs `with_key_busy` with the shard unlocked. The guard must come from
+    /// Runs `work` with the shard unlocked, while other threads that need this key wait. `state` must come from
     /// [`lock`](Self::lock) with the same hash.
     pub(super) fn with_key_busy<R>(
         &self,

@@ -44,8 +44,8 @@ impl<T: Clone + Send + Sync + 'static> Waiter<T> {
         std::future::poll_fn(move |cx| self.poll(cx, deadline, |result| result.cloned()))
     }
 
-    /// Like [`wait`](Self::wait), but passes the result to `wait_with` by reference and can be called again.
-    /// `wait_with` runs under a lock, so it must be short.
+    /// Like [`wait`](Self::wait), but passes the result to `read` by reference and can be called again. `read` runs
+    /// under a lock, so it must be short.
     pub(crate) fn wait_with<R>(&mut self, read: impl Fn(Result<&T, WaitError>) -> R) -> impl Future<Output = R> {
         std::future::poll_fn(move |cx| self.poll(cx, self.deadline, &read))
     }

@@ -34,7 +34,8 @@ impl Group {
                 BatchAdmission::LoadSeparately(pending) => {
                     tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
                 }
-                // The batch is one request, so a key that passes the circuit breaker as a probe takes the rest along.
+                // The circuit breaker let an earlier key through to test the origin. The batch is one request, so the
+                // remaining keys go with it.
                 BatchAdmission::Admitted(admitted, pending) if verdict == BreakerVerdict::Probe => {
                     ready.push((admitted, pending));
                 }

@@ -1,8 +1,8 @@
 //! Write-behind on the key's owner: journals writes, serves them until they are flushed, and updates the cache
 //! afterwards (B1 to B3).
 //!
-//! An unflushed record is authoritative for its key. A get that misses the store is served from the record, never from
-//! the origin, so entries need not be pinned against eviction.
+//! Until a journaled write (a *record*) reaches the origin, it is the key's true value. A get that misses the store
+//! reads the record, never the origin, so the cached entry can safely be evicted.
 
 use std::{any::Any, sync::Arc, time::Duration};
 
@@ -47,8 +47,8 @@ impl Group {
 
     /// Acquires a permit for one origin request, from the same limit as loads. Dropping the returned value releases it.
     ///
-    /// A node that was paused also checks here whether it has been replaced (A1), so a flusher must select its records
-    /// after acquiring the permit.
+    /// If this node was paused, it also checks here whether a peer has taken over its keys (A1). So choose the writes
+    /// to flush only after acquiring the permit.
     pub fn origin_turn(&self) -> BoxFuture<'static, Box<dyn Any + Send>> {
         let permit = self.0.origin.as_ref().map(super::Origin::acquire_flush_permit);
         let node = self.0.node.clone();
@@ -82,7 +82,7 @@ impl Group {
             }
         }
         let letter_count = dead_letters.len() as u64;
-        // Every step is safe to retry. Flush marks go first because they free space on a full disk.
+        // Every step is safe to retry. Record the finished writes first, because that frees space on a full disk.
         if !marks.is_empty() {
             if is_enabled(Rule::B5) {
                 node.replicate_flush_marks(self.name(), &marks).await?;
@@ -92,7 +92,7 @@ impl Group {
         if !dead_letters.is_empty() {
             let refused: Vec<Mark> =
                 dead_letters.iter().map(|(id, _)| Mark::new(id.place.clone(), id.version)).collect();
-            // Store the dead letters first: the flush mark makes the peer drop its replica.
+            // Save the rejected writes for the operator first. The next step makes the peer delete its copies.
             records.bury(dead_letters).await?;
             if is_enabled(Rule::B5) {
                 node.replicate_flush_marks(self.name(), &refused).await?;
@@ -126,7 +126,8 @@ impl Group {
         Arc::new(MeteredStore { store, group: self.clone() })
     }
 
-    /// Waits until this node has recovered all records of `slot` or no longer serves it (B4, B6).
+    /// Waits until this node has fetched all unflushed writes of `slot` from its peers, or no longer serves it (B4,
+    /// B6).
     pub(super) async fn wait_for_records(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
         let node = &self.0.node;
         let has_all = || node.has_recovered_slot(self.name(), slot);
@@ -134,7 +135,7 @@ impl Group {
         self.wait_for_journal_state(deadline, is_ready, has_all()).await
     }
 
-    /// Waits until the slot's records are recovered and new ones can be replicated (B1).
+    /// Waits until this node has all unflushed writes of `slot` and can copy new ones to a peer (B1).
     pub(super) async fn wait_until_appendable(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
         let node = &self.0.node;
         let can_append = || node.can_accept_records(self.name(), slot);
@@ -185,8 +186,8 @@ impl Group {
         }
     }
 
-    /// Returns how long this stand-in can assume that it has every record of `slot`. It may not serve from an
-    /// incomplete set (S1).
+    /// Returns how long this node may assume that it has a copy of every unflushed write of `slot`. With `None` it must
+    /// not answer for the unreachable owner, because it could miss a write (S1).
     pub(super) fn replica_coverage(&self, slot: Slot, role: LoadRole) -> Option<CoverageLease> {
         (role == LoadRole::StandIn)
             .then(|| self.0.node.coverage_lease(self.name(), slot, self.config().hot_lease))
@@ -207,7 +208,8 @@ impl Group {
             Change::Put(value) => Some(value),
             Change::Delete => None,
         };
-        // As with a load, the ttl and age count from the lookup: the record stays valid despite earlier invalidations.
+        // Count the ttl and age from this lookup, not from the write. An invalidation since the write does not apply,
+        // because the journal still has the key's true value.
         let ttl = self.effective_ttl(role, value.is_some(), ttl.filter(|_| value.is_some()));
         let fresh_until = ttl.map_or(Moment::NEVER, |ttl| start.moment + ttl);
         let (version, load_start) = (id.version, start.timestamp);
@@ -276,8 +278,8 @@ impl Group {
         }
     }
 
-    /// Repeats a write on the new owner after the slot moved during journaling. The new owner may have recovered the
-    /// slot's records before this one existed (W3).
+    /// Repeats a write on the new owner, because the slot moved while this node was journaling it. The new owner may
+    /// have collected the slot's unflushed writes too early to see this one (W3).
     async fn redo_on_new_owner(&self, write: &PeerWrite, id: RecordId) -> Result<Acknowledgement, Error> {
         let (version, indeterminate) = (id.version, |error: Error| {
             let message = format!("the key's owner changed while it was written: {}", error.message());
@@ -291,8 +293,9 @@ impl Group {
         self.acknowledge(&write.key, version, &permit)
     }
 
-    /// Takes over a record: drops any older cached value and remembers the record's idempotency key. A tombstone stops
-    /// the handoff from restoring an older value, even after the record is flushed.
+    /// Updates the cache for an unflushed write that this node takes over. Drops any older cached value and remembers
+    /// the write's idempotency key. Also adds a tombstone, so that an older value sent by the previous owner is
+    /// rejected even after the flush.
     pub(crate) fn adopt_record(&self, record: &Record) {
         let Record { id: RecordId { place: location, version }, idempotency_key, .. } = record;
         self.0.loads.with_key_locked(&location.key, || {
@@ -327,7 +330,7 @@ impl Group {
     }
 }
 
-/// Returns the error for a stand-in that may be missing records.
+/// Returns the error for a node that cannot answer for an unreachable owner because it may lack recent writes.
 pub(super) fn incomplete_replica_error() -> Error {
     unreachable_error("the owner of the key can't be reached, and the stand-in may be missing recent writes: try again")
 }

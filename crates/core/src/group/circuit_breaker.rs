@@ -94,8 +94,8 @@ struct FailedKey {
 }
 
 struct OriginOutage {
-    /// Probes with keys that have not failed recently. They have their own schedule so that broken keys cannot hide a
-    /// healthy origin.
+    /// When to test the origin with a key that has not failed recently. This schedule is separate, so that keys that
+    /// always fail cannot hide the origin's recovery.
     fresh_keys: ProbeSchedule,
     /// Probes with keys that have failed recently.
     failed_keys: ProbeSchedule,

@@ -30,8 +30,8 @@ const BUCKET_LEN: usize = 4;
 /// How many requests per lease a hot copy must save to be worthwhile.
 const HOT_THRESHOLD: u32 = 4;
 
-/// How many windows a thread's timestamp may lag behind. A counter that seems further in the future is really very old:
-/// the window number has wrapped around.
+/// How many windows one thread's clock reading may lag behind another's. A counter that seems further in the future is
+/// really very old, because the window number has wrapped around.
 const WINDOW_LAG_MAX: u16 = 8;
 
 /// How many times the threshold can double when hot copies use too much memory.

@@ -194,7 +194,7 @@ impl Group {
             Tier::Main if self.admit_hit(key, &hit.meta(), time) => {}
             // Safe to serve: the owner revokes hot copies before it acknowledges a write.
             Tier::Hot if now < hit.meta().fresh_until => return Some(Answer::from_store(hit, now)),
-            // A stand-in's copy is only served after a request to the owner has failed.
+            // A value loaded on behalf of an unreachable owner is served only after the owner fails to answer again.
             Tier::Main | Tier::Hot | Tier::StandIn => return None,
         }
         if now < hit.meta().fresh_until {

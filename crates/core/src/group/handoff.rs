@@ -26,8 +26,8 @@ use crate::{
 /// How long a miss waits for the previous owner, which only has to check its store.
 const PEEK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The peek timeout in a group without an origin. The previous owner has the only copy, so this allows time to
-/// reconnect.
+/// How long a miss waits for the previous owner in a group without an origin. That node has the only copy, so this
+/// allows time to reconnect.
 const NO_ORIGIN_PEEK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The delay between attempts to reach the previous owner.
@@ -69,7 +69,7 @@ pub(super) struct TransferredEntry {
 }
 
 impl Group {
-    /// Detaches the flights of all keys in `slots`.
+    /// Stops the running fetches of keys in `slots` from caching their results or accepting more callers.
     pub(crate) fn detach(&self, slots: &SlotSet) {
         let in_slots = |key: &Key| slots.contains(Slot::of(self.name(), key.as_bytes()));
         self.0.loads.detach_all(in_slots);
@@ -131,8 +131,9 @@ impl Group {
         })
     }
 
-    /// Makes the new owner pull a value that is too large to push: a get for the key causes it to peek at this node.
-    /// Follows redirects if the slot has moved again. Returns `false` if the caller should retry.
+    /// Transfers a value that is too large to push. This node sends the new owner a get, which misses there and makes
+    /// it fetch the value from here. Follows redirects if the slot has moved again. Returns `false` if the caller
+    /// should retry.
     pub(crate) async fn trigger_pull(&self, owner: &str, key: &Key) -> bool {
         let (mut owner, deadline) = (Arc::from(owner), Instant::now() + PULL_TIMEOUT);
         for _ in 0..ROUTE_TRIES_MAX {
@@ -157,9 +158,9 @@ impl Group {
         false
     }
 
-    /// Accepts entries that `from` pushed under `term`, and returns whether the sender should continue. A group without
-    /// an origin must not lose any: it relays entries whose slots have moved again, and `false` makes the sender push
-    /// them again.
+    /// Stores entries sent by the previous owner `from`, and returns whether it should continue. A group without an
+    /// origin cannot reload lost entries. So if a slot has moved again, this node forwards them to its new owner. For
+    /// such a group, `false` asks the sender to retry.
     pub(crate) async fn handle_push(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> bool {
         let count = entries.len();
         let unaccepted = self.store_pushed(from, term, entries);
@@ -183,8 +184,8 @@ impl Group {
                 continue;
             }
             let PushedEntry { key, value, meta } = &entry;
-            // The age excludes the time in transit. Assume the worst case, so that the entry cannot escape an
-            // invalidation mark.
+            // The age excludes the time in transit. Assume the worst case, or the entry could look newer than an
+            // invalidation that should remove it.
             let meta = PeerMeta { age: meta.age + PUSH_TIMEOUT, ..*meta };
             let transferred = TransferredEntry { value: value.clone(), meta, as_of, term };
             // Check again under the key's lock: the slot may have moved, or the key may have been written.
@@ -209,15 +210,16 @@ impl Group {
         unaccepted
     }
 
-    /// Returns whether the previous owner's entries can be trusted. A strong group requires that it released the slot
-    /// with proof. If both nodes served the slot concurrently, only the origin knows the latest values (H2).
+    /// Returns whether this node may use the previous owner's entries for `slot`. In a strong group, the membership
+    /// registry must have confirmed that node as the owner when it released the slot. If both nodes served the slot at
+    /// once, only the origin knows the latest values (H2).
     pub(super) fn accepts_handoff(&self, slot: Slot) -> bool {
         let ownership = self.0.node.ownership();
         (!self.is_strong() || ownership.takeover_times(slot).1.is_some())
             && !(self.has_origin() && ownership.is_split(slot))
     }
 
-    /// Serves a peek from the node that claimed `slot` under `term`.
+    /// Looks up `key` in the local store for the new owner, which claimed `slot` from this node under `term`.
     pub(super) fn serve_handoff_peek(&self, key: &Key, slot: Slot, term: Version) -> PeerResponse {
         let now = self.now();
         let cached = || {
@@ -302,8 +304,9 @@ impl Group {
         }
     }
 
-    /// In a strong group, makes a miss final after the previous owner has departed. That node may only have been
-    /// paused, so a tombstone blocks a late push. Called under the key's lock in the flight table.
+    /// Ensures that a key stays missing in a strong group after its previous owner has left. That node may only be
+    /// paused and could still send the value, so a tombstone is added to reject it. Called under the key's lock in the
+    /// flight table.
     fn mark_lost(&self, key: &Key, slot: Slot) {
         if self.is_strong() && self.0.store.peek(key.as_bytes(), self.now()).is_none() {
             self.add_tombstone(key, slot);

@@ -56,7 +56,7 @@ impl Group {
         all_accepted
     }
 
-    /// Returns whether a peek under `term` should be forwarded to the slot's original owner.
+    /// Returns whether to forward a lookup by the slot's new owner to the node that owned the slot before this one.
     pub(super) fn should_relay_peek(&self, slot: Slot, term: Version) -> bool {
         self.relay_route(slot).is_some_and(|route| route.outbound_term == term)
     }

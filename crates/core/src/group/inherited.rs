@@ -18,8 +18,8 @@ use crate::{
     placement::{Slot, SlotSet},
 };
 
-/// The maximum number of inherited guards per group, enough for four claims. Further keys rely on the invalidation that
-/// their writer sends when it finishes.
+/// How many keys per group this node blocks while previous owners finish writing them: enough for four claims. Further
+/// keys are not blocked, but the previous owner still invalidates them when its write ends.
 const INHERITED_MAX: usize = 4 * GUARDS_MAX;
 
 /// Extra time beyond the write timeout for the previous owner's report to arrive.
@@ -34,8 +34,9 @@ const UNCACHEABLE_MAX: usize = REMEMBERED_MAX / 2;
 pub(super) struct InheritedGuards(Mutex<HashMap<Key, oneshot::Sender<()>>>);
 
 impl Group {
-    /// Adds to a release the keys in `slots` that must not be cached after an indeterminate write (P3). They have
-    /// priority over other state, but use at most half the space.
+    /// Tells the new owner of `slots`, through `carried`, which keys it must not cache because a write with an unknown
+    /// result may still reach the origin (P3). These keys have priority over other state, but use at most half the
+    /// space.
     pub(crate) fn export_uncacheable(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
         let GroupInner { name, uncacheable, .. } = &*self.0;
         let (keys, mut all_left) =
@@ -121,7 +122,8 @@ impl Group {
         }
     }
 
-    /// Guards a key until its previous owner reports that its write has finished, or `hard_timeout` elapses.
+    /// Blocks loads and writes of `key` until its previous owner reports that its own write has finished, or
+    /// `hard_timeout` elapses.
     pub(crate) fn inherit_guard(&self, key: &Key) {
         let GroupInner { inherited_guards: inherited, loads, .. } = &*self.0;
         let mut keys = inherited.0.lock();
@@ -163,8 +165,9 @@ impl Group {
         self.0.inherited_guards.0.lock().get(key).is_some_and(|done_tx| !done_tx.is_closed())
     }
 
-    /// Releases the guard after the previous owner has finished its write. If the outcome is known, the idempotency key
-    /// deduplicates retries. Otherwise the key is not cached for a while (P3).
+    /// Unblocks `key` after its previous owner has finished writing it. `outcome_key` is the write's idempotency key,
+    /// which is stored to recognize retries. `None` means that the result is unknown, so the key is not cached for a
+    /// while (P3).
     pub(super) fn finish_inherited_write(&self, key: &Key, outcome_key: Option<Arc<str>>) {
         let GroupInner { inherited_guards: inherited, idempotency, uncacheable, node, .. } = &*self.0;
         // Record the outcome before releasing the guard, because the waiting requests depend on it.

@@ -36,8 +36,8 @@ pub(super) struct KeyLease {
     pub(super) holders: Option<SmallVec<[Arc<str>; 2]>>,
     /// When the last copy expires.
     pub(super) expires_at: Moment,
-    /// The number of departed members at the first grant. If it has grown, a holder may have left and cannot confirm a
-    /// revocation.
+    /// How many members had left the cluster when the lease was first granted. If more have left since, one of them may
+    /// have a copy that this node can no longer revoke.
     pub(super) departures: u64,
 }
 

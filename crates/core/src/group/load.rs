@@ -238,7 +238,8 @@ impl Group {
 
     /// Returns the result of a load that found no value and has no origin to call.
     fn result_without_origin(&self, key: &Key) -> FlightResult {
-        // Admission skips a fresh entry if this node may have been paused. The waiters must then repeat their lookup.
+        // The earlier lookup ignores a fresh entry if this node may have been paused. If there is one, make the callers
+        // retry instead of telling them "not found".
         let is_cached = self.peek_main(key).is_some_and(|hit| self.now() < hit.meta().fresh_until);
         if is_cached { FlightResult::Reroute } else { FlightResult::Fetched(self.not_found_value()) }
     }
@@ -404,8 +405,8 @@ pub(super) fn source(role: LoadRole) -> Source {
     }
 }
 
-/// Runs `work`, and seals the flight if it is still running at `seal_at`. A node that is not the owner sees no writes,
-/// so this keeps late callers from getting a value older than `hot_lease` (S1).
+/// Runs `work`, and closes the flight to new callers if it is still running at `seal_at`. A node that is not the owner
+/// sees no writes, so late callers could otherwise get a value older than `hot_lease` (S1).
 async fn run_and_seal_at<T>(
     seal_at: Option<Instant>,
     leader: &Leader<FlightResult>,

@@ -156,7 +156,7 @@ impl Group {
         locked: &LoadLockGuard,
         since: Moment,
     ) -> Option<TransferredEntry> {
-        // A peer's cached value comes with no proof of authority.
+        // A strong group may only serve values from the confirmed owner, which the peer may not be.
         if self.is_strong() {
             return None;
         }

@@ -60,13 +60,15 @@ pub(super) struct MarkState {
     epoch: AtomicU64,
 }
 
-/// Which members must respond before an attempt raises the marks. In both cases the invalidation succeeds only when all
-/// have responded.
+/// Which members must report their clocks before an attempt invalidates anything. In both cases the caller sees success
+/// only when all members have responded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MarkQuorum {
-    /// For the first attempt: a dead member must not keep stale values alive on the others.
+    /// Invalidate on whichever members respond. Used first, so that a dead member cannot keep stale values alive on the
+    /// others.
     Any,
-    /// For retries: if every retry raised the marks, nothing would stay cached while a member is down.
+    /// Invalidate only if all members respond. Used for retries, which would otherwise keep emptying the cache while a
+    /// member is down.
     All,
 }
 
@@ -140,7 +142,7 @@ impl Group {
         Err(Error::new(ErrorKind::Indeterminate, message))
     }
 
-    /// Raises `marks` on every member of the current view, including this node.
+    /// Invalidates the tags or group that `marks` stand for on every member, including this node.
     async fn raise_everywhere(
         &self,
         quorum: MarkQuorum,
@@ -149,7 +151,7 @@ impl Group {
     ) -> Result<(), UnresponsiveMember> {
         let node = &self.0.node;
         let is_first = quorum == MarkQuorum::Any;
-        // A joiner that has already fetched the marks would miss this one. Retry once it is in the view.
+        // A joining node that has already fetched past invalidations would miss this one. Retry once it is a member.
         if let Some(joiner) = node.pending_joiner().filter(|_| !is_first) {
             return Err(UnresponsiveMember(joiner));
         }
@@ -227,8 +229,8 @@ impl Group {
     /// starts after the acknowledgement never sees an older value:
     ///
     /// 1. A tagged value is invalid if its load started before the mark, even if it is stored later or as a hot copy.
-    /// 2. A load's tags are unknown until it completes, so all loads are sealed. Their waiters all arrived before the
-    ///    acknowledgement.
+    /// 2. A load's tags are unknown until it completes, so all running loads are closed to new callers. The callers
+    ///    already waiting arrived before the acknowledgement.
     /// 3. No caller joins a peer request that was already sent (G2), and a later request sees the peer's raised marks.
     ///
     /// A sealed load's value is still cached if it lacks the tag. "Not found" has no tags to check, so it is not
@@ -242,8 +244,8 @@ impl Group {
         known.unwrap_or_default()
     }
 
-    /// Returns how many times marks were raised on this node. A peer's value is not cached if this changed during the
-    /// request, because its load start is approximate and could appear later than the mark.
+    /// Counts the tag and group invalidations on this node. If the count changes during a request to a peer, the
+    /// response is not cached. Its age is only an estimate, so it could wrongly look newer than the invalidation.
     pub(super) fn mark_epoch(&self) -> u64 {
         self.0.mark_state.epoch.load(Ordering::Acquire)
     }
@@ -266,7 +268,8 @@ impl Group {
         Ok(self.marks())
     }
 
-    /// Returns whether the group has fetched the other members' marks, which a joiner must do before it serves (T2).
+    /// Returns whether the group has learned of the invalidations on the other members. A joining node must not serve
+    /// before then (T2).
     pub(crate) fn has_synced_marks(&self) -> bool {
         self.0.mark_state.is_synced.load(Ordering::Acquire)
     }
@@ -284,8 +287,8 @@ impl Group {
 }
 
 impl Node {
-    /// Exchanges the marks of all groups with new members. An unresponsive member catches up at its next
-    /// reconciliation.
+    /// Exchanges the invalidation timestamps of all groups with new members. A member that does not reply catches up
+    /// the next time it reconciles with its peers.
     pub(crate) async fn sync_marks_with(&self, members: Vec<Arc<str>>) {
         self.exchange_group_marks(&self.groups(), members).await;
     }

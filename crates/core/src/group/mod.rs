@@ -155,7 +155,7 @@ struct GroupInner {
     /// Tracks how often peers request each key, to decide which keys get hot copies.
     demand: HotKeySketch,
     leases: LeaseTable,
-    /// Guards for keys that a previous owner is still writing.
+    /// Keys whose loads and writes must wait because a previous owner is still writing them.
     inherited_guards: InheritedGuards,
     uncacheable: UncacheableKeys,
     idempotency: IdempotencyCache,
@@ -318,7 +318,8 @@ impl Group {
         self.0.node.clock().now()
     }
 
-    /// Detaches the flights of keys that this node lost or gained (W3, W4), and resizes its share of the origin budget.
+    /// Handles a new member list. Running fetches of keys that this node lost or gained may no longer cache their
+    /// results (W3, W4). The node's share of `origin_budget` is recomputed.
     pub(crate) fn change_view(&self, old: &View, new: &View) {
         let GroupInner { name, loads, remote_gets, origin, .. } = &*self.0;
         let moved = |key: &Key| {
@@ -332,7 +333,7 @@ impl Group {
         }
     }
 
-    /// Detaches all loads and peer requests in flight.
+    /// Stops all running loads and peer requests from caching their results or accepting more callers.
     pub(crate) fn detach_all_flights(&self) {
         self.0.loads.detach_all(|_| true);
         self.0.remote_gets.detach_all(|_| true);

@@ -5,11 +5,11 @@ use super::{Answer, Group};
 use crate::{Key, placement::Slot, store::Tier};
 
 impl Group {
-    /// Answers from the store alone if it is authoritative for `slot`. Returns `None` if the key may have to be
-    /// fetched.
+    /// Answers from the local store if it holds every value that exists in `slot`. Returns `None` if the key may have
+    /// to be fetched.
     ///
-    /// The caller's lookup may have ignored an entry because a claim or proof was pending. So this reads the store
-    /// again, and checks its authority both before and after.
+    /// The caller's lookup may have ignored an entry because this node was not yet sure that it owned the slot. So this
+    /// reads the store again, and checks ownership both before and after.
     pub(super) fn authoritative_answer(&self, key: &Key, slot: Slot) -> Option<Answer> {
         if !self.is_store_authoritative(slot) {
             return None;

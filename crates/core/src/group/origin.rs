@@ -18,8 +18,8 @@ use crate::{
     stats::{OriginStats, RequestResult},
 };
 
-/// When a failed batch is bisected, how many consecutive failures are allowed beyond those needed to isolate one bad
-/// key. More than that suggests that all keys would fail.
+/// A failed batch is split in half repeatedly to find the bad key. This is how many more requests may fail in a row
+/// than one bad key would explain. Beyond that, all keys would probably fail.
 const EXTRA_FAILURES_MAX: u32 = 3;
 
 pub(super) struct Origin {

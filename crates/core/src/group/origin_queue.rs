@@ -25,8 +25,8 @@ const BURST_DURATION_MAX: Duration = Duration::from_secs(1);
 /// after the overload ends.
 const OVERLOAD_WAIT_DIVISOR: u32 = 10;
 
-/// Under overload, a load may still wait this many mean latencies. Closed-loop clients keep the queue non-empty without
-/// growing it, and should not be rejected.
+/// Under overload, a load may still wait this many times the mean latency. Clients that wait for each response before
+/// they send again keep the queue busy without growing it, and should not be rejected.
 const OVERLOAD_WAIT_LATENCIES: u32 = 4;
 
 /// The approximate number of loads in the moving average of the latency.

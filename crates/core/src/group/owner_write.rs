@@ -26,8 +26,8 @@ use crate::{
     store::{ConditionalInsert, Hit, Meta, Tier},
 };
 
-/// Extra time to wait past a write's deadline, so that a write that changed nothing can report that instead of being
-/// indeterminate.
+/// Extra time to wait past a write's deadline. It lets a write that timed out before changing anything say so, instead
+/// of leaving the caller unsure.
 pub(super) const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
 /// Called with the version of a successful write before the key's next writer runs, since that writer may be a retry of
@@ -47,7 +47,8 @@ enum OriginOutcome {
 }
 
 impl OriginOutcome {
-    /// Returns the idempotency key that reports this outcome to a new owner, or `None` if the outcome is in doubt.
+    /// Returns the idempotency key to send to the key's new owner if the slot moved during the write. `None` tells that
+    /// node that the value at the origin is uncertain.
     fn idempotency_key(&self, write: &PeerWrite, version: Version) -> Option<Arc<str>> {
         match self {
             Self::Done => Some(write.idempotency_key.clone().unwrap_or_else(|| placeholder_idempotency_key(version))),
@@ -77,7 +78,8 @@ impl Group {
     pub(super) async fn write_as_owner(&self, mut write: PeerWrite, slot: Slot) -> Result<Version, Error> {
         let admitted = {
             let admission = self.admit_write(&write, slot).await;
-            // This must follow the wait for admission, because inherited guards arrive with the slot.
+            // A previous owner reports that its write has ended. Handle that only after the wait above, because this
+            // node learns of such writes when it receives the slot.
             if let WriteOp::Invalidate { ends_guard: true } = write.op {
                 self.finish_inherited_write(&write.key, write.idempotency_key.take());
             }
@@ -179,8 +181,8 @@ impl Group {
         }
         let remember = |outcome: WrittenVersion| {
             let Some((id, fingerprint)) = idempotency else { return };
-            // A previous owner reports a finished write as an invalidation with that write's idempotency key, so the
-            // contents are unknown.
+            // An invalidation may be a previous owner's report of a finished write, sent with that write's idempotency
+            // key. Store no checksum for it, or a retry of the write would not match.
             let fingerprint = (!matches!(write.op, WriteOp::Invalidate { .. })).then_some(fingerprint);
             inner.idempotency.insert(&write.key, id, CompletedWrite { version: outcome, fingerprint }, self.now());
         };
@@ -211,7 +213,7 @@ impl Group {
             // 5. Revoke the hot copies. The origin may have changed, so this ignores the outcome and the deadline.
             self.end_leases(key, slot, None).await?;
 
-            // 6. Run the final check, which updates the store and lowers the guard.
+            // 6. If this node still owns the key, update the store. Then unblock the key.
             let apply = |permit: &StorePermit| {
                 self.apply_origin_outcome(write, slot, version, &outcome, permit);
                 matches!(outcome, OriginOutcome::Done).then_some(version)

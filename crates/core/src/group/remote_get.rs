@@ -46,8 +46,8 @@ impl Group {
 
     /// Sends the flight's request to the owner. Spawns a task only if the flight has to wait or retry.
     fn lead_remote_get(&self, leader: Leader<FlightResult>, slot: Slot, deadline: Instant) {
-        // Look up the owner after the flight is in the table: a view change is then either visible here or detaches the
-        // flight.
+        // Look up the owner only after the flight is in the table. If the owner changes concurrently, either this
+        // lookup sees it, or the change finds the flight and stops it from caching its value.
         match self.locate_owner(slot, leader.key().as_bytes()) {
             KeyRoute::Remote(owner) if leader.is_cleared() => {
                 let request = self.peer_request(leader.key(), ReceiverRole::Owner, deadline);
@@ -148,9 +148,9 @@ impl Group {
                 Ok(None) | Err(PeerError::Unreachable { .. } | PeerError::Unexplained(_)) => {}
             }
         }
-        // Load locally: either this node is the stand-in, or both owner and stand-in are unreachable. The request may
-        // never have been sent, so seal the flight here. Later callers join the load itself, unless it has been running
-        // too long.
+        // Load the key here: either this node is next in line after the owner, or that member is unreachable too.
+        // Sending a request closes the flight to new callers, but none may have been sent, so close it now. Later
+        // callers share the load itself, unless it has been running too long.
         leader.seal();
         self.load_as_stand_in(key, slot, latest_deadline(leader)).await
     }
@@ -228,8 +228,9 @@ impl Group {
         FetchedValue { value, version, load_start, fresh_until, source: Source::Peer, stored: false }
     }
 
-    /// Stores a hot copy until its lease or ttl expires. Must be called while completing a flight that is still
-    /// attached, so that the lease cannot have been [revoked](Self::handle_revoke) since the request (G6).
+    /// Caches a copy of the owner's value until its lease or ttl expires. Call this only while completing a flight that
+    /// may still cache its result. That guarantees that the owner has not [revoked](Self::handle_revoke) the lease
+    /// since the request (G6).
     fn store_hot_copy(
         &self,
         key: &Key,
@@ -246,7 +247,7 @@ impl Group {
         let round_trip = now.moment.since(sent);
         let fresh_until = lease_expiry.min(*fresh_until);
         // The owner measured the age at some point during the round trip. Assume the oldest case, or the copy could
-        // escape an invalidation mark.
+        // look newer than an invalidation that should remove it.
         let load_start =
             reported.load_start_bound(HybridTime::before(load_start.wall_ms(), round_trip + CLOCK_ROUNDING));
         let keep_until = fresh_until;
@@ -338,8 +339,8 @@ impl Requester for FirstRequest {
     fn on_response_at(&mut self, response: PeerGetResult, now: Now) {
         let Self { group, slot, sent_at: sent, mark_epoch: marks, leader, request } = self;
         let Some(leader) = leader.take() else { return };
-        // The holder counts the lease from when it sent the request, the owner from when it replied, so the copy
-        // expires first (L1).
+        // This node counts the lease from when it sent the request. The owner counts from when it replied. So the copy
+        // expires here before the owner assumes that it has (L1).
         let lease_start = if is_enabled(Rule::L1) { *sent } else { now.moment };
         let result = match response {
             Ok(PeerResponse::Found { value, meta, lease }) => {

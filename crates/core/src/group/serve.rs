@@ -79,8 +79,8 @@ impl Group {
             return;
         }
         let peer_count = node.peek_view().members().len().saturating_sub(1);
-        // Each peer reserves an eighth of its capacity for hot copies from all owners. By symmetry, that is also this
-        // owner's total budget.
+        // Each node reserves an eighth of its capacity for copies of other nodes' keys. On average a node hands out as
+        // much as it receives, so use the same limit for what this node hands out.
         let window = demand.advance_window(now, hot_lease, capacity_bytes / HOT_SHARE);
         for (request, found) in requests.iter().zip(found) {
             let ReceivedGet { requester: Some(requester), key, role: ReceiverRole::Owner, .. } = request else {
@@ -115,7 +115,7 @@ impl Group {
         let is_granted = loads.unless_guarded(key, || {
             // A write may have replaced the value since the lookup.
             let is_current = store.peek(key.as_bytes(), now).is_some_and(|hit| hit.meta().version == meta.version);
-            // Either this check sees a concurrent claim, or the claimer is notified of the lease.
+            // If a peer claims the slot concurrently, either this check fails or that peer is told of the lease.
             let is_active = || self.admit_lease(key, slot);
             is_current && leases.grant(key, requester, (now, now + lease), node.departures(), is_active)
         });

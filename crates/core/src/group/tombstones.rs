@@ -11,11 +11,12 @@ use parking_lot::Mutex;
 use crate::{Key, Version};
 
 /// The maximum number of tombstones per group, about 8 MB at 30 bytes each. This exceeds what a busy group writes
-/// during a handoff. If the table is full, a write closes its slot's handoff window.
+/// during a handoff. If the table is full, a write makes this node reject all further entries from its slot's previous
+/// owner.
 const TOMBSTONES_MAX: usize = 262_144;
 
-/// The keys written on this node while their slots' handoff windows are open. A tombstone is tied to the term of the
-/// claim, so it does not affect a later handoff of the same slot.
+/// The keys written on this node while their previous owner may still send older values. Each is stored with the term
+/// (the version) of this node's claim, so it does not affect a later handoff of the same slot.
 ///
 /// Only the key's hash is stored. A collision (about one key in 10^13) causes the other key's entry to be rejected.
 #[derive(Default)]
@@ -27,7 +28,7 @@ pub(super) struct Tombstones {
 #[derive(Default)]
 struct TombstoneTable {
     terms: HashMap<u64, Version, RandomState>,
-    /// The open terms when the table was last purged. Purging again is pointless until they change.
+    /// The terms of the handoffs that were running at the last purge. Another purge frees nothing until they change.
     purged_for: BTreeSet<Version>,
 }
 

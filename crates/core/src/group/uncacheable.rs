@@ -31,8 +31,8 @@ struct UncacheableState {
 }
 
 impl UncacheableKeys {
-    /// Makes `key` uncacheable for `wait`. The period is normally the same for all keys. A key inherited with a slot
-    /// expires sooner, but occupies its entry until the keys added before it expire.
+    /// Keeps `key` out of the cache for `wait`. A key reported by a previous owner has a shorter wait than the others.
+    /// It still takes up space in the set until the keys added before it expire.
     pub(super) fn add(&self, key: &Key, now: Moment, wait: Duration) {
         let (mut keys, until) = (self.keys.lock(), now + wait);
         // An inherited entry must not shorten the period set by a local write.

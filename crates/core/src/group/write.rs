@@ -158,8 +158,8 @@ impl Group {
         let slot = Slot::of(self.name(), write.key.as_bytes());
         let (mut tries, mut backoff, mut is_refused) = (1, WRITE_BACKOFF, false);
         loop {
-            // Until a new owner is on every static member list, its stand-in keeps the key (C4). Trying the stand-in is
-            // safe: it accepts the write only if it is active for the key.
+            // Until every static member list includes a new owner, the next member in line keeps the key (C4). So try
+            // that member after a refusal. This is safe: it rejects the write unless it really serves the key.
             let target = if is_refused {
                 self.0.node.view().route_to_stand_in(slot, &write.key).await
             } else {

@@ -1,9 +1,9 @@
 //! [`FenceGenerator`]: generates fencing tokens for cluster locks.
 //!
 //! A fence is `milliseconds since 2025 * 4096 + counter`. The milliseconds come from the node's hybrid clock, which
-//! never goes back while the node runs. After a handoff, the new owner continues above the previous owner's highest
-//! fence. After a crash, fences still increase as long as the clock skew between nodes is shorter than the quiet period
-//! in which no locks are granted.
+//! never goes back while the node runs. When a slot is handed over, the new owner continues above the previous owner's
+//! highest fence. After a crash, the new owner first waits for the old locks to expire. Fences then still increase, as
+//! long as the two nodes' clocks differ by less than that wait.
 //!
 //! The low bits of the counter hold the node's *tag*. During a partition, two nodes that both consider themselves a
 //! lock's owner therefore issue different fences, even in the same millisecond.
@@ -16,8 +16,8 @@ const EPOCH_MS: u64 = 1_735_689_600_000;
 /// Number of counter values per millisecond.
 const STEPS_PER_MS: u64 = 4_096;
 
-/// Number of node tags, enough for the cluster sizes that gossip is designed for. Only gossip clusters can split into
-/// parts that run independently.
+/// How many nodes can have distinct numbers (tags) in the low bits of their fences. Sized for gossip clusters, because
+/// only they can split into parts that each grant locks.
 pub(crate) const TAG_COUNT: u64 = 128;
 
 /// Number of counters that the slots are spread over. A counter runs ahead of the clock only if its slots together

@@ -4,8 +4,8 @@
 //! If the previous owner did not hand over its locks, the new owner first waits out a *quiet period* in which they
 //! expire (C4). Ownership is checked under the table's mutex, so a concurrent claim either sees a grant or prevents it.
 //!
-//! A node with a disk reserves its clock past a fence before returning it, so fences keep increasing after a restart
-//! (V2).
+//! Before returning a fencing token, a node with a disk stores a later timestamp there. It restarts above that
+//! timestamp, so its tokens keep increasing (V2).
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -84,8 +84,8 @@ pub(crate) fn slot_of(name: &LockName) -> Slot {
 }
 
 impl LockManager {
-    /// Tags this node's fences with its rank among all members it has seen, to keep them distinct from other nodes'
-    /// fences.
+    /// Embeds `rank` in this node's fencing tokens, so that they differ from other nodes' tokens. `rank` is the
+    /// position of its name among all members that it has seen.
     pub(crate) fn set_tag(&self, rank: u64) {
         self.0.lock().table.fences().set_tag(rank);
     }
@@ -188,21 +188,21 @@ impl Node {
                 _ = queued.status.changed() => {}
                 () = sleep(delay) => {}
             }
-            // A node that was paused must confirm its view before it continues (A1).
+            // If this process was paused, peers may have replaced it. Check that it is still a member (A1).
             self.confirm_membership().await;
             tracing::trace!(?name, ?token, "rechecking a contended lock");
         }
     }
 
-    /// Reserves the clock on disk past `fence`, so that fences issued after a restart are greater. Does nothing without
-    /// a disk.
+    /// Waits until a timestamp later than `fence` is on disk, so that fencing tokens issued after a restart are
+    /// greater. Does nothing without a disk.
     async fn reserve_fence(&self, fence: u64) -> Result<(), Error> {
         let standing = self.identity();
         let at = |counter: u16| HybridTime::from_bits(wall_ms_of(fence) << 16 | u64::from(counter));
         if standing.reserve().is_covered(at(u16::MAX)) {
             return Ok(());
         }
-        // Reservations follow the node's clock, and a fence may be ahead of it, so advance the clock first.
+        // The timestamp on disk is derived from the node's clock. The fence may be ahead of that, so advance it first.
         standing.observe(at(0))?;
         standing.reserve().covers(at(u16::MAX)).await
     }
@@ -232,7 +232,7 @@ impl Node {
         state.table.grant_next(name, gate, time, &mut to_notify);
         let next_check = queued.ticket.and_then(|ticket| state.table.next_check_at(name, ticket, gate));
         state.notify_waiters(to_notify);
-        // There may be no notification when the gate opens, so poll.
+        // Nothing may wake the waiter when this node is allowed to grant locks again, so poll.
         next_check.map(|at| if gate == GrantGate::Open { at } else { at.min(time.now + RECHECK_INTERVAL) })
     }
 
@@ -263,7 +263,8 @@ impl Node {
         }
     }
 
-    /// Returns the error for a request made during a quiet period that ends at `until`.
+    /// Returns the error for a request made while this node waits, up to `until`, for an earlier owner's locks to
+    /// expire.
     fn quiet_period_error(&self, until: Moment) -> Error {
         let remaining = until.since(self.clock().now());
         let message = format!(
@@ -328,8 +329,8 @@ impl Node {
         carried.quiet_left = until.since(now);
     }
 
-    /// Checks that received fences are plausible. Timestamps may be only so far ahead of the wall clock (V2), and that
-    /// limit applies twice here because two nodes' clocks are involved.
+    /// Returns whether the fencing tokens from a previous owner are not too far in the future. Each node accepts
+    /// timestamps a limited time ahead of its wall clock (V2). Two nodes are involved, so twice that limit applies.
     pub(crate) fn has_plausible_fences(&self, carried: &CarriedLocks) -> bool {
         let greatest = carried.held.iter().map(|lock| lock.fence).fold(carried.floor, u64::max);
         greatest <= FENCE_MAX && wall_ms_of(greatest) <= self.clock().wall_ms() + 2 * READING_AHEAD_MS_MAX

@@ -1,8 +1,8 @@
-//! [`EarlierLocks`]: tracks when locks granted by the members' previous incarnations expire.
+//! [`EarlierLocks`]: tracks when the locks that members granted before their last restart expire.
 //!
-//! A starting node grants no locks for the maximum lock TTL, because a departed owner of its slots may have granted
-//! some (C4). A new cluster does not need this quiet period. So each member reports, based on its disk, how long locks
-//! from its previous incarnations may still be held. Once all have reported, the node waits only that long.
+//! A starting node grants no locks for the maximum lock TTL, because clients may still hold locks from an earlier owner
+//! of its slots (C4). In a new cluster that wait is needless. So each member reports, based on its disk, how long locks
+//! from its earlier runs may still be held. Once all have reported, the node waits only that long.
 //!
 //! This is safe only with a static member list that names every node that could have granted locks. It also stops being
 //! safe once a member leaves or restarts, because that member's grants are then unknown.
@@ -91,12 +91,12 @@ impl Node {
         }
     }
 
-    /// Shortens the startup quiet period so that it ends when all locks from the members' previous incarnations have
-    /// expired.
+    /// Lets a starting node grant locks as soon as those from all members' earlier runs have expired, instead of
+    /// waiting for the maximum lock TTL.
     pub(crate) fn shorten_startup_quiet_period(&self) {
         let (view, now) = (self.peek_view(), self.clock().now());
         let earlier = self.earlier_locks().lock();
-        // Later quiet periods have other causes and must not be shortened.
+        // Shorten only the wait at startup. A later wait is for locks that the members' reports do not include.
         if now.since(earlier.started_at) >= QUIET_PERIOD || !self.has_original_members(&earlier) {
             return;
         }

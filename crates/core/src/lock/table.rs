@@ -87,7 +87,8 @@ pub(crate) enum AcquireOutcome {
     Queued(LockTicket),
     /// The lock is held, and the request has no time left to wait.
     Held,
-    /// The slot's quiet period lasts beyond the request's deadline.
+    /// The node must wait until this time for an earlier owner's locks to expire, and the request cannot wait that
+    /// long.
     Quiet(Moment),
     /// The node cannot grant locks now, and the request has no time left to wait or is a retry by the holder.
     Closed,
@@ -160,8 +161,8 @@ struct LockWaiter {
 struct LockEntry {
     slot: Slot,
     holder: Option<LockHolder>,
-    /// The earliest time for a new grant. If two nodes granted this lock, the displaced holder may rely on it until
-    /// then.
+    /// The earliest time for a new grant. If two nodes granted this lock to different clients, only one is kept as the
+    /// holder, but the other may go on using the lock until this time.
     free_from: Moment,
     queue: VecDeque<LockWaiter>,
 }
@@ -181,7 +182,7 @@ impl LockEntry {
 
     fn expire(&mut self, now: Moment) {
         self.holder.take_if(|holder| holder.expires_at <= now);
-        // A past time must not become a waiter's wake-up time, or the waiter would spin while the gate is closed.
+        // Clear a time that has passed. Otherwise a waiter would keep waking at once while grants are not allowed.
         if self.free_from <= now {
             self.free_from = Moment::default();
         }
@@ -231,7 +232,7 @@ impl LockTable {
         if let Some(lock) = self.locks.get_mut(&request.name) {
             lock.expire(now);
             if let Some(holder) = lock.holder_with_token(&request.token) {
-                // A retry extends the lock, so it needs the same authority as a renewal.
+                // A retry extends the lock like a renewal, so this node must be sure that it still owns the slot.
                 if gate == GrantGate::Closed {
                     return AcquireOutcome::Closed;
                 }
@@ -282,7 +283,7 @@ impl LockTable {
         AcquireOutcome::Granted { fence, ttl }
     }
 
-    /// Grants a free lock to the first waiter, if the gate is open.
+    /// Grants a free lock to the first waiter, if `gate` says that this node may grant locks.
     pub(crate) fn grant_next(
         &mut self,
         name: &LockName,
@@ -477,8 +478,8 @@ impl LockTable {
         (carried, omitted, last_expiry)
     }
 
-    /// Installs a lock received from its previous owner. If this node granted it too, the higher fence wins, and the
-    /// lock is not granted again until the losing grant expires.
+    /// Adds a lock that the slot's previous owner granted. If this node granted it to another client, the one with the
+    /// higher fencing token keeps it. No one else gets the lock until the other client's grant has expired.
     pub(crate) fn import(&mut self, slot: Slot, carried: &CarriedLock, now: Moment) {
         let CarriedLock { name, token, fence, ttl, left, holder } = carried.clone();
         self.fences.observe(fence);

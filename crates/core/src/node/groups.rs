@@ -131,13 +131,13 @@ impl Node {
         self.0.groups.read().hot_lease.unwrap_or(DEFAULT_HOT_LEASE)
     }
 
-    /// Returns the shortest time for which stand-ins may serve a write-behind group, or `None` if no such group uses
-    /// them.
+    /// Returns the shortest time for which a peer may serve a write-behind group in place of an unreachable owner, or
+    /// `None` if no such group allows that.
     pub(crate) fn write_behind_lease(&self) -> Option<Duration> {
         self.0.groups.read().write_behind_lease
     }
 
-    /// Returns whether any group has yet to fetch the invalidation marks that existed when it was opened (T2).
+    /// Returns whether any group has yet to learn from its peers what was invalidated before it was opened (T2).
     pub(crate) fn is_awaiting_marks(&self) -> bool {
         if self.0.groups.read().awaiting_marks.is_empty() {
             return false;

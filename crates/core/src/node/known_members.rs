@@ -37,7 +37,8 @@ type MemberRecords = BTreeMap<Arc<str>, MemberRecord>;
 struct MemberRecord {
     /// The member's entry in the last view that listed it.
     presence: Option<MemberPresence>,
-    /// When it fetched the invalidation marks from outside the view. Invalidations must wait for it to join (T1).
+    /// When this node sent it the past invalidations, before it was a member. New invalidations must wait for it to
+    /// join, or it would miss them (T1).
     marks_fetched_at: Option<Moment>,
     /// When it left the view, and the link over which slots can still be claimed from it.
     departure: Option<(Moment, Arc<Peer>)>,
@@ -45,13 +46,13 @@ struct MemberRecord {
     reunited_at: Option<Moment>,
     /// Whether it has just joined or started serving, and must be asked which slots it served (W5).
     is_newcomer: bool,
-    /// Whether it still has to be asked that, because it did not respond or joined before this node.
+    /// Whether this node must still ask it which slots it served, because it did not respond or joined first.
     is_unreconciled: bool,
-    /// The incarnation that reconciled with this node without having served its slots. From then on that incarnation
-    /// claims a slot before serving it.
+    /// The run of that member that told this node it had served none of this node's slots. From then on, that run asks
+    /// for a slot before serving it.
     reconciled_incarnation: Option<u32>,
-    /// Whether it was notified, in this view, that this node served its slots. It is notified only once, or two nodes
-    /// that disagree would reconcile forever.
+    /// Whether this node has told the member, in this view, that it served the member's slots. It says so only once, or
+    /// two nodes that disagree would keep asking each other forever.
     is_notified: bool,
     /// Slots that it reported holding although this node's view assigns them to a third node, and when. This happens
     /// if the member learned of a departure first.
@@ -120,8 +121,9 @@ impl KnownMembers {
             if members.position(name).is_none() {
                 record.reported_slots = None;
                 let has_just_left = record.presence.as_mut().and_then(|presence| presence.since.take()).is_some();
-                // A removed node may serve any slot, so it must reconcile again. So must all non-members when this
-                // node starts serving: it may take slots without a claim, which only its members learn about.
+                // A removed node may serve any slot, so it must report its slots again if it returns. So must every
+                // non-member once this node starts serving. This node may then take slots without asking, and only
+                // members learn of that.
                 if has_just_left || status == ServingStatus::Starting {
                     record.reconciled_incarnation = None;
                 }
@@ -252,7 +254,7 @@ impl KnownMembers {
         self.take_flagged(|record| &mut record.is_unreconciled)
     }
 
-    /// Records a reconciliation request from a node, which need not be a member yet.
+    /// Records whether node `name` says that it served any of this node's slots. It need not be a member yet.
     pub(crate) fn record_reconcile_request(&self, name: &Arc<str>, incarnation: u32, served_our_slots: bool) {
         let mut records = self.0.lock();
         let count = || records.values().filter(|record| record.reconciled_incarnation.is_some()).count();

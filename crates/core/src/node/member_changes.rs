@@ -19,11 +19,11 @@ use crate::{
 const NON_MEMBER_LINKS_MAX: usize = 64;
 
 impl Node {
-    /// Records the members of a new view, and blocks requests until those that may have served this node's slots have
-    /// reconciled.
+    /// Records the members of a new view. Blocks requests until those that may have served this node's slots have said
+    /// which slots they served.
     ///
-    /// These are the previously unknown members or, if this node is starting to serve, all that it did not know to be
-    /// serving. Returns the newcomers and whether requests are blocked.
+    /// Normally this node waits for members that it did not know before. If it is starting to serve, it waits for all
+    /// that were not serving in the old view. Returns the new members and whether requests are blocked.
     pub(super) fn record_arrivals(&self, old: &View, new: &View, now: Moment) -> (Vec<Arc<str>>, bool) {
         let known = self.known_members();
         let was_serving =
@@ -57,7 +57,8 @@ impl Node {
         self.0.view_change_lock.try_lock().is_none()
     }
 
-    /// Blocks requests until `members` have reconciled (W5), and detaches running flights so that no caller joins them.
+    /// Blocks requests until `members` have said which slots they served (W5). Fetches that are already running may
+    /// return stale values, so no new caller may join them.
     pub(crate) fn block_until_reconciled(&self, members: Vec<Arc<str>>, is_starting: bool, now: Moment) {
         if members.is_empty() {
             return;
@@ -72,7 +73,8 @@ impl Node {
         self.known_members().was_partitioned(name, self.clock().now())
     }
 
-    /// Queues the newcomers for reconciliation, and handles a view in which another incarnation has this node's name.
+    /// Queues the new members to be asked which slots they served. Also drops cached copies if the view lists another
+    /// process under this node's name.
     pub(super) fn finish_view_change(&self, view: &View, newcomers: &[Arc<str>]) {
         self.known_members().mark_newcomers(newcomers);
         let now = self.clock().now();
@@ -81,8 +83,8 @@ impl Node {
         // Notify even if no slot has moved.
         self.0.ownership.notify_all();
         if view.has_duplicate_name() {
-            // Peers now send lease revocations and invalidation marks to the other incarnation, so drop all cached
-            // copies. Keep only the held slots, which the other incarnation will claim.
+            // Peers now send invalidations to the other process with this name, so copies cached here would go stale.
+            // Keep only the entries of slots that this node still holds, which that process will ask for.
             let others = Slot::all().collect::<SlotSet>().difference(&self.0.ownership.unclaimed());
             for group in self.groups() {
                 group.detach_all_flights();
@@ -122,15 +124,15 @@ impl Node {
         if inherited.is_empty() {
             return;
         }
-        // Peers may still hold leases that the other incarnation granted (C4).
+        // Peers may still serve copies that the other process with this name allowed them to cache (C4).
         ownership.inherit_leases(&inherited, now + self.hot_lease());
         if self.former_address().is_some() {
             // The other incarnation took over the name and lost it again. It may still be running and have the latest
             // values.
             return ownership.gain(&inherited, |_| Some(self.name().clone()), self.next_version(), now, false);
         }
-        // This incarnation has just started, usually because the other died. As after any start, claim from the
-        // stand-in (C1).
+        // This process has just started, usually because the other one died. As after any start, ask for each slot from
+        // the member that would have served it meanwhile (C1).
         let stand_in = |slot| old.stand_in(slot, &[]).map(|member| member.name.clone());
         ownership.gain(&inherited, stand_in, self.next_version(), now, true);
     }
@@ -187,7 +189,8 @@ impl Node {
         self.0.departures.sum()
     }
 
-    /// Returns when the hot copies leased by an earlier incarnation expire, given the lease duration (C4).
+    /// Returns when peers stop serving the copies that this node let them cache before it restarted. `lease` is how
+    /// long such a copy lasts (C4).
     pub(crate) fn startup_lease_expiry(&self, lease: Duration) -> Moment {
         if self.0.started_at == Moment::NEVER || !is_enabled(Rule::C4) {
             Moment::default()
@@ -208,8 +211,8 @@ impl Node {
         }
     }
 
-    /// Returns a node that has fetched the invalidation marks but is not in the view yet. It needs every new mark but
-    /// cannot be sent any.
+    /// Returns a joining node that has fetched the past invalidations but is not in the view yet. It would miss a new
+    /// invalidation, because those are sent only to members.
     pub(crate) fn pending_joiner(&self) -> Option<Arc<str>> {
         let (now, view) = (self.clock().now(), self.view());
         self.known_members().pending_joiner(&view, now)
@@ -240,8 +243,8 @@ impl Node {
         if name == &**self.name() { self.link_to(name) } else { self.view().peer(name).cloned() }
     }
 
-    /// Makes this node's own name resolve to its other incarnation at `address`, like a departed member. Returns
-    /// `false` if no link can be created.
+    /// Makes calls to this node's own name go to the other process with that name, at `address`. The link expires like
+    /// one to a departed member. Returns `false` if no link can be created.
     pub(crate) fn link_other_incarnation(&self, address: &str) -> bool {
         let Some(peer) = self.link_to_address(self.name(), address) else { return false };
         self.known_members().keep_link(&peer, self.clock().now());

@@ -63,7 +63,8 @@ impl Node {
         if self.0.config.ring != Ring::Slots || !(is_alone || self.uses_claims()) {
             return invalid("a group that writes behind needs slot handoff: use the slot ring and gRPC between nodes");
         }
-        // Check the name first, because resetting the recovery of an open group would put its records in doubt.
+        // Check the name first. Restarting recovery for an open group would make this node suspect that its pending
+        // writes were already flushed.
         let _opening = tracker.opening.lock();
         if self.0.groups.read().by_name.get(name).is_some_and(WeakGroup::is_open) {
             return invalid(&format!("group {name:?} is open already"));

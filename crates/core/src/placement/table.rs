@@ -1,10 +1,10 @@
 //! [`SlotTable`]: assigns slots to members.
 //!
-//! Each slot prefers the member with the lowest cost ([`score`](super::score)), but no member gets more than
-//! [`SHARE_PERCENT_MAX`] percent of its fair share. Conceptually, all (slot, member) pairs are visited in cost order,
-//! and a pair is accepted if the slot is unassigned and the member is not full. This keeps the load even, and a member
-//! that joins or leaves moves few slots besides its own. (Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with
-//! Bounded Loads", SODA 2018, propose such a cap, but skip full bins in a fixed order.)
+//! Each (slot, member) pair has a cost derived from a hash ([`score`](super::score)). Conceptually, the pairs are
+//! visited cheapest first, and the member gets the slot unless the slot is taken or the member is full. A member is
+//! full at [`SHARE_PERCENT_MAX`] percent of its fair share, which keeps the load even. A member that joins or leaves
+//! moves few slots besides its own. (Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads", SODA
+//! 2018, propose such a cap, but skip full members in a fixed order.)
 //!
 //! Sorting all pairs would be slow and use a lot of memory, so the code uses deferred acceptance (Gale and Shapley,
 //! "College Admissions and the Stability of Marriage", 1962). Each slot proposes to the best member that would accept
@@ -27,7 +27,7 @@ pub const SHARE_PERCENT_MAX: u64 = 102;
 const NO_OWNER: u16 = u16::MAX;
 const _: () = assert!(MEMBERS_MAX < NO_OWNER as usize);
 
-/// Maps each slot to its owner and its stand-in.
+/// Maps each slot to its owner, and to the stand-in that serves it while the owner is unreachable.
 ///
 /// The table depends only on the members' names and weights, not on the machine or the order of the list.
 ///
@@ -55,7 +55,7 @@ pub struct SlotTable {
 struct MemberSlots {
     /// Sorted in ascending order.
     slots: Box<[Slot]>,
-    /// The stand-in for each entry of `slots`, computed on first use.
+    /// For each of `slots`, the member that serves it while the owner is unreachable. Computed on first use.
     stand_ins: OnceLock<Box<[u16]>>,
 }
 

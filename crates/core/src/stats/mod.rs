@@ -68,7 +68,7 @@ labelled! {
         Origin = "origin",
         /// Fetched from the key's owner.
         Peer = "peer",
-        /// Fetched from the stand-in, or loaded from the origin by this node as the stand-in.
+        /// Loaded by the node that stands in for an unreachable owner. That may be this node or a peer.
         StandIn = "stand_in",
         /// Fetched from the slot's previous owner.
         Handoff = "handoff",
@@ -274,7 +274,7 @@ pub struct GroupStats {
     pub origin_write: OriginStats,
     /// Load lock acquisitions, by result.
     pub load_locks: LoadLocks,
-    /// Leases on hot copies granted to peers.
+    /// How often this node allowed a peer to cache a copy of a popular value for a limited time.
     pub leases: Counter,
     /// Acknowledged write-behind writes that the origin permanently rejected.
     pub dead_letters: Counter,

@@ -16,11 +16,10 @@ use super::{
     shard::{BULKY_COST, LockedShard},
 };
 
-/// If a value exceeds a shard's share divided by this number, all shards help to make room for it.
+/// A value is large if it exceeds 1/N of the average shard capacity. All shards help to make room for a large value.
 const LARGE_VALUE_DIVISOR: u64 = 8;
 
-/// A shard's share divided by this number is how much it takes from the pool at a time, and how much it may keep
-/// unused.
+/// A shard takes 1/N of the average shard capacity from the pool at a time. It may also keep that much unused.
 const SPARE_DIVISOR: u64 = 32;
 
 pub(super) struct CapacityBudget {
@@ -45,7 +44,8 @@ impl CapacityBudget {
         self.capacity() / shards as u64
     }
 
-    /// Returns a shard's spare capacity to the pool, unless the shard `had_room` and is at its default share.
+    /// Moves a shard's spare capacity to the pool, where other shards can take it. Does nothing if the shard `had_room`
+    /// for the last operation and its limit is still an equal share of the capacity.
     #[inline]
     pub(super) fn rebalance(&self, shard: &mut LockedShard<'_>, shards: usize, had_room: bool) {
         let share = self.share(shards);

@@ -37,7 +37,7 @@ use crate::{
     version::HybridTime,
 };
 
-/// The low bits of `refs` hold the entry's *heat*, a saturating access count.
+/// The low bits of `refs` hold the entry's *heat*: a count of recent reads, from 0 to 3, that guides eviction.
 const HEAT_MASK: u32 = (1 << 2) - 1;
 const ONE_REF: u32 = HEAT_MASK + 1;
 
@@ -47,8 +47,8 @@ pub(super) const HEAT_MAX: u32 = HEAT_MASK;
 /// A higher reference count can only come from a leak. Letting it overflow would cause a use after free.
 const REFS_MAX: u32 = u32::MAX / 2;
 
-/// Per-entry overhead outside its allocation, in bytes: index (a pointer and a tag at 72 to 90% load), eviction queue
-/// and ghost table.
+/// The bytes that an entry uses outside its own allocation. The terms are for the hash index (at 72 to 90% load), the
+/// eviction queue, and the table of recently evicted keys.
 const TABLES_COST: u64 = 12 + 6 + 5;
 
 /// The cost of the smallest possible entry, in bytes.
@@ -69,7 +69,7 @@ const STAND_IN: u16 = 1 << 14;
 const WORD: usize = 8;
 
 pub(super) struct EntryHeader {
-    /// The reference count and heat, packed so that a reader updates both with one atomic operation.
+    /// The reference count and the read count (heat), packed so that one atomic operation updates both.
     refs: AtomicU32,
     /// The entry's queue position and policy flags. Accessed only under the shard lock.
     policy_bits: AtomicU32,
@@ -379,7 +379,7 @@ impl Entry {
         }
     }
 
-    /// Clones the reference and increments the entry's heat. Concurrent accesses may be counted as one.
+    /// Clones the reference and counts a read for the eviction policy. Concurrent reads may be counted as one.
     #[inline]
     pub(super) fn clone_and_touch(&self) -> Self {
         let refs = &self.header().refs;
@@ -398,7 +398,7 @@ impl Entry {
         self.header().refs.load(Ordering::Relaxed) & HEAT_MASK
     }
 
-    /// Sets the heat of an entry that is not shared yet.
+    /// Sets the read count of a new entry that no other thread can see yet.
     pub(super) fn init_heat(&self, heat: u32) {
         debug_assert!(self.header().refs.load(Ordering::Relaxed) == ONE_REF);
         self.header().refs.store(ONE_REF | heat, Ordering::Relaxed);

@@ -41,7 +41,8 @@ impl KeyHash {
 
 /// The 32 hash bits that locate a key within its shard. Never zero.
 ///
-/// The upper bits select the table and bucket. Buckets store the low 8 bits as a fingerprint, and ghosts the low 12.
+/// The upper bits select the table and bucket. The low bits serve as a fingerprint of the key: a bucket stores 8 of
+/// them, and the table of recently evicted keys stores 12.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Locator(pub(super) u32);
 

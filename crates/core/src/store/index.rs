@@ -183,13 +183,14 @@ impl ShardIndex {
         super::prefetch::read(first.wrapping_add(table::home_bucket(locator, last_bucket + 1)));
     }
 
-    /// Pins the index for a lock-free reader. The guard must cover this index's shard.
+    /// Gives read access to the index without the shard lock. The guard keeps tables and entries from being freed, and
+    /// must be for this index's shard.
     #[inline]
     pub(super) const fn pin<'a>(&'a self, _: &'a ShardReadGuard<'_>) -> PinnedIndex<'a> {
         PinnedIndex(self)
     }
 
-    /// Pins the index for the holder of the shard lock. Borrowing the writer prevents removals.
+    /// Gives read access to the holder of the shard lock. Nothing can be removed while the writer is borrowed.
     pub(super) const fn pin_locked<'a>(&'a self, _: &'a IndexWriter) -> PinnedIndex<'a> {
         PinnedIndex(self)
     }
@@ -198,7 +199,7 @@ impl ShardIndex {
 impl<'a> PinnedIndex<'a> {
     #[inline]
     fn table(self, locator: Locator) -> BucketTable<'a> {
-        // SAFETY: The index is pinned, so the table is not freed during `'a`.
+        // SAFETY: `self` borrows a read guard or the writer, so the table is not freed during `'a`.
         unsafe { unpack_table(self.0.directory().table_ptr_for(locator)) }
     }
 
@@ -219,13 +220,13 @@ impl<'a> PinnedIndex<'a> {
         locator: Locator,
         is_match: impl Fn(&Entry) -> bool,
     ) -> Option<(TablePosition, EntryRef<'a>)> {
-        // SAFETY: The index is pinned, so entries are not freed during `'a`.
+        // SAFETY: `self` borrows a read guard or the writer, so entries are not freed during `'a`.
         unsafe { self.table(locator).find(locator, is_match) }
     }
 
     /// Returns the entry at a position in the table for `locator`.
     pub(super) fn entry_at(self, locator: Locator, position: TablePosition) -> Option<EntryRef<'a>> {
-        // SAFETY: The index is pinned, so entries are not freed during `'a`.
+        // SAFETY: `self` borrows a read guard or the writer, so entries are not freed during `'a`.
         unsafe { self.table(locator).entry_at(position) }
     }
 
@@ -235,8 +236,9 @@ impl<'a> PinnedIndex<'a> {
         self.table(locator).prefetch_entries(locator);
     }
 
-    /// Visits whole tables starting at `from`: at least one, and more while they fit within `touched_max` entries.
-    /// Returns the work done and where to resume, or `None` after the last table.
+    /// Calls `visit` for each entry, one whole table at a time, starting at `from`. After the first table, it stops
+    /// before any table that could take it past `touched_max` entries. Returns roughly how many entries it examined,
+    /// and where to resume (`None` after the last table).
     ///
     /// An entry present throughout the walk is always visited, and may be visited twice if its table splits.
     pub(super) fn walk(
@@ -267,7 +269,7 @@ impl<'a> PinnedIndex<'a> {
     }
 }
 
-/// The locator at which a walk over the index resumes.
+/// The hash value at which a scan of the index resumes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct IndexCursor(u32);
 

@@ -3,12 +3,12 @@
 use super::Entry;
 use crate::{Moment, Reuse, Value, Version, placement::Slot, version::HybridTime};
 
-/// The role in which a node caches an entry. All tiers share one capacity, and statistics count `StandIn` as `Hot`.
+/// Why a node caches an entry. All tiers share one capacity. Statistics count `StandIn` entries as `Hot`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Tier {
     /// This node owns the key.
     Main,
-    /// A copy of a popular key that another node owns, valid until its lease expires.
+    /// A copy of a popular key that another node owns. The owner decides how long this node may serve it.
     Hot,
     /// Loaded while the owner was unreachable, and served only to requesters that cannot reach the owner either.
     StandIn,

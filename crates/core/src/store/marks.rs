@@ -1,7 +1,8 @@
 //! [`StoreMarks`]: timestamps that invalidate entries in bulk, by tag or for the whole store.
 //!
-//! An entry is invalid if its load started at or before a mark that covers it. Raising a mark takes constant time.
-//! Lookups and sweeps remove the entries later.
+//! A *mark* is the time of the latest invalidation of a tag or of the whole store. It invalidates the matching entries
+//! whose load started at or before that time. Updating a mark takes constant time, because lookups and sweeps remove
+//! the entries later.
 
 use std::sync::{
     OnceLock,
@@ -11,7 +12,7 @@ use std::sync::{
 use super::{TAG_COUNT, Tag, Tags, entry::Entry};
 use crate::version::HybridTime;
 
-/// The scope of an invalidation mark.
+/// Which entries a bulk invalidation applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Mark {
     /// All entries in the store.
@@ -39,7 +40,8 @@ impl StoreMarks {
         }
     }
 
-    /// Raises a mark to `to`. Fails with the current timestamp if that is at least as high.
+    /// Advances the invalidation time of a tag or of the store to `to`. If it is already that late, returns it as an
+    /// error.
     pub(super) fn raise(&self, mark: Mark, to: HybridTime) -> Result<(), HybridTime> {
         let Some(mark) = self.mark(mark) else { return Ok(()) };
         let before = mark.fetch_max(to.to_bits(), Ordering::AcqRel);
@@ -54,7 +56,7 @@ impl StoreMarks {
         })
     }
 
-    /// Returns true if any mark invalidates `entry`.
+    /// Returns true if the whole store, or one of the entry's tags, was invalidated since the entry's load started.
     #[inline]
     pub(super) fn is_invalidated(&self, entry: &Entry) -> bool {
         let all = self.all.load(Ordering::Acquire);

@@ -85,7 +85,8 @@ const SHARDS_PER_CORE: usize = 16;
 /// work well.
 const SHARD_BYTES_MIN: u64 = 1 << 20;
 
-/// Hot copies may use at most `1 / HOT_SHARE` of the capacity. Only a few very popular keys are worth copying.
+/// Copies of popular keys that other nodes own may use at most `1 / HOT_SHARE` of the capacity. Few keys are worth
+/// copying.
 pub const HOT_SHARE: u64 = 8;
 
 /// The eviction policy.
@@ -129,7 +130,7 @@ pub struct MemoryStore {
     /// True if the policy reorders entries on every read, so that readers must lock the shard.
     reads_need_lock: bool,
     sweep_position: Mutex<SweepPosition>,
-    /// The largest number of entries visited in one step of a walk so far.
+    /// The most entries that one step of a shard scan has visited. Reported in the statistics.
     walked_max: AtomicUsize,
 }
 
@@ -140,7 +141,7 @@ struct SweepPosition {
     cursor: IndexCursor,
 }
 
-/// Decides the fate of a key's existing entry when its replacement is too large to store.
+/// Whether to keep a key's existing entry when the new value is too large to store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OnTooLarge {
     RemoveOld,
@@ -278,8 +279,9 @@ impl MemoryStore {
 
     /// Stores a value, replacing any existing entry. A `value` of `None` caches "not found".
     ///
-    /// The entry is invalidated once the [mark](Self::raise_mark) of any of its tags reaches its load start. A hot copy
-    /// ([`Tier::Hot`]) is rejected if hot copies would exceed an eighth of the capacity.
+    /// The entry becomes invalid if one of its tags is [invalidated](Self::raise_mark) at or after the time its load
+    /// started. A copy of another node's value ([`Tier::Hot`]) is rejected if such copies would exceed an eighth of the
+    /// capacity.
     #[expect(clippy::needless_pass_by_value, reason = "the API takes ownership; copying is an internal detail")]
     pub fn insert(&self, key: &[u8], value: Option<Value>, meta: Meta) -> Inserted {
         match self.insert_checked(key, value.as_ref(), &meta, None, |_| true, OnTooLarge::RemoveOld) {
@@ -347,7 +349,8 @@ impl MemoryStore {
             meta.tier == Tier::Hot && shard.stats().hot.bytes + cost > self.budget.share(self.shards.len()) / HOT_SHARE
         };
         let had_room = shard.fits(cost);
-        // Check the hot share before evicting, and again afterwards because `find_room` may release the lock.
+        // Check the size limit for hot copies first, so that nothing is evicted for a rejected entry. Check again after
+        // `find_room`, which may release the lock and let other threads insert.
         let mut is_rejected = exceeds_hot_share(&shard);
         if !is_rejected && !had_room {
             shard = self.find_room(shard, hash, key, cost);
@@ -392,7 +395,8 @@ impl MemoryStore {
         self.remove_if(key, |hit| hit.meta().version <= version)
     }
 
-    /// Invalidates all entries covered by `mark` whose load started at or before `to`, including any inserted later.
+    /// Invalidates the entries whose load started at or before `to`, even if they are inserted later. `mark` selects
+    /// either all entries or those with one tag.
     ///
     /// Runs in constant time. The memory is reclaimed by later lookups and [sweeps](Self::sweep).
     ///
@@ -403,7 +407,7 @@ impl MemoryStore {
         self.marks.raise(mark, to)
     }
 
-    /// Returns the mark's timestamp, or zero if it was never raised.
+    /// Returns the time up to which the entries selected by `mark` are invalidated, or zero if they never were.
     #[must_use]
     pub fn mark(&self, mark: Mark) -> HybridTime {
         self.marks.get(mark)

@@ -9,8 +9,8 @@ use super::{entry::Entry, hash::Locator, index::PinnedIndex};
 /// Locators per chunk, chosen so that a chunk is 512 bytes.
 const CHUNK_LEN: usize = 124;
 
-/// Adjacent chunks are merged when together they hold at most this many entries. The slack amortizes the cost of
-/// updating the entries' positions.
+/// Adjacent chunks are merged when together they hold at most this many entries. A merge must update every moved entry,
+/// so the limit is below a full chunk to make merges rarer.
 pub(super) const MERGED_LEN_MAX: usize = CHUNK_LEN * 3 / 4;
 
 /// The null chunk ID.
@@ -157,7 +157,7 @@ impl ChunkPool {
         None
     }
 
-    /// Returns the number of chunks opened after the entry's chunk, and the number in use.
+    /// Estimates the entry's age. Returns how many chunks were started after its chunk, and how many are in use.
     pub(super) fn age(&self, entry: &Entry) -> (usize, usize) {
         let sequence = self
             .chunks

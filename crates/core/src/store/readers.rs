@@ -21,13 +21,14 @@ use std::{cell::UnsafeCell, marker::PhantomData};
 
 use super::sync::{AtomicUsize, Ordering, ThreadLocal, announce, fence, yield_now};
 
-/// Bytes a thread retires before it tries to free them.
+/// A thread tries to free the objects it has removed each time they grow by this many bytes.
 const RECLAIM_BATCH_BYTES: usize = 16 << 10;
 
 /// Minimum size charged per retired object, so that a batch has at most 32 objects.
 const OBJECT_BYTES_MIN: usize = 1 << 9;
 
-/// Maximum retired bytes per thread. If a descheduled reader holds up more than this, the writer waits for it.
+/// The most bytes that a thread may have removed but not yet freed. At this limit, it waits for the readers that may
+/// still be using them.
 const RETIRED_BYTES_MAX: usize = 1 << 20;
 
 const NO_SHARD: usize = 0;

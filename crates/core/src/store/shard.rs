@@ -25,8 +25,8 @@ const SLOT_BYTES: u64 = 48 << 10;
 /// Maximum entries removed per lock acquisition in a bulk removal. Removing an entry is slower than examining it.
 const REMOVED_MAX: usize = 32;
 
-/// For entries of at least this cost, room is made in steps before the insert. Smaller entries evict so little that one
-/// step is enough.
+/// An entry of at least this many bytes may evict many others. The store makes room for it before the insert, in steps
+/// that let other threads take the shard lock.
 pub(super) const BULKY_COST: u64 = 8 << 10;
 
 /// Upper bound on the entries touched while a shard is locked, or in one step of a lock-free walk.
@@ -93,7 +93,8 @@ impl StoreShard {
         self.index.0.prefetch_bucket(locator);
     }
 
-    /// Pins the index for lock-free reads. The guard must cover this shard.
+    /// Gives read access to the index without locking. The guard keeps entries from being freed, and must be for this
+    /// shard.
     #[inline]
     pub(super) const fn pin<'a>(&'a self, guard: &'a ShardReadGuard<'_>) -> PinnedIndex<'a> {
         self.index.0.pin(guard)
@@ -165,7 +166,7 @@ impl LockedShard<'_> {
         self.count_touched(1 + moved);
     }
 
-    /// Returns the entry's heat, from 0 to [`HEAT_MAX`](super::entry::HEAT_MAX).
+    /// Returns how popular the eviction policy considers the entry, from 0 to [`HEAT_MAX`](super::entry::HEAT_MAX).
     pub(super) fn heat(&self, entry: &Entry) -> u32 {
         self.state.eviction.heat(entry)
     }
@@ -296,7 +297,8 @@ impl LockedShard<'_> {
         (processed, removed)
     }
 
-    /// Retires a removed entry and any replaced buckets. Returns how many entries moved.
+    /// Schedules a removed entry to be freed. If the removal shrank its table, does the same for the old buckets.
+    /// Returns how many entries moved to the new table.
     fn finish_removal(&mut self, removed: Option<(Entry, TableRebuild)>, reason: Option<EvictionReason>) -> usize {
         let Some((entry, rebuilt)) = removed else { return 0 };
         self.retire_entry(entry, reason);

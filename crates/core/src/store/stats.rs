@@ -11,7 +11,7 @@ pub struct StoreStats {
     pub capacity_bytes: u64,
     /// Statistics for entries that this node owns.
     pub main: TierStats,
-    /// Statistics for hot copies and stand-in entries.
+    /// Statistics for entries whose keys another node owns.
     pub hot: TierStats,
     /// The largest number of entries touched so far while a shard was locked, or in one step of a lock-free walk.
     pub touched_max: u64,

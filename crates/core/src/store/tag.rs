@@ -1,6 +1,6 @@
 //! [`Tag`] and [`Tags`]: labels for invalidating related entries together.
 
-/// Number of distinct tag hashes. Their invalidation marks take 32 KiB per store.
+/// Number of distinct tag hashes. A store keeps one invalidation timestamp for each, 32 KiB in total.
 pub const TAG_COUNT: u16 = 4_096;
 
 /// Maximum tags per entry, chosen so that the tags and their count fit in four words.

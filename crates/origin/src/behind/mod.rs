@@ -139,8 +139,8 @@ impl Behind {
     }
 }
 
-/// A ledger that reads records from the journal and reports flush results to the group, which persists and replicates
-/// them.
+/// Connects a flusher to its group. Records are read from the local journal. Flush results go to the group, which saves
+/// them and sends them to the peers that hold replicas.
 struct GroupLedger {
     journal: Journal,
     group: Group,

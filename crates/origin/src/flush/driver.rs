@@ -49,8 +49,8 @@ pub trait Ledger: Send + Sync + 'static {
     /// Persists flush results for a group. A key's next flush waits for this call, which is retried on failure.
     fn settle(&self, group: Arc<str>, settlements: Vec<Settlement>) -> BoxFuture<'_, Result<(), Error>>;
 
-    /// Returns the version of the key's newest record before `id`, which has been discarded. Must not block. The
-    /// default suits ledgers that remove records only by settling them.
+    /// Returns the key's newest version before `id`, which is flushed instead when record `id` was discarded. Must not
+    /// block. The default suits ledgers that never discard an unflushed record.
     fn older_version(&self, _id: &RecordId) -> Option<Version> {
         None
     }
@@ -271,8 +271,8 @@ impl Flush {
         self.wait_until_empty(until).await
     }
 
-    /// Flushes all keys without the write delay, even after an expired drain. Waits for completion or `until`, then
-    /// restores the delay and returns the number of keys still pending.
+    /// Flushes all keys without the write delay, even if an earlier `drain` has timed out and stopped flushing. Waits
+    /// for completion or `until`, then restores the delay. Returns the number of keys still pending.
     pub async fn flush_all(&self, until: Instant) -> usize {
         let _guard = NoDelayGuard::new(&self.0.scheduler);
         self.wait_until_empty(until).await
@@ -394,8 +394,8 @@ impl FlushDriver {
         self.wakeup.notify_one();
     }
 
-    /// Passes the outcomes to the flusher. An unacknowledged write is discarded without a flush mark, so the
-    /// acknowledged write before it must still be flushed.
+    /// Passes the outcomes to the scheduler. A record may be gone because its write was never acknowledged and was
+    /// discarded. The key's previous write still has to reach the origin, so it is scheduled instead.
     fn apply_outcomes(&self, batch: &Batch, outcomes: Vec<Outcome>) -> Vec<Settlement> {
         let (mut scheduler, now) = (self.scheduler.lock(), Instant::now());
         for ((key, version), _) in batch.items.iter().zip(&outcomes).filter(|(_, outcome)| **outcome == Outcome::Gone) {
@@ -455,7 +455,7 @@ impl FlushDriver {
                     tracing::info!(group = %self.group, ?key, %version, "the origin has a newer version than a journalled write");
                     conflicts.fetch_add(1, Relaxed)
                 }
-                // If the whole batch was rejected, this is not final until the write is retried without the others.
+                // If the origin rejected the whole batch, this write is retried in smaller batches and may yet succeed.
                 Outcome::Refused(_) => refused.fetch_add(1, Relaxed),
                 Outcome::Unreached | Outcome::Unknown => failed.fetch_add(1, Relaxed),
                 Outcome::Gone => continue,
@@ -480,7 +480,7 @@ impl FlushDriver {
         }
     }
 
-    /// Persists the settlements, retrying with backoff. Returns `false` if the flusher is stopped first.
+    /// Saves the flush results, retrying with backoff. Returns `false` if the flusher is stopped first.
     async fn settle(&self, settlements: Vec<Settlement>, mut stopping: watch::Receiver<bool>) -> bool {
         for Settlement { key, version, how } in &settlements {
             if let Settled::Refused(reason) = how {

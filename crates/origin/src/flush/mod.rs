@@ -3,15 +3,15 @@
 //! [`Flusher`] is a state machine without I/O that schedules the flushes. [`Flush`] drives it, with one instance per
 //! group.
 //!
-//! - Writes to a key are coalesced for `write_delay`. Only the newest is sent, and it settles the older ones (B2).
-//! - A key has one flush in flight at a time, in version order. The next starts only after the ledger has persisted the
-//!   previous flush mark, which may involve another node's disk (B5).
+//! - A write waits for `write_delay`. Then only the key's newest write is sent, and the older ones count as done (B2).
+//! - A key has one flush in flight at a time, in version order. The next starts only after the previous result is
+//!   saved to disk, which may include another node's disk (B5).
 //! - Keys are batched if the origin supports it. A failed key is retried with full jitter while other keys proceed.
 //! - A write that the origin rejects permanently becomes a dead letter.
 //! - When a slot moves to another node, its in-flight flushes finish and no new ones start (C2).
 //!
-//! **This module knows nothing about nodes.** Replicating marks, dropping copies and sharing the origin's limits all
-//! happen behind [`Ledger`] and [`FlushLimit`].
+//! **This module knows nothing about nodes.** The [`Ledger`] tells peers what was flushed, so that they drop their
+//! replicas. The [`FlushLimit`] shares the origin's concurrency limit with loads.
 
 mod driver;
 mod state;

@@ -110,7 +110,7 @@ pub struct Flusher {
     sequence: u64,
     /// The number of batches in which at least one write succeeded.
     successes: u64,
-    /// The ID of the batch being bisected while no request succeeds, and the number of its remaining parts.
+    /// The one failed batch that may be split while no request succeeds: its ID and its number of unfinished parts.
     bisection: Option<(u64, usize)>,
     /// The number of callers that have suspended the write delay.
     delay_suspensions: usize,
@@ -122,7 +122,7 @@ pub struct Flusher {
 /// A due time, with a sequence number to break ties.
 type DueTime = (Instant, u64);
 
-/// The state of a key with unsettled writes.
+/// A key with a write that is not flushed yet, or whose flush result is not saved yet.
 #[derive(Debug)]
 struct PendingKey {
     slot: Slot,
@@ -131,7 +131,7 @@ struct PendingKey {
     newer_since: Option<Instant>,
     /// The number of consecutive failures.
     attempts: u32,
-    /// The flusher's success count at the first of those failures.
+    /// The flusher's success count when this key began to fail. Shows whether other keys have succeeded since.
     successes_at_failure: u64,
     /// Whether the key's slot has moved to another node.
     is_released: bool,
@@ -237,7 +237,7 @@ impl Flusher {
                         .into_iter()
                         .filter_map(|key| self.start_flush(key, &FlushPhase::InRetryBatch(part)))
                         .collect();
-                    // All keys of this batch were released while it waited.
+                    // The slots of all these keys moved to other nodes while the batch waited.
                     if items.is_empty() {
                         self.finish_part(retry_lineage);
                         continue;
@@ -274,7 +274,7 @@ impl Flusher {
 
     /// Records a batch's outcomes, given in item order. Missing outcomes count as [`Outcome::Unknown`].
     ///
-    /// Returns the settlements to persist. Call [`settled`](Self::settled) once they are durable.
+    /// Returns the final results, which the caller must save. Call [`settled`](Self::settled) once they are durable.
     pub fn answered(&mut self, now: Instant, batch: u64, outcomes: Vec<Outcome>) -> Vec<Settlement> {
         let Some(InFlightBatch { items, lineage }) = self.in_flight.remove(&batch) else { return Vec::new() };
         let outcomes = outcomes.into_iter().chain(std::iter::repeat(Outcome::Unknown));
@@ -319,7 +319,7 @@ impl Flusher {
         }
     }
 
-    /// Reports that these keys' settlements are durable, which allows their newer writes to be flushed.
+    /// Reports that these keys' flush results are on disk, so their newer writes may now be flushed.
     pub fn settled<'a>(&mut self, now: Instant, keys: impl IntoIterator<Item = &'a Key>) {
         for key in keys {
             if self.keys.get(key).is_some_and(|pending| matches!(pending.phase, FlushPhase::Settling(_))) {
@@ -406,7 +406,7 @@ impl Flusher {
         self.retries.insert(due_time, RetryBatch { keys, lineage: retry_lineage });
     }
 
-    /// Marks one part of a bisected batch as resolved. The bisection ends with its last part.
+    /// Counts one part of a split batch as done. After the last part, another failed batch may be split.
     fn finish_part(&mut self, lineage: BatchLineage) {
         if let Some((root_id, parts)) = &mut self.bisection
             && *root_id == lineage.root_id
@@ -518,7 +518,7 @@ impl Flusher {
         in_flight
     }
 
-    /// Returns the number of keys in `slot` that are being flushed or settled.
+    /// Returns the number of keys in `slot` whose flush is in flight or whose flush result is being saved.
     #[must_use]
     pub fn under_way(&self, slot: Slot) -> usize {
         self.under_way_of(|other| other == slot)
@@ -531,13 +531,13 @@ impl Flusher {
         self.keys.values().filter(|pending| is_included(pending.slot) && is_under_way(&pending.phase)).count()
     }
 
-    /// Returns the number of keys with unsettled writes.
+    /// Returns the number of keys that still have a write to flush or a flush result to save.
     #[must_use]
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Returns whether all writes are settled.
+    /// Returns whether every write has been flushed and its result saved.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()

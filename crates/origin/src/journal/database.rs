@@ -10,8 +10,8 @@
 //!
 //! redb verifies all page checksums on open, even after a clean shutdown.
 //!
-//! redb is copy-on-write, so even removing records needs disk space. On a full disk that space comes from the reserve,
-//! when [allowed](FileFaults::allow_reserve). This is transparent to redb.
+//! redb is copy-on-write, so even removing records needs disk space. On a full disk, a write shrinks a preallocated
+//! *reserve* file and tries again, if [allowed](FileFaults::allow_reserve). redb does not notice the retry.
 
 use std::{
     fmt, io,
@@ -36,7 +36,7 @@ const HEADER_LEN: u64 = 4096;
 
 const MAGIC: [u8; 8] = *b"LARDER\nJ";
 
-/// The offsets of the seals. Each has its own sector, so a torn write can damage only one.
+/// Where the header stores the last two commit numbers. Each has its own sector, so a torn write can damage only one.
 const SEAL_OFFSETS: [u64; 2] = [1024, 2048];
 
 /// The size of redb's page cache. Records are rarely read, because unflushed values are also in the in-memory store.
@@ -57,7 +57,7 @@ pub(super) struct FileFaults {
     fatal_error: Mutex<Option<Arc<str>>>,
     /// Set when the file is reopened. This instance must not write afterwards.
     is_retired: AtomicBool,
-    /// Whether writes may take space from the reserve when the disk is full.
+    /// Whether a write that finds the disk full may shrink the reserve file to get space.
     may_use_reserve: AtomicBool,
 }
 
@@ -76,8 +76,8 @@ impl FileFaults {
         self.fatal_error.lock().get_or_insert_with(|| Arc::clone(cause));
     }
 
-    /// Sets whether writes may use the reserve. Appends must not, or they would use up the space needed to remove
-    /// records.
+    /// Sets whether a write may shrink the reserve file when the disk is full. Appends must not, or they would use up
+    /// the space needed to remove records.
     pub(super) fn allow_reserve(&self, may_use: bool) {
         self.may_use_reserve.store(may_use, Ordering::Release);
     }
@@ -292,7 +292,7 @@ fn encode_seal(number: u64) -> [u8; 12] {
     bytes
 }
 
-/// Validates the header and returns the highest sealed commit number.
+/// Validates the header and returns the highest commit number that it records as acknowledged.
 fn read_header(file: &dyn StorageFile, name: &Arc<str>) -> Result<u64, JournalError> {
     let damaged = |what: &str| JournalError::Damaged { file: Arc::clone(name), what: what.into() };
     let unreadable = |error: io::Error| JournalError::Open { file: Arc::clone(name), cause: error.to_string().into() };

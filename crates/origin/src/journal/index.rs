@@ -120,7 +120,7 @@ impl JournalIndex {
         }
     }
 
-    /// Replaces the contents with a rebuilt index, preserving reservations.
+    /// Replaces the contents with a rebuilt index. Keeps the bytes reserved for operations that have not committed yet.
     pub(super) fn replace(&mut self, rebuilt: Self) {
         *self = Self { reserved: self.reserved, ..rebuilt };
     }

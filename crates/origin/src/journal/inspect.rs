@@ -21,7 +21,7 @@ use crate::storage::{ReadOnlyFile, StorageFile};
 /// The maximum number of damaged items listed in a report. Further ones are only counted.
 pub const DAMAGED_ITEMS_MAX: usize = 1000;
 
-/// An intact item found by [`inspect`].
+/// An undamaged item found by [`inspect`].
 #[derive(Clone, Debug)]
 pub enum JournalItem {
     /// An unflushed write.
@@ -52,13 +52,13 @@ impl fmt::Display for DamagedItem {
 pub struct Report {
     /// The number of the last commit.
     pub commit: u64,
-    /// The number of intact records.
+    /// The number of undamaged records.
     pub records: u64,
-    /// The number of intact flush marks.
+    /// The number of undamaged flush marks.
     pub marks: u64,
-    /// The number of intact dead letters.
+    /// The number of undamaged dead letters.
     pub dead_letters: u64,
-    /// The highest reserved timestamp.
+    /// The highest timestamp that the node reserved. Its clock resumes above this after a restart.
     pub clock: HybridTime,
     /// The members of the last view, if any were persisted.
     pub members: Option<Vec<Arc<str>>>,

@@ -75,8 +75,8 @@ pub struct JournalConfig {
     /// The maximum number of flush marks. Each key flushed within [`mark_age_max`](Self::mark_age_max) has one mark of
     /// about 100 bytes.
     pub marks_max: u64,
-    /// How long a flush mark is retained. Should exceed the time a replica can spend in transit or on an unreachable
-    /// node.
+    /// How long the journal remembers that a key was flushed, so that a late replica of the write is not flushed again.
+    /// Should exceed the time a replica can spend in transit or on an unreachable node.
     pub mark_age_max: Duration,
 }
 
@@ -262,8 +262,8 @@ impl Journal {
         appended.pop().ok_or(JournalError::Closed)
     }
 
-    /// Appends records in one commit. An existing record is replaced, which allows its holder to change. Replacements
-    /// succeed even when the journal is full.
+    /// Appends records in one commit. Appending a stored record again replaces it, for example to turn a replica into a
+    /// record that this node must flush. Replacing succeeds even when the journal is full.
     ///
     /// # Errors
     ///
@@ -272,8 +272,9 @@ impl Journal {
         self.encode_and_append(records, HorizonPolicy::Enforce).await
     }
 
-    /// Like [`append_all`](Self::append_all), but never [dead-letters](Appended::Buried) a record for being older than
-    /// the horizon. Use it for records that are known to be unflushed, or whose status will be checked later.
+    /// Like [`append_all`](Self::append_all), but also stores records so old that the journal no longer knows whether
+    /// they were flushed. Normally those become [dead letters](Appended::Buried). The caller must know that they are
+    /// unflushed, or check later.
     ///
     /// # Errors
     ///
@@ -316,8 +317,8 @@ impl Journal {
         Ok(self.submit(JournalOp::MarkFlushed(marks)).await?.affected)
     }
 
-    /// Turns the given records, and older records of the same keys, into dead letters, and sets the keys' flush marks.
-    /// Returns the IDs of the dead letters.
+    /// Gives up on flushing the given records and older records of the same keys. They are kept as dead letters for an
+    /// operator. Their versions are marked as flushed, so that replicas are dropped too. Returns the dead letters' IDs.
     ///
     /// # Errors
     ///
@@ -331,7 +332,8 @@ impl Journal {
         Ok(self.submit(JournalOp::DeadLetter(letters)).await?.dead_letter_ids)
     }
 
-    /// Changes the holder of the given records. Returns how many of them were found.
+    /// Sets whether this node must flush the given records or only keeps them as replicas for another node. Returns how
+    /// many of them were found.
     ///
     /// # Errors
     ///
@@ -340,7 +342,7 @@ impl Journal {
         Ok(self.submit(JournalOp::SetHolder(ids, holder)).await?.affected)
     }
 
-    /// Removes records that other nodes hold, without setting flush marks. Returns the number removed.
+    /// Removes records that other nodes hold, without marking them as flushed. Returns the number removed.
     ///
     /// # Errors
     ///
@@ -408,20 +410,20 @@ impl Journal {
         self.submit(JournalOp::PruneMarks(usize::MAX)).await.map(drop)
     }
 
-    /// Returns the highest version whose flush mark has been discarded, across all groups.
+    /// Returns the highest version, in any group, for which the journal may have forgotten that it was flushed.
     #[must_use]
     pub fn horizon(&self) -> Version {
         self.shared.index.lock().horizons.highest
     }
 
-    /// Returns the group's horizon: the highest version whose flush mark may have been discarded, locally or [by a
-    /// peer](Self::raise_horizon). An incoming record at or below the horizon may or may not have been flushed.
+    /// Returns the group's *horizon*: the highest version for which this node or [a peer](Self::raise_horizon) may have
+    /// forgotten that it was flushed. If a record at or below it arrives, the origin may or may not already have it.
     #[must_use]
     pub fn horizon_of(&self, group: &str) -> Version {
         self.shared.index.lock().horizons.for_group(group)
     }
 
-    /// Records that another node has discarded the group's flush marks up to version `to`.
+    /// Records that another node no longer remembers which of the group's writes up to version `to` were flushed.
     ///
     /// # Errors
     ///

@@ -13,11 +13,11 @@ use super::{
     record::{self, RECORD_OVERHEAD, table_keys},
 };
 
-/// The maximum number of keys in one [part](JournalOp::split) of a split operation.
+/// The maximum number of keys per commit when an operation is [split](JournalOp::split) because the disk is full.
 const PART_LEN: usize = 64;
 
-/// The maximum bytes of records that one part rewrites, unless it has a single key. Matches the batch size between
-/// nodes.
+/// The maximum bytes of records that one commit rewrites on a full disk. A single key may exceed it. Nodes send each
+/// other records in batches of the same size.
 const PART_BYTES: u64 = 256 << 10;
 
 /// The bytes that redb copies to write one record: a page for each table that changes.
@@ -127,10 +127,10 @@ fn split_by_size<T>(items: &[T], len: impl Fn(&T) -> u64) -> impl Iterator<Item 
     })
 }
 
-/// How an append treats records at or below the group's horizon.
+/// What an append does with records so old that the journal no longer knows whether they were flushed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum HorizonPolicy {
-    /// Turn old records into dead letters.
+    /// Set them aside as dead letters, for an operator to retry or drop.
     Enforce,
     /// Store old records too. The caller knows that they are unflushed, or will check later.
     Ignore,

@@ -275,8 +275,8 @@ impl Journal {
                     let slot = slot_of(table_key.value()).ok_or(Corruption::TableKey);
                     let slot = snapshot.check_decoded(&place, slot)?;
                     if !slots.contains(slot) {
-                        // Seek to the next requested slot. No table key equals a bare slot prefix, so the exclusive
-                        // bound skips nothing.
+                        // Jump to the next requested slot. The scan resumes after that slot's prefix, which skips
+                        // nothing because every table key in the slot is longer than the prefix.
                         let Some(next) = slots.iter().find(|next| *next > slot) else { break 'from };
                         after = Some(table_keys::slot(&group, next));
                         continue 'from;

@@ -23,8 +23,8 @@ const DISK_DIVISOR: u64 = 16;
 /// The number of steps in which the reserve is allocated and freed. Each step costs one or two system calls.
 const STEPS: u64 = 16;
 
-/// Appends are rejected when fewer steps than this remain, so that records can still be removed. On a large disk this
-/// leaves enough to dead-letter the largest value.
+/// Appends are rejected while the reserve is below `STEPS_MIN / STEPS` of its full size, so that records can still be
+/// removed. On a large disk this leaves enough to rewrite the largest value as a dead letter.
 const STEPS_MIN: u64 = 10;
 
 /// The minimum number of bytes freed at a time.

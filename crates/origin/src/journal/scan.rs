@@ -53,8 +53,9 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
     let mut floor = metadata.clock.max(metadata.horizons.highest.reading());
     let mut index = JournalIndex::default();
     index.horizons = metadata.horizons;
-    // Upper bounds for deriving per-group horizons from a legacy shared one. A group's horizon need not exceed its
-    // oldest record, which was never flushed, or its oldest mark, since marks are discarded oldest first.
+    // A horizon is the version up to which the journal has forgotten what was flushed. Older releases stored one for
+    // all groups, so find an upper bound for each group. One bound is its oldest record, which was never flushed.
+    // Another is its oldest flush mark, because marks are discarded oldest first.
     let mut bounds: HashMap<Arc<str>, Version> = HashMap::new();
     let mut bound = |group: &Arc<str>, to: Version| {
         let bound = bounds.entry(Arc::clone(group)).or_insert(to);

@@ -41,10 +41,10 @@ const COMMIT: &str = "commit";
 const CLOCK: &str = "clock";
 /// The highest version whose flush mark was pruned, across all groups.
 const HORIZON: &str = "horizon";
-/// The key prefix of per-group horizons. The group's name follows it.
+/// Followed by a group's name, the key of its *horizon*: the highest version whose flush mark was pruned.
 const GROUP_HORIZON_PREFIX: &str = "horizon of ";
-/// The last commit that maintained per-group horizons. Older releases, which have only the shared [`HORIZON`], don't
-/// update it.
+/// The last commit that kept a horizon for each group. If it is not the latest commit, an older release has written to
+/// the file since and updated only the shared [`HORIZON`].
 const HORIZONS_AS_OF: &str = "horizons as of";
 /// The ID of the next dead letter.
 const NEXT_DEAD_LETTER_ID: &str = "next_dead_letter";
@@ -85,14 +85,14 @@ pub(super) struct JournalMetadata {
     pub(super) members: Option<Vec<Arc<str>>>,
 }
 
-/// The versions up to which flush marks have been pruned.
+/// For each group, the version up to which the journal may have forgotten which writes were flushed.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Horizons {
     /// The highest horizon of any group.
     pub(super) highest: Version,
     by_group: HashMap<Arc<str>, Version>,
-    /// Whether the last commit came from an older release with one horizon for all groups. That horizon may apply to
-    /// any group with marks. The next commit persists per-group horizons.
+    /// Whether an older release made the last commit. It stored one version for all groups, so any group with flush
+    /// marks may have lost some up to that version. The next commit stores one version per group.
     pub(super) is_legacy: bool,
 }
 
@@ -204,7 +204,7 @@ impl<'a> Tables<'a> {
         })
     }
 
-    /// Writes the commit number. Also writes `horizons`, which is set when upgrading from a shared horizon.
+    /// Writes the commit number. `horizons` is passed, and written too, only to upgrade a file from an older release.
     pub(super) fn begin(&mut self, number: u64, horizons: Option<&Horizons>) -> Result<(), redb::Error> {
         for (group, horizon) in horizons.iter().flat_map(|horizons| &horizons.by_group) {
             self.put_horizon(&group_horizon_key(group), *horizon)?;
@@ -246,7 +246,7 @@ impl<'a> Tables<'a> {
             let flushed = self.get_mark(table_key, &record.id.place, context)?.map(|mark_value| mark_value.version);
             appended.push(match flushed {
                 Some(flushed) if flushed >= record.id.version => Appended::Settled,
-                // A record that is already stored was never flushed, regardless of the horizon.
+                // A record this old may have been flushed and forgotten, unless it is still stored here.
                 None if age == HorizonPolicy::Enforce
                     && record.id.version <= self.horizon(&record.id.place.group, context)?
                     && self.records.get(&record.table_key[..])?.is_none() =>
@@ -291,7 +291,7 @@ impl<'a> Tables<'a> {
         Ok(())
     }
 
-    /// Stores flush marks and removes the records they cover. Each key must appear only once in `marks`.
+    /// Marks each key as flushed up to a version and removes its records up to it. Keys in `marks` must be unique.
     fn mark_flushed(&mut self, marks: &[Mark], context: &mut ApplyContext<'_>) -> Result<OpOutcome, ApplyError> {
         let mut removed = Vec::with_capacity(marks.len());
         let mut old = Vec::with_capacity(marks.len());
@@ -412,7 +412,7 @@ impl<'a> Tables<'a> {
         Ok(())
     }
 
-    /// Records that this node or a peer has pruned the group's flush marks up to version `to`.
+    /// Records that this node or a peer has forgotten which of the group's writes up to version `to` were flushed.
     fn raise_horizon(
         &mut self,
         group: &Arc<str>,

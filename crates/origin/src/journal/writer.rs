@@ -122,17 +122,17 @@ pub(super) struct JournalWriter {
     closed_until: Option<Moment>,
     /// An exponential moving average of commit times.
     average_commit_time: Duration,
-    /// Whether the last append or seal failed for lack of disk space.
+    /// Whether the disk was too full for the last append, or for writing the commit number to the file header.
     is_disk_full: bool,
-    /// Whether the last commit's seal was written.
+    /// Whether the last commit's number was written to the file header.
     is_sealed: bool,
     /// When to try appending again, after an append passed the free-space check but still hit a full disk.
     append_retry_at: Option<Moment>,
     /// Compact the file before an append if the journal holds fewer bytes than this.
     compact_below: u64,
     reserve: DiskReserve,
-    /// The reserve's size after it last ran low and was refilled. Another attempt is pointless until it shrinks
-    /// further.
+    /// The size that the reserve file reached the last time it ran low and was refilled. While it still has this size,
+    /// another attempt is pointless.
     reserve_len_after_refill: Option<u64>,
     /// When to next check whether the reserve needs refilling.
     next_reserve_check: Moment,
@@ -288,8 +288,8 @@ impl JournalWriter {
         JournalError::NoRoom { file: Arc::clone(&self.shared.name) }
     }
 
-    /// Applies `ops`, for which `cost` bytes were reserved, in one commit. An outer error applies to all of them: they
-    /// failed, or their outcome is unknown.
+    /// Applies `ops` in one commit and returns a result for each. `cost` is the journal bytes reserved for them. An
+    /// `Err` means that the whole commit failed or that its outcome is unknown.
     fn commit(&mut self, ops: &[&JournalOp], cost: u64, may_use_reserve: bool) -> Result<OpResults, JournalError> {
         let failure = self.shared.failure.lock().clone();
         if let Some(failure) = failure {
@@ -305,7 +305,8 @@ impl JournalWriter {
                 self.last_commit += 1;
                 let sealed = database.seal(self.last_commit);
                 self.record_commit(cost, deltas);
-                // The commit is durable even if there was no space for its seal. The next seal covers both commits.
+                // The commit is durable even if the disk was too full to write its number to the file header. The next
+                // commit writes a higher number there, which covers both.
                 self.is_sealed = !sealed.as_ref().is_err_and(is_full);
                 if let (true, Err(error)) = (self.is_sealed, sealed) {
                     self.fail_permanently(&error.to_string().into());

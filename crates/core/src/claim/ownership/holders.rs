@@ -1,4 +1,4 @@
-//! Locking wrappers for the search for the node that holds a slot (W5).
+//! Methods for finding out which node really serves a slot (W5). Each locks the claim table and delegates to it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +22,8 @@ impl SlotOwnership {
         self.claims.lock().distrust(slots);
     }
 
-    /// Gains `slots` and marks their holders as distrusted atomically, so that no claim is answered in between.
+    /// Starts claiming `slots` from nodes that served them although this node's view named another owner. Flags those
+    /// nodes' entries as possibly stale under the same lock, so that no claim is answered in between.
     pub(crate) fn gain_distrusted(
         &self,
         slots: &SlotSet,

@@ -8,23 +8,24 @@ use crate::{
 };
 
 impl SlotOwnership {
-    /// Returns the end of the slot's quiet period, during which no locks are granted (C4). `Moment::default()` means
-    /// that there is none.
+    /// Returns the time before which this node grants no locks in `slot`, because clients may still hold locks from an
+    /// earlier owner (C4). `Moment::default()` means no wait.
     pub(crate) fn quiet_until(&self, slot: Slot) -> Moment {
         self.claims.lock().quiet_until(slot)
     }
 
-    /// Returns the subset of `slots` that cannot grant locks yet, and when the last quiet period ends.
+    /// Returns the `slots` in which this node may not grant locks yet, and when the last of those waits ends.
     pub(crate) fn quiet_slots(&self, slots: &SlotSet, now: Moment) -> (SlotSet, Moment) {
         self.claims.lock().quiet_slots(slots, now)
     }
 
-    /// Cancels the quiet period that the claim started, because the previous owner has reported its locks.
+    /// Stops waiting for the previous owner's locks in `slots` to expire, because it has told this node who holds them.
     pub(crate) fn cancel_quiet(&self, slots: &SlotSet) {
         self.claims.lock().cancel_quiet(slots);
     }
 
-    /// Caps the quiet period of slots taken without a release. See [`ClaimTable::shorten_quiet`].
+    /// Ends the wait for an earlier owner's locks by `until`, in slots that no node handed over to this one. See
+    /// [`ClaimTable::shorten_quiet`].
     pub(crate) fn shorten_quiet(&self, until: Moment, now: Moment) {
         self.claims.lock().shorten_quiet(until, now);
     }
@@ -34,7 +35,7 @@ impl SlotOwnership {
         self.claims.lock().extend_quiet(slots, until);
     }
 
-    /// Declares that no lock has been granted so far, which ends all quiet periods.
+    /// Declares that no node has granted a lock so far, so this node need not wait for any to expire.
     pub(crate) fn assume_no_locks(&self) {
         self.claims.lock().assume_no_locks();
     }

@@ -1,5 +1,5 @@
-//! Blocks requests until this node has reconciled with members that may have served its slots without its knowledge
-//! (W5).
+//! Another member may have served this node's slots without its knowledge, for example during a partition. This module
+//! blocks requests until such members have said which slots they served, which is called *reconciling* (W5).
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -32,7 +32,7 @@ impl SlotOwnership {
     }
 
     /// Blocks requests until `members` report which slots they served, or a short timeout passes. `is_starting` means
-    /// that this node took its slots without a release.
+    /// that this node is about to serve slots that no previous owner handed over.
     pub(crate) fn start_reconciliation(
         &self,
         members: impl IntoIterator<Item = Arc<str>>,
@@ -72,15 +72,15 @@ impl SlotOwnership {
         self.claims.lock().reconciliation.is_pending()
     }
 
-    /// Returns whether this node took its slots without a release and has not served any of them yet.
+    /// Returns whether this node is about to serve for the first time, with slots that no previous owner handed over.
     pub(crate) fn is_starting(&self) -> bool {
         self.claims.lock().reconciliation.is_starting()
     }
 
-    /// Answers a reconciliation request with the slots that this node is or was active for.
+    /// Tells the peer `from` which slots this node serves or has served.
     ///
-    /// A starting requester will not ask again, so it also gets the slots that this node is still claiming. The second
-    /// set contains only those.
+    /// A peer that is starting asks only once, so the answer also includes the slots that this node is still asking
+    /// other nodes for. The second set contains only those.
     pub(crate) fn report_slots(
         &self,
         me: &str,

@@ -56,7 +56,8 @@ impl ClaimTable {
             if !is_enabled(Rule::C2) {
                 entry.state = before;
             }
-            // Hand off again under a new term: the earlier claimer may have given up before it received any entries.
+            // If the slot was already released to an earlier claim, send its entries again. That claimer may have given
+            // up before it received any.
             let is_released_again = answer == ClaimDecision::Released { was_active: true }
                 && entry.retained.is_some_and(|(term, _)| term != request.term);
             if (was_held && matches!(answer, ClaimDecision::Released { .. })) || is_released_again {
@@ -100,20 +101,21 @@ impl ClaimTable {
             let hands_over = answer == ClaimDecision::Released { was_active: true };
             self.slots.change_all(&slots, |slots, entry| {
                 let (before, was_left) = (entry.phase(), entry.state.deferred_to().is_some());
-                // If the slot was read early or left to a peer, that peer may have newer versions of the local entries.
+                // The local entries may be stale if this node served reads before it had the slot, or let a peer keep
+                // serving it. The peer may have accepted writes meanwhile.
                 let is_stale = before == SlotPhase::ReadOnly || was_left;
                 match entry.state.handle_response(me, from, term, answer, fresh) {
                     ClaimStep::Ignore | ClaimStep::FollowRedirect => {}
                     outcome @ (ClaimStep::Activate | ClaimStep::Resume) => {
                         answered.needs_reconciliation |= was_left;
                         entry.is_intact |= outcome == ClaimStep::Resume && entry.retained.is_some();
-                        // An earlier incarnation of the responder may have granted leases and locks (C4).
+                        // The responder may have restarted and forgotten leases and locks that it granted (C4).
                         let is_unaccounted = !hands_over && !entry.is_intact;
                         if is_unaccounted && (was_left || !entry.is_first) {
                             answered.unaccounted = answered.unaccounted.union(slots);
                         }
-                        // A slot that was left to a peer has no fresh quiet period, so start one. Receiving the peer's
-                        // locks cancels it.
+                        // The peer that kept serving the slot may have granted locks. Grant none here until those have
+                        // expired or the peer has sent them.
                         if was_left && (hands_over || is_unaccounted) {
                             entry.quiet_until = entry.quiet_until.max(now + QUIET_PERIOD);
                         }

@@ -32,7 +32,7 @@ impl Node {
         let Some(lease) = self.lock_proof(slot).filter(|_| active) else { return GrantGate::Closed };
         match self.ownership().quiet_until(slot) {
             until if until == Moment::default() => GrantGate::Open,
-            // The previous owner's proof of authority may have stayed valid for one more lease.
+            // The previous owner may have kept granting locks for one more registry lease, so wait that much longer.
             until if now < until + lease => GrantGate::Quiet(until + lease),
             _ => GrantGate::Open,
         }

@@ -45,7 +45,8 @@ pub(super) use self::{
 use super::Group;
 use crate::{Error, ErrorKind, Node, Ring, claim::SlotPhase, placement::Slot};
 
-/// How long a request waits for a proof. Proofs normally arrive once per second.
+/// How long a request waits for the membership registry to confirm this node as the owner. Confirmations normally
+/// arrive once per second.
 const AUTHORITY_WAIT: Duration = Duration::from_secs(2);
 
 impl Node {
@@ -54,7 +55,7 @@ impl Node {
         self.phase(slot, key) == SlotPhase::Active && self.contact().is_confirmed(|| self.clock().now())
     }
 
-    /// Returns whether this node is active for `slot` and its handoff window has closed.
+    /// Returns whether this node serves `slot` and expects no more entries from its previous owner.
     #[inline]
     fn is_settled_at(&self, slot: Slot) -> bool {
         self.ring() == Ring::Groupcache || self.ownership().is_settled_at(slot)
@@ -85,8 +86,8 @@ impl Group {
         !self.0.node.is_settled_at(slot)
     }
 
-    /// Returns whether this node has proof of authority for `slot`, or the group needs none. Must be checked after the
-    /// value is read.
+    /// Returns whether the membership registry has recently confirmed this node as the owner of `slot`. Always true
+    /// unless the group is strongly consistent. Call this after reading the value.
     #[inline]
     fn is_proven(&self, slot: Slot) -> bool {
         !self.0.is_strong || (self.0.node.has_authority(slot) && !self.is_in_doubt())
@@ -97,7 +98,8 @@ impl Group {
         !self.has_origin() && self.0.node.is_in_doubt()
     }
 
-    /// Waits for proof of authority over `slot`. Fails after [`AUTHORITY_WAIT`] or at `deadline`.
+    /// Waits until the membership registry confirms that this node owns `slot`. Fails after [`AUTHORITY_WAIT`] or at
+    /// `deadline`.
     async fn wait_for_proof(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
         let node = &self.0.node;
         let until = deadline.min(Instant::now() + AUTHORITY_WAIT);

@@ -27,8 +27,8 @@ use crate::{
 /// load.
 const JOIN_WINDOW_MIN: Duration = Duration::from_millis(50);
 
-/// A flight to the origin that has not completed yet. It only lends out its leader, so only this module can complete
-/// it.
+/// A load from the origin that has not completed yet. Other modules can only borrow its `Leader`, so they cannot
+/// complete the load without this module's checks.
 pub(in crate::group) struct PendingLoad {
     leader: Leader<FlightResult>,
     pub(in crate::group) key: Key,
@@ -52,7 +52,8 @@ pub(in crate::group) struct LoadConditions {
     doubt_count: u64,
     /// See [`Group::mark_epoch`].
     mark_epoch: u64,
-    /// Set for a stand-in in a write-behind group, which serves from its replicas of the owner's records.
+    /// Set when this node answers for an unreachable owner in a write-behind group. Says how long it may assume that it
+    /// has a copy of each of the owner's unflushed writes.
     coverage: Option<CoverageLease>,
 }
 
@@ -237,8 +238,8 @@ impl Group {
         })
     }
 
-    /// Confirms that the owner is still a member before it serves a loaded value (A1). Also detects a pause during the
-    /// load that another task noticed first. This can wait, so it runs before the key is locked for the final check.
+    /// Checks whether this process was paused during a load, in which case a peer may have replaced it as the owner
+    /// (A1). This may wait for a reply from a peer, so call it before locking the key.
     pub(in crate::group) async fn check_for_pause(&self, conditions: &LoadConditions) -> PauseCheck {
         if conditions.role != LoadRole::Owner {
             return PauseCheck { was_paused: false };
@@ -277,7 +278,8 @@ impl Group {
         match outcome {
             LoadOutcome::Finished(result) => leader.complete(|attached| verify(result, attached)),
             LoadOutcome::FromHandoff(admitted, entry) => leader.complete(|attached| {
-                // Without an origin the value's age is exact, so it cannot escape an invalidation mark.
+                // Do not cache the entry if a tag or the group was invalidated meanwhile, as its age is an estimate.
+                // Without an origin the age is exact, so the store can tell whether it is invalid.
                 let attached = attached && (has_same_marks() || !self.has_origin());
                 verify(self.complete_from_handoff(&key, slot, entry, admitted.into_completion(attached)), attached)
             }),
@@ -357,8 +359,9 @@ impl Group {
         });
     }
 
-    /// Checks the membership and the phase for a main-tier entry. A node may not serve it after releasing the slot
-    /// (C2), and only for `hot_lease` while its claim is unanswered (C4).
+    /// Returns whether this node may serve a cached entry as the key's owner. It may not once it has released the slot
+    /// (C2). While the previous owner is late in answering its claim, it serves only entries younger than `hot_lease`
+    /// (C4).
     #[inline]
     fn can_serve(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
         // A paused node may have been removed from the cluster, so it must check with a peer first (A1).
@@ -373,9 +376,9 @@ impl Group {
         }
     }
 
-    /// Turns a fetched value into an error if this node may no longer serve it. The owner in a strong group still needs
-    /// its proof (A2), and a stand-in still needs a complete set of records (S1). One check covers all waiters, since
-    /// they joined earlier.
+    /// Turns a fetched value into an error if this node may no longer serve it. In a strong group, the registry's
+    /// confirmation of the owner must still be valid (A2). A node that answers for an unreachable owner must still have
+    /// all of that owner's unflushed writes (S1). One check covers all waiters, since they joined earlier.
     fn verify_authority(&self, slot: Slot, conditions: &LoadConditions, result: FlightResult) -> FlightResult {
         let coverage = conditions.coverage.as_ref();
         match result {

@@ -103,7 +103,7 @@ impl Group {
         if self.writes_behind() && !matches!(write.op, WriteOp::Invalidate { .. }) {
             self.wait_until_appendable(slot, write.key.as_bytes(), write.deadline).await?;
         }
-        // Peers may still hold hot copies from this node's previous incarnation (C4).
+        // Peers may still serve copies that this node leased to them before it restarted (C4).
         let lease = self.0.settings.get().hot_lease;
         self.wait_for_lease_expiry(node.startup_lease_expiry(lease), write.deadline).await?;
         Ok(AdmittedWrite(slot))
@@ -236,8 +236,8 @@ impl Group {
         self.route_write(invalidate).await.map(|_| AckPermit { slot: None }).map_err(indeterminate)
     }
 
-    /// Acknowledges a write that reached the origin or the journal. The owner in a strong group must still have its
-    /// proof (A2).
+    /// Acknowledges a write that reached the origin or the journal. In a strong group, this fails if the registry's
+    /// confirmation that this node owns the key has expired (A2).
     pub(in crate::group) fn acknowledge(
         &self,
         key: &Key,
@@ -253,8 +253,9 @@ impl Group {
         Err(unproven_write_error())
     }
 
-    /// Marks a write as irreversible if this node has kept the slot. Both happen under the key's lock, so either the
-    /// check sees a concurrent claim, or the claimer inherits the write's guard.
+    /// Marks a write as irreversible if this node still owns the slot. The key stays locked for both steps. So if a
+    /// peer claims the slot concurrently, either the write fails here, or the peer is told to block the key until the
+    /// write ends.
     fn begin_commit(&self, key: &Key, LockedWrite { writer, held }: &LockedWrite) -> Result<CommitPermit, Error> {
         let can_commit = || {
             self.is_still_active(key, *held)
@@ -269,8 +270,8 @@ impl Group {
         self.0.node.is_active_now(slot, key.as_bytes()) && self.0.node.ownership().held_term(slot) == term
     }
 
-    /// Applies a write to the store. In a strong group, the proof must be valid both before and after. Called under the
-    /// key's lock.
+    /// Applies a write to the store. In a strong group, the registry's confirmation that this node owns the slot must
+    /// be valid both before and after. Called under the key's lock.
     #[inline]
     fn apply_with_proof(&self, write: &PeerWrite, slot: Slot) -> Result<Acknowledgement, Error> {
         let node = &self.0.node;

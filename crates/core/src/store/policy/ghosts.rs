@@ -1,14 +1,15 @@
 //! [`GhostTable`]: a record of recently evicted keys, using five bytes per cached entry.
 //!
-//! The table is four-way set associative. Each *ghost* holds 12 bits of the key's locator, its eviction time, its queue
-//! and its readmission count. About one lookup in a thousand is a false positive, which affects only eviction order.
+//! The record of one evicted key is a *ghost*. It holds 12 bits of the key's hash, when and from which queue the key
+//! was evicted, and how often it has come back. Each key maps to a set of four ghosts. About one lookup in a thousand
+//! matches another key's ghost, which affects only eviction order.
 
 use crate::store::hash::Locator;
 
 /// Ghosts per set.
 const WAYS: usize = 4;
 
-/// Marks an unused way. A real ghost always has its lowest bit set.
+/// Marks an unused position in a set. A real ghost always has its lowest bit set.
 const EMPTY: u32 = 0;
 
 /// The queue that an entry was evicted from.
@@ -35,7 +36,7 @@ pub(super) struct GhostTable {
     sets: Box<[[u32; WAYS]]>,
     /// The entry count that the table was sized for.
     sized_for: usize,
-    /// Evictions so far from each queue. These counts serve as the ghosts' clock.
+    /// Evictions so far from each queue. A ghost's age is the number of evictions from its queue since its own.
     evictions: [u64; 2],
     /// One unit of ghost time is `2^unit_log` evictions.
     unit_log: u32,
@@ -52,7 +53,7 @@ impl GhostTable {
             sets: vec![[EMPTY; WAYS]; items.div_ceil(WAYS) * 5 / 4 + 1].into_boxed_slice(),
             sized_for: items,
             evictions: self.evictions,
-            // Scale time so that a window is a few thousand units and 16 bits cover several windows.
+            // Pick a unit large enough that the 16-bit eviction time wraps only after several times `items` evictions.
             unit_log: (items / 8_192 + 1).ilog2(),
         };
     }
@@ -66,7 +67,7 @@ impl GhostTable {
         (self.evictions[queue as usize] >> self.unit_log) as u32 & ((1 << TIME_BITS) - 1)
     }
 
-    /// Returns the ghost's age in units of ghost time.
+    /// Returns how long ago the ghost's key was evicted, in units of `2^unit_log` evictions.
     fn age(&self, ghost: u32) -> u32 {
         let time = ghost >> TIME_SHIFT & ((1 << TIME_BITS) - 1);
         self.now(decode_queue(ghost)).wrapping_sub(time) & ((1 << TIME_BITS) - 1)
@@ -88,7 +89,8 @@ impl GhostTable {
         }
     }
 
-    /// Removes the key's ghost, and returns it if its queue has had at most `window` evictions since.
+    /// Removes the record of this key's eviction. Returns it only if it is recent: at most `window` entries have been
+    /// evicted from the same queue since.
     pub(super) fn take(&mut self, locator: Locator, window: impl Fn(EvictedFrom) -> usize) -> Option<Ghost> {
         let &mut set = self.set(locator)?;
         let way = set.iter().position(|&ghost| ghost != EMPTY && ghost >> (32 - 12) == locator.0 & 0xfff)?;

@@ -53,8 +53,8 @@ impl EvictionPolicy for Lru {
     }
 
     fn heat(&self, entry: &Entry) -> u32 {
-        // Heat is the quarter of the queue that the entry is in. This is approximate, because it is measured in chunks,
-        // which contain holes.
+        // Score the entry by its quarter of the queue, with the most recently used quarter highest. This is
+        // approximate, because it counts chunks, and chunks may be partly empty.
         let (age, chunk_count) = self.chunks.age(entry);
         HEAT_MAX.saturating_sub((age * 4 / chunk_count.max(1)) as u32)
     }

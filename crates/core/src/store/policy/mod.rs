@@ -13,7 +13,7 @@ use super::{
 
 /// Chooses which entries a shard evicts.
 ///
-/// All methods run under the shard lock. Lock-free readers only increment an entry's heat.
+/// All methods run under the shard lock. A read without the lock only increments a counter in the entry (its *heat*).
 ///
 /// A policy can look up entries in the index but never changes it. Methods that return a `usize` return the number of
 /// other entries they moved in the queues.
@@ -37,7 +37,7 @@ pub(super) trait EvictionPolicy {
     fn evict<'a>(&mut self, index: PinnedIndex<'a>, limit: u64, touched: &mut usize)
     -> Option<(Locator, EntryRef<'a>)>;
 
-    /// Returns the entry's heat, from 0 (coldest) to [`HEAT_MAX`](super::entry::HEAT_MAX).
+    /// Returns how popular the entry is, from 0 (least) to [`HEAT_MAX`](super::entry::HEAT_MAX).
     fn heat(&self, entry: &Entry) -> u32;
 }
 

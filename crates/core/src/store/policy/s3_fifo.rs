@@ -12,7 +12,7 @@
 //!   after eviction from the main queue.
 //! - Until the shard is full, the small queue overflows into the main queue.
 //! - Promotion takes two reads, and the small queue starts smaller.
-//! - Ghosts count readmissions, and a returning entry starts with that count as its heat.
+//! - A key that keeps coming back after eviction starts with a higher read count, so it stays longer.
 //! - Queue sizes are measured in bytes, so large values count in proportion to their size.
 
 use super::{
@@ -34,13 +34,14 @@ const SMALL_INITIAL: u64 = SHARE_SCALE / 20;
 const SMALL_MIN: u64 = SHARE_SCALE / 50;
 const SMALL_MAX: u64 = SHARE_SCALE * 9 / 10;
 
-/// How much a ghost hit grows or shrinks the small queue, in percent of an average entry. Equal steps would leave it
-/// too large, because some hits on its ghosts are for keys that belong in the main queue.
+/// How much the small queue grows or shrinks when a recently evicted key returns, in percent of an average entry. Equal
+/// steps would leave it too large, because some keys evicted from it really belong in the main queue.
 const GROW_STEP_PERCENT: u64 = 100;
 const SHRINK_STEP_PERCENT: u64 = 150;
 
-/// How many evictions a ghost survives, in percent of the entry count. A key that returns later would have missed the
-/// small queue at any size, so longer windows would let loops and scans grow it for no benefit.
+/// For how many further evictions an evicted key is remembered, in percent of the entry count. If a key returns later
+/// than that, no size of the small queue would have kept it. Remembering it would only let loops and scans grow that
+/// queue.
 const SMALL_WINDOW: usize = 70;
 const MAIN_WINDOW: usize = 100;
 

@@ -1,4 +1,4 @@
-//! Lets the journal drain after it has filled its disk.
+//! Lets the journal keep removing flushed records after it has filled its disk.
 //!
 //! On a full disk the writer rejects appends. It runs other operations in small commits that may use the
 //! [reserve](super::super::reserve), so flushed records can still be removed. Once half of the contents are gone, it
@@ -33,8 +33,8 @@ const APPEND_BACKOFF_FACTOR: u32 = 16;
 /// The disk space that a commit may need in addition to its records.
 const COMMIT_OVERHEAD_BYTES: u64 = 64 << 10;
 
-/// Compact once the contents have shrunk by this factor. Compaction is needed because the freed pages are not the ones
-/// redb prefers to allocate, and is delayed because it has to move the live data.
+/// On a full disk, compact the file once its contents have shrunk by this factor. Removing records is not enough,
+/// because redb prefers other pages to the freed ones. Waiting leaves less live data to move.
 const COMPACT_SHRINK_FACTOR: u64 = 2;
 
 /// How often to try refilling the reserve. On some file systems each attempt writes all the missing bytes.
@@ -87,7 +87,7 @@ impl JournalWriter {
         self.commit(&[part], 0, true)?.pop().unwrap_or_else(|| Err(self.disk_full_error()))
     }
 
-    /// Refills a low reserve. If the disk has no space, compacts the journal to release its free pages first.
+    /// Grows the reserve file if it has run low. If the disk has no space, compacts the journal and tries again.
     fn refill_low_reserve(&mut self) {
         if !self.reserve.is_low() || self.reserve.len() == self.reserve_len_after_refill {
             return;
