@@ -42,7 +42,7 @@ pub enum Command {
     Get(KeyArgs),
     /// Sets a key's value.
     Set(SetArgs),
-    /// Removes a key.
+    /// Removes a key from the cache, and from the origin if the group writes to it.
     Rm(KeyArgs),
     /// Invalidates cached entries by key, tag or group on every node, without changing the origin.
     Invalidate(InvalidateArgs),

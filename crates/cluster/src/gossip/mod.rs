@@ -432,7 +432,7 @@ impl GossipState {
             let mut exchanges = self.counters.exchanges.subscribe();
             let contact = timeout(CONTACT_TIME_MAX, exchanges.wait_for(|exchanges| *exchanges > 0)).await;
             if contact.is_err() {
-                tracing::warn!("no seed answers; continuing alone and retrying in the background");
+                tracing::warn!("no seed answers; retrying in the background. Seeds must be gossip addresses");
             }
         }
         let settled = async {

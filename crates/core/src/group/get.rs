@@ -100,6 +100,7 @@ impl Group {
             if let Some(answer) = self.wait_for_flight(key, joined, deadline).await? {
                 return Ok(answer);
             }
+            // The flight had no answer, because the owner may have changed.
             self.back_off_before_reroute(attempt, deadline).await?;
         }
         Err(owner_unstable_error())

@@ -203,8 +203,8 @@ impl Group {
             let outcome = match prepared {
                 None => None,
                 Some(Break(outcome)) => Some(outcome),
-                // From here on the load stays joinable and its value is cached, even if all its callers cancel. A
-                // load under a load lock is still abandoned with its last caller.
+                // From here on the load continues even if all its callers cancel. A load under a load lock is
+                // still abandoned with its last caller.
                 Some(Continue(_)) if lock.is_none() && !pending.leader().keep_alive() => None,
                 Some(Continue((admitted, permit))) => {
                     let start = LoadStart { valid_until: conditions.valid_until(), ..self.stamp_load_start() };
@@ -224,7 +224,7 @@ impl Group {
                 }
             };
 
-            // 7. Run the final check, which caches the value and wakes the waiters.
+            // 7. Find out whether this node was paused. The final check then caches the value and wakes the waiters.
             let pause = self.check_for_pause(&conditions).await;
             if let Some(outcome) = outcome {
                 self.complete_load(pending, &conditions, pause, outcome);

@@ -3,7 +3,9 @@
 //! Each key hashes to a *slot*, and the current member list (the *view*) gives each slot one *owner*. The owner loads,
 //! caches and writes the key. It may lease a short-lived *hot copy* of a popular key to a peer. Callers that miss the
 //! same key share one fetch, called a *flight*. A *detached* flight keeps running, but no caller can join it and its
-//! value is not cached. Codes such as (G6) name rules in `docs/protocol.md`.
+//! value is not cached. A *sealed* flight takes no new callers either, but may cache its value. A *strong* group is
+//! linearizable, and fails a request rather than risk a stale value. Codes such as (G6) name rules in
+//! `docs/protocol.md`.
 //!
 //! To follow the code, read `load` in `load.rs`, `write_queued` in `owner_write.rs`, and the top of `admission/mod.rs`.
 //!
@@ -23,9 +25,11 @@
 //! 2. The owner waits for admission, detaches the key's flight and *guards* the key, so that no load starts until the
 //!    write ends. Writes of one key run in order (`owner_write.rs`).
 //! 3. It checks the write's condition. A write-through group then writes to the origin, and a write-behind group to
-//!    its journal (`behind.rs`).
+//!    its journal and to a *replica* in a peer's journal (`behind.rs`). Other groups write only to the cache.
 //! 4. It revokes the key's hot copies, or waits until their leases expire (`revoke.rs`).
 //! 5. A final check confirms that it still owns the key. It updates the store and acknowledges the write.
+//!
+//! A write that has nothing to wait for does steps 2 to 5 under one lock (`try_commit_unqueued`).
 //!
 //! # When the owner changes
 //!
@@ -36,7 +40,7 @@
 //! |---|---|
 //! | get that reaches the previous owner after the release | It is rerouted to the new owner. |
 //! | get that is already loading there | Its waiters get the value, but it is not cached. |
-//! | get that reaches the new owner before the release | It waits. If the release is late, it loads anyway. |
+//! | get that reaches the new owner before the release | It waits. If the release is late, it uses the origin, if any. |
 //! | put that reaches the new owner before the release | It waits for the release, or until the claim times out. |
 //! | put that has changed nothing yet | The previous owner rejects it, and the sender retries at the new owner. |
 //! | put that was sent to the origin | It finishes, the new owner invalidates the key, and then it is acknowledged. |

@@ -234,6 +234,7 @@ impl Group {
         match &result {
             // The write may have completed on another owner.
             Ok(ack) => remember(Some(ack.version())),
+            // A result without a version records that the condition failed.
             Err(error) if error.kind() == ErrorKind::VersionMismatch => remember(None),
             // Other errors are not remembered, so that a retry runs again.
             Err(_) => {}

@@ -295,7 +295,10 @@ fn reject_query<'a>(key: &'a str, uri: &Uri) -> Result<&'a str, Problem> {
 }
 
 pub(super) fn unknown_path() -> Problem {
-    Problem::new(ProblemKind::UnknownPath, "See docs/http.md for the valid paths.")
+    Problem::new(
+        ProblemKind::UnknownPath,
+        "See docs/http.md for the valid paths. Metrics and health are on node.admin.",
+    )
 }
 
 /// Percent-decodes part of a path, exactly once.
