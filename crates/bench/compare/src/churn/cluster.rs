@@ -95,7 +95,7 @@ impl<'a> Cluster<'a> {
     pub(crate) fn crash(&mut self, traffic: &Traffic) -> BenchResult<()> {
         let mut node = self.nodes.pop().ok_or("no node is left")?;
         node.process.kill()?;
-        traffic.close(node.client_address);
+        traffic.remove_node(node.client_address);
         self.sync_members()
     }
 
@@ -128,7 +128,7 @@ impl<'a> Cluster<'a> {
         let client_address = node.client_address;
         self.nodes.push(node);
         self.sync_members()?;
-        traffic.open(client_address);
+        traffic.add_node(client_address);
         Ok(())
     }
 
@@ -136,15 +136,15 @@ impl<'a> Cluster<'a> {
         match self.kind {
             ClusterKind::Larder { .. } => {
                 node.process.terminate()?;
-                traffic.close(node.client_address);
+                traffic.remove_node(node.client_address);
                 self.sync_members()
             }
             // A Go node can't announce its departure. Update its peers, then the clients, and kill it once its requests
             // have finished.
             ClusterKind::Groupcache => {
                 self.sync_members()?;
-                traffic.close(node.client_address);
-                self.runtime.block_on(traffic.settle());
+                traffic.remove_node(node.client_address);
+                self.runtime.block_on(traffic.wait_for_in_flight());
                 node.process.kill()
             }
         }
@@ -227,7 +227,8 @@ impl<'a> Cluster<'a> {
         let mut names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
         names.sort_unstable();
         self.nodes.iter().all(|node| {
-            let Ok(response) = self.runtime.block_on(client::ask(node.client_address, get("/v1/cluster"))) else {
+            let Ok(response) = self.runtime.block_on(client::send_request(node.client_address, get("/v1/cluster")))
+            else {
                 return false;
             };
             let response = response.json();

@@ -17,12 +17,12 @@ use tokio::{
 
 use self::cluster::Cluster;
 use crate::{
-    moves::{ExtraLoads, moved},
+    moves::{ExtraLoads, moved_keys},
     needs,
     origin::Origin,
     picture::{self, Line, Panel},
     process::BenchResult,
-    traffic::{Plan, Report, Traffic, Window},
+    traffic::{Traffic, TrafficPlan, TrafficReport, WindowCounts},
 };
 
 /// The length of the windows in which gets and loads are counted.
@@ -159,7 +159,7 @@ fn measure(
     let mut cluster = Cluster::start(kind, options, &runtime, origin.url(), nodes)?;
     let keys: Vec<String> = (0..options.keys).map(|number| format!("key{number}")).collect();
     let start = |pause: Duration| {
-        let plan = Plan { keys: keys.clone(), callers: CALLERS, pause, path: cluster.path(), window: WINDOW };
+        let plan = TrafficPlan { keys: keys.clone(), callers: CALLERS, pause, path: cluster.path(), window: WINDOW };
         Traffic::start(plan, cluster.client_addresses(), &origin)
     };
     load_all(&runtime, start(Duration::from_millis(1)))?;
@@ -174,10 +174,10 @@ fn measure(
     }?;
     let moved = match event {
         Event::Rolling => keys.iter().cloned().collect(),
-        _ => moved(&keys, &owners_before, &cluster.owners(&keys)),
+        _ => moved_keys(&keys, &owners_before, &cluster.owners(&keys)),
     };
     let report = runtime.block_on(async {
-        tokio::join!(traffic.pass(), sleep(AFTER.get()));
+        tokio::join!(traffic.wait_for_full_pass(), sleep(AFTER.get()));
         traffic.stop().await
     });
     let loaded = origin.loads_by_key().len();
@@ -189,8 +189,8 @@ fn measure(
 
 /// Preloads the cluster by getting every key once.
 fn load_all(runtime: &Runtime, traffic: Traffic) -> BenchResult<()> {
-    let Report { refused, failed, .. } = runtime.block_on(async {
-        traffic.pass().await;
+    let TrafficReport { refused, failed, .. } = runtime.block_on(async {
+        traffic.wait_for_full_pass().await;
         traffic.stop().await
     });
     if refused.is_empty() && failed.is_empty() {
@@ -206,9 +206,9 @@ fn row(
     origin: &Origin,
     moved: &HashSet<String>,
     keys: usize,
-    report: &Report,
+    report: &TrafficReport,
 ) -> ChurnRow {
-    let excess = ExtraLoads::of(origin, moved);
+    let excess = ExtraLoads::count(origin, moved);
     let seconds: Vec<f64> = report.windows.chunks_exact(WINDOWS_PER_SECOND).map(hit_ratio).collect();
     ChurnRow {
         system,
@@ -230,9 +230,9 @@ fn row(
 }
 
 /// Returns the combined hit ratio of several windows.
-fn hit_ratio(windows: &[Window]) -> f64 {
-    let sum = |field: fn(&Window) -> usize| windows.iter().map(field).sum();
-    Window { gets: sum(|it| it.gets), loads: sum(|it| it.loads) }.hit_ratio()
+fn hit_ratio(windows: &[WindowCounts]) -> f64 {
+    let sum = |field: fn(&WindowCounts) -> usize| windows.iter().map(field).sum();
+    WindowCounts { gets: sum(|it| it.gets), loads: sum(|it| it.loads) }.hit_ratio()
 }
 
 impl ChurnRow {
