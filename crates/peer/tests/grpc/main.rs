@@ -19,6 +19,7 @@ mod proxy;
 #[path = "../shared/raw.rs"]
 #[expect(dead_code, reason = "shared with the fuzz tests")]
 mod raw;
+mod recorded;
 #[path = "../shared/schema.rs"]
 mod schema;
 mod sizes;

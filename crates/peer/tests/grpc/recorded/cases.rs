@@ -1,0 +1,187 @@
+//! The meaning of the recorded messages, in the order of the recording. Fields that were added later have their
+//! defaults.
+
+use std::{sync::Arc, time::Duration};
+
+use larder_core::{
+    Change, Error, ErrorKind, Key, Member, Members, Value, Version,
+    behind::{FetchCursor, Mark as FlushMark, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
+    claim::{ClaimResponse, ClaimWaiver, PastWrite, PushedEntry, ReleasedState, SlotCall, SlotReply, SlotsClaim},
+    lock::{CarriedLock, CarriedLocks, Granted, LockCall, LockName, LockReply, LockToken},
+    peer::{Condition, PeerMeta, PeerResponse, ReceiverRole, WriteOp},
+    placement::{Slot, SlotSet},
+    store::{Mark, Tag},
+    version::HybridTime,
+};
+
+/// A request and its response. Gets and writes are for key `k` of group `g`.
+#[derive(Clone, Debug)]
+pub(super) enum Case {
+    Get(ReceiverRole, PeerResponse),
+    Write(WriteOp, Condition, Version),
+    Control(Box<(SlotCall, SlotReply)>),
+    Rejected(SlotCall, Error),
+}
+
+pub(super) const IDEMPOTENCY_KEY: &str = "0f3a";
+
+pub(super) fn all() -> Vec<Case> {
+    let control = [claims(), marks(), locks(), records()].concat().into_iter().map(Box::new).map(Case::Control);
+    let rejected = Case::Rejected(SlotCall::Clock, Error::new(ErrorKind::Overloaded, "later").with_retry_after(ms(7)));
+    gets_and_writes().into_iter().chain(control).chain([rejected]).collect()
+}
+
+fn gets_and_writes() -> Vec<Case> {
+    let members = Members::new([Member::new("c", "127.0.0.1:1")]).unwrap();
+    let found = |value, lease| PeerResponse::Found { value, meta: Some(meta()), lease };
+    vec![
+        Case::Get(ReceiverRole::Owner, found(Some(value()), Some(ms(900)))),
+        Case::Get(ReceiverRole::StandIn, found(None, None)),
+        Case::Get(ReceiverRole::OwnerViaStandIn, PeerResponse::NotOwner { members, to: Some("c".into()) }),
+        Case::Get(ReceiverRole::PreviousOwner(version(1)), PeerResponse::NotHeld),
+        Case::Write(WriteOp::Put { value: value(), ttl: Some(ms(5)) }, Condition::IfAbsent, version(1)),
+        Case::Write(WriteOp::Delete, Condition::IfVersion(version(1)), version(2)),
+        Case::Write(WriteOp::Invalidate { ends_guard: true }, Condition::Always, version(3)),
+    ]
+}
+
+fn claims() -> Vec<(SlotCall, SlotReply)> {
+    let (term, waiver) = (version(4), ClaimWaiver { until: version(3), last_active_term: version(2) });
+    let redirected_by = Some(("c".into(), waiver));
+    let claim = SlotsClaim { term, last_active_term: version(1), redirected_by, is_polite: true, slots: slots(1) };
+    let responses = vec![
+        (slots(2), ClaimResponse::Released { was_active: true }),
+        (slots(3), ClaimResponse::Refused { known: version(5), owner: None }),
+        (slots(4), ClaimResponse::Redirect { at: "d".into(), waiver }),
+    ];
+    let reconciled = SlotReply::Reconciled {
+        member_for: Some(ms(8)),
+        slots: slots(5),
+        claimed: SlotSet::default(),
+        earlier_locks: None,
+        incarnation: 0,
+    };
+    let entries =
+        [Some(value().with_validator("\"e\"")), None].map(|value| PushedEntry { key: key(), value, meta: meta() });
+    vec![
+        (SlotCall::Claim(claim), SlotReply::Claimed(responses, released_state())),
+        (SlotCall::Confirm { term, slots: slots(2) }, SlotReply::Confirmed),
+        (SlotCall::Reconcile { served_your_slots: true, is_starting: false }, reconciled),
+        (SlotCall::Push { term, group: group(), entries: entries.into() }, SlotReply::Pushed { wants_more: true }),
+    ]
+}
+
+fn released_state() -> ReleasedState {
+    let write = PastWrite {
+        group: group(),
+        key: key(),
+        idempotency_key: IDEMPOTENCY_KEY.into(),
+        version: Some(version(6)),
+        fingerprint: 0,
+        age: ms(12),
+    };
+    let lock =
+        CarriedLock { name: lock_name(), token: token(), fence: 41, ttl: ms(500), left: ms(7), holder: "c".into() };
+    ReleasedState {
+        proven: slots(6),
+        leased: slots(7),
+        leases_left: ms(999),
+        guards: vec![(group(), key())],
+        write_outcomes: vec![write],
+        locks: Some(CarriedLocks { floor: 42, quiet: slots(8), quiet_left: ms(59), held: vec![lock] }),
+    }
+}
+
+fn marks() -> Vec<(SlotCall, SlotReply)> {
+    let (tag, time) = (Mark::Tag(Tag::of(b"shoes")), |number| version(number).reading());
+    vec![
+        (SlotCall::Revoke { group: group(), key: key() }, SlotReply::Revoked),
+        (SlotCall::Clock, SlotReply::Clock { reading: time(1) }),
+        (
+            SlotCall::Raise { group: group(), marks: vec![Mark::All, tag], to: time(2) },
+            SlotReply::Raised { known: time(3) },
+        ),
+        (
+            SlotCall::Marks { group: group(), marks: vec![(tag, time(4))] },
+            SlotReply::Marks { marks: vec![(Mark::All, time(5)), (tag, time(6))] },
+        ),
+    ]
+}
+
+fn locks() -> Vec<(SlotCall, SlotReply)> {
+    let acquire = LockCall::Acquire { name: lock_name(), token: token(), ttl: ms(500), wait: ms(300) };
+    let renew = LockCall::Renew { name: lock_name(), token: token() };
+    let cases = [
+        (acquire.clone(), LockReply::Acquired(Some(Granted { fence: 43, ttl: ms(499) }))),
+        (acquire, LockReply::Acquired(None)),
+        (renew.clone(), LockReply::Renewed(Some(ms(498)))),
+        (renew, LockReply::Renewed(None)),
+        (LockCall::Release { name: lock_name(), token: token() }, LockReply::Released(true)),
+    ];
+    cases.map(|(call, reply)| (SlotCall::Lock(call), SlotReply::Lock(reply))).into()
+}
+
+fn records() -> Vec<(SlotCall, SlotReply)> {
+    let record_key = || RecordKey::new(group(), key());
+    let id = || record_key().at(version(1));
+    let record = |change| Record { written_ms: 7, ..Record::new(id(), change) };
+    let records = vec![
+        SentRecord { record: record(Change::Put(value())).with_ttl(Some(ms(90))), large_value_len: 0 },
+        SentRecord { record: record(Change::Delete).with_idempotency_key(IDEMPOTENCY_KEY), large_value_len: 0 },
+        SentRecord { record: record(Change::Put("".into())), large_value_len: 1 << 20 },
+    ];
+    let marks = vec![FlushMark { written_ms: 9, ..FlushMark::new(record_key(), version(2)) }];
+    let fetch = |after| RecordsOp::Fetch { slots: slots(1), after };
+    let page =
+        |records, marks| RecordsReply::Page { records, marks, missing: vec!["c".into()], horizon: Version::ZERO };
+    let cases = [
+        (fetch(FetchCursor::Start), page(records.clone(), vec![])),
+        (fetch(FetchCursor::Record(id())), page(vec![], marks.clone())),
+        (fetch(FetchCursor::Mark(record_key())), page(vec![], vec![])),
+        (RecordsOp::Replicate { records, marks, horizon: Version::ZERO }, RecordsReply::Done),
+        (RecordsOp::Piece { id: id(), offset: 3, bytes: "sent".into() }, RecordsReply::Done),
+        (RecordsOp::FetchPiece { id: id(), offset: 4 }, RecordsReply::Piece("fetched".into())),
+        (RecordsOp::Forget { slots: slots(2) }, RecordsReply::Done),
+        (RecordsOp::RollBack { id: id() }, RecordsReply::Done),
+    ];
+    let cases =
+        cases.map(|(op, reply)| (SlotCall::Records(RecordsCall { group: group(), op }), SlotReply::Records(reply)));
+    let copies = (SlotCall::Copies { view: 77, dropped: slots(3) }, SlotReply::Copies { slots: slots(4) });
+    cases.into_iter().chain([copies]).collect()
+}
+
+fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+fn version(number: u32) -> Version {
+    Version::new(HybridTime::from_bits(0x0193_a5c8_e000_0000 + u64::from(number)), 100 + number)
+}
+
+fn slots(number: u16) -> SlotSet {
+    [number, 16_383].into_iter().filter_map(Slot::new).collect()
+}
+
+fn group() -> Arc<str> {
+    "users".into()
+}
+
+fn key() -> Key {
+    Key::copy_from(b"k\xff").unwrap()
+}
+
+fn value() -> Value {
+    Value::from("{}").with_content_type("application/json").with_tags([Tag::of(b"shoes")].into_iter().collect())
+}
+
+fn meta() -> PeerMeta {
+    PeerMeta { version: version(9), age: ms(1_234), ttl_left: Some(ms(56)), load_start: HybridTime::default() }
+}
+
+fn lock_name() -> LockName {
+    LockName::new(&b"nightly/\xff"[..]).unwrap()
+}
+
+fn token() -> LockToken {
+    LockToken::new("t-1").unwrap()
+}
