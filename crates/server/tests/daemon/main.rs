@@ -64,4 +64,5 @@ mod registries;
 mod reload;
 mod sink;
 mod traffic;
+mod upgrade;
 mod writes;

@@ -30,7 +30,11 @@ const CONFIG_FILE_NAME: &str = "larder.toml";
 
 /// Returns a command that runs the `larder` binary.
 pub(crate) fn larder() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_larder"));
+    command_for(Path::new(env!("CARGO_BIN_EXE_larder")))
+}
+
+fn command_for(binary: &Path) -> Command {
+    let mut command = Command::new(binary);
     command.env_remove("LARDER_NODE").env_remove("LARDER_ADMIN").env_remove("LARDER_LOG").stdin(Stdio::null());
     command
 }
@@ -70,6 +74,14 @@ impl Daemon {
         let (dir, path) = write_config(config);
         let daemon =
             Self::start_command(dir, larder().args(["serve", "--config", &path]).envs(envs.iter().copied())).await;
+        daemon.wait_until_ready().await;
+        daemon
+    }
+
+    /// Starts the given build of the daemon and waits until it is ready.
+    pub(crate) async fn start_binary(binary: &Path, config: &str, flags: &[&str]) -> Self {
+        let (dir, path) = write_config(config);
+        let daemon = Self::start_command(dir, command_for(binary).args(["serve", "--config", &path]).args(flags)).await;
         daemon.wait_until_ready().await;
         daemon
     }

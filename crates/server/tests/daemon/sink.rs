@@ -96,7 +96,7 @@ pub(crate) async fn wait_for_metric(daemon: &Daemon, name: &str, expected: u64) 
 
 /// A writable HTTP origin. It rejects puts of keys that start with `poison`.
 pub(crate) struct Sink {
-    address: SocketAddr,
+    pub(crate) address: SocketAddr,
     applied: watch::Sender<Vec<AppliedWrite>>,
     mode: watch::Sender<SinkMode>,
     rows: watch::Sender<HashMap<String, String>>,
