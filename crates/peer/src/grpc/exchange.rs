@@ -4,6 +4,8 @@
 //! backpressure: if a peer stops reading responses, the node stops reading its requests. Requests that can be served
 //! immediately are answered in the same poll. Requests that must wait run in separate tasks.
 
+mod writes;
+
 use std::{
     collections::VecDeque,
     mem,
@@ -14,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, Stream, future::BoxFuture};
+use futures_util::{Stream, future::BoxFuture};
 use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame as Piece};
 use larder_core::{
@@ -34,7 +36,7 @@ use super::{
     get_batch::{GetBatch, IncomingGet},
     limits,
     partial_writes::PartialWrites,
-    proto::{Chunk, Frame, Put, Request, answer::Outcome, request::Op},
+    proto::{Frame, Request, answer::Outcome, request::Op},
     response_budget::{ResponseBudget, ResponseReservation},
     response_buffer::{BufferFull, ResponseBuffer},
     slot_messages,
@@ -360,53 +362,6 @@ impl Exchange {
             }
         }
         true
-    }
-
-    fn handle_put(&mut self, id: u64, mut write: PeerWrite, put: Put) -> Result<(), Status> {
-        let WriteOp::Put { value, .. } = &mut write.op else { return Ok(()) };
-        if put.chunked_len == 0 {
-            let bytes = Bytes::copy_from_slice(&put.value);
-            *value = convert::parse_value(bytes, put.content_type).with_tags(convert::parse_tags(&put.tags));
-            self.start_write(id, write);
-            return Ok(());
-        }
-        if !put.value.is_empty() || self.partial.contains(id) {
-            return Err(protocol_error("a value comes both whole and in chunks, or twice"));
-        }
-        match usize::try_from(put.chunked_len).ok().filter(|len| *len <= limits::PARTIAL_LEN_MAX) {
-            None => self.reject(id, ErrorKind::TooLarge, "the value exceeds this node's size limit"),
-            Some(len) => {
-                let metadata = (put.content_type, convert::parse_tags(&put.tags));
-                if !self.partial.begin(id, write, metadata, len) {
-                    self.reject_overloaded(id);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Adds a chunk to its put, and starts the write once the value is complete.
-    fn handle_chunk(&mut self, chunk: &Chunk) -> Result<(), Status> {
-        if let Some(write) = self.partial.add(chunk.id, &chunk.data).map_err(protocol_error)? {
-            self.start_write(chunk.id, write);
-        }
-        Ok(())
-    }
-
-    fn start_write(&mut self, id: u64, write: PeerWrite) {
-        if !self.admit_task(id) {
-            return;
-        }
-        let (service, deadline) = (self.service.clone(), write.deadline);
-        let mut writing = Box::pin(async move { service.write(write).await });
-        // Most writes complete without waiting, so poll once before paying for a task and a timer.
-        if let Some(written) = writing.as_mut().now_or_never() {
-            return self.complete_request(TaskOutput { id, result: Some(RequestResult::Write(written)) });
-        }
-        self.tasks.spawn(async move {
-            let outcome = timeout_at(deadline + limits::DEADLINE_GRACE, writing).await;
-            TaskOutput { id, result: outcome.ok().map(RequestResult::Write) }
-        });
     }
 
     fn spawn_slot_call(&mut self, id: u64, call: SlotCall, deadline: Instant) {

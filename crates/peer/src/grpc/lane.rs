@@ -8,6 +8,8 @@
 //! requester's locks for each get. **Lock order: table, then inbox. Never complete or drop a request under either
 //! lock**, because its requester may hold the last reference to the link.
 
+mod connection;
+
 use std::{
     collections::hash_map::DefaultHasher,
     hash::{Hash, Hasher},
@@ -17,7 +19,6 @@ use std::{
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll, Waker},
-    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -25,18 +26,16 @@ use futures_util::Stream;
 use http::Uri;
 use larder_core::{Member, NodeIdentity, clock::Now, peer::Requester, stats::Sizes};
 use parking_lot::{Mutex, MutexGuard};
-use prost::Message;
 use tokio::{
     sync::Notify,
     task::yield_now,
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, sleep_until},
 };
 
 use super::{
     chunks,
     codec::RawFrame,
     convert,
-    dial::{PeerConnection, dial},
     frame_builder::FrameBuilder,
     inbox::{Inbox, LanePhase, Wakeups},
     limits,
@@ -111,14 +110,6 @@ impl LaneTable {
             self.pending.push(RequestKind::Get(requester), deadline);
         }
     }
-}
-
-/// How a connection ended.
-enum Disconnect {
-    /// The connection could not be established, or the peer stopped responding.
-    Failed(LinkFailure),
-    /// An established connection broke. The flag records whether any frame arrived after the handshake.
-    Broken { cause: LinkFailure, has_received: bool },
 }
 
 impl Lane {
@@ -267,80 +258,6 @@ impl Lane {
         self.complete_all(completed);
     }
 
-    /// Connects to the peer, and reconnects while there are requests to send.
-    async fn stay_connected(self: &Arc<Self>) {
-        loop {
-            let disconnect = match timeout(limits::CONNECT_TIMEOUT, self.connect()).await {
-                Ok(Ok(connection)) => self.run_exchange(connection).await,
-                Ok(Err(reason)) => Disconnect::Failed(LinkFailure::new(reason)),
-                Err(_) => Disconnect::Failed(LinkFailure::new("the handshake timed out")),
-            };
-            if !self.handle_disconnect(disconnect) {
-                return;
-            }
-        }
-    }
-
-    async fn connect(self: &Arc<Self>) -> Result<PeerConnection, String> {
-        let number = {
-            let mut table = self.table.lock();
-            table.generation += 1;
-            table.generation
-        };
-        let hello = convert::hello_frame(&self.standing).encode_to_vec().into();
-        let buffer = BytesMut::new();
-        let outgoing = FrameStream { lane: self.clone(), generation: number, hello: Some(hello), buffer };
-        let mut connection = dial(&self.member.address, &self.uri, outgoing).await?;
-        connection.receive_hello(&self.standing, &self.member).await?;
-        Ok(connection)
-    }
-
-    /// Enables sending and dispatches responses until the connection ends.
-    async fn run_exchange(&self, mut connection: PeerConnection) -> Disconnect {
-        self.is_down.store(false, Ordering::Relaxed);
-        self.inbox.lock().phase = LanePhase::Up;
-        self.resume_sending_if(true);
-        let (mut has_received, mut quiet_ticks, mut dispatched) = (false, 0, 0);
-        let mut tick = std::pin::pin!(sleep_until(Instant::now() + limits::TICK_IDLE));
-        loop {
-            tokio::select! {
-                frame = connection.frames.message() => {
-                    let reason = match frame {
-                        Ok(Some(frame)) => match self.receive_frame(frame, &mut dispatched).await {
-                            Ok(()) => {
-                                (has_received, quiet_ticks) = (true, 0);
-                                continue;
-                            }
-                            Err(error) => error,
-                        },
-                        Ok(None) => "the peer ended the exchange".to_owned(),
-                        Err(status) => format!("the connection broke: {}", status.message()),
-                    };
-                    return Disconnect::Broken { cause: LinkFailure::new(reason), has_received };
-                }
-                () = &mut tick => {
-                    let has_pending = self.load.load(Ordering::Relaxed) > 0;
-                    quiet_ticks = if has_pending { quiet_ticks + 1 } else { 0 };
-                    if quiet_ticks == limits::PING_AFTER_TICKS {
-                        self.ping();
-                    } else if quiet_ticks >= limits::GIVE_UP_AFTER_TICKS {
-                        return Disconnect::Failed(LinkFailure { reason: "the peer is not responding".to_owned(), is_unresponsive: true });
-                    }
-                    let delay = if has_pending { limits::TICK } else { limits::TICK_IDLE };
-                    tick.as_mut().reset(Instant::now() + delay);
-                }
-            }
-        }
-    }
-
-    /// Sends a liveness check on the current connection.
-    fn ping(&self) {
-        let deadline = Instant::now() + limits::TICK * limits::GIVE_UP_AFTER_TICKS;
-        self.load.fetch_add(1, Ordering::Relaxed);
-        self.table.lock().pending.push_ping(deadline);
-        self.resume_sending_if(true);
-    }
-
     /// Dispatches the responses in a frame in small batches, and counts those dispatched since the last yield.
     async fn receive_frame(&self, frame: RawFrame, dispatched: &mut usize) -> Result<(), String> {
         let Some(mut responses) = ResponseFrame::parse(&frame.message) else {
@@ -424,39 +341,6 @@ impl Lane {
         looked_up.map_err(str::to_owned)
     }
 
-    /// Requeues or fails the pending requests after a disconnect. Returns whether to reconnect immediately.
-    fn handle_disconnect(&self, disconnect: Disconnect) -> bool {
-        let mut completed = Vec::new();
-        let mut table = self.table.lock();
-        table.generation += 1;
-        table.chunks.clear();
-        let cause = match disconnect {
-            Disconnect::Failed(cause) => cause,
-            Disconnect::Broken { cause, has_received } => {
-                table.failures = if has_received { 0 } else { table.failures + 1 };
-                // Back off if connections keep breaking before they receive a frame.
-                if table.failures < 2 {
-                    table.pending.requeue(&cause, &mut completed);
-                    let mut inbox = self.inbox.lock();
-                    let should_resume = !table.pending.is_empty() || !inbox.gets.is_empty();
-                    inbox.phase = if should_resume { LanePhase::Connecting } else { LanePhase::Idle };
-                    drop((inbox, table));
-                    tracing::debug!(address = %self.member.address, cause.reason, "a connection to another node broke");
-                    self.complete_all(completed);
-                    return should_resume;
-                }
-                cause
-            }
-        };
-        table.failures = table.failures.saturating_add(1);
-        let failures = table.failures;
-        let delay = back_off(failures, &mut table.rng);
-        drop(table);
-        tracing::debug!(address = %self.member.address, cause.reason, "no connection to another node");
-        self.fail_all(LanePhase::Down { until: Instant::now() + delay, reason: cause.reason.clone() }, &cause);
-        false
-    }
-
     /// Fails requests as their deadlines pass. Never returns.
     async fn sweep(&self) {
         loop {
@@ -482,11 +366,6 @@ impl Lane {
             self.complete_all(completed);
         }
     }
-}
-
-fn back_off(failures: u32, rng: &mut fastrand::Rng) -> Duration {
-    let full = limits::BACK_OFF_MIN * 2_u32.saturating_pow(failures.saturating_sub(1).min(16));
-    full.min(limits::BACK_OFF_MAX).mul_f64(0.5 + rng.f64() / 2.0)
 }
 
 /// Fails all pending requests if the lane's task panics or is dropped with its runtime.
