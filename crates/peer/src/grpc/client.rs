@@ -25,12 +25,12 @@ use tokio::{
 };
 
 use super::{
+    control,
     dial::handshake,
     frame_builder,
     lane::Lane,
-    limits::{CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX, SLOTS_LEN_MAX},
-    pending::{EncodedSlotCall, RequestKind},
-    slot_messages, split,
+    limits::{CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
+    pending::RequestKind,
 };
 
 /// Creates gRPC links to other nodes. Each [`Member::address`] must have the form `host:port`.
@@ -201,27 +201,9 @@ impl PeerClient for GrpcLink {
 
     /// The sender's name and incarnation are not transmitted, because the peer knows them from the handshake.
     fn slots(&self, request: SlotRequest, deadline: Instant) -> BoxFuture<'_, Result<SlotReply, PeerError>> {
-        Box::pin(async move {
-            let SlotRequest { from, incarnation, call } = request;
-            let (group, key, op) = slot_messages::encode_op(&call);
-            if op.encoded_len() > SLOTS_LEN_MAX {
-                drop(op);
-                let Some((first, rest)) = split::split_in_half(&call) else { return split::oversized_result(&call) };
-                let part = |call| SlotRequest { from: from.clone(), incarnation, call };
-                let reply = self.slots(part(first), deadline).await?;
-                if !split::should_continue(&reply) {
-                    return Ok(reply);
-                }
-                return self.slots(part(rest), deadline).await.map_err(split::partial_failure);
-            }
-            let encoded = Box::new(EncodedSlotCall { group, key, op });
-            let reply = self.send_request(deadline, |sender| RequestKind::Slots(Some(encoded), sender)).await?;
-            if slot_messages::is_matching_reply(&call, &reply) {
-                Ok(reply)
-            } else {
-                Err(PeerError::interrupted("the response does not match the request"))
-            }
-        })
+        let send =
+            move |encoded| self.send_request(deadline, |sender| RequestKind::Control(Some(Box::new(encoded)), sender));
+        Box::pin(async move { control::call(request.call, &send).await })
     }
 
     fn probe(&self, deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>> {

@@ -21,7 +21,6 @@ use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame as Piece};
 use larder_core::{
     Error, ErrorKind, Key, NodeIdentity, PeerService, Version,
-    claim::{SlotCall, SlotRequest},
     peer::{Condition, PeerResponse, PeerWrite, ServeResult, WriteOp},
 };
 use tokio::{
@@ -32,6 +31,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::{
     codec::RawFrame,
+    control::{self, ControlRequest},
     convert,
     get_batch::{GetBatch, IncomingGet},
     limits,
@@ -39,7 +39,6 @@ use super::{
     proto::{Frame, Request, answer::Outcome, request::Op},
     response_budget::{ResponseBudget, ResponseReservation},
     response_buffer::{BufferFull, ResponseBuffer},
-    slot_messages,
     streams::StreamGuard,
     wire::{self, GetFrame},
 };
@@ -89,7 +88,7 @@ enum RequestResult {
     /// The response did not fit in the budget and was dropped. Holds the size of its value.
     OverBudget(IncomingGet, usize),
     Write(Result<Option<Version>, Error>),
-    SlotCall(Result<(Outcome, ResponseReservation), Error>),
+    Control(Result<(Outcome, ResponseReservation), Error>),
 }
 
 impl Exchange {
@@ -122,7 +121,7 @@ impl Exchange {
     }
 
     /// Handles an incoming frame. If the sender's view is unknown, the frame waits for a membership refresh (W1), but
-    /// its slot requests run immediately.
+    /// its control messages other than lock operations run immediately.
     fn receive_frame(&mut self, frame: RawFrame) -> Result<(), Status> {
         if let Some(incoming) = self.decode_gets(&frame.message)? {
             self.handle_gets(incoming);
@@ -136,9 +135,9 @@ impl Exchange {
         if is_view_known.map_err(|error| protocol_error(error.message()))? {
             return self.handle_frame(frame, now);
         }
-        let is_slot_request = |request: &Request| slot_messages::is_slot_op(request.op.as_ref());
-        if frame.requests.iter().any(is_slot_request) {
-            let (requests, others) = frame.requests.into_iter().partition(is_slot_request);
+        let ignores_view = |request: &Request| request.op.as_ref().is_some_and(control::ignores_view);
+        if frame.requests.iter().any(ignores_view) {
+            let (requests, others) = frame.requests.into_iter().partition(ignores_view);
             self.handle_frame(Frame { groups: frame.groups.clone(), requests, ..Frame::default() }, now)?;
             frame.requests = others;
             if frame.requests.is_empty() && frame.chunks.is_empty() && frame.given_up.is_empty() {
@@ -233,11 +232,8 @@ impl Exchange {
         }
         let deadline = deadline(now, left_ms);
         let group = groups.get(group as usize);
-        if slot_messages::is_slot_op(Some(&op)) || slot_messages::is_lock_op(Some(&op)) {
-            match slot_messages::parse_op(op, group, &key) {
-                Ok(call) => self.spawn_slot_call(id, call, deadline),
-                Err(error) => self.respond(id, convert::encode_error(&error)),
-            }
+        if control::is_control(&op) {
+            self.start_control(id, ControlRequest { group: group.cloned(), key, op }, deadline);
             return Ok(());
         }
         let Some(group) = group else {
@@ -364,21 +360,23 @@ impl Exchange {
         true
     }
 
-    fn spawn_slot_call(&mut self, id: u64, call: SlotCall, deadline: Instant) {
+    fn start_control(&mut self, id: u64, request: ControlRequest, deadline: Instant) {
+        let reply = match control::serve(self.service.clone(), self.requester.clone(), request) {
+            Ok(reply) => reply,
+            Err(error) => return self.respond(id, convert::encode_error(&error)),
+        };
         if !self.admit_task(id) {
             return;
         }
-        let (from, incarnation) = self.requester.clone();
-        let (service, budget) = (self.service.clone(), self.task_budget.clone());
+        let budget = self.task_budget.clone();
         self.tasks.spawn(async move {
-            let reply = service.slots(SlotRequest { from, incarnation, call });
             let reply = timeout_at(deadline + limits::DEADLINE_GRACE, reply).await;
             let retained = reply.ok().map(|reply| {
-                let outcome = slot_messages::encode_outcome(reply?);
+                let outcome = reply?;
                 let reservation = budget.try_reserve(outcome.encoded_len()).ok_or_else(overloaded)?;
                 Ok((outcome, reservation))
             });
-            TaskOutput { id, result: retained.map(RequestResult::SlotCall) }
+            TaskOutput { id, result: retained.map(RequestResult::Control) }
         });
     }
 
@@ -394,11 +392,11 @@ impl Exchange {
         match completion.result {
             Some(RequestResult::Get(response, incoming, _taken)) => self.respond_to_get(incoming, response),
             Some(RequestResult::OverBudget(incoming, len)) => self.postpone(incoming, len),
-            Some(RequestResult::SlotCall(Ok((outcome, _taken)))) if self.responses.has_room(outcome.encoded_len()) => {
+            Some(RequestResult::Control(Ok((outcome, _taken)))) if self.responses.has_room(outcome.encoded_len()) => {
                 self.respond(completion.id, outcome);
             }
-            Some(RequestResult::SlotCall(Ok(_))) => self.reject_overloaded(completion.id),
-            Some(RequestResult::SlotCall(Err(error))) => self.respond(completion.id, convert::encode_error(&error)),
+            Some(RequestResult::Control(Ok(_))) => self.reject_overloaded(completion.id),
+            Some(RequestResult::Control(Err(error))) => self.respond(completion.id, convert::encode_error(&error)),
             Some(RequestResult::Write(Ok(version))) => self.respond(completion.id, convert::encode_written(version)),
             Some(RequestResult::Write(Err(error))) => self.respond(completion.id, convert::encode_error(&error)),
             None => {}

@@ -8,8 +8,9 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::{
-    chunks, convert, limits,
-    pending::EncodedSlotCall,
+    chunks,
+    control::ControlRequest,
+    convert, limits,
     proto::{self, Frame, Request, request::Op},
     wire,
 };
@@ -84,8 +85,8 @@ impl FrameBuilder {
         );
     }
 
-    pub(super) fn push_slot_call(&mut self, id: u64, call: EncodedSlotCall, deadline: Instant) {
-        self.push(id, call.group.as_ref(), call.key.as_ref().map_or(b"", |key| key.as_bytes()), deadline, call.op);
+    pub(super) fn push_control(&mut self, id: u64, request: ControlRequest, deadline: Instant) {
+        self.push(id, request.group.as_ref(), &request.key, deadline, request.op);
     }
 
     pub(super) fn push_ping(&mut self, id: u64, deadline: Instant) {

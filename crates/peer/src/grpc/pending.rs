@@ -1,10 +1,9 @@
 //! Tracks a lane's requests from submission until they complete.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::collections::VecDeque;
 
 use larder_core::{
-    Error, ErrorKind, Key, Version,
-    claim::SlotReply,
+    Error, ErrorKind, Version,
     clock::Now,
     peer::{PeerError, PeerResponse, PeerWrite, Requester, SendDecision, WriteOp},
 };
@@ -12,12 +11,12 @@ use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     chunks::{self, ChunkAssembler, ChunkSender},
+    control::ControlRequest,
     convert,
     frame_builder::FrameBuilder,
     limits,
-    proto::{self, answer::Outcome, request::Op},
+    proto::{self, answer::Outcome},
     request_table::RequestTable,
-    slot_messages,
 };
 
 /// A request, together with the means to deliver its response.
@@ -25,17 +24,10 @@ pub(super) enum RequestKind {
     Get(Box<dyn Requester>),
     /// The write is taken when it is sent, because writes are never resent.
     Write(Option<Box<PeerWrite>>, oneshot::Sender<Result<Option<Version>, PeerError>>),
-    /// The call is taken when it is sent, because slot calls are never resent.
-    Slots(Option<Box<EncodedSlotCall>>, oneshot::Sender<Result<SlotReply, PeerError>>),
+    /// The request is taken when it is sent, because control messages are never resent.
+    Control(Option<Box<ControlRequest>>, oneshot::Sender<Result<Box<Outcome>, PeerError>>),
     /// The sender is `None` for the lane's own liveness pings.
     Ping(Option<oneshot::Sender<Result<(), PeerError>>>),
-}
-
-/// A slot call in protocol form, with the group and key that it applies to.
-pub(super) struct EncodedSlotCall {
-    pub(super) group: Option<Arc<str>>,
-    pub(super) key: Option<Key>,
-    pub(super) op: Op,
 }
 
 /// A request that is queued or in flight.
@@ -66,7 +58,7 @@ impl LinkFailure {
 pub(super) enum Completion {
     Get(Box<dyn Requester>, Result<PeerResponse, PeerError>),
     Write(oneshot::Sender<Result<Option<Version>, PeerError>>, Result<Option<Version>, PeerError>),
-    Slots(oneshot::Sender<Result<SlotReply, PeerError>>, Result<SlotReply, PeerError>),
+    Control(oneshot::Sender<Result<Box<Outcome>, PeerError>>, Result<Box<Outcome>, PeerError>),
     Ping(Option<oneshot::Sender<Result<(), PeerError>>>, Result<(), PeerError>),
 }
 
@@ -107,7 +99,7 @@ impl RequestKind {
         match self {
             Self::Get(requester) => Completion::Get(requester, outcome.and_then(parse_get_response)),
             Self::Write(_, sender) => Completion::Write(sender, outcome.and_then(parse_write_response)),
-            Self::Slots(_, sender) => Completion::Slots(sender, outcome.and_then(parse_slot_response)),
+            Self::Control(_, sender) => Completion::Control(sender, outcome.map(Box::new)),
             Self::Ping(sender) => Completion::Ping(sender, outcome.map(drop)),
         }
     }
@@ -119,7 +111,7 @@ impl Completion {
         match self {
             Self::Get(mut requester, response) => requester.on_response_at(response, now),
             Self::Write(sender, outcome) => drop(sender.send(outcome)),
-            Self::Slots(sender, outcome) => drop(sender.send(outcome)),
+            Self::Control(sender, outcome) => drop(sender.send(outcome)),
             Self::Ping(sender, outcome) => drop(sender.map(|sender| sender.send(outcome))),
         }
     }
@@ -140,14 +132,6 @@ fn parse_write_response(outcome: Outcome) -> Result<Option<Version>, PeerError> 
         Outcome::Written(written) => Ok(convert::parse_written(written)),
         other => Err(into_peer_error(other)),
     }
-}
-
-fn parse_slot_response(outcome: Outcome) -> Result<SlotReply, PeerError> {
-    if let Outcome::Failed(_) = outcome {
-        return Err(into_peer_error(outcome));
-    }
-    slot_messages::parse_outcome(outcome)
-        .map_err(|error| PeerError::interrupted(format!("the peer sent an invalid slot response: {error}")))
 }
 
 fn into_peer_error(outcome: Outcome) -> PeerError {
@@ -180,7 +164,7 @@ impl PendingRequest {
     /// Returns the error for this request after its deadline has passed.
     fn timeout_error(&self) -> PeerError {
         match &self.kind {
-            RequestKind::Write(..) | RequestKind::Slots(..) if !self.is_sent => {
+            RequestKind::Write(..) | RequestKind::Control(..) if !self.is_sent => {
                 PeerError::not_sent("the deadline passed before it could be sent")
             }
             _ => PeerError::TimedOut,
@@ -281,8 +265,8 @@ impl PendingRequests {
                     }
                     write.take().into_iter().for_each(|write| frame.push_write(id, *write));
                 }
-                RequestKind::Slots(call, _) => match call.take() {
-                    Some(call) => frame.push_slot_call(id, *call, deadline),
+                RequestKind::Control(call, _) => match call.take() {
+                    Some(call) => frame.push_control(id, *call, deadline),
                     None => continue,
                 },
                 RequestKind::Ping(_) => frame.push_ping(id, deadline),

@@ -3,14 +3,14 @@
 use std::{future::ready, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, Member, Members, Membership, NodeConfig, PeerService, Ring, Version,
     claim::{
         ClaimResponse, PUSH_ENTRIES_MAX, PUSH_VALUE_LEN_MAX, ReleasedState, SlotCall, SlotReply, SlotRequest,
         SlotsClaim,
     },
-    lock::CarriedLocks,
+    lock::{CarriedLocks, LockCall, LockName, LockReply, LockToken},
     peer::{PeerError, PeerResponse, PeerWrite, ReceivedGet},
     placement::{Slot, SlotSet},
     testing::{
@@ -19,7 +19,7 @@ use larder_core::{
     },
 };
 use larder_peer::grpc::{
-    GrpcTransport,
+    GrpcTransport, limits,
     proto::{self, Answer, Frame, Request, answer::Outcome, claim_answer::Says, request::Op},
     serve,
 };
@@ -372,4 +372,44 @@ async fn unknown_view_delays_gets_but_not_slot_requests() {
     raw.send(&Frame { view: 2_000, ..frame(vec![request(1, Op::Claim(claim()))]) }.encode_to_vec());
     assert!(matches!(receive_responses(&mut raw, 1).await[..], [Outcome::Confirmed(_)]));
     timeout(TEST_TIMEOUT, refresh_count.wait_for(|refreshes| *refreshes > before)).await.unwrap().unwrap();
+}
+
+/// A service whose lock acquisitions wait forever. Counts them.
+struct ContendedLock(watch::Sender<u32>);
+
+impl PeerService for ContendedLock {
+    fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
+        EchoNode.serve_get(request)
+    }
+
+    fn write(&self, write: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
+        EchoNode.write(write)
+    }
+
+    fn slots(&self, request: SlotRequest) -> BoxFuture<'_, Result<SlotReply, Error>> {
+        if let SlotCall::Lock(LockCall::Acquire { .. }) = request.call {
+            self.0.send_modify(|waiters| *waiters += 1);
+            return Box::pin(std::future::pending());
+        }
+        Box::pin(ready(Ok(SlotReply::Lock(LockReply::Released(true)))))
+    }
+}
+
+#[tokio::test]
+async fn more_lock_waiters_than_streams_do_not_block_the_release() {
+    let (counter, mut waiters) = watch::channel(0);
+    let link = link(node(Arc::new(ContendedLock(counter))).await.0);
+    let (name, token) = (LockName::new("l").unwrap(), LockToken::new("t").unwrap());
+    let send =
+        |call| link.slots(SlotRequest { from: "a".into(), incarnation: 1, call: SlotCall::Lock(call) }, deadline());
+    let acquire = LockCall::Acquire { name: name.clone(), token: token.clone(), ttl: TEST_TIMEOUT, wait: TEST_TIMEOUT };
+    let count = 2 * limits::STREAMS_MAX;
+    let release = async {
+        waiters.wait_for(|waiters| *waiters == count).await.unwrap();
+        send(LockCall::Release { name, token }).await
+    };
+    tokio::select! {
+        _ = join_all((0..count).map(|_| send(acquire.clone()))) => panic!("only {} waiters arrived", *waiters.borrow()),
+        reply = release => assert_eq!(reply.unwrap(), SlotReply::Lock(LockReply::Released(true))),
+    }
 }

@@ -1,4 +1,4 @@
-//! Splits oversized slot calls into several requests.
+//! Splits oversized control messages into several requests.
 //!
 //! The core sizes batches by keys and values only. Long content types and validators can make a batch too large for a
 //! frame.
@@ -10,7 +10,7 @@ use larder_core::{
     peer::PeerError,
 };
 
-use super::limits::SLOTS_LEN_MAX;
+use crate::grpc::limits::SLOTS_LEN_MAX;
 
 /// Splits a call into two that have the same effect when sent in order. Returns `None` if it cannot be split.
 pub(super) fn split_in_half(call: &SlotCall) -> Option<(SlotCall, SlotCall)> {
@@ -25,8 +25,8 @@ pub(super) fn split_in_half(call: &SlotCall) -> Option<(SlotCall, SlotCall)> {
         {
             let (first, rest) = records.split_at(records.len() / 2);
             let part = |records: &[_], marks, horizon| {
-                let about = RecordsOp::Replicate { records: records.to_vec(), marks, horizon };
-                SlotCall::Records(RecordsCall { group: group.clone(), op: about })
+                let op = RecordsOp::Replicate { records: records.to_vec(), marks, horizon };
+                SlotCall::Records(RecordsCall { group: group.clone(), op })
             };
             Some((part(first, Vec::new(), Version::ZERO), part(rest, marks.clone(), *horizon)))
         }

@@ -1,106 +1,25 @@
-//! Conversions between write-behind records and peer protocol messages.
+//! Write-behind records and flush marks.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use larder_core::{
     Change, Error, Key, Value, Version,
-    behind::{
-        FetchCursor, Mark, PIECE_LEN, RECORDS_MAX, Record, RecordId, RecordKey, RecordsCall, RecordsOp, RecordsReply,
-        SentRecord,
-    },
+    behind::{FetchCursor, Mark, PIECE_LEN, RECORDS_MAX, Record, RecordId, RecordKey, RecordsOp, SentRecord},
     membership::MEMBERS_MAX,
     peer::IDEMPOTENCY_KEY_LEN_MAX,
+    placement::SlotSet,
 };
 use prost::Message;
 
-use super::{
+use super::fields::{encode_slots, invalid, parse_counted, parse_slots};
+use crate::grpc::{
     convert::{self, encode_version, millis, parse_version},
     limits::SLOTS_LEN_MAX,
-    proto::{self, answer::Outcome, request::Op},
-    slot_messages::{invalid, parse_counted, parse_slots},
+    proto,
 };
 
-/// Encodes a replication or recovery request.
-pub(super) fn encode_op(call: &RecordsCall) -> Op {
-    match &call.op {
-        RecordsOp::Replicate { records, marks, horizon } => {
-            Op::KeepRecords(proto::KeepRecords { records: encode_records(records, marks, &[], *horizon) })
-        }
-        RecordsOp::Piece { id, offset: at, bytes } => {
-            Op::KeepPiece(proto::KeepPiece { record: Some(encode_record_id(id)), at: *at, data: bytes.clone() })
-        }
-        RecordsOp::Fetch { slots, after } => {
-            let (after_record, after_mark) = match after {
-                FetchCursor::Start => (None, Bytes::new()),
-                FetchCursor::Record(id) => (Some(encode_record_id(id)), Bytes::new()),
-                FetchCursor::Mark(place) => (None, place.key.to_bytes()),
-            };
-            Op::TellRecords(proto::TellRecords { slots: slots.to_bytes().into(), after_record, after_mark })
-        }
-        RecordsOp::FetchPiece { id, offset: at } => {
-            Op::TellPiece(proto::TellPiece { record: Some(encode_record_id(id)), at: *at })
-        }
-        RecordsOp::Forget { slots } => Op::ForgetRecords(proto::ForgetRecords { slots: slots.to_bytes().into() }),
-        RecordsOp::RollBack { id } => Op::TakeBackRecord(proto::TakeBackRecord { record: Some(encode_record_id(id)) }),
-    }
-}
-
-/// Parses a peer's record request for `group`. Returns `None` for other operations.
-pub(super) fn parse_op(op: Op, group: &Arc<str>) -> Option<Result<RecordsOp, Error>> {
-    Some(match op {
-        Op::KeepRecords(keep) => parse_records(keep.records, group).map(|batch| {
-            let (records, marks, _, horizon) = batch;
-            RecordsOp::Replicate { records, marks, horizon }
-        }),
-        Op::KeepPiece(piece) if piece.data.len() > PIECE_LEN => Err(invalid("a piece of a value is too long")),
-        Op::KeepPiece(proto::KeepPiece { record, at, data }) => parse_record_id(record, group)
-            // Copy the piece so that it does not keep its frame in memory during reassembly.
-            .map(|id| RecordsOp::Piece { id, offset: at, bytes: Bytes::copy_from_slice(&data) }),
-        Op::TellRecords(request) => parse_fetch(request, group),
-        Op::TellPiece(proto::TellPiece { record, at }) => {
-            parse_record_id(record, group).map(|id| RecordsOp::FetchPiece { id, offset: at })
-        }
-        Op::ForgetRecords(forget) => parse_slots(&forget.slots).map(|slots| RecordsOp::Forget { slots }),
-        Op::TakeBackRecord(proto::TakeBackRecord { record }) => {
-            parse_record_id(record, group).map(|id| RecordsOp::RollBack { id })
-        }
-        _ => return None,
-    })
-}
-
-/// Encodes this node's reply to a record request.
-pub(super) fn encode_outcome(reply: &RecordsReply) -> Outcome {
-    match reply {
-        RecordsReply::Done => Outcome::RecordsDone(proto::RecordsDone {}),
-        RecordsReply::Page { records, marks, missing: unheard, horizon } => {
-            let (total, records) = (records.len(), truncate_to_fit(records));
-            // Flush marks are sent only after the last record.
-            let marks = if records.len() < total { &[] } else { &marks[..] };
-            let places = records.iter().map(|sent| &sent.record.id.place).chain(marks.iter().map(|mark| &mark.place));
-            let group = places.map(|place| place.group.to_string()).next().unwrap_or_default();
-            Outcome::RecordsTold(proto::RecordsTold {
-                records: encode_records(records, marks, unheard, *horizon),
-                group,
-            })
-        }
-        RecordsReply::Piece(bytes) => Outcome::RecordPiece(proto::RecordPiece { data: bytes.clone() }),
-    }
-}
-
-/// Parses a peer's reply to a record request. Returns `None` for other responses.
-pub(super) fn parse_outcome(outcome: Outcome) -> Option<Result<RecordsReply, Error>> {
-    Some(match outcome {
-        Outcome::RecordsDone(_) => Ok(RecordsReply::Done),
-        Outcome::RecordsTold(batch) => parse_records(batch.records, &batch.group.into())
-            .map(|(records, marks, unheard, horizon)| RecordsReply::Page { records, marks, missing: unheard, horizon }),
-        Outcome::RecordPiece(piece) if piece.data.len() > PIECE_LEN => Err(invalid("a piece of a value is too long")),
-        Outcome::RecordPiece(piece) => Ok(RecordsReply::Piece(piece.data)),
-        _ => return None,
-    })
-}
-
-fn encode_record_id(id: &RecordId) -> proto::RecordPlace {
+pub(super) fn encode_record_id(id: &RecordId) -> proto::RecordPlace {
     proto::RecordPlace { key: id.place.key.to_bytes(), version: Some(encode_version(id.version)) }
 }
 
@@ -109,12 +28,25 @@ fn parse_id(key: &[u8], version: Option<proto::Version>, group: &Arc<str>) -> Re
     Ok(RecordKey::new(group.clone(), Key::copy_from(key)?).at(parse_version(version)))
 }
 
-fn parse_record_id(place: Option<proto::RecordPlace>, group: &Arc<str>) -> Result<RecordId, Error> {
+pub(super) fn parse_record_id(place: Option<proto::RecordPlace>, group: &Arc<str>) -> Result<RecordId, Error> {
     let proto::RecordPlace { key, version } = place.ok_or_else(|| invalid("the record id is missing"))?;
     parse_id(&key, version, group)
 }
 
-fn parse_fetch(request: proto::TellRecords, group: &Arc<str>) -> Result<RecordsOp, Error> {
+pub(super) fn parse_piece(data: Bytes) -> Result<Bytes, Error> {
+    if data.len() <= PIECE_LEN { Ok(data) } else { Err(invalid("a piece of a value is too long")) }
+}
+
+pub(super) fn encode_fetch(slots: &SlotSet, after: &FetchCursor) -> proto::TellRecords {
+    let (after_record, after_mark) = match after {
+        FetchCursor::Start => (None, Bytes::new()),
+        FetchCursor::Record(id) => (Some(encode_record_id(id)), Bytes::new()),
+        FetchCursor::Mark(mark) => (None, mark.key.to_bytes()),
+    };
+    proto::TellRecords { slots: encode_slots(slots), after_record, after_mark }
+}
+
+pub(super) fn parse_fetch(request: proto::TellRecords, group: &Arc<str>) -> Result<RecordsOp, Error> {
     let proto::TellRecords { slots, after_record, after_mark } = request;
     let after = match (after_record, &after_mark[..]) {
         (None, []) => FetchCursor::Start,
@@ -125,7 +57,21 @@ fn parse_fetch(request: proto::TellRecords, group: &Arc<str>) -> Result<RecordsO
     Ok(RecordsOp::Fetch { slots: parse_slots(&slots)?, after })
 }
 
-fn encode_records(records: &[SentRecord], marks: &[Mark], unheard: &[Arc<str>], horizon: Version) -> Bytes {
+pub(super) fn encode_page(
+    records: &[SentRecord],
+    marks: &[Mark],
+    missing: &[Arc<str>],
+    horizon: Version,
+) -> proto::RecordsTold {
+    let (total, records) = (records.len(), truncate_to_fit(records));
+    // Flush marks are sent only after the last record.
+    let marks = if records.len() < total { &[] } else { marks };
+    let keys = records.iter().map(|sent| &sent.record.id.place).chain(marks.iter().map(|mark| &mark.place));
+    let group = keys.map(|key| key.group.to_string()).next().unwrap_or_default();
+    proto::RecordsTold { records: encode_records(records, marks, missing, horizon), group }
+}
+
+pub(super) fn encode_records(records: &[SentRecord], marks: &[Mark], unheard: &[Arc<str>], horizon: Version) -> Bytes {
     let mark = |mark: &Mark| proto::RecordMark {
         key: mark.place.key.to_bytes(),
         version: Some(encode_version(mark.version)),
@@ -173,7 +119,7 @@ fn encode_record(SentRecord { record, large_value_len: long_len }: &SentRecord) 
 /// Records, flush marks, the members that did not reply, and the horizon.
 type RecordBatch = (Vec<SentRecord>, Vec<Mark>, Vec<Arc<str>>, Version);
 
-fn parse_records(records: Bytes, group: &Arc<str>) -> Result<RecordBatch, Error> {
+pub(super) fn parse_records(records: Bytes, group: &Arc<str>) -> Result<RecordBatch, Error> {
     let records: proto::Records = parse_counted(records, 2 * RECORDS_MAX + MEMBERS_MAX)?;
     let proto::Records { records, marks, unheard, horizon } = records;
     if records.len() > RECORDS_MAX || marks.len() > RECORDS_MAX || unheard.len() > MEMBERS_MAX {
