@@ -43,13 +43,13 @@ use super::{
 /// ```
 /// # #[cfg(feature = "testing")] {
 /// use std::sync::Arc;
-/// use larder_core::{Member, Standing, Transport, testing::clock::TokioClock};
+/// use larder_core::{Member, NodeIdentity, Transport, testing::clock::TokioClock};
 /// use larder_peer::grpc::GrpcTransport;
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
 /// let transport = GrpcTransport::new();
 /// assert!(transport.link(&Member::new("b", "10.0.0.2:5274")).is_err(), "no node is registered yet");
-/// transport.introduce(Arc::new(Standing::new("a", 1, Arc::new(TokioClock::new()))));
+/// transport.set_identity(Arc::new(NodeIdentity::new("a", 1, Arc::new(TokioClock::new()))));
 /// assert!(transport.link(&Member::new("b", "10.0.0.2:5274")).is_ok());
 /// assert!(transport.link(&Member::new("c", "10.0.0.3")).is_err(), "the port is missing");
 /// # });
@@ -57,7 +57,7 @@ use super::{
 /// ```
 #[derive(Default, Debug)]
 pub struct GrpcTransport {
-    standing: OnceLock<Arc<NodeIdentity>>,
+    identity: OnceLock<Arc<NodeIdentity>>,
 }
 
 impl GrpcTransport {
@@ -75,7 +75,7 @@ impl Transport for GrpcTransport {
 
     /// Only the first call has an effect.
     fn set_identity(&self, node: Arc<NodeIdentity>) {
-        self.standing.get_or_init(|| node);
+        self.identity.get_or_init(|| node);
     }
 
     fn supports_claims(&self) -> bool {
@@ -83,11 +83,11 @@ impl Transport for GrpcTransport {
     }
 
     fn greet(&self, member: &Member) -> BoxFuture<'static, ()> {
-        let (standing, member) = (self.standing.get().cloned(), member.clone());
+        let (identity, member) = (self.identity.get().cloned(), member.clone());
         Box::pin(async move {
-            let (Some(standing), Ok(uri)) = (standing, parse_address(&member.address)) else { return };
+            let (Some(identity), Ok(uri)) = (identity, parse_address(&member.address)) else { return };
             let address = &member.address;
-            match timeout(CONNECT_TIMEOUT, handshake(&member, &uri, &standing)).await {
+            match timeout(CONNECT_TIMEOUT, handshake(&member, &uri, &identity)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(reason)) => tracing::debug!(%address, reason, "the handshake with a member failed"),
                 Err(_) => tracing::debug!(%address, "the handshake with a member timed out"),
@@ -96,12 +96,15 @@ impl Transport for GrpcTransport {
     }
 
     fn link(&self, member: &Member) -> Result<Arc<dyn PeerClient>, Error> {
-        let Some(standing) = self.standing.get() else {
-            return Err(Error::new(ErrorKind::Invalid, "the gRPC transport belongs to no node: introduce one first"));
+        let Some(identity) = self.identity.get() else {
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                "the gRPC transport belongs to no node: call set_identity first",
+            ));
         };
         let uri = parse_address(&member.address)?;
         let batch_sizes = Arc::default();
-        let lane = |number| Lane::new(member.clone(), uri.clone(), standing.clone(), Arc::clone(&batch_sizes), number);
+        let lane = |number| Lane::new(member.clone(), uri.clone(), identity.clone(), Arc::clone(&batch_sizes), number);
         Ok(Arc::new(GrpcLink { lanes: std::array::from_fn(lane), active_lanes: AtomicUsize::new(1), batch_sizes }))
     }
 }

@@ -16,29 +16,29 @@ use super::{
 };
 
 /// Returns a frame that contains only this node's timestamp and view digest.
-pub(super) fn empty_frame(standing: &NodeIdentity) -> Frame {
-    Frame { clock: standing.reading().to_bits(), view: standing.view_digest(), ..Frame::default() }
+pub(super) fn empty_frame(identity: &NodeIdentity) -> Frame {
+    Frame { clock: identity.reading().to_bits(), view: identity.view_digest(), ..Frame::default() }
 }
 
 /// Returns the handshake frame that opens an exchange.
-pub(super) fn hello_frame(standing: &NodeIdentity) -> Frame {
+pub(super) fn hello_frame(identity: &NodeIdentity) -> Frame {
     let hello = proto::Hello {
-        name: standing.name().to_string(),
-        incarnation: standing.incarnation(),
-        wall_ms: standing.wall_ms(),
-        http: standing.http().to_string(),
-        cluster: standing.cluster().to_owned(),
+        name: identity.name().to_string(),
+        incarnation: identity.incarnation(),
+        wall_ms: identity.wall_ms(),
+        http: identity.http().to_string(),
+        cluster: identity.cluster().to_owned(),
     };
-    Frame { hello: Some(hello), ..empty_frame(standing) }
+    Frame { hello: Some(hello), ..empty_frame(identity) }
 }
 
 /// Validates the peer's handshake and records its HTTP address. Rejects a different cluster name or excessive clock
 /// skew (V2).
-pub(super) fn check_hello<'a>(standing: &NodeIdentity, first: &'a Frame) -> Result<&'a proto::Hello, Error> {
+pub(super) fn check_hello<'a>(identity: &NodeIdentity, first: &'a Frame) -> Result<&'a proto::Hello, Error> {
     let Some(hello) = &first.hello else {
         return Err(Error::new(ErrorKind::Invalid, "the first frame of an exchange must carry a hello"));
     };
-    let (theirs, ours) = (hello.cluster.as_str(), standing.cluster());
+    let (theirs, ours) = (hello.cluster.as_str(), identity.cluster());
     // An empty cluster name is accepted, so that a running cluster can be given a name one node at a time.
     if theirs != ours && !theirs.is_empty() && !ours.is_empty() {
         let message = format!(
@@ -46,9 +46,9 @@ pub(super) fn check_hello<'a>(standing: &NodeIdentity, first: &'a Frame) -> Resu
         );
         return Err(Error::new(ErrorKind::Invalid, message));
     }
-    standing.check_wall(hello.wall_ms)?;
-    check_frame(standing, first)?;
-    standing.set_peer_http(&hello.name, &hello.http);
+    identity.check_wall(hello.wall_ms)?;
+    check_frame(identity, first)?;
+    identity.set_peer_http(&hello.name, &hello.http);
     Ok(hello)
 }
 
@@ -72,14 +72,14 @@ pub(super) fn check_member(first: &Frame, member: &Member) -> Result<(), String>
 
 /// Validates a frame's timestamp and advances the local clock. Returns `false` if the node must refresh its membership
 /// before it handles the frame's requests (W1).
-pub(super) fn check_frame(standing: &NodeIdentity, frame: &Frame) -> Result<bool, Error> {
-    check_frame_header(standing, frame.clock, frame.view)
+pub(super) fn check_frame(identity: &NodeIdentity, frame: &Frame) -> Result<bool, Error> {
+    check_frame_header(identity, frame.clock, frame.view)
 }
 
 /// Like [`check_frame`], but takes the frame's timestamp and view digest directly.
-pub(super) fn check_frame_header(standing: &NodeIdentity, clock: u64, view: u64) -> Result<bool, Error> {
-    standing.observe(HybridTime::from_bits(clock))?;
-    Ok(standing.observe_view(view))
+pub(super) fn check_frame_header(identity: &NodeIdentity, clock: u64, view: u64) -> Result<bool, Error> {
+    identity.observe(HybridTime::from_bits(clock))?;
+    Ok(identity.observe_view(view))
 }
 
 pub(super) fn millis(duration: Duration) -> u64 {

@@ -35,12 +35,12 @@ impl PeerConnection {
     /// # Errors
     ///
     /// Returns the reason why the handshake failed.
-    pub(super) async fn receive_hello(&mut self, standing: &NodeIdentity, member: &Member) -> Result<(), String> {
+    pub(super) async fn receive_hello(&mut self, identity: &NodeIdentity, member: &Member) -> Result<(), String> {
         let first = self.frames.message().await.and_then(|first| first.map(RawFrame::decode).transpose());
         let first = first.map_err(|status| format!("the peer refused: {}", status.message()))?;
         let first = first.ok_or_else(|| "the peer closed the exchange before its hello".to_owned())?;
         convert::check_member(&first, member)?;
-        convert::check_hello(standing, &first).map(drop).map_err(|error| error.to_string())
+        convert::check_hello(identity, &first).map(drop).map_err(|error| error.to_string())
     }
 }
 
@@ -49,11 +49,11 @@ impl PeerConnection {
 /// # Errors
 ///
 /// Returns the reason why the connection or the handshake failed.
-pub(super) async fn handshake(member: &Member, uri: &Uri, standing: &NodeIdentity) -> Result<(), String> {
+pub(super) async fn handshake(member: &Member, uri: &Uri, identity: &NodeIdentity) -> Result<(), String> {
     // Keep the request stream open until the peer has replied.
-    let hello = convert::hello_frame(standing).encode_to_vec().into();
+    let hello = convert::hello_frame(identity).encode_to_vec().into();
     let hello = stream::once(ready(hello)).chain(stream::pending());
-    dial(&member.address, uri, hello).await?.receive_hello(standing, member).await
+    dial(&member.address, uri, hello).await?.receive_hello(identity, member).await
 }
 
 /// Connects to `address` and opens an exchange that sends the encoded frames from `outgoing`.

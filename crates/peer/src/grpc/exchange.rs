@@ -52,7 +52,7 @@ const COPIED_KEY_LEN_MAX: usize = 39;
 /// Reads the requests of one peer connection and produces the stream of responses.
 pub(super) struct Exchange {
     service: Arc<dyn PeerService>,
-    standing: Arc<NodeIdentity>,
+    identity: Arc<NodeIdentity>,
     /// The peer's name and incarnation.
     requester: (Arc<str>, u32),
     frames: Streaming<RawFrame>,
@@ -94,16 +94,16 @@ enum RequestResult {
 impl Exchange {
     pub(super) fn new(
         service: Arc<dyn PeerService>,
-        standing: Arc<NodeIdentity>,
+        identity: Arc<NodeIdentity>,
         requester: (Arc<str>, u32),
         frames: Streaming<RawFrame>,
         shutdown: BoxFuture<'static, ()>,
         stream: StreamGuard,
     ) -> Self {
         Self {
-            tail: wire::write_frame(&convert::hello_frame(&standing)),
+            tail: wire::write_frame(&convert::hello_frame(&identity)),
             service,
-            standing,
+            identity,
             requester,
             frames,
             blocked_frame: None,
@@ -131,7 +131,7 @@ impl Exchange {
         if frame.hello.is_some() || !frame.answers.is_empty() {
             return Err(protocol_error("a request frame must not contain responses or a second hello"));
         }
-        let (is_view_known, now) = (convert::check_frame(&self.standing, &frame), Instant::now());
+        let (is_view_known, now) = (convert::check_frame(&self.identity, &frame), Instant::now());
         if is_view_known.map_err(|error| protocol_error(error.message()))? {
             return self.handle_frame(frame, now);
         }
@@ -144,15 +144,15 @@ impl Exchange {
                 return Ok(());
             }
         }
-        let (standing, view) = (self.standing.clone(), frame.view);
-        self.blocked_frame = Some((frame, now, Box::pin(async move { standing.wait_for_view(view).await })));
+        let (identity, view) = (self.identity.clone(), frame.view);
+        self.blocked_frame = Some((frame, now, Box::pin(async move { identity.wait_for_view(view).await })));
         Ok(())
     }
 
     /// Fast path for a frame that contains only valid gets and has a known view. Returns `None` for any other frame.
     fn decode_gets(&mut self, message: &Bytes) -> Result<Option<GetBatch>, Status> {
         let Some(requests) = GetFrame::parse(message) else { return Ok(None) };
-        let is_view_known = convert::check_frame_header(&self.standing, requests.clock, requests.view);
+        let is_view_known = convert::check_frame_header(&self.identity, requests.clock, requests.view);
         if !is_view_known.map_err(|error| protocol_error(error.message()))? {
             return Ok(None);
         }
@@ -495,7 +495,7 @@ impl Exchange {
         }
         // Poll again so that newly spawned tasks register the waker.
         self.collect_finished_tasks(cx);
-        if let Some((frame, tail)) = self.responses.next_frame(&self.standing) {
+        if let Some((frame, tail)) = self.responses.next_frame(&self.identity) {
             self.tail = tail;
             return Poll::Ready(Some(Ok(frame)));
         }

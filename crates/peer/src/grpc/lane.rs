@@ -55,7 +55,7 @@ pub(super) struct Lane {
     /// The peer that the lane connects to.
     member: Member,
     uri: Uri,
-    standing: Arc<NodeIdentity>,
+    identity: Arc<NodeIdentity>,
     /// A histogram of requests per frame, shared by all lanes of the link.
     batch_sizes: Arc<Sizes>,
     table: Mutex<LaneTable>,
@@ -116,16 +116,16 @@ impl Lane {
     pub(super) fn new(
         member: Member,
         uri: Uri,
-        standing: Arc<NodeIdentity>,
+        identity: Arc<NodeIdentity>,
         batch_sizes: Arc<Sizes>,
         number: usize,
     ) -> Arc<Self> {
         let mut seed = DefaultHasher::new();
-        (standing.name(), standing.incarnation(), &member.address, number).hash(&mut seed);
+        (identity.name(), identity.incarnation(), &member.address, number).hash(&mut seed);
         Arc::new(Self {
             member,
             uri,
-            standing,
+            identity,
             batch_sizes,
             table: Mutex::new(LaneTable {
                 pending: PendingRequests::default(),
@@ -165,7 +165,7 @@ impl Lane {
             }
             Err(error) => {
                 drop(inbox);
-                RequestKind::Get(requester).fail(error, self.standing.now());
+                RequestKind::Get(requester).fail(error, self.identity.now());
             }
         }
     }
@@ -186,7 +186,7 @@ impl Lane {
             }
             Err(error) => {
                 drop((inbox, table));
-                request.fail(error, self.standing.now());
+                request.fail(error, self.identity.now());
                 None
             }
         }
@@ -237,7 +237,7 @@ impl Lane {
         if completed.is_empty() {
             return;
         }
-        let now = self.standing.now();
+        let now = self.identity.now();
         for completed in completed {
             completed.deliver(now);
         }
@@ -265,7 +265,7 @@ impl Lane {
             return self.receive_mixed_frame(frame, dispatched).await;
         };
         // Responses are valid regardless of the peer's view, so they need not wait for a membership refresh.
-        let _is_view_known = convert::check_frame_header(&self.standing, responses.clock, responses.view)
+        let _is_view_known = convert::check_frame_header(&self.identity, responses.clock, responses.view)
             .map_err(|error| error.to_string())?;
         let mut next = Vec::new();
         while responses.unread > 0 {
@@ -278,7 +278,7 @@ impl Lane {
 
     /// Slow path for a frame that contains more than responses, such as chunks.
     async fn receive_mixed_frame(&self, mut frame: Frame, dispatched: &mut usize) -> Result<(), String> {
-        let _is_view_known = convert::check_frame(&self.standing, &frame).map_err(|error| error.to_string())?;
+        let _is_view_known = convert::check_frame(&self.identity, &frame).map_err(|error| error.to_string())?;
         if frame.hello.is_some() || !frame.requests.is_empty() {
             return Err("the peer sent requests or a second hello in a response frame".to_owned());
         }
@@ -332,7 +332,7 @@ impl Lane {
         self.resume_sending_if(should_resume);
         self.load.fetch_sub(requests.iter().flatten().count(), Ordering::Relaxed);
         // Read the clock once for the whole batch.
-        let now = self.standing.now();
+        let now = self.identity.now();
         for (request, response) in requests.into_iter().zip(responses) {
             if let Some(request) = request {
                 request.complete(&mut response.outcome, now);
@@ -421,7 +421,7 @@ impl FrameStream {
     ) -> Option<FrameExtras> {
         let lane = &*self.lane;
         // Read the clock before any get is sent, because leases count from this time.
-        let now = lane.standing.now();
+        let now = lane.identity.now();
         let mut table = lane.table.lock();
         loop {
             let inbox = lane.inbox.lock();
@@ -466,7 +466,7 @@ impl Stream for FrameStream {
             self.buffer = requests.into_buffer();
             return Poll::Pending;
         }
-        let mut frame = convert::empty_frame(&self.lane.standing);
+        let mut frame = convert::empty_frame(&self.lane.identity);
         frame.chunks.extend(chunk);
         frame.given_up = cancelled;
         if !requests.is_empty() {

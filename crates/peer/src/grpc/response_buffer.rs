@@ -167,7 +167,7 @@ impl ResponseBuffer {
     }
 
     /// Returns the next frame in two parts: the encoded message, and trailing chunk data that is sent without copying.
-    pub(super) fn next_frame(&mut self, standing: &NodeIdentity) -> Option<(Bytes, Bytes)> {
+    pub(super) fn next_frame(&mut self, identity: &NodeIdentity) -> Option<(Bytes, Bytes)> {
         let mut frame = match self.full.pop_front() {
             Some(frame) => {
                 self.full_len -= frame.message.len();
@@ -191,7 +191,7 @@ impl ResponseBuffer {
             wire::write_chunk_header(&mut frame.message, &chunk);
             chunk.data
         });
-        wire::write_header(&mut frame.message, data.len(), standing.reading().to_bits(), standing.view_digest());
+        wire::write_header(&mut frame.message, data.len(), identity.reading().to_bits(), identity.view_digest());
         Some((frame.message.freeze(), data))
     }
 }
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
     use crate::grpc::proto::{self, Found, Frame};
 
-    fn standing() -> NodeIdentity {
+    fn identity() -> NodeIdentity {
         NodeIdentity::new("a", 7, Arc::new(TokioClock::new()))
     }
 
@@ -243,7 +243,7 @@ mod tests {
 
     #[tokio::test]
     async fn responses_of_all_kinds_are_sent_in_order() {
-        let (mut responses, standing) = (ResponseBuffer::default(), standing());
+        let (mut responses, identity) = (ResponseBuffer::default(), identity());
         let meta = PeerMeta {
             version: Version::new(HybridTime::from_bits(9), 8),
             age: Duration::from_millis(7),
@@ -259,8 +259,8 @@ mod tests {
         responses.push_get(3, Ok(PeerResponse::NotHeld), 1).unwrap();
         responses.push_get(4, Err(Error::new(ErrorKind::Origin, "it failed")), 1).unwrap();
         assert!(responses.count() == 4 && responses.len() > 0);
-        let frame = decode_frame(responses.next_frame(&standing).unwrap());
-        assert_eq!((frame.clock, frame.view), (standing.reading().to_bits(), standing.view_digest()));
+        let frame = decode_frame(responses.next_frame(&identity).unwrap());
+        assert_eq!((frame.clock, frame.view), (identity.reading().to_bits(), identity.view_digest()));
         let expected = Found {
             value: Some("v".into()),
             content_type: "text/plain".into(),
@@ -277,14 +277,14 @@ mod tests {
         let failed = convert::encode_error(&Error::new(ErrorKind::Origin, "it failed"));
         let too_large = convert::encode_error(&convert::too_large(1));
         assert_eq!(outcomes, [(1, Outcome::Found(expected)), (2, too_large), (3, convert::not_held()), (4, failed)]);
-        assert!(responses.next_frame(&standing).is_none());
+        assert!(responses.next_frame(&identity).is_none());
         assert_eq!((responses.count(), responses.len()), (0, 0));
     }
 
     /// A remaining TTL of zero would mark the value as stale.
     #[tokio::test]
     async fn remaining_ttl_is_rounded_up() {
-        let (mut responses, standing) = (ResponseBuffer::default(), standing());
+        let (mut responses, identity) = (ResponseBuffer::default(), identity());
         let version = Version::new(HybridTime::from_bits(9), 8);
         let meta = PeerMeta {
             version,
@@ -293,19 +293,19 @@ mod tests {
             load_start: Default::default(),
         };
         responses.push_get(1, Ok(PeerResponse::Found { value: None, meta: Some(meta), lease: None }), 1).unwrap();
-        let frame = decode_frame(responses.next_frame(&standing).unwrap());
+        let frame = decode_frame(responses.next_frame(&identity).unwrap());
         let Some(Outcome::Found(found)) = &frame.answers[0].outcome else { panic!("{frame:?}") };
         assert_eq!(found.ttl_left_ms, Some(1));
     }
 
     #[tokio::test]
     async fn frames_are_limited_in_length_and_number() {
-        let (mut responses, standing) = (ResponseBuffer::default(), standing());
+        let (mut responses, identity) = (ResponseBuffer::default(), identity());
         let count = 2 * limits::FRAME_COUNT_MAX + 1;
         assert!((0..count).all(|id| responses.push_get(id as u64 + 1, found("v"), 1).is_ok()));
         let large_value = vec![7; limits::FRAME_LEN / 2];
         assert!((0..3).all(|id| responses.push_get(id, found(large_value.clone()), large_value.len()).is_ok()));
-        let frames: Vec<Frame> = std::iter::from_fn(|| responses.next_frame(&standing)).map(decode_frame).collect();
+        let frames: Vec<Frame> = std::iter::from_fn(|| responses.next_frame(&identity)).map(decode_frame).collect();
         let lens: Vec<usize> = frames.iter().map(|frame| frame.answers.len()).collect();
         assert_eq!(lens, [limits::FRAME_COUNT_MAX, limits::FRAME_COUNT_MAX, 3, 1]);
         let values =
@@ -315,12 +315,12 @@ mod tests {
 
     #[tokio::test]
     async fn large_value_is_chunked_and_counted_until_it_is_sent() {
-        let (mut responses, standing) = (ResponseBuffer::default(), standing());
+        let (mut responses, identity) = (ResponseBuffer::default(), identity());
         let large_value: Vec<u8> = (0..2 * limits::CHUNK_LEN + 5).map(|at| at as u8).collect();
         responses.push_get(1, found(large_value.clone()), large_value.len()).unwrap();
         responses.push_get(2, found("v"), 1).unwrap();
         let mut pieces = Vec::new();
-        while let Some(frame) = responses.next_frame(&standing) {
+        while let Some(frame) = responses.next_frame(&identity) {
             pieces.extend(decode_frame(frame).chunks.into_iter().flat_map(|chunk| chunk.data));
             assert_eq!(responses.len(), large_value.len() - pieces.len());
         }
@@ -329,32 +329,32 @@ mod tests {
 
     #[tokio::test]
     async fn buffer_rejects_values_beyond_its_byte_limit() {
-        let (mut responses, standing) = (ResponseBuffer::default(), standing());
+        let (mut responses, identity) = (ResponseBuffer::default(), identity());
         let (len, len_max) = (limits::READY_LEN_MAX / 4, usize::MAX);
         let large_value = Value::from(vec![0; len]);
         assert!((0..4).all(|id| responses.push_get(id, found(large_value.clone()), len_max).is_ok()));
         assert_eq!(responses.push_get(4, found(large_value.clone()), len_max), Err(BufferFull(len)));
         responses.push_get(4, Ok(PeerResponse::NotHeld), len_max).unwrap();
         while !responses.has_room(len) {
-            assert!(responses.next_frame(&standing).is_some());
+            assert!(responses.next_frame(&identity).is_some());
         }
         responses.push_get(5, found(large_value), len_max).unwrap();
     }
 
     #[tokio::test]
     async fn largest_value_fits_and_a_larger_one_is_rejected() {
-        let (mut responses, standing) = (ResponseBuffer::default(), standing());
+        let (mut responses, identity) = (ResponseBuffer::default(), identity());
         let large_value = |len: usize| found(Bytes::from(vec![0; len]));
         responses.push_get(1, large_value(limits::READY_LEN_MAX + 1), usize::MAX).unwrap();
         responses.push_get(2, large_value(limits::READY_LEN_MAX), usize::MAX).unwrap();
-        let outcomes: Vec<_> = decode_frame(responses.next_frame(&standing).unwrap()).answers.into_iter().collect();
+        let outcomes: Vec<_> = decode_frame(responses.next_frame(&identity).unwrap()).answers.into_iter().collect();
         assert_eq!(outcomes[0].outcome, Some(convert::encode_error(&value_too_large())));
         assert!(matches!(&outcomes[1].outcome, Some(Outcome::Found(found)) if found.chunked_len > 0));
     }
 
     #[tokio::test]
     async fn frames_never_exceed_the_response_frame_limit() {
-        let (mut responses, standing) = (ResponseBuffer::default(), standing());
+        let (mut responses, identity) = (ResponseBuffer::default(), identity());
         let typed = |value: Value, len: usize| found(value.with_content_type("t".repeat(len)));
         let large_value = Value::from(vec![7; limits::CHUNK_LEN + 1]);
         for id in 0..3 {
@@ -364,7 +364,7 @@ mod tests {
                 .push_get(3 * id + 1, typed(large_value.clone(), limits::ANSWER_LEN_MAX - 100), usize::MAX)
                 .unwrap();
             responses.push_get(3 * id + 2, typed(large_value.clone(), limits::ANSWER_LEN_MAX), usize::MAX).unwrap();
-            while let Some(frame) = responses.next_frame(&standing) {
+            while let Some(frame) = responses.next_frame(&identity) {
                 assert!(frame.0.len() + frame.1.len() <= limits::RESPONSE_FRAME_LEN_MAX);
                 for response in decode_frame(frame).answers {
                     assert_eq!(

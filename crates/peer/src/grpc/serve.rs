@@ -46,18 +46,18 @@ pub(super) const EXCHANGE_PATH: &str = "/larder.peer.v1.Peer/Exchange";
 ///
 /// let listener = tokio::net::TcpListener::bind("127.0.0.1:5274").await?;
 /// let shutdown = std::future::pending();
-/// larder_peer::grpc::serve(listener, node.service(Protocol::Grpc), node.standing().clone(), shutdown).await;
+/// larder_peer::grpc::serve(listener, node.service(Protocol::Grpc), node.identity().clone(), shutdown).await;
 /// # Ok(())
 /// # }
 /// ```
 pub async fn serve(
     listener: TcpListener,
     service: Arc<dyn PeerService>,
-    standing: Arc<NodeIdentity>,
+    identity: Arc<NodeIdentity>,
     shutdown: impl Future<Output = ()>,
 ) {
     let (end, shutting_down) = watch::channel(false);
-    let context = ListenerContext { service, standing, clients: None, shutting_down };
+    let context = ListenerContext { service, identity, clients: None, shutting_down };
     serve_listener(listener, context, end, shutdown).await;
 }
 
@@ -88,9 +88,9 @@ pub async fn serve_node(
     shutdown: impl Future<Output = ()>,
 ) {
     let (end, shutting_down) = watch::channel(false);
-    let (service, standing) = (node.service(Protocol::Grpc), node.identity().clone());
+    let (service, identity) = (node.service(Protocol::Grpc), node.identity().clone());
     let clients = ClientServices::new(node, locks, Arc::new(is_ready), shutting_down.clone());
-    let context = ListenerContext { service, standing, clients: Some(Arc::new(clients)), shutting_down };
+    let context = ListenerContext { service, identity, clients: Some(Arc::new(clients)), shutting_down };
     serve_listener(listener, context, end, shutdown).await;
 }
 
@@ -98,7 +98,7 @@ pub async fn serve_node(
 #[derive(Clone)]
 struct ListenerContext {
     service: Arc<dyn PeerService>,
-    standing: Arc<NodeIdentity>,
+    identity: Arc<NodeIdentity>,
     clients: Option<Arc<ClientServices>>,
     /// Becomes `true` when the node starts to shut down.
     shutting_down: watch::Receiver<bool>,
@@ -160,8 +160,8 @@ struct ConnectionRouter {
 
 impl ConnectionRouter {
     fn new(context: ListenerContext, streams: Arc<StreamTracker>) -> Self {
-        let ListenerContext { service, standing, clients, shutting_down } = context;
-        let exchanges = Arc::new(ExchangeAcceptor { service, standing, streams: streams.clone(), shutting_down });
+        let ListenerContext { service, identity, clients, shutting_down } = context;
+        let exchanges = Arc::new(ExchangeAcceptor { service, identity, streams: streams.clone(), shutting_down });
         Self { exchanges, clients, streams, permit: Arc::default() }
     }
 
@@ -181,7 +181,7 @@ impl ConnectionRouter {
 /// Performs the handshake with a peer and starts its exchange.
 struct ExchangeAcceptor {
     service: Arc<dyn PeerService>,
-    standing: Arc<NodeIdentity>,
+    identity: Arc<NodeIdentity>,
     streams: Arc<StreamTracker>,
     shutting_down: watch::Receiver<bool>,
 }
@@ -208,7 +208,7 @@ impl ExchangeAcceptor {
         let first = timeout(limits::HELLO_TIMEOUT, frames.message()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("no hello arrived in time"))??;
         let first = first.ok_or_else(|| Status::invalid_argument("the exchange ended before a hello"))?.decode()?;
-        let hello = convert::check_hello(&self.standing, &first);
+        let hello = convert::check_hello(&self.identity, &first);
         let hello = hello.map_err(|error| Status::failed_precondition(error.message()))?;
         let requester = (hello.name.as_str().into(), hello.incarnation);
         let mut shutting_down = self.shutting_down.clone();
@@ -216,6 +216,6 @@ impl ExchangeAcceptor {
             // An error means that the listener was dropped, which also counts as shutdown.
             let _result = shutting_down.wait_for(|shutting_down| *shutting_down).await;
         });
-        Ok(Exchange::new(self.service.clone(), self.standing.clone(), requester, frames, shutting_down, stream))
+        Ok(Exchange::new(self.service.clone(), self.identity.clone(), requester, frames, shutting_down, stream))
     }
 }

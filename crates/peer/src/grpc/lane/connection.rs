@@ -47,11 +47,11 @@ impl Lane {
             table.generation += 1;
             table.generation
         };
-        let hello = convert::hello_frame(&self.standing).encode_to_vec().into();
+        let hello = convert::hello_frame(&self.identity).encode_to_vec().into();
         let buffer = BytesMut::new();
         let outgoing = FrameStream { lane: self.clone(), generation: number, hello: Some(hello), buffer };
         let mut connection = dial(&self.member.address, &self.uri, outgoing).await?;
-        connection.receive_hello(&self.standing, &self.member).await?;
+        connection.receive_hello(&self.identity, &self.member).await?;
         Ok(connection)
     }
 
