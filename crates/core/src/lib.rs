@@ -23,6 +23,7 @@ pub mod behind;
 pub mod changes;
 pub mod claim;
 pub mod clock;
+mod compat;
 mod error;
 mod expiring_set;
 pub mod flight;
@@ -53,6 +54,7 @@ pub mod version;
 pub mod view;
 
 pub use clock::{Clock, Moment};
+pub use compat::standing::*;
 pub use error::{Error, ErrorKind};
 pub use group::{Answer, Group, GroupConfig, Outcome};
 pub use key::{KEY_LEN_MAX, Key};

@@ -12,6 +12,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tokio::{sync::oneshot, time::Instant};
 
+pub use crate::compat::peer::*;
 use crate::{
     Error, ErrorKind, Key, Member, Members, NodeIdentity, Value, Version,
     claim::{SlotReply, SlotRequest},

@@ -12,6 +12,7 @@ use std::{
 
 use parking_lot::Mutex;
 
+pub use crate::compat::standing::*;
 use crate::{
     Clock, Error, ErrorKind, Member, Members, Version,
     clock::Now,

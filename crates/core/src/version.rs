@@ -10,6 +10,8 @@ use std::{
     time::Duration,
 };
 
+pub use crate::compat::version::*;
+
 /// A [`HybridClock`] timestamp: 48 bits of milliseconds since the Unix epoch and a 16-bit counter.
 ///
 /// ```

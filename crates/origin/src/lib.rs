@@ -24,6 +24,7 @@
 pub mod behind;
 #[cfg(any(feature = "directory", feature = "journal", feature = "sqlite"))]
 mod blocking;
+mod compat;
 mod config_error;
 #[cfg(feature = "directory")]
 pub mod directory;

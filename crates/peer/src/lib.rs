@@ -9,5 +9,6 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod accept;
+mod compat;
 pub mod grpc;
 pub mod http;

@@ -18,6 +18,7 @@
 pub mod assemble;
 pub mod cli;
 pub mod commands;
+mod compat;
 pub mod config;
 pub mod http;
 pub mod lock_note;

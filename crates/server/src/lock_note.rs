@@ -24,6 +24,8 @@ use larder_core::{
 };
 use tokio::{sync::Mutex, task::spawn_blocking};
 
+pub use crate::compat::lock_note::*;
+
 /// How far in the future the recorded expiry must be before a request proceeds: the longest wait plus the longest TTL.
 const COVERAGE_MIN: Duration = Duration::from_secs(LOCK_WAIT_MAX.as_secs() + LOCK_TTL_MAX.as_secs());
 

@@ -39,6 +39,7 @@ pub use recovery::Takeover;
 pub(crate) use replica_tracker::ReplicaTracker;
 pub(crate) use replicas::{RecordDurability, unconfirmed_replica_error};
 
+pub use crate::compat::behind::*;
 use crate::{Error, Group, Store, Version, placement::SlotSet, version::HybridTime};
 
 /// A group's unflushed writes may use at most `capacity / UNFLUSHED_PART` on a node (B3). They cannot be evicted, so

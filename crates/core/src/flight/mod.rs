@@ -71,6 +71,7 @@ use waker_list::WakerList;
 pub use writer::Writer;
 
 use crate::Key;
+pub use crate::compat::flight::*;
 
 /// The approximate capacity of a flight table, which is enforced per shard. Each flight belongs to an open request and
 /// takes about 500 bytes.

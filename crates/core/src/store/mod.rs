@@ -76,6 +76,7 @@ use stats::EvictionReason;
 pub use stats::{Evictions, StoreStats, TierStats};
 pub use tag::{TAG_COUNT, TAGS_MAX, Tag, Tags};
 
+pub use crate::compat::store::*;
 use crate::{Moment, Value, Version, placement::Slot, version::HybridTime};
 
 /// Enough shards per core that two cores rarely contend for the same one.

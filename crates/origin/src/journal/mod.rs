@@ -44,6 +44,7 @@ use self::{
     scan::OpenedJournal,
     writer::{JournalState, JournalWriter, QueuedOp, WriterMessage},
 };
+pub use crate::compat::journal::*;
 use crate::{blocking::BlockingPool, storage::Storage};
 
 pub use error::JournalError;

@@ -8,6 +8,8 @@ use larder_core::{
     health,
 };
 
+pub use crate::compat::limits::*;
+
 /// Maximum connections per link. HTTP/2 uses one lock per connection, so a connection can keep only about one core
 /// busy.
 pub const LANES_MAX: usize = 4;

@@ -47,6 +47,8 @@ pub(crate) use path::expand_home;
 pub use reference::reference;
 pub(crate) use units::{DurationError, parse_duration};
 
+pub use crate::compat::config::*;
+
 /// The maximum file size, enough for a thousand groups with every key set.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 

@@ -1,0 +1,122 @@
+//! Former names of public items, hidden from the docs. They exist only to keep existing programs compiling.
+//!
+//! Each module here is re-exported by the public module of the same name. `cargo xtask api` fails if a name is lost.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use crate::{
+    Key, Member, Node, NodeIdentity,
+    flight::{Flights, JoinOutcome, Leader, Writer},
+};
+
+pub(crate) mod behind {
+    #[doc(hidden)]
+    pub use crate::behind::RecordKey as Place;
+}
+
+pub(crate) mod flight {
+    #[doc(hidden)]
+    pub use crate::flight::JoinOutcome as Boarding;
+}
+
+pub(crate) mod peer {
+    #[doc(hidden)]
+    pub use crate::peer::{
+        PeerResponse as PeerAnswer, ReceivedGet as PeerQuestion, ReceiverRole as AskedAs, ServeResult as Reply,
+    };
+}
+
+pub(crate) mod standing {
+    #[doc(hidden)]
+    pub use crate::standing::NodeIdentity as Standing;
+}
+
+pub(crate) mod store {
+    #[doc(hidden)]
+    pub use crate::store::{ConditionalInsert as Judged, MemoryStore as Store};
+}
+
+pub(crate) mod version {
+    #[doc(hidden)]
+    pub use crate::version::HybridTime as Reading;
+}
+
+#[doc(hidden)]
+impl<T: Clone + Send + Sync + 'static> Flights<T> {
+    pub fn board(&self, key: &Key, deadline: Instant) -> JoinOutcome<T> {
+        self.join(key, deadline)
+    }
+
+    pub fn overtake<R>(&self, key: &Key, write: impl FnOnce() -> R) -> Option<R> {
+        self.try_write(key, write)
+    }
+
+    pub fn hold<R>(&self, key: &Key, work: impl FnOnce() -> R) -> R {
+        self.with_key_locked(key, work)
+    }
+
+    pub fn written_outside(&self, filter: impl Fn(&Key) -> bool) -> Vec<Key> {
+        self.committing_keys(filter)
+    }
+
+    pub fn is_written_outside(&self, key: &Key) -> bool {
+        self.is_committing(key)
+    }
+}
+
+#[doc(hidden)]
+impl<T: Clone> Leader<T> {
+    pub fn stay(&self) -> bool {
+        self.keep_alive()
+    }
+
+    pub fn land(self, install: impl FnOnce(bool) -> T) {
+        self.complete(install);
+    }
+}
+
+#[doc(hidden)]
+impl<T> Writer<T> {
+    pub fn goes_out(&self, check: impl FnOnce() -> bool) -> bool {
+        self.begin_commit(check)
+    }
+}
+
+#[doc(hidden)]
+impl Member {
+    pub fn is_run(&self, incarnation: u32) -> bool {
+        self.matches_incarnation(incarnation)
+    }
+}
+
+#[doc(hidden)]
+impl Node {
+    pub fn has_begun_to_prove(&self) -> bool {
+        self.has_established_authority()
+    }
+
+    pub fn standing(&self) -> &Arc<NodeIdentity> {
+        self.identity()
+    }
+
+    pub async fn meet_members(&self) {
+        self.discover_http_addresses().await;
+    }
+}
+
+#[doc(hidden)]
+impl NodeIdentity {
+    pub fn hear_view(&self, digest: u64) -> bool {
+        self.observe_view(digest)
+    }
+
+    pub async fn meet_view(&self, digest: u64) {
+        self.wait_for_view(digest).await;
+    }
+
+    pub fn hear_http(&self, name: &str, http: &str) {
+        self.set_peer_http(name, http);
+    }
+}
