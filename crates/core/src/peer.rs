@@ -30,12 +30,12 @@ pub enum ReceiverRole {
     StandIn,
     /// The owner, asked by the member that a requester turned to when it could not reach the owner. The receiver must
     /// not forward the request again or allow a cached copy.
-    OwnerViaStandIn,
+    OwnerByStandIn,
     /// The previous owner, which gave up the key's slot to the claim with this version. It returns its cached entry and
     /// never loads (H1).
-    PreviousOwner(Version),
+    Before(Version),
     /// A node that may have loaded the key under a different view. It returns its cached entry and never loads.
-    CacheOnly,
+    Another,
 }
 
 /// An outgoing request for a key's value.
@@ -128,7 +128,7 @@ pub enum PeerResponse {
         /// The node to try instead, if the peer knows one.
         to: Option<Arc<str>>,
     },
-    /// The key is not cached. Sent only for requests that must not load, such as [`ReceiverRole::PreviousOwner`].
+    /// The key is not cached. Sent only for requests that must not load, such as [`ReceiverRole::Before`].
     NotHeld,
 }
 
@@ -242,13 +242,13 @@ impl std::error::Error for PeerError {}
 #[derive(Clone, Debug)]
 pub struct ReceivedGet {
     /// The requester's name, needed to grant it a lease. `None` if the transport does not provide it.
-    pub requester: Option<Arc<str>>,
+    pub asker: Option<Arc<str>>,
     /// The group's name.
     pub group: Arc<str>,
     /// The key.
     pub key: Key,
     /// The role in which this node should serve the request.
-    pub role: ReceiverRole,
+    pub asked_as: ReceiverRole,
     /// When the requester stops waiting for the response.
     pub deadline: Instant,
 }
@@ -256,9 +256,9 @@ pub struct ReceivedGet {
 /// The result of serving a peer's get request, either ready or pending.
 pub enum ServeResult {
     /// The response is available immediately.
-    Ready(Result<PeerResponse, Error>),
+    Now(Result<PeerResponse, Error>),
     /// The response must be awaited.
-    Pending(BoxFuture<'static, Result<PeerResponse, Error>>),
+    Later(BoxFuture<'static, Result<PeerResponse, Error>>),
 }
 
 /// Handles the peer requests that a transport's server receives.
@@ -271,7 +271,7 @@ pub trait PeerService: Send + Sync + 'static {
     fn serve_batch(self: Arc<Self>, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
         let defer = |request| {
             let this = self.clone();
-            ServeResult::Pending(Box::pin(async move { this.serve_get(request).await }))
+            ServeResult::Later(Box::pin(async move { this.serve_get(request).await }))
         };
         requests.into_iter().map(defer).collect()
     }

@@ -23,7 +23,7 @@ impl NodePeerService {
         let Some(first) = requests.first() else { return Vec::new() };
         match self.node.group(&first.group) {
             Ok(group) => group.serve_all(requests, self.protocol),
-            Err(error) => requests.iter().map(|_| ServeResult::Ready(Err(error.clone()))).collect(),
+            Err(error) => requests.iter().map(|_| ServeResult::Now(Err(error.clone()))).collect(),
         }
     }
 }

@@ -80,14 +80,14 @@ impl Owner {
     /// Sends one peer request for `key`. Returns whether a lease was granted.
     fn request_lease(&self, key: &str) -> bool {
         let request = ReceivedGet {
-            requester: Some(self.requester.clone()),
+            asker: Some(self.requester.clone()),
             group: self.setup.group.name().clone(),
             key: Key::copy_from(key.as_bytes()).expect("a key"),
-            role: ReceiverRole::Owner,
+            asked_as: ReceiverRole::Owner,
             deadline: Instant::now() + TIMEOUT,
         };
         match self.setup.group.serve_all(vec![request], Protocol::Grpc).pop() {
-            Some(ServeResult::Ready(Ok(PeerResponse::Found { value: Some(_), lease, .. }))) => lease.is_some(),
+            Some(ServeResult::Now(Ok(PeerResponse::Found { value: Some(_), lease, .. }))) => lease.is_some(),
             _ => panic!("{key} is cached but was not served"),
         }
     }

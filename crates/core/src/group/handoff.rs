@@ -264,7 +264,7 @@ impl Group {
             return PeekResult::Closed;
         }
         let Some(peer) = node.link_to_previous_owner(&previous_owner) else { return PeekResult::Departed };
-        let request = self.peer_request(key, ReceiverRole::PreviousOwner(term), deadline);
+        let request = self.peer_request(key, ReceiverRole::Before(term), deadline);
         match peer.get(request).await {
             Ok(PeerResponse::Found { value, meta: Some(meta), .. }) => {
                 PeekResult::Found(TransferredEntry { value, meta, as_of, term })

@@ -70,8 +70,7 @@ impl Group {
             return Ok(PeerResponse::NotHeld);
         }
         let Some(peer) = self.0.node.link_to_previous_owner(&from) else { return Ok(PeerResponse::NotHeld) };
-        match peer.get(self.peer_request(&request.key, ReceiverRole::PreviousOwner(came_under), request.deadline)).await
-        {
+        match peer.get(self.peer_request(&request.key, ReceiverRole::Before(came_under), request.deadline)).await {
             Ok(answer @ (PeerResponse::Found { .. } | PeerResponse::NotHeld)) => Ok(answer),
             Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
             Ok(PeerResponse::NotOwner { .. }) | Err(_) => {

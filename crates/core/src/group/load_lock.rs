@@ -165,7 +165,7 @@ impl Group {
         let as_of = self.now();
         let deadline = Instant::now() + wait;
         let mut requests: FuturesUnordered<_> =
-            peers.iter().map(|peer| peer.get(self.peer_request(key, ReceiverRole::CacheOnly, deadline))).collect();
+            peers.iter().map(|peer| peer.get(self.peer_request(key, ReceiverRole::Another, deadline))).collect();
         while let Some(answer) = requests.next().await {
             if let Ok(PeerResponse::Found { value, meta: Some(meta), .. }) = answer
                 && meta.age <= age_max

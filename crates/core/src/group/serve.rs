@@ -42,11 +42,11 @@ impl Group {
             Some(mut answer) => {
                 // Without a lease the requester caches nothing, so omit the load start to save bytes.
                 if let (ReceiverRole::Owner, PeerResponse::Found { meta: Some(meta), lease: None, .. }) =
-                    (request.role, &mut answer)
+                    (request.asked_as, &mut answer)
                 {
                     meta.load_start = HybridTime::default();
                 }
-                ServeResult::Ready(Ok(answer))
+                ServeResult::Now(Ok(answer))
             }
             None => self.begin_serving(request, protocol, &mut batch),
         });
@@ -62,8 +62,8 @@ impl Group {
     /// Fails like [`get`](Self::get). The [`Error`] should be returned to the requester.
     pub async fn serve(&self, request: ReceivedGet, protocol: Protocol) -> Result<PeerResponse, Error> {
         match self.serve_all(vec![request], protocol).pop() {
-            Some(ServeResult::Ready(answer)) => answer,
-            Some(ServeResult::Pending(answer)) => answer.await,
+            Some(ServeResult::Now(answer)) => answer,
+            Some(ServeResult::Later(answer)) => answer.await,
             None => Err(owner_unstable_error()),
         }
     }
@@ -83,7 +83,7 @@ impl Group {
         // much as it receives, so use the same limit for what this node hands out.
         let window = demand.advance_window(now, hot_lease, capacity_bytes / HOT_SHARE);
         for (request, found) in requests.iter().zip(found) {
-            let ReceivedGet { requester: Some(requester), key, role: ReceiverRole::Owner, .. } = request else {
+            let ReceivedGet { asker: Some(requester), key, asked_as: ReceiverRole::Owner, .. } = request else {
                 continue;
             };
             let request_count = demand.record_request(key.as_bytes(), window);
@@ -133,27 +133,27 @@ impl Group {
         request.key = request.key.detached();
         let ReceivedGet { key, deadline, .. } = &request;
         let slot = Slot::of(self.name(), key.as_bytes());
-        if let ReceiverRole::PreviousOwner(term) = request.role {
+        if let ReceiverRole::Before(term) = request.asked_as {
             return match self.serve_handoff_peek(key, slot, term) {
                 PeerResponse::NotHeld if self.should_relay_peek(slot, term) => {
-                    ServeResult::Pending(Box::pin(self.clone().relay_peek(request, slot)))
+                    ServeResult::Later(Box::pin(self.clone().relay_peek(request, slot)))
                 }
-                answer => ServeResult::Ready(Ok(answer)),
+                answer => ServeResult::Now(Ok(answer)),
             };
         }
-        if request.role == ReceiverRole::CacheOnly {
-            return ServeResult::Ready(Ok(PeerResponse::NotHeld));
+        if request.asked_as == ReceiverRole::Another {
+            return ServeResult::Now(Ok(PeerResponse::NotHeld));
         }
         let first = match self.choose_action(&request, slot, protocol) {
             ServeAction::Redirect(members) => {
-                return ServeResult::Ready(Ok(self.not_owner_response(members, slot, key)));
+                return ServeResult::Now(Ok(self.not_owner_response(members, slot, key)));
             }
             ServeAction::Load(LoadRole::Owner) => {
                 if let Some(answer) = self.authoritative_peer_response(key, slot) {
-                    return ServeResult::Ready(Ok(answer));
+                    return ServeResult::Now(Ok(answer));
                 }
                 match split_join(self.0.loads.join(key, *deadline)) {
-                    Err(error) => return ServeResult::Ready(Err(error)),
+                    Err(error) => return ServeResult::Now(Err(error)),
                     Ok((leader, joined)) => {
                         batch.extend(leader.map(|leader| PendingLoad::new(leader, key.clone(), slot)));
                         Some(joined)
@@ -162,7 +162,7 @@ impl Group {
             }
             ServeAction::Load(_) | ServeAction::Forward(_) => None,
         };
-        ServeResult::Pending(Box::pin(self.clone().serve_miss(request, slot, protocol, first)))
+        ServeResult::Later(Box::pin(self.clone().serve_miss(request, slot, protocol, first)))
     }
 
     async fn serve_miss(
@@ -205,7 +205,7 @@ impl Group {
     /// Decides how to handle a peer's request under the current view.
     fn choose_action(&self, request: &ReceivedGet, slot: Slot, protocol: Protocol) -> ServeAction {
         let node = &self.0.node;
-        match (self.locate_owner(slot, request.key.as_bytes()), request.role) {
+        match (self.locate_owner(slot, request.key.as_bytes()), request.asked_as) {
             (KeyRoute::Local, _) => ServeAction::Load(LoadRole::Owner),
             _ if self.is_strong() => ServeAction::Redirect(node.peek_view().members().clone()),
             (KeyRoute::Remote(owner), ReceiverRole::StandIn) => ServeAction::Forward(owner),
@@ -235,7 +235,7 @@ impl Group {
         key: &Key,
         deadline: Instant,
     ) -> Result<Option<PeerResponse>, Error> {
-        let request = self.peer_request(key, ReceiverRole::OwnerViaStandIn, deadline);
+        let request = self.peer_request(key, ReceiverRole::OwnerByStandIn, deadline);
         match owner.get_if_alive(request).await {
             Ok(PeerResponse::Found { value, meta, lease: _ }) => {
                 Ok(Some(PeerResponse::Found { value, meta, lease: None }))

@@ -334,7 +334,7 @@ pub async fn role_and_deadline_are_preserved(fixture: &impl TransportFixture) {
         }),
     )
     .await;
-    for role in [ReceiverRole::Owner, ReceiverRole::StandIn, ReceiverRole::OwnerViaStandIn] {
+    for role in [ReceiverRole::Owner, ReceiverRole::StandIn, ReceiverRole::OwnerByStandIn] {
         let asked = Instant::now();
         let deadline = asked + Duration::from_secs(5);
         let key = Key::new("k").expect("a key");
@@ -342,7 +342,7 @@ pub async fn role_and_deadline_are_preserved(fixture: &impl TransportFixture) {
         link.get(request).await.expect("an answer");
         let elapsed = asked.elapsed() + Duration::from_millis(1);
         let request = seen.lock().take().expect("the request arrived");
-        assert_eq!((request.role, &*request.group), (role, "users"));
+        assert_eq!((request.asked_as, &*request.group), (role, "users"));
         assert!(request.deadline <= deadline + elapsed && request.deadline + elapsed >= deadline);
     }
 }

@@ -512,9 +512,9 @@ pub async fn a_peek_arrives_with_its_term(fixture: &impl TransportFixture) {
     });
     let (_node, link) = start_and_connect(fixture, peeked).await;
     for term in [sample_version(), Version::ZERO] {
-        let peek = PeerGet { role: ReceiverRole::PreviousOwner(term), ..get_request("k") };
+        let peek = PeerGet { role: ReceiverRole::Before(term), ..get_request("k") };
         assert_eq!(link.get(peek).await.expect("an answer"), PeerResponse::NotHeld);
-        assert_eq!(seen.lock().take().expect("the request arrived").role, ReceiverRole::PreviousOwner(term));
+        assert_eq!(seen.lock().take().expect("the request arrived").asked_as, ReceiverRole::Before(term));
     }
 }
 

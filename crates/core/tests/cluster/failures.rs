@@ -161,10 +161,10 @@ async fn stand_in_forwards_the_request_if_it_can_reach_the_owner() {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     let service = cluster.nodes[stand_in].service(larder_core::stats::Protocol::Grpc);
     let request = larder_core::peer::ReceivedGet {
-        requester: None,
+        asker: None,
         group: "g".into(),
         key,
-        role: larder_core::peer::ReceiverRole::StandIn,
+        asked_as: larder_core::peer::ReceiverRole::StandIn,
         deadline,
     };
     service.serve_get(request).await.unwrap();

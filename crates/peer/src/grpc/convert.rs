@@ -90,9 +90,9 @@ pub(super) fn encode_get(role: ReceiverRole, value_len_max: usize) -> proto::Get
     let (asked_as, term) = match role {
         ReceiverRole::Owner => (proto::AskedAs::Owner, None),
         ReceiverRole::StandIn => (proto::AskedAs::StandIn, None),
-        ReceiverRole::OwnerViaStandIn => (proto::AskedAs::OwnerByStandIn, None),
-        ReceiverRole::PreviousOwner(term) => (proto::AskedAs::Before, Some(encode_version(term))),
-        ReceiverRole::CacheOnly => (proto::AskedAs::Another, None),
+        ReceiverRole::OwnerByStandIn => (proto::AskedAs::OwnerByStandIn, None),
+        ReceiverRole::Before(term) => (proto::AskedAs::Before, Some(encode_version(term))),
+        ReceiverRole::Another => (proto::AskedAs::Another, None),
     };
     proto::Get { asked_as: asked_as.into(), value_len_max: value_len_max as u64, term }
 }
@@ -107,9 +107,9 @@ pub(super) fn parse_role(get: &proto::Get) -> Option<ReceiverRole> {
     Some(match proto::AskedAs::try_from(get.asked_as).ok()? {
         proto::AskedAs::Owner => ReceiverRole::Owner,
         proto::AskedAs::StandIn => ReceiverRole::StandIn,
-        proto::AskedAs::OwnerByStandIn => ReceiverRole::OwnerViaStandIn,
-        proto::AskedAs::Before => ReceiverRole::PreviousOwner(parse_version(get.term?)),
-        proto::AskedAs::Another => ReceiverRole::CacheOnly,
+        proto::AskedAs::OwnerByStandIn => ReceiverRole::OwnerByStandIn,
+        proto::AskedAs::Before => ReceiverRole::Before(parse_version(get.term?)),
+        proto::AskedAs::Another => ReceiverRole::Another,
     })
 }
 

@@ -296,8 +296,8 @@ impl Exchange {
         let replies = self.service.clone().serve_batch(requests);
         for (incoming, reply) in retained.into_iter().zip(replies) {
             match reply {
-                ServeResult::Ready(response) => self.respond_to_get(incoming, response),
-                ServeResult::Pending(response) => self.spawn_get(incoming, response, None),
+                ServeResult::Now(response) => self.respond_to_get(incoming, response),
+                ServeResult::Later(response) => self.spawn_get(incoming, response, None),
             }
         }
     }
@@ -349,8 +349,8 @@ impl Exchange {
             let Some(reservation) = self.task_budget.try_reserve(*len) else { return true };
             let Some((incoming, _)) = self.postponed.pop_front() else { return true };
             match self.service.clone().serve_batch(vec![incoming.request.clone()]).pop() {
-                Some(ServeResult::Pending(response)) => self.spawn_get(incoming, response, Some(reservation)),
-                Some(ServeResult::Ready(response)) => {
+                Some(ServeResult::Later(response)) => self.spawn_get(incoming, response, Some(reservation)),
+                Some(ServeResult::Now(response)) => {
                     self.respond_to_get(incoming, response);
                     return true;
                 }

@@ -40,7 +40,8 @@ impl GetBatch {
     ) -> Option<()> {
         let role = convert::parse_role(get)?;
         let value_len_max = usize::try_from(get.value_len_max).unwrap_or(usize::MAX);
-        let request = ReceivedGet { requester: Some(requester.clone()), group: group.clone(), key, role, deadline };
+        let request =
+            ReceivedGet { asker: Some(requester.clone()), group: group.clone(), key, asked_as: role, deadline };
         self.requests.push(request.clone());
         self.incoming.push(IncomingGet { id, value_len_max, request });
         Some(())

@@ -73,10 +73,10 @@ fn parse_request(raw_path: &str, request: &HeaderMap) -> Result<ReceivedGet, Err
     let slash = rest.iter().position(|&byte| byte == b'/').ok_or_else(|| invalid("bad request"))?;
     let group = str::from_utf8(&rest[..slash]).map_err(|_| invalid("bad request: the group is not UTF-8"))?;
     Ok(ReceivedGet {
-        requester: None,
+        asker: None,
         group: group.into(),
         key: Key::copy_from(&rest[slash + 1..])?,
-        role: headers::parse_role(request).ok_or_else(|| invalid("the Larder-Asked-As header is unknown"))?,
+        asked_as: headers::parse_role(request).ok_or_else(|| invalid("the Larder-Asked-As header is unknown"))?,
         deadline: Instant::now() + headers::timeout(request)?,
     })
 }
@@ -207,7 +207,7 @@ mod tests {
         let node = stub(Err(Error::origin("down")));
         send_get(&node, "/_groupcache/users/k").await;
         let peer_request = node.1.into_inner().unwrap();
-        assert_eq!((&*peer_request.group, peer_request.role), ("users", ReceiverRole::Owner));
+        assert_eq!((&*peer_request.group, peer_request.asked_as), ("users", ReceiverRole::Owner));
         let time_left = peer_request.deadline - Instant::now();
         assert!(time_left <= headers::TIMEOUT_DEFAULT && time_left > headers::TIMEOUT_DEFAULT / 2);
     }

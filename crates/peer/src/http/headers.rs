@@ -113,8 +113,8 @@ pub(super) fn format_role(role: ReceiverRole) -> Option<HeaderValue> {
     Some(HeaderValue::from_static(match role {
         ReceiverRole::Owner => "owner",
         ReceiverRole::StandIn => "stand-in",
-        ReceiverRole::OwnerViaStandIn => "owner-by-stand-in",
-        ReceiverRole::PreviousOwner(_) | ReceiverRole::CacheOnly => return None,
+        ReceiverRole::OwnerByStandIn => "owner-by-stand-in",
+        ReceiverRole::Before(_) | ReceiverRole::Another => return None,
     }))
 }
 
@@ -124,7 +124,7 @@ pub(super) fn parse_role(headers: &HeaderMap) -> Option<ReceiverRole> {
     match role.as_bytes() {
         b"owner" => Some(ReceiverRole::Owner),
         b"stand-in" => Some(ReceiverRole::StandIn),
-        b"owner-by-stand-in" => Some(ReceiverRole::OwnerViaStandIn),
+        b"owner-by-stand-in" => Some(ReceiverRole::OwnerByStandIn),
         _ => None,
     }
 }

@@ -45,9 +45,9 @@ impl PeerService for FakeService {
         let reply = |request: ReceivedGet| match request.key.as_bytes() {
             key if key.starts_with(b"slow") || key.starts_with(b"late") => {
                 let this = self.clone();
-                ServeResult::Pending(Box::pin(async move { this.serve_get(request).await }))
+                ServeResult::Later(Box::pin(async move { this.serve_get(request).await }))
             }
-            key => ServeResult::Ready(Ok(response_for(key))),
+            key => ServeResult::Now(Ok(response_for(key))),
         };
         requests.into_iter().map(reply).collect()
     }

@@ -33,8 +33,8 @@ struct MostlyCachedService;
 impl PeerService for MostlyCachedService {
     fn serve_batch(self: Arc<Self>, questions: Vec<ReceivedGet>) -> Vec<ServeResult> {
         let reply = |question: ReceivedGet| match question.key.as_bytes() {
-            b"loaded" => ServeResult::Pending(Box::pin(ready(Ok(found("v"))))),
-            _ => ServeResult::Ready(Ok(found(vec![7; CACHED_VALUE_LEN]))),
+            b"loaded" => ServeResult::Later(Box::pin(ready(Ok(found("v"))))),
+            _ => ServeResult::Now(Ok(found(vec![7; CACHED_VALUE_LEN]))),
         };
         questions.into_iter().map(reply).collect()
     }

@@ -34,7 +34,7 @@ impl PeerService for BigNode {
             b"big" => found(self.0.clone()),
             key => found(key.to_vec()),
         };
-        requests.into_iter().map(|request| ServeResult::Ready(Ok(answer(request)))).collect()
+        requests.into_iter().map(|request| ServeResult::Now(Ok(answer(request)))).collect()
     }
 
     fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {

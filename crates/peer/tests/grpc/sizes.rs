@@ -29,7 +29,7 @@ where
     fn serve_batch(self: Arc<Self>, questions: Vec<ReceivedGet>) -> Vec<ServeResult> {
         let reply = |question: ReceivedGet| {
             let answer = (self.answer)(question.key.as_bytes());
-            if self.is_immediate { ServeResult::Ready(answer) } else { ServeResult::Pending(Box::pin(ready(answer))) }
+            if self.is_immediate { ServeResult::Now(answer) } else { ServeResult::Later(Box::pin(ready(answer))) }
         };
         questions.into_iter().map(reply).collect()
     }

@@ -312,7 +312,7 @@ impl PeerClient for WireLink {
             let name = Some(name(self.port.index));
             let serve = move |service: Arc<dyn PeerService>| -> ServiceFuture<PeerResponse> {
                 let (requester, group, key) = (name.clone(), group.clone(), key.clone());
-                let request = ReceivedGet { requester, group, key, role: asked_as, deadline };
+                let request = ReceivedGet { asker: requester, group, key, asked_as, deadline };
                 Box::pin(async move { service.serve_get(request).await })
             };
             let answer = self.exchange(deadline, Some(text), WireStepKind::Request, serve, describe_response).await;
