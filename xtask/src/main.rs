@@ -3,6 +3,7 @@
 //! `main` maps each command to its steps, which are implemented in the modules. xtask is not part of the product and
 //! links none of its crates, so that it starts quickly.
 
+mod api;
 mod budget;
 mod command;
 mod compare;
@@ -38,12 +39,13 @@ type TaskResult<T = ()> = Result<T, Box<dyn Error>>;
 const HELP: &str = "\
 cargo xtask COMMAND
 
-  test     everything a change must pass: format, tidy, dependencies, all tests, clippy, docs, the store under the
-           address sanitizer, state exploration, a smoke run of every benchmark, the README's commands
+  test     everything a change must pass: format, tidy, dependencies, all tests, clippy, docs, the public API, the
+           store under the address sanitizer, state exploration, a smoke run of every benchmark, the README's commands
   quick    the inner loop: format, tidy, clippy, unit tests
   needs    install the real servers that tests run against; `test` does it too
   tidy     layering, leftovers, sizes, links
   deps     licences and sources of dependencies, one version of each, one TLS library
+  api      [--update]: compare the public API with the baseline in xtask/api; --update records compatible changes
   bench    group: an in-process hit vs. the bare store; http: a hit over HTTP vs. a bare handler;
            gossip: overhead and propagation time; view: owner tables of many members
            writes: puts vs. gets, copies of hot keys, tags of many entries
@@ -82,6 +84,8 @@ fn main() -> ExitCode {
         }
         ["tidy"] => Steps::new().step("tidy", check_tidy).finish(),
         ["deps"] => Steps::new().step("dependencies", check_dependencies).finish(),
+        ["api"] => Steps::new().step("public API", api::check).finish(),
+        ["api", "--update"] => Steps::new().step("public API", api::update).finish(),
         ["bench", "group"] => Steps::new().step("bench", || bench("larder", "group")).finish(),
         ["bench", "writes"] => Steps::new().step("bench", || bench("larder", "writes")).finish(),
         ["bench", "behind"] => {
@@ -130,6 +134,7 @@ fn test() -> ExitCode {
         .step("tests", || run_all_tests(&skipped))
         .step("clippy", check_clippy)
         .step("docs", check_docs)
+        .step("public API", api::check)
         .step("doc tests", run_doc_tests)
         .step("sanitizer", sanitize::sanitize)
         .step("explore", explore)
