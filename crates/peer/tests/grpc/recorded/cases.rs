@@ -37,8 +37,8 @@ fn gets_and_writes() -> Vec<Case> {
     vec![
         Case::Get(ReceiverRole::Owner, found(Some(value()), Some(ms(900)))),
         Case::Get(ReceiverRole::StandIn, found(None, None)),
-        Case::Get(ReceiverRole::OwnerViaStandIn, PeerResponse::NotOwner { members, to: Some("c".into()) }),
-        Case::Get(ReceiverRole::PreviousOwner(version(1)), PeerResponse::NotHeld),
+        Case::Get(ReceiverRole::OwnerByStandIn, PeerResponse::NotOwner { members, to: Some("c".into()) }),
+        Case::Get(ReceiverRole::Before(version(1)), PeerResponse::NotHeld),
         Case::Write(WriteOp::Put { value: value(), ttl: Some(ms(5)) }, Condition::IfAbsent, version(1)),
         Case::Write(WriteOp::Delete, Condition::IfVersion(version(1)), version(2)),
         Case::Write(WriteOp::Invalidate { ends_guard: true }, Condition::Always, version(3)),

@@ -136,7 +136,7 @@ impl Case {
 impl PeerService for Case {
     fn serve_get(&self, get: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
         let Self::Get(role, response) = self else { panic!("unexpected {get:?}") };
-        assert_eq!((&*get.group, get.key.as_bytes(), get.role), ("g", &b"k"[..], *role));
+        assert_eq!((&*get.group, get.key.as_bytes(), get.asked_as), ("g", &b"k"[..], *role));
         Box::pin(ready(Ok(response.clone())))
     }
 
