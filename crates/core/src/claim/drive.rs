@@ -215,6 +215,10 @@ async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt
         Ok(SlotReply::Claimed(answers, carried)) => {
             node.known_members().set_claim_failure(&to, None);
             tracing::debug!(%to, slots = count, "slots were claimed");
+            if !carried.distrusted.is_empty() {
+                // This must precede any redirect, or the holder could hand off its stale entries first (H2).
+                node.ownership().distrust(&carried.distrusted.difference(&node.ownership().unclaimed()));
+            }
             let is_dead_end = |(_, answer): &(SlotSet, ClaimResponse)| match answer {
                 ClaimResponse::Released { was_active: had } => !had,
                 ClaimResponse::Redirect { at, .. } => at == node.name(),

@@ -262,6 +262,9 @@ pub struct ReleasedState {
     /// Slots for which the membership registry had confirmed the releasing node as the owner. Strongly consistent
     /// groups trust only these releases (C6).
     pub proven: SlotSet,
+    /// Redirected slots whose holder may have served them concurrently with another node. The claimer must not trust
+    /// that holder's entries, records or locks (H2).
+    pub distrusted: SlotSet,
     /// Slots of which peers may still hold hot copies.
     pub leased: SlotSet,
     /// The time until the last lease on those copies expires.

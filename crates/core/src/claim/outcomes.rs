@@ -60,4 +60,6 @@ pub(crate) struct ReleaseOutcome {
     pub(crate) stopped: SlotSet,
     /// Slots whose cached entries should be handed off to the claimer.
     pub(crate) to_hand_off: SlotSet,
+    /// Slots that this node was itself claiming from a distrusted holder.
+    pub(crate) distrusted: SlotSet,
 }

@@ -39,7 +39,7 @@ impl Node {
         }
         // Check the proofs before releasing: they only cover slots that this node still serves.
         let proven = self.prove_release(&claim.slots, now);
-        let ReleaseOutcome { responses: mut answers, stopped: stops, to_hand_off: hands_over, .. } =
+        let ReleaseOutcome { responses: mut answers, stopped: stops, to_hand_off: hands_over, distrusted, .. } =
             self.ownership().handle_claim(claimer, claim, now);
         for (_, response) in &mut answers {
             if let ClaimResponse::Redirect { waiver: given_up, .. } = response {
@@ -64,7 +64,8 @@ impl Node {
         if !hands_over.is_empty() {
             tracing::info!(to = %claimer, slots = hands_over.len(), "released slots");
         }
-        let (mut released_state, mut room) = (ReleasedState::default(), CARRIED_LEN_MAX);
+        let (mut released_state, mut room) =
+            (ReleasedState { distrusted, ..ReleasedState::default() }, CARRIED_LEN_MAX);
         let is_released =
             |(_, response): &&(SlotSet, ClaimResponse)| matches!(response, ClaimResponse::Released { .. });
         let mut locks = CarriedLocks::default();

@@ -365,6 +365,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
     let in_doubt = |outcome| PastWrite { idempotency_key: "".into(), ..remembered(outcome) };
     let carried = ReleasedState {
         proven: Slot::all().collect(),
+        distrusted: sample_slots(),
         leased: sample_slots(),
         leases_left: Duration::from_millis(999),
         guards: vec![("users".into(), make_key(b"k")), ("others".into(), make_key(b"\xff"))],

@@ -375,6 +375,7 @@ async fn replaced_owner_does_not_confirm_old_records_to_a_redirected_claimer() {
     sleep(FAILOVER_WAIT).await;
     fixture.flush_all(&[third]).await;
     assert_eq!((fixture.table.row("k"), fixture.dead_letters()), (some("new"), vec![(third, "k".to_owned())]));
+    assert_eq!(fixture.get(third, "k").await, some("new"), "the replaced owner's cached entry is stale too");
 }
 
 #[tokio::test(start_paused = true)]

@@ -64,6 +64,9 @@ impl ClaimTable {
                 (entry.retained, entry.is_pushing) = (Some((request.term, now + HANDOFF_TIME)), true);
                 claimed.to_hand_off = claimed.to_hand_off.union(slots);
             }
+            if entry.is_split && matches!(entry.state.role(), SlotRole::GaveUp { .. }) {
+                claimed.distrusted = claimed.distrusted.union(slots);
+            }
             (entry.grace_until, entry.is_intact) = (None, false);
             if answered && entry.phase() == SlotPhase::Inactive {
                 claimed.stopped = claimed.stopped.union(slots);

@@ -97,7 +97,8 @@ fn parse_claim_outcome(answer: proto::ClaimAnswer) -> Result<Option<(SlotSet, Cl
 }
 
 fn encode_carried(carried: &ReleasedState) -> Bytes {
-    let ReleasedState { proven: vouched, leased, leases_left, guards, write_outcomes: remembered, locks } = carried;
+    let ReleasedState { proven: vouched, distrusted, leased, leases_left, guards, write_outcomes: remembered, locks } =
+        carried;
     let group_key = |group: &Arc<str>, key: &Key| proto::GroupKey { group: group.to_string(), key: key.to_bytes() };
     let remembered =
         remembered.iter().map(|PastWrite { group, key, idempotency_key, version: result, fingerprint, age }| {
@@ -111,6 +112,7 @@ fn encode_carried(carried: &ReleasedState) -> Bytes {
         });
     let carried = proto::Carried {
         vouched: encode_optional_slots(vouched),
+        distrusted: encode_optional_slots(distrusted),
         leased: encode_optional_slots(leased),
         leases_left_ms: millis(*leases_left),
         guards: guards.iter().map(|(group, key)| group_key(group, key)).collect(),
@@ -122,7 +124,7 @@ fn encode_carried(carried: &ReleasedState) -> Bytes {
 
 fn parse_carried(carried: Bytes) -> Result<ReleasedState, Error> {
     let carried: proto::Carried = parse_counted(carried, GUARDS_MAX + REMEMBERED_MAX)?;
-    let proto::Carried { vouched, leased, leases_left_ms, guards, remembered, locks } = carried;
+    let proto::Carried { vouched, distrusted, leased, leases_left_ms, guards, remembered, locks } = carried;
     if guards.len() > GUARDS_MAX || remembered.len() > REMEMBERED_MAX {
         return Err(invalid("released slots carry too many write guards or results"));
     }
@@ -138,6 +140,7 @@ fn parse_carried(carried: Bytes) -> Result<ReleasedState, Error> {
     });
     Ok(ReleasedState {
         proven: parse_optional_slots(&vouched)?,
+        distrusted: parse_optional_slots(&distrusted)?,
         leased: parse_optional_slots(&leased)?,
         leases_left: Duration::from_millis(leases_left_ms),
         guards: guards.into_iter().map(group_key).collect::<Result<_, Error>>()?,

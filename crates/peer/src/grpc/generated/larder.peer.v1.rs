@@ -745,6 +745,10 @@ pub struct Carried {
     /// previous owner runs a version without locks. The claimer then handles locks as if the claim had gone unanswered.
     #[prost(bytes = "bytes", optional, tag = "6")]
     pub locks: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Redirected slots whose holder may have served them concurrently with another node, so that its entries may be
+    /// stale (H2). May be empty.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub distrusted: ::prost::bytes::Bytes,
 }
 /// The lock state that moves with released slots.
 #[derive(Clone, PartialEq, ::prost::Message)]

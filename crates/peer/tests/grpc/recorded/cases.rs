@@ -84,6 +84,7 @@ fn released_state() -> ReleasedState {
         CarriedLock { name: lock_name(), token: token(), fence: 41, ttl: ms(500), left: ms(7), holder: "c".into() };
     ReleasedState {
         proven: slots(6),
+        distrusted: SlotSet::default(),
         leased: slots(7),
         leases_left: ms(999),
         guards: vec![(group(), key())],
