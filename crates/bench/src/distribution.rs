@@ -87,11 +87,11 @@ impl Keys {
     #[must_use]
     pub fn new(distribution: Distribution, count: u64, seed: u64) -> Self {
         assert!(count > 0, "the key count must be positive");
-        let drawn = match distribution {
+        let sampler = match distribution {
             Distribution::Zipf { exponent } => Sampler::Zipf(Zipf::new(count, exponent)),
             Distribution::Uniform => Sampler::Uniform { count },
         };
-        Self { sampler: drawn, rng: Rng::with_seed(seed) }
+        Self { sampler, rng: Rng::with_seed(seed) }
     }
 
     /// Samples the next index.

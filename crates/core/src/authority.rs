@@ -163,7 +163,7 @@ impl Node {
     /// Returns `None` if this node cannot prove that it owns `slot`, and so must not grant locks in it. Otherwise
     /// returns how long a removed owner could have gone on granting them: the registry's lease, or zero without a
     /// registry.
-    pub(crate) fn lock_proof(&self, slot: Slot) -> Option<Duration> {
+    pub(crate) fn lock_authority_lease(&self, slot: Slot) -> Option<Duration> {
         if !self.uses_proofs() {
             return Some(Duration::ZERO);
         }
@@ -264,7 +264,7 @@ impl Node {
         let Proof { members, sent, until } = proof;
         let lease = until.since(sent) * LEASE_NINTHS / 9;
         // Detect gaps by arrival time, not send time: a slow read may have executed after another node took over.
-        let (since, settled) = match before {
+        let (unbroken_since, settled_at) = match before {
             Some(before) if now < before.until => (before.unbroken_since, before.settled_at),
             before => {
                 if before.as_ref().is_some_and(|before| now.since(before.sent) >= QUIET_PERIOD) {
@@ -281,8 +281,8 @@ impl Node {
             members,
             sent,
             until,
-            unbroken_since: since,
-            settled_at: settled,
+            unbroken_since,
+            settled_at,
         })));
         self.authority().changed.send_replace(());
     }
@@ -325,13 +325,13 @@ impl Node {
         loop {
             // Cannot fail, because the node owns the sender.
             drop(proofs.changed().await);
-            let Authority { latest: proven, before_gap: doubted, changed, .. } = self.authority();
-            let (Some(before), Some(current)) = (doubted.load_full(), proven.load_full()) else { continue };
+            let Authority { latest, before_gap, changed, .. } = self.authority();
+            let (Some(before), Some(current)) = (before_gap.load_full(), latest.load_full()) else { continue };
             let requested_at = self.clock().now();
             let found = self.was_replaced_since(&before).await;
             let is_unbroken =
                 |now: &AcceptedProof| now.unbroken_since == current.unbroken_since && self.clock().now() < now.until;
-            if !proven.load().as_ref().is_some_and(|now| is_unbroken(now)) {
+            if !latest.load().as_ref().is_some_and(|now| is_unbroken(now)) {
                 continue;
             }
             let was_replaced = match found {
@@ -359,11 +359,11 @@ impl Node {
                         group.drop_slots(&old);
                     }
                 });
-                if dropped.await.is_err() || !proven.load().as_ref().is_some_and(|now| is_unbroken(now)) {
+                if dropped.await.is_err() || !latest.load().as_ref().is_some_and(|now| is_unbroken(now)) {
                     continue;
                 }
             }
-            doubted.store(None);
+            before_gap.store(None);
             changed.send_replace(());
         }
     }

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 /// Ranges of up to this length are retried item by item, because bisecting them would take as many requests.
-const HALVED_LEN_MIN: usize = 8;
+const UNSPLIT_BATCH_LEN_MAX: usize = 8;
 
 /// A stack of index ranges to try as batches. Once it is empty, the caller must try the unfinished items individually.
 ///
@@ -38,7 +38,7 @@ impl Halves {
 
     /// Reports that the batch `part` failed as a whole, and queues its halves unless it is small.
     pub fn failed(&mut self, part: Range<usize>) {
-        if part.len() > HALVED_LEN_MIN {
+        if part.len() > UNSPLIT_BATCH_LEN_MAX {
             let middle = part.start + part.len().div_ceil(2);
             self.push(middle..part.end);
             self.push(part.start..middle);
@@ -86,7 +86,7 @@ mod tests {
         for index in 0..100 {
             let (remaining, requests) = bisect(100, &[index]);
             assert!(
-                remaining.contains(&index) && remaining.len() <= HALVED_LEN_MIN && requests <= 9,
+                remaining.contains(&index) && remaining.len() <= UNSPLIT_BATCH_LEN_MAX && requests <= 9,
                 "{remaining:?} {requests}"
             );
         }

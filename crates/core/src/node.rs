@@ -170,7 +170,7 @@ impl Node {
         identity.set_view(view.digest(), view.members());
         let ownership = SlotOwnership::new(&config.name);
         let now = config.clock.now();
-        let owned = ownership.lose_all_but(|slot| view.is_mine(slot, &[]), |_| false, now, Duration::ZERO);
+        let owned = ownership.lose_unowned_slots(|slot| view.is_mine(slot, &[]), |_| false, now, Duration::ZERO);
         // Ask for each slot from the member that would have served it while this node was down (C1).
         let stand_in = |slot| view.stand_in(slot, &[]).map(|member| member.name.clone());
         let previous = |slot| if config.uses_claims() { stand_in(slot) } else { None };
@@ -185,7 +185,7 @@ impl Node {
         // Existing members may have served any slot, for example if they saw all their peers as joining.
         let existing = known_members.record_view(view.members(), ServingStatus::NotYet, now).all;
         for name in existing.into_iter().filter(|name| *name != config.name) {
-            known_members.mark_unreconciled(name);
+            known_members.queue_for_reconciliation(name);
         }
         let lock_manager = LockManager::default();
         lock_manager.set_tag(known_members.rank(&config.name));
@@ -419,7 +419,8 @@ impl Node {
         let grace = if self.uses_claims() && allows_grace { self.hot_lease() } else { Duration::ZERO };
         self.save_proof_for_lost_slots(|slot| !new.is_mine(slot, &[]));
         let is_member = |name: &str| new.members().position(name).is_some();
-        let mut gained = ownership.lose_all_but(|slot| new.is_mine(slot, &[]), is_member, self.clock().now(), grace);
+        let mut gained =
+            ownership.lose_unowned_slots(|slot| new.is_mine(slot, &[]), is_member, self.clock().now(), grace);
         if self.has_group_without_origin() && is_enabled(Rule::H1Back) {
             gained = gained.difference(&ownership.expect_back(&gained, is_member, self.clock().now()));
         }
@@ -438,7 +439,7 @@ impl Node {
                 group.drop_slots_except(&gained, &kept);
             }
             if !self.uses_claims() {
-                group.drop_unowned(&new);
+                group.drop_unowned_entries(&new);
             }
         }
         self.gain_slots(&gained, &old);
@@ -530,7 +531,7 @@ impl Node {
                     Ok(()) => Vec::new(),
                     Err(_) => return,
                 },
-                wanted = views.next_pending() => {
+                wanted = views.next_views_to_refresh() => {
                     // Treat a timeout like a refresh that found no change.
                     let _in_time = timeout(LOOK_TIME_MAX, membership.look()).await;
                     wanted

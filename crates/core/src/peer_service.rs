@@ -76,11 +76,11 @@ impl PeerService for NodePeerService {
                     node.forget_locks(|slot| slots.contains(slot) && !node.ownership().holds(slot));
                     SlotReply::Confirmed
                 }
-                SlotCall::Reconcile { served_your_slots: has_yours, is_starting } => {
-                    node.handle_reconcile_request(&from, incarnation, has_yours, is_starting)
+                SlotCall::Reconcile { served_your_slots, is_starting } => {
+                    node.handle_reconcile_request(&from, incarnation, served_your_slots, is_starting)
                 }
-                SlotCall::GiveBack { address, last_active_term: acted, slots } => {
-                    node.handle_give_back(&from, &address, acted, slots).await?;
+                SlotCall::GiveBack { address, last_active_term, slots } => {
+                    node.handle_give_back(&from, &address, last_active_term, slots).await?;
                     SlotReply::Confirmed
                 }
                 SlotCall::Held => {
@@ -103,7 +103,7 @@ impl PeerService for NodePeerService {
                 // of every version that this node has issued or seen.
                 SlotCall::Clock => SlotReply::Clock { reading: node.next_version().reading() },
                 SlotCall::Raise { group, marks, to } => {
-                    SlotReply::Raised { known: node.group(&group)?.handle_raise(&marks, to)? }
+                    SlotReply::Raised { known: node.group(&group)?.handle_raise_marks(&marks, to)? }
                 }
                 SlotCall::Marks { group, marks } => {
                     // The sender may not be a member yet. Note it before replying, so that any later invalidation waits

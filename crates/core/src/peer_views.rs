@@ -103,7 +103,7 @@ impl PeerViews {
     }
 
     /// Waits until some views need a refresh, and returns their digests.
-    pub(crate) async fn next_pending(&self) -> Vec<u64> {
+    pub(crate) async fn next_views_to_refresh(&self) -> Vec<u64> {
         loop {
             let is_pending =
                 |view: &&TrackedView| matches!(view.refresh, RefreshState::Pending | RefreshState::RetryPending);
@@ -152,7 +152,7 @@ mod tests {
             let views = views.clone();
             async move { views.wait_for_refresh(2).await }
         });
-        assert_eq!(views.next_pending().await, [2]);
+        assert_eq!(views.next_views_to_refresh().await, [2]);
         tokio::task::yield_now().await;
         assert!(!waiter.is_finished() && !views.observe(2));
         views.mark_refreshed(&[2]);
@@ -191,13 +191,13 @@ mod tests {
     async fn view_that_stays_unknown_is_refreshed_again_without_blocking() {
         let views = PeerViews::default();
         assert!(!views.observe(2));
-        assert_eq!(views.next_pending().await, [2]);
+        assert_eq!(views.next_views_to_refresh().await, [2]);
         views.mark_refreshed(&[2]);
         assert!(views.observe(2));
-        assert!(timeout(Duration::ZERO, views.next_pending()).await.is_err());
+        assert!(timeout(Duration::ZERO, views.next_views_to_refresh()).await.is_err());
         advance(REFRESH_INTERVAL).await;
         assert!(views.observe(2));
-        assert_eq!(views.next_pending().await, [2]);
+        assert_eq!(views.next_views_to_refresh().await, [2]);
     }
 
     #[test]

@@ -29,16 +29,16 @@ impl FakeNode {
     fn with_responses(responses: Vec<Vec<u8>>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let asked = thread::spawn(move || {
+        let server_thread = thread::spawn(move || {
             let answer = |answer: Vec<u8>| {
                 let (mut socket, _) = listener.accept().unwrap();
-                let asked = read_request(&mut BufReader::new(&socket));
+                let server_thread = read_request(&mut BufReader::new(&socket));
                 socket.write_all(&answer).unwrap();
-                asked
+                server_thread
             };
             responses.into_iter().map(answer).collect()
         });
-        Self { address, server_thread: asked }
+        Self { address, server_thread }
     }
 
     /// Starts a node that sends one response with this status, media type and body.
@@ -369,21 +369,21 @@ const LOCKS: &str = r#"{"locks":[{"name":"nightly","node":"b","fence":7,"ttl_lef
 fn start_status_node() -> FakeNode {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let asked = thread::spawn(move || {
+    let server_thread = thread::spawn(move || {
         let serve = |_| {
             let (mut socket, _) = listener.accept().unwrap();
-            let asked = read_request(&mut BufReader::new(&socket));
-            let body = match asked.line.rsplit('/').next() {
+            let server_thread = read_request(&mut BufReader::new(&socket));
+            let body = match server_thread.line.rsplit('/').next() {
                 Some("cluster") => CLUSTER,
                 Some("locks") => LOCKS,
                 _ => GROUPS,
             };
             socket.write_all(&encode_response(200, "application/json", body.as_bytes())).unwrap();
-            asked
+            server_thread
         };
         (0..3).map(serve).collect()
     });
-    FakeNode { address, server_thread: asked }
+    FakeNode { address, server_thread }
 }
 
 #[test]

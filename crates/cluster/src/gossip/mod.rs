@@ -191,7 +191,7 @@ impl Gossip {
     /// Returns [`ErrorKind::Invalid`] if this node's metadata is too long or the system's random number generator
     /// fails.
     pub async fn start(config: GossipConfig, socket: UdpSocket) -> Result<Self, Error> {
-        Self::start_filtered(config, socket, None).await
+        Self::start_with_send_filter(config, socket, None).await
     }
 
     /// Like [`start`](Self::start), but on a dedicated thread, so that request load delays neither heartbeats nor
@@ -239,7 +239,7 @@ impl Gossip {
         self
     }
 
-    async fn start_filtered(
+    async fn start_with_send_filter(
         config: GossipConfig,
         socket: UdpSocket,
         filter: Option<SendFilter>,
@@ -415,7 +415,7 @@ impl GossipState {
         let Ok(_announcing) = self.has_joined.try_lock() else { return };
         let (is_lost, renewed) = {
             let roster = &self.roster.lock().0;
-            let renewed = roster.name_renewal(self.clock.wall_ms());
+            let renewed = roster.announcement_to_retake_name(self.clock.wall_ms());
             let renewed = renewed.map(|(me, named_ms)| metadata::encode(me, Some(me.state), named_ms));
             (roster.own_member().is_some() && roster.name_status() == NameStatus::Taken, renewed)
         };

@@ -20,7 +20,7 @@ use super::{
     metadata::{Announcement, GossipId},
 };
 
-/// How long a heartbeat may stall before the peer is declared dead, provided this node has [listened](LISTENED_MIN)
+/// How long a heartbeat may stall before the peer is declared dead, provided this node has [listened](LISTENING_TIME_MIN)
 /// long enough.
 ///
 /// Heartbeats reach all nodes within four gossip rounds, even with 100 nodes. A two-second pause is therefore
@@ -32,7 +32,7 @@ pub(super) const READMIT_AFTER: Duration = Duration::from_secs(1);
 
 /// How long this node must have been running during a peer's silence before declaring it dead: four gossip rounds for
 /// propagation, plus two for lost datagrams.
-const LISTENED_MIN: Duration = GOSSIP_INTERVAL.saturating_mul(6);
+const LISTENING_TIME_MIN: Duration = GOSSIP_INTERVAL.saturating_mul(6);
 
 /// If a peer declared dead resumes heartbeats but stalls for longer than this, its wait to rejoin starts over.
 const READMIT_GAP_MAX: Duration = Duration::from_secs(1);
@@ -105,12 +105,12 @@ impl Roster {
     /// Applies the current gossip state. `elapsed` is the time since the previous update.
     pub(super) fn update(&mut self, observations: impl IntoIterator<Item = Observation>, elapsed: Duration) {
         let mut previous = std::mem::take(&mut self.peers);
-        for Observation { id: run, heartbeat, announcement } in observations {
-            if run == self.me {
+        for Observation { id, heartbeat, announcement } in observations {
+            if id == self.me {
                 self.own = announcement;
                 continue;
             }
-            let key = (run.name, run.started_ms, run.gossip_address);
+            let key = (id.name, id.started_ms, id.gossip_address);
             let other = match previous.remove(&key) {
                 Some(mut other) => {
                     other.update(heartbeat, announcement, elapsed);
@@ -246,7 +246,7 @@ impl Roster {
 
     /// Returns what this node must announce to take its name back from a node that took it and then died. The new
     /// timestamp is later than that node's, so that node loses the conflict if it reappears.
-    pub(super) fn name_renewal(&self, wall_ms: u64) -> Option<(&Member, u64)> {
+    pub(super) fn announcement_to_retake_name(&self, wall_ms: u64) -> Option<(&Member, u64)> {
         let Announcement::Member(member, named_ms) = &self.own else { return None };
         let is_later = self.peers_with_same_name().any(|(candidate, _)| candidate.named_ms > *named_ms);
         let renewed = (member, self.next_name_timestamp(wall_ms));
@@ -336,7 +336,7 @@ impl PeerStatus {
 
     /// Returns whether the peer has been silent long enough to be declared dead.
     fn has_timed_out(&self) -> bool {
-        self.silent_for > SILENCE_MAX && self.listened_for >= LISTENED_MIN
+        self.silent_for > SILENCE_MAX && self.listened_for >= LISTENING_TIME_MIN
     }
 
     fn is_dead(&self) -> bool {

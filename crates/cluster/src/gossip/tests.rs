@@ -97,7 +97,7 @@ impl TestCluster {
         let address = socket.local_addr().unwrap();
         let seeds = vec![self.seed.get_or_init(|| address).to_string()];
         let config = GossipConfig { seeds, key, ..GossipConfig::new(me, self.clock.clone()) };
-        Gossip::start_filtered(config, socket, Some(network.filter(address))).await.unwrap()
+        Gossip::start_with_send_filter(config, socket, Some(network.filter(address))).await.unwrap()
     }
 }
 

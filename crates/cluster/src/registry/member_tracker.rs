@@ -103,7 +103,7 @@ impl MemberTracker {
     }
 
     /// Records that the process is running. A gap of half a lease or more between calls counts as a pause.
-    pub(crate) fn note_running(&mut self, now: Moment) {
+    pub(crate) fn record_process_running(&mut self, now: Moment) {
         if now.since(self.last_running) >= self.lease_ttl / 2 {
             self.pause_detected_at = Some(now);
         }
@@ -149,7 +149,7 @@ impl MemberTracker {
         // are missing. An entry at this node's own address does not count: it is from before a restart, and reappeared
         // because the registry lost writes.
         let is_replaced = me.is_some_and(|other| !is_self_listed && other.address != self.address);
-        if !is_replaced && self.is_held_back(now, &read, was_paused, is_self_listed) {
+        if !is_replaced && self.should_keep_previous_members(now, &read, was_paused, is_self_listed) {
             return ReadOutcome { members: self.members.clone(), proof: None, is_self_listed, has_changed };
         }
         self.members = read.clone();
@@ -158,7 +158,13 @@ impl MemberTracker {
         ReadOutcome { members: self.members.clone(), proof, is_self_listed, has_changed }
     }
 
-    fn is_held_back(&mut self, now: Moment, read: &Members, was_paused: bool, is_self_listed: bool) -> bool {
+    fn should_keep_previous_members(
+        &mut self,
+        now: Moment,
+        read: &Members,
+        was_paused: bool,
+        is_self_listed: bool,
+    ) -> bool {
         let mut owners = self.members.iter().filter(|member| member.takes_keys());
         let may_be_absent = |owner: &Member| was_paused && owner.name == self.name;
         let is_listed = |owner: &Member| {
@@ -352,9 +358,9 @@ mod tests {
     #[test]
     fn paused_node_accepts_its_own_removal_immediately() {
         let running = |tracker: &mut MemberTracker, to: Moment| {
-            tracker.note_running(start());
-            tracker.note_running(start() + MS(1000));
-            tracker.note_running(to);
+            tracker.record_process_running(start());
+            tracker.record_process_running(start() + MS(1000));
+            tracker.record_process_running(to);
         };
         let recovered_at = start() + MS(10_000);
         let mut tracker = tracker_with("abc");

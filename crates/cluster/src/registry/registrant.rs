@@ -112,7 +112,7 @@ impl<R: Registry> Registrant<R> {
         let mut tasks = JoinSet::new();
         tasks.spawn(RegistrationTask::new(shared.clone(), me).run());
         tasks.spawn(shared.clone().poll_members());
-        tasks.spawn(shared.clone().follow_hints());
+        tasks.spawn(shared.clone().read_members_on_change());
         Ok(Self { shared, _tasks: tasks })
     }
 }
@@ -140,7 +140,7 @@ impl<R: Registry> Membership for Registrant<R> {
         Box::pin(async {
             let requested_at = self.shared.clock.now();
             // On timeout, periodic polling picks up any change.
-            let _in_time = timeout(LOOK_TIME_MAX, self.shared.read_since(requested_at)).await;
+            let _in_time = timeout(LOOK_TIME_MAX, self.shared.ensure_members_read_after(requested_at)).await;
         })
     }
 
@@ -180,7 +180,7 @@ impl<R: Registry> RegistrantState<R> {
         let mut refused = None;
         loop {
             let requested_at = self.clock.now();
-            let delay = match self.read_since(requested_at).await {
+            let delay = match self.ensure_members_read_after(requested_at).await {
                 Ok(()) => {
                     if is_unavailable {
                         tracing::info!("{} is available again", self.registry_name);
@@ -207,7 +207,7 @@ impl<R: Registry> RegistrantState<R> {
     }
 
     /// Reads the members whenever the registry hints at a change.
-    async fn follow_hints(self: Arc<Self>) {
+    async fn read_members_on_change(self: Arc<Self>) {
         let mut backoff = self.backoff();
         let mut changes = self.changes.subscribe();
         loop {
@@ -225,7 +225,7 @@ impl<R: Registry> RegistrantState<R> {
                 _ = changes.changed() => Ok(()),
             };
             let read = match hinted {
-                Ok(()) => self.read_since(self.clock.now()).await,
+                Ok(()) => self.ensure_members_read_after(self.clock.now()).await,
                 failed => failed,
             };
             let delay = match read {
@@ -240,16 +240,16 @@ impl<R: Registry> RegistrantState<R> {
     }
 
     /// Reads all members, unless a read sent after `moment` has already succeeded.
-    async fn read_since(&self, moment: Moment) -> Result<(), RegistryError> {
+    async fn ensure_members_read_after(&self, moment: Moment) -> Result<(), RegistryError> {
         let mut tracker = self.tracker.lock().await;
         if tracker.last_read().is_some_and(|(sent, _)| *sent > moment) {
             return Ok(());
         }
         let sent = self.clock.now();
-        tracker.note_running(sent);
+        tracker.record_process_running(sent);
         let read = self.registry.read().await;
         let now = self.clock.now();
-        tracker.note_running(now);
+        tracker.record_process_running(now);
         let read = read?;
         let mut entry = self.entry.lock();
         if std::mem::take(&mut entry.was_lost) {

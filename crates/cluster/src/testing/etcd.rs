@@ -70,14 +70,14 @@ impl EtcdServer {
         let mut number = 0;
         let mut servers = [(); N].map(|()| {
             number += 1;
-            let [clients, peers] = free_addresses();
+            let [client_address, peer_address] = free_addresses();
             let name = format!("etcd-{number}");
             Self {
                 process: Process::new(),
                 tls: None,
                 name,
-                client_address: clients,
-                peer_address: peers,
+                client_address,
+                peer_address,
                 cluster: String::new(),
                 quota: None,
             }

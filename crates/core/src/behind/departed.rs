@@ -41,7 +41,7 @@ impl Node {
 
     /// Removes departed members from the journal once this node's slots no longer need them, so that a restart does not
     /// wait for them. Recoveries still query them.
-    pub(super) async fn forget_departed(&self, tracker: &ReplicaTracker) -> Result<(), Error> {
+    pub(super) async fn forget_departed_members(&self, tracker: &ReplicaTracker) -> Result<(), Error> {
         let (view, remembered) = (self.view(), tracker.records.members().unwrap_or_default());
         let (present, departed): (Vec<_>, Vec<_>) =
             remembered.into_iter().partition(|name| view.members().position(name).is_some());

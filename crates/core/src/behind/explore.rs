@@ -338,7 +338,7 @@ impl HorizonExplorer {
         let witness = Witness { has_released: case.released_by == Some(from), is_split: case.is_split };
         for (write, _) in world.records(from) {
             if witness.confirms_pending() {
-                check.add_pending([self.key.clone()]);
+                check.add_unflushed_keys([self.key.clone()]);
                 world.append(case.node, write, HeldAs::Owner);
             } else if !(check.prefers_own() && world.disks[case.node].records[write] == Some(HeldAs::Owner)) {
                 world.append(case.node, write, HeldAs::Replica);
@@ -389,9 +389,9 @@ impl HorizonExplorer {
 #[cfg_attr(debug_assertions, ignore = "takes ten seconds in a debug build; run `cargo xtask explore`")]
 fn dropped_marks_undo_no_write_and_planned_changes_lose_none() {
     for scope in [SecondWrite::SameKey, SecondWrite::SameGroup, SecondWrite::OtherGroup] {
-        let HorizonExplorer { seen, recoveries: gatherings, violations, .. } =
+        let HorizonExplorer { seen, recoveries, violations, .. } =
             HorizonExplorer::run(DisabledHorizonRule::Nothing, scope);
-        writeln!(stdout(), "horizons, {scope:?}: {} states, {gatherings} gatherings", seen.len()).unwrap();
+        writeln!(stdout(), "horizons, {scope:?}: {} states, {recoveries} gatherings", seen.len()).unwrap();
         assert_eq!(violations, BTreeSet::new());
         assert!(seen.iter().any(|world| world.dead_letter > 0), "the scope reaches no dead letter");
     }

@@ -68,7 +68,7 @@ impl AgeCheck {
     }
 
     /// Adds keys that a [`Witness`] confirmed as pending.
-    pub(super) fn add_pending(&mut self, keys: impl IntoIterator<Item = RecordKey>) {
+    pub(super) fn add_unflushed_keys(&mut self, keys: impl IntoIterator<Item = RecordKey>) {
         self.pending.extend(keys);
     }
 

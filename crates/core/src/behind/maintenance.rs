@@ -47,7 +47,8 @@ impl Node {
                     .into_iter()
                     .for_each(|recovery| drop(recoveries.spawn(recovery)));
             }
-            let delay = match self.run_replication_pass(tracker).await.and(self.forget_departed(tracker).await) {
+            let delay = match self.run_replication_pass(tracker).await.and(self.forget_departed_members(tracker).await)
+            {
                 // Nothing to do until the next event.
                 Ok(()) if tracker.is_settled(self.view().number()) => None,
                 Ok(()) => Some(RECHECK_DELAY),
@@ -171,7 +172,7 @@ impl Node {
     /// unflushed, because a claimer that was redirected here cannot tell.
     pub(crate) fn release_records(&self, slots: &SlotSet, claim: &SlotsClaim) {
         let Some(tracker) = self.replica_tracker().filter(|_| !slots.is_empty()) else { return };
-        self.stop_flushing_inactive(slots);
+        self.stop_flushing_inactive_slots(slots);
         let redirector = claim.redirected_by.as_ref().map(|(_, waiver)| waiver.last_active_term);
         tracker.forget_recoveries_before(claim.last_active_term.max(redirector.unwrap_or_default()), slots);
     }
@@ -190,7 +191,7 @@ impl Node {
     }
 
     /// Stops flushing the `slots` that this node is not active for. If they return, recovery restarts their flushes.
-    pub(crate) fn stop_flushing_inactive(&self, slots: &SlotSet) {
+    pub(crate) fn stop_flushing_inactive_slots(&self, slots: &SlotSet) {
         self.with_flush_order_lock(|| self.stop_flushing(&slots.difference(&self.active_slots())));
     }
 

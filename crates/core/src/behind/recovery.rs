@@ -43,7 +43,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const JOURNAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The dead letter reason for a recovered record that is too old to flush.
-const TOO_OLD: &str = "the write came back late and may already have been flushed and overwritten: check the origin, then retry or drop it";
+const TOO_OLD_TO_FLUSH_REASON: &str = "the write came back late and may already have been flushed and overwritten: check the origin, then retry or drop it";
 
 /// A recovery in progress for a set of slots and groups.
 pub(super) struct Recovery {
@@ -222,7 +222,7 @@ impl Node {
                 None => batches.push((is_past_startup, unrecovered, vec![group.name().clone()])),
             }
         }
-        self.publish_recovered(tracker, held.clone());
+        self.publish_recovered_slots(tracker, held.clone());
         batches.retain(|(_, slots, _)| !slots.is_empty());
         let (before, remembered) = (&tracker.previous_members, tracker.records.members());
         let present: BTreeSet<Arc<str>> = view.members().iter().map(|member| member.name.clone()).collect();
@@ -299,7 +299,7 @@ impl Node {
     }
 
     /// Marks the `slots` that every group has recovered in the claim state.
-    fn publish_recovered(&self, tracker: &ReplicaTracker, slots: SlotsByTerm) {
+    fn publish_recovered_slots(&self, tracker: &ReplicaTracker, slots: SlotsByTerm) {
         let (groups_opened, groups) = (tracker.groups_opened(), self.write_behind_groups());
         let without =
             |slots: SlotsByTerm, group: &Group| slots.difference(&tracker.unrecovered(group.name(), &slots).1);
@@ -423,7 +423,7 @@ impl Node {
                 let keys = records.iter().map(|sent| &sent.record.id.place);
                 let pending: Vec<RecordKey> = keys.filter(|key| is_pending(key)).cloned().collect();
                 tracker.with_recovery(id, |recovery| {
-                    recovery.age_check.add_pending(pending);
+                    recovery.age_check.add_unflushed_keys(pending);
                     recovery.age_check.add_horizon(name, horizon);
                 });
                 all_missing.extend(missing);
@@ -453,7 +453,7 @@ impl Node {
                     }
                     // The age check runs later, once the members have responded.
                     if !fetched.is_empty() {
-                        tracker.start_in_order(self.append_fetched(tracker, id, fetched)).await?;
+                        tracker.call_journal_in_order(self.append_fetched_records(tracker, id, fetched)).await?;
                     }
                     Ok::<(), Error>(())
                 };
@@ -475,7 +475,12 @@ impl Node {
     /// - If this node lost and regained a slot, skip its records, which a newer recovery fetches. Appending them
     ///   here could turn records that this node must now flush back into replicas.
     /// - If another node has the slot, store the records for it to fetch, but do not overwrite its replicas.
-    async fn append_fetched(&self, tracker: &ReplicaTracker, id: u64, mut fetched: Vec<Record>) -> Result<(), Error> {
+    async fn append_fetched_records(
+        &self,
+        tracker: &ReplicaTracker,
+        id: u64,
+        mut fetched: Vec<Record>,
+    ) -> Result<(), Error> {
         let (recovering, active) = (self.recovering_slots(tracker, id), self.active_slots());
         fetched.retain(|Record { id: RecordId { place, version }, .. }| {
             recovering.contains(place.slot)
@@ -509,7 +514,7 @@ impl Node {
         let terms = slots.pairs();
         // A cancelled fetch may still have an append queued. The journal runs operations in order, so this empty one
         // acts as a barrier.
-        tracker.start_in_order(async { tracker.records.discard(Vec::new()).await }).await?;
+        tracker.call_journal_in_order(async { tracker.records.discard(Vec::new()).await }).await?;
         for group in &groups {
             self.adopt_group_records(tracker, group, &terms, age_check).await?;
         }
@@ -521,14 +526,14 @@ impl Node {
                 let held = Arc::new(self.ownership().still_held(&terms));
                 tracker.records.take_up_in(group.name(), held).await
             };
-            tracker.start_in_order(take_up).await?;
+            tracker.call_journal_in_order(take_up).await?;
         }
         // A peer may have claimed a slot before the journal queued its records, so stop those flushes again.
-        self.stop_flushing_inactive(&held);
+        self.stop_flushing_inactive_slots(&held);
         tracker.recoveries.lock().retain(|recovery| recovery.id != id);
         let slots = slots.intersection(&self.ownership().still_held(&terms));
         tracker.mark_recovered(&groups, &slots);
-        self.publish_recovered(tracker, slots.clone());
+        self.publish_recovered_slots(tracker, slots.clone());
         tracker.pending_cleanup.lock().push(FinishedRecovery { sources: responded, groups: names, slots });
         Ok(())
     }
@@ -557,10 +562,12 @@ impl Node {
             if !old.is_empty() {
                 // Dead-lettering a key's newest record also covers its older ones.
                 let newest = old.chunk_by(|one, next| one.id.place == next.id.place).filter_map(<[Record]>::last);
-                records.bury(newest.map(|record| (record.id.clone(), TOO_OLD.into())).collect()).await?;
+                records
+                    .bury(newest.map(|record| (record.id.clone(), TOO_OLD_TO_FLUSH_REASON.into())).collect())
+                    .await?;
                 let count = old.len();
                 group.stats().dead_letters.add(count as u64);
-                tracing::warn!(group = %group.name(), count, "moved recovered writes to the dead letters: {TOO_OLD}");
+                tracing::warn!(group = %group.name(), count, "moved recovered writes to the dead letters: {TOO_OLD_TO_FLUSH_REASON}");
             }
             for record in &page {
                 group.adopt_record(record);

@@ -198,7 +198,7 @@ impl ReplicaTracker {
 
     /// Runs a journal `call`, holding `flush_order` during its first poll. The journal queues the operation in that
     /// poll, so operations are queued in the order in which they were decided.
-    pub(super) async fn start_in_order<T>(&self, call: impl Future<Output = T>) -> T {
+    pub(super) async fn call_journal_in_order<T>(&self, call: impl Future<Output = T>) -> T {
         let mut call = pin!(call);
         let immediate = {
             let _order = self.flush_order.lock();
@@ -310,7 +310,7 @@ impl ReplicaTracker {
     }
 
     /// Notes that member `name` has or may have replicas of `slot`.
-    pub(super) fn add_holder(&self, slot: Slot, name: &Arc<str>) {
+    pub(super) fn add_replica_holder(&self, slot: Slot, name: &Arc<str>) {
         let mut replicas = self.replicas.lock();
         let slot_holders = replicas.holders.entry(slot).or_default();
         if !slot_holders.contains(name) {

@@ -194,7 +194,7 @@ impl Node {
         for name in self.replica_candidates(tracker, &view, slot).into_iter().take(REPLICATE_ATTEMPTS_MAX) {
             match self.send_replicas(&name, &record.id.place.group, vec![record.clone()], Vec::new(), deadline).await {
                 Ok(()) => {
-                    tracker.add_holder(slot, &name);
+                    tracker.add_replica_holder(slot, &name);
                     replicas.outcome = ReplicaOutcome::Stored(name);
                     break;
                 }
@@ -202,7 +202,7 @@ impl Node {
                     tracing::debug!(to = %name, %error, "failed to replicate a write to a member");
                     tracker.mark_suspect(&name);
                     if may_have_applied(&error) {
-                        tracker.add_holder(slot, &name);
+                        tracker.add_replica_holder(slot, &name);
                         (replicas.outcome, replicas.has_unconfirmed) = (ReplicaOutcome::Unknown, true);
                     }
                 }
@@ -286,9 +286,9 @@ impl Node {
             }
             indexes.into_iter().for_each(|index| stored_by[index].push(name.clone()));
         }
-        tracker
-            .coverage
-            .note_marks(marks.iter().zip(&stored_by).map(|(mark, stored_by)| (mark.place.slot, &stored_by[..])));
+        tracker.coverage.note_flush_mark_holders(
+            marks.iter().zip(&stored_by).map(|(mark, stored_by)| (mark.place.slot, &stored_by[..])),
+        );
         let if_unreplicated = |(mark, stored_by): (&Mark, SmallVec<_>)| stored_by.is_empty().then(|| mark.clone());
         let unreplicated: Vec<Mark> = marks.iter().zip(stored_by).filter_map(if_unreplicated).collect();
         let Some(first) = unreplicated.first() else { return Ok(()) };

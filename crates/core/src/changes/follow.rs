@@ -22,7 +22,7 @@ const ROLE_TTL: Duration = Duration::from_secs(5);
 
 /// How many TTLs it takes to free a dead node's lock, if the service grants a longer TTL than requested. Consul takes
 /// two to expire the lock, and waits one more before granting it again.
-const COARSE_TTLS: u32 = 3;
+const SLOW_FAILOVER_TTLS: u32 = 3;
 
 /// The wait time of each attempt to acquire the primary lock. The attempt succeeds as soon as the lock is free.
 const PRIMARY_LOCK_WAIT: Duration = Duration::from_secs(2);
@@ -169,7 +169,7 @@ impl FeedFollower {
         lock: LockGuard,
         was_disconnected: bool,
     ) -> Result<Option<Option<LockGuard>>, LoadError> {
-        let gap = gap_max(lock.ttl());
+        let gap = missed_changes_time_max(lock.ttl());
         let overlap = if was_disconnected { RECONNECT_OVERLAP.max(gap) } else { gap };
         let (since, mut buffer, mut has_overlap) = (Instant::now(), ReplayBuffer::new(2 * gap), false);
         loop {
@@ -231,8 +231,8 @@ impl FeedFollower {
 
 /// Returns how long a failed primary may have been missing changes when its lock becomes free: the time to detect a
 /// dead feed plus the time for the lock to expire.
-fn gap_max(ttl: Duration) -> Duration {
-    SILENCE_MAX + if ttl > ROLE_TTL { ttl * COARSE_TTLS } else { ROLE_TTL }
+fn missed_changes_time_max(ttl: Duration) -> Duration {
+    SILENCE_MAX + if ttl > ROLE_TTL { ttl * SLOW_FAILOVER_TTLS } else { ROLE_TTL }
 }
 
 fn fail_if_closed(changed: Option<Result<Changed, LoadError>>) -> Result<Changed, LoadError> {

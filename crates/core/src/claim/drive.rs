@@ -90,7 +90,7 @@ pub(crate) async fn drive(node: Node) {
         node.process_claim_timers();
         let overdue = node.overdue_claims();
         if giving_up.is_empty() && !overdue.is_empty() {
-            giving_up.spawn(node.clone().take_over_overdue(overdue));
+            giving_up.spawn(node.clone().take_over_overdue_slots(overdue));
         }
         // Wait for the view change to finish. Under the old view, new members are unreachable and their replies would
         // be misread.
@@ -160,7 +160,7 @@ pub(crate) async fn drive(node: Node) {
             () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
             () = node.ownership().work.notified() => {}
             Some(remainder) = pushing.join_next() => {
-                remainder.into_iter().flatten().for_each(|remainder| drop(late.spawn(handoff::deliver_remainder(node.clone(), remainder))));
+                remainder.into_iter().flatten().for_each(|remainder| drop(late.spawn(handoff::deliver_remaining_entries(node.clone(), remainder))));
                 if late.is_empty() {
                     node.ownership().finish_handoffs();
                 }
@@ -220,7 +220,7 @@ async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt
                 node.ownership().distrust(&carried.distrusted.difference(&node.ownership().unclaimed()));
             }
             let is_dead_end = |(_, answer): &(SlotSet, ClaimResponse)| match answer {
-                ClaimResponse::Released { was_active: had } => !had,
+                ClaimResponse::Released { was_active } => !was_active,
                 ClaimResponse::Redirect { at, .. } => at == node.name(),
                 ClaimResponse::Refused { .. } => false,
             };
@@ -352,45 +352,45 @@ impl Node {
         // state too.
         self.import_write_state(&released, carried, now);
         let ClaimProgress {
-            activated: acts,
-            needs_reconciliation: were_left,
-            served_by_responder: heard,
+            activated,
+            needs_reconciliation,
+            served_by_responder,
             unaccounted,
-            to_purge: forgets,
-            intact: whole,
-            superseded: overtaken,
+            to_purge,
+            intact,
+            superseded,
             deferred: leaves,
-            is_refused: is_turned_down,
+            is_refused,
         } = self.ownership().handle_response(from, term, answers, fresh, now);
-        self.cancel_inherited_guards(&released.difference(&acts), carried);
+        self.cancel_inherited_guards(&released.difference(&activated), carried);
         if !leaves.is_empty() {
             tracing::info!(%from, slots = leaves.len(), "the peer does not list this node as a member yet: leaving the slots with their current holder");
             self.ownership().publish_phases(&leaves);
         }
-        if were_left {
+        if needs_reconciliation {
             self.block_until_reconciled(view.peers().map(|peer| peer.member().name.clone()).collect(), false, now);
         }
-        if !acts.is_empty() {
-            self.import_locks_and_proofs(&acts, &heard, carried, now);
+        if !activated.is_empty() {
+            self.import_locks_and_proofs(&activated, &served_by_responder, carried, now);
             self.ownership().inherit_leases(&unaccounted, now + self.hot_lease());
             if self.has_group_without_origin() && is_enabled(Rule::H1Pin) {
-                self.ownership().pin(&heard, term, now + handoff::PINNED_FOR);
+                self.ownership().pin(&served_by_responder, term, now + handoff::HANDOFF_HOLD_MAX);
             }
             // Strong groups load nothing while a claim is pending, so they have nothing to drop.
             let is_reading =
-                |slot: &Slot| self.ownership().phase(*slot) == SlotPhase::ReadOnly && !overtaken.contains(*slot);
-            let reads = forgets.iter().filter(is_reading).collect();
-            self.drop_slots_except(forgets.clone(), PurgeExemptions { proven: reads, intact: whole }).await;
-            self.ownership().mark_purged(&forgets);
-            self.ownership().publish_phases(&acts);
+                |slot: &Slot| self.ownership().phase(*slot) == SlotPhase::ReadOnly && !superseded.contains(*slot);
+            let reads = to_purge.iter().filter(is_reading).collect();
+            self.drop_slots_except(to_purge.clone(), PurgeExemptions { proven: reads, intact }).await;
+            self.ownership().mark_purged(&to_purge);
+            self.ownership().publish_phases(&activated);
             let (node, from) = (self.clone(), from.clone());
             tokio::spawn(async move {
-                let confirm = SlotCall::Confirm { term, slots: acts };
+                let confirm = SlotCall::Confirm { term, slots: activated };
                 // Best effort: the next claim of these slots implies the confirmation.
                 drop(node.call_peer(&from, confirm, Instant::now() + CLAIM_TIMEOUT).await);
             });
         }
-        if is_turned_down { ClaimAttempt::Refused } else { ClaimAttempt::Answered }
+        if is_refused { ClaimAttempt::Refused } else { ClaimAttempt::Answered }
     }
 
     /// Takes over the previous owner's locks in `slots`, and records whether it had proof that it owned them. If a
@@ -399,29 +399,29 @@ impl Node {
         &self,
         slots: &SlotSet,
         heard: &SlotSet,
-        ReleasedState { proven: vouched, locks, .. }: &ReleasedState,
+        ReleasedState { proven, locks, .. }: &ReleasedState,
         now: Moment,
     ) {
         if let Some(locks) = locks.as_ref().filter(|locks| self.has_plausible_fences(locks)) {
             // If a registry confirms owners, trust only a confirmed owner's list of locks. Otherwise another node may
             // have granted locks after it.
-            let is_trusted = |slot: &Slot| !self.uses_proofs() || vouched.contains(*slot);
+            let is_trusted = |slot: &Slot| !self.uses_proofs() || proven.contains(*slot);
             self.import_locks(&heard.iter().filter(is_trusted).collect(), locks, now);
         }
-        self.ownership().mark_release_proven(&vouched.intersection(slots), now);
+        self.ownership().mark_release_proven(&proven.intersection(slots), now);
     }
 
     /// Imports the leases, write guards and idempotency results of slots that this node is about to hold (C2).
     fn import_write_state(&self, slots: &SlotSet, carried: &ReleasedState, now: Moment) {
-        let ReleasedState { leased, leases_left, guards, write_outcomes: remembered, .. } = carried;
+        let ReleasedState { leased, leases_left, guards, write_outcomes, .. } = carried;
         self.ownership().inherit_leases(&leased.intersection(slots), now + *leases_left);
         self.keys_in_slots(slots, guards).for_each(|(group, key)| group.inherit_guard(key));
         // The list is newest first. Insert in reverse, so that the newest are evicted last.
-        for remembered in remembered.iter().rev() {
-            if slots.contains(Slot::of(&remembered.group, remembered.key.as_bytes()))
-                && let Ok(group) = self.group(&remembered.group)
+        for write_outcomes in write_outcomes.iter().rev() {
+            if slots.contains(Slot::of(&write_outcomes.group, write_outcomes.key.as_bytes()))
+                && let Ok(group) = self.group(&write_outcomes.group)
             {
-                group.import_write_outcome(remembered);
+                group.import_write_outcome(write_outcomes);
             }
         }
     }
@@ -512,7 +512,7 @@ impl Node {
             let view = self.view();
             view.members().iter().any(|member| member.takes_keys() && member.name != *self.name())
         };
-        self.ownership().wait_until(|ownership| !has_others() || !ownership.has_to_hand_over()).await;
+        self.ownership().wait_until(|ownership| !has_others() || !ownership.has_slots_to_hand_over()).await;
     }
 }
 

@@ -70,7 +70,7 @@ impl Node {
         let behind: SlotSet = slots.iter().filter(is_behind).collect();
         let (node, from, sent) = (self.clone(), from.clone(), self.clock().now());
         // Use a separate task, so that cancelling the request cannot leave the claims half done.
-        let claimed = tokio::spawn(async move { node.claim_contested((&from, sent), &behind, false).await });
+        let claimed = tokio::spawn(async move { node.claim_contested_slots((&from, sent), &behind, false).await });
         match claimed.await {
             Ok(outcome) if outcome.is_complete => Ok(()),
             Ok(_) | Err(_) => Err(not_yet()),

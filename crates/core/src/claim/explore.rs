@@ -250,7 +250,7 @@ impl ClaimModel {
     }
 
     fn claim_back(&self, state: &mut ClaimModelState, node: usize, is_unreachable: bool) -> Option<()> {
-        let ClaimModelNode { slot, view, is_down: is_gone, .. } = state.members[node];
+        let ClaimModelNode { slot, view, is_down, .. } = state.members[node];
         let released = match slot.role() {
             SlotRole::Released { .. } | SlotRole::GaveUp { to: Some(_), .. } => true,
             SlotRole::Claiming(claim) => {
@@ -258,7 +258,7 @@ impl ClaimModel {
             }
             _ => false,
         };
-        if is_gone || !released || !self.is_mine(node, view) || self.without == DisabledClaimRule::ClaimingBack {
+        if is_down || !released || !self.is_mine(node, view) || self.without == DisabledClaimRule::ClaimingBack {
             return None;
         }
         let term = self.next_term(state, node)?;
@@ -269,11 +269,11 @@ impl ClaimModel {
 
     /// Lets the owner discover that `from` serves or served the slot.
     fn reconcile(&self, state: &mut ClaimModelState, node: usize, from: usize) -> Option<()> {
-        let ClaimModelNode { slot, view, is_down: is_gone, .. } = state.members[node];
+        let ClaimModelNode { slot, view, is_down, .. } = state.members[node];
         let is_active = |slot: &SlotState| matches!(slot.role(), SlotRole::Active { .. });
         let other = state.members[from].slot;
         let acted = is_active(&other) || matches!(other.role(), SlotRole::Lost);
-        if is_gone || node == from || !is_active(&slot) || !acted || !self.is_mine(node, view) {
+        if is_down || node == from || !is_active(&slot) || !acted || !self.is_mine(node, view) {
             return None;
         }
         let term = self.next_term(state, node)?;
@@ -422,9 +422,8 @@ const OWNERS: [[usize; 3]; 5] = [[0, 0, 1], [0, 1, 1], [0, 1, 0], [0, 1, 2], [0,
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
 fn claims_are_exclusive_and_converge_on_the_owner() {
-    let states = SEARCH_BOUNDS.map(|scope| {
-        let explored =
-            OWNERS.map(|owners| explore(ClaimModel { owners, bounds: scope, without: DisabledClaimRule::Nothing }));
+    let states = SEARCH_BOUNDS.map(|bounds| {
+        let explored = OWNERS.map(|owners| explore(ClaimModel { owners, bounds, without: DisabledClaimRule::Nothing }));
         explored.map(|states| states.unwrap_or_else(|violation| panic!("{violation}"))).iter().sum::<usize>()
     });
     assert_eq!(states, [147_796, 18_416, 28_172], "the number of reachable states has changed");

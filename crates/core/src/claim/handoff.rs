@@ -35,7 +35,7 @@ pub(crate) const CONFIRM_WAIT: Duration = Duration::from_millis(200);
 /// How long a new owner may refuse to pass a slot on while it receives entries that have no origin to reload from. This
 /// allows about 200 MB on a gigabit link. The next owner's writes wait meanwhile. Entries that arrive after the slot
 /// has moved on are forwarded, but are lost if the slot moves back or the forwarding node leaves.
-pub(crate) const PINNED_FOR: Duration = Duration::from_secs(2);
+pub(crate) const HANDOFF_HOLD_MAX: Duration = Duration::from_secs(2);
 
 /// How many large values a claimer pulls concurrently.
 const PULL_CONCURRENCY_MAX: usize = 4;
@@ -83,7 +83,7 @@ pub(crate) struct HandoffRemainder {
 }
 
 /// Pushes the entries of all `handoffs` in one scan of each store. Returns the unfinished ones, to be
-/// [completed](deliver_remainder) without delaying later handoffs.
+/// [completed](deliver_remaining_entries) without delaying later handoffs.
 pub(crate) async fn push(node: Node, handoffs: Vec<Handoff>) -> Vec<HandoffRemainder> {
     let remainders = push_groups(&node, handoffs, |_| true).await;
     let (remaining, done): (Vec<HandoffRemainder>, Vec<HandoffRemainder>) =
@@ -96,14 +96,14 @@ pub(crate) async fn push(node: Node, handoffs: Vec<Handoff>) -> Vec<HandoffRemai
 async fn send_handoff_end(node: &Node, Handoff { to, term, slots, .. }: Handoff) {
     node.ownership().end_push(&slots, term);
     if let Err(error) = node.call_peer(&to, SlotCall::HandedOver { term, slots }, Instant::now() + CONFIRM_WAIT).await {
-        // The new owner stops waiting for entries after `PINNED_FOR` anyway.
+        // The new owner stops waiting for entries after `HANDOFF_HOLD_MAX` anyway.
         tracing::debug!(%to, %error, "the end of a handoff was not confirmed");
     }
 }
 
 /// Finishes a handoff for groups without an origin: has the claimer pull large values and retries failed pushes, for a
 /// limited time. The claimer may be paused or may not have seen the release yet.
-pub(crate) async fn deliver_remainder(
+pub(crate) async fn deliver_remaining_entries(
     node: Node,
     HandoffRemainder { mut handoff, mut large, mut needs_retry }: HandoffRemainder,
 ) {
@@ -120,7 +120,8 @@ pub(crate) async fn deliver_remainder(
             (handoff, needs_retry) = (remaining.handoff, remaining.needs_retry);
         }
         let to = &handoff.to;
-        let fetch = async |(group, key): (Group, Key)| (!group.trigger_pull(to, &key).await).then_some((group, key));
+        let fetch =
+            async |(group, key): (Group, Key)| (!group.make_owner_pull_value(to, &key).await).then_some((group, key));
         large = stream::iter(large).map(fetch).buffer_unordered(PULL_CONCURRENCY_MAX).filter_map(ready).collect().await;
         if (large.is_empty() && !needs_retry) || Instant::now() >= deadline {
             return send_handoff_end(&node, handoff).await;

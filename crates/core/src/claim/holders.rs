@@ -81,7 +81,7 @@ impl Node {
     }
 
     /// Takes over the slots of [overdue](Self::overdue_claims) claims without a release, unless a member holds them.
-    pub(super) async fn take_over_overdue(self, overdue: SlotSet) {
+    pub(super) async fn take_over_overdue_slots(self, overdue: SlotSet) {
         let ownership = self.ownership();
         let is_waited_for = |name: &str| {
             self.known_members().claim_failure(name).is_some() && ownership.is_claiming_from(|from| from == name)
@@ -89,7 +89,7 @@ impl Node {
         ownership.distrust(&overdue);
         let found = self.find_holders(&overdue, is_waited_for).await;
         // Check again, since a response or a new view may have arrived during the search.
-        ownership.activate_unanswered(&overdue.difference(&found).intersection(&self.overdue_claims()));
+        ownership.activate_unanswered_claims(&overdue.difference(&found).intersection(&self.overdue_claims()));
         if !found.is_empty() {
             // With `hot_lease` at zero the claims are immediately overdue again, so avoid spinning.
             sleep(CLAIM_BACKOFF_MIN).await;
@@ -168,7 +168,7 @@ impl ClaimTable {
     /// Returns the slots whose claims have timed out. The first claim after a start waits for `lease`. Other claims
     /// wait as long as `wait` specifies for their target, or forever if it returns `None`.
     pub(crate) fn overdue(&self, wait: impl Fn(&str) -> Option<Duration>, lease: Duration, now: Moment) -> SlotSet {
-        self.pending_where(|claim, from| {
+        self.slots_with_claim_where(|claim, from| {
             let wait = if claim.is_first { Some(lease) } else { wait(from) };
             wait.is_some_and(|wait| now >= claim.gained_at + wait)
         })
@@ -176,7 +176,7 @@ impl ClaimTable {
 
     /// Takes over those of `slots` that are still waiting for a response, and returns them.
     pub(crate) fn give_up(&mut self, slots: &SlotSet) -> SlotSet {
-        let given_up = self.pending_where(|_, _| true).intersection(slots);
+        let given_up = self.slots_with_claim_where(|_, _| true).intersection(slots);
         self.slots.change_all(&given_up, |_, entry| {
             entry.state.take_over();
         });

@@ -28,10 +28,10 @@ use crate::{
 };
 
 /// The longest time for which a peer's response confirms this node's membership: half the default `hot_lease`.
-const VALIDITY_MAX: Duration = Duration::from_millis(500);
+const CONFIRMATION_TTL_MAX: Duration = Duration::from_millis(500);
 
 /// The shortest time for which a response confirms membership, since busy peers respond slowly.
-const VALIDITY_MIN: Duration = Duration::from_millis(250);
+const CONFIRMATION_TTL_MIN: Duration = Duration::from_millis(250);
 
 /// How long a peer has to confirm the view. If none does, this node assumes a partition and keeps serving.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(50);
@@ -70,7 +70,7 @@ pub(crate) struct PeerContact {
 
 impl PeerContact {
     pub(crate) fn new() -> Self {
-        let validity = AtomicU64::new(nanos(VALIDITY_MAX));
+        let validity = AtomicU64::new(nanos(CONFIRMATION_TTL_MAX));
         Self { last: AtomicU64::new(Moment::NEVER.as_nanos()), validity, doubt_count: AtomicU64::new(0) }
     }
 
@@ -107,7 +107,7 @@ impl PeerContact {
 
     /// Shortens the validity of a confirmation to suit a group with this `hot_lease`.
     pub(crate) fn limit_to_lease(&self, lease: Duration) {
-        self.validity.fetch_min(nanos((lease / 2).max(VALIDITY_MIN)), Ordering::Relaxed);
+        self.validity.fetch_min(nanos((lease / 2).max(CONFIRMATION_TTL_MIN)), Ordering::Relaxed);
     }
 
     /// Records that a peer answered a request that was sent at `sent`.
@@ -311,7 +311,7 @@ impl Node {
         };
         // The member may have taken these slots while it could not reach this node, so no claim ever arrived. Stop
         // flushing their writes to the origin.
-        self.stop_flushing_inactive(&slots.intersection(&self.ownership().lost()));
+        self.stop_flushing_inactive_slots(&slots.intersection(&self.ownership().lost()));
         let view = self.view();
         let (mine, others): (Vec<Slot>, Vec<Slot>) = slots.iter().partition(|slot| view.is_mine(*slot, &[]));
         let is_theirs = |slot: &Slot| view.owner(*slot, &[]).is_some_and(|owner| owner.name == *from);
@@ -319,12 +319,12 @@ impl Node {
         self.known_members().record_held_slots(from, held, self.clock().now());
         let mine: SlotSet = mine.into_iter().collect();
         let was_partitioned = member_for.is_none_or(|time| time < REPORT_TTL || time == Duration::MAX);
-        let ReconcileOutcome { is_complete: is_all, is_premature: is_early, .. } =
-            self.claim_contested((from, sent), &mine, was_partitioned).await;
-        if !is_all {
+        let ReconcileOutcome { is_complete, is_premature, .. } =
+            self.claim_contested_slots((from, sent), &mine, was_partitioned).await;
+        if !is_complete {
             self.reconcile_later(from.clone());
         }
-        Ok(ReconcileStatus { is_member: member_for.is_some(), is_premature: is_early })
+        Ok(ReconcileStatus { is_member: member_for.is_some(), is_premature })
     }
 
     /// Claims the slots in `mine` from a peer that also served them, according to its reply to a request sent at
@@ -333,7 +333,7 @@ impl Node {
     /// If the peer was partitioned from this node, its side may have served any slot, including on a node that has
     /// since died. This node then starts a new term for its other slots too, and drops their entries unless the group
     /// has no origin.
-    pub(super) async fn claim_contested(
+    pub(super) async fn claim_contested_slots(
         &self,
         (from, sent): (&Arc<str>, Moment),
         mine: &SlotSet,
@@ -353,7 +353,7 @@ impl Node {
         });
         let slots = &outcome.claimed;
         // The other node may have flushed this node's records, and newer ones after them.
-        self.stop_flushing_inactive(mine);
+        self.stop_flushing_inactive_slots(mine);
         if !slots.is_empty() {
             tracing::info!(%from, slots = slots.len(), "claiming slots that another node also served");
             let dirty = slots.union(&outcome.renewed);
@@ -383,14 +383,14 @@ impl Node {
     async fn send_reconcile_request(&self, from: Arc<str>, wait: Duration) -> Result<ReconcileReport, ContactFailure> {
         let (view, sent) = (self.view(), self.clock().now());
         let is_theirs = |slot| view.owner(slot, &[]).is_some_and(|owner| owner.name == from);
-        let has_yours =
+        let served_your_slots =
             self.known_members().needs_overlap_notice(&from) && self.ownership().lost().iter().any(is_theirs);
-        let call = SlotCall::Reconcile { served_your_slots: has_yours, is_starting: self.ownership().is_starting() };
+        let call = SlotCall::Reconcile { served_your_slots, is_starting: self.ownership().is_starting() };
         match self.call_peer(&from, call, Instant::now() + wait).await {
             Ok(SlotReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }) => {
                 self.record_earlier_locks(&from, incarnation, earlier_locks);
-                if has_yours {
-                    self.known_members().mark_notified(&from);
+                if served_your_slots {
+                    self.known_members().mark_overlap_notice_sent(&from);
                 }
                 // Ignore the member's claims on slots that were handed to this node: they will be redirected here.
                 let slots = slots.difference(&self.ownership().acquired_by_release(&claimed));

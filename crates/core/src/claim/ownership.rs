@@ -153,7 +153,7 @@ impl SlotOwnership {
     /// Handles a view change by giving up every slot that this node no longer owns.
     ///
     /// Returns the newly owned slots. The caller must purge them from the stores and then [gain](Self::gain) them.
-    pub(crate) fn lose_all_but(
+    pub(crate) fn lose_unowned_slots(
         &self,
         is_owned: impl Fn(Slot) -> bool,
         is_member: impl Fn(&str) -> bool,
@@ -307,7 +307,7 @@ impl SlotOwnership {
     }
 
     /// Returns whether this node still holds an unclaimed slot or has an unfinished handoff.
-    pub(crate) fn has_to_hand_over(&self) -> bool {
+    pub(crate) fn has_slots_to_hand_over(&self) -> bool {
         // Check the slots first. A claim queues its handoff before unlocking `claims`, so once no slot is held, every
         // handoff is visible.
         if !self.claims.lock().held().is_empty() {
@@ -538,7 +538,7 @@ impl SlotOwnership {
     pub(crate) fn close_expired_windows(&self, now: Moment, all_warm: impl FnOnce()) {
         let mut claims = self.claims.lock();
         let warm = claims.close_expired_windows(now);
-        if !warm.is_empty() && !claims.is_any_warming() {
+        if !warm.is_empty() && !claims.has_open_handoff_window() {
             all_warm();
         }
         self.publish_locked(&mut claims, &warm);

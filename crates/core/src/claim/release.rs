@@ -39,13 +39,13 @@ impl Node {
         }
         // Check the proofs before releasing: they only cover slots that this node still serves.
         let proven = self.prove_release(&claim.slots, now);
-        let ReleaseOutcome { responses: mut answers, stopped: stops, to_hand_off: hands_over, distrusted, .. } =
+        let ReleaseOutcome { responses: mut answers, stopped, to_hand_off: hands_over, distrusted, .. } =
             self.ownership().handle_claim(claimer, claim, now);
         for (_, response) in &mut answers {
-            if let ClaimResponse::Redirect { waiver: given_up, .. } = response {
+            if let ClaimResponse::Redirect { waiver, .. } = response {
                 // Include the incarnation, since this node cannot speak for its earlier runs.
-                given_up.last_active_term =
-                    given_up.last_active_term.max(Version::new(HybridTime::default(), self.identity().incarnation()));
+                waiver.last_active_term =
+                    waiver.last_active_term.max(Version::new(HybridTime::default(), self.identity().incarnation()));
             }
         }
         // Peers may still serve copies that this node leased to them before it restarted. The claimer's writes must
@@ -54,13 +54,13 @@ impl Node {
         if now < earlier_leases_end {
             self.ownership().inherit_leases(&hands_over, earlier_leases_end);
         }
-        if !stops.is_empty() {
+        if !stopped.is_empty() {
             // Once the claimer has the response, no flight of these slots may cache its result here.
-            self.groups().iter().for_each(|group| group.detach(&stops));
-            self.redirect_lock_waiters(|slot| stops.contains(slot));
+            self.groups().iter().for_each(|group| group.detach(&stopped));
+            self.redirect_lock_waiters(|slot| stopped.contains(slot));
         }
         // Include slots that this node had already stopped serving: it was still flushing their writes to the origin.
-        self.release_records(&stops.union(&hands_over), claim);
+        self.release_records(&stopped.union(&hands_over), claim);
         if !hands_over.is_empty() {
             tracing::info!(to = %claimer, slots = hands_over.len(), "released slots");
         }
@@ -71,7 +71,7 @@ impl Node {
         let mut locks = CarriedLocks::default();
         for (slots, response) in answers.iter().filter(is_released) {
             self.export_locks(slots, &mut room, &mut locks);
-            self.groups().iter().for_each(|group| group.export_uncacheable(slots, &mut released_state, &mut room));
+            self.groups().iter().for_each(|group| group.export_uncacheable_keys(slots, &mut released_state, &mut room));
             // If this node no longer held the slots, another node may have served them since, so the proof does not
             // apply.
             if *response == (ClaimResponse::Released { was_active: true }) {

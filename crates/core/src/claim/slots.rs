@@ -200,20 +200,25 @@ struct SlotIndexKeys {
 
 impl SlotIndexKeys {
     fn from_entry(entry: &SlotEntry) -> Self {
-        let SlotEntry { state, is_mine, published: shown, gained_at: gained, is_first, pending_purges: dirty, .. } =
-            *entry;
+        let SlotEntry { state, is_mine, published, gained_at, is_first, pending_purges, .. } = *entry;
         let held_term = entry.held_term();
         let taken_by = match state.role() {
             SlotRole::Released { to } | SlotRole::GaveUp { to: Some(to), .. } if is_mine => Some(*to),
             _ => None,
         };
         let is_late = matches!(state.role(), SlotRole::Claiming(claim) if claim.is_late);
-        let pending =
-            |(from, request)| PendingClaim { from, request, gained_at: gained, is_first, is_dirty: dirty > 0, is_late };
+        let pending = |(from, request)| PendingClaim {
+            from,
+            request,
+            gained_at,
+            is_first,
+            is_dirty: pending_purges > 0,
+            is_late,
+        };
         Self {
             is_held: held_term.is_some(),
             is_lost: matches!(state.role(), SlotRole::Lost),
-            is_served: shown == SlotPhase::Active,
+            is_served: published == SlotPhase::Active,
             has_records: held_term == Some(entry.recovered_term),
             taken_by,
             claim: state.pending_request().map(pending),

@@ -15,7 +15,7 @@ const HOPS_MAX: u8 = 8;
 
 /// How many times a claim is sent on to a member that says it has just released the slot. If the slot went to a node
 /// that has died, the claimer would otherwise keep asking forever.
-const TRAILS_MAX: u8 = 3;
+const RELEASER_REDIRECTS_MAX: u8 = 3;
 
 /// One node's claim state for one slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -41,9 +41,13 @@ struct UnconfirmedRelease {
 impl UnconfirmedRelease {
     /// Returns whether the node that was sent this release may have gone on to serve the slot. That is so if it reports
     /// serving in this term or a later one, or if it has restarted and cannot remember.
-    fn may_be_used(&self, ClaimWaiver { until, last_active_term: acted }: ClaimWaiver, incarnation: u32) -> bool {
+    fn recipient_may_have_served(
+        &self,
+        ClaimWaiver { until, last_active_term }: ClaimWaiver,
+        incarnation: u32,
+    ) -> bool {
         let has_restarted = ![0, self.term.incarnation()].contains(&incarnation) && self.term < until;
-        self.term <= acted || has_restarted
+        self.term <= last_active_term || has_restarted
     }
 }
 
@@ -186,8 +190,8 @@ impl SlotState {
         };
         match previous.or(known) {
             Some(from) => {
-                let other = known.filter(|known| *known != from);
-                self.claim(OutgoingClaim { first: from, from, fallback: other, ..OutgoingClaim::NEW }, term);
+                let fallback = known.filter(|known| *known != from);
+                self.claim(OutgoingClaim { first: from, from, fallback, ..OutgoingClaim::NEW }, term);
                 true
             }
             None => {
@@ -224,7 +228,7 @@ impl SlotState {
     }
 
     /// Returns whether this node is claiming the slot from `at`, or already knows that it went there.
-    pub(crate) fn is_known_at(&self, at: NodeId) -> bool {
+    pub(crate) fn expects_slot_at(&self, at: NodeId) -> bool {
         match self.role {
             SlotRole::Claiming(OutgoingClaim { first, from, .. }) => first == at || from == at,
             SlotRole::Released { to } | SlotRole::GaveUp { to: Some(to), .. } => to == at,
@@ -253,8 +257,9 @@ impl SlotState {
         {
             // If that node may have served the slot since this node released it, its confirmation was lost. Treat the
             // release as confirmed, because the data kept here may be outdated.
-            self.unconfirmed
-                .take_if(|unconfirmed| unconfirmed.to == node && unconfirmed.may_be_used(waiver, incarnation));
+            self.unconfirmed.take_if(|unconfirmed| {
+                unconfirmed.to == node && unconfirmed.recipient_may_have_served(waiver, incarnation)
+            });
         }
         // The node that this one last released the slot to may have dropped its claim since. Then nobody holds the
         // slot, and this node can release it to the new claimer.
@@ -321,17 +326,12 @@ impl SlotState {
 
     /// Returns the target and request of the pending claim, if any.
     pub(crate) fn pending_request(&self) -> Option<(NodeId, ClaimRequest)> {
-        let SlotRole::Claiming(OutgoingClaim { from, redirected_by: gave_up, is_polite, .. }) = self.role else {
+        let SlotRole::Claiming(OutgoingClaim { from, redirected_by, is_polite, .. }) = self.role else {
             return None;
         };
         Some((
             from,
-            ClaimRequest {
-                term: self.term,
-                last_active_term: self.last_active_term,
-                redirected_by: gave_up,
-                is_polite,
-            },
+            ClaimRequest { term: self.term, last_active_term: self.last_active_term, redirected_by, is_polite },
         ))
     }
 
@@ -352,7 +352,7 @@ impl SlotState {
         if let (ClaimDecision::Redirect { waiver, .. }, Some(unconfirmed)) = (response, self.unconfirmed) {
             // Older Larder versions do not report their incarnation.
             let is_unused = waiver.last_active_term != Version::ZERO
-                && !unconfirmed.may_be_used(waiver, waiver.last_active_term.incarnation());
+                && !unconfirmed.recipient_may_have_served(waiver, waiver.last_active_term.incarnation());
             claim.is_returned |= unconfirmed.to == from && unconfirmed.was_active && is_unused;
         }
         match response {
@@ -423,7 +423,7 @@ impl SlotState {
         }
         let SlotRole::Claiming(claim) = &mut self.role else { return false };
         claim.trails = claim.trails.saturating_add(1);
-        claim.trails <= TRAILS_MAX && self.redirect(releaser)
+        claim.trails <= RELEASER_REDIRECTS_MAX && self.redirect(releaser)
     }
 
     /// Returns whether this node served and released the slot, and the release is still unconfirmed.

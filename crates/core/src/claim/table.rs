@@ -309,13 +309,13 @@ impl ClaimTable {
         now: Moment,
     ) -> ReconcileOutcome {
         let (from, is_starting) = (self.nodes.id(from), self.reconciliation.is_starting());
-        let (mut reclaimed, mut is_all, mut is_early) = (SlotSet::default(), true, false);
+        let (mut reclaimed, mut is_complete, mut is_premature) = (SlotSet::default(), true, false);
         let names = &self.nodes;
         self.slots.change_all(slots, |slots, entry| {
             // The slot arrived after the request was sent, so the report may be stale. It came either from this peer or
             // through a third node; in the second case the peer must be asked again.
             if let Some(window) = entry.handoff().filter(|window| window.until >= asked + HANDOFF_TIME) {
-                (is_all, is_early) = (is_all && window.from == from, is_early || window.from != from);
+                (is_complete, is_premature) = (is_complete && window.from == from, is_premature || window.from != from);
                 return;
             }
             // When several nodes start together, the one with the smallest name keeps the slots.
@@ -329,16 +329,11 @@ impl ClaimTable {
                 (entry.quiet_until, entry.quiet_before) = (now + QUIET_PERIOD, entry.quiet_until);
                 reclaimed = reclaimed.union(slots);
             }
-            let is_known = entry.state.is_known_at(from);
-            is_all &= is_known;
-            is_early |= !is_known && entry.state.is_claiming();
+            let is_known = entry.state.expects_slot_at(from);
+            is_complete &= is_known;
+            is_premature |= !is_known && entry.state.is_claiming();
         });
-        ReconcileOutcome {
-            claimed: reclaimed,
-            renewed: SlotSet::default(),
-            is_complete: is_all,
-            is_premature: is_early,
-        }
+        ReconcileOutcome { claimed: reclaimed, renewed: SlotSet::default(), is_complete, is_premature }
     }
 
     /// Records that the stores have purged their entries for `slots`.
@@ -414,7 +409,7 @@ impl ClaimTable {
 
     /// Returns the slots whose pending claim matches `predicate`. Skips slots that their holder is allowed to keep, and
     /// slots whose old entries this node has yet to drop.
-    pub(super) fn pending_where(&self, predicate: impl Fn(&PendingClaim, &str) -> bool) -> SlotSet {
+    pub(super) fn slots_with_claim_where(&self, predicate: impl Fn(&PendingClaim, &str) -> bool) -> SlotSet {
         let waits = |claim: &PendingClaim| !claim.is_dirty && !claim.request.is_polite;
         self.slots.claims.union_where(|claim| waits(claim) && predicate(claim, self.nodes.name_ref(claim.from)))
     }
@@ -422,8 +417,9 @@ impl ClaimTable {
     /// Allows reads of slots whose claim has waited for [`CLAIM_WAIT`] or whose previous owner has departed. Returns
     /// those slots.
     pub(crate) fn mark_late_claims(&mut self, has_departed: impl Fn(&str) -> bool, now: Moment) -> SlotSet {
-        let late = self
-            .pending_where(|claim, from| !claim.is_late && (now >= claim.gained_at + CLAIM_WAIT || has_departed(from)));
+        let late = self.slots_with_claim_where(|claim, from| {
+            !claim.is_late && (now >= claim.gained_at + CLAIM_WAIT || has_departed(from))
+        });
         self.slots.change_all(&late, |_, entry| {
             entry.state.mark_late();
         });
@@ -466,20 +462,23 @@ impl ClaimTable {
         let entry = self.slots.get(slot);
         let SlotEntry {
             state,
-            gained_at: gained,
+            gained_at,
             is_first,
-            handoff_window: warms,
-            pending_purges: dirty,
+            handoff_window,
+            pending_purges,
             grace_until: grace,
-            leased_until: lent,
-            retained: kept,
+            leased_until,
+            retained,
             ..
         } = entry;
         let tenths = |time: Duration| (time.as_millis() + 50) / 100;
-        let claimed_for = state.pending_request().map(|_| tenths(now.since(*gained)).min(10));
+        let claimed_for = state.pending_request().map(|_| tenths(now.since(*gained_at)).min(10));
         let grace = grace.map(|until| tenths(until.since(now)));
-        let (warms, kept) = (warms.map(|window| window.from), kept.map(|(term, _)| term));
-        format!("{state:?}{claimed_for:?}{is_first}{dirty}{grace:?}{warms:?}{kept:?}{}", tenths(lent.since(now)))
+        let (handoff_window, retained) = (handoff_window.map(|window| window.from), retained.map(|(term, _)| term));
+        format!(
+            "{state:?}{claimed_for:?}{is_first}{pending_purges}{grace:?}{handoff_window:?}{retained:?}{}",
+            tenths(leased_until.since(now))
+        )
     }
 }
 
@@ -533,15 +532,15 @@ mod tests {
         let requests = b.claims_to_send();
         let [(to, request)] = &requests[..] else { panic!("{requests:?}") };
         assert_eq!((&**to, request.slots.len()), ("a", 6_384));
-        let ReleaseOutcome { responses: answers, stopped: stops, to_hand_off: hands_over, .. } =
+        let ReleaseOutcome { responses, stopped, to_hand_off, .. } =
             a.handle_claim(&name("b"), request, Moment::default());
         assert!(
-            matches!(&answers[..], [(slots, ClaimResponse::Released { was_active: true })] if slots.len() == 6_384)
+            matches!(&responses[..], [(slots, ClaimResponse::Released { was_active: true })] if slots.len() == 6_384)
         );
-        assert_eq!((stops.len(), hands_over.len()), (6_384, 6_384));
+        assert_eq!((stopped.len(), to_hand_off.len()), (6_384, 6_384));
         assert_eq!((count(&a, SlotPhase::Active), count(&a, SlotPhase::Inactive)), (10_000, 6_384));
         assert_eq!(a.likely_holder(Slot::new(SLOT_COUNT - 1).unwrap()), Some(name("b")));
-        let answered = b.handle_response(&name("a"), request.term, answers, version(9), Moment::default());
+        let answered = b.handle_response(&name("a"), request.term, responses, version(9), Moment::default());
         assert_eq!((answered.activated.len(), count(&b, SlotPhase::Active)), (6_384, 6_384));
         assert!(b.claims_to_send().is_empty());
     }
@@ -572,9 +571,9 @@ mod tests {
         let start = Moment::default();
         change_view(&mut b, "b", Some(SLOT_COUNT), 10_000, 2);
         let [(_, request)] = &b.claims_to_send()[..] else { panic!("it claims from a") };
-        let ReconcileOutcome { claimed: reclaimed, is_complete: is_all, .. } =
+        let ReconcileOutcome { claimed: reclaimed, is_complete, .. } =
             b.reconcile(&request.slots, (&c, start), version(3), start);
-        assert_eq!((reclaimed.len(), is_all), (0, false), "it is still claimed from a");
+        assert_eq!((reclaimed.len(), is_complete), (0, false), "it is still claimed from a");
         assert!(
             b.reconcile(&request.slots, (&a, start), version(3), start).is_complete,
             "the pending claim already goes to a"
@@ -588,9 +587,9 @@ mod tests {
         let early = b.reconcile(&request.slots, (&c, asked), version(10), received_at);
         assert_eq!((early.claimed.len(), early.is_premature), (0, true), "a may have got them from c meanwhile");
         let asked_again = received_at + Duration::from_millis(1);
-        let ReconcileOutcome { claimed: reclaimed, is_complete: is_all, .. } =
+        let ReconcileOutcome { claimed: reclaimed, is_complete, .. } =
             b.reconcile(&request.slots, (&c, asked_again), version(10), asked_again);
-        assert_eq!((reclaimed.len(), is_all), (6_384, true));
+        assert_eq!((reclaimed.len(), is_complete), (6_384, true));
     }
 
     #[test]
@@ -709,7 +708,7 @@ mod tests {
                     && claims.claim_back(|_| true, version(20), later).is_empty()
             );
             assert!(claims.claims_to_send().is_empty() && !claims.is_claiming() && !claims.has_slots_to_claim_back());
-            assert!(claims.lost().is_empty() && !claims.held().is_empty() && !claims.is_any_warming());
+            assert!(claims.lost().is_empty() && !claims.held().is_empty() && !claims.has_open_handoff_window());
             assert_eq!((claims.next_deadline(), claims.slots.lookups.get() - visits), (None, 0));
         }
         assert_eq!(b.recovered(), b.held());

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    handoff::PINNED_FOR,
+    handoff::HANDOFF_HOLD_MAX,
     state::SlotRole,
     table::{CLAIM_WAIT, ClaimTable, HANDOFF_TIME},
 };
@@ -28,7 +28,7 @@ pub(crate) struct RelayRoute {
 
 impl ClaimTable {
     /// Returns whether any handoff window is open.
-    pub(crate) fn is_any_warming(&self) -> bool {
+    pub(crate) fn has_open_handoff_window(&self) -> bool {
         !self.slots.handoff_windows.is_empty()
     }
 
@@ -109,14 +109,17 @@ impl ClaimTable {
     /// A node normally drops its entries for a slot that it gains, but the member is waiting for these. So this node
     /// keeps them and [asks for the slots back](Self::claim_back). Requests wait meanwhile.
     pub(crate) fn expect_back(&mut self, gained: &SlotSet, is_member: impl Fn(&str) -> bool, now: Moment) -> SlotSet {
-        let pinned =
-            self.slots.retained.union_where(|until| now + HANDOFF_TIME < *until + PINNED_FOR).intersection(gained);
+        let pinned = self
+            .slots
+            .retained
+            .union_where(|until| now + HANDOFF_TIME < *until + HANDOFF_HOLD_MAX)
+            .intersection(gained);
         let (names, mut expected) = (&self.nodes, SlotSet::default());
         self.slots.change_all(&pinned, |slots, entry| {
             if entry.is_pushing
                 && matches!(entry.state.role(), SlotRole::Released { to } if is_member(names.name_ref(*to)))
             {
-                (entry.is_mine, entry.grace_until) = (true, Some(now + PINNED_FOR + CLAIM_WAIT));
+                (entry.is_mine, entry.grace_until) = (true, Some(now + HANDOFF_HOLD_MAX + CLAIM_WAIT));
                 expected = expected.union(slots);
             }
         });

@@ -68,8 +68,8 @@ pub(super) struct Alarm {
 
 impl Alarm {
     pub(super) fn new() -> Arc<Self> {
-        let (at, has_task) = (AtomicU64::new(NEVER), Mutex::default());
-        Arc::new(Self { start: Instant::now(), fires_at: at, has_task, rescheduled: Notify::new() })
+        let (fires_at, has_task) = (AtomicU64::new(NEVER), Mutex::default());
+        Arc::new(Self { start: Instant::now(), fires_at, has_task, rescheduled: Notify::new() })
     }
 
     /// Returns whether the alarm will fire for this shard by `deadline`.

@@ -202,10 +202,10 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
     pub fn join(&self, key: &Key, deadline: Instant) -> JoinOutcome<T> {
         let hash = self.0.hash(key);
         let mut locked = self.0.lock_shard(hash);
-        let FlightShardState { rows, next_id, flight_count: flights, .. } = &mut *locked;
+        let FlightShardState { rows, next_id, flight_count, .. } = &mut *locked;
         let (row, state) = match rows.find(hash, key) {
             Some(found) => found,
-            None if *flights >= SHARD_FLIGHTS_MAX => return JoinOutcome::Full,
+            None if *flight_count >= SHARD_FLIGHTS_MAX => return JoinOutcome::Full,
             None => rows.add(hash, key, |key| self.0.hash(key)),
         };
         let epoch = self.0.seal_epoch();
@@ -215,7 +215,7 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         let is_cleared = state.has_room();
         let id = FlightId(*next_id);
         *next_id += 1;
-        *flights += 1;
+        *flight_count += 1;
         let flight = Arc::new(Flight {
             table: self.0.clone(),
             key: key.clone(),
@@ -437,7 +437,7 @@ impl<T> Flight<T> {
     #[inline]
     fn finish(&self, mut locked: MutexGuard<'_, FlightShardState<T>>, result: Option<T>) {
         let has_result = result.is_some();
-        let FlightShardState { rows, flight_count: flights, .. } = &mut *locked;
+        let FlightShardState { rows, flight_count, .. } = &mut *locked;
         let Some(state) = rows.get_mut(self.row) else { return };
         // Publish the result before removing the flight, so that a caller that finds no flight finds the value in the
         // store.
@@ -446,7 +446,7 @@ impl<T> Flight<T> {
             completion.result = Some(result);
             std::mem::take(&mut completion.wakers)
         };
-        *flights -= 1;
+        *flight_count -= 1;
         if let Some(next) = state.finish(self.id, has_result, self.table.seal_epoch()) {
             next.is_cleared.store(true, Ordering::Release);
             next.leader.wake();

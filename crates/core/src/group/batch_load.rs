@@ -26,7 +26,7 @@ impl Group {
 
     /// Like [`load`](Self::load), but serves several flights with one origin request.
     async fn run_batch_load(self, batch: Vec<PendingLoad>) {
-        let conditions = self.batch_conditions().await;
+        let conditions = self.batch_load_conditions().await;
         let (mut ready, mut verdict) = (Vec::with_capacity(batch.len()), BreakerVerdict::Load);
         for pending in batch {
             match self.admit_to_batch(pending, &conditions) {
@@ -54,7 +54,7 @@ impl Group {
         let latest_deadline = || ready.iter().filter_map(|(_, pending)| pending.leader().deadline()).max();
         let permit = tokio::select! {
             permit = self.acquire_flight_permit(verdict, latest_deadline) => permit,
-            () = all_abandoned(&ready) => return,
+            () = wait_until_batch_abandoned(&ready) => return,
         };
         ready.retain(|(_, pending)| pending.leader().keep_alive());
         if ready.is_empty() {
@@ -88,7 +88,7 @@ impl Group {
     }
 }
 
-async fn all_abandoned(batch: &[(AdmittedLoad, PendingLoad)]) {
+async fn wait_until_batch_abandoned(batch: &[(AdmittedLoad, PendingLoad)]) {
     for (_, pending) in batch {
         pending.leader().abandoned().await;
     }

@@ -101,13 +101,13 @@ impl Group {
         stats.dead_letters.add(letter_count);
         // Invalidate last. While the record exists, a get would cache it again.
         for key in rejected {
-            self.invalidate_rejected(key).await;
+            self.invalidate_rejected_key(key).await;
         }
         Ok(())
     }
 
     /// Invalidates a key on all nodes because the origin did not accept the cached value.
-    async fn invalidate_rejected(&self, key: Key) {
+    async fn invalidate_rejected_key(&self, key: Key) {
         let invalidate = PeerWrite {
             group: self.name().clone(),
             key,

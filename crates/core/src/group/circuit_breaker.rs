@@ -295,8 +295,8 @@ impl BreakerState {
         if keys.len() == OUTAGE_KEYS_MIN && now - *since >= OUTAGE_AFTER {
             let next = now + backoff(0, PROBE_BACKOFF_MAX, &mut self.random);
             tracing::warn!(%error, "the origin is unavailable: probing until it responds");
-            let (unfailed, failed) = (ProbeSchedule { count: 0, next: now }, ProbeSchedule { count: 1, next });
-            self.outage = Some(OriginOutage { fresh_keys: unfailed, failed_keys: failed, error: error.clone() });
+            let (fresh_keys, failed_keys) = (ProbeSchedule { count: 0, next: now }, ProbeSchedule { count: 1, next });
+            self.outage = Some(OriginOutage { fresh_keys, failed_keys, error: error.clone() });
         }
     }
 

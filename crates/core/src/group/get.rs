@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::{
     Answer, GET_MANY_MAX, Group, GroupInner, JoinedFlight, Outcome, ROUTE_TRIES_MAX, TIMEOUT_MAX,
-    admission::PendingLoad, load::LoadRole, owner_unstable_error, split_join,
+    admission::PendingLoad, load::LoadRole, owner_unstable_error, split_join_outcome,
 };
 use crate::{
     Error, ErrorKind, Key, Moment,
@@ -54,8 +54,8 @@ impl Group {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let mut joined = match self.join_flight(key, deadline) {
             Ok(GetProgress::InFlight(joined)) => joined,
-            Ok(GetProgress::Done(answer)) => return self.count_result(answer),
-            Err(error) => return self.count_result(Err(error)),
+            Ok(GetProgress::Done(answer)) => return self.count_get_result(answer),
+            Err(error) => return self.count_get_result(Err(error)),
         };
         if !self.0.settings.has_soft_timeout()
             && let Some(answer) = self.wait_for_success(&mut joined).await
@@ -63,7 +63,7 @@ impl Group {
             return Ok(answer);
         }
         // Boxed so that the slow path's timers do not enlarge every caller's future.
-        self.count_result(Box::pin(self.fetch_with_reroute(key, Some(joined), deadline)).await)
+        self.count_get_result(Box::pin(self.fetch_with_reroute(key, Some(joined), deadline)).await)
     }
 
     /// Joins or starts the key's flight to the origin or the owner. Returns the answer directly if there is nothing to
@@ -139,7 +139,7 @@ impl Group {
                     Err(error) => Err(error),
                 },
             };
-            answers.push(self.count_result(answer));
+            answers.push(self.count_get_result(answer));
         }
         Ok(answers)
     }
@@ -160,7 +160,7 @@ impl Group {
                     if let Some(answer) = self.authoritative_answer(&key, slot) {
                         return Ok(GetProgress::Done(Ok(answer)));
                     }
-                    let (leader, joined) = split_join(self.0.loads.join(&key, deadline))?;
+                    let (leader, joined) = split_join_outcome(self.0.loads.join(&key, deadline))?;
                     batch.extend(leader.map(|leader| PendingLoad::new(leader, key.clone(), slot)));
                     joined
                 }
@@ -222,7 +222,7 @@ impl Group {
         answer
     }
 
-    fn count_result(&self, answer: Result<Answer, Error>) -> Result<Answer, Error> {
+    fn count_get_result(&self, answer: Result<Answer, Error>) -> Result<Answer, Error> {
         match answer {
             Ok(answer) => Ok(self.count_answer(answer)),
             Err(error) => {

@@ -40,7 +40,7 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum HandoffItem {
     /// An entry that is small enough to push.
     Entry(PushedEntry),
-    /// The key and size of a large value that the new owner must [pull](Group::trigger_pull).
+    /// The key and size of a large value that the new owner must [pull](Group::make_owner_pull_value).
     Large(Key, usize),
 }
 
@@ -97,7 +97,7 @@ impl Group {
     }
 
     /// Drops the entries that other nodes own. Used when no handoff takes place.
-    pub(crate) fn drop_unowned(&self, view: &View) {
+    pub(crate) fn drop_unowned_entries(&self, view: &View) {
         // Entries do not record their position on the groupcache ring, so with that ring all are dropped.
         self.0.store.drop_slots(|slot| !view.has_slots() || !view.is_mine(slot, &[]));
     }
@@ -134,7 +134,7 @@ impl Group {
     /// Transfers a value that is too large to push. This node sends the new owner a get, which misses there and makes
     /// it fetch the value from here. Follows redirects if the slot has moved again. Returns `false` if the caller
     /// should retry.
-    pub(crate) async fn trigger_pull(&self, owner: &str, key: &Key) -> bool {
+    pub(crate) async fn make_owner_pull_value(&self, owner: &str, key: &Key) -> bool {
         let (mut owner, deadline) = (Arc::from(owner), Instant::now() + PULL_TIMEOUT);
         for _ in 0..ROUTE_TRIES_MAX {
             let Some(peer) = self.0.node.link_to(&owner) else { return false };
@@ -163,7 +163,7 @@ impl Group {
     /// such a group, `false` asks the sender to retry.
     pub(crate) async fn handle_push(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> bool {
         let count = entries.len();
-        let unaccepted = self.store_pushed(from, term, entries);
+        let unaccepted = self.store_pushed_entries(from, term, entries);
         if self.has_origin() {
             count == 0 || unaccepted.len() < count
         } else {
@@ -172,7 +172,7 @@ impl Group {
     }
 
     /// Stores pushed entries. Returns the entries whose slots this node does not currently accept.
-    fn store_pushed(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> Vec<PushedEntry> {
+    fn store_pushed_entries(&self, from: &str, term: Version, entries: Vec<PushedEntry>) -> Vec<PushedEntry> {
         let GroupInner { node, loads, stats, .. } = &*self.0;
         let as_of = self.now();
         let mut unaccepted = Vec::new();
@@ -239,11 +239,11 @@ impl Group {
     /// retried.
     pub(super) async fn peek_previous_owner(&self, key: &Key, slot: Slot) -> PeekResult {
         if self.has_origin() {
-            return self.peek_once(key, slot, Instant::now() + PEEK_TIMEOUT).await;
+            return self.peek_previous_owner_once(key, slot, Instant::now() + PEEK_TIMEOUT).await;
         }
         let until = Instant::now() + NO_ORIGIN_PEEK_TIMEOUT;
         loop {
-            let peeked = self.peek_once(key, slot, until).await;
+            let peeked = self.peek_previous_owner_once(key, slot, until).await;
             if !matches!(peeked, PeekResult::Unreachable) || Instant::now() + PEEK_BACKOFF >= until {
                 return peeked;
             }
@@ -251,7 +251,7 @@ impl Group {
         }
     }
 
-    async fn peek_once(&self, key: &Key, slot: Slot, deadline: Instant) -> PeekResult {
+    async fn peek_previous_owner_once(&self, key: &Key, slot: Slot, deadline: Instant) -> PeekResult {
         let node = &self.0.node;
         let as_of = self.now();
         let Some((previous_owner, term)) = node.ownership().handoff_source(slot, as_of) else {

@@ -43,8 +43,8 @@ impl Group {
                 None => all_accepted = false,
                 // Taking the key's lock waits for any write that raced with the claim.
                 Some(_) if self.0.loads.with_key_locked(&entry.key, || self.is_superseded(&entry.key, slot, term)) => {}
-                Some(RelayRoute { to, outbound_term: went_under, .. }) => {
-                    by_owner.entry((to, went_under)).or_default().push(entry);
+                Some(RelayRoute { to, outbound_term, .. }) => {
+                    by_owner.entry((to, outbound_term)).or_default().push(entry);
                 }
             }
         }
@@ -63,14 +63,14 @@ impl Group {
 
     /// Forwards the current owner's peek to the slot's original owner.
     pub(super) async fn relay_peek(self, request: ReceivedGet, slot: Slot) -> Result<PeerResponse, Error> {
-        let Some(RelayRoute { from, inbound_term: came_under, .. }) = self.relay_route(slot) else {
+        let Some(RelayRoute { from, inbound_term, .. }) = self.relay_route(slot) else {
             return Ok(PeerResponse::NotHeld);
         };
-        if self.is_superseded(&request.key, slot, came_under) {
+        if self.is_superseded(&request.key, slot, inbound_term) {
             return Ok(PeerResponse::NotHeld);
         }
         let Some(peer) = self.0.node.link_to_previous_owner(&from) else { return Ok(PeerResponse::NotHeld) };
-        match peer.get(self.peer_request(&request.key, ReceiverRole::Before(came_under), request.deadline)).await {
+        match peer.get(self.peer_request(&request.key, ReceiverRole::Before(inbound_term), request.deadline)).await {
             Ok(answer @ (PeerResponse::Found { .. } | PeerResponse::NotHeld)) => Ok(answer),
             Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
             Ok(PeerResponse::NotOwner { .. }) | Err(_) => {

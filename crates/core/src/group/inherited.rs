@@ -20,7 +20,7 @@ use crate::{
 
 /// How many keys per group this node blocks while previous owners finish writing them: enough for four claims. Further
 /// keys are not blocked, but the previous owner still invalidates them when its write ends.
-const INHERITED_MAX: usize = 4 * GUARDS_MAX;
+const INHERITED_GUARDS_MAX: usize = 4 * GUARDS_MAX;
 
 /// Extra time beyond the write timeout for the previous owner's report to arrive.
 const REPORT_GRACE: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ impl Group {
     /// Tells the new owner of `slots`, through `carried`, which keys it must not cache because a write with an unknown
     /// result may still reach the origin (P3). These keys have priority over other state, but use at most half the
     /// space.
-    pub(crate) fn export_uncacheable(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
+    pub(crate) fn export_uncacheable_keys(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
         let GroupInner { name, uncacheable, .. } = &*self.0;
         let (keys, mut all_left) =
             uncacheable.matching(|key| slots.contains(Slot::of(name, key.as_bytes())), self.now());
@@ -125,9 +125,9 @@ impl Group {
     /// Blocks loads and writes of `key` until its previous owner reports that its own write has finished, or
     /// `hard_timeout` elapses.
     pub(crate) fn inherit_guard(&self, key: &Key) {
-        let GroupInner { inherited_guards: inherited, loads, .. } = &*self.0;
-        let mut keys = inherited.0.lock();
-        if keys.len() >= INHERITED_MAX || keys.get(key).is_some_and(|done_tx| !done_tx.is_closed()) {
+        let GroupInner { inherited_guards, loads, .. } = &*self.0;
+        let mut keys = inherited_guards.0.lock();
+        if keys.len() >= INHERITED_GUARDS_MAX || keys.get(key).is_some_and(|done_tx| !done_tx.is_closed()) {
             return;
         }
         let Some(mut writer) = loads.write(key) else { return };
@@ -169,7 +169,7 @@ impl Group {
     /// which is stored to recognize retries. `None` means that the result is unknown, so the key is not cached for a
     /// while (P3).
     pub(super) fn finish_inherited_write(&self, key: &Key, outcome_key: Option<Arc<str>>) {
-        let GroupInner { inherited_guards: inherited, idempotency, uncacheable, node, .. } = &*self.0;
+        let GroupInner { inherited_guards, idempotency, uncacheable, node, .. } = &*self.0;
         // Record the outcome before releasing the guard, because the waiting requests depend on it.
         match outcome_key {
             Some(outcome_key) => {
@@ -178,7 +178,7 @@ impl Group {
             }
             None => uncacheable.add(key, self.now(), self.config().hard_timeout),
         }
-        if let Some(done_tx) = inherited.0.lock().remove(key) {
+        if let Some(done_tx) = inherited_guards.0.lock().remove(key) {
             // The guard's task may have timed out already.
             let _gone = done_tx.send(());
         }
@@ -219,7 +219,7 @@ mod tests {
             let (now, wait) = (from.now(), from.config().hard_timeout);
             (0..count).for_each(|number| from.0.uncacheable.add(&key(number), now, wait));
             let (mut carried, mut room) = (ReleasedState::default(), CARRIED_LEN_MAX);
-            from.export_uncacheable(&Slot::all().collect(), &mut carried, &mut room);
+            from.export_uncacheable_keys(&Slot::all().collect(), &mut carried, &mut room);
             assert!(carried.write_outcomes.len() <= UNCACHEABLE_MAX + 1 && room >= CARRIED_LEN_MAX / 2);
             carried.write_outcomes.iter().for_each(|remembered| to.import_write_outcome(remembered));
             let is_cacheable = |number, at| to.0.uncacheable.is_cacheable(&key(number), || at);

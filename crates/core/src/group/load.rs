@@ -17,7 +17,7 @@ use super::{
     handoff::{PeekResult, TransferredEntry},
     origin::{LoadContext, LoadPermit, OriginValue},
     retention::must_revalidate,
-    split_join, unreachable_error, wait_error,
+    split_join_outcome, unreachable_error, wait_error,
 };
 use crate::{
     Error, ErrorKind, Key, Moment, Value, Version,
@@ -76,7 +76,7 @@ impl Group {
         role: LoadRole,
         deadline: Instant,
     ) -> Result<JoinedFlight, Error> {
-        let (leader, joined) = split_join(self.0.loads.join(key, deadline))?;
+        let (leader, joined) = split_join_outcome(self.0.loads.join(key, deadline))?;
         if let Some(leader) = leader {
             let pending = PendingLoad::new(leader, key.clone(), slot);
             tokio::spawn(self.clone().load(pending, role, None));
@@ -92,7 +92,9 @@ impl Group {
             return;
         }
         let hard_deadline = Instant::now() + self.0.settings.get().hard_timeout;
-        if let Ok((Some(leader), JoinedFlight { waiter, .. })) = split_join(self.0.loads.join(&key, hard_deadline)) {
+        if let Ok((Some(leader), JoinedFlight { waiter, .. })) =
+            split_join_outcome(self.0.loads.join(&key, hard_deadline))
+        {
             let pending = PendingLoad::new(leader, key, hit.meta().slot);
             let load = self.clone().load(pending, LoadRole::Owner, Some(hit.meta().load_start));
             tokio::spawn(async move {
@@ -122,7 +124,7 @@ impl Group {
         Box::pin(async move {
             let started_at = self.now();
             let mut conditions = self.load_conditions(role);
-            let seal_at = self.seal_time(&pending, role);
+            let seal_at = self.join_deadline(&pending, role);
             // Released only after the flight completes, so that the lock's next holder finds the value.
             let mut lock = None;
             // Steps 1 to 5 start when the key's queued writes have finished, and stop if all callers cancel.

@@ -134,7 +134,7 @@ impl Group {
                            invalidate keys, or set node.transport to \"grpc\"";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let Err(UnresponsiveMember(unheard)) = self.raise_everywhere(quorum, marks, deadline).await else {
+        let Err(UnresponsiveMember(unheard)) = self.raise_marks_on_all_members(quorum, marks, deadline).await else {
             return Ok(());
         };
         let message =
@@ -143,7 +143,7 @@ impl Group {
     }
 
     /// Invalidates the tags or group that `marks` stand for on every member, including this node.
-    async fn raise_everywhere(
+    async fn raise_marks_on_all_members(
         &self,
         quorum: MarkQuorum,
         marks: &[Mark],
@@ -175,7 +175,7 @@ impl Group {
         }
         // This timestamp is later than the start of every load so far, on any member.
         let to = node.next_version().reading();
-        self.raise_locally(marks, to);
+        self.raise_local_marks(marks, to);
         let call = || SlotCall::Raise { group: self.name().clone(), marks: marks.to_vec(), to };
         self.broadcast(&view, deadline, call, |reply| matches!(reply, SlotReply::Raised { .. })).await.and(clocks)?;
         // A member that joined meanwhile may have fetched the old marks and received entries that are now invalid.
@@ -219,10 +219,10 @@ impl Group {
 
     /// Raises marks at a peer's request. Returns the highest mark that was already at or above `to`, which older Larder
     /// versions use to retry with a greater timestamp.
-    pub(crate) fn handle_raise(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
+    pub(crate) fn handle_raise_marks(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
         // Advance the clock first, so that new loads start after the mark.
         self.0.node.identity().observe(to)?;
-        Ok(self.raise_locally(marks, to))
+        Ok(self.raise_local_marks(marks, to))
     }
 
     /// Raises local marks to `to`, which this node's clock must have passed. Loads in flight continue, but a get that
@@ -235,9 +235,9 @@ impl Group {
     ///
     /// A sealed load's value is still cached if it lacks the tag. "Not found" has no tags to check, so it is not
     /// cached.
-    fn raise_locally(&self, marks: &[Mark], to: HybridTime) -> HybridTime {
-        let GroupInner { store, loads, mark_state: marks_seen, .. } = &*self.0;
-        marks_seen.epoch.fetch_add(1, Ordering::AcqRel);
+    fn raise_local_marks(&self, marks: &[Mark], to: HybridTime) -> HybridTime {
+        let GroupInner { store, loads, mark_state, .. } = &*self.0;
+        mark_state.epoch.fetch_add(1, Ordering::AcqRel);
         let known = marks.iter().filter_map(|mark| store.raise_mark(*mark, to).err()).max();
         loads.seal_all();
         self.0.stats.invalidations.add(1);
@@ -262,7 +262,7 @@ impl Group {
     pub(crate) fn exchange_marks(&self, peer_marks: Vec<(Mark, HybridTime)>) -> Result<Vec<(Mark, HybridTime)>, Error> {
         for (mark, to) in peer_marks {
             if self.0.store.mark(mark) < to {
-                self.handle_raise(&[mark], to)?;
+                self.handle_raise_marks(&[mark], to)?;
             }
         }
         Ok(self.marks())

@@ -383,7 +383,9 @@ fn too_many_flights() -> Error {
 
 /// Splits a join result into the caller's waiter and, if the flight is new, its leader.
 #[inline]
-fn split_join(outcome: JoinOutcome<FlightResult>) -> Result<(Option<Leader<FlightResult>>, JoinedFlight), Error> {
+fn split_join_outcome(
+    outcome: JoinOutcome<FlightResult>,
+) -> Result<(Option<Leader<FlightResult>>, JoinedFlight), Error> {
     match outcome {
         JoinOutcome::Full => Err(too_many_flights()),
         JoinOutcome::Joined(waiter) => Ok((None, JoinedFlight { waiter, collapsed: true })),

@@ -20,7 +20,7 @@ use crate::{
 
 /// A failed batch is split in half repeatedly to find the bad key. This is how many more requests may fail in a row
 /// than one bad key would explain. Beyond that, all keys would probably fail.
-const EXTRA_FAILURES_MAX: u32 = 3;
+const BISECT_EXTRA_FAILURES_MAX: u32 = 3;
 
 pub(super) struct Origin {
     loader: Arc<dyn Loader>,
@@ -62,8 +62,8 @@ impl Origin {
         member_count: usize,
         seed: u64,
     ) -> Self {
-        let limit = OriginLimiter::new(in_flight_max(config, member_count));
-        Self { loader, store, limiter: limit, breaker: CircuitBreaker::new(seed) }
+        let limiter = OriginLimiter::new(in_flight_max(config, member_count));
+        Self { loader, store, limiter, breaker: CircuitBreaker::new(seed) }
     }
 
     pub(super) fn is_writable(&self) -> bool {
@@ -176,7 +176,7 @@ impl Origin {
         context: LoadContext<'_>,
     ) -> Vec<Result<OriginValue, Error>> {
         let mut answers: Vec<Option<Result<OriginValue, Error>>> = keys.iter().map(|_| None).collect();
-        let failure_streak_max = keys.len().ilog2() + EXTRA_FAILURES_MAX;
+        let failure_streak_max = keys.len().ilog2() + BISECT_EXTRA_FAILURES_MAX;
         let (mut halves, mut failure_streak, mut fatal_error) = (Halves::of(keys.len()), 0, None);
         while fatal_error.is_none()
             && let Some(part) = halves.next()

@@ -166,7 +166,7 @@ impl Group {
                 "the deadline passed while waiting for earlier writes of the key: nothing was written, try again";
             return Err(Error::new(ErrorKind::TimedOut, message));
         }
-        let locked = self.record_term(admitted, writer);
+        let locked = self.record_slot_term(admitted, writer);
 
         // 2. If this is a retry of a completed write, repeat its response.
         let idempotency = write.idempotency_key.as_ref().map(|id| (id, WriteFingerprint::from_op(&write.op)));

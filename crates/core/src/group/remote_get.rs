@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
-    FetchedValue, FlightResult, Group, JoinedFlight, ROUTE_TRIES_MAX, load::LoadRole, owner_unstable_error, split_join,
-    unreachable_error, wait_error,
+    FetchedValue, FlightResult, Group, JoinedFlight, ROUTE_TRIES_MAX, load::LoadRole, owner_unstable_error,
+    split_join_outcome, unreachable_error, wait_error,
 };
 use crate::{
     Error, Key, Moment, Reuse, Value,
@@ -37,7 +37,7 @@ impl Group {
     /// Joins a request for `key` that has not been sent yet, or starts a new one.
     #[inline]
     pub(super) fn join_remote_get(&self, key: &Key, slot: Slot, deadline: Instant) -> Result<JoinedFlight, Error> {
-        let (leader, joined) = split_join(self.0.remote_gets.join(key, deadline))?;
+        let (leader, joined) = split_join_outcome(self.0.remote_gets.join(key, deadline))?;
         if let Some(leader) = leader {
             self.lead_remote_get(leader, slot, deadline);
         }
@@ -51,15 +51,8 @@ impl Group {
         match self.locate_owner(slot, leader.key().as_bytes()) {
             KeyRoute::Remote(owner) if leader.is_cleared() => {
                 let request = self.peer_request(leader.key(), ReceiverRole::Owner, deadline);
-                let (group, sent, marks) = (self.clone(), Moment::default(), self.mark_epoch());
-                owner.send_get(FirstRequest {
-                    request,
-                    group,
-                    slot,
-                    sent_at: sent,
-                    mark_epoch: marks,
-                    leader: Some(leader),
-                });
+                let (group, sent_at, mark_epoch) = (self.clone(), Moment::default(), self.mark_epoch());
+                owner.send_get(FirstOwnerRequest { request, group, slot, sent_at, mark_epoch, leader: Some(leader) });
             }
             _ => self.spawn_remote_get(leader, slot, None),
         }
@@ -305,7 +298,7 @@ fn send_decision(sealed: Sealed) -> SendDecision {
 }
 
 /// Drives a flight's first request to the owner without a task. Most flights need no other request.
-struct FirstRequest {
+struct FirstOwnerRequest {
     request: PeerGet,
     group: Group,
     slot: Slot,
@@ -317,7 +310,7 @@ struct FirstRequest {
     leader: Option<Leader<FlightResult>>,
 }
 
-impl Requester for FirstRequest {
+impl Requester for FirstOwnerRequest {
     fn request(&self) -> &PeerGet {
         &self.request
     }
@@ -337,19 +330,19 @@ impl Requester for FirstRequest {
 
     #[inline]
     fn on_response_at(&mut self, response: PeerGetResult, now: Now) {
-        let Self { group, slot, sent_at: sent, mark_epoch: marks, leader, request } = self;
+        let Self { group, slot, sent_at, mark_epoch, leader, request } = self;
         let Some(leader) = leader.take() else { return };
         // This node counts the lease from when it sent the request. The owner counts from when it replied. So the copy
         // expires here before the owner assumes that it has (L1).
-        let lease_start = if is_enabled(Rule::L1) { *sent } else { now.moment };
+        let lease_start = if is_enabled(Rule::L1) { *sent_at } else { now.moment };
         let result = match response {
             Ok(PeerResponse::Found { value, meta, lease }) => {
                 let fetched = group.accept_peer_value(value, meta, now);
                 let Some(lease) = lease else { return leader.deliver(FlightResult::Fetched(fetched)) };
                 return leader.complete(|attached| {
                     let receives_revocations = || !group.0.node.peek_view().has_duplicate_name();
-                    FlightResult::Fetched(if attached && *marks == group.mark_epoch() && receives_revocations() {
-                        group.store_hot_copy(&request.key, *slot, (*sent, now), lease_start + lease, meta, fetched)
+                    FlightResult::Fetched(if attached && *mark_epoch == group.mark_epoch() && receives_revocations() {
+                        group.store_hot_copy(&request.key, *slot, (*sent_at, now), lease_start + lease, meta, fetched)
                     } else {
                         fetched
                     })

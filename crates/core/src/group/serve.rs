@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::{
     Group, GroupInner, JoinedFlight, ROUTE_TRIES_MAX, admission::PendingLoad, load::LoadRole, owner_unstable_error,
-    split_join,
+    split_join_outcome,
 };
 use crate::{
     Error, Key, Members, Moment,
@@ -48,7 +48,7 @@ impl Group {
                 }
                 ServeResult::Now(Ok(answer))
             }
-            None => self.begin_serving(request, protocol, &mut batch),
+            None => self.begin_serving_miss(request, protocol, &mut batch),
         });
         let replies = replies.collect();
         self.spawn_loads(batch);
@@ -128,7 +128,12 @@ impl Group {
     }
 
     /// Starts serving a request that missed the store. A new load is added to `batch` for the caller to run.
-    fn begin_serving(&self, mut request: ReceivedGet, protocol: Protocol, batch: &mut Vec<PendingLoad>) -> ServeResult {
+    fn begin_serving_miss(
+        &self,
+        mut request: ReceivedGet,
+        protocol: Protocol,
+        batch: &mut Vec<PendingLoad>,
+    ) -> ServeResult {
         // Copy the key, so that a waiting request does not keep its whole frame in memory.
         request.key = request.key.detached();
         let ReceivedGet { key, deadline, .. } = &request;
@@ -144,7 +149,7 @@ impl Group {
         if request.asked_as == ReceiverRole::Another {
             return ServeResult::Now(Ok(PeerResponse::NotHeld));
         }
-        let first = match self.choose_action(&request, slot, protocol) {
+        let first = match self.choose_serve_action(&request, slot, protocol) {
             ServeAction::Redirect(members) => {
                 return ServeResult::Now(Ok(self.not_owner_response(members, slot, key)));
             }
@@ -152,7 +157,7 @@ impl Group {
                 if let Some(answer) = self.authoritative_peer_response(key, slot) {
                     return ServeResult::Now(Ok(answer));
                 }
-                match split_join(self.0.loads.join(key, *deadline)) {
+                match split_join_outcome(self.0.loads.join(key, *deadline)) {
                     Err(error) => return ServeResult::Now(Err(error)),
                     Ok((leader, joined)) => {
                         batch.extend(leader.map(|leader| PendingLoad::new(leader, key.clone(), slot)));
@@ -177,7 +182,7 @@ impl Group {
             let joined = match first.take() {
                 Some(joined) => joined,
                 None => {
-                    let role = match self.choose_action(&request, slot, protocol) {
+                    let role = match self.choose_serve_action(&request, slot, protocol) {
                         ServeAction::Redirect(members) => return Ok(self.not_owner_response(members, slot, key)),
                         ServeAction::Load(role) => role,
                         ServeAction::Forward(owner) => match self.forward_to_owner(&owner, key, *deadline).await? {
@@ -203,7 +208,7 @@ impl Group {
     }
 
     /// Decides how to handle a peer's request under the current view.
-    fn choose_action(&self, request: &ReceivedGet, slot: Slot, protocol: Protocol) -> ServeAction {
+    fn choose_serve_action(&self, request: &ReceivedGet, slot: Slot, protocol: Protocol) -> ServeAction {
         let node = &self.0.node;
         match (self.locate_owner(slot, request.key.as_bytes()), request.asked_as) {
             (KeyRoute::Local, _) => ServeAction::Load(LoadRole::Owner),

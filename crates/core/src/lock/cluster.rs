@@ -45,7 +45,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 /// A new lock is renewed immediately if acquiring it took longer than its TTL divided by this number.
-const FRESH_TTL_DIVISOR: u32 = 4;
+const RENEW_ON_GRANT_TTL_DIVISOR: u32 = 4;
 
 /// Generates 128 unpredictable bits for a lock token.
 type TokenGenerator = dyn Fn() -> Result<u128, Error> + Send + Sync;
@@ -164,7 +164,7 @@ impl ClusterLocks {
             (LockReply::Acquired(Some(Granted { fence, ttl })), sent) => {
                 // The TTL must be counted from when the request was sent. After a long wait little of it remains, so
                 // renew now.
-                let hold = if self.node.clock().now().since(sent) <= ttl / FRESH_TTL_DIVISOR {
+                let hold = if self.node.clock().now().since(sent) <= ttl / RENEW_ON_GRANT_TTL_DIVISOR {
                     Hold { sent, ttl }
                 } else {
                     self.request_renew(&name, &token).await?.ok_or_else(expired_error)?

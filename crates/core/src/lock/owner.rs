@@ -141,7 +141,7 @@ impl Node {
         let (outcome, mut queued) = self.acquire_or_enqueue(request);
         match outcome {
             AcquireOutcome::Granted { fence, ttl } => {
-                if let Err(error) = self.reserve_fence(fence).await {
+                if let Err(error) = self.persist_clock_past_fence(fence).await {
                     // If this fails because the slot has moved, the requester releases the lock.
                     let _freed = self.release_lock(&name, slot, &token);
                     return Err(error);
@@ -165,7 +165,7 @@ impl Node {
             match status {
                 LockWaitStatus::Granted(granted) => {
                     // On error, dropping the queue guard revokes the grant.
-                    self.reserve_fence(granted.fence).await?;
+                    self.persist_clock_past_fence(granted.fence).await?;
                     queued.is_accepted = true;
                     return Ok(Some(granted));
                 }
@@ -196,7 +196,7 @@ impl Node {
 
     /// Waits until a timestamp later than `fence` is on disk, so that fencing tokens issued after a restart are
     /// greater. Does nothing without a disk.
-    async fn reserve_fence(&self, fence: u64) -> Result<(), Error> {
+    async fn persist_clock_past_fence(&self, fence: u64) -> Result<(), Error> {
         let standing = self.identity();
         let at = |counter: u16| HybridTime::from_bits(wall_ms_of(fence) << 16 | u64::from(counter));
         if standing.reserve().is_covered(at(u16::MAX)) {

@@ -114,7 +114,7 @@ impl KnownMembers {
     pub(super) fn record_view(&self, members: &Members, status: ServingStatus, now: Moment) -> NewMembers {
         let mut records = self.0.lock();
         let is_full = records.values().filter(|record| record.presence.is_some()).count() > HISTORY_MAX;
-        update_all(&mut records, |name, record| {
+        update_all_members(&mut records, |name, record| {
             record.is_notified = false;
             record.reunited_at.take_if(|at| now.since(*at) >= REPORT_TTL);
             record.presence.take_if(|presence| is_full && presence.since.is_none());
@@ -182,7 +182,7 @@ impl KnownMembers {
         for peer in old.peers().filter(|peer| new.peer(&peer.member().name).is_none()) {
             records.entry(peer.member().name.clone()).or_default().departure = Some((now, peer.clone()));
         }
-        update_all(&mut records, |name, record| {
+        update_all_members(&mut records, |name, record| {
             record
                 .departure
                 .take_if(|(left_at, _)| now.since(*left_at) >= DEPARTED_RETENTION || new.peer(name).is_some());
@@ -193,7 +193,7 @@ impl KnownMembers {
     }
 
     /// Keeps the link to `peer` as if it had left the view at `now`.
-    pub(super) fn keep_link(&self, peer: &Arc<Peer>, now: Moment) {
+    pub(super) fn keep_link_as_departed(&self, peer: &Arc<Peer>, now: Moment) {
         update(&mut self.0.lock(), &peer.member().name, |record| record.departure = Some((now, peer.clone())));
     }
 
@@ -208,7 +208,7 @@ impl KnownMembers {
     /// Records that a node outside the view fetched the invalidation marks.
     pub(super) fn record_joiner(&self, name: &Arc<str>, now: Moment) {
         let mut records = self.0.lock();
-        update_all(&mut records, |_, record| {
+        update_all_members(&mut records, |_, record| {
             record.marks_fetched_at.take_if(|at| now.since(*at) >= JOINER_TIMEOUT);
         });
         if records.values().filter(|record| record.marks_fetched_at.is_some()).count() < MEMBERS_MAX {
@@ -219,7 +219,7 @@ impl KnownMembers {
     /// Returns a node that recently fetched the invalidation marks and is not in `view` yet.
     pub(super) fn pending_joiner(&self, view: &View, now: Moment) -> Option<Arc<str>> {
         let mut records = self.0.lock();
-        update_all(&mut records, |name, record| {
+        update_all_members(&mut records, |name, record| {
             record.marks_fetched_at.take_if(|at| now.since(*at) >= JOINER_TIMEOUT || view.peer(name).is_some());
         });
         records.iter().find(|(_, record)| record.marks_fetched_at.is_some()).map(|(name, _)| name.clone())
@@ -234,10 +234,10 @@ impl KnownMembers {
 
     /// Returns the members that joined or started serving since the last call.
     pub(crate) fn take_newcomers(&self) -> Vec<Arc<str>> {
-        self.take_flagged(|record| &mut record.is_newcomer)
+        self.take_flagged_members(|record| &mut record.is_newcomer)
     }
 
-    pub(super) fn mark_unreconciled(&self, name: Arc<str>) {
+    pub(super) fn queue_for_reconciliation(&self, name: Arc<str>) {
         self.0.lock().entry(name).or_default().is_unreconciled = true;
     }
 
@@ -251,7 +251,7 @@ impl KnownMembers {
     }
 
     pub(super) fn take_unreconciled(&self) -> Vec<Arc<str>> {
-        self.take_flagged(|record| &mut record.is_unreconciled)
+        self.take_flagged_members(|record| &mut record.is_unreconciled)
     }
 
     /// Records whether node `name` says that it served any of this node's slots. It need not be a member yet.
@@ -260,7 +260,7 @@ impl KnownMembers {
         let count = || records.values().filter(|record| record.reconciled_incarnation.is_some()).count();
         if !served_our_slots && records.len() >= HISTORY_MAX && count() >= HISTORY_MAX {
             // Forget the nodes that never became members.
-            update_all(&mut records, |_, record| {
+            update_all_members(&mut records, |_, record| {
                 record.reconciled_incarnation.take_if(|_| record.presence.is_none());
             });
         }
@@ -272,7 +272,7 @@ impl KnownMembers {
         self.0.lock().get(name).is_none_or(|record| !record.is_notified)
     }
 
-    pub(crate) fn mark_notified(&self, name: &Arc<str>) {
+    pub(crate) fn mark_overlap_notice_sent(&self, name: &Arc<str>) {
         update(&mut self.0.lock(), name, |record| record.is_notified = true);
     }
 
@@ -306,9 +306,9 @@ impl KnownMembers {
     }
 
     /// Clears a flag in all records, and returns the names for which it was set.
-    fn take_flagged(&self, flag: impl Fn(&mut MemberRecord) -> &mut bool) -> Vec<Arc<str>> {
+    fn take_flagged_members(&self, flag: impl Fn(&mut MemberRecord) -> &mut bool) -> Vec<Arc<str>> {
         let mut names = Vec::new();
-        update_all(&mut self.0.lock(), |name, record| {
+        update_all_members(&mut self.0.lock(), |name, record| {
             if take(flag(record)) {
                 names.push(name.clone());
             }
@@ -327,7 +327,7 @@ fn update(records: &mut MemberRecords, name: &Arc<str>, change: impl FnOnce(&mut
 }
 
 /// Changes every record, and removes those that end up empty.
-fn update_all(records: &mut MemberRecords, mut change: impl FnMut(&Arc<str>, &mut MemberRecord)) {
+fn update_all_members(records: &mut MemberRecords, mut change: impl FnMut(&Arc<str>, &mut MemberRecord)) {
     records.retain(|name, record| {
         change(name, record);
         !record.is_empty()

@@ -168,7 +168,7 @@ impl Node {
 
     /// Queues member `name` to be asked which slots it served.
     pub(crate) fn reconcile_later(&self, name: Arc<str>) {
-        self.known_members().mark_unreconciled(name);
+        self.known_members().queue_for_reconciliation(name);
         self.0.ownership.work.notify_one();
     }
 
@@ -247,7 +247,7 @@ impl Node {
     /// one to a departed member. Returns `false` if no link can be created.
     pub(crate) fn link_other_incarnation(&self, address: &str) -> bool {
         let Some(peer) = self.link_to_address(self.name(), address) else { return false };
-        self.known_members().keep_link(&peer, self.clock().now());
+        self.known_members().keep_link_as_departed(&peer, self.clock().now());
         true
     }
 

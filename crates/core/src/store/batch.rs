@@ -54,7 +54,7 @@ impl MemoryStore {
             *found = match self.shard(hash).pin(&guard).find(hash.locator(), key) {
                 None => BatchLookup::Miss,
                 Some(entry) if self.removal_reason(&entry, now).is_some() => BatchLookup::Deferred,
-                Some(entry) => BatchLookup::Hit(entry.clone_and_touch()),
+                Some(entry) => BatchLookup::Hit(entry.clone_and_count_read()),
             };
         }
     }

@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::{
     MemoryStore,
     hash::KeyHash,
-    shard::{BULKY_COST, LockedShard},
+    shard::{BULKY_ENTRY_BYTES, LockedShard},
 };
 
 /// A value is large if it exceeds 1/N of the average shard capacity. All shards help to make room for a large value.
@@ -50,12 +50,12 @@ impl CapacityBudget {
     pub(super) fn rebalance(&self, shard: &mut LockedShard<'_>, shards: usize, had_room: bool) {
         let share = self.share(shards);
         if !had_room || shard.limit() != share {
-            self.return_spare(shard, share);
+            self.return_spare_capacity(shard, share);
         }
     }
 
     #[inline(never)]
-    fn return_spare(&self, shard: &mut LockedShard<'_>, share: u64) {
+    fn return_spare_capacity(&self, shard: &mut LockedShard<'_>, share: u64) {
         let spare = shard.unused().saturating_sub(share / SPARE_DIVISOR);
         if spare > 0 {
             shard.set_limit(shard.limit() - spare);
@@ -95,7 +95,7 @@ impl Drop for CapacityReservation<'_> {
 
 impl MemoryStore {
     /// Makes room for an entry in a full shard, possibly releasing the lock in between. For entries below
-    /// [`BULKY_COST`], eviction may be left to the insert itself.
+    /// [`BULKY_ENTRY_BYTES`], eviction may be left to the insert itself.
     #[inline(never)]
     pub(super) fn find_room<'a>(
         &'a self,
@@ -110,7 +110,7 @@ impl MemoryStore {
             let taken = self.budget.take_from_pool(cost.max(share / SPARE_DIVISOR));
             shard.set_limit(shard.limit() + taken);
         }
-        if !is_large && cost < BULKY_COST && cost <= shard.limit() {
+        if !is_large && cost < BULKY_ENTRY_BYTES && cost <= shard.limit() {
             return shard;
         }
         // Recompute each time: other threads may use the space, and the key's old entry may be evicted.
@@ -148,11 +148,11 @@ impl MemoryStore {
                 return shard;
             }
             drop(shard);
-            self.reserve_up_to(shortfall, &mut reserved, self.shard_index(hash));
+            self.reserve_capacity_up_to(shortfall, &mut reserved, self.shard_index(hash));
         }
     }
 
-    fn reserve_up_to(&self, bytes: u64, reserved: &mut CapacityReservation<'_>, shard_index: usize) {
+    fn reserve_capacity_up_to(&self, bytes: u64, reserved: &mut CapacityReservation<'_>, shard_index: usize) {
         reserved.bytes += self.budget.take_from_pool(bytes - reserved.bytes);
         // Take proportionally, so that no shard has to evict while others still have room.
         self.take_from_shards(
@@ -210,7 +210,7 @@ impl MemoryStore {
         let before = self.budget.capacity();
         let surplus = before.saturating_sub(capacity_bytes);
         while reserved.bytes < surplus {
-            self.reserve_up_to(surplus, &mut reserved, 0);
+            self.reserve_capacity_up_to(surplus, &mut reserved, 0);
         }
         self.budget.capacity.store(capacity_bytes, Ordering::Relaxed);
         reserved.bytes = reserved.bytes + capacity_bytes.saturating_sub(before) - surplus;

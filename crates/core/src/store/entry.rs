@@ -49,10 +49,10 @@ const REFS_MAX: u32 = u32::MAX / 2;
 
 /// The bytes that an entry uses outside its own allocation. The terms are for the hash index (at 72 to 90% load), the
 /// eviction queue, and the table of recently evicted keys.
-const TABLES_COST: u64 = 12 + 6 + 5;
+const ENTRY_BOOKKEEPING_BYTES: u64 = 12 + 6 + 5;
 
 /// The cost of the smallest possible entry, in bytes.
-pub(super) const COST_MIN: usize = size_of::<EntryHeader>() + TABLES_COST as usize;
+pub(super) const COST_MIN: usize = size_of::<EntryHeader>() + ENTRY_BOOKKEEPING_BYTES as usize;
 
 const KEY_LEN_MASK: u16 = (1 << 11) - 1;
 const NO_VALUE: u16 = 1 << 11;
@@ -102,11 +102,11 @@ impl EntryHeader {
     /// key.
     #[inline]
     const fn offset(&self, flag: u16) -> usize {
-        if self.has(OPTIONAL_PARTS) { self.offset_among_parts(flag) } else { 0 }
+        if self.has(OPTIONAL_PARTS) { self.optional_field_offset(flag) } else { 0 }
     }
 
     #[inline(never)]
-    const fn offset_among_parts(&self, flag: u16) -> usize {
+    const fn optional_field_offset(&self, flag: u16) -> usize {
         let mut words = 0;
         if flag != HAS_VALUE_METADATA && self.has(HAS_VALUE_METADATA) {
             words += 1;
@@ -381,7 +381,7 @@ impl Entry {
 
     /// Clones the reference and counts a read for the eviction policy. Concurrent reads may be counted as one.
     #[inline]
-    pub(super) fn clone_and_touch(&self) -> Self {
+    pub(super) fn clone_and_count_read(&self) -> Self {
         let refs = &self.header().refs;
         let current = refs.load(Ordering::Relaxed);
         if current & HEAT_MASK < HEAT_MAX
@@ -415,7 +415,7 @@ impl Entry {
     /// Returns the entry's memory cost in bytes, including index and queue overhead.
     pub(super) fn cost(&self) -> u64 {
         let value_metadata = self.value_metadata().map_or(0, |value_metadata| value_metadata.cost());
-        size_class(self.header().len()) + TABLES_COST + value_metadata as u64
+        size_class(self.header().len()) + ENTRY_BOOKKEEPING_BYTES + value_metadata as u64
     }
 
     #[inline]

@@ -47,7 +47,7 @@ impl MemoryStore {
                     found.push(entry.clone());
                 }
             });
-            self.count_walked(touched);
+            self.record_entries_scanned(touched);
             position.cursor = next.unwrap_or_default();
             if next.is_none() {
                 position.shard += 1;

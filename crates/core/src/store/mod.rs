@@ -71,7 +71,7 @@ use marks::StoreMarks;
 use parking_lot::Mutex;
 use readers::Readers;
 pub use shard::TOUCHED_BOUND;
-use shard::{BULKY_COST, Garbage, LockedShard, StoreShard, TOUCHED_MAX};
+use shard::{BULKY_ENTRY_BYTES, Garbage, LockedShard, StoreShard, TOUCHED_MAX};
 use stats::EvictionReason;
 pub use stats::{Evictions, StoreStats, TierStats};
 pub use tag::{TAG_COUNT, TAGS_MAX, Tag, Tags};
@@ -221,7 +221,7 @@ impl MemoryStore {
             let entry = shard.pin(&guard).find(hash.locator(), key)?;
             let now = if entry.keep_until() == Moment::NEVER { Moment::default() } else { now() };
             if self.removal_reason(&entry, now).is_none() {
-                return Some(Hit::new(entry.clone_and_touch()));
+                return Some(Hit::new(entry.clone_and_count_read()));
             }
             now
         };
@@ -312,7 +312,7 @@ impl MemoryStore {
     pub fn insert_newer(&self, key: &[u8], value: Option<Value>, meta: Meta, now: Moment) -> ConditionalInsert {
         let is_newer = |current: Option<&Hit>| current.is_none_or(|hit| hit.meta().version < meta.version);
         // Check early, to avoid evicting entries for a large value that is then rejected.
-        if value.as_ref().is_some_and(|value| value.len() as u64 >= BULKY_COST / 2) {
+        if value.as_ref().is_some_and(|value| value.len() as u64 >= BULKY_ENTRY_BYTES / 2) {
             let current = self.peek(key, now);
             if !is_newer(current.as_ref()) {
                 return ConditionalInsert::Refused(current);
@@ -457,7 +457,7 @@ impl MemoryStore {
                 }
             })
         };
-        self.count_walked(touched);
+        self.record_entries_scanned(touched);
         let mut to_remove = &to_remove[..];
         let mut total_removed = 0;
         while !to_remove.is_empty() {
@@ -473,7 +473,7 @@ impl MemoryStore {
         RemovalStep { touched, removed: total_removed, next }
     }
 
-    fn count_walked(&self, touched: usize) {
+    fn record_entries_scanned(&self, touched: usize) {
         self.walked_max.fetch_max(touched, Ordering::Relaxed);
     }
 

@@ -132,11 +132,11 @@ impl<T: Send> Readers<T> {
             return;
         }
         let is_reading = state.active_shard.load(Ordering::Relaxed) != NO_SHARD;
-        self.reclaim_list(retired);
+        self.free_retired_objects(retired);
         // A thread that holds a read guard must not wait, or it would deadlock on itself.
         while retired.bytes >= RETIRED_BYTES_MAX && !is_reading {
             yield_now();
-            self.reclaim_list(retired);
+            self.free_retired_objects(retired);
         }
         retired.reclaim_threshold = retired.bytes + RECLAIM_BATCH_BYTES;
     }
@@ -144,10 +144,10 @@ impl<T: Send> Readers<T> {
     /// Frees this thread's retired objects, except those that a reader may still see.
     pub(super) fn reclaim(&self) {
         // SAFETY: Only this thread accesses its retired list, and never reentrantly.
-        self.reclaim_list(unsafe { &mut *self.local_state().retired.get() });
+        self.free_retired_objects(unsafe { &mut *self.local_state().retired.get() });
     }
 
-    fn reclaim_list(&self, retired: &mut RetiredList<T>) {
+    fn free_retired_objects(&self, retired: &mut RetiredList<T>) {
         let RetiredList { objects, bytes, .. } = retired;
         if objects.is_empty() {
             return;

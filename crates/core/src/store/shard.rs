@@ -20,14 +20,14 @@ pub(super) const TOUCHED_MAX: usize = 256;
 
 /// Bytes of capacity per initial directory slot. With 100-byte entries this fills a table only partly, so few tables
 /// need splitting and few are nearly empty.
-const SLOT_BYTES: u64 = 48 << 10;
+const BYTES_PER_DIRECTORY_SLOT: u64 = 48 << 10;
 
 /// Maximum entries removed per lock acquisition in a bulk removal. Removing an entry is slower than examining it.
-const REMOVED_MAX: usize = 32;
+const REMOVALS_PER_LOCK_MAX: usize = 32;
 
 /// An entry of at least this many bytes may evict many others. The store makes room for it before the insert, in steps
 /// that let other threads take the shard lock.
-pub(super) const BULKY_COST: u64 = 8 << 10;
+pub(super) const BULKY_ENTRY_BYTES: u64 = 8 << 10;
 
 /// Upper bound on the entries touched while a shard is locked, or in one step of a lock-free walk.
 /// [`Store`](super::Store) operations that touch more release the lock in between.
@@ -41,7 +41,7 @@ pub(super) const BULKY_COST: u64 = 8 << 10;
 /// - the growth of one table.
 pub const TOUCHED_BOUND: usize = TOUCHED_MAX
     + (queue::MERGED_LEN_MAX + table::ITEMS_MAX)
-    + (BULKY_COST as usize).div_ceil(entry::COST_MIN)
+    + (BULKY_ENTRY_BYTES as usize).div_ceil(entry::COST_MIN)
     + CANDIDATES_MAX
     + table::ITEMS_MAX;
 
@@ -82,7 +82,8 @@ pub(super) struct LockedShard<'a> {
 
 impl StoreShard {
     pub(super) fn new(policy: Policy, limit: u64, hasher: KeyHasher) -> Self {
-        let (index, writer) = index::new_index(usize::try_from(limit / SLOT_BYTES).unwrap_or(usize::MAX), hasher);
+        let (index, writer) =
+            index::new_index(usize::try_from(limit / BYTES_PER_DIRECTORY_SLOT).unwrap_or(usize::MAX), hasher);
         let state = StoreShardState { stats: StoreStats::default(), limit, eviction: ShardPolicy::new(policy), writer };
         Self { index: CachePadded(index), state: CachePadded(Mutex::new(state)) }
     }
@@ -163,7 +164,7 @@ impl LockedShard<'_> {
     pub(super) fn record_access(&mut self, locator: Locator, entry: &Entry) {
         let StoreShardState { eviction, writer, .. } = &mut *self.state;
         let moved = eviction.policy().record_access(locator, entry, self.index.pin_locked(writer));
-        self.count_touched(1 + moved);
+        self.record_entries_touched(1 + moved);
     }
 
     /// Returns how popular the eviction policy considers the entry, from 0 to [`HEAT_MAX`](super::entry::HEAT_MAX).
@@ -175,7 +176,7 @@ impl LockedShard<'_> {
     pub(super) fn make_room(&mut self, bytes: u64) -> bool {
         let mut touched = 0;
         let done = self.evict(bytes, &mut touched, TOUCHED_MAX);
-        self.count_touched(touched);
+        self.record_entries_touched(touched);
         done
     }
 
@@ -196,7 +197,7 @@ impl LockedShard<'_> {
 
     /// Inserts or replaces an entry, evicting as needed. Returns false if it cannot fit.
     ///
-    /// If `cost` is [`BULKY_COST`] or more, the caller should make room first.
+    /// If `cost` is [`BULKY_ENTRY_BYTES`] or more, the caller should make room first.
     pub(super) fn insert(&mut self, locator: Locator, entry: Entry, cost: u64) -> bool {
         let tier = entry.tier();
         if cost > self.state.limit {
@@ -226,7 +227,7 @@ impl LockedShard<'_> {
         let tier = &mut self.state.stats[tier];
         tier.bytes += cost;
         tier.items += 1;
-        self.count_touched(touched);
+        self.record_entries_touched(touched);
         true
     }
 
@@ -267,7 +268,7 @@ impl LockedShard<'_> {
     /// Removes the entry, if it is still there.
     pub(super) fn remove_entry(&mut self, locator: Locator, entry: &Entry, reason: Option<EvictionReason>) {
         let touched = self.unlink(locator, entry, reason);
-        self.count_touched(touched.unwrap_or(1));
+        self.record_entries_touched(touched.unwrap_or(1));
     }
 
     /// Removes `entry` from the index and the policy. Returns the number of entries touched, or `None` if it was not
@@ -283,7 +284,7 @@ impl LockedShard<'_> {
     /// how many of those were still present.
     pub(super) fn remove_batch(&mut self, entries: &[(Entry, EvictionReason)]) -> (usize, usize) {
         let (mut processed, mut removed, mut touched) = (0, 0, 0);
-        for (entry, reason) in entries.iter().take(REMOVED_MAX) {
+        for (entry, reason) in entries.iter().take(REMOVALS_PER_LOCK_MAX) {
             if touched >= TOUCHED_MAX {
                 break;
             }
@@ -293,7 +294,7 @@ impl LockedShard<'_> {
             removed += usize::from(done.is_some());
             touched += done.unwrap_or(1);
         }
-        self.count_touched(touched);
+        self.record_entries_touched(touched);
         (processed, removed)
     }
 
@@ -324,7 +325,7 @@ impl LockedShard<'_> {
         self.readers.retire(Garbage::Entry(entry), cost as usize, self.shard_index);
     }
 
-    fn count_touched(&mut self, touched: usize) {
+    fn record_entries_touched(&mut self, touched: usize) {
         let max = &mut self.state.stats.touched_max;
         *max = (*max).max(touched as u64);
     }

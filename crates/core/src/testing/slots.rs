@@ -257,7 +257,7 @@ pub async fn slot_calls_arrive_unchanged(fixture: &impl TransportFixture) {
     let recorder = Arc::new(SlotCallRecorder::default());
     let (_node, link) = start_and_connect(fixture, recorder.service()).await;
     let earlier: Version = "0193a5c8e00000000000002a".parse().expect("24 hexadecimal digits");
-    let gave_up = |until, acted| Some(("c d/ü".into(), ClaimWaiver { until, last_active_term: acted }));
+    let gave_up = |until, last_active_term| Some(("c d/ü".into(), ClaimWaiver { until, last_active_term }));
     let claims = sample_slot_sets().into_iter().flat_map(|slots| {
         let plain = claim(slots);
         let back = SlotsClaim { last_active_term: earlier, is_polite: true, ..plain.clone() };
@@ -345,13 +345,13 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         renew,
         release,
     ] = sample_calls();
-    let given_up = ClaimWaiver { until: sample_version(), last_active_term: Version::ZERO };
+    let waiver = ClaimWaiver { until: sample_version(), last_active_term: Version::ZERO };
     let outcomes = vec![
         (sample_slots(), ClaimResponse::Released { was_active: true }),
         (SlotSet::default(), ClaimResponse::Released { was_active: false }),
         (sample_slots(), ClaimResponse::Refused { known: sample_version(), owner: None }),
         (sample_slots(), ClaimResponse::Refused { known: Version::ZERO, owner: Some("c d/ü".into()) }),
-        (sample_slots(), ClaimResponse::Redirect { at: "c d/ü".into(), waiver: given_up }),
+        (sample_slots(), ClaimResponse::Redirect { at: "c d/ü".into(), waiver }),
     ];
     let many = outcomes.iter().cycle().take(1_000).cloned().collect();
     let remembered = |outcome| PastWrite {
@@ -398,10 +398,9 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         earlier_locks: member_for,
         incarnation: u32::MAX,
     };
-    let page_with_horizon = |horizon, records, marks, unheard| {
-        SlotReply::Records(RecordsReply::Page { records, marks, missing: unheard, horizon })
-    };
-    let page = |records, marks, unheard| page_with_horizon(Version::ZERO, records, marks, unheard);
+    let page_with_horizon =
+        |horizon, records, marks, missing| SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon });
+    let page = |records, marks, missing| page_with_horizon(Version::ZERO, records, marks, missing);
     let replies = [
         (&claim, SlotReply::Claimed(Vec::new(), ReleasedState::default())),
         (&claim, SlotReply::Claimed(outcomes.clone(), ReleasedState::default())),

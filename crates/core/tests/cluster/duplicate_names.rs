@@ -173,9 +173,8 @@ async fn old_incarnation_is_not_mistaken_for_its_successor() {
     let other = cluster.nodes[1].service(Protocol::Grpc);
     let slots: SlotSet = Slot::all().filter(|slot| cluster.nodes[1].view().is_mine(*slot, &[])).collect();
     let is_claim_granted = async |incarnation: u32| {
-        let (term, acted) = (cluster.nodes[0].identity().next_version(), larder_core::Version::ZERO);
-        let claim =
-            SlotsClaim { term, last_active_term: acted, redirected_by: None, is_polite: false, slots: slots.clone() };
+        let (term, last_active_term) = (cluster.nodes[0].identity().next_version(), larder_core::Version::ZERO);
+        let claim = SlotsClaim { term, last_active_term, redirected_by: None, is_polite: false, slots: slots.clone() };
         let request = SlotRequest { from: "n0".into(), incarnation, call: SlotCall::Claim(claim) };
         let Ok(SlotReply::Claimed(answers, _)) = other.slots(request).await else { panic!("a claim is answered") };
         answers.into_iter().all(|(_, answer)| matches!(answer, ClaimResponse::Released { .. }))

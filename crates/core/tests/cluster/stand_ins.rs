@@ -48,8 +48,8 @@ impl WriteBehindCluster {
     /// Makes a node drop its replicas for the slot of `key`, as if the sender had taken the slot over from an
     /// unreachable owner.
     async fn drop_replicas(&self, index: usize, sender: usize, key: &str) {
-        let about = RecordsOp::Forget { slots: std::iter::once(slot(key)).collect() };
-        let call = SlotCall::Records(RecordsCall { group: "g".into(), op: about });
+        let op = RecordsOp::Forget { slots: std::iter::once(slot(key)).collect() };
+        let call = SlotCall::Records(RecordsCall { group: "g".into(), op });
         let from = self.cluster.nodes[sender].name().clone();
         self.service(index).slots(SlotRequest { from, incarnation: 1, call }).await.unwrap();
     }

@@ -132,7 +132,7 @@ impl Behind {
         self.0.flushers.lock().values().map(|flusher| flusher.flush.clone()).collect()
     }
 
-    fn box_call<T: Send>(
+    fn box_journal_call<T: Send>(
         call: impl Future<Output = Result<T, JournalError>> + Send + 'static,
     ) -> BoxFuture<'static, Result<T, Error>> {
         Box::pin(async move { call.await.map_err(Error::from) })
@@ -180,17 +180,17 @@ impl Records for Behind {
 
     fn remember_members(&self, members: Vec<Arc<str>>) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.remember_members(members).await })
+        Self::box_journal_call(async move { journal.remember_members(members).await })
     }
 
     fn append(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.append_all(records).await })
+        Self::box_journal_call(async move { journal.append_all(records).await })
     }
 
     fn append_of_any_age(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.append_of_any_age(records).await })
+        Self::box_journal_call(async move { journal.append_of_any_age(records).await })
     }
 
     fn horizon(&self, group: &str) -> Version {
@@ -199,27 +199,27 @@ impl Records for Behind {
 
     fn raise_horizon(&self, group: Arc<str>, to: Version) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.raise_horizon(group, to).await })
+        Self::box_journal_call(async move { journal.raise_horizon(group, to).await })
     }
 
     fn settle(&self, marks: Vec<Mark>) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.settle(marks).await.map(drop) })
+        Self::box_journal_call(async move { journal.settle(marks).await.map(drop) })
     }
 
     fn bury(&self, letters: Vec<(RecordId, Arc<str>)>) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.bury(letters).await.map(drop) })
+        Self::box_journal_call(async move { journal.bury(letters).await.map(drop) })
     }
 
     fn hold(&self, ids: Vec<RecordId>, holder: Holder) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.hold(ids, holder).await.map(drop) })
+        Self::box_journal_call(async move { journal.hold(ids, holder).await.map(drop) })
     }
 
     fn discard(&self, ids: Vec<RecordId>) -> BoxFuture<'_, Result<(), Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.drop_records(ids).await.map(drop) })
+        Self::box_journal_call(async move { journal.drop_records(ids).await.map(drop) })
     }
 
     fn newest_version(&self, place: &RecordKey) -> Option<Version> {
@@ -228,12 +228,12 @@ impl Records for Behind {
 
     fn record(&self, id: RecordId) -> BoxFuture<'_, Result<Option<Record>, Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.record(id).await })
+        Self::box_journal_call(async move { journal.record(id).await })
     }
 
     fn newest(&self, place: RecordKey) -> BoxFuture<'_, Result<Option<Record>, Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.newest(place).await })
+        Self::box_journal_call(async move { journal.newest(place).await })
     }
 
     fn records(
@@ -244,7 +244,7 @@ impl Records for Behind {
         bytes_max: usize,
     ) -> BoxFuture<'_, Result<Vec<Record>, Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.records_in(group, slots, after, bytes_max).await })
+        Self::box_journal_call(async move { journal.records_in(group, slots, after, bytes_max).await })
     }
 
     fn marks(
@@ -254,7 +254,7 @@ impl Records for Behind {
         after: Option<RecordKey>,
     ) -> BoxFuture<'_, Result<Vec<Mark>, Error>> {
         let journal = self.0.journal.clone();
-        Self::box_call(async move { journal.marks_in(group, slots, after).await })
+        Self::box_journal_call(async move { journal.marks_in(group, slots, after).await })
     }
 
     fn stats(&self, group: &str) -> RecordStats {

@@ -33,11 +33,11 @@ use crate::journal::{Journal, JournalError, Mark, Record, RecordId, RecordKey};
 pub const BATCHES_UNDER_WAY_MAX: usize = 256;
 
 /// The minimum wait before persisting results, so that batches that finish together share a commit.
-const SETTLE_DELAY_MIN: Duration = Duration::from_millis(5);
+const PERSIST_RESULTS_DELAY_MIN: Duration = Duration::from_millis(5);
 
 /// Results are persisted as soon as this many are waiting. Larger commits are barely cheaper per result and would fall
 /// behind the origin.
-const SETTLE_THRESHOLD: usize = 2_000;
+const PERSIST_RESULTS_THRESHOLD: usize = 2_000;
 
 /// Supplies the records to flush and persists the results.
 ///
@@ -388,7 +388,7 @@ impl FlushDriver {
         // Decrement only after adding the settlements, because this wakes the task that persists them.
         self.in_flight.send_modify(|count| *count -= 1);
         if has_settlements {
-            self.settle_pending(stopping).await;
+            self.persist_pending_results(stopping).await;
         }
         self.completions.send_modify(|completions| *completions += 1);
         self.wakeup.notify_one();
@@ -401,7 +401,7 @@ impl FlushDriver {
         for ((key, version), _) in batch.items.iter().zip(&outcomes).filter(|(_, outcome)| **outcome == Outcome::Gone) {
             let id = RecordKey::new(Arc::clone(&self.group), key.clone()).at(*version);
             if let Some(older) = self.ledger.older_version(&id) {
-                scheduler.fall_back(now, key, older);
+                scheduler.fall_back_to_version(now, key, older);
             }
         }
         scheduler.answered(now, batch.id, outcomes)
@@ -464,13 +464,13 @@ impl FlushDriver {
     }
 
     /// Persists the pending results in one commit, after briefly waiting for other batches to finish.
-    async fn settle_pending(&self, stopping: watch::Receiver<bool>) {
+    async fn persist_pending_results(&self, stopping: watch::Receiver<bool>) {
         let _guard = self.settling.lock().await;
         if self.to_settle.lock().is_empty() {
             return;
         }
-        sleep(SETTLE_DELAY_MIN).await;
-        let is_enough = |in_flight: &usize| *in_flight == 0 || self.to_settle.lock().len() >= SETTLE_THRESHOLD;
+        sleep(PERSIST_RESULTS_DELAY_MIN).await;
+        let is_enough = |in_flight: &usize| *in_flight == 0 || self.to_settle.lock().len() >= PERSIST_RESULTS_THRESHOLD;
         // Batches that finish after the timeout go into the next commit.
         let _ = timeout(self.settle_delay, self.in_flight.subscribe().wait_for(is_enough)).await;
         let settlements = std::mem::take(&mut *self.to_settle.lock());

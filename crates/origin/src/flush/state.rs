@@ -239,7 +239,7 @@ impl Flusher {
                         .collect();
                     // The slots of all these keys moved to other nodes while the batch waited.
                     if items.is_empty() {
-                        self.finish_part(retry_lineage);
+                        self.finish_batch_part(retry_lineage);
                         continue;
                     }
                     (items, retry_lineage)
@@ -286,7 +286,7 @@ impl Flusher {
             self.retry_or_bisect(now, results, lineage);
             return Vec::new();
         }
-        self.finish_part(lineage);
+        self.finish_batch_part(lineage);
         let is_alone = results.len() == 1;
         let mut settlements = Vec::new();
         for ((key, version), outcome) in results {
@@ -313,7 +313,7 @@ impl Flusher {
 
     /// Makes `older` the key's next version to flush, unless a newer write has arrived. Call it before reporting the
     /// in-flight record as [`Outcome::Gone`].
-    pub(super) fn fall_back(&mut self, now: Instant, key: &Key, older: Version) {
+    pub(super) fn fall_back_to_version(&mut self, now: Instant, key: &Key, older: Version) {
         if let Some(pending) = self.keys.get_mut(key).filter(|pending| pending.newer_since.is_none()) {
             (pending.newest, pending.newer_since) = (older, Some(now));
         }
@@ -395,7 +395,7 @@ impl Flusher {
 
     fn schedule_retry(&mut self, at: Instant, keys: Vec<Key>, retry_lineage: BatchLineage) {
         if keys.is_empty() {
-            return self.finish_part(retry_lineage);
+            return self.finish_batch_part(retry_lineage);
         }
         let due_time = self.next_due_time(at);
         for key in &keys {
@@ -407,7 +407,7 @@ impl Flusher {
     }
 
     /// Counts one part of a split batch as done. After the last part, another failed batch may be split.
-    fn finish_part(&mut self, lineage: BatchLineage) {
+    fn finish_batch_part(&mut self, lineage: BatchLineage) {
         if let Some((root_id, parts)) = &mut self.bisection
             && *root_id == lineage.root_id
         {

@@ -113,20 +113,20 @@ pub fn inspect(path: &Path, mut visit: impl FnMut(JournalItem)) -> Result<Report
         Err((what, damage)) => report.add_damaged(&what, damage),
     }
     let records = snapshot.table(tables::RECORDS)?;
-    for_each_entry(&snapshot, &records, |at, bytes| match record::decode(at, bytes) {
+    for_each_entry(&snapshot, &records, |table_key, bytes| match record::decode(table_key, bytes) {
         Ok(record) => {
             report.records += 1;
             visit(JournalItem::Record(record));
         }
-        Err(damage) => report.add_damaged(&EntryLabel { kind: "a record", table_key: at }, damage),
+        Err(damage) => report.add_damaged(&EntryLabel { kind: "a record", table_key }, damage),
     })?;
     let marks = snapshot.table(tables::MARKS)?;
-    for_each_entry(&snapshot, &marks, |at, bytes| match record::decode_mark(at, bytes) {
+    for_each_entry(&snapshot, &marks, |table_key, bytes| match record::decode_mark(table_key, bytes) {
         Ok(mark) => {
             report.marks += 1;
             visit(JournalItem::Mark(mark));
         }
-        Err(damage) => report.add_damaged(&EntryLabel { kind: "a mark", table_key: at }, damage),
+        Err(damage) => report.add_damaged(&EntryLabel { kind: "a mark", table_key }, damage),
     })?;
     for entry in snapshot.table(tables::DEAD_LETTERS)?.iter().map_err(|error| snapshot.read_error(error))? {
         let (id, bytes) = entry.map_err(|error| snapshot.read_error(error))?;

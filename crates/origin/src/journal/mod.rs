@@ -200,7 +200,7 @@ impl Journal {
         let (file_name, builder) = (Arc::clone(&name), thread::Builder::new().name("journal".to_owned()));
         let thread = move || match scan::open(&storage, &name) {
             Err(error) => drop(sender.send(Err(error))),
-            Ok(OpenedJournal { database, last_commit: number, contents }) => {
+            Ok(OpenedJournal { database, last_commit, contents }) => {
                 let file = Arc::clone(database.file());
                 let shared = Arc::new(JournalState {
                     name,
@@ -219,7 +219,7 @@ impl Journal {
                     records: 0.into(),
                     bytes: 0.into(),
                 });
-                let writer = JournalWriter::new(Arc::clone(&shared), file, messages, number);
+                let writer = JournalWriter::new(Arc::clone(&shared), file, messages, last_commit);
                 if sender.send(Ok((shared, contents.clock_floor, contents.members))).is_ok() {
                     writer.run();
                 }

@@ -14,11 +14,11 @@ use super::{
 };
 
 /// The maximum number of keys per commit when an operation is [split](JournalOp::split) because the disk is full.
-const PART_LEN: usize = 64;
+const KEYS_PER_PART_MAX: usize = 64;
 
 /// The maximum bytes of records that one commit rewrites on a full disk. A single key may exceed it. Nodes send each
 /// other records in batches of the same size.
-const PART_BYTES: u64 = 256 << 10;
+const BYTES_PER_PART_MAX: u64 = 256 << 10;
 
 /// The bytes that redb copies to write one record: a page for each table that changes.
 const PAGE_BYTES_PER_RECORD: u64 = 4 * 4096;
@@ -95,8 +95,8 @@ impl JournalOp {
             items.chunks(len).map(|chunk| part(chunk.to_vec())).collect()
         }
         match self {
-            Self::MarkFlushed(marks) => split_by_count(marks, PART_LEN, Self::MarkFlushed),
-            Self::Drop(ids) => split_by_count(ids, PART_LEN, Self::Drop),
+            Self::MarkFlushed(marks) => split_by_count(marks, KEYS_PER_PART_MAX, Self::MarkFlushed),
+            Self::Drop(ids) => split_by_count(ids, KEYS_PER_PART_MAX, Self::Drop),
             // These two operations rewrite whole records. Dead-lettering also rewrites the key's older records.
             Self::DeadLetter(letters) => {
                 let len = |(id, _): &(RecordId, _)| stored_len(&table_keys::key(&id.place), &table_keys::record(id));
@@ -107,19 +107,19 @@ impl JournalOp {
                 split_by_size(ids, len).map(|chunk| Self::SetHolder(chunk.to_vec(), holder.clone())).collect()
             }
             // The remaining marks are pruned later.
-            Self::PruneMarks(count) => vec![Self::PruneMarks(PART_LEN.min(*count))],
+            Self::PruneMarks(count) => vec![Self::PruneMarks(KEYS_PER_PART_MAX.min(*count))],
             whole => vec![whole.clone()],
         }
     }
 }
 
-/// Splits a slice into chunks of at most [`PART_LEN`] keys and [`PART_BYTES`] bytes. A larger item gets its own chunk.
+/// Splits a slice into chunks of at most [`KEYS_PER_PART_MAX`] keys and [`BYTES_PER_PART_MAX`] bytes. A larger item gets its own chunk.
 fn split_by_size<T>(items: &[T], len: impl Fn(&T) -> u64) -> impl Iterator<Item = &[T]> {
     let (mut count, mut bytes) = (1, items.first().map_or(0, &len));
     items.chunk_by(move |_, next| {
         let next = len(next);
         (count, bytes) = (count + 1, bytes.saturating_add(next));
-        let fits = count <= PART_LEN && bytes <= PART_BYTES;
+        let fits = count <= KEYS_PER_PART_MAX && bytes <= BYTES_PER_PART_MAX;
         if !fits {
             (count, bytes) = (1, next);
         }

@@ -18,7 +18,7 @@ use crate::storage::StorageFile;
 const LEN_MAX: u64 = 32 << 20;
 
 /// On a small disk, the reserve is the disk size divided by this.
-const DISK_DIVISOR: u64 = 16;
+const DISK_TO_RESERVE_RATIO: u64 = 16;
 
 /// The number of steps in which the reserve is allocated and freed. Each step costs one or two system calls.
 const STEPS: u64 = 16;
@@ -28,7 +28,7 @@ const STEPS: u64 = 16;
 const STEPS_MIN: u64 = 10;
 
 /// The minimum number of bytes freed at a time.
-const FREED_MIN: u64 = 64 << 10;
+const FREED_BYTES_MIN: u64 = 64 << 10;
 
 /// Manages a journal's reserve file. The journal runs without one if there is no space for it or the file system can't
 /// preallocate.
@@ -44,8 +44,9 @@ impl DiskReserve {
     /// Uses the file's existing reserve, if any. Allocates nothing until [`refill`](Self::refill) is called.
     pub(super) fn new(file: Arc<dyn StorageFile>, name: Arc<str>) -> Self {
         let mut reserve = Self { file, name, step: 0, is_missing: false };
-        reserve.step =
-            reserve.ok_or_warn(reserve.file.disk_len()).map_or(0, |len| (len / DISK_DIVISOR).min(LEN_MAX) / STEPS);
+        reserve.step = reserve
+            .ok_or_warn(reserve.file.disk_len())
+            .map_or(0, |len| (len / DISK_TO_RESERVE_RATIO).min(LEN_MAX) / STEPS);
         reserve
     }
 
@@ -115,7 +116,7 @@ impl DiskReserve {
 pub(super) fn free(file: &dyn StorageFile, len: u64) -> io::Result<bool> {
     let remaining = file.reserve_len()?.unwrap_or(0);
     if remaining > 0 {
-        file.set_reserve_len(remaining.saturating_sub(len.max(remaining / STEPS).max(FREED_MIN)))?;
+        file.set_reserve_len(remaining.saturating_sub(len.max(remaining / STEPS).max(FREED_BYTES_MIN)))?;
     }
     Ok(remaining > 0)
 }

@@ -29,9 +29,9 @@ pub(super) fn open(storage: &dyn Storage, name: &Arc<str>) -> Result<OpenedJourn
         std::io::ErrorKind::StorageFull => JournalError::NoRoom { file: Arc::clone(name) },
         _ => JournalError::Open { file: Arc::clone(name), cause: error.to_string().into() },
     })?;
-    let (database, number) = JournalDatabase::open(file, name)?;
+    let (database, last_commit) = JournalDatabase::open(file, name)?;
     let contents = rebuild_index(&database, name)?;
-    Ok(OpenedJournal { database, last_commit: number, contents })
+    Ok(OpenedJournal { database, last_commit, contents })
 }
 
 /// The state rebuilt by scanning a journal.
@@ -50,7 +50,7 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         file: Arc::clone(name),
         what: format!("{what}: {damage}").into(),
     })?;
-    let mut floor = metadata.clock.max(metadata.horizons.highest.reading());
+    let mut clock_floor = metadata.clock.max(metadata.horizons.highest.reading());
     let mut index = JournalIndex::default();
     index.horizons = metadata.horizons;
     // A horizon is the version up to which the journal has forgotten what was flushed. Older releases stored one for
@@ -64,23 +64,23 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
     let records = snapshot.table(tables::RECORDS)?;
     let mut found = 0;
     for entry in snapshot.range(&records, &[], None)? {
-        let (at, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
-        let (at, bytes) = (at.value(), bytes.value());
+        let (table_key, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
+        let (table_key, bytes) = (table_key.value(), bytes.value());
         let record =
-            snapshot.check_decoded(&EntryLabel { kind: "a record", table_key: at }, record::decode(at, bytes))?;
-        floor = floor.max(record.id.version.reading());
+            snapshot.check_decoded(&EntryLabel { kind: "a record", table_key }, record::decode(table_key, bytes))?;
+        clock_floor = clock_floor.max(record.id.version.reading());
         bound(&record.id.place.group, Version::new(record.id.version.reading(), 0));
-        index.apply(IndexDelta::added(&record, ops::cost(at, bytes)));
+        index.apply(IndexDelta::added(&record, ops::cost(table_key, bytes)));
         found += 1;
     }
     check_entry_count(&snapshot, name, "records", found, records.len())?;
     let marks = snapshot.table(tables::MARKS)?;
     found = 0;
     for entry in snapshot.range(&marks, &[], None)? {
-        let (at, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
-        let mark = EntryLabel { kind: "a mark", table_key: at.value() };
-        let mark = snapshot.check_decoded(&mark, record::decode_mark(at.value(), bytes.value()))?;
-        floor = floor.max(mark.version.reading());
+        let (table_key, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
+        let mark = EntryLabel { kind: "a mark", table_key: table_key.value() };
+        let mark = snapshot.check_decoded(&mark, record::decode_mark(table_key.value(), bytes.value()))?;
+        clock_floor = clock_floor.max(mark.version.reading());
         bound(&mark.place.group, mark.version);
         found += 1;
     }
@@ -96,13 +96,13 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         let (id, bytes) = (id.value(), bytes.value());
         let letter =
             snapshot.check_decoded(&format_args!("dead letter {id}"), record::decode_dead_letter(id, bytes))?;
-        floor = floor.max(letter.record.id.version.reading());
+        clock_floor = clock_floor.max(letter.record.id.version.reading());
         let group = letter.record.id.place.group;
         index.apply(IndexDelta::DeadLetterAdded { group, cost: ops::cost(&[], bytes) });
         found += 1;
     }
     check_entry_count(&snapshot, name, "dead letters", found, dead.len())?;
-    Ok(ScanResult { index, clock_floor: floor, members: metadata.members })
+    Ok(ScanResult { index, clock_floor, members: metadata.members })
 }
 
 /// Checks that the scan found as many entries as the table's stored count.

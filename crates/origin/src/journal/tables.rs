@@ -45,7 +45,7 @@ const HORIZON: &str = "horizon";
 const GROUP_HORIZON_PREFIX: &str = "horizon of ";
 /// The last commit that kept a horizon for each group. If it is not the latest commit, an older release has written to
 /// the file since and updated only the shared [`HORIZON`].
-const HORIZONS_AS_OF: &str = "horizons as of";
+const GROUP_HORIZONS_COMMIT: &str = "horizons as of";
 /// The ID of the next dead letter.
 const NEXT_DEAD_LETTER_ID: &str = "next_dead_letter";
 /// The last view's members.
@@ -67,7 +67,7 @@ pub(super) fn create(txn: &WriteTransaction) -> Result<(), redb::Error> {
 #[cfg(all(test, feature = "testing"))]
 pub(super) fn remove_group_horizons(txn: &WriteTransaction) -> Result<(), redb::Error> {
     let mut tables = Tables::open(txn)?;
-    tables.meta.retain(|name, _| !name.starts_with(GROUP_HORIZON_PREFIX) && name != HORIZONS_AS_OF)?;
+    tables.meta.retain(|name, _| !name.starts_with(GROUP_HORIZON_PREFIX) && name != GROUP_HORIZONS_COMMIT)?;
     Ok(())
 }
 
@@ -113,15 +113,15 @@ pub(super) fn read_metadata(
     txn: &ReadTransaction,
 ) -> Result<Result<JournalMetadata, (&'static str, Corruption)>, redb::Error> {
     let mut read = Vec::with_capacity(5);
-    for name in [CLOCK, MEMBERS, COMMIT, HORIZON, HORIZONS_AS_OF] {
+    for name in [CLOCK, MEMBERS, COMMIT, HORIZON, GROUP_HORIZONS_COMMIT] {
         match read_meta_entry(txn, name)? {
             Ok(bytes) => read.push(bytes),
             Err(damage) => return Ok(Err((name, damage))),
         }
     }
-    let [clock, members, commit, last, as_of] = &read[..] else { return Ok(Err((COMMIT, Corruption::Content))) };
-    let last = last.as_ref().and_then(|bytes| FieldReader(bytes).version()).unwrap_or_default();
-    let mut horizons = Horizons { highest: last, is_legacy: as_of != commit, ..Horizons::default() };
+    let [clock, members, commit, highest, as_of] = &read[..] else { return Ok(Err((COMMIT, Corruption::Content))) };
+    let highest = highest.as_ref().and_then(|bytes| FieldReader(bytes).version()).unwrap_or_default();
+    let mut horizons = Horizons { highest, is_legacy: as_of != commit, ..Horizons::default() };
     for entry in txn.open_table(META)?.range(GROUP_HORIZON_PREFIX..)? {
         let (name, stored) = entry?;
         let Some(group) = name.value().strip_prefix(GROUP_HORIZON_PREFIX) else { break };
@@ -209,7 +209,7 @@ impl<'a> Tables<'a> {
         for (group, horizon) in horizons.iter().flat_map(|horizons| &horizons.by_group) {
             self.put_horizon(&group_horizon_key(group), *horizon)?;
         }
-        self.put_meta(HORIZONS_AS_OF, number.to_be_bytes().to_vec())?;
+        self.put_meta(GROUP_HORIZONS_COMMIT, number.to_be_bytes().to_vec())?;
         self.put_meta(COMMIT, number.to_be_bytes().to_vec())
     }
 

@@ -181,7 +181,8 @@ impl JournalWriter {
     ) -> Self {
         let mut reserve = DiskReserve::new(Arc::clone(&file), Arc::clone(&shared.name));
         reserve.refill();
-        let (is_full, reserve_due) = (reserve.is_low(), shared.clock.now() + full_disk::RESERVE_CHECK_INTERVAL);
+        let (is_disk_full, next_reserve_check) =
+            (reserve.is_low(), shared.clock.now() + full_disk::RESERVE_CHECK_INTERVAL);
         Self {
             shared,
             file,
@@ -189,13 +190,13 @@ impl JournalWriter {
             last_commit: number,
             closed_until: None,
             average_commit_time: Duration::ZERO,
-            is_disk_full: is_full,
+            is_disk_full,
             is_sealed: true,
             append_retry_at: None,
             compact_below: u64::MAX,
             reserve,
             reserve_len_after_refill: None,
-            next_reserve_check: reserve_due,
+            next_reserve_check,
         }
     }
 

@@ -83,8 +83,8 @@ impl ObjectOrigin {
         match self.get_with_retries(name, options, deadline).await {
             Ok(found) => {
                 let version = found.attributes.get(&VERSION).and_then(|version| version.parse().ok());
-                let update = UpdateVersion { e_tag: found.meta.e_tag, version: found.meta.version };
-                Ok(Some(ExistingObject { version, precondition: update }))
+                let precondition = UpdateVersion { e_tag: found.meta.e_tag, version: found.meta.version };
+                Ok(Some(ExistingObject { version, precondition }))
             }
             Err(Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(error),

@@ -77,13 +77,13 @@ pub(super) enum ConnectError {
 
 impl PostgresPool {
     pub(super) fn new(servers: PostgresServers, sql: SqlStatements, connections_max: usize) -> Self {
-        let connections = Arc::new(Semaphore::new(connections_max));
+        let permits = Arc::new(Semaphore::new(connections_max));
         Self(Arc::new(PostgresPoolState {
             servers,
             sql,
             are_names_unreliable: AtomicBool::new(false),
             idle: Mutex::default(),
-            permits: connections,
+            permits,
         }))
     }
 
@@ -262,8 +262,8 @@ impl PooledConnection {
     pub(super) async fn reprepare(&mut self, error: Option<&PostgresError>) -> bool {
         let pool = &self.pool.0;
         pool.record_error(error);
-        let PreparedConnection { raw, uses_names: is_session, .. } = &self.connection;
-        let result = match timeout(CONNECT_TIME_MAX, pool.prepare(Arc::clone(raw), *is_session)).await {
+        let PreparedConnection { raw, uses_names, .. } = &self.connection;
+        let result = match timeout(CONNECT_TIME_MAX, pool.prepare(Arc::clone(raw), *uses_names)).await {
             // tokio-postgres caches type information per connection. It may be stale too, so reconnect.
             Ok(Err(ConnectError::Unavailable(_))) | Err(_) => {
                 self.is_poisoned = true;

@@ -267,10 +267,10 @@ impl PreparedSelect {
         use_names: bool,
     ) -> Result<Self, PrepareError> {
         let statement = prepare(client, setting, sql, &[]).await?;
-        let [key] = statement.params() else {
+        let [key_type] = statement.params() else {
             return invalid_statement(setting, format!("must take one parameter, $1: {sql:?}"));
         };
-        let key = check_type(setting, "its $1", key, is_many)?;
+        let key_type = check_type(setting, "its $1", key_type, is_many)?;
         let expected = if is_many { "the key and the value" } else { "the value" };
         if statement.columns().len() != if is_many { 2 } else { 1 } {
             let message =
@@ -280,7 +280,7 @@ impl PreparedSelect {
         for column in statement.columns() {
             check_type(setting, &format!("its column {}", column.name()), column.type_(), false)?;
         }
-        Ok(Self { statement: StatementHandle::new(sql, statement, use_names), key_type: key })
+        Ok(Self { statement: StatementHandle::new(sql, statement, use_names), key_type })
     }
 
     /// Runs the statement for one key.
@@ -315,9 +315,9 @@ impl PreparedWrite {
         let types: &[Type] = if signature == WriteSignature::Key { &[unspecified_type(), Type::TEXT] } else { &[] };
         let statement = prepare(client, setting, sql, types).await?;
         let uses_value = uses_parameter(sql, "$2");
-        let (key, value, version) = match statement.params() {
-            [key, value] => (key, value, None),
-            [key, value, version] => (key, value, Some(version)),
+        let (key_type, value_type, version) = match statement.params() {
+            [key_type, value_type] => (key_type, value_type, None),
+            [key_type, value_type, version] => (key_type, value_type, Some(version)),
             [] | [_, ..] => return invalid_statement(setting, signature.mismatch_message(sql)),
         };
         if !uses_parameter(sql, "$1") || uses_value != (signature != WriteSignature::Key) {
@@ -327,8 +327,8 @@ impl PreparedWrite {
             return invalid_statement(setting, format!("returns columns, and should return none: {sql:?}"));
         }
         let are_arrays = signature == WriteSignature::Arrays;
-        let key = check_type(setting, "its $1", key, are_arrays)?;
-        let value = check_type(setting, "its $2", value, are_arrays)?;
+        let key_type = check_type(setting, "its $1", key_type, are_arrays)?;
+        let value_type = check_type(setting, "its $2", value_type, are_arrays)?;
         let version = version.map(|version| check_type(setting, "its $3", version, are_arrays)).transpose()?;
         if version.is_some_and(|version| version != ColumnType::Text) {
             let expected = if are_arrays { "an array of text" } else { "text" };
@@ -336,12 +336,7 @@ impl PreparedWrite {
         }
         let new_handle =
             if signature == WriteSignature::KeyAndValue { StatementHandle::for_upsert } else { StatementHandle::new };
-        Ok(Some(Self {
-            statement: new_handle(sql, statement, use_names),
-            key_type: key,
-            value_type: value,
-            version_type: version,
-        }))
+        Ok(Some(Self { statement: new_handle(sql, statement, use_names), key_type, value_type, version_type: version }))
     }
 
     /// Runs the statement and returns the number of rows changed.

@@ -235,9 +235,9 @@ impl SqliteOrigin {
                 many.map_or(Ok(()), |many| check_read(connection, "select_many", many, &["the key", "the value"]))
             })
             .map_err(open_error)??;
-        let keys = connections.run_blocking(|connection| KeyColumn::detect(connection, &config.select));
-        let keys = keys.and_then(|keys| keys).map_err(open_error)?;
-        let select = Arc::new(SelectStatement { key_column: keys, sql: config.select.as_str().into() });
+        let key_column = connections.run_blocking(|connection| KeyColumn::detect(connection, &config.select));
+        let key_column = key_column.and_then(|key_column| key_column).map_err(open_error)?;
+        let select = Arc::new(SelectStatement { key_column, sql: config.select.as_str().into() });
         let writes = SqliteWriteContext::open(&config, &select)?;
         Ok(Self {
             connections,

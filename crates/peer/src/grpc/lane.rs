@@ -192,14 +192,14 @@ impl Lane {
         }
     }
 
-    fn wake(self: &Arc<Self>, Wakeups { spawn_task, rearm_sweeper, send_waker: outgoing }: Wakeups) {
+    fn wake(self: &Arc<Self>, Wakeups { spawn_task, rearm_sweeper, send_waker }: Wakeups) {
         if spawn_task {
             tokio::spawn(run(LaneTaskGuard { lane: self.clone(), has_ended: false }));
         } else if rearm_sweeper {
             self.rearm.notify_one();
         }
-        if let Some(outgoing) = outgoing {
-            outgoing.wake();
+        if let Some(send_waker) = send_waker {
+            send_waker.wake();
         }
     }
 

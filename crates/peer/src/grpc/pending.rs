@@ -157,8 +157,8 @@ impl PendingRequest {
 
     /// Returns the error for this request after a connection failure.
     fn unreachable_error(&self, cause: &LinkFailure) -> PeerError {
-        let LinkFailure { reason, is_unresponsive: silent } = cause;
-        PeerError::Unreachable { message: reason.as_str().into(), sent: self.is_sent, silent: *silent }
+        let LinkFailure { reason, is_unresponsive } = cause;
+        PeerError::Unreachable { message: reason.as_str().into(), sent: self.is_sent, silent: *is_unresponsive }
     }
 
     /// Returns the error for this request after its deadline has passed.

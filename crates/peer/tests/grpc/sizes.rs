@@ -152,8 +152,8 @@ impl PeerService for StoringService {
                     FetchCursor::Record(id) => sent.record.id.place.key > id.place.key,
                     _ => true,
                 };
-                let (records, marks, unheard) = (records.into_iter().filter(is_after).collect(), vec![], vec![]);
-                SlotReply::Records(RecordsReply::Page { records, marks, missing: unheard, horizon: Version::ZERO })
+                let (records, marks, missing) = (records.into_iter().filter(is_after).collect(), vec![], vec![]);
+                SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon: Version::ZERO })
             }
             other => panic!("{other:?}"),
         };

@@ -142,7 +142,7 @@ impl Sink {
     async fn serve(newest: Option<Mutex<HashMap<String, String>>>) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (applied, rows, counters, open, fenced_writes, next_write_gate) = Default::default();
+        let (applied, rows, counters, open_connections, fenced_writes, next_write_gate) = Default::default();
         let (mode, rng) = (watch::Sender::new(SinkMode::default()), Mutex::new(fastrand::Rng::with_seed(1)));
         let sink = Arc::new(Self {
             address,
@@ -150,7 +150,7 @@ impl Sink {
             mode,
             rows,
             counters,
-            open_connections: open,
+            open_connections,
             newest,
             fenced_writes,
             rng,
@@ -165,12 +165,12 @@ impl Sink {
                     let sink = sink.clone();
                     async move { Ok::<_, Infallible>(sink.respond(request).await) }
                 });
-                serving.open_connections.send_modify(|open| *open += 1);
-                let (connection, open) =
+                serving.open_connections.send_modify(|open_connections| *open_connections += 1);
+                let (connection, open_connections) =
                     (http1::Builder::new().serve_connection(TokioIo::new(stream), service), serving.clone());
                 tokio::spawn(async move {
                     drop(connection.await);
-                    open.open_connections.send_modify(|open| *open -= 1);
+                    open_connections.open_connections.send_modify(|open_connections| *open_connections -= 1);
                 });
             }
         });

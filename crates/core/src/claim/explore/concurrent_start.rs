@@ -229,7 +229,7 @@ impl StartModel {
                         world.members[to].slot.on_contested(id(from), is_starting, is_starting && is_left_later, term);
                     }
                     let slot = &world.members[to].slot;
-                    is_early = !slot.is_known_at(id(from)) && slot.is_claiming();
+                    is_early = !slot.expects_slot_at(id(from)) && slot.is_claiming();
                 }
                 if is_early {
                     Self::send_reconcile(world, to, from);
@@ -405,10 +405,10 @@ fn nodes_that_start_together_converge_on_one_owner() {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run `cargo xtask explore`")]
 fn each_reconciliation_rule_is_needed() {
-    for without in [DisabledStartRule::Reconcile, DisabledStartRule::ReconcileAgain] {
-        let rules = |order, serving| StartModel { order, serving, disabled: without };
+    for disabled in [DisabledStartRule::Reconcile, DisabledStartRule::ReconcileAgain] {
+        let rules = |order, serving| StartModel { order, serving, disabled };
         let all = ORDERS.iter().find_map(|order| explore(rules(*order, 2)).err());
         let walk = |seed| ORDERS.iter().find_map(|order| random_walk(rules(*order, 3), seed).err());
-        assert!(all.or_else(|| (0..WALKS).find_map(walk)).is_some(), "nothing goes wrong without {without:?}");
+        assert!(all.or_else(|| (0..WALKS).find_map(walk)).is_some(), "nothing goes wrong without {disabled:?}");
     }
 }

@@ -50,7 +50,7 @@ impl SlotOwnership {
     }
 
     /// Stops waiting for a response to the claims for `slots` and makes them active.
-    pub(crate) fn activate_unanswered(&self, slots: &SlotSet) {
+    pub(crate) fn activate_unanswered_claims(&self, slots: &SlotSet) {
         let mut claims = self.claims.lock();
         let activated = claims.give_up(slots);
         self.publish_locked(&mut claims, &activated);

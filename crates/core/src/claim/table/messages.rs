@@ -31,10 +31,10 @@ impl ClaimTable {
     /// Handles a peer's claim and returns the response for each slot.
     pub(crate) fn handle_claim(&mut self, claimer: &Arc<str>, asked: &SlotsClaim, now: Moment) -> ReleaseOutcome {
         let claimer = self.nodes.id(claimer);
-        let SlotsClaim { term, last_active_term: acted, redirected_by: gave_up, is_polite, slots } = asked;
-        let gave_up = gave_up.as_ref().map(|(name, given_up)| (self.nodes.id(name), *given_up));
+        let SlotsClaim { term, last_active_term, redirected_by, is_polite, slots } = asked;
+        let redirected_by = redirected_by.as_ref().map(|(name, given_up)| (self.nodes.id(name), *given_up));
         let request =
-            ClaimRequest { term: *term, last_active_term: *acted, redirected_by: gave_up, is_polite: *is_polite };
+            ClaimRequest { term: *term, last_active_term: *last_active_term, redirected_by, is_polite: *is_polite };
         let mut answers: BTreeMap<ClaimDecision, SlotSet> = BTreeMap::new();
         let mut claimed = ReleaseOutcome::default();
         self.slots.change_all(slots, |slots, entry| {
@@ -97,9 +97,7 @@ impl ClaimTable {
                 ClaimResponse::Refused { known, owner } => {
                     ClaimDecision::Refused { known, owner: owner.map(|owner| self.nodes.id(&owner)) }
                 }
-                ClaimResponse::Redirect { at, waiver: given_up } => {
-                    ClaimDecision::Redirect { at: self.nodes.id(&at), waiver: given_up }
-                }
+                ClaimResponse::Redirect { at, waiver } => ClaimDecision::Redirect { at: self.nodes.id(&at), waiver },
             };
             let hands_over = answer == ClaimDecision::Released { was_active: true };
             self.slots.change_all(&slots, |slots, entry| {
@@ -167,9 +165,9 @@ impl ClaimTable {
     }
 
     fn to_claim_message(&self, request: ClaimRequest, slots: SlotSet) -> SlotsClaim {
-        let ClaimRequest { term, last_active_term: acted, redirected_by: gave_up, is_polite } = request;
-        let gave_up = gave_up.map(|(node, given_up)| (self.nodes.name(node), given_up));
-        SlotsClaim { term, last_active_term: acted, redirected_by: gave_up, is_polite, slots }
+        let ClaimRequest { term, last_active_term, redirected_by, is_polite } = request;
+        let redirected_by = redirected_by.map(|(node, given_up)| (self.nodes.name(node), given_up));
+        SlotsClaim { term, last_active_term, redirected_by, is_polite, slots }
     }
 
     fn to_response_message(&self, answer: ClaimDecision) -> ClaimResponse {
@@ -178,9 +176,7 @@ impl ClaimTable {
             ClaimDecision::Refused { known, owner } => {
                 ClaimResponse::Refused { known, owner: owner.map(|owner| self.nodes.name(owner)) }
             }
-            ClaimDecision::Redirect { at, waiver: given_up } => {
-                ClaimResponse::Redirect { at: self.nodes.name(at), waiver: given_up }
-            }
+            ClaimDecision::Redirect { at, waiver } => ClaimResponse::Redirect { at: self.nodes.name(at), waiver },
         }
     }
 }

@@ -29,7 +29,7 @@ impl Node {
     /// every grant, renewal and release. Call with the table's mutex held, so that a claim cannot miss a grant.
     pub(crate) fn lock_gate(&self, slot: Slot, name: &LockName, now: Moment) -> GrantGate {
         let active = self.phase(slot, name.as_bytes()) == SlotPhase::Active && self.contact().is_confirmed(|| now);
-        let Some(lease) = self.lock_proof(slot).filter(|_| active) else { return GrantGate::Closed };
+        let Some(lease) = self.lock_authority_lease(slot).filter(|_| active) else { return GrantGate::Closed };
         match self.ownership().quiet_until(slot) {
             until if until == Moment::default() => GrantGate::Open,
             // The previous owner may have kept granting locks for one more registry lease, so wait that much longer.

@@ -142,7 +142,7 @@ impl Group {
     /// Returns when a load must stop accepting new callers, if ever. A node that is not the active owner can miss
     /// writes, so callers that arrive more than a lease later must start a new load.
     #[inline]
-    pub(in crate::group) fn seal_time(&self, load: &PendingLoad, role: LoadRole) -> Option<Instant> {
+    pub(in crate::group) fn join_deadline(&self, load: &PendingLoad, role: LoadRole) -> Option<Instant> {
         let lease = || self.0.settings.get().hot_lease;
         if role != LoadRole::Owner {
             return Some(Instant::now() + lease());
@@ -311,7 +311,7 @@ impl Group {
     }
 
     /// Records the conditions for a batch of loads. Confirms this node's membership first, once for all keys.
-    pub(in crate::group) async fn batch_conditions(&self) -> LoadConditions {
+    pub(in crate::group) async fn batch_load_conditions(&self) -> LoadConditions {
         self.0.node.confirm_membership().await;
         self.load_conditions(LoadRole::Owner)
     }

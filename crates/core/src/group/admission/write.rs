@@ -135,7 +135,7 @@ impl Group {
     /// 1. The write checks its condition.
     /// 2. The slot moves to a peer, which accepts another write of the key.
     /// 3. The slot moves back. This node is active again, but the condition may no longer hold.
-    pub(in crate::group) fn record_term(
+    pub(in crate::group) fn record_slot_term(
         &self,
         AdmittedWrite(slot): AdmittedWrite,
         writer: Writer<FlightResult>,

@@ -184,13 +184,13 @@ impl WriteSimCluster {
     }
 
     fn start(&self, index: usize) -> (Node, Group) {
-        let run = self.wire.incarnation(index);
-        let port = WirePort { wire: self.wire.clone(), index, incarnation: run };
+        let incarnation = self.wire.incarnation(index);
+        let port = WirePort { wire: self.wire.clone(), index, incarnation };
         let config = NodeConfig {
             name: name(index),
             http: "".into(),
             ring: Ring::Slots,
-            incarnation: u32::try_from(index + 1).expect("few") + 8 * u32::try_from(run).expect("few"),
+            incarnation: u32::try_from(index + 1).expect("few") + 8 * u32::try_from(incarnation).expect("few"),
             seed: 42 + index as u64,
             clock: self.clock.clone(),
             transport: Arc::new(port.clone()),
@@ -449,9 +449,9 @@ impl WriteSimCluster {
                 ClientOpState::Finished => write!(state, "+"),
             };
         }
-        let Self { floor, views, losses, duplicates: doubles, restarts, time_steps_taken: passed, .. } = self;
+        let Self { floor, views, losses, duplicates, restarts, time_steps_taken, .. } = self;
         let rows = self.wire.history();
-        let _written = write!(state, "{rows:?}{floor}{views:?}{losses}{doubles}{restarts}{passed:?}");
+        let _written = write!(state, "{rows:?}{floor}{views:?}{losses}{duplicates}{restarts}{time_steps_taken:?}");
         normalize_versions(&state)
     }
 }

@@ -46,7 +46,7 @@ const SMALL_WINDOW: usize = 70;
 const MAIN_WINDOW: usize = 100;
 
 /// Hits in the small queue after which an entry is promoted.
-const PROMOTED_HEAT: u32 = 2;
+const READS_TO_PROMOTE: u32 = 2;
 
 const READMISSIONS_SHIFT: u32 = QueuePosition::BITS;
 const READMISSIONS_MAX: u32 = 3;
@@ -86,7 +86,7 @@ impl S3Fifo {
         }
     }
 
-    const fn small_target(&self, limit: u64) -> u64 {
+    const fn small_queue_target_bytes(&self, limit: u64) -> u64 {
         // Multiply in two parts to avoid overflow for limits above 2^48.
         (limit >> 16) * self.small_share + (((limit & 0xffff) * self.small_share) >> 16)
     }
@@ -150,10 +150,10 @@ impl EvictionPolicy for S3Fifo {
             None => self.push_small(locator, entry),
         }
         if fits
-            && self.small_bytes > self.small_target(limit)
+            && self.small_bytes > self.small_queue_target_bytes(limit)
             && let Some((locator, entry)) = self.oldest(false, index)
         {
-            self.promote(locator, &entry, index, entry.heat().saturating_sub(PROMOTED_HEAT));
+            self.promote(locator, &entry, index, entry.heat().saturating_sub(READS_TO_PROMOTE));
         }
     }
 
@@ -187,12 +187,12 @@ impl EvictionPolicy for S3Fifo {
         touched: &mut usize,
     ) -> Option<(Locator, EntryRef<'a>)> {
         loop {
-            let main = self.small_bytes <= self.small_target(limit);
+            let main = self.small_bytes <= self.small_queue_target_bytes(limit);
             let (locator, entry) = self.oldest(main, index).or_else(|| self.oldest(!main, index))?;
             *touched += 1;
             let heat = entry.heat();
             let may_stay = *touched < CANDIDATES_MAX;
-            if may_stay && !is_in_main(&entry) && heat >= PROMOTED_HEAT {
+            if may_stay && !is_in_main(&entry) && heat >= READS_TO_PROMOTE {
                 self.promote(locator, &entry, index, 0);
             } else if may_stay && is_in_main(&entry) && heat > 0 {
                 self.chunks.remove(&mut self.main, &entry, index);

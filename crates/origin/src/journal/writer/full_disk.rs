@@ -59,10 +59,11 @@ impl JournalWriter {
         }
         let mut others = others.into_iter();
         for job in others.by_ref() {
-            let result = self.split_op(&job.op).iter().try_fold(OpOutcome::default(), |mut sum, part| {
-                sum.merge(self.commit_part(part)?);
-                Ok(sum)
-            });
+            let result =
+                self.split_into_small_commits(&job.op).iter().try_fold(OpOutcome::default(), |mut sum, part| {
+                    sum.merge(self.commit_part(part)?);
+                    Ok(sum)
+                });
             let is_stuck = matches!(result, Err(JournalError::NoRoom { .. }));
             self.acknowledge(vec![job], vec![result]);
             if is_stuck {
@@ -73,7 +74,7 @@ impl JournalWriter {
         self.fail_jobs(others.collect(), &self.disk_full_error());
     }
 
-    fn split_op(&mut self, op: &JournalOp) -> Vec<JournalOp> {
+    fn split_into_small_commits(&mut self, op: &JournalOp) -> Vec<JournalOp> {
         let snapshot =
             self.database().and_then(|database| JournalSnapshot::new(&database, Arc::clone(&self.shared.name)).ok());
         // If the size can't be read, assume the worst. The commit will report the error.

@@ -26,10 +26,10 @@ use crate::grpc::{
 };
 
 pub(super) fn encode_claim(claim: &SlotsClaim) -> proto::Claim {
-    let SlotsClaim { term, last_active_term: acted, redirected_by, is_polite, slots } = claim;
+    let SlotsClaim { term, last_active_term, redirected_by, is_polite, slots } = claim;
     proto::Claim {
         term: Some(encode_version(*term)),
-        acted: encode_optional_version(*acted),
+        acted: encode_optional_version(*last_active_term),
         sent_by: redirected_by.as_ref().map(|(name, _)| name.to_string()).unwrap_or_default(),
         given_up: redirected_by.as_ref().map(|(_, given_up)| encode_waiver(*given_up)),
         is_polite: *is_polite,
@@ -72,8 +72,8 @@ fn encode_claim_outcome((slots, answer): (SlotSet, ClaimResponse)) -> proto::Cla
             let owner = owner.map(|owner| owner.to_string()).unwrap_or_default();
             Says::Refused(proto::Refused { known: encode_optional_version(known), owner })
         }
-        ClaimResponse::Redirect { at, waiver: given_up } => {
-            Says::Elsewhere(proto::Elsewhere { at: at.to_string(), given_up: Some(encode_waiver(given_up)) })
+        ClaimResponse::Redirect { at, waiver } => {
+            Says::Elsewhere(proto::Elsewhere { at: at.to_string(), given_up: Some(encode_waiver(waiver)) })
         }
     };
     proto::ClaimAnswer { slots: encode_slots(&slots), says: Some(outcome) }
@@ -97,11 +97,10 @@ fn parse_claim_outcome(answer: proto::ClaimAnswer) -> Result<Option<(SlotSet, Cl
 }
 
 fn encode_carried(carried: &ReleasedState) -> Bytes {
-    let ReleasedState { proven: vouched, distrusted, leased, leases_left, guards, write_outcomes: remembered, locks } =
-        carried;
+    let ReleasedState { proven, distrusted, leased, leases_left, guards, write_outcomes, locks } = carried;
     let group_key = |group: &Arc<str>, key: &Key| proto::GroupKey { group: group.to_string(), key: key.to_bytes() };
-    let remembered =
-        remembered.iter().map(|PastWrite { group, key, idempotency_key, version: result, fingerprint, age }| {
+    let write_outcomes =
+        write_outcomes.iter().map(|PastWrite { group, key, idempotency_key, version: result, fingerprint, age }| {
             proto::Remembered {
                 of: Some(group_key(group, key)),
                 idempotency_key: idempotency_key.to_string(),
@@ -111,12 +110,12 @@ fn encode_carried(carried: &ReleasedState) -> Bytes {
             }
         });
     let carried = proto::Carried {
-        vouched: encode_optional_slots(vouched),
+        vouched: encode_optional_slots(proven),
         distrusted: encode_optional_slots(distrusted),
         leased: encode_optional_slots(leased),
         leases_left_ms: millis(*leases_left),
         guards: guards.iter().map(|(group, key)| group_key(group, key)).collect(),
-        remembered: remembered.collect(),
+        remembered: write_outcomes.collect(),
         locks: locks.as_ref().map(|carried| locks::encode_carried(carried).encode_to_vec().into()),
     };
     carried.encode_to_vec().into()
@@ -149,8 +148,8 @@ fn parse_carried(carried: Bytes) -> Result<ReleasedState, Error> {
     })
 }
 
-fn encode_waiver(ClaimWaiver { until, last_active_term: acted }: ClaimWaiver) -> proto::GivenUp {
-    proto::GivenUp { until: encode_optional_version(until), acted: encode_optional_version(acted) }
+fn encode_waiver(ClaimWaiver { until, last_active_term }: ClaimWaiver) -> proto::GivenUp {
+    proto::GivenUp { until: encode_optional_version(until), acted: encode_optional_version(last_active_term) }
 }
 
 fn parse_waiver(proto::GivenUp { until, acted }: proto::GivenUp) -> ClaimWaiver {

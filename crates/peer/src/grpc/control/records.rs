@@ -97,7 +97,7 @@ fn truncate_to_fit(records: &[SentRecord]) -> &[SentRecord] {
     &records[..count.count().max(1).min(records.len())]
 }
 
-fn encode_record(SentRecord { record, large_value_len: long_len }: &SentRecord) -> proto::Record {
+fn encode_record(SentRecord { record, large_value_len }: &SentRecord) -> proto::Record {
     let Record { id, change, ttl, idempotency_key, written_ms, .. } = record;
     let value = match change {
         Change::Put(value) => Some(value),
@@ -106,13 +106,13 @@ fn encode_record(SentRecord { record, large_value_len: long_len }: &SentRecord) 
     proto::Record {
         key: id.place.key.to_bytes(),
         version: Some(encode_version(id.version)),
-        value: value.filter(|_| *long_len == 0).map(Value::to_bytes),
+        value: value.filter(|_| *large_value_len == 0).map(Value::to_bytes),
         content_type: value.and_then(Value::content_type).map(str::to_owned).unwrap_or_default(),
         tags: value.map(|value| convert::encode_tags(value.tags())).unwrap_or_default(),
         ttl_ms: ttl.map(millis),
         idempotency_key: idempotency_key.as_ref().map(|key| key.to_string()).unwrap_or_default(),
         written_ms: *written_ms,
-        long_len: *long_len,
+        long_len: *large_value_len,
     }
 }
 

@@ -42,14 +42,14 @@ impl Lane {
     }
 
     async fn connect(self: &Arc<Self>) -> Result<PeerConnection, String> {
-        let number = {
+        let generation = {
             let mut table = self.table.lock();
             table.generation += 1;
             table.generation
         };
         let hello = convert::hello_frame(&self.identity).encode_to_vec().into();
         let buffer = BytesMut::new();
-        let outgoing = FrameStream { lane: self.clone(), generation: number, hello: Some(hello), buffer };
+        let outgoing = FrameStream { lane: self.clone(), generation, hello: Some(hello), buffer };
         let mut connection = dial(&self.member.address, &self.uri, outgoing).await?;
         connection.receive_hello(&self.identity, &self.member).await?;
         Ok(connection)
