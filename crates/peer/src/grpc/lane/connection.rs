@@ -119,7 +119,11 @@ impl Lane {
                     let should_resume = !table.pending.is_empty() || !inbox.gets.is_empty();
                     inbox.phase = if should_resume { LanePhase::Connecting } else { LanePhase::Idle };
                     drop((inbox, table));
-                    tracing::debug!(address = %self.member.address, cause.reason, "a connection to another node broke");
+                    tracing::debug!(
+                        address = %self.member.address,
+                        why.reason = cause.reason,
+                        "a connection to another node broke"
+                    );
                     self.complete_all(completed);
                     return should_resume;
                 }
@@ -130,7 +134,7 @@ impl Lane {
         let failures = table.failures;
         let delay = back_off(failures, &mut table.rng);
         drop(table);
-        tracing::debug!(address = %self.member.address, cause.reason, "no connection to another node");
+        tracing::debug!(address = %self.member.address, why.reason = cause.reason, "no connection to another node");
         self.fail_all(LanePhase::Down { until: Instant::now() + delay, reason: cause.reason.clone() }, &cause);
         false
     }
