@@ -208,7 +208,7 @@ impl Load {
         self.so_far()
     }
 
-    /// Like [`finished_at`](Self::finished_at), but consumes the load.
+    /// Like [`ended`](Self::ended), but consumes the load.
     ///
     /// # Panics
     ///

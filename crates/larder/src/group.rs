@@ -60,7 +60,7 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::ReadOnly`](crate::ErrorKind::ReadOnly) if the group has an origin and does not write to it; see [`Error`].
+    /// [`ErrorKind::ReadOnly`] if the group has an origin and does not write to it; see [`Error`].
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Value>) -> Result<(), Error> {
         self.0.put(key, value.into(), None, Condition::Always, TIMEOUT_DEFAULT).await.map(drop)
     }
@@ -250,7 +250,7 @@ impl<'a> GroupBuilder<'a> {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the name is invalid or already in use, or a setting is
+    /// [`ErrorKind::Invalid`] if the name is invalid or already in use, or a setting is
     /// invalid.
     pub fn open(self) -> Result<Group, Error> {
         let Self { node, name, config, loader, writes } = self;

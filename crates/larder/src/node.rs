@@ -235,7 +235,7 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a member's address is invalid.
+    /// [`ErrorKind::Invalid`] if a member's address is invalid.
     // No current membership needs to wait here, but another might wait for its first view or claim.
     #[expect(clippy::unused_async, reason = "async so that startup can wait for the cluster without an API change")]
     pub async fn start(self) -> Result<Node, Error> {

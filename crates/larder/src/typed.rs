@@ -74,7 +74,7 @@ impl<T: Serialize + DeserializeOwned> TypedGroup<T> {
     }
 }
 
-/// Like [`loader_fn`](crate::loader_fn), but the closure returns a `T`, which is encoded as JSON.
+/// Like [`loader_fn`], but the closure returns a `T`, which is encoded as JSON.
 pub fn typed_loader_fn<F, Fut, T, E>(load: F) -> impl Loader
 where
     F: Fn(Key) -> Fut + Send + Sync + 'static,

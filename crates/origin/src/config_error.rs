@@ -10,7 +10,7 @@
 ///
 /// let error = HttpOrigin::new(HttpConfig::new("http://127.0.0.1:9000/users/")).unwrap_err();
 /// assert_eq!(error.setting(), "url");
-/// assert_eq!(error.to_string(), "url: has no {key}, so that every key would get the same value");
+/// assert_eq!(error.to_string(), "url: has no {key}, so every key would get the same value");
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{setting}: {message}")]

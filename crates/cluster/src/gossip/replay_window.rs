@@ -14,7 +14,7 @@ const WINDOW_LEN: u64 = u128::BITS as u64;
 pub(super) const SENDERS_MAX: usize = 1024;
 
 /// How long an idle sender is tracked. This is twice the period in which a timestamp is accepted
-/// ([`TIMESTAMP_SKEW_MS_MAX`](super::seal::TIMESTAMP_SKEW_MS_MAX) either way), so its datagrams cannot be replayed
+/// ([`TIMESTAMP_SKEW_MS_MAX`](super::cipher::TIMESTAMP_SKEW_MS_MAX) either way), so its datagrams cannot be replayed
 /// afterwards.
 const SENDER_RETENTION: Duration = Duration::from_secs(60);
 

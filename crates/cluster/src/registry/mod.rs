@@ -7,10 +7,10 @@
 //!
 //! - [`Registry`] is the interface that etcd and Consul implement. Each call enforces its own timeout.
 //! - [`Registrant`] builds a membership on top of it, with tasks that renew, poll and watch.
-//! - [`MemberTracker`] decides which reads become the member list and yield a proof. It performs no I/O.
+//! - [`member_tracker`] decides which reads become the member list and yield a proof. It performs no I/O.
 //!
 //! While the registry is unavailable, the last list stays in effect. Registrations of live nodes may expire during an
-//! outage; [`MemberTracker`] keeps those nodes from being removed afterwards.
+//! outage; the tracker keeps those nodes from being removed afterwards.
 
 mod connection;
 mod member_tracker;

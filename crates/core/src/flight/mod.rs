@@ -120,7 +120,7 @@ struct FlightCompletion<T> {
 ///
 /// ```
 /// use std::time::Duration;
-/// use larder_core::{Key, flight::{Boarding, Flights}};
+/// use larder_core::{Key, flight::{Flights, JoinOutcome}};
 /// use tokio::time::Instant;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
@@ -128,11 +128,11 @@ struct FlightCompletion<T> {
 /// let flights: Flights<&str> = Flights::new();
 /// let key = Key::new("k")?;
 /// let deadline = Instant::now() + Duration::from_secs(1);
-/// let Boarding::Leads(leader, first) = flights.board(&key, deadline) else { unreachable!() };
-/// let Boarding::Joined(second) = flights.board(&key, deadline) else { unreachable!() };
+/// let JoinOutcome::Leads(leader, first) = flights.join(&key, deadline) else { unreachable!() };
+/// let JoinOutcome::Joined(second) = flights.join(&key, deadline) else { unreachable!() };
 /// // A concurrent write detaches the flight, so its result must not be cached.
-/// flights.overtake(&key, || ());
-/// leader.land(|attached| if attached { "kept" } else { "not kept" });
+/// flights.try_write(&key, || ());
+/// leader.complete(|attached| if attached { "kept" } else { "not kept" });
 /// assert_eq!((first.wait().await, second.wait().await), (Ok("not kept"), Ok("not kept")));
 /// # Ok(())
 /// # }

@@ -10,7 +10,7 @@ use super::{FlightId, FlightTable, RowIndex};
 ///
 /// ```
 /// use std::time::Duration;
-/// use larder_core::{Key, flight::{Boarding, Flights}};
+/// use larder_core::{Key, flight::{Flights, JoinOutcome}};
 /// use tokio::time::Instant;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
@@ -21,7 +21,7 @@ use super::{FlightId, FlightTable, RowIndex};
 /// writer.turn().await;
 /// // A new flight waits, so that it cannot read the value that the write is about to replace.
 /// let deadline = Instant::now() + Duration::from_secs(1);
-/// let Boarding::Leads(leader, waiter) = flights.board(&key, deadline) else { unreachable!() };
+/// let JoinOutcome::Leads(leader, waiter) = flights.join(&key, deadline) else { unreachable!() };
 /// assert!(!leader.is_cleared());
 /// writer.end(|| ());
 /// assert!(leader.is_cleared());

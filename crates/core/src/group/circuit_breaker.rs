@@ -123,7 +123,7 @@ impl CircuitBreaker {
     }
 
     /// Returns how many requests the origin has answered. Read this before a load and pass it to
-    /// [`failed_keys`](Self::failed_keys) if the load fails.
+    /// [`record_failure`](Self::record_failure) if the load fails.
     pub(super) fn response_count(&self) -> u64 {
         self.response_count.load(Ordering::Relaxed)
     }

@@ -102,7 +102,7 @@ impl Group {
         self.0.store.drop_slots(|slot| !view.has_slots() || !view.is_mine(slot, &[]));
     }
 
-    /// Visits the entries to hand off, hottest first, like [`Store::hottest`](crate::store::Store::hottest). A value
+    /// Visits the entries to hand off, hottest first, like [`hottest`](crate::store::MemoryStore::hottest). A value
     /// that is too large to push is reported by key and size, or skipped if the group has an origin.
     pub(crate) fn scan_for_handoff(
         &self,

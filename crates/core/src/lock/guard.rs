@@ -67,7 +67,7 @@ impl Locks {
         Self::at("", service, clock)
     }
 
-    /// Like [`new`](Self::new), but sets the node name that [`shared`](Self::shared) reports as the holder.
+    /// Like [`new`](Self::new), but sets the node name that [`held`](Self::held) reports as the holder.
     pub fn at(node: impl Into<Arc<str>>, service: impl LockService, clock: impl Clock) -> Self {
         let clock: Arc<dyn Clock> = Arc::new(clock);
         let metered = Arc::new(MeteredLockService::new(Arc::new(service), clock.clone(), node.into()));
@@ -176,7 +176,7 @@ impl Acquire<'_> {
 
 /// An acquired lock, renewed in the background until it is [released](Self::release) or dropped.
 ///
-/// Race the protected work against [`wait_until_lost`](Self::wait_until_lost), and pass the [`fence`](Self::fence) to
+/// Race the protected work against [`lost`](Self::lost), and pass the [`fence`](Self::fence) to
 /// any resource it modifies:
 ///
 /// ```

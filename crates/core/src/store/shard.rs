@@ -30,7 +30,7 @@ const REMOVALS_PER_LOCK_MAX: usize = 32;
 pub(super) const BULKY_ENTRY_BYTES: u64 = 8 << 10;
 
 /// Upper bound on the entries touched while a shard is locked, or in one step of a lock-free walk.
-/// [`Store`](super::Store) operations that touch more release the lock in between.
+/// [`MemoryStore`](super::MemoryStore) operations that touch more release the lock in between.
 ///
 /// The terms are, in order:
 ///

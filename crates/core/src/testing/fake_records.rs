@@ -33,11 +33,11 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// An in-memory journal that flushes only when asked to. Clones share state.
 ///
 /// ```
-/// use larder_core::{Change, Key, Version, behind::{Place, Record, Records}, testing::fake_records::FakeRecords};
+/// use larder_core::{Change, Key, Version, behind::{Record, RecordKey, Records}, testing::fake_records::FakeRecords};
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder_core::Error> {
 /// let records = FakeRecords::new();
-/// let place = Place::new("users", Key::new("42")?);
+/// let place = RecordKey::new("users", Key::new("42")?);
 /// records.append(vec![Record::new(place.clone().at(Version::ZERO), Change::Delete)]).await?;
 /// assert_eq!(records.restarted().newest_version(&place), Some(Version::ZERO));
 /// # Ok(()) }

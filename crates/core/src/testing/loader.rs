@@ -333,7 +333,7 @@ pub async fn batch_matches_individual_loads(origin: &impl LoaderFixture) {
 
 /// Generates a module that runs the [loader contract tests](crate::testing::loader).
 ///
-/// `$arrange` creates each test's [`LoaderFixture`](crate::testing::loader::LoaderFixture). Requires tokio's `macros`
+/// `$arrange` creates each test's [`LoaderFixture`]. Requires tokio's `macros`
 /// and `rt` features.
 ///
 /// With a leading `needs $program`, the tests are skipped if [`needs`](crate::testing::needs::needs) reports that

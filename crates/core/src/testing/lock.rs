@@ -355,7 +355,7 @@ pub async fn held_lock_is_not_reported_as_lost(backend: &impl LockBackend) {
 
 /// Generates a module that runs the [lock contract tests](crate::testing::lock).
 ///
-/// `$backend` creates each test's [`LockBackend`](crate::testing::lock::LockBackend) and may use `.await`. Requires
+/// `$backend` creates each test's [`LockBackend`] and may use `.await`. Requires
 /// tokio's `macros` and `rt` features.
 #[macro_export]
 macro_rules! lock_contract {

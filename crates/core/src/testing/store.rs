@@ -385,7 +385,7 @@ pub async fn conflicting_update_does_not_fail_its_batch(origin: &impl StoreFixtu
 
 /// Generates a module that runs the [store contract tests](crate::testing::store).
 ///
-/// `$arrange` creates each test's [`StoreFixture`](crate::testing::store::StoreFixture). Requires tokio's `macros` and
+/// `$arrange` creates each test's [`StoreFixture`]. Requires tokio's `macros` and
 /// `rt` features.
 ///
 /// With a leading `needs $program`, the tests are skipped if [`needs`](crate::testing::needs::needs) reports that

@@ -140,10 +140,10 @@ pub struct FlushStats {
 /// use std::{sync::Arc, time::Duration};
 ///
 /// use futures_util::future::BoxFuture;
-/// use larder_core::{Change, Key, Store, Update, UpdateError, Version, testing::clock::TokioClock, version::Reading};
+/// use larder_core::{Change, Key, Store, Update, UpdateError, Version, testing::clock::TokioClock, version::HybridTime};
 /// use larder_origin::{
 ///     flush::{Flush, FlushConfig},
-///     journal::{Journal, JournalConfig, Place, Record},
+///     journal::{Journal, JournalConfig, Record, RecordKey},
 ///     storage::DiskStorage,
 /// };
 /// use tokio::{sync::Semaphore, time::Instant};
@@ -167,7 +167,7 @@ pub struct FlushStats {
 /// let flush = Flush::new("users", config, Arc::new(Open), Arc::new(journal.clone()), Arc::new(limit));
 /// let running = tokio::spawn(flush.clone().run(std::future::pending()));
 ///
-/// let id = Place::new("users", Key::new("42")?).at(Version::new(Reading::from_bits(1), 1));
+/// let id = RecordKey::new("users", Key::new("42")?).at(Version::new(HybridTime::from_bits(1), 1));
 /// journal.append(Record::new(id.clone(), Change::Delete)).await?;
 /// flush.recorded(&id);
 /// let left = flush.drain(Instant::now() + Duration::from_secs(10)).await;

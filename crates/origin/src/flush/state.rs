@@ -74,13 +74,13 @@ pub struct Batch {
 /// ```
 /// use std::time::Duration;
 ///
-/// use larder_core::{Key, Version, placement::Slot, version::Reading};
+/// use larder_core::{Key, Version, placement::Slot, version::HybridTime};
 /// use larder_origin::flush::{Flusher, Outcome};
 /// use tokio::time::Instant;
 ///
 /// let mut flusher = Flusher::new(Duration::from_secs(1), 100, 7);
 /// let (now, key) = (Instant::now(), Key::new("42")?);
-/// let version = |bits| Version::new(Reading::from_bits(bits), 1);
+/// let version = |bits| Version::new(HybridTime::from_bits(bits), 1);
 /// flusher.recorded(now, &key, Slot::of("users", b"42"), version(1));
 /// flusher.recorded(now, &key, Slot::of("users", b"42"), version(2));
 /// assert!(flusher.take(now).is_none(), "the write delay has not passed");

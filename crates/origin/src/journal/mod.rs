@@ -144,9 +144,9 @@ pub struct JournalStats {
 /// # Examples
 ///
 /// ```
-/// use larder_core::{Change, Key, Version, testing::clock::TokioClock, version::Reading};
+/// use larder_core::{Change, Key, Version, testing::clock::TokioClock, version::HybridTime};
 /// use larder_origin::{
-///     journal::{Journal, JournalConfig, Mark, Place, Record, Scope},
+///     journal::{Journal, JournalConfig, Mark, Record, RecordKey, Scope},
 ///     storage::DiskStorage,
 /// };
 ///
@@ -156,8 +156,8 @@ pub struct JournalStats {
 /// let storage = DiskStorage::new(folder.path().join("journal.larder"));
 /// let journal = Journal::open(storage, JournalConfig::default(), TokioClock::new()).await?;
 ///
-/// let place = Place::new("users", Key::new("42")?);
-/// let version = Version::new(Reading::from_bits(1 << 16), 7);
+/// let place = RecordKey::new("users", Key::new("42")?);
+/// let version = Version::new(HybridTime::from_bits(1 << 16), 7);
 /// journal.append(Record::new(place.clone().at(version), Change::Put("Zaphod".into()))).await?;
 /// // The record now survives a crash or power failure.
 /// assert!(journal.newest(place.clone()).await?.is_some());

@@ -191,9 +191,9 @@ impl SqliteConfig {
 /// };
 /// assert_eq!(origin.load(request).await?.found, Found::Value("Ada".into()));
 ///
-/// let mistaken = SqliteOrigin::open(SqliteConfig::new(url, "SELECT bdy FROM users WHERE id = $1"));
+/// let invalid = SqliteOrigin::open(SqliteConfig::new(url, "SELECT bdy FROM users WHERE id = $1"));
 /// assert_eq!(
-///     mistaken.unwrap_err().to_string(),
+///     invalid.unwrap_err().to_string(),
 ///     r#"select: no such column: bdy, at byte 7 of "SELECT bdy FROM users WHERE id = $1""#,
 /// );
 /// # Ok(())

@@ -1,7 +1,7 @@
 //! The [`section!`] macro, which defines a table of configuration keys.
 //!
 //! One definition generates the struct, its parser, its defaults and its entry in `docs/configuration.md`. Each key's
-//! type is a [`ValueKind`](super::kind::ValueKind).
+//! type is a [`ValueKind`].
 
 use super::{
     difference::Differences,

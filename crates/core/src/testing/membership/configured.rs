@@ -136,10 +136,10 @@ pub async fn dropping_a_receiver_does_not_stop_updates(cluster: &impl MemberList
     wait_for_members(&mut cluster.membership().members(), &members).await;
 }
 
-/// Generates a module that runs the [contract tests](crate::testing::membership::written) for an externally supplied
+/// Generates a module that runs the [contract tests](crate::testing::membership::configured) for an externally supplied
 /// member list.
 ///
-/// `$arrange` creates each test's [`MemberListFixture`](crate::testing::membership::written::MemberListFixture).
+/// `$arrange` creates each test's [`MemberListFixture`].
 /// Requires tokio's `macros` and `rt` features.
 #[macro_export]
 macro_rules! membership_contract {

@@ -289,7 +289,7 @@ pub async fn dropping_a_membership_closes_its_channel(cluster: &impl RegistryFix
 /// Generates a module that runs the [contract tests](crate::testing::membership::registered) for self-registering
 /// memberships.
 ///
-/// `$cluster` creates each test's [`RegistryFixture`](crate::testing::membership::registered::RegistryFixture) and may
+/// `$cluster` creates each test's [`RegistryFixture`] and may
 /// use `.await`. Requires tokio's `macros` and `rt` features.
 #[macro_export]
 macro_rules! registered_membership_contract {
