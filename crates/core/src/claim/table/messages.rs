@@ -64,7 +64,11 @@ impl ClaimTable {
                 (entry.retained, entry.is_pushing) = (Some((request.term, now + HANDOFF_TIME)), true);
                 claimed.to_hand_off = claimed.to_hand_off.union(slots);
             }
-            if entry.is_split && matches!(entry.state.role(), SlotRole::GaveUp { .. }) {
+            // The distrust applies to the node that this one was claiming from, not to a later holder.
+            if let (SlotRole::GaveUp { from, .. }, ClaimDecision::Redirect { at, .. }) = (*entry.state.role(), answer)
+                && from == at
+                && entry.is_split
+            {
                 claimed.distrusted = claimed.distrusted.union(slots);
             }
             (entry.grace_until, entry.is_intact) = (None, false);
