@@ -300,7 +300,7 @@ impl Node {
                 is_in_doubt = true;
             }
         }
-        // If an earlier gap is still unresolved, keep that one.
+        // An earlier gap that is still unresolved takes precedence.
         if is_in_doubt && doubted.load().is_none() {
             doubted.store(before);
         }

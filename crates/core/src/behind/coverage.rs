@@ -1,10 +1,10 @@
 //! A member *covers* a slot if it has a copy of each of the owner's unflushed writes and knows which were flushed. Only
 //! then may it serve the slot's reads as a stand-in while the owner is unreachable (S1).
 //!
-//! The owner tracks who covers each slot in [`ReplicaCoverage`]. A stand-in asks the owner several times per lease and
-//! keeps the reply in [`CoverageReports`]. It trusts a reply for `hot_lease`, counted from when it *sent* the request
-//! (L1). Every write acknowledged before then is in its journal or at the origin. So its responses are
-//! at most `hot_lease` stale, whatever happens to the owner.
+//! The owner tracks which member covers each slot in [`ReplicaCoverage`]. A stand-in asks the owner several times per
+//! lease and keeps the reply in [`CoverageReports`]. It trusts a reply for `hot_lease`, counted from when it *sent* the
+//! request (L1). Every write acknowledged before then is in its journal or at the origin. So its responses are at most
+//! `hot_lease` stale, whatever happens to the owner.
 //!
 //! **A member reports dropped replicas in its next poll.** After a restart it reports that it may have dropped all of
 //! them. The owner then sends them again.
@@ -325,8 +325,8 @@ impl Node {
         if !is_sure {
             return SlotSet::default();
         }
-        // Read the recovered slots first. Recovery forgets who has a slot's replicas before it marks the slot as
-        // recovered, so this order never reports an outdated holder.
+        // Read the recovered slots first. Recovery forgets which member has a slot's replicas before it marks the slot
+        // as recovered, so this order never reports an outdated holder.
         let recovered = self.ownership().recovered();
         tracker.coverage.covered_by(requester).intersection(&recovered)
     }

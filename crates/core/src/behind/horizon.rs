@@ -85,7 +85,7 @@ impl AgeCheck {
     /// Returns whether a record may already have been flushed and overwritten, and so must be set aside for an
     /// operator.
     ///
-    /// `newest` is the key's newest version, which decides because only that one is flushed. `horizon` is the version
+    /// `newest` is the key's newest version, which decides because no older record is flushed. `horizon` is the version
     /// up to which this node or any member has forgotten what was flushed.
     pub(super) fn is_too_old(&self, id: &RecordId, holder: &Holder, newest: Version, horizon: Version) -> bool {
         let is_own = *holder == Holder::Owner && (self.own != OwnRecords::InDoubt || !is_enabled(Rule::B5Doubt));

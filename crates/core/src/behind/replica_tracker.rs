@@ -72,8 +72,8 @@ pub(crate) struct ReplicaTracker {
     pub(super) has_recovered_once: AtomicBool,
     /// Serializes the opening of write-behind groups.
     pub(crate) opening: Mutex<()>,
-    /// Held from checking who has a slot until the journal is told to start or stop flushing it. Otherwise an outdated
-    /// decision could reach the journal after a newer one. Taken before all other locks.
+    /// Held from checking which node has a slot until the journal is told to start or stop flushing it. Otherwise an
+    /// outdated decision could reach the journal after a newer one. Taken before all other locks.
     pub(super) flush_order: Mutex<()>,
     /// The next recovery ID. IDs are never reused, because the task of a replaced recovery may still be running.
     pub(super) next_recovery_id: AtomicU64,

@@ -414,7 +414,7 @@ impl SlotState {
         true
     }
 
-    /// Points the pending claim at `releaser`, which has just released the slot and knows who got it. Returns whether
+    /// Points the pending claim at `releaser`, which has just released the slot and knows the claimer. Returns whether
     /// the claim was redirected.
     pub(crate) fn follow_trail(&mut self, releaser: NodeId) -> bool {
         if self.is_in_transit() {

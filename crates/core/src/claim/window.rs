@@ -1,5 +1,5 @@
 //! After a node takes over a slot, it accepts cached entries from the previous owner for a limited time: the *handoff
-//! window*. This module tracks who sends those entries and where they go (H1).
+//! window*. This module tracks which node sends those entries and where they go (H1).
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -19,7 +19,7 @@ impl SlotOwnership {
         self.claims.lock().quiet_slots(slots, now)
     }
 
-    /// Stops waiting for the previous owner's locks in `slots` to expire, because it has told this node who holds them.
+    /// Stops waiting for the previous owner's locks in `slots` to expire, because it has reported their holders.
     pub(crate) fn cancel_quiet(&self, slots: &SlotSet) {
         self.claims.lock().cancel_quiet(slots);
     }
