@@ -10,7 +10,7 @@ use hickory_resolver::proto::{
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, UdpSocket},
+    net::{TcpSocket, UdpSocket},
 };
 
 use super::*;
@@ -18,6 +18,29 @@ use crate::testing::LogCapture;
 
 /// How long to wait for a DNS change to take effect on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How many ports to try for one that is free for both TCP and UDP. Few UDP ports are in use, so the first nearly
+/// always is.
+const PORTS_TRIED_MAX: usize = 100;
+
+/// Binds the same port for TCP and UDP, as a name server does. The system assigns ports for each protocol separately,
+/// so the number that it picks for one may be in use for the other.
+async fn bind_both_protocols(mut bind_tcp: impl FnMut() -> TcpSocket) -> (TcpSocket, UdpSocket) {
+    for _ in 0..PORTS_TRIED_MAX {
+        let tcp = bind_tcp();
+        match UdpSocket::bind(tcp.local_addr().unwrap()).await {
+            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
+            udp => return (tcp, udp.unwrap()),
+        }
+    }
+    panic!("none of {PORTS_TRIED_MAX} ports was free for both TCP and UDP");
+}
+
+fn bind_any_tcp_port() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket
+}
 
 /// How the fake name server responds to a query.
 #[derive(Clone)]
@@ -34,17 +57,20 @@ struct FakeNameServer {
     address: SocketAddr,
     replies: Arc<Mutex<HashMap<RecordType, ScriptedReply>>>,
     query_count: watch::Sender<u64>,
+    /// The server's TCP port. It refuses connections until [`with_tcp`](Self::with_tcp) listens on it.
+    tcp: Arc<Mutex<Option<TcpSocket>>>,
     /// Whether to close TCP connections without replying.
     closes_tcp: Arc<AtomicBool>,
 }
 
 impl FakeNameServer {
     async fn start() -> Self {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let (tcp, socket) = bind_both_protocols(bind_any_tcp_port).await;
         let server = Self {
             address: socket.local_addr().unwrap(),
             replies: Arc::default(),
             query_count: watch::Sender::new(0),
+            tcp: Arc::new(Mutex::new(Some(tcp))),
             closes_tcp: Arc::default(),
         };
         tokio::spawn(server.clone().serve(socket));
@@ -97,7 +123,7 @@ impl FakeNameServer {
 
     /// Also serves queries over TCP.
     async fn with_tcp(self) -> Self {
-        let listener = TcpListener::bind(self.address).await.unwrap();
+        let listener = self.tcp.lock().take().unwrap().listen(16).unwrap();
         let server = self.clone();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
@@ -287,6 +313,15 @@ fn invalid_dns_name_is_rejected() {
     for text in ["larder.default.svc:5274", "_larder._tcp.example.com"] {
         assert_eq!(text.parse::<DnsName>().unwrap().to_string(), text);
     }
+}
+
+#[tokio::test]
+async fn fake_server_skips_a_port_that_is_free_for_one_protocol_only() {
+    let (half_free, occupant) = bind_both_protocols(bind_any_tcp_port).await;
+    let mut first = Some(half_free);
+    let (tcp, udp) = bind_both_protocols(|| first.take().unwrap_or_else(bind_any_tcp_port)).await;
+    assert_eq!(tcp.local_addr().unwrap(), udp.local_addr().unwrap());
+    assert_ne!(udp.local_addr().unwrap(), occupant.local_addr().unwrap());
 }
 
 #[tokio::test]
