@@ -15,7 +15,7 @@ use larder_core::{
 };
 use larder_peer::grpc::GrpcTransport;
 use ring::rand::{SecureRandom, SystemRandom};
-use tokio::task::JoinSet;
+use tokio::{sync::watch, task::JoinSet};
 
 use crate::{GroupBuilder, SystemClock};
 
@@ -41,6 +41,8 @@ const SWEEP_ENTRIES_MAX: usize = 4096;
 pub struct Node {
     core: larder_core::Node,
     locks: Locks,
+    /// Becomes `true` when the node starts to shut down.
+    draining: watch::Sender<bool>,
     /// Background tasks, aborted when the node is dropped.
     _tasks: JoinSet<()>,
 }
@@ -89,6 +91,12 @@ impl Node {
     #[must_use]
     pub fn locks(&self) -> &Locks {
         &self.locks
+    }
+
+    /// Returns a flag that becomes `true` when the node starts to shut down, for a readiness check of your own.
+    #[must_use]
+    pub fn draining(&self) -> watch::Receiver<bool> {
+        self.draining.subscribe()
     }
 
     /// Returns the underlying core node, which the protocol servers need.
@@ -298,7 +306,7 @@ impl NodeBuilder {
         tasks.spawn(core.clone().follow(membership));
         tasks.spawn(core.clone().claim_slots());
         tasks.spawn(sweep(core.clone()));
-        Ok(Node { core, locks, _tasks: tasks })
+        Ok(Node { core, locks, draining: watch::Sender::new(false), _tasks: tasks })
     }
 }
 
