@@ -48,8 +48,14 @@ mod clock;
 #[cfg(feature = "journal")]
 mod clock_reservation;
 mod group;
+#[cfg(feature = "http-api")]
+#[doc(hidden)]
+pub mod http_api;
 mod loader;
+mod metrics;
 mod node;
+#[cfg(feature = "axum")]
+mod router;
 mod store;
 mod typed;
 

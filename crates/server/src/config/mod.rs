@@ -8,7 +8,6 @@ use std::{fs, io::Read, path::Path};
 
 mod difference;
 mod document;
-pub(crate) mod encoding;
 mod error;
 mod formats;
 mod indirect;
@@ -21,12 +20,14 @@ mod reference;
 mod rules;
 mod section;
 mod settings;
-pub(crate) mod typography;
 mod units;
 
 use difference::Differences;
 use document::{Document, Entry, LineIndex, Value};
-use encoding::DecodeError;
+use larder::http_api::{
+    encoding::{self, DecodeError},
+    typography,
+};
 use origin::DEFAULT_GROUP;
 use section::{Reader, Section};
 

@@ -2,22 +2,19 @@
 
 use std::sync::Arc;
 
-use http::{HeaderValue, StatusCode, header, request::Parts};
-use larder::origin::journal::Journal;
-use larder_core::ErrorKind;
+use http::{StatusCode, request::Parts};
+use larder::{
+    http_api::{NodeApi, help_page, json, unread_body},
+    origin::journal::Journal,
+};
 use serde_json::json;
 use tokio::{sync::watch, task::spawn_blocking};
 
 use super::{
-    Request, Response,
-    api::ApiState,
+    Problem, ProblemKind, Request, Response,
+    admin_route::{AdminRoute, match_admin_route},
     dead_letters::DeadLetterApi,
-    exposition::MetricsFormat,
-    json::json,
     listener::Handler,
-    problem::{self, Problem, ProblemKind},
-    route::{self, AdminRoute},
-    unread_body,
 };
 use crate::reload::Reload;
 
@@ -46,14 +43,14 @@ pub struct Operations {
 /// Handles requests to the admin listener.
 #[derive(Clone)]
 pub struct Admin {
-    pub(super) api: Arc<ApiState>,
+    pub(super) api: Arc<NodeApi>,
     pub(super) operations: Arc<Operations>,
 }
 
 impl Handler for Admin {
     async fn answer(&self, request: Request) -> Response {
         let (parts, body) = request.into_parts();
-        let result = match route::match_admin_route(&parts.method, parts.uri.path()) {
+        let result = match match_admin_route(&parts.method, parts.uri.path()) {
             Ok(route) => self.dispatch(route, &parts).await,
             Err(problem) => Err(problem),
         };
@@ -65,10 +62,10 @@ impl Handler for Admin {
 
 impl Admin {
     async fn dispatch(&self, route: AdminRoute<'_>, parts: &Parts) -> Result<Response, Problem> {
-        let letters = DeadLetterApi { node: &self.api.node, journal: self.operations.journal.as_ref() };
+        let letters = DeadLetterApi { node: self.api.node(), journal: self.operations.journal.as_ref() };
         match route {
             AdminRoute::Takeover => {
-                let takeover = self.api.node.take_over_records();
+                let takeover = self.api.node().take_over_records();
                 let without: Vec<&str> = takeover.without.iter().map(|name| &**name).collect();
                 Ok(json(&json!({ "slots": takeover.slots, "without": without, "told": takeover.to_string() })))
             }
@@ -76,21 +73,8 @@ impl Admin {
             AdminRoute::DeadLetter(id) => letters.show(id).await,
             AdminRoute::DropDeadLetter(id) => letters.drop(id).await,
             AdminRoute::RetryDeadLetter(id) => letters.retry(id).await,
-            AdminRoute::Health => Ok(text("ok\n".into(), "text/plain; charset=utf-8")),
-            AdminRoute::Ready => {
-                self.api.check_ready()?;
-                Ok(text("ready\n".into(), "text/plain; charset=utf-8"))
-            }
-            AdminRoute::Metrics => {
-                let exposition = MetricsFormat::negotiate(&parts.headers);
-                let metrics = self.api.metrics.text().map_err(|error| {
-                    Problem::new(ErrorKind::Overloaded, format!("The metrics can't be written: {error}."))
-                })?;
-                let mut response = text(exposition.convert(metrics), exposition.media_type());
-                response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept"));
-                Ok(response)
-            }
-            AdminRoute::Problem(slug) => problem::help_page(slug),
+            AdminRoute::Monitoring(route) => self.api.answer_monitoring(route, &parts.headers),
+            AdminRoute::Problem(slug) => help_page(slug),
             AdminRoute::Drain => {
                 self.operations.draining.send_replace(true);
                 let mut response = Response::default();
@@ -107,10 +91,4 @@ impl Admin {
             }
         }
     }
-}
-
-pub(super) fn text(text: String, media_type: &'static str) -> Response {
-    let mut response = Response::new(text.into());
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
-    response
 }

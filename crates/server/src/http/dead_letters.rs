@@ -7,6 +7,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use http::StatusCode;
 use larder::{
     Change,
+    http_api::{json, no_content},
     origin::{
         behind::{Retried, retry_dead_letter},
         journal::{DeadLetter, Journal, JournalError, PAGE_LEN_MAX},
@@ -15,12 +16,7 @@ use larder::{
 use larder_core::{Node, group::TIMEOUT_DEFAULT};
 use serde_json::{Value, json};
 
-use super::{
-    Response,
-    api::no_content,
-    json::json,
-    problem::{Problem, ProblemKind},
-};
+use super::{Problem, ProblemKind, Response};
 
 /// The default page size.
 const PAGE_LEN: usize = 100;

@@ -95,25 +95,6 @@ impl Drop for BusyGuard<'_> {
     }
 }
 
-/// Notifies a handler that the client has stopped sending, which usually means that it disconnected. Only POST requests
-/// carry this extension.
-#[derive(Clone)]
-pub(super) struct ClientEof(watch::Receiver<bool>);
-
-impl ClientEof {
-    /// Creates the notification and the sender that triggers it.
-    pub(super) fn new() -> (watch::Sender<bool>, Self) {
-        let (sender, receiver) = watch::channel(false);
-        (sender, Self(receiver))
-    }
-
-    /// Waits until the client closes its sending half.
-    pub(super) async fn wait(mut self) {
-        // A dropped sender also means that the connection has closed.
-        drop(self.0.wait_for(|ended| *ended).await);
-    }
-}
-
 /// A socket wrapper that validates request headers and enforces timeouts.
 pub(super) struct GuardedSocket<'a, Io> {
     io: Io,

@@ -9,7 +9,10 @@ use futures_util::future::{Either, ready};
 use http::{HeaderValue, Method, header};
 use hyper::{body::Body as _, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use larder::peer::accept::{Accept, DrainSignal, accept_until};
+use larder::{
+    http_api::ClientEof,
+    peer::accept::{Accept, DrainSignal, accept_until},
+};
 use larder_core::ErrorKind;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -17,9 +20,8 @@ use tokio::{
 };
 
 use super::{
-    Request, Response,
-    intake::{BusyGuard, ClientEof, ConnectionProgress, GuardedSocket},
-    problem::Problem,
+    Problem, Request, Response,
+    intake::{BusyGuard, ConnectionProgress, GuardedSocket},
 };
 
 /// How many connections beyond [`HttpLimits::connections_max`] are accepted only to respond with 503 and close.

@@ -1,16 +1,13 @@
 //! Generates `docs/http.md` from the tables that the server uses. `reference.md` holds the prose, and each marker line
 //! in it, such as `<!-- errors -->`, is replaced by a table.
 
-use larder_core::ErrorKind;
-use prometheus_client::metrics::MetricType;
-
-use super::{
-    HttpLimits,
-    body::{SHORT_LEN_MAX, UPLOAD_LEN_MAX},
-    metrics::families,
-    problem::ProblemKind,
-    route::{ADMIN_ENDPOINTS, CLIENT_ENDPOINTS, Endpoint},
+use larder::http_api::{
+    SHORT_LEN_MAX, UPLOAD_LEN_MAX, describe_metrics,
+    route::{CLIENT_ENDPOINTS, Endpoint},
 };
+use larder_core::ErrorKind;
+
+use super::{HttpLimits, ProblemKind, admin_route::ADMIN_ENDPOINTS};
 
 const PROSE: &str = include_str!("reference.md");
 
@@ -96,7 +93,7 @@ pub fn reference() -> String {
             }
             "<!-- errors -->" => append_errors_table(&mut text),
             "<!-- limits -->" => append_limits_table(&mut text),
-            "<!-- metrics -->" => append_metrics_table(&mut text),
+            "<!-- metrics -->" => append_table(&mut text, ["metric", "kind", "meaning"], describe_metrics()),
             prose => {
                 text += prose;
                 text.push('\n');
@@ -144,20 +141,6 @@ fn append_limits_table(text: &mut String) {
         ["resource", "limit", "when exceeded"],
         rows.map(|(what, limit, beyond)| [what.into(), limit, beyond.into()]),
     );
-}
-
-fn append_metrics_table(text: &mut String) {
-    let rows = families().map(|family| {
-        let (kind, suffix) = match family.kind {
-            MetricType::Counter => ("counter", "_total"),
-            MetricType::Histogram => ("histogram", ""),
-            _ => ("gauge", ""),
-        };
-        let labels = family.labels.join(",");
-        let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
-        [format!("`{}{suffix}{labels}`", family.name), kind.to_owned(), family.help.to_owned()]
-    });
-    append_table(text, ["metric", "kind", "meaning"], rows);
 }
 
 fn append_table<const N: usize>(text: &mut String, head: [&str; N], rows: impl IntoIterator<Item = [String; N]>) {

@@ -4,8 +4,8 @@ use std::{borrow::Cow, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use larder::peer::http::headers;
 use larder_core::{Answer, Clock, Outcome, Reuse, store::Tier};
+use larder_peer::http::headers;
 
 use super::{
     Response, conditions,

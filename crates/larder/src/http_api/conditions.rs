@@ -4,12 +4,12 @@
 use std::{sync::Arc, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use larder::peer::http::headers;
 use larder_core::{
     ErrorKind, Version,
     peer::{Condition, IDEMPOTENCY_KEY_LEN_MAX},
     store::{TAGS_MAX, Tag, Tags},
 };
+use larder_peer::http::headers;
 
 use super::problem::Problem;
 
@@ -243,7 +243,7 @@ fn single_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::problem::ProblemKind;
+    use crate::http_api::problem::ProblemKind;
 
     const VERSION: &str = "0193a5c8e00000010000002a";
 

@@ -1,27 +1,17 @@
-//! The metrics served at `/metrics`.
-//!
-//! This module counts nothing itself. It reads the core's counters on each scrape. Each node has its own registry, so
-//! several nodes can share a process.
+//! The definitions of the node's metrics.
 
-use std::{fmt, sync::Arc};
+use std::fmt;
 
+use super::{MetricFamily, MetricSources, MetricType};
 use larder_core::{
-    Locks, MemberState, Node,
+    Group, MemberState,
     behind::RecordStats,
     stats::{
-        BOUNDS_SECONDS, Direction, GetOutcome, HistogramSnapshot, LoadErrorKind, LoadLockResult, LockResult,
-        OriginStats, Protocol, RequestResult, SIZE_BOUNDS, SizesSnapshot, Source, WriteResult,
+        Direction, GetOutcome, LoadErrorKind, LoadLockResult, LockResult, OriginStats, Protocol, RequestResult, Source,
+        WriteResult,
     },
     store::TierStats,
 };
-use prometheus_client::{
-    collector::Collector,
-    encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, text},
-    metrics::MetricType,
-    registry::Registry,
-};
-
-use super::{api::ServedGroup, process_metrics};
 
 /// The commit of this build, taken from `LARDER_COMMIT` at compile time.
 const COMMIT: &str = match option_env!("LARDER_COMMIT") {
@@ -29,29 +19,14 @@ const COMMIT: &str = match option_env!("LARDER_COMMIT") {
     None => "unknown",
 };
 
-/// The definition of a metric, used both for scraping and for the generated reference.
-pub(super) struct MetricFamily {
-    /// The metric's name, without a counter's `_total` suffix.
-    pub(super) name: &'static str,
-    pub(super) kind: MetricType,
-    pub(super) labels: &'static [&'static str],
-    pub(super) help: &'static str,
-    pub(super) read: fn(&MetricSources, &mut SampleWriter<'_>) -> fmt::Result,
-}
-
-/// Returns all node and process metrics.
-pub(super) fn families() -> impl Iterator<Item = &'static MetricFamily> {
-    FAMILIES.iter().chain(process_metrics::FAMILIES)
-}
-
 /// The node's metrics.
-const FAMILIES: &[MetricFamily] = &[
+pub(super) const FAMILIES: &[MetricFamily] = &[
     MetricFamily {
         name: "larder_gets",
         kind: MetricType::Counter,
         labels: &["group"],
         help: "Gets received from clients and local callers",
-        read: |sources, samples| sources.each_group(|name, served| samples.count(&[name], served.group.stats().gets())),
+        read: |sources, samples| sources.each_group(|name, group| samples.count(&[name], group.stats().gets())),
     },
     MetricFamily {
         name: "larder_hits",
@@ -59,8 +34,8 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group", "tier"],
         help: "Gets answered from the node's own store",
         read: |sources, samples| {
-            sources.each_group(|name, served| {
-                let stats = served.group.stats();
+            sources.each_group(|name, group| {
+                let stats = group.stats();
                 samples.count(&[name, "main"], stats.hits_main.sum())?;
                 samples.count(&[name, "hot"], stats.hits_hot.sum())
             })
@@ -71,9 +46,7 @@ const FAMILIES: &[MetricFamily] = &[
         kind: MetricType::Counter,
         labels: &["group"],
         help: "Gets that missed the node's own store, except those that a peer answered with a stale value",
-        read: |sources, samples| {
-            sources.each_group(|name, served| samples.count(&[name], served.group.stats().misses.sum()))
-        },
+        read: |sources, samples| sources.each_group(|name, group| samples.count(&[name], group.stats().misses.sum())),
     },
     MetricFamily {
         name: "larder_stale_hits",
@@ -81,7 +54,7 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group"],
         help: "Gets answered with a stale value, from this node or a peer",
         read: |sources, samples| {
-            sources.each_group(|name, served| samples.count(&[name], served.group.stats().stale_hits.sum()))
+            sources.each_group(|name, group| samples.count(&[name], group.stats().stale_hits.sum()))
         },
     },
     MetricFamily {
@@ -90,9 +63,9 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group", "source"],
         help: "Keys loaded",
         read: |sources, samples| {
-            sources.each_group(|name, served| {
+            sources.each_group(|name, group| {
                 Source::ALL.iter().try_for_each(|source| {
-                    samples.count(&[name, source.as_str()], served.group.stats().loads.of(*source).sum())
+                    samples.count(&[name, source.as_str()], group.stats().loads.of(*source).sum())
                 })
             })
         },
@@ -103,7 +76,7 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group"],
         help: "Gets that joined a load already in flight",
         read: |sources, samples| {
-            sources.each_group(|name, served| samples.count(&[name], served.group.stats().loads_deduped.sum()))
+            sources.each_group(|name, group| samples.count(&[name], group.stats().loads_deduped.sum()))
         },
     },
     MetricFamily {
@@ -112,9 +85,9 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group", "kind"],
         help: "Loads that failed",
         read: |sources, samples| {
-            sources.each_group(|name, served| {
+            sources.each_group(|name, group| {
                 LoadErrorKind::ALL.iter().try_for_each(|kind| {
-                    samples.count(&[name, kind.as_str()], served.group.stats().load_errors.of(*kind).sum())
+                    samples.count(&[name, kind.as_str()], group.stats().load_errors.of(*kind).sum())
                 })
             })
         },
@@ -125,9 +98,9 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group", "result"],
         help: "Loads that required a lock; `bypassed` loads ran without it",
         read: |sources, samples| {
-            sources.each_group(|name, served| {
+            sources.each_group(|name, group| {
                 LoadLockResult::ALL.iter().try_for_each(|result| {
-                    samples.count(&[name, result.as_str()], served.group.stats().load_locks.of(*result).sum())
+                    samples.count(&[name, result.as_str()], group.stats().load_locks.of(*result).sum())
                 })
             })
         },
@@ -138,9 +111,9 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group", "transport"],
         help: "Requests received from peers",
         read: |sources, samples| {
-            sources.each_group(|name, served| {
+            sources.each_group(|name, group| {
                 Protocol::ALL.iter().try_for_each(|over| {
-                    samples.count(&[name, over.as_str()], served.group.stats().server_requests.of(*over).sum())
+                    samples.count(&[name, over.as_str()], group.stats().server_requests.of(*over).sum())
                 })
             })
         },
@@ -166,7 +139,7 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group"],
         help: "Deletes and invalidations applied by this node",
         read: |sources, samples| {
-            sources.each_group(|name, served| samples.count(&[name], served.group.stats().invalidations.sum()))
+            sources.each_group(|name, group| samples.count(&[name], group.stats().invalidations.sum()))
         },
     },
     MetricFamily {
@@ -175,8 +148,8 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group", "direction"],
         help: "Entries received or sent in slot handoffs",
         read: |sources, samples| {
-            sources.each_group(|name, served| {
-                let handoffs = &served.group.stats().handoffs;
+            sources.each_group(|name, group| {
+                let handoffs = &group.stats().handoffs;
                 Direction::ALL
                     .iter()
                     .try_for_each(|label| samples.count(&[name, label.as_str()], handoffs.of(*label).sum()))
@@ -202,14 +175,14 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group", "mode", "result"],
         help: "Writes that this node applied as the owner; mode is the group's `write`",
         read: |sources, samples| {
-            sources.each_group(|name, served| {
-                let mode = match (served.group.writes_through(), served.group.writes_behind()) {
+            sources.each_group(|name, group| {
+                let mode = match (group.writes_through(), group.writes_behind()) {
                     (true, _) => "through",
                     (_, true) => "behind",
                     _ => "none",
                 };
                 WriteResult::ALL.iter().try_for_each(|result| {
-                    samples.count(&[name, mode, result.as_str()], served.group.stats().writes.of(*result).sum())
+                    samples.count(&[name, mode, result.as_str()], group.stats().writes.of(*result).sum())
                 })
             })
         },
@@ -220,7 +193,7 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group"],
         help: "Acknowledged writes that the origin rejected permanently",
         read: |sources, samples| {
-            sources.each_group(|name, served| samples.count(&[name], served.group.stats().dead_letters.sum()))
+            sources.each_group(|name, group| samples.count(&[name], group.stats().dead_letters.sum()))
         },
     },
     MetricFamily {
@@ -322,7 +295,7 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group"],
         help: "In-flight requests to the origin",
         read: |sources, samples| {
-            sources.each_group(|name, served| samples.gauge(&[name], served.group.origin_in_flight() as u64))
+            sources.each_group(|name, group| samples.gauge(&[name], group.origin_in_flight() as u64))
         },
     },
     MetricFamily {
@@ -365,8 +338,8 @@ const FAMILIES: &[MetricFamily] = &[
         labels: &["group", "outcome"],
         help: "Time that this node took to serve single-key gets from clients",
         read: |sources, samples| {
-            sources.each_group(|name, served| {
-                let durations = &served.group.stats().get_durations;
+            sources.each_group(|name, group| {
+                let durations = &group.stats().get_durations;
                 GetOutcome::ALL.iter().try_for_each(|outcome| {
                     samples.histogram(&[name, outcome.as_str()], &durations.of(*outcome).snapshot())
                 })
@@ -414,132 +387,29 @@ const FAMILIES: &[MetricFamily] = &[
     },
 ];
 
-/// The node components that metrics are read from.
-pub(super) struct MetricSources {
-    node: Node,
-    groups: Arc<[Arc<ServedGroup>]>,
-    locks: Locks,
-}
-
-impl MetricSources {
-    fn each_group(&self, mut read: impl FnMut(&str, &ServedGroup) -> fmt::Result) -> fmt::Result {
-        self.groups.iter().try_for_each(|served| read(served.group.name(), served))
+impl MetricSources<'_> {
+    fn each_group(&self, mut read: impl FnMut(&str, &Group) -> fmt::Result) -> fmt::Result {
+        self.groups.iter().try_for_each(|group| read(group.name(), group))
     }
 
     fn each_write_behind_group(&self, mut read: impl FnMut(&str, &RecordStats) -> fmt::Result) -> fmt::Result {
-        self.each_group(|name, served| served.group.record_stats().map_or(Ok(()), |stats| read(name, &stats)))
+        self.each_group(|name, group| group.record_stats().map_or(Ok(()), |stats| read(name, &stats)))
     }
 
     fn each_tier(&self, mut read: impl FnMut(&str, &str, &TierStats) -> fmt::Result) -> fmt::Result {
-        self.each_group(|name, served| {
-            let stats = served.group.store_stats();
+        self.each_group(|name, group| {
+            let stats = group.store_stats();
             read(name, "main", &stats.main)?;
             read(name, "hot", &stats.hot)
         })
     }
 
     fn each_origin(&self, mut read: impl FnMut(&str, &str, &OriginStats) -> fmt::Result) -> fmt::Result {
-        self.each_group(|name, served| {
-            let stats = served.group.stats();
+        self.each_group(|name, group| {
+            let stats = group.stats();
             read(name, "load", &stats.origin_load)?;
             read(name, "load_many", &stats.origin_load_many)?;
             read(name, "write", &stats.origin_write)
         })
-    }
-}
-
-impl fmt::Debug for MetricSources {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MetricSources").field("node", self.node.name()).finish_non_exhaustive()
-    }
-}
-
-impl Collector for MetricSources {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        families().try_for_each(|family| {
-            let encoder = encoder.encode_descriptor(family.name, family.help, None, family.kind)?;
-            (family.read)(self, &mut SampleWriter { encoder, labels: family.labels })
-        })
-    }
-}
-
-/// Writes the samples of one metric. Label values must be passed in the order of the metric's label names.
-pub(super) struct SampleWriter<'a> {
-    encoder: MetricEncoder<'a>,
-    labels: &'static [&'static str],
-}
-
-impl SampleWriter<'_> {
-    fn count(&mut self, values: &[&str], count: u64) -> fmt::Result {
-        self.labelled(values, |encoder| encoder.encode_counter::<NoLabelSet, _, u64>(&count, None))
-    }
-
-    pub(super) fn gauge(&mut self, values: &[&str], value: u64) -> fmt::Result {
-        self.labelled(values, |encoder| encoder.encode_gauge(&value))
-    }
-
-    /// Writes a counter measured in seconds.
-    pub(super) fn seconds(&mut self, seconds: f64) -> fmt::Result {
-        self.encoder.encode_counter::<NoLabelSet, _, u64>(&seconds, None)
-    }
-
-    /// Writes a gauge that holds a Unix timestamp.
-    pub(super) fn timestamp(&mut self, seconds: f64) -> fmt::Result {
-        self.encoder.encode_gauge(&seconds)
-    }
-
-    fn histogram(&mut self, values: &[&str], snapshot: &HistogramSnapshot) -> fmt::Result {
-        let HistogramSnapshot { cumulative, count, sum_seconds } = snapshot;
-        self.buckets(values, BOUNDS_SECONDS.into_iter(), cumulative, *count, *sum_seconds)
-    }
-
-    fn sizes(&mut self, values: &[&str], snapshot: &SizesSnapshot) -> fmt::Result {
-        let SizesSnapshot { cumulative, count, sum } = snapshot;
-        self.buckets(values, SIZE_BOUNDS.into_iter().map(|bound| bound as f64), cumulative, *count, *sum as f64)
-    }
-
-    fn buckets(
-        &mut self,
-        values: &[&str],
-        bounds: impl Iterator<Item = f64>,
-        cumulative: &[u64],
-        count: u64,
-        sum: f64,
-    ) -> fmt::Result {
-        // The encoder expects non-cumulative counts, and a final bucket with no upper bound.
-        let bounds = bounds.chain([f64::INFINITY]);
-        let sums = cumulative.iter().chain([&count]);
-        let below = [0].iter().chain(cumulative);
-        let buckets: Vec<(f64, u64)> =
-            bounds.zip(sums.zip(below)).map(|(bound, (sum, below))| (bound, sum - below)).collect();
-        self.labelled(values, |encoder| encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None))
-    }
-
-    fn labelled(&mut self, values: &[&str], encode: impl FnOnce(&mut MetricEncoder<'_>) -> fmt::Result) -> fmt::Result {
-        debug_assert_eq!(values.len(), self.labels.len());
-        if values.is_empty() {
-            return encode(&mut self.encoder);
-        }
-        let labels: Vec<(&str, &str)> = self.labels.iter().copied().zip(values.iter().copied()).collect();
-        encode(&mut self.encoder.encode_family(&labels)?)
-    }
-}
-
-/// A node's metrics registry.
-#[derive(Debug)]
-pub(super) struct Metrics(Registry);
-
-impl Metrics {
-    pub(super) fn new(node: Node, groups: Arc<[Arc<ServedGroup>]>, locks: Locks) -> Self {
-        let mut registry = Registry::default();
-        registry.register_collector(Box::new(MetricSources { node, groups, locks }));
-        Self(registry)
-    }
-
-    /// Encodes the current values in the OpenMetrics text format.
-    pub(super) fn text(&self) -> Result<String, fmt::Error> {
-        let mut text = String::new();
-        text::encode(&mut text, &self.0)?;
-        Ok(text)
     }
 }

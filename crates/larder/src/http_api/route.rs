@@ -6,19 +6,19 @@
 use std::borrow::Cow;
 
 use http::{Method, Uri};
-use larder::peer::http::{groupcache, path};
+use larder_peer::http::{groupcache, path};
 
 use super::problem::{PROBLEMS, Problem, ProblemKind};
 
 /// An endpoint's path pattern, methods and description, as listed in the API reference.
-pub(super) struct Endpoint {
-    pub(super) path: &'static str,
-    pub(super) methods: &'static str,
-    pub(super) description: &'static str,
+pub struct Endpoint {
+    pub path: &'static str,
+    pub methods: &'static str,
+    pub description: &'static str,
 }
 
 /// The methods of a read-only endpoint.
-const READ_METHODS: &str = "GET, HEAD";
+pub const READ_METHODS: &str = "GET, HEAD";
 
 const KEY: Endpoint = Endpoint {
     path: "/v1/groups/{group}/keys/{key}",
@@ -68,67 +68,24 @@ const PEER: Endpoint = Endpoint {
     description: "golang/groupcache's protocol, for other nodes.",
 };
 
-const PROBLEM: Endpoint = Endpoint {
+pub const PROBLEM: Endpoint = Endpoint {
     path: "/problems/{type}",
     methods: READ_METHODS,
     description: "Explains a problem `type`. Served on both listeners.",
 };
 
 /// The endpoints of the client listener.
-pub(super) const CLIENT_ENDPOINTS: [&Endpoint; 10] =
+pub const CLIENT_ENDPOINTS: [&Endpoint; 10] =
     [&KEY, &GET_MANY, &INVALIDATE, &GROUPS, &CLUSTER, &OWNER, &LOCKS, &LOCK, &PEER, &PROBLEM];
 
-const HEALTH: Endpoint =
+pub const HEALTH: Endpoint =
     Endpoint { path: "/healthz", methods: READ_METHODS, description: "200 while the process works." };
-const READY: Endpoint = Endpoint {
+pub const READY: Endpoint = Endpoint {
     path: "/readyz",
     methods: READ_METHODS,
     description: "200 once the node is a serving member of its view, else 503; 503 also while it drains, and once the disk of its journal has failed.",
 };
-const METRICS: Endpoint = Endpoint { path: "/metrics", methods: READ_METHODS, description: "The metrics below." };
-
-const DRAIN: Endpoint = Endpoint {
-    path: "/v1/drain",
-    methods: "POST",
-    description: "Drains the node, like SIGTERM. Returns 202 immediately; the process exits when the drain completes.",
-};
-const RELOAD: Endpoint = Endpoint {
-    path: "/v1/reload",
-    methods: "POST",
-    description: "Reloads the configuration, like SIGHUP, and applies the settings that can change at runtime. Returns \
-            `{\"changed\":[…],\"needs_restart\":[…]}`, each a list of keys; or 400 with all errors, in which case nothing is changed.",
-};
-
-const DEAD_LETTERS: Endpoint = Endpoint {
-    path: "/v1/dead-letters",
-    methods: READ_METHODS,
-    description: "The writes that this node abandoned because the origin rejected them: `{\"dead_letters\":[…],\"next\":17}`, the oldest first, each \
-            with `id`, `group`, `key` (or `key_b64`), `version`, `op`, `len`, `content_type`, `ttl_ms`, `idempotency_key`, `reason`, `written_ms` and \
-            `buried_ms`. `?n=` sets the page size (default 100, at most 1,024). To continue, set `?after=` to the previous page's `next`, \
-            until that is null.",
-};
-const DEAD_LETTER: Endpoint = Endpoint {
-    path: "/v1/dead-letters/{id}",
-    methods: "GET, HEAD, DELETE",
-    description: "One dead letter, with its `value` in Base64, or null for a delete. DELETE discards it permanently: 204.",
-};
-const RETRY: Endpoint = Endpoint {
-    path: "/v1/dead-letters/{id}/retry",
-    methods: "POST",
-    description: "Retries the dead letter as a normal write, and discards it once the write is acknowledged: 204 with the new `ETag`. 409 if this node \
-            knows of a later write of the key.",
-};
-
-const TAKEOVER: Endpoint = Endpoint {
-    path: "/v1/takeover",
-    methods: "POST",
-    description: "Forces the node to serve slots that are waiting for departed members which may hold acknowledged writes: \
-            `{\"slots\":5461,\"without\":[\"c\"],\"told\":\"…\"}`. Writes held only by those members are lost.",
-};
-
-/// The endpoints of the admin listener.
-pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 9] =
-    [&HEALTH, &READY, &METRICS, &DRAIN, &RELOAD, &DEAD_LETTERS, &DEAD_LETTER, &RETRY, &TAKEOVER];
+pub const METRICS: Endpoint = Endpoint { path: "/metrics", methods: READ_METHODS, description: "The metrics below." };
 
 /// The group and key segments of a path, still percent-encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -169,20 +126,22 @@ impl ClientRoute<'_> {
     }
 }
 
-/// A matched route on the admin listener.
+/// A path that monitoring reads. The daemon serves these on its admin listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum AdminRoute<'a> {
+pub enum MonitoringRoute {
     Health,
     Ready,
     Metrics,
-    Drain,
-    Reload,
-    DeadLetters,
-    DeadLetter(u64),
-    DropDeadLetter(u64),
-    RetryDeadLetter(u64),
-    Takeover,
-    Problem(&'a str),
+}
+
+/// Matches a request against the monitoring routes.
+pub fn match_monitoring_route(method: &Method, path: &str) -> Result<MonitoringRoute, Problem> {
+    match path {
+        "/healthz" => require_get_or_head(method, &HEALTH).map(|()| MonitoringRoute::Health),
+        "/readyz" => require_get_or_head(method, &READY).map(|()| MonitoringRoute::Ready),
+        "/metrics" => require_get_or_head(method, &METRICS).map(|()| MonitoringRoute::Metrics),
+        _ => Err(unknown_path()),
+    }
 }
 
 /// Matches a request against the client routes.
@@ -225,44 +184,6 @@ pub(super) fn match_client_route<'a>(method: &Method, uri: &'a Uri) -> Result<Cl
     }
 }
 
-/// Matches a request against the admin routes.
-pub(super) fn match_admin_route<'a>(method: &Method, path: &'a str) -> Result<AdminRoute<'a>, Problem> {
-    if let Some(slug) = path.strip_prefix(PROBLEMS) {
-        return require_get_or_head(method, &PROBLEM).map(|()| AdminRoute::Problem(slug));
-    }
-    match path {
-        "/healthz" => require_get_or_head(method, &HEALTH).map(|()| AdminRoute::Health),
-        "/readyz" => require_get_or_head(method, &READY).map(|()| AdminRoute::Ready),
-        "/metrics" => require_get_or_head(method, &METRICS).map(|()| AdminRoute::Metrics),
-        "/v1/drain" => require_post(method, &DRAIN).map(|()| AdminRoute::Drain),
-        "/v1/reload" => require_post(method, &RELOAD).map(|()| AdminRoute::Reload),
-        "/v1/takeover" => require_post(method, &TAKEOVER).map(|()| AdminRoute::Takeover),
-        "/v1/dead-letters" => require_get_or_head(method, &DEAD_LETTERS).map(|()| AdminRoute::DeadLetters),
-        _ => match path.strip_prefix("/v1/dead-letters/") {
-            Some(rest) => match_dead_letter_route(method, rest),
-            None => Err(unknown_path()),
-        },
-    }
-}
-
-fn match_dead_letter_route(method: &Method, rest: &str) -> Result<AdminRoute<'static>, Problem> {
-    let number = |id: &str| {
-        let id = id.parse().ok().filter(|_| id.bytes().all(|byte| byte.is_ascii_digit()));
-        id.ok_or_else(|| {
-            Problem::bad_request("The id of a dead letter is a number, as listed by GET /v1/dead-letters.")
-        })
-    };
-    match rest.split_once('/') {
-        None => match *method {
-            Method::GET | Method::HEAD => number(rest).map(AdminRoute::DeadLetter),
-            Method::DELETE => number(rest).map(AdminRoute::DropDeadLetter),
-            _ => Err(Problem::method_not_allowed(DEAD_LETTER.methods)),
-        },
-        Some((id, "retry")) => require_post(method, &RETRY).and_then(|()| number(id)).map(AdminRoute::RetryDeadLetter),
-        Some(_) => Err(unknown_path()),
-    }
-}
-
 fn match_key_route<'a>(method: &Method, key_path: KeyPath<'a>) -> Result<ClientRoute<'a>, Problem> {
     match *method {
         Method::GET | Method::HEAD => Ok(ClientRoute::Get(key_path)),
@@ -272,7 +193,7 @@ fn match_key_route<'a>(method: &Method, key_path: KeyPath<'a>) -> Result<ClientR
     }
 }
 
-fn require_get_or_head(method: &Method, endpoint: &Endpoint) -> Result<(), Problem> {
+pub fn require_get_or_head(method: &Method, endpoint: &Endpoint) -> Result<(), Problem> {
     if matches!(*method, Method::GET | Method::HEAD) {
         Ok(())
     } else {
@@ -280,7 +201,7 @@ fn require_get_or_head(method: &Method, endpoint: &Endpoint) -> Result<(), Probl
     }
 }
 
-fn require_post(method: &Method, endpoint: &Endpoint) -> Result<(), Problem> {
+pub fn require_post(method: &Method, endpoint: &Endpoint) -> Result<(), Problem> {
     if method == Method::POST { Ok(()) } else { Err(Problem::method_not_allowed(endpoint.methods)) }
 }
 
@@ -294,7 +215,7 @@ fn reject_query<'a>(key: &'a str, uri: &Uri) -> Result<&'a str, Problem> {
     }
 }
 
-pub(super) fn unknown_path() -> Problem {
+pub fn unknown_path() -> Problem {
     Problem::new(
         ProblemKind::UnknownPath,
         "See docs/http.md for the valid paths. Metrics and health are on node.admin.",
@@ -399,14 +320,6 @@ mod tests {
                     endpoint.methods == "any" || endpoint.methods.split(", ").any(|name| name == method.as_str());
                 let expected = if allowed { Ok(()) } else { Err(ProblemKind::MethodNotAllowed) };
                 assert_eq!(route(&method, &path).map(drop), expected, "{method} {path}");
-            }
-        }
-        for endpoint in ADMIN_ENDPOINTS {
-            for method in all.map(|name| Method::from_bytes(name.as_bytes()).unwrap()) {
-                let allowed = endpoint.methods.split(", ").any(|name| name == method.as_str());
-                let refused =
-                    match_admin_route(&method, &endpoint.path.replace("{id}", "7")).err().map(|problem| problem.kind());
-                assert_eq!(refused, (!allowed).then_some(ProblemKind::MethodNotAllowed), "{method} {}", endpoint.path);
             }
         }
     }

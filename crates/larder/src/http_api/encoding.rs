@@ -7,15 +7,15 @@ use std::char::{REPLACEMENT_CHARACTER, decode_utf16};
 
 /// The error for bytes that are not valid text.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) struct DecodeError {
+pub struct DecodeError {
     /// The text decoded before the invalid bytes.
-    pub(super) before: String,
+    pub before: String,
     /// The problem and its fix, worded to follow "expected UTF-8 text, but".
-    pub(crate) why: String,
+    pub why: String,
 }
 
 /// Decodes `bytes` and strips any byte order mark. Accepts LF, CRLF and CR line endings.
-pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, DecodeError> {
+pub fn decode(bytes: Vec<u8>) -> Result<String, DecodeError> {
     let text = match *bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
             let why = "found UTF-32: save the file as UTF-8".to_owned();

@@ -7,10 +7,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::{BodyExt, Full};
-use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
-use larder::peer::{grpc::limits::LONG_MESSAGE_LEN, http::groupcache};
 use larder_core::{ErrorKind, lock::Delivery};
+use larder_peer::{grpc::limits::LONG_MESSAGE_LEN, http::groupcache};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{Instant, timeout_at},
@@ -21,14 +21,19 @@ use super::problem::Problem;
 /// The memory budget for all large request bodies, including partly received ones. Further uploads wait, up to their
 /// deadlines. It fits 32 values of the default `max_value`. Without it, each of ten thousand connections could hold
 /// one.
-pub(super) const UPLOAD_LEN_MAX: usize = 256 << 20;
+pub const UPLOAD_LEN_MAX: usize = 256 << 20;
 
 /// Bodies up to this size bypass the upload budget, so that lock renewals, invalidations and small values never queue
 /// behind slow uploads. gRPC uses the same threshold. The connection limit bounds these bodies to 80 MiB in total.
-pub(super) const SHORT_LEN_MAX: usize = LONG_MESSAGE_LEN;
+pub const SHORT_LEN_MAX: usize = LONG_MESSAGE_LEN;
 
 /// The number of bytes of [`UPLOAD_LEN_MAX`] that one semaphore permit represents.
 const UPLOAD_UNIT_LEN: usize = 1 << 10;
+
+/// A request body, from hyper or from a web framework.
+pub trait RequestBody: HttpBody<Data = Bytes, Error: Send> + Send + Unpin {}
+
+impl<B: HttpBody<Data = Bytes, Error: Send> + Send + Unpin> RequestBody for B {}
 
 /// A response body.
 #[derive(Debug)]
@@ -118,7 +123,7 @@ impl UploadLimiter {
     /// - Any error from `then`.
     pub(super) async fn read<R>(
         &self,
-        body: &mut Incoming,
+        body: &mut impl RequestBody,
         len_max: usize,
         deadline: Instant,
         then: impl AsyncFnOnce(Bytes) -> Result<R, Problem>,
@@ -153,8 +158,8 @@ impl UploadLimiter {
 }
 
 /// A request body that is being received.
-struct Upload<'a> {
-    body: &'a mut Incoming,
+struct Upload<'a, B> {
+    body: &'a mut B,
     /// A copy of the bytes received so far. hyper returns slices of its buffers, so caching a small value without
     /// copying would pin a whole buffer.
     bytes: Vec<u8>,
@@ -162,7 +167,7 @@ struct Upload<'a> {
     deadline: Instant,
 }
 
-impl Upload<'_> {
+impl<B: RequestBody> Upload<'_, B> {
     /// Reads until the body ends or more than `len` bytes have arrived. Returns `true` in the second case.
     async fn read_beyond(&mut self, len: usize) -> Result<bool, Problem> {
         let Self { body, bytes, len_max, deadline } = self;

@@ -7,12 +7,11 @@ use std::{collections::HashSet, future::Future, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::request::Parts;
-use hyper::body::Incoming;
-use larder::peer::http::headers;
 use larder_core::{
     Error, ErrorKind, Locks, Node,
     lock::{DEFAULT_TTL, DEFAULT_WAIT, HeldLock, LockName, LockRequest, LockToken},
 };
+use larder_peer::http::headers;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use tokio::{
@@ -23,8 +22,8 @@ use tokio::{
 use super::{
     Response,
     api::no_content,
-    body::{Body, UploadLimiter},
-    intake::ClientEof,
+    body::{Body, RequestBody, UploadLimiter},
+    client_eof::ClientEof,
     json::{json, json_response, parse},
     problem::{Problem, ProblemKind},
     route,
@@ -64,7 +63,7 @@ impl LockApi {
         uploads: &UploadLimiter,
         name: &str,
         parts: &Parts,
-        body: &mut Incoming,
+        body: &mut impl RequestBody,
     ) -> Result<Response, Problem> {
         let (name, deadline) = parse_name_and_deadline(name, parts)?;
         let AcquireRequest { ttl_ms, wait_ms } =
@@ -83,7 +82,7 @@ impl LockApi {
             biased;
             () = wait_for_eof(client_eof) => Err(Error::new(ErrorKind::TimedOut, "the client disconnected: keep the connection open while waiting")),
             acquired = with_deadline(deadline, self.locks.take_for_another(request)) => acquired,
-            // This cannot fail, because the sender outlives the listeners.
+            // This fails if the node was dropped, which ends the wait too.
             _ = draining.wait_for(|draining| *draining) => {
                 Err(Error::new(ErrorKind::Draining, "the node is leaving: ask another one for the lock"))
             }
@@ -104,7 +103,7 @@ impl LockApi {
         uploads: &UploadLimiter,
         name: &str,
         parts: &Parts,
-        body: &mut Incoming,
+        body: &mut impl RequestBody,
     ) -> Result<Response, Problem> {
         let (name, deadline) = parse_name_and_deadline(name, parts)?;
         let RenewRequest { token } = read_json(uploads, body, deadline, r#"{"token":"…"}"#).await?;
@@ -180,7 +179,7 @@ fn parse_name_and_deadline(name: &str, parts: &Parts) -> Result<(LockName, Insta
 /// Reads and parses a request's JSON body.
 async fn read_json<T: DeserializeOwned>(
     uploads: &UploadLimiter,
-    body: &mut Incoming,
+    body: &mut impl RequestBody,
     deadline: Instant,
     example: &str,
 ) -> Result<T, Problem> {

@@ -3,11 +3,11 @@
 use std::{borrow::Cow, time::Duration};
 
 use http::{HeaderValue, StatusCode, header};
-use larder::peer::http::headers::{ERROR, LOCK_HELD, LOCK_LOST};
 use larder_core::{Error, ErrorKind};
+use larder_peer::http::headers::{ERROR, LOCK_HELD, LOCK_LOST};
 use serde::{Serialize, Serializer};
 
-use super::{Response, admin::text, route::unknown_path};
+use super::{Response, route::unknown_path, text};
 
 /// The default `Retry-After` of a 503: long enough for a full queue to advance or a new view to settle, short enough
 /// that clients don't give up.
@@ -17,7 +17,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const READ_ONLY_ALLOW: &str = "GET, HEAD, DELETE";
 
 /// The path prefix of the help page for each problem `type`.
-pub(super) const PROBLEMS: &str = "/problems/";
+pub const PROBLEMS: &str = "/problems/";
 
 /// The media type of a problem.
 const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
@@ -136,8 +136,7 @@ impl From<ErrorKind> for ProblemKind {
 /// # Examples
 ///
 /// ```
-/// use larder_server::http::{Problem, ProblemKind, Response};
-///
+/// # use larder::http_api::{Problem, ProblemKind, Response};
 /// let response = Response::from(Problem::new(ProblemKind::NotFound, "The origin has no such key."));
 /// assert_eq!(response.status(), 404);
 /// assert_eq!(response.headers()["content-type"], "application/problem+json");
@@ -217,10 +216,14 @@ impl Serialize for HelpLink {
     }
 }
 
+/// Returns every kind that has a help page.
+pub(crate) fn all_kinds() -> impl Iterator<Item = ProblemKind> {
+    ErrorKind::ALL.into_iter().map(ProblemKind::from).chain(ProblemKind::OF_HTTP)
+}
+
 /// Returns the help page for a problem `type`.
-pub(super) fn help_page(slug: &str) -> Result<Response, Problem> {
-    let mut kinds = ErrorKind::ALL.into_iter().map(ProblemKind::from).chain(ProblemKind::OF_HTTP);
-    let kind = kinds.find(|kind| kind.slug() == slug).ok_or_else(unknown_path)?;
+pub fn help_page(slug: &str) -> Result<Response, Problem> {
+    let kind = all_kinds().find(|kind| kind.slug() == slug).ok_or_else(unknown_path)?;
     let (status, title) = kind.status_and_title();
     Ok(text(format!("{} {slug}: {title}\n", status.as_str()), "text/plain; charset=utf-8"))
 }

@@ -4,8 +4,7 @@ use bytes::Bytes;
 use http::{HeaderValue, header};
 use serde::de::DeserializeOwned;
 
-use super::{Response, body::Body, problem::Problem};
-use crate::config::{encoding, typography};
+use super::{Response, body::Body, encoding, problem::Problem, typography};
 
 /// Parses a request body as a JSON object. Accepts a byte order mark and UTF-16, as found in files saved on Windows.
 ///
@@ -57,7 +56,8 @@ pub(super) fn invalid_body(example: &str, reason: &str) -> Problem {
     Problem::bad_request(format!("The body must be JSON like {example}: {reason}."))
 }
 
-pub(super) fn json(value: &serde_json::Value) -> Response {
+/// Returns `value` in an uncacheable response.
+pub fn json(value: &serde_json::Value) -> Response {
     json_bytes(value.to_string().into_bytes())
 }
 

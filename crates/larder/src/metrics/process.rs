@@ -4,13 +4,12 @@
 
 use std::fs;
 
-use prometheus_client::metrics::MetricType;
 use rustix::{
     process::{Resource, getrlimit},
     time::{ClockId, clock_gettime},
 };
 
-use super::metrics::MetricFamily;
+use super::{MetricFamily, MetricType};
 
 /// The unit of times in `/proc`. It is the same on all supported platforms, regardless of the kernel's tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;

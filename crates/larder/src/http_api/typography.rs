@@ -1,7 +1,7 @@
 //! Detects lookalike characters that word processors, chat apps and web pages substitute for ASCII.
 
 /// Returns advice for replacing a lookalike character, or `None` for any other character.
-pub(crate) fn lookalike_hint(ch: char) -> Option<String> {
+pub fn lookalike_hint(ch: char) -> Option<String> {
     let code = u32::from(ch);
     Some(match ch {
         '\u{201c}'..='\u{201f}' | '\u{ab}' | '\u{bb}' | '\u{2033}' | '\u{2036}' | '\u{ff02}' => {
@@ -28,6 +28,6 @@ pub(crate) fn lookalike_hint(ch: char) -> Option<String> {
 }
 
 /// Returns advice for the first lookalike character in `text`.
-pub(super) fn first_lookalike_hint(text: &str) -> Option<String> {
+pub fn first_lookalike_hint(text: &str) -> Option<String> {
     text.chars().find_map(lookalike_hint)
 }

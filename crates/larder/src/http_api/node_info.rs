@@ -6,10 +6,8 @@ use larder_core::{Group, KeyPlace, Node, stats::Source, store::Policy};
 use serde_json::{Value, json};
 
 /// Builds the response to `GET /v1/groups`.
-pub(super) fn groups<'a>(groups: impl Iterator<Item = &'a Group>) -> Value {
-    let mut groups: Vec<&Group> = groups.collect();
-    groups.sort_by(|one, other| one.name().cmp(other.name()));
-    json!({ "groups": groups.into_iter().map(group).collect::<Vec<_>>() })
+pub(super) fn groups(groups: &[Group]) -> Value {
+    json!({ "groups": groups.iter().map(group).collect::<Vec<_>>() })
 }
 
 fn group(group: &Group) -> Value {

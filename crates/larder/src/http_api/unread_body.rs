@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use http::{header, request::Parts};
 use http_body_util::BodyExt;
-use hyper::body::{Body as _, Incoming};
 use larder_core::ErrorKind;
 use tokio::time::timeout;
 
-use super::problem::ProblemKind;
+use super::{body::RequestBody, problem::ProblemKind};
 
 /// The largest body worth discarding. Beyond this, reconnecting is faster for the client than sending the rest.
 const LEN_MAX: u64 = 64 << 10;
@@ -21,14 +20,14 @@ const TIME_MAX: Duration = Duration::from_millis(250);
 
 /// Reads and discards the rest of a body if it is small and arrives promptly. `error_kind` is the request's error, if
 /// any.
-pub(super) async fn discard(parts: &Parts, body: Incoming, error_kind: Option<ProblemKind>) {
+pub async fn discard(parts: &Parts, body: impl RequestBody, error_kind: Option<ProblemKind>) {
     if !body.is_end_stream() {
         // Boxed to keep the future small, since most requests have no unread body.
         Box::pin(read_rest(parts, body, error_kind)).await;
     }
 }
 
-async fn read_rest(parts: &Parts, mut body: Incoming, error_kind: Option<ProblemKind>) {
+async fn read_rest(parts: &Parts, mut body: impl RequestBody, error_kind: Option<ProblemKind>) {
     let is_short = body.size_hint().exact().is_some_and(|len| len <= LEN_MAX);
     // A client that sent `Expect` waits for permission, so it does not need to send the body.
     let is_in_transit = !parts.headers.contains_key(header::EXPECT);

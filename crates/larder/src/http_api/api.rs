@@ -1,0 +1,303 @@
+//! [`NodeApi`], which handles a node's client and monitoring requests.
+
+use std::{borrow::Cow, collections::HashMap, sync::Arc, time::Duration};
+
+use http::{HeaderMap, HeaderValue, Request, StatusCode, header, request::Parts};
+use larder_core::{
+    ErrorKind, Group, GroupConfig, Key, Locks, Node, PeerService, Value, Version,
+    peer::WriteOp,
+    stats::{GetOutcome, Protocol},
+};
+use larder_peer::http::{groupcache, headers};
+use tokio::{sync::watch, task::spawn_blocking, time::Instant};
+
+use super::{
+    Response,
+    body::{Body, RequestBody, UploadLimiter},
+    conditions, content, exposition,
+    get_many::{self, GetManyRequest},
+    get_response, invalidate,
+    json::{json, json_bytes},
+    locks::LockApi,
+    node_info,
+    problem::{self, Problem},
+    route::{self, ClientRoute, KeyPath, MonitoringRoute},
+    served_groups::ServedGroups,
+    text, unread_body,
+    write::HttpWrite,
+};
+use crate::metrics::MetricSources;
+
+/// A node's HTTP API, independent of the server that receives the requests.
+pub struct NodeApi {
+    node: Node,
+    draining: watch::Receiver<bool>,
+    groups: ServedGroups,
+    uploads: UploadLimiter,
+    peers: Arc<dyn PeerService>,
+    locks: LockApi,
+}
+
+impl NodeApi {
+    /// Creates an API that serves all groups of `node`, including those opened later.
+    pub fn new(node: Node, locks: Locks, draining: watch::Receiver<bool>) -> Self {
+        let peers = node.service(Protocol::Http);
+        let locks = LockApi { locks, draining: draining.clone() };
+        Self { node, draining, groups: ServedGroups::All, uploads: UploadLimiter::default(), peers, locks }
+    }
+
+    /// Restricts the API to the groups that are open now. `max_ages` says how long clients may cache their values.
+    #[must_use]
+    pub fn with_open_groups(self, max_ages: &HashMap<String, Duration>) -> Self {
+        Self { groups: ServedGroups::listed(self.node.groups(), max_ages), ..self }
+    }
+
+    /// Returns the node that is served.
+    pub fn node(&self) -> &Node {
+        &self.node
+    }
+
+    /// Updates the settings and the `max_age` of a group that [`with_open_groups`](Self::with_open_groups) listed.
+    pub fn set_group(&self, name: &str, config: GroupConfig, max_age: Duration) -> Result<(), larder_core::Error> {
+        self.groups.update(name, config, max_age)
+    }
+
+    /// Checks that the node can serve requests, and returns the reason if it cannot.
+    pub fn check_ready(&self) -> Result<(), Problem> {
+        if *self.draining.borrow() {
+            return Err(Problem::new(ErrorKind::Draining, "The node is leaving: send requests to another one."));
+        }
+        if !self.node.view().is_serving() {
+            let detail = "The node is not a serving member of the cluster: check that it is in the member list.";
+            return Err(Problem::new(ErrorKind::NoAuthority, detail));
+        }
+        if let Some(failure) = self.node.records_failure() {
+            return Err(failure.into());
+        }
+        if !self.node.is_settled() {
+            let detail =
+                "The node is claiming slots from their previous owners: this takes milliseconds if they respond.";
+            return Err(Problem::new(ErrorKind::NoAuthority, detail));
+        }
+        if !self.node.has_established_authority() {
+            let detail = "The node can't prove yet that it owns its keys, which strong consistency requires: if no previous owner \
+             is running, this takes as long as the registry's lease.";
+            return Err(Problem::new(ErrorKind::NoAuthority, detail));
+        }
+        Ok(())
+    }
+
+    /// Handles a request for `/healthz`, `/readyz` or `/metrics`.
+    pub fn answer_monitoring(&self, route: MonitoringRoute, request: &HeaderMap) -> Result<Response, Problem> {
+        match route {
+            MonitoringRoute::Health => Ok(text("ok\n".into(), "text/plain; charset=utf-8")),
+            MonitoringRoute::Ready => self.check_ready().map(|()| text("ready\n".into(), "text/plain; charset=utf-8")),
+            MonitoringRoute::Metrics => {
+                let format = exposition::negotiate(request);
+                let sources =
+                    MetricSources { node: &self.node, groups: self.groups.list(&self.node), locks: &self.locks.locks };
+                let mut response = text(sources.text(format), exposition::media_type(format));
+                response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept"));
+                Ok(response)
+            }
+        }
+    }
+
+    /// Handles a request from a client, or from a peer that uses the HTTP transport.
+    pub async fn answer_client(&self, request: Request<impl RequestBody>) -> Response {
+        let (parts, mut body) = request.into_parts();
+        let answer = match route::match_client_route(&parts.method, &parts.uri) {
+            Ok(ClientRoute::Get(target)) => self.get(target, &parts.headers).await,
+            // Boxed so that the other routes do not enlarge the future of every get.
+            Ok(route) => Box::pin(self.dispatch(route, &parts, &mut body)).await,
+            Err(problem) => Err(problem),
+        };
+        let error_kind = answer.as_ref().err().map(Problem::kind);
+        unread_body::discard(&parts, body, error_kind).await;
+        answer.unwrap_or_else(|problem| match parts.headers.contains_key(headers::PASSED_ON) {
+            true => problem.into_peer_response(),
+            false => problem.into(),
+        })
+    }
+
+    async fn dispatch(
+        &self,
+        route: ClientRoute<'_>,
+        parts: &Parts,
+        body: &mut impl RequestBody,
+    ) -> Result<Response, Problem> {
+        let Self { node, groups, .. } = self;
+        if route.has_body() {
+            content::check(parts)?;
+        }
+        match route {
+            ClientRoute::Get(target) => self.get(target, &parts.headers).await,
+            ClientRoute::Put(target) => self.put(target, &parts.headers, body).await,
+            ClientRoute::Delete(target) => self.delete(target, &parts.headers).await,
+            ClientRoute::GetMany(group) => self.get_many(group, &parts.headers, body).await,
+            ClientRoute::Invalidate(group) => self.invalidate(group, &parts.headers, body).await,
+            ClientRoute::Groups => Ok(json(&node_info::groups(&groups.list(node)))),
+            ClientRoute::Cluster => Ok(json(&node_info::cluster(node).await)),
+            ClientRoute::Owner(target) => {
+                let (group, _) = self.group(target.group)?;
+                let key = route::decode(target.key)?;
+                Key::check(&key)?;
+                // Finding the stand-in may require computing a placement table, so do it off the worker threads.
+                let (task_node, group, key) = (node.clone(), group.name().clone(), key.into_owned());
+                let target = spawn_blocking(move || task_node.place(&group, &key)).await;
+                let target = target.map_err(|error| Problem::new(ErrorKind::Overloaded, error.to_string()))?;
+                Ok(json(&node_info::owner(node, &target)))
+            }
+            ClientRoute::Locks => Ok(json(&self.locks.list(node))),
+            ClientRoute::AcquireLock(name) => self.locks.acquire(&self.uploads, name, parts, body).await,
+            ClientRoute::RenewLock(name) => self.locks.renew(&self.uploads, name, parts, body).await,
+            ClientRoute::ReleaseLock(name, query) => self.locks.release(name, query, parts).await,
+            ClientRoute::Problem(slug) => problem::help_page(slug),
+            ClientRoute::Peer => {
+                let peers = &*self.peers;
+                let answer = groupcache::serve(peers, node.clock(), parts.uri.path(), &parts.headers).await;
+                Ok(answer.map(Body::Peer))
+            }
+        }
+    }
+
+    /// Returns the group that a path segment names, and how long clients may cache its values.
+    fn group(&self, part: &str) -> Result<(Cow<'_, Group>, Duration), Problem> {
+        let name = route::decode(part)?;
+        let found = str::from_utf8(&name).ok().and_then(|name| self.groups.find(&self.node, name));
+        found.ok_or_else(|| unknown_group(&name))
+    }
+
+    async fn get(&self, target: KeyPath<'_>, request: &HeaderMap) -> Result<Response, Problem> {
+        let (group, max_age) = self.group(target.group)?;
+        let key = route::decode(target.key)?;
+        let timeout = headers::timeout(request)?;
+        let start = Instant::now();
+        let answer = group.get(&key, timeout).await;
+        group.stats().get_durations.of(GetOutcome::of(&answer)).observe(start.elapsed());
+        Ok(get_response::response(answer?, request, max_age, self.node.clock()))
+    }
+
+    async fn get_many(
+        &self,
+        group: &str,
+        request: &HeaderMap,
+        body: &mut impl RequestBody,
+    ) -> Result<Response, Problem> {
+        let (group, _) = self.group(group)?;
+        let deadline = Instant::now() + headers::timeout(request)?;
+        self.uploads
+            .read(body, get_many::REQUEST_LEN_MAX, deadline, async |body| {
+                let batch = GetManyRequest::parse(&body)?;
+                let answers = group.get_many(&batch.keys()?, time_remaining(deadline)).await?;
+                Ok(json_bytes(batch.encode_response(&answers)))
+            })
+            .await
+    }
+
+    async fn put(
+        &self,
+        target: KeyPath<'_>,
+        request: &HeaderMap,
+        body: &mut impl RequestBody,
+    ) -> Result<Response, Problem> {
+        let (group, _) = self.group(target.group)?;
+        let deadline = Instant::now() + headers::timeout(request)?;
+        let write = self.prepare_write(&group, target, request, deadline)?;
+        // The forwarding node has already interpreted its client's headers, so take a forwarded write literally.
+        let (ttl, content_type) = if write.is_forwarded {
+            let media_type = request.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+            (conditions::ttl(request)?, media_type)
+        } else {
+            (conditions::client_ttl(request, group.has_origin())?, content::media_type(request))
+        };
+        let (through, behind) = (group.writes_through(), group.writes_behind());
+        if group.has_origin() && !through && !behind {
+            // Reject before reading the body. The core makes the same check for writes from other sources.
+            return Err(Problem::new(
+                ErrorKind::ReadOnly,
+                "The group has an origin: change the value there, or DELETE the key to drop its copies.",
+            ));
+        }
+        let tags = conditions::tags(request)?;
+        let len_max = group.config().value_len_max;
+        let version = self
+            .uploads
+            .read(body, len_max, deadline, async |body| {
+                let value = Value::new(body).with_tags(tags);
+                let value = match content_type {
+                    Some(content_type) => value.with_content_type(content_type),
+                    None => value,
+                };
+                write.execute(WriteOp::Put { value, ttl }).await
+            })
+            .await?;
+        Ok(no_content(version))
+    }
+
+    async fn delete(&self, target: KeyPath<'_>, request: &HeaderMap) -> Result<Response, Problem> {
+        let (group, _) = self.group(target.group)?;
+        let deadline = Instant::now() + headers::timeout(request)?;
+        let write = self.prepare_write(&group, target, request, deadline)?;
+        let is_cache_only = write.is_forwarded && request.contains_key(headers::CACHE_ONLY);
+        write.execute(if is_cache_only { WriteOp::Invalidate { ends_guard: false } } else { WriteOp::Delete }).await?;
+        Ok(no_content(None))
+    }
+
+    async fn invalidate(
+        &self,
+        group: &str,
+        request: &HeaderMap,
+        body: &mut impl RequestBody,
+    ) -> Result<Response, Problem> {
+        let (group, _) = self.group(group)?;
+        let deadline = Instant::now() + headers::timeout(request)?;
+        self.uploads
+            .read(body, get_many::REQUEST_LEN_MAX, deadline, async |body| {
+                invalidate::execute(&group, &body, || time_remaining(deadline)).await
+            })
+            .await?;
+        Ok(no_content(None))
+    }
+
+    fn prepare_write<'a>(
+        &'a self,
+        group: &'a Group,
+        target: KeyPath<'_>,
+        request: &HeaderMap,
+        deadline: Instant,
+    ) -> Result<HttpWrite<'a>, Problem> {
+        let idempotency_key = conditions::idempotency_key(request)?;
+        let key = Key::new(route::decode(target.key)?.into_owned())?;
+        let precondition = conditions::precondition(request)?;
+        // A write is forwarded at most once, to the node that the sender believes is the owner.
+        let is_forwarded = request.contains_key(headers::PASSED_ON);
+        let peers = &*self.peers;
+        Ok(HttpWrite { peers, group, key, precondition, idempotency_key, deadline, is_forwarded })
+    }
+}
+
+pub(super) fn time_remaining(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
+}
+
+/// Returns `unknown-group` for a well-formed name and `bad-request` for a malformed one.
+fn unknown_group(name: &[u8]) -> Problem {
+    let name = String::from_utf8_lossy(name);
+    match larder_core::check_group_name(&name) {
+        Ok(()) => {
+            Problem::new(ErrorKind::UnknownGroup, format!("There is no group {name:?}: GET /v1/groups lists them."))
+        }
+        Err(error) => error.into(),
+    }
+}
+
+/// Returns a 204, with `version` as its `ETag`.
+pub fn no_content(version: Option<Version>) -> Response {
+    let mut response = Response::default();
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    if let Some(version) = version {
+        response.headers_mut().insert(header::ETAG, headers::etag(version));
+    }
+    response
+}

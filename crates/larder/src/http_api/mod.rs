@@ -1,0 +1,52 @@
+//! The handlers of the HTTP API, which the daemon and an embedded node's router share.
+//!
+//! `route.rs` selects the endpoint, and [`NodeApi`] handles the request. `get_response.rs` builds responses to gets,
+//! and `problem.rs` builds error responses. Listening and connection limits are left to the server.
+//!
+//! This module is public only for `larder-server`. Programs use `Node::router` or `larder_server::http`.
+
+mod api;
+mod body;
+mod client_eof;
+mod conditions;
+mod content;
+pub mod encoding;
+mod exposition;
+mod get_many;
+mod get_response;
+mod invalidate;
+mod json;
+mod locks;
+mod node_info;
+pub(crate) mod problem;
+pub mod route;
+mod served_groups;
+pub mod typography;
+pub mod unread_body;
+mod write;
+
+pub use api::{NodeApi, no_content};
+pub use body::{Body, RequestBody, SHORT_LEN_MAX, UPLOAD_LEN_MAX};
+pub use client_eof::ClientEof;
+use http::{HeaderValue, header};
+pub use json::json;
+pub use problem::{PROBLEMS, Problem, ProblemKind, help_page};
+
+/// An HTTP response whose body is fully in memory.
+pub type Response = http::Response<Body>;
+
+/// Returns the name, type and description of each metric, for the reference page.
+pub fn describe_metrics() -> impl Iterator<Item = [String; 3]> {
+    crate::metrics::families().map(|family| {
+        let labels = family.labels.join(",");
+        let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
+        let name = format!("`{}{}{labels}`", family.name, family.kind.suffix());
+        [name, family.kind.as_str().to_owned(), family.help.to_owned()]
+    })
+}
+
+fn text(text: String, media_type: &'static str) -> Response {
+    let mut response = Response::new(text.into());
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
+    response
+}

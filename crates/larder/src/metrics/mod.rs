@@ -1,0 +1,75 @@
+//! The metrics of [`Node::metrics_text`] and `/metrics`.
+//!
+//! This module counts nothing itself. It reads the core's counters on each scrape, so several nodes can share a
+//! process.
+
+mod families;
+mod process;
+mod writer;
+
+use std::fmt;
+
+use larder_core::{Group, Locks};
+pub(crate) use writer::MetricsFormat;
+use writer::{MetricType, SampleWriter};
+
+use crate::Node;
+
+impl Node {
+    /// Returns the metrics of the node, its groups and the process in Prometheus' text format 0.0.4. They are the same
+    /// as the daemon's. Serve them as `text/plain; version=0.0.4; charset=utf-8`.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
+    /// let node = larder::Node::builder().start().await?;
+    /// node.plain_group("drafts").open()?.get("42").await?;
+    /// assert!(node.metrics_text().contains("larder_gets_total{group=\"drafts\"} 1\n"));
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn metrics_text(&self) -> String {
+        MetricSources { node: self.core(), groups: self.core().groups(), locks: self.locks() }.text(MetricsFormat::Text)
+    }
+}
+
+/// The definition of a metric, used both for scraping and for the generated reference.
+pub(crate) struct MetricFamily {
+    /// The metric's name, without a counter's `_total` suffix.
+    pub(crate) name: &'static str,
+    pub(crate) kind: MetricType,
+    pub(crate) labels: &'static [&'static str],
+    pub(crate) help: &'static str,
+    read: fn(&MetricSources<'_>, &mut SampleWriter<'_>) -> fmt::Result,
+}
+
+/// Returns all node and process metrics.
+pub(crate) fn families() -> impl Iterator<Item = &'static MetricFamily> {
+    families::FAMILIES.iter().chain(process::FAMILIES)
+}
+
+/// The node components that metrics are read from.
+pub(crate) struct MetricSources<'a> {
+    pub(crate) node: &'a larder_core::Node,
+    pub(crate) groups: Vec<Group>,
+    pub(crate) locks: &'a Locks,
+}
+
+impl MetricSources<'_> {
+    /// Returns the current values of all metrics.
+    pub(crate) fn text(&self, format: MetricsFormat) -> String {
+        Scrape(self, format).to_string()
+    }
+}
+
+/// Reads the metrics while it is displayed.
+struct Scrape<'a>(&'a MetricSources<'a>, MetricsFormat);
+
+impl fmt::Display for Scrape<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(sources, format) = *self;
+        for family in families() {
+            (family.read)(sources, &mut SampleWriter::begin(out, family, format)?)?;
+        }
+        out.write_str(format.end_marker())
+    }
+}

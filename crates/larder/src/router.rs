@@ -1,0 +1,75 @@
+//! [`Node::router`]: the daemon's HTTP API inside a program's own axum server.
+//!
+//! axum only decides which requests are ours. The shared handlers then match the raw path again, so that a key is
+//! decoded exactly once and never normalised.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::{Request, State},
+    routing::any,
+};
+
+use crate::{
+    Node,
+    http_api::{NodeApi, PROBLEMS, Response, problem, route},
+};
+
+/// The client API's paths. A wildcard does not match the empty string, so each also appears without it. There is no
+/// wildcard directly under `/v1`, which leaves that prefix to the program too.
+const CLIENT_PATHS: [&str; 11] = [
+    "/v1/groups",
+    "/v1/groups/{group}/keys/",
+    "/v1/groups/{group}/keys/{*key}",
+    "/v1/groups/{group}/get-many",
+    "/v1/groups/{group}/invalidate",
+    "/v1/cluster",
+    "/v1/cluster/owner/{group}/",
+    "/v1/cluster/owner/{group}/{*key}",
+    "/v1/locks",
+    "/v1/locks/",
+    "/v1/locks/{*name}",
+];
+
+impl Node {
+    /// Returns a router that serves `/metrics`, `/healthz`, `/readyz` and the client API under `/v1`, as the daemon
+    /// does. It serves all of the node's groups, including those opened later, and has no fallback.
+    ///
+    /// **The API has no authentication: every client that reaches it can read and write every group.** Serve it on a
+    /// private address, or add a layer that checks requests.
+    ///
+    /// ```
+    /// use axum::{Router, routing::get};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
+    /// let node = larder::Node::builder().start().await?;
+    /// let app = Router::new().route("/", get(async || "hello")).merge(node.router());
+    /// # Ok(()) }
+    /// ```
+    pub fn router(&self) -> Router {
+        let api = NodeApi::new(self.core().clone(), self.locks().clone(), self.draining());
+        let mut router = Router::new();
+        for endpoint in [route::HEALTH, route::READY, route::METRICS] {
+            router = router.route(endpoint.path, any(answer_monitoring));
+        }
+        for path in CLIENT_PATHS {
+            router = router.route(path, any(answer_client));
+        }
+        // Error responses link to these pages.
+        for kind in problem::all_kinds() {
+            router = router.route(&format!("{PROBLEMS}{}", kind.slug()), any(answer_client));
+        }
+        router.with_state(Arc::new(api))
+    }
+}
+
+async fn answer_monitoring(State(api): State<Arc<NodeApi>>, request: Request) -> Response {
+    route::match_monitoring_route(request.method(), request.uri().path())
+        .and_then(|route| api.answer_monitoring(route, request.headers()))
+        .unwrap_or_else(Response::from)
+}
+
+async fn answer_client(State(api): State<Arc<NodeApi>>, request: Request) -> Response {
+    api.answer_client(request).await
+}

@@ -1,0 +1,121 @@
+//! The routes of the admin listener.
+
+use http::Method;
+use larder::http_api::{
+    PROBLEMS, Problem,
+    route::{
+        Endpoint, HEALTH, METRICS, MonitoringRoute, PROBLEM, READ_METHODS, READY, match_monitoring_route,
+        require_get_or_head, require_post, unknown_path,
+    },
+};
+
+const DRAIN: Endpoint = Endpoint {
+    path: "/v1/drain",
+    methods: "POST",
+    description: "Drains the node, like SIGTERM. Returns 202 immediately; the process exits when the drain completes.",
+};
+const RELOAD: Endpoint = Endpoint {
+    path: "/v1/reload",
+    methods: "POST",
+    description: "Reloads the configuration, like SIGHUP, and applies the settings that can change at runtime. Returns \
+            `{\"changed\":[…],\"needs_restart\":[…]}`, each a list of keys; or 400 with all errors, in which case nothing is changed.",
+};
+
+const DEAD_LETTERS: Endpoint = Endpoint {
+    path: "/v1/dead-letters",
+    methods: READ_METHODS,
+    description: "The writes that this node abandoned because the origin rejected them: `{\"dead_letters\":[…],\"next\":17}`, the oldest first, each \
+            with `id`, `group`, `key` (or `key_b64`), `version`, `op`, `len`, `content_type`, `ttl_ms`, `idempotency_key`, `reason`, `written_ms` and \
+            `buried_ms`. `?n=` sets the page size (default 100, at most 1,024). To continue, set `?after=` to the previous page's `next`, \
+            until that is null.",
+};
+const DEAD_LETTER: Endpoint = Endpoint {
+    path: "/v1/dead-letters/{id}",
+    methods: "GET, HEAD, DELETE",
+    description: "One dead letter, with its `value` in Base64, or null for a delete. DELETE discards it permanently: 204.",
+};
+const RETRY: Endpoint = Endpoint {
+    path: "/v1/dead-letters/{id}/retry",
+    methods: "POST",
+    description: "Retries the dead letter as a normal write, and discards it once the write is acknowledged: 204 with the new `ETag`. 409 if this node \
+            knows of a later write of the key.",
+};
+
+const TAKEOVER: Endpoint = Endpoint {
+    path: "/v1/takeover",
+    methods: "POST",
+    description: "Forces the node to serve slots that are waiting for departed members which may hold acknowledged writes: \
+            `{\"slots\":5461,\"without\":[\"c\"],\"told\":\"…\"}`. Writes held only by those members are lost.",
+};
+
+/// The endpoints of the admin listener.
+pub(super) const ADMIN_ENDPOINTS: [&Endpoint; 9] =
+    [&HEALTH, &READY, &METRICS, &DRAIN, &RELOAD, &DEAD_LETTERS, &DEAD_LETTER, &RETRY, &TAKEOVER];
+
+/// A matched route on the admin listener.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum AdminRoute<'a> {
+    Monitoring(MonitoringRoute),
+    Drain,
+    Reload,
+    DeadLetters,
+    DeadLetter(u64),
+    DropDeadLetter(u64),
+    RetryDeadLetter(u64),
+    Takeover,
+    Problem(&'a str),
+}
+
+/// Matches a request against the admin routes.
+pub(super) fn match_admin_route<'a>(method: &Method, path: &'a str) -> Result<AdminRoute<'a>, Problem> {
+    if let Some(slug) = path.strip_prefix(PROBLEMS) {
+        return require_get_or_head(method, &PROBLEM).map(|()| AdminRoute::Problem(slug));
+    }
+    match path {
+        "/v1/drain" => require_post(method, &DRAIN).map(|()| AdminRoute::Drain),
+        "/v1/reload" => require_post(method, &RELOAD).map(|()| AdminRoute::Reload),
+        "/v1/takeover" => require_post(method, &TAKEOVER).map(|()| AdminRoute::Takeover),
+        "/v1/dead-letters" => require_get_or_head(method, &DEAD_LETTERS).map(|()| AdminRoute::DeadLetters),
+        _ => match path.strip_prefix("/v1/dead-letters/") {
+            Some(rest) => match_dead_letter_route(method, rest),
+            None => match_monitoring_route(method, path).map(AdminRoute::Monitoring),
+        },
+    }
+}
+
+fn match_dead_letter_route(method: &Method, rest: &str) -> Result<AdminRoute<'static>, Problem> {
+    let number = |id: &str| {
+        let id = id.parse().ok().filter(|_| id.bytes().all(|byte| byte.is_ascii_digit()));
+        id.ok_or_else(|| {
+            Problem::bad_request("The id of a dead letter is a number, as listed by GET /v1/dead-letters.")
+        })
+    };
+    match rest.split_once('/') {
+        None => match *method {
+            Method::GET | Method::HEAD => number(rest).map(AdminRoute::DeadLetter),
+            Method::DELETE => number(rest).map(AdminRoute::DropDeadLetter),
+            _ => Err(Problem::method_not_allowed(DEAD_LETTER.methods)),
+        },
+        Some((id, "retry")) => require_post(method, &RETRY).and_then(|()| number(id)).map(AdminRoute::RetryDeadLetter),
+        Some(_) => Err(unknown_path()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::ProblemKind;
+
+    #[test]
+    fn each_endpoint_accepts_only_its_documented_methods() {
+        let all = ["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE", "CONNECT", "BREW"];
+        for endpoint in ADMIN_ENDPOINTS {
+            for method in all.map(|name| Method::from_bytes(name.as_bytes()).unwrap()) {
+                let allowed = endpoint.methods.split(", ").any(|name| name == method.as_str());
+                let refused =
+                    match_admin_route(&method, &endpoint.path.replace("{id}", "7")).err().map(|problem| problem.kind());
+                assert_eq!(refused, (!allowed).then_some(ProblemKind::MethodNotAllowed), "{method} {}", endpoint.path);
+            }
+        }
+    }
+}
