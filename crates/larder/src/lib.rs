@@ -45,7 +45,7 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod clock;
-#[cfg(feature = "journal")]
+#[cfg(feature = "origin-journal")]
 mod clock_reservation;
 mod group;
 #[cfg(feature = "http-api")]
@@ -81,7 +81,14 @@ pub use larder_core::{
     Version,
     store::{Policy, Tag, Tags},
 };
-#[cfg(feature = "origins")]
+#[cfg(any(
+    feature = "origin-directory",
+    feature = "origin-http",
+    feature = "origin-journal",
+    feature = "origin-postgres",
+    feature = "origin-redis",
+    feature = "origin-sqlite",
+))]
 pub use larder_origin as origin;
 pub use larder_peer as peer;
 pub use loader::{LoaderFn, loader_fn};

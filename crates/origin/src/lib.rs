@@ -52,7 +52,6 @@ pub use config_error::ConfigError;
 pub use directory::DirectoryOrigin;
 #[cfg(feature = "http")]
 pub use http::{HttpConfig, HttpOrigin};
-use larder_core::{Error, ErrorKind};
 #[cfg(feature = "object")]
 pub use object::{ObjectConfig, ObjectOrigin};
 #[cfg(feature = "postgres")]
@@ -63,9 +62,10 @@ pub use redis::{RedisChanges, RedisConfig, RedisOrigin};
 pub use sqlite::{SqliteConfig, SqliteOrigin};
 
 /// Builds the error for a value that exceeds the request's size limit.
-fn too_large(value_len_max: usize) -> Error {
+#[cfg(any(feature = "directory", feature = "http", feature = "postgres", feature = "redis", feature = "sqlite"))]
+fn too_large(value_len_max: usize) -> larder_core::Error {
     let message = format!("the value at the origin has more than {value_len_max} bytes, the group's limit");
-    Error::new(ErrorKind::TooLarge, message)
+    larder_core::Error::new(larder_core::ErrorKind::TooLarge, message)
 }
 
 #[cfg(any(feature = "http", feature = "postgres", feature = "redis"))]

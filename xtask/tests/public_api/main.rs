@@ -19,7 +19,7 @@ use rustdoc::CrateDoc;
 const CRATES: [&str; 7] =
     ["larder", "larder_bench", "larder_cluster", "larder_core", "larder_origin", "larder_peer", "larder_server"];
 
-/// The version of rustdoc's JSON that Rust 1.95 writes. Raise it together with `rust-version` and `public-api`.
+/// The version of rustdoc's JSON that Rust 1.95 writes. Raise it together with xtask's `rust-version` and `public-api`.
 const FORMAT_VERSION: u64 = 57;
 
 /// Items that may change freely, by parent module: the feature `testing`, and the messages between nodes, which only
