@@ -55,7 +55,8 @@ pub(crate) fn run_to_stderr(command: &mut Command) -> TaskResult {
     run_checked(command.stdout(io::stderr()))
 }
 
-fn run_checked(command: &mut Command) -> TaskResult {
+/// Like `run`, but does not print the command line.
+pub(crate) fn run_checked(command: &mut Command) -> TaskResult {
     let line = command_line(command);
     let status = command.status().map_err(|error| format!("`{line}` could not be started: {error}."))?;
     if status.success() { Ok(()) } else { Err(format!("`{line}` failed ({status}).").into()) }

@@ -1,4 +1,5 @@
-//! Checks third-party dependencies: allowed licences and sources, one version of each, and a single TLS library.
+//! Checks third-party dependencies: allowed licences and sources, one version of each, a single TLS library, the size of
+//! the library's default build, and the compiler versions that users need.
 //!
 //! cargo resolves the graph and the `spdx` crate evaluates licences, so this module holds only the policy. cargo-deny
 //! could enforce it too, but takes minutes to compile.
@@ -9,7 +10,7 @@ use spdx::{Expression, LicenseReq, ParseMode};
 
 use crate::{
     TaskResult,
-    workspace::{DependencyGraph, Package, PackageVersions, Workspace, linked_packages},
+    workspace::{DependencyGraph, Package, PackageVersions, Workspace, default_build, linked_packages},
 };
 
 /// Licences that require at most a notice when linked into an MIT or Apache-2.0 binary.
@@ -54,18 +55,64 @@ const BANNED: &[(&str, &str)] = &[
 
 const TLS: &str = "all TLS must use rustls with the ring provider";
 
+/// The most crates that a program compiles for `larder` with its default features, including Larder's own. Each one
+/// lengthens a new user's first build, so put a new dependency behind a feature instead of raising this limit.
+const DEFAULT_BUILD_CRATES_MAX: usize = 95;
+
+/// The crates that users build directly. Their default builds include every other published crate.
+const PRODUCTS: [&str; 2] = ["larder", "larder-server"];
+
 pub(crate) fn check(workspace: &Workspace) -> TaskResult {
-    let (graph, linked) = (&workspace.graph, linked_packages()?);
-    let violations: Vec<String> =
-        [check_licences(graph), check_sources(graph), check_duplicates(&linked), check_banned(graph)]
-            .into_iter()
-            .flatten()
-            .collect();
+    let (graph, linked, library) = (&workspace.graph, linked_packages()?, default_build("larder")?);
+    let mut violations =
+        [check_licences(graph), check_sources(graph), check_duplicates(&linked), check_banned(graph)].concat();
+    violations.extend(check_default_build_size(&library));
+    for product in graph.members().filter(|member| PRODUCTS.contains(&member.name.as_str())) {
+        violations.extend(check_rust_versions(graph, product, &default_build(&product.name)?));
+    }
     if violations.is_empty() {
-        println!("{} packages, {} of them linked.", graph.packages.len(), linked.values().flatten().count());
+        let (all, linked, library) = (graph.packages.len(), count(&linked), count(&library));
+        println!("{all} packages, {linked} of them linked, {library} in the default build of larder.");
         return Ok(());
     }
     Err(format!("Violations: {}.\n{}", violations.len(), violations.join("\n")).into())
+}
+
+fn count(packages: &PackageVersions) -> usize {
+    packages.values().flatten().count()
+}
+
+fn check_default_build_size(build: &PackageVersions) -> Option<String> {
+    let crates = count(build);
+    (crates > DEFAULT_BUILD_CRATES_MAX).then(|| {
+        format!(
+            "The default build of larder has {crates} crates, and DEFAULT_BUILD_CRATES_MAX is \
+             {DEFAULT_BUILD_CRATES_MAX}: `cargo tree --package larder --edges normal,build` lists them."
+        )
+    })
+}
+
+/// Reports the packages in `build` that need a newer compiler than `product` promises. Clippy's `incompatible_msrv`
+/// does the same for our use of the standard library.
+fn check_rust_versions(graph: &DependencyGraph, product: &Package, build: &PackageVersions) -> Vec<String> {
+    let Some(promised) = &product.rust_version else {
+        return vec![format!("{} names no rust-version.", product.name)];
+    };
+    let is_built = |package: &&Package| {
+        build.get(&package.name).is_some_and(|versions| versions.contains(&format!("v{}", package.version)))
+    };
+    let violation = |package: &Package| {
+        let needed = package.rust_version.as_ref().filter(|needed| version_parts(needed) > version_parts(promised))?;
+        let Package { name, version, .. } = package;
+        Some(format!("{name} {version} needs Rust {needed}, but the rust-version of {} is {promised}.", product.name))
+    };
+    graph.packages.iter().filter(is_built).filter_map(violation).collect()
+}
+
+/// Splits a `rust-version` into its numbers. Cargo has validated it, and an omitted number means zero.
+fn version_parts(version: &str) -> [u32; 3] {
+    let mut parts = version.split('.').flat_map(str::parse);
+    [(); 3].map(|()| parts.next().unwrap_or(0))
 }
 
 fn check_licences(graph: &DependencyGraph) -> Vec<String> {
@@ -177,6 +224,36 @@ mod tests {
         let (name, _) = ALLOWED_DUPLICATES[0];
         assert!(is_reported(name, &["v1.0.0"]));
         assert!(!is_reported(name, &["v1.0.0", "v2.0.0"]));
+    }
+
+    #[test]
+    fn default_build_beyond_the_limit_is_rejected() {
+        let build = |crates: usize| (0..crates).map(|n| (format!("crate{}", n / 2), format!("v{n}.0.0")));
+        let violation = |crates| {
+            let mut packages = PackageVersions::new();
+            for (name, version) in build(crates) {
+                packages.entry(name).or_default().insert(version);
+            }
+            check_default_build_size(&packages)
+        };
+        assert_eq!(violation(DEFAULT_BUILD_CRATES_MAX), None);
+        assert!(violation(DEFAULT_BUILD_CRATES_MAX + 1).is_some());
+    }
+
+    #[test]
+    fn built_dependency_that_needs_a_newer_compiler_is_rejected() {
+        let product = Package { rust_version: Some("1.88".into()), ..package("larder", "0.1.0") };
+        let violations = |needed: &str, built: &str| {
+            let other = Package { rust_version: Some(needed.into()), ..package("other", "1.0.0") };
+            check_rust_versions(&graph(other), &product, &[("other".into(), [built.into()].into())].into())
+        };
+        assert_eq!(
+            violations("1.100", "v1.0.0"),
+            ["other 1.0.0 needs Rust 1.100, but the rust-version of larder is 1.88."]
+        );
+        assert!(violations("1.88.0", "v1.0.0").is_empty());
+        assert!(violations("1.9", "v1.0.0").is_empty());
+        assert!(violations("1.100", "v2.0.0").is_empty());
     }
 
     #[test]

@@ -9,9 +9,11 @@ mod command;
 mod compare;
 mod count;
 mod dependencies;
+mod features;
 mod fuzz;
 mod needs;
 mod older_debian;
+mod package;
 mod prebuild;
 mod readme;
 mod sanitize;
@@ -39,12 +41,17 @@ type TaskResult<T = ()> = Result<T, Box<dyn Error>>;
 const HELP: &str = "\
 cargo xtask COMMAND
 
-  test     everything a change must pass: format, tidy, dependencies, all tests, clippy, docs, the public API, the
-           store under the address sanitizer, state exploration, a smoke run of every benchmark, the README's commands
+  test     everything a change must pass: format, tidy, dependencies, package contents, all tests, clippy, docs, the
+           public API, the store under the address sanitizer, state exploration, a smoke run of every benchmark, the
+           README's commands
   quick    the inner loop: format, tidy, clippy, unit tests
   needs    install the real servers that tests run against; `test` does it too
   tidy     layering, leftovers, sizes, links
-  deps     licences and sources of dependencies, one version of each, one TLS library
+  deps     licences and sources of dependencies, one version of each, one TLS library, the size of the library's
+           default build, the compiler versions that dependencies need
+  package  [--contents]: package the crates, then build programs and install the daemon from the packages and from git;
+           --contents only checks the archives, as `test` does
+  features check the library with each of its features alone
   api      [--update]: compare the public API with the baseline in xtask/api; --update records compatible changes
   bench    group: an in-process hit vs. the bare store; http: a hit over HTTP vs. a bare handler;
            gossip: overhead and propagation time; view: owner tables of many members
@@ -84,6 +91,9 @@ fn main() -> ExitCode {
         }
         ["tidy"] => Steps::new().step("tidy", check_tidy).finish(),
         ["deps"] => Steps::new().step("dependencies", check_dependencies).finish(),
+        ["package"] => package::build_and_install(),
+        ["package", "--contents"] => Steps::new().step("packages", package::check_contents).finish(),
+        ["features"] => Steps::new().step("features", features::check_each_alone).finish(),
         ["api"] => Steps::new().step("public API", api::check).finish(),
         ["api", "--update"] => Steps::new().step("public API", api::update).finish(),
         ["bench", "group"] => Steps::new().step("bench", || bench("larder", "group")).finish(),
@@ -131,6 +141,7 @@ fn test() -> ExitCode {
         .step("format", check_format)
         .step("tidy", check_tidy)
         .step("dependencies", check_dependencies)
+        .step("packages", package::check_contents)
         .step("tests", || run_all_tests(&skipped))
         .step("clippy", check_clippy)
         .step("docs", check_docs)

@@ -34,6 +34,7 @@ pub(crate) struct TextFile {
 pub(crate) struct DependencyGraph {
     pub(crate) packages: Vec<Package>,
     pub(crate) workspace_members: Vec<String>,
+    pub(crate) target_directory: PathBuf,
 }
 
 #[derive(Clone, Default, Deserialize)]
@@ -43,6 +44,10 @@ pub(crate) struct Package {
     pub(crate) version: String,
     pub(crate) license: Option<String>,
     pub(crate) source: Option<String>,
+    pub(crate) rust_version: Option<String>,
+    /// The registries that may receive the package. `None` allows all of them.
+    pub(crate) publish: Option<Vec<String>>,
+    pub(crate) features: BTreeMap<String, Vec<String>>,
     pub(crate) dependencies: Vec<Dependency>,
 }
 
@@ -65,11 +70,7 @@ pub(crate) fn root() -> PathBuf {
 
 impl Workspace {
     pub(crate) fn read() -> TaskResult<Self> {
-        let root = root();
-        let mut files = Vec::new();
-        collect_files(&root, &root, &mut files)?;
-        files.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(Self { files, graph: DependencyGraph::read()? })
+        Ok(Self { files: text_files(&root())?, graph: DependencyGraph::read()? })
     }
 
     pub(crate) fn file(&self, path: &str) -> Option<&TextFile> {
@@ -101,7 +102,7 @@ impl TextFile {
 
 impl DependencyGraph {
     /// Reads the graph for the host platform only. Other platforms' dependencies are neither built nor fetched.
-    fn read() -> TaskResult<Self> {
+    pub(crate) fn read() -> TaskResult<Self> {
         let version = cargo_output("-vV")?;
         let host = version.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("`cargo -vV` names no host.")?;
         let metadata =
@@ -112,20 +113,32 @@ impl DependencyGraph {
     pub(crate) fn members(&self) -> impl Iterator<Item = &Package> {
         self.packages.iter().filter(|package| self.workspace_members.contains(&package.id))
     }
+
+    /// Returns the members that may be published.
+    pub(crate) fn published(&self) -> impl Iterator<Item = &Package> {
+        self.members().filter(|package| package.publish.as_ref().is_none_or(|registries| !registries.is_empty()))
+    }
 }
 
 /// Returns the packages linked into our binaries. Dependencies of tests, build scripts and macros are not linked.
 pub(crate) fn linked_packages() -> TaskResult<PackageVersions> {
-    let tree = cargo_output(
-        "tree --workspace --locked --all-features --edges normal,no-proc-macro --prefix none --color never",
-    )?;
-    let mut linked = PackageVersions::new();
+    tree_packages("--workspace --all-features --edges normal,no-proc-macro")
+}
+
+/// Returns the packages that a user compiles for a member with its default features, including the member itself.
+pub(crate) fn default_build(member: &str) -> TaskResult<PackageVersions> {
+    tree_packages(&format!("--package {member} --edges normal,build"))
+}
+
+fn tree_packages(selection: &str) -> TaskResult<PackageVersions> {
+    let tree = cargo_output(&format!("tree {selection} --locked --prefix none --color never"))?;
+    let mut packages = PackageVersions::new();
     for mut words in tree.lines().map(str::split_whitespace) {
         if let (Some(name), Some(version)) = (words.next(), words.next()) {
-            linked.entry(name.into()).or_default().insert(version.into());
+            packages.entry(name.into()).or_default().insert(version.into());
         }
     }
-    Ok(linked)
+    Ok(packages)
 }
 
 fn cargo_output(arguments: &str) -> TaskResult<String> {
@@ -134,6 +147,14 @@ fn cargo_output(arguments: &str) -> TaskResult<String> {
         return Err(String::from_utf8_lossy(&output.stderr).trim().into());
     }
     Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Returns the text files under `root`, sorted by path.
+pub(crate) fn text_files(root: &Path) -> TaskResult<Vec<TextFile>> {
+    let mut files = Vec::new();
+    collect_files(root, root, &mut files)?;
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(files)
 }
 
 fn collect_files(root: &Path, dir: &Path, files: &mut Vec<TextFile>) -> TaskResult {

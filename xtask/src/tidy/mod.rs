@@ -77,7 +77,11 @@ mod testing {
     /// Returns a workspace with one member that has the given dependencies.
     pub(super) fn with_member(name: &str, dependencies: Vec<Dependency>) -> Workspace {
         let package = Package { id: name.into(), name: name.into(), dependencies, ..Package::default() };
-        let graph = DependencyGraph { workspace_members: vec![name.into()], packages: vec![package] };
+        let graph = DependencyGraph {
+            workspace_members: vec![name.into()],
+            packages: vec![package],
+            ..DependencyGraph::default()
+        };
         Workspace { graph, ..Workspace::default() }
     }
 
