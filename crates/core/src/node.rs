@@ -353,6 +353,16 @@ impl Node {
         self.open_group_with(name, config, Some(loader), GroupWriteMode::Through(store))
     }
 
+    /// Opens a group whose puts change only the cache, for an application that writes to the origin itself. A value
+    /// that was put can be evicted and loaded again like any other.
+    ///
+    /// # Errors
+    ///
+    /// As for [`open_group`](Self::open_group).
+    pub fn open_group_aside(&self, name: &str, config: GroupConfig, loader: Arc<dyn Loader>) -> Result<Group, Error> {
+        self.open_group_with(name, config, Some(loader), GroupWriteMode::Aside)
+    }
+
     fn open_group_with(
         &self,
         name: &str,

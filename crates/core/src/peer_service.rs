@@ -98,6 +98,9 @@ impl PeerService for NodePeerService {
                     node.group(&group)?.handle_revoke(&key);
                     SlotReply::Revoked
                 }
+                SlotCall::Ticket(call) => {
+                    SlotReply::Ticket(node.group(&call.group)?.serve_ticket_call(&call.key, call.op).await?)
+                }
                 SlotCall::Lock(call) => SlotReply::Lock(node.handle_lock_call(from, call).await?),
                 // Take a fresh timestamp. Copies of peers' values are stamped with the wall clock, which may be ahead
                 // of every version that this node has issued or seen.

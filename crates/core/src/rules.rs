@@ -16,6 +16,10 @@ pub(crate) enum Rule {
     P4,
     /// A node that is told to drop its copy of a key also does not cache the response to a request already in flight.
     P5,
+    /// A write of a key closes its fill ticket.
+    F2,
+    /// A change of owner closes a key's fill ticket.
+    F2Moved,
     /// A lease holder counts the lease from when it sent the request.
     L1,
     /// A node that lost a slot during a write notifies the new owner before it acknowledges.

@@ -1,10 +1,11 @@
-//! Control messages between nodes: claims, handoffs, lease revocations, invalidation marks, locks and records.
+//! Control messages between nodes: claims, handoffs, lease revocations, invalidation marks, tickets, locks and records.
 
 use std::{sync::Arc, time::Duration};
 
 use crate::{
     Key, Value, Version,
     behind::{RecordsCall, RecordsReply},
+    group::{TicketCall, TicketReply},
     lock::{CarriedLocks, LockCall, LockReply},
     peer::PeerMeta,
     placement::SlotSet,
@@ -121,6 +122,8 @@ pub enum SlotCall {
         /// The marks that were ever raised, with their timestamps. At most [`MARKS_MAX`].
         marks: Vec<(Mark, HybridTime)>,
     },
+    /// An operation on a fill ticket, sent to the key's owner (F1).
+    Ticket(TicketCall),
     /// An operation on write-behind records.
     Records(RecordsCall),
     /// Asks an owner which of its slots have all their write-behind records replicated on the sender. If the owner
@@ -247,6 +250,8 @@ pub enum SlotReply {
         /// The responder's marks, at most [`MARKS_MAX`].
         marks: Vec<(Mark, HybridTime)>,
     },
+    /// The result of an operation on a fill ticket.
+    Ticket(TicketReply),
     /// The result of an operation on write-behind records.
     Records(RecordsReply),
     /// The reply to [`SlotCall::Copies`].

@@ -83,7 +83,7 @@ impl Group {
 
     /// Fetches a key after a miss, retrying if its owner changes. `first` is the flight that the caller has already
     /// joined, if any.
-    async fn fetch_with_reroute(
+    pub(super) async fn fetch_with_reroute(
         &self,
         key: &[u8],
         mut first: Option<JoinedFlight>,

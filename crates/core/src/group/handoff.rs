@@ -75,6 +75,7 @@ impl Group {
         self.0.loads.detach_all(in_slots);
         // A hot copy that is still in flight must not replace an entry that this node stores as the owner.
         self.0.remote_gets.detach_all(in_slots);
+        self.close_tickets(in_slots);
     }
 
     /// Drops all cached entries in `slots`.
@@ -352,7 +353,7 @@ impl Group {
     }
 
     /// Returns a lower bound on when the entry's load started, allowing for time in transit. Without an origin the
-    /// entry came from a put, so its version gives the exact time.
+    /// entry came from a put or a fill, so its version gives the exact time.
     fn estimate_load_start(&self, meta: &PeerMeta, as_of: Moment) -> HybridTime {
         let loaded = || meta.load_start_bound(self.0.node.timestamp_before(meta.age + self.now().since(as_of)));
         if self.has_origin() { loaded() } else { meta.version.reading() }

@@ -365,6 +365,9 @@ impl Group {
             let meta = Meta { slot, tier, version, load_start: start.timestamp, fresh_until, keep_until };
             matches!(self.0.store.insert(key.as_bytes(), value.clone(), meta), Inserted::Stored)
         };
+        if role == LoadRole::Owner && value.is_some() {
+            self.0.events.loaded(key);
+        }
         if attached && role == LoadRole::Owner && !stored {
             // The old entry is superseded and must not be served stale later.
             self.0.store.remove(key.as_bytes());
@@ -409,9 +412,9 @@ pub(super) fn source(role: LoadRole) -> Source {
 
 /// Runs `work`, and closes the flight to new callers if it is still running at `seal_at`. A node that is not the owner
 /// sees no writes, so late callers could otherwise get a value older than `hot_lease` (S1).
-async fn run_and_seal_at<T>(
+pub(super) async fn run_and_seal_at<R: Clone, T>(
     seal_at: Option<Instant>,
-    leader: &Leader<FlightResult>,
+    leader: &Leader<R>,
     mut work: Pin<&mut impl Future<Output = T>>,
 ) -> T {
     let Some(seal_at) = seal_at else { return work.await };

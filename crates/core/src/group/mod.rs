@@ -53,7 +53,8 @@
 //! # Other files
 //!
 //! `marks.rs` invalidates tags and whole groups. `origin*.rs`, `circuit_breaker.rs` and `load_lock.rs` protect the
-//! origin from overload. `demand.rs` and `leases.rs` choose and track hot copies.
+//! origin from overload. `demand.rs` and `leases.rs` choose and track hot copies. `fill/` lets callers
+//! load the keys of a group without an origin. `events.rs` reports loads and removals to subscribers.
 
 mod admission;
 mod answer;
@@ -62,9 +63,11 @@ mod behind;
 mod circuit_breaker;
 mod config;
 mod demand;
+mod events;
 #[cfg(all(test, feature = "testing"))]
 #[expect(clippy::expect_used, reason = "tests may panic")]
 mod explore;
+mod fill;
 mod get;
 mod handoff;
 mod handoff_relay;
@@ -96,6 +99,8 @@ use std::{sync::Arc, time::Duration};
 pub(crate) use self::marks::{MarkQuorum, marks_for_tags};
 pub use answer::{Answer, Outcome};
 pub use config::{Consistency, GroupConfig, HOT_LEASE_MAX};
+pub use events::{EVENTS_MAX, Event, GroupEvents};
+pub use fill::{FILL_TIME_MAX, Fill, FillTicket, TicketCall, TicketOp, TicketReply, check_fill_time};
 pub(crate) use handoff::HandoffItem;
 pub use load_lock::LoadLock;
 pub(crate) use load_lock::note as load_lock_note;
@@ -105,9 +110,9 @@ pub(crate) use write::GroupWriteMode;
 pub use write::{INVALIDATE_MANY_MAX, WriteOptions};
 
 use self::{
-    answer::FetchedValue, demand::HotKeySketch, idempotency::IdempotencyCache, inherited::InheritedGuards,
-    jitter::Jitter, leases::LeaseTable, load_lock::LoadLocks, marks::MarkState, origin::Origin, settings::LiveConfig,
-    tombstones::Tombstones, uncacheable::UncacheableKeys,
+    answer::FetchedValue, demand::HotKeySketch, events::EventSource, fill::Fills, idempotency::IdempotencyCache,
+    inherited::InheritedGuards, jitter::Jitter, leases::LeaseTable, load_lock::LoadLocks, marks::MarkState,
+    origin::Origin, settings::LiveConfig, tombstones::Tombstones, uncacheable::UncacheableKeys,
 };
 use crate::{
     Error, ErrorKind, Key, Loader, Moment, Node,
@@ -154,6 +159,11 @@ struct GroupInner {
     loads: Flights<FlightResult>,
     /// Flights to peers. Callers can join only until the request is sent (G2).
     remote_gets: Flights<FlightResult>,
+    /// Fill tickets, if the group has no origin.
+    fills: Option<Fills>,
+    /// Whether puts may change the cache without reaching the origin.
+    is_cache_aside: bool,
+    events: EventSource,
     stats: GroupStats,
     tombstones: Tombstones,
     /// Tracks how often peers request each key, to decide which keys get hot copies.
@@ -191,8 +201,9 @@ impl Group {
         loader: Option<Arc<dyn Loader>>,
         writes: GroupWriteMode,
     ) -> Self {
+        let is_cache_aside = matches!(writes, GroupWriteMode::Aside);
         let (write_store, records) = match writes {
-            GroupWriteMode::None => (None, None),
+            GroupWriteMode::None | GroupWriteMode::Aside => (None, None),
             GroupWriteMode::Through(store) => (Some(store), None),
             GroupWriteMode::Behind(records) => (None, Some(records)),
         };
@@ -211,6 +222,9 @@ impl Group {
             settings: LiveConfig::new(config),
             node,
             store,
+            fills: origin.is_none().then(Fills::default),
+            is_cache_aside,
+            events: EventSource::default(),
             origin,
             records,
             loads: Flights::new(),
@@ -311,7 +325,11 @@ impl Group {
 
     /// Scans up to `entries_max` entries and frees the expired ones. Returns how many were removed.
     pub fn sweep(&self, entries_max: usize) -> usize {
-        self.0.store.sweep(self.now(), entries_max)
+        let now = self.now();
+        if let Some(fills) = &self.0.fills {
+            fills.tickets.sweep(now);
+        }
+        self.0.store.sweep(now, entries_max)
     }
 
     fn age_of(&self, load_start: HybridTime) -> Duration {
@@ -332,6 +350,7 @@ impl Group {
         };
         loads.detach_all(moved);
         remote_gets.detach_all(moved);
+        self.close_tickets(moved);
         if let Some(origin) = origin {
             origin.resize_limit(&self.config(), new.members().len());
         }
@@ -341,6 +360,7 @@ impl Group {
     pub(crate) fn detach_all_flights(&self) {
         self.0.loads.detach_all(|_| true);
         self.0.remote_gets.detach_all(|_| true);
+        self.close_tickets(|_| true);
     }
 
     /// Drops all cached entries.

@@ -310,6 +310,9 @@ impl Group {
         if let Some(is_met) = self.check_condition_on_record(write).await? {
             return if is_met { Ok(()) } else { Err(version_mismatch_error()) };
         }
+        if matches!(write.condition, Condition::IfVersion(id) if self.is_open_ticket(&write.key, id)) {
+            return Ok(());
+        }
         self.pull_from_previous_owner(&write.key, slot).await?;
         let (held, now) = (self.peek_main(&write.key), self.now());
         let is_known = !self.has_origin() || held.as_ref().is_some_and(|hit| now < hit.meta().fresh_until);
@@ -337,9 +340,14 @@ impl Group {
         write: &PeerWrite,
         slot: Slot,
         version: Version,
-        _: &StorePermit,
+        permit: &StorePermit,
     ) -> Result<Version, Error> {
         let Self(inner) = self;
+        if let Condition::IfVersion(id) = write.condition
+            && let Some(filled) = self.redeem_ticket(write, slot, id, permit)
+        {
+            return filled;
+        }
         let (key, now) = (&write.key, self.now());
         // Check first: making room for the new value could evict the entry that the condition refers to.
         if write.condition != Condition::Always
@@ -357,10 +365,7 @@ impl Group {
                 // Unlike `insert`, `insert_if` keeps the old entry if the new value is too large.
                 match inner.store.insert_if(key.as_bytes(), Some(value.clone()), meta, now, |_| true) {
                     ConditionalInsert::Stored | ConditionalInsert::Refused(_) => {}
-                    ConditionalInsert::TooLarge => {
-                        let message = "the value does not fit into the group's capacity: raise it";
-                        return Err(Error::new(ErrorKind::TooLarge, message));
-                    }
+                    ConditionalInsert::TooLarge => return Err(capacity_error()),
                 }
             }
             WriteOp::Delete | WriteOp::Invalidate { .. } => {
@@ -369,6 +374,7 @@ impl Group {
             }
         }
         self.add_tombstone(key, slot);
+        self.close_ticket(key);
         Ok(version)
     }
 }
@@ -399,7 +405,11 @@ fn idempotency_key_reused_error() -> Error {
     Error::new(ErrorKind::IdempotencyKeyReused, message)
 }
 
-fn version_mismatch_error() -> Error {
+pub(super) fn capacity_error() -> Error {
+    Error::new(ErrorKind::TooLarge, "the value does not fit into the group's capacity: raise it")
+}
+
+pub(super) fn version_mismatch_error() -> Error {
     let message = "the key's version does not match the condition: read it and try again";
     Error::new(ErrorKind::VersionMismatch, message)
 }

@@ -31,8 +31,10 @@ const INVALIDATE_CONCURRENCY_MAX: usize = 256;
 
 /// How a group's writes reach the origin.
 pub(crate) enum GroupWriteMode {
-    /// Writes only change the cache.
+    /// Writes only change the cache. If the group has an origin, puts are rejected.
     None,
+    /// Writes only change the cache, because the application writes to the origin itself.
+    Aside,
     /// Writes reach the origin before they are acknowledged.
     Through(Arc<dyn Store>),
     /// Writes are journaled and flushed to the origin later.
@@ -208,7 +210,7 @@ impl Group {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let WriteOp::Put { value, .. } = &write.op else { return Ok(()) };
-        if self.has_origin() && !self.writes_through() && !self.writes_behind() {
+        if self.has_origin() && !self.writes_through() && !self.writes_behind() && !self.0.is_cache_aside {
             let message =
                 "the group has an origin and takes no writes: change the origin, or delete the key to drop its copies";
             return Err(Error::new(ErrorKind::ReadOnly, message));

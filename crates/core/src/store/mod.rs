@@ -58,7 +58,10 @@ mod tag;
 #[cfg(test)]
 mod tests;
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
 
 use budget::CapacityBudget;
 pub(crate) use entry::Entry;
@@ -71,8 +74,8 @@ use marks::StoreMarks;
 use parking_lot::Mutex;
 use readers::Readers;
 pub use shard::TOUCHED_BOUND;
-use shard::{BULKY_ENTRY_BYTES, Garbage, LockedShard, StoreShard, TOUCHED_MAX};
-use stats::EvictionReason;
+use shard::{BULKY_ENTRY_BYTES, Garbage, LockedShard, RemovalListener, StoreShard, TOUCHED_MAX};
+pub(crate) use stats::EvictionReason;
 pub use stats::{Evictions, StoreStats, TierStats};
 pub use tag::{TAG_COUNT, TAGS_MAX, Tag, Tags};
 
@@ -502,6 +505,12 @@ impl MemoryStore {
             };
         }
         total_removed
+    }
+
+    /// Reports each value that leaves the main tier to `listener` from now on, unless it is overwritten.
+    pub(crate) fn listen(&self, listener: impl Fn(&[u8], EvictionReason) + Send + Sync + 'static) {
+        let listener: RemovalListener = Arc::new(listener);
+        (0..self.shards.len()).for_each(|shard_index| self.lock(shard_index).set_listener(listener.clone()));
     }
 
     /// Returns the store's current size and eviction counts.

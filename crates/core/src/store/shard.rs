@@ -1,10 +1,12 @@
 //! [`StoreShard`]: one partition of the store. Its index is read without locking. A mutex protects index updates, the
 //! eviction policy and the byte limit.
 
+use std::sync::Arc;
+
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    Policy, StoreStats,
+    Policy, StoreStats, Tier,
     entry::{self, Entry},
     hash::{KeyHasher, Locator},
     index::{self, IndexWriter, OwnedBuckets, PinnedIndex, ShardIndex, TableRebuild},
@@ -45,6 +47,9 @@ pub const TOUCHED_BOUND: usize = TOUCHED_MAX
     + CANDIDATES_MAX
     + table::ITEMS_MAX;
 
+/// Receives the key of a removed value. It runs under the shard's lock, so it must be short and must not call the store.
+pub(super) type RemovalListener = Arc<dyn Fn(&[u8], EvictionReason) + Send + Sync>;
+
 /// Aligns a value to two cache lines to avoid false sharing, because CPUs fetch lines in pairs.
 #[repr(align(128))]
 struct CachePadded<T>(T);
@@ -62,6 +67,7 @@ struct StoreShardState {
     limit: u64,
     eviction: ShardPolicy,
     writer: IndexWriter,
+    listener: Option<RemovalListener>,
 }
 
 /// An object removed from a shard, to be freed once no reader can see it.
@@ -84,7 +90,13 @@ impl StoreShard {
     pub(super) fn new(policy: Policy, limit: u64, hasher: KeyHasher) -> Self {
         let (index, writer) =
             index::new_index(usize::try_from(limit / BYTES_PER_DIRECTORY_SLOT).unwrap_or(usize::MAX), hasher);
-        let state = StoreShardState { stats: StoreStats::default(), limit, eviction: ShardPolicy::new(policy), writer };
+        let state = StoreShardState {
+            stats: StoreStats::default(),
+            limit,
+            eviction: ShardPolicy::new(policy),
+            writer,
+            listener: None,
+        };
         Self { index: CachePadded(index), state: CachePadded(Mutex::new(state)) }
     }
 
@@ -131,6 +143,10 @@ impl LockedShard<'_> {
 
     pub(super) fn set_limit(&mut self, limit: u64) {
         self.state.limit = limit;
+    }
+
+    pub(super) fn set_listener(&mut self, listener: RemovalListener) {
+        self.state.listener = Some(listener);
     }
 
     /// Returns the shard's unused capacity in bytes.
@@ -321,6 +337,12 @@ impl LockedShard<'_> {
         tier.items -= 1;
         if let Some(reason) = reason {
             tier.evictions.count(reason);
+            if let Some(listener) = &self.state.listener
+                && entry.tier() == Tier::Main
+                && entry.has_value()
+            {
+                listener(entry.key(), reason);
+            }
         }
         self.readers.retire(Garbage::Entry(entry), cost as usize, self.shard_index);
     }

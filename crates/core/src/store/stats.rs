@@ -44,7 +44,7 @@ pub struct TierStats {
 
 /// Why an entry was evicted. Overwriting a key does not count as an eviction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum EvictionReason {
+pub(crate) enum EvictionReason {
     Capacity,
     Expired,
     Invalidated,

@@ -32,6 +32,7 @@ use crate::{
         ClaimResponse, ClaimWaiver, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry,
         ReleasedState, SlotCall, SlotReply, SlotRequest, SlotsClaim,
     },
+    group::{TicketCall, TicketOp, TicketReply},
     lock::{CarriedLock, CarriedLocks, FENCE_MAX, Granted, LockCall, LockName, LockReply, LockToken},
     peer::{PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole, WriteOp},
     placement::{Slot, SlotSet},
@@ -111,6 +112,7 @@ impl SlotCallRecorder {
                 SlotCall::Clock => SlotReply::Clock { reading: sample_version().reading() },
                 SlotCall::Raise { .. } => SlotReply::Raised { known: HybridTime::default() },
                 SlotCall::Marks { .. } => SlotReply::Marks { marks: Vec::new() },
+                SlotCall::Ticket(_) => SlotReply::Ticket(TicketReply::Done),
                 SlotCall::Records(_) => SlotReply::Records(RecordsReply::Done),
                 SlotCall::Copies { .. } => SlotReply::Copies { slots: SlotSet::default() },
                 SlotCall::Lock(LockCall::Acquire { .. }) => SlotReply::Lock(LockReply::Acquired(None)),
@@ -163,7 +165,7 @@ fn sample_token() -> LockToken {
 }
 
 /// Returns one slot call of each kind.
-fn sample_calls() -> [SlotCall; 16] {
+fn sample_calls() -> [SlotCall; 18] {
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
         SlotCall::Claim(claim(sample_slots())),
@@ -190,7 +192,13 @@ fn sample_calls() -> [SlotCall; 16] {
         SlotCall::Lock(LockCall::Acquire { name: sample_lock_name(), token: sample_token(), ttl, wait }),
         SlotCall::Lock(LockCall::Renew { name: sample_lock_name(), token: sample_token() }),
         SlotCall::Lock(LockCall::Release { name: sample_lock_name(), token: sample_token() }),
+        ticket_call(TicketOp::Acquire { fill_time: ttl, wait }),
+        ticket_call(TicketOp::Abandon(sample_version())),
     ]
+}
+
+fn ticket_call(op: TicketOp) -> SlotCall {
+    SlotCall::Ticket(TicketCall { group: "users".into(), key: make_key(b"k\xff/"), op })
 }
 
 fn records_call(op: RecordsOp) -> SlotCall {
@@ -344,6 +352,8 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         acquire,
         renew,
         release,
+        acquire_ticket,
+        abandon_ticket,
     ] = sample_calls();
     let waiver = ClaimWaiver { until: sample_version(), last_active_term: Version::ZERO };
     let outcomes = vec![
@@ -437,6 +447,10 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&renew, SlotReply::Lock(LockReply::Renewed(Some(Duration::from_millis(100))))),
         (&release, SlotReply::Lock(LockReply::Released(true))),
         (&release, SlotReply::Lock(LockReply::Released(false))),
+        (&acquire_ticket, SlotReply::Ticket(TicketReply::Granted(sample_version()))),
+        (&acquire_ticket, SlotReply::Ticket(TicketReply::NotFound)),
+        (&acquire_ticket, SlotReply::Ticket(TicketReply::Done)),
+        (&abandon_ticket, SlotReply::Ticket(TicketReply::Done)),
     ];
     for (call, reply) in replies {
         *expected.lock() = reply.clone();

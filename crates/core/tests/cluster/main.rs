@@ -6,7 +6,9 @@
 mod behind;
 mod changes;
 mod duplicate_names;
+mod events;
 mod failures;
+mod fills;
 mod fleet;
 mod forming;
 mod handoff;

@@ -25,6 +25,7 @@
 //! | load | `read.rs` | `admit_load` | `complete_load` |
 //! | write to the cache only | `write.rs` | `admit_write` | `try_commit_unqueued`, `commit_to_store` |
 //! | write to the origin or journal | `write.rs` | `admit_write` | `finish_write` |
+//! | fill ticket | `ticket.rs` | `admit_ticket` | `confirm_ticket` |
 //! | lock | `lock.rs` | `admit_lock_call` | `lock_gate` |
 //!
 //! Each check returns a token that the next step requires. Only this module can create the tokens for loads and writes,
@@ -32,6 +33,7 @@
 
 mod lock;
 mod read;
+mod ticket;
 mod write;
 
 use std::time::Duration;

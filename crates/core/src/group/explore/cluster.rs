@@ -26,6 +26,9 @@ const INITIAL_VALUE: &str = "first";
 /// The group's `hot_lease`.
 pub(super) const LEASE: Duration = Duration::from_secs(1);
 
+/// How long a fill ticket stays open.
+pub(super) const FILL_TIME: Duration = Duration::from_secs(2);
+
 /// The request timeout, which is longer than any sequence.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -88,7 +91,7 @@ impl WriteSimCluster {
     /// a hot copy.
     pub(super) async fn new(scenario: WriteScenario) -> Self {
         let clock = Arc::new(TokioClock::new());
-        let wire = SimWire::new(scenario.view_changes > 0);
+        let wire = SimWire::new(scenario.uses_claims());
         let mut world = Self {
             scenario,
             wire,
@@ -200,12 +203,16 @@ impl WriteSimCluster {
         let config =
             GroupConfig { capacity_bytes: 1 << 16, ttl_jitter: 0.0, hot_lease: LEASE, ..GroupConfig::default() };
         let origin = Arc::new(port);
-        let group = node.open_group_through(GROUP, config, origin.clone(), origin).expect("a group");
-        (node, group)
+        let group = if self.scenario.uses_tickets() {
+            node.open_group(GROUP, GroupConfig { hard_timeout: FILL_TIME, ..config }, None)
+        } else {
+            node.open_group_through(GROUP, config, origin.clone(), origin)
+        };
+        (node, group.expect("a group"))
     }
 
     fn spawn_claim_driver(&mut self, index: usize) {
-        if self.scenario.view_changes > 0 {
+        if self.scenario.uses_claims() {
             self.drivers.push(tokio::spawn(self.nodes[index].clone().claim_slots()).abort_handle());
         }
     }
@@ -304,6 +311,17 @@ impl WriteSimCluster {
                     Ok(value.to_owned())
                 })
             }
+            ClientOp::ChangeAll(_, value) => {
+                floor = self.wire.change_row(value);
+                tokio::spawn(async move { group.invalidate_all(TIMEOUT).await.map(|()| value.to_owned()) })
+            }
+            ClientOp::GetWith(index) => {
+                let port = WirePort { wire: self.wire.clone(), index, incarnation: self.wire.incarnation(index) };
+                tokio::spawn(async move {
+                    let answer = group.get_with(key.as_bytes(), async || port.read_row().await.map(Some)).await?;
+                    Ok(text(answer.value.as_ref()))
+                })
+            }
         };
         self.progress[at] = ClientOpState::Running { task, floor: Some(floor) };
     }
@@ -311,7 +329,7 @@ impl WriteSimCluster {
     /// Exempts a node's running gets from the freshness check after its link broke, since a stand-in may serve them.
     fn allow_stale_gets(&mut self, index: usize) {
         for (op, progress) in self.scenario.ops.iter().zip(&mut self.progress) {
-            if let (ClientOp::Get(at), ClientOpState::Running { floor, .. }) = (op, progress)
+            if let (ClientOp::Get(at) | ClientOp::GetWith(at), ClientOpState::Running { floor, .. }) = (op, progress)
                 && *at == index
             {
                 *floor = None;
@@ -364,11 +382,13 @@ impl WriteSimCluster {
                 .history_index(&value)
                 .ok_or_else(|| format!("{op:?} saw {value}, which was never written"))?;
             match (op, floor) {
-                (ClientOp::Get(_), Some(floor)) if seen < floor => {
+                (ClientOp::Get(_) | ClientOp::GetWith(_), Some(floor)) if seen < floor => {
                     return Err(format!("I3: {op:?} began after {} and saw {value}", self.wire.history()[floor]));
                 }
-                (ClientOp::Get(_), _) => {}
-                (ClientOp::Put(..) | ClientOp::Change(..), _) => self.floor = self.floor.max(seen),
+                (ClientOp::Get(_) | ClientOp::GetWith(_), _) => {}
+                (ClientOp::Put(..) | ClientOp::Change(..) | ClientOp::ChangeAll(..), _) => {
+                    self.floor = self.floor.max(seen);
+                }
             }
         }
         for index in 0..NODES {
@@ -386,6 +406,11 @@ impl WriteSimCluster {
                     return Err(format!("I2: {index} has {value} after {}", self.wire.history()[self.floor]));
                 }
             }
+        }
+        // The history has the initial row, and one for each invalidation.
+        let loads = self.wire.load_count();
+        if self.scenario.uses_tickets() && !self.scenario.has_faults() && loads > self.wire.history().len() {
+            return Err(format!("I10: the key was loaded {loads} times"));
         }
         self.check_lease()
     }
@@ -434,6 +459,7 @@ impl WriteSimCluster {
             );
             let is_cacheable = inner.uncacheable.is_cacheable(&self.key, || now);
             let phase: SlotPhase = self.nodes[index].phase(self.slot, self.key.as_bytes());
+            state.push_str(&self.groups[index].fill_state_key(&self.key));
             let _written = write!(
                 state,
                 "{cached:?}{lease:?}{ownership}{flights:?}{waits}{inherits}{has_tombstone}{is_cacheable}{phase:?}|"
@@ -450,7 +476,7 @@ impl WriteSimCluster {
             };
         }
         let Self { floor, views, losses, duplicates, restarts, time_steps_taken, .. } = self;
-        let rows = self.wire.history();
+        let rows = (self.wire.history(), self.scenario.uses_tickets().then(|| self.wire.load_count()));
         let _written = write!(state, "{rows:?}{floor}{views:?}{losses}{duplicates}{restarts}{time_steps_taken:?}");
         normalize_versions(&state)
     }

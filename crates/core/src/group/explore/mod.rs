@@ -15,6 +15,7 @@
 //! - A get sees every write that was acknowledged before it started (I3), unless its link broke and a stand-in served
 //!   it.
 //! - No hot copy outlives its lease (I4).
+//! - Without faults, callers with fill tickets load the key once, and once more for each invalidation (I10).
 //!
 //! Writes are never duplicated, because links do not resend them.
 
@@ -23,7 +24,7 @@ mod wire;
 
 use std::{collections::HashSet, io::Write, time::Duration};
 
-use cluster::{LEASE, WriteSimCluster, WriteSimEvent};
+use cluster::{FILL_TIME, LEASE, WriteSimCluster, WriteSimEvent};
 use wire::WireIntercepts;
 
 use crate::rules::{Rule, without_rule};
@@ -43,12 +44,17 @@ enum ClientOp {
     Put(usize, &'static str),
     /// Changes the row directly at the origin, then invalidates the key.
     Change(usize, &'static str),
+    /// Changes the row directly at the origin, then invalidates the whole group.
+    ChangeAll(usize, &'static str),
+    /// Gets the key, and reads the row itself if it receives the fill ticket.
+    GetWith(usize),
 }
 
 impl ClientOp {
     fn node_index(self) -> usize {
         match self {
-            Self::Get(index) | Self::Put(index, _) | Self::Change(index, _) => index,
+            Self::Get(index) | Self::GetWith(index) => index,
+            Self::Put(index, _) | Self::Change(index, _) | Self::ChangeAll(index, _) => index,
         }
     }
 }
@@ -73,6 +79,21 @@ struct WriteScenario {
     /// The steps by which the clock may advance, each with a maximum count.
     time_steps: &'static [(Duration, usize)],
     intercepts: WireIntercepts,
+}
+
+impl WriteScenario {
+    /// Returns whether the clients load the key themselves, in a group without an origin.
+    fn uses_tickets(&self) -> bool {
+        self.ops.iter().any(|op| matches!(op, ClientOp::GetWith(_)))
+    }
+
+    fn uses_claims(&self) -> bool {
+        self.view_changes > 0 || self.uses_tickets()
+    }
+
+    fn has_faults(&self) -> bool {
+        self.view_changes + self.restarts.len() + self.losses + self.duplicates + self.time_steps.len() > 0
+    }
 }
 
 const BASELINE: WriteScenario = WriteScenario {
@@ -278,12 +299,57 @@ const CRASHED: WriteScenario = WriteScenario {
     ..BASELINE
 };
 
+const FILLS: WriteScenario = WriteScenario {
+    name: "an invalidation around three callers with tickets",
+    ops: &[ClientOp::GetWith(0), ClientOp::GetWith(1), ClientOp::GetWith(1), ClientOp::Change(1, "a")],
+    is_cached: false,
+    ..BASELINE
+};
+
+const FILL_AND_MARK: WriteScenario = WriteScenario {
+    name: "an invalidation of the group around two callers with tickets",
+    ops: &[ClientOp::GetWith(0), ClientOp::GetWith(1), ClientOp::ChangeAll(1, "a")],
+    is_cached: false,
+    ..BASELINE
+};
+
+const LATE_FILL: WriteScenario = WriteScenario {
+    name: "a ticket that expires, with one message lost and one duplicated",
+    ops: &[ClientOp::GetWith(1), ClientOp::GetWith(0), ClientOp::Change(0, "a")],
+    is_cached: false,
+    losses: 1,
+    duplicates: 1,
+    time_steps: &[(FILL_TIME, 1)],
+    ..BASELINE
+};
+
+const MOVED_FILL: WriteScenario = WriteScenario {
+    name: "a key that goes and comes back while its ticket is held",
+    ops: &[ClientOp::GetWith(0), ClientOp::Change(1, "a")],
+    is_cached: false,
+    view_changes: 2,
+    time_steps: &[(CLAIM_RETRY_INTERVAL, 1)],
+    ..BASELINE
+};
+
 /// The scenarios that need a release build. [`LOAD`] is fast enough for a debug build.
-const SCENARIOS: [WriteScenario; 8] =
-    [REMOTE_GETS, LEASED, LOSSY_LINK, LATE_LEASE, MOVED, LOST_CLAIM, MOVED_BACK, CRASHED];
+const SCENARIOS: [WriteScenario; 12] = [
+    REMOTE_GETS,
+    LEASED,
+    LOSSY_LINK,
+    LATE_LEASE,
+    MOVED,
+    LOST_CLAIM,
+    MOVED_BACK,
+    CRASHED,
+    FILLS,
+    FILL_AND_MARK,
+    LATE_FILL,
+    MOVED_FILL,
+];
 
 /// Pairs each rule with a scenario that must fail when the rule is disabled.
-const REQUIRED_RULES: [(Rule, WriteScenario); 10] = [
+const REQUIRED_RULES: [(Rule, WriteScenario); 12] = [
     (Rule::G2, REMOTE_GETS),
     (Rule::G6, LOAD),
     (Rule::P2, LOAD),
@@ -294,6 +360,8 @@ const REQUIRED_RULES: [(Rule, WriteScenario); 10] = [
     (Rule::W4, MOVED_BACK),
     (Rule::C2, MOVED_BACK),
     (Rule::C4, CRASHED),
+    (Rule::F2, FILLS),
+    (Rule::F2Moved, MOVED_FILL),
 ];
 
 #[test]

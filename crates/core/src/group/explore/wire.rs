@@ -3,7 +3,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicU64, AtomicUsize, Ordering},
 };
 
 use futures_util::future::BoxFuture;
@@ -15,9 +15,10 @@ use tokio::{
 
 use super::NODES;
 use crate::{
-    Change, Error, Found, LoadError, LoadRequest, Loaded, Loader, Member, NodeIdentity, PeerClient, PeerService, Store,
+    Change, Error, LoadError, LoadRequest, Loaded, Loader, Member, NodeIdentity, PeerClient, PeerService, Store,
     Transport, Update, UpdateError, Value, Version,
     claim::{SlotCall, SlotReply, SlotRequest},
+    group::TicketOp,
     peer::{PeerError, PeerResponse, PeerWrite, ReceivedGet, Requester, SendDecision, WriteOp},
 };
 
@@ -82,6 +83,8 @@ pub(super) struct SimWire {
     intercepts: Mutex<Option<WireIntercepts>>,
     /// Every value that the origin's row has had. The last is the current one.
     history: Mutex<Vec<String>>,
+    /// How many times the row was read.
+    load_count: AtomicUsize,
     carries_claims: bool,
 }
 
@@ -94,6 +97,7 @@ impl SimWire {
             incarnations: Mutex::default(),
             intercepts: Mutex::default(),
             history: Mutex::default(),
+            load_count: AtomicUsize::new(0),
             carries_claims,
         })
     }
@@ -121,6 +125,11 @@ impl SimWire {
 
     pub(super) fn clear_history(&self) {
         self.history.lock().clear();
+        self.load_count.store(0, Ordering::Relaxed);
+    }
+
+    pub(super) fn load_count(&self) -> usize {
+        self.load_count.load(Ordering::Relaxed)
     }
 
     /// Sets the origin's row and returns the new value's index in the history.
@@ -211,6 +220,16 @@ pub(super) struct WirePort {
 impl WirePort {
     async fn submit(&self, kind: WireStepKind, to: usize, text: String) -> WireAction {
         self.wire.submit(self.incarnation, WireStep { kind, from: self.index, to, text }).await
+    }
+
+    /// Reads the row now, and returns it when the explorer says so.
+    pub(super) async fn read_row(&self) -> Result<Value, LoadError> {
+        self.wire.load_count.fetch_add(1, Ordering::Relaxed);
+        let row = self.wire.history.lock().last().cloned().unwrap_or_default();
+        match self.submit(WireStepKind::Load, self.index, row.clone()).await {
+            WireAction::Drop => Err(Error::origin("the node is gone").into()),
+            WireAction::Deliver | WireAction::Duplicate => Ok(Value::from(row)),
+        }
     }
 }
 
@@ -326,7 +345,7 @@ impl PeerClient for WireLink {
             WriteOp::Delete => "nothing".to_owned(),
             WriteOp::Invalidate { ends_guard } => format!("invalidate {ends_guard}"),
         };
-        let deadline = request.deadline;
+        let (op, deadline) = (format!("{op} {:?}", request.condition), request.deadline);
         let serve = move |service: Arc<dyn PeerService>| -> ServiceFuture<Option<Version>> {
             let request = request.clone();
             Box::pin(async move { service.write(request).await })
@@ -341,6 +360,11 @@ impl PeerClient for WireLink {
             SlotCall::Claim(claim) => Some(format!("claim {:?} {}", claim.term, claim.is_polite)),
             SlotCall::Confirm { term, .. } => Some(format!("confirm {term:?}")),
             SlotCall::Revoke { .. } => Some("revoke".to_owned()),
+            SlotCall::Raise { .. } => Some("raise".to_owned()),
+            SlotCall::Ticket(call) => Some(match call.op {
+                TicketOp::Acquire { .. } => "acquire".to_owned(),
+                TicketOp::Abandon(id) => format!("abandon {id:?}"),
+            }),
             // The timing of other calls does not affect the invariants, so they are not intercepted.
             _ => None,
         };
@@ -353,6 +377,7 @@ impl PeerClient for WireLink {
                 let answers: Vec<_> = answers.iter().map(|(_, answer)| answer).collect();
                 format!("{answers:?} {} {}", carried.guards.len(), !carried.leases_left.is_zero())
             }
+            Ok(SlotReply::Ticket(reply)) => format!("{reply:?}"),
             Ok(_) => "done".to_owned(),
             Err(error) => describe_error(error),
         };
@@ -368,15 +393,7 @@ impl PeerClient for WireLink {
 
 impl Loader for WirePort {
     fn load(&self, _request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-        Box::pin(async move {
-            let row = self.wire.history.lock().last().cloned().unwrap_or_default();
-            match self.submit(WireStepKind::Load, self.index, row.clone()).await {
-                WireAction::Drop => Err(Error::origin("the node is gone").into()),
-                WireAction::Deliver | WireAction::Duplicate => {
-                    Ok(Loaded { found: Found::Value(Value::from(row)), ttl: None })
-                }
-            }
-        })
+        Box::pin(async move { self.read_row().await.map(Loaded::value) })
     }
 }
 

@@ -1,4 +1,4 @@
-//! Control messages: claims, handoffs, lease revocations, invalidation marks, locks and write-behind records.
+//! Control messages: claims, handoffs, lease revocations, invalidation marks, tickets, locks and write-behind records.
 //!
 //! All of them take the same path: [`call`] on the requester and [`serve`] on the responder. Lanes and exchanges carry
 //! them without looking inside. A new message needs an entry in `peer.proto`, and one match arm per direction in
@@ -80,7 +80,8 @@ pub(super) fn is_control(op: &Op) -> bool {
 }
 
 /// Returns whether `op` runs even if the sender's view is unknown. A node must release claimed slots without having
-/// seen the claimer's view (C2). A lock's owner depends on the view, so lock operations wait for a refresh (W1).
+/// seen the claimer's view (C2). The owner of a lock or ticket depends on the view, so those operations wait for a
+/// refresh (W1).
 pub(super) fn ignores_view(op: &Op) -> bool {
-    is_control(op) && !matches!(op, Op::AcquireLock(_) | Op::RenewLock(_) | Op::ReleaseLock(_))
+    is_control(op) && !matches!(op, Op::AcquireLock(_) | Op::RenewLock(_) | Op::ReleaseLock(_) | Op::AcquireTicket(_))
 }

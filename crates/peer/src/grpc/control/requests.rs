@@ -7,6 +7,7 @@ use larder_core::{
     Error, Key,
     behind::{RecordsCall, RecordsOp},
     claim::SlotCall,
+    group::{TicketCall, TicketOp, check_fill_time},
     lock::{LockCall, LockName, LockRequest, LockToken},
     version::HybridTime,
 };
@@ -17,7 +18,7 @@ use super::{
     marks, records,
 };
 use crate::grpc::{
-    convert::{encode_version, millis},
+    convert::{encode_version, millis, millis_ceil, parse_version},
     proto::{self, request::Op},
 };
 
@@ -27,7 +28,9 @@ pub(super) fn encode(call: &SlotCall) -> ControlRequest {
         | SlotCall::Raise { group, .. }
         | SlotCall::Marks { group, .. }
         | SlotCall::Records(RecordsCall { group, .. }) => (Some(group), Bytes::new()),
-        SlotCall::Revoke { group, key } => (Some(group), key.to_bytes()),
+        SlotCall::Revoke { group, key } | SlotCall::Ticket(TicketCall { group, key, .. }) => {
+            (Some(group), key.to_bytes())
+        }
         SlotCall::Lock(call) => (None, Bytes::copy_from_slice(call.name().as_bytes())),
         _ => (None, Bytes::new()),
     };
@@ -70,6 +73,12 @@ fn encode_op(call: &SlotCall) -> Op {
         SlotCall::Lock(LockCall::Release { token, .. }) => {
             Op::ReleaseLock(proto::ReleaseLock { token: token.as_str().into() })
         }
+        SlotCall::Ticket(TicketCall { op: TicketOp::Acquire { fill_time, wait }, .. }) => {
+            Op::AcquireTicket(proto::AcquireTicket { fill_ms: millis(*fill_time), wait_ms: millis_ceil(*wait) })
+        }
+        SlotCall::Ticket(TicketCall { op: TicketOp::Abandon(id), .. }) => {
+            Op::AbandonTicket(proto::AbandonTicket { id: Some(encode_version(*id)) })
+        }
         SlotCall::Records(call) => encode_records_op(&call.op),
         SlotCall::Copies { view, dropped } => {
             Op::AskCopies(proto::AskCopies { view: *view, dropped: encode_optional_slots(dropped) })
@@ -99,6 +108,8 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest) -> Result
     let name = || LockName::new(Bytes::copy_from_slice(&key));
     let id = |record| records::parse_record_id(record, &group()?);
     let records_call = |op| group().map(|group| SlotCall::Records(RecordsCall { group, op }));
+    let ticket_call =
+        |op| Ok::<_, Error>(SlotCall::Ticket(TicketCall { group: group()?, key: Key::copy_from(&key)?, op }));
     Ok(match op {
         Op::Claim(op) => SlotCall::Claim(claims::parse_claim(op)?),
         Op::Confirm(op) => SlotCall::Confirm { term: parse_term(op.term)?, slots: parse_slots(&op.slots)? },
@@ -127,6 +138,15 @@ pub(super) fn parse(ControlRequest { group, key, op }: ControlRequest) -> Result
         }
         Op::RenewLock(op) => SlotCall::Lock(LockCall::Renew { name: name()?, token: LockToken::new(op.token)? }),
         Op::ReleaseLock(op) => SlotCall::Lock(LockCall::Release { name: name()?, token: LockToken::new(op.token)? }),
+        Op::AcquireTicket(op) => {
+            let (fill_time, wait) = (Duration::from_millis(op.fill_ms), Duration::from_millis(op.wait_ms));
+            check_fill_time(fill_time)?;
+            ticket_call(TicketOp::Acquire { fill_time, wait })?
+        }
+        Op::AbandonTicket(op) => {
+            let id = op.id.ok_or_else(|| invalid("the ticket's ID is missing"))?;
+            ticket_call(TicketOp::Abandon(parse_version(id)))?
+        }
         Op::KeepRecords(op) => {
             let (records, marks, _, horizon) = records::parse_records(op.records, &group()?)?;
             records_call(RecordsOp::Replicate { records, marks, horizon })?

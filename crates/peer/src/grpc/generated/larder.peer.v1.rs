@@ -75,7 +75,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 25, 26, 27"
+        tags = "5, 6, 7, 8, 11, 12, 13, 14, 29, 30, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 25, 26, 27, 32, 33"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -143,6 +143,11 @@ pub mod request {
         RenewLock(super::RenewLock),
         #[prost(message, tag = "27")]
         ReleaseLock(super::ReleaseLock),
+        /// These two operations apply to the request's group and key.
+        #[prost(message, tag = "32")]
+        AcquireTicket(super::AcquireTicket),
+        #[prost(message, tag = "33")]
+        AbandonTicket(super::AbandonTicket),
     }
 }
 /// Requests the value of a key.
@@ -259,6 +264,24 @@ pub struct ReleaseLock {
     /// The token from the `AcquireLock` request.
     #[prost(string, tag = "1")]
     pub token: ::prost::alloc::string::String,
+}
+/// Asks the key's owner for a fill ticket, and waits if another caller holds one (F1). The holder redeems its ticket with
+/// a `Put` or `Delete` whose condition is the ticket's ID as a version (F2).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcquireTicket {
+    /// How long the ticket stays open, in milliseconds: 1 to 60,000.
+    #[prost(uint64, tag = "1")]
+    pub fill_ms: u64,
+    /// The maximum time to wait for another holder, in milliseconds. Capped at 60,000.
+    #[prost(uint64, tag = "2")]
+    pub wait_ms: u64,
+}
+/// Closes a fill ticket whose holder failed to load the key.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AbandonTicket {
+    /// The ticket's ID. Required.
+    #[prost(message, optional, tag = "1")]
+    pub id: ::core::option::Option<Version>,
 }
 /// Asks the receiver to stop serving slots so that the requester can take them over (C1, C2).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -588,7 +611,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -662,6 +685,9 @@ pub mod answer {
         /// Response to `AskHeld`.
         #[prost(message, tag = "24")]
         Held(super::Held),
+        /// Response to `AcquireTicket` and `AbandonTicket`.
+        #[prost(message, tag = "25")]
+        Ticket(super::Ticket),
     }
 }
 /// The result of a successful get: a value, or "not found".
@@ -851,6 +877,16 @@ pub struct LockReleased {
     /// Whether the token held the lock before the request.
     #[prost(bool, tag = "1")]
     pub was_held: bool,
+}
+/// The result of a ticket operation. If neither field is set after `AcquireTicket`, the requester gets the key again.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Ticket {
+    /// The ID of the ticket that the requester now holds.
+    #[prost(message, optional, tag = "1")]
+    pub id: ::core::option::Option<Version>,
+    /// Set if another holder reported that the key does not exist.
+    #[prost(bool, tag = "2")]
+    pub is_not_found: bool,
 }
 /// Confirms that the hot copy was dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

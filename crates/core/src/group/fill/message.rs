@@ -1,0 +1,59 @@
+//! Messages between a caller that wants a fill ticket and the key's owner.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{Error, ErrorKind, Key, Version, group::TIMEOUT_MAX};
+
+/// The shortest lifetime of a ticket, which travels in whole milliseconds.
+pub(super) const FILL_TIME_MIN: Duration = Duration::from_millis(1);
+
+/// The longest lifetime of a ticket. No caller can wait longer for its holder.
+pub const FILL_TIME_MAX: Duration = TIMEOUT_MAX;
+
+/// A request about the fill ticket of a key, sent to the key's owner.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TicketCall {
+    /// The key's group.
+    pub group: Arc<str>,
+    /// The missing key.
+    pub key: Key,
+    /// The requested operation.
+    pub op: TicketOp,
+}
+
+/// The operation that a [`TicketCall`] requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TicketOp {
+    /// Asks for a ticket. If another caller holds one, waits until that ticket is closed.
+    Acquire {
+        /// How long the ticket stays open.
+        fill_time: Duration,
+        /// How long to wait for another holder.
+        wait: Duration,
+    },
+    /// Closes the ticket with this ID, because its holder's load failed.
+    Abandon(Version),
+}
+
+/// The reply to a [`TicketCall`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TicketReply {
+    /// The requester holds the ticket with this ID.
+    Granted(Version),
+    /// Another holder reported that the key does not exist.
+    NotFound,
+    /// The call is finished. After an acquisition, the key has a value or the wait is over, so get the key again.
+    Done,
+}
+
+/// Validates the lifetime of a ticket.
+///
+/// # Errors
+///
+/// [`ErrorKind::Invalid`] unless it is between 1 ms and [`FILL_TIME_MAX`].
+pub fn check_fill_time(fill_time: Duration) -> Result<(), Error> {
+    if (FILL_TIME_MIN..=FILL_TIME_MAX).contains(&fill_time) {
+        return Ok(());
+    }
+    Err(Error::new(ErrorKind::Invalid, "the time for a fill must be from 1 to 60000 ms"))
+}

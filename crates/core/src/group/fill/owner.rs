@@ -1,0 +1,179 @@
+//! The owner's side of fill tickets: issues them, makes other callers wait, and stores what the holder loaded.
+
+use std::{iter, time::Duration};
+
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    TicketOp, TicketReply, check_fill_time,
+    table::{Issue, OpenTicket},
+};
+use crate::{
+    Error, ErrorKind, Key, Moment, Value, Version,
+    group::{
+        Group, TIMEOUT_MAX,
+        admission::StorePermit,
+        load::LoadRole,
+        owner_write::{capacity_error, version_mismatch_error},
+    },
+    peer::{PeerWrite, WriteOp},
+    placement::Slot,
+    rules::{Rule, is_enabled},
+    stats::Source,
+    store::{Inserted, Mark, Meta, Tier},
+};
+
+impl Group {
+    /// Handles a ticket request from a peer or from a caller on this node.
+    pub(crate) async fn serve_ticket_call(&self, key: &Key, op: TicketOp) -> Result<TicketReply, Error> {
+        match op {
+            TicketOp::Acquire { fill_time, wait } => {
+                check_fill_time(fill_time)?;
+                self.issue_ticket(key, fill_time, Instant::now() + wait.min(TIMEOUT_MAX)).await
+            }
+            TicketOp::Abandon(id) => {
+                self.fills()?.tickets.close_by_id(key, id, false);
+                Ok(TicketReply::Done)
+            }
+        }
+    }
+
+    /// Issues a ticket for a missing key, after waiting for any other holder (F1).
+    async fn issue_ticket(&self, key: &Key, fill_time: Duration, deadline: Instant) -> Result<TicketReply, Error> {
+        let (node, tickets, slot) = (&self.0.node, &self.fills()?.tickets, Slot::of(self.name(), key.as_bytes()));
+        let create = |issued_at: Moment| {
+            let (mark_epoch, id, version) = (self.mark_epoch(), node.next_version(), node.next_version());
+            OpenTicket { id, version, issued_at, expires_at: issued_at + fill_time, mark_epoch }
+        };
+        loop {
+            self.admit_ticket(key, slot, deadline).await?;
+            self.pull_from_previous_owner(key, slot).await?;
+            // Under the key's lock, a concurrent put is either seen here or closes the new ticket.
+            let issued = self.0.loads.with_key_locked(key, || {
+                let now = self.now();
+                (!self.has_fresh_entry(key, now)).then(|| tickets.issue(key, now, || create(now)))
+            });
+            match issued {
+                None => return Ok(TicketReply::Done),
+                // Check after the ticket is in the table: a change of owner is either visible here or closes it.
+                Some(Issue::Granted(id)) => {
+                    let confirmed = self.confirm_ticket(key, slot).inspect_err(|_| tickets.close_by_id(key, id, false));
+                    return confirmed.map(|()| TicketReply::Granted(id));
+                }
+                Some(Issue::Held(expires_at, mut watch)) => {
+                    let until = deadline.min(Instant::now() + expires_at.since(self.now()));
+                    // The value changes only to report "not found". Any other end of the ticket closes the channel.
+                    if let Ok(Ok(())) = timeout_at(until, watch.changed()).await {
+                        return Ok(TicketReply::NotFound);
+                    }
+                    if deadline <= Instant::now() {
+                        return Ok(TicketReply::Done);
+                    }
+                }
+                Some(Issue::Full) => {
+                    let message = "too many keys have an open fill ticket: try again";
+                    return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)));
+                }
+            }
+        }
+    }
+
+    /// Returns whether `id` is the open ticket of `key`.
+    pub(in crate::group) fn is_open_ticket(&self, key: &Key, id: Version) -> bool {
+        self.open_ticket(key).is_some_and(|ticket| ticket.id == id)
+    }
+
+    /// Applies a put or delete whose condition names the key's open ticket, and closes the ticket. Returns `None` if
+    /// `id` is not that ticket. Called under the key's lock in the flight table.
+    pub(in crate::group) fn redeem_ticket(
+        &self,
+        write: &PeerWrite,
+        slot: Slot,
+        id: Version,
+        _: &StorePermit,
+    ) -> Option<Result<Version, Error>> {
+        let ticket = self.open_ticket(&write.key).filter(|ticket| ticket.id == id)?;
+        let (value, ttl) = match &write.op {
+            WriteOp::Put { value, ttl } => (Some(value), *ttl),
+            WriteOp::Delete => (None, None),
+            WriteOp::Invalidate { .. } => return None,
+        };
+        let stored = self.store_filled(&write.key, slot, ticket, value, ttl);
+        self.0.fills.as_ref()?.tickets.close_by_id(&write.key, id, stored.is_ok() && value.is_none());
+        Some(stored.map(|()| ticket.version))
+    }
+
+    /// Closes the ticket of a key that was just written. Otherwise this race would undo the write (F2):
+    ///
+    /// 1. The holder reads the old row from its database.
+    /// 2. A writer changes the row and invalidates the key. Nothing is cached, so nothing is removed.
+    /// 3. The holder puts the old row.
+    #[inline]
+    pub(in crate::group) fn close_ticket(&self, key: &Key) {
+        if let Some(fills) = &self.0.fills
+            && is_enabled(Rule::F2)
+        {
+            fills.tickets.close(key);
+        }
+    }
+
+    /// Closes the tickets of the keys that match `filter`, because another node may accept writes for them (F2).
+    pub(in crate::group) fn close_tickets(&self, filter: impl Fn(&Key) -> bool) {
+        if let Some(fills) = &self.0.fills
+            && is_enabled(Rule::F2Moved)
+        {
+            fills.tickets.close_all(filter);
+        }
+    }
+
+    fn store_filled(
+        &self,
+        key: &Key,
+        slot: Slot,
+        ticket: OpenTicket,
+        value: Option<&Value>,
+        ttl: Option<Duration>,
+    ) -> Result<(), Error> {
+        // The previous owner's value may have arrived since the ticket was issued.
+        if self.has_fresh_entry(key, self.now()) || self.was_invalidated_since(ticket, value) {
+            return Err(version_mismatch_error());
+        }
+        let ttl = self.effective_ttl(LoadRole::Owner, value.is_some(), ttl);
+        let fresh_until = ttl.map_or(Moment::NEVER, |ttl| ticket.issued_at + ttl);
+        let (version, load_start) = (ticket.version, ticket.version.reading());
+        let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until: fresh_until };
+        if self.now() < fresh_until && self.0.store.insert(key.as_bytes(), value.cloned(), meta) == Inserted::TooLarge {
+            return Err(capacity_error());
+        }
+        self.add_tombstone(key, slot);
+        self.0.stats.loads.of(Source::Origin).add(1);
+        if value.is_some() {
+            self.0.events.loaded(key);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the group, or a tag of `value`, was invalidated since the ticket was issued. "Not found" has no
+    /// tags, so any invalidation may apply to it.
+    fn was_invalidated_since(&self, ticket: OpenTicket, value: Option<&Value>) -> bool {
+        let Some(tags) = value.map(Value::tags) else { return ticket.mark_epoch != self.mark_epoch() };
+        let mut marks = iter::once(Mark::All).chain(tags.iter().map(Mark::Tag));
+        marks.any(|mark| ticket.version.reading() <= self.0.store.mark(mark))
+    }
+
+    fn open_ticket(&self, key: &Key) -> Option<OpenTicket> {
+        self.0.fills.as_ref()?.tickets.get(key, self.now())
+    }
+
+    fn has_fresh_entry(&self, key: &Key, now: Moment) -> bool {
+        self.peek_main(key).is_some_and(|hit| now < hit.meta().fresh_until)
+    }
+
+    /// Describes the key's ticket and this node's requests for it, for the model checker.
+    #[cfg(all(test, feature = "testing"))]
+    pub(in crate::group) fn fill_state_key(&self, key: &Key) -> String {
+        let Some(fills) = &self.0.fills else { return String::new() };
+        let ticket = self.open_ticket(key).map(|ticket| (ticket.id, ticket.mark_epoch == self.mark_epoch()));
+        format!("{ticket:?}{:?}{:?}", fills.requests.state_key(key), fills.local_loads.state_key(key))
+    }
+}

@@ -1,0 +1,302 @@
+//! Tests of fill tickets: callers load the keys of a group without an origin, once for the whole cluster (F1, F2).
+
+use std::{
+    future::pending,
+    sync::atomic::{AtomicUsize, Ordering},
+};
+
+use larder_core::{
+    ErrorKind, LoadError, Value,
+    group::{Fill, FillTicket, WriteOptions},
+    peer::{Condition, WriteOp},
+    store::Tag,
+};
+use tokio::{
+    task::{JoinHandle, JoinSet},
+    time::{Instant, sleep},
+};
+
+use super::{
+    handoff::{cluster_with_joiner, members_with_states, wait_until_settled},
+    *,
+};
+
+const FILL_TIME: Duration = Duration::from_secs(2);
+const LOAD_TIME: Duration = Duration::from_millis(100);
+
+/// Starts three serving nodes and a joining one, and waits until they accept writes.
+async fn start(config: &GroupConfig) -> Cluster {
+    let cluster = cluster_with_joiner(3, false, config).await;
+    sleep(config.hot_lease).await;
+    cluster
+}
+
+/// Returns the owner of `key` and two other serving nodes.
+fn roles(cluster: &Cluster, key: &str) -> [usize; 3] {
+    [0, 1, 2].map(|offset| (cluster.owner(key) + offset) % 3)
+}
+
+async fn ticket(cluster: &Cluster, index: usize, key: &str) -> FillTicket {
+    expect_ticket(cluster.groups[index].get_or_ticket(key, FILL_TIME, TIMEOUT).await)
+}
+
+fn expect_ticket(fill: Result<Fill, Error>) -> FillTicket {
+    match fill.unwrap() {
+        Fill::Ticket(ticket) => ticket,
+        Fill::Found(answer) => panic!("expected a ticket, got {answer:?}"),
+    }
+}
+
+/// Starts a caller that has to wait for another holder.
+async fn spawn_waiter(cluster: &Cluster, index: usize, key: &str) -> JoinHandle<Result<Fill, Error>> {
+    let (group, key) = (cluster.groups[index].clone(), key.to_owned());
+    let waiter = tokio::spawn(async move { group.get_or_ticket(key, FILL_TIME, TIMEOUT).await });
+    run_ready_tasks().await;
+    assert!(!waiter.is_finished());
+    waiter
+}
+
+/// Runs `count` concurrent callers on each of `nodes`. Load number `n` returns `load(n)`. Returns the callers' results
+/// and the number of loads.
+async fn crowd(
+    cluster: &Cluster,
+    nodes: &[usize],
+    count: usize,
+    load: fn(usize) -> Result<Option<Value>, LoadError>,
+) -> (Vec<Result<Option<Value>, Error>>, usize) {
+    let (loads, mut callers) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
+    for index in nodes.iter().cycle().take(count * nodes.len()) {
+        let (group, loads) = (cluster.groups[*index].clone(), loads.clone());
+        callers.spawn(async move {
+            let slow_load = async || {
+                let number = loads.fetch_add(1, Ordering::Relaxed);
+                sleep(LOAD_TIME).await;
+                load(number)
+            };
+            group.get_with("k", slow_load).await.map(|answer| answer.value)
+        });
+    }
+    (callers.join_all().await, loads.load(Ordering::Relaxed))
+}
+
+fn tagged(value: &'static str, tag: &str) -> Value {
+    Value::from(value).with_tags([Tag::of(tag.as_bytes())].into_iter().collect())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_thousand_callers_on_all_nodes_share_one_fill() {
+    let cluster = start(&GroupConfig::default()).await;
+    let started = Instant::now();
+    let (results, loads) = crowd(&cluster, &[0, 1, 2, 3], 250, |_| Ok(Some("v".into()))).await;
+    assert!(results.iter().all(|result| result.as_ref().unwrap().as_deref() == Some(b"v")));
+    assert_eq!((loads, started.elapsed()), (1, LOAD_TIME));
+    let misses: u64 = cluster.groups.iter().map(|group| group.stats().misses.sum()).sum();
+    let gets: u64 = cluster.groups.iter().map(|group| group.stats().gets()).sum();
+    assert!(gets == 1_000 && misses > 0, "each caller is counted once: {gets} gets");
+}
+
+#[tokio::test(start_paused = true)]
+async fn plain_get_does_not_wait_for_a_ticket() {
+    let cluster = start(&GroupConfig::default()).await;
+    let (_ticket, started) = (ticket(&cluster, 0, "k").await, Instant::now());
+    for index in 0..3 {
+        assert_eq!(cluster.get(index, "k").await.unwrap().value, None);
+    }
+    assert_eq!(started.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn not_found_is_shared_and_cached_for_the_negative_ttl() {
+    let config = GroupConfig::default();
+    let cluster = start(&config).await;
+    let (results, loads) = crowd(&cluster, &[0, 1, 2], 20, |_| Ok(None)).await;
+    assert!(loads == 1 && results.iter().all(|result| matches!(result, Ok(None))));
+    assert_eq!(crowd(&cluster, &[0, 1, 2], 1, |_| Ok(None)).await.1, 0);
+    sleep(config.negative_ttl).await;
+    assert_eq!(crowd(&cluster, &[0, 1, 2], 1, |_| Ok(None)).await.1, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_hear_not_found_even_if_it_is_not_cached() {
+    let cluster = start(&GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() }).await;
+    let [owner, holder, other] = roles(&cluster, "k");
+    let first = ticket(&cluster, holder, "k").await;
+    let waiters = [spawn_waiter(&cluster, owner, "k").await, spawn_waiter(&cluster, other, "k").await];
+    assert!(first.not_found().await.unwrap());
+    for waiter in waiters {
+        assert!(matches!(waiter.await.unwrap(), Ok(Fill::Found(Answer { value: None, .. }))));
+    }
+    drop(ticket(&cluster, other, "k").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_load_fails_only_its_caller_and_the_next_one_loads_at_once() {
+    let cluster = start(&GroupConfig::default()).await;
+    let started = Instant::now();
+    let load = |number| if number < 2 { Err("the database is down".into()) } else { Ok(Some("v".into())) };
+    let (results, loads) = crowd(&cluster, &[0, 1, 2], 20, load).await;
+    let errors: Vec<&str> = results.iter().filter_map(|result| Some(result.as_ref().err()?.message())).collect();
+    assert_eq!((errors, loads), (vec!["the database is down"; 2], 3));
+    assert_eq!(started.elapsed(), 3 * LOAD_TIME);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_holder_frees_the_key_at_once() {
+    let cluster = start(&GroupConfig::default()).await;
+    let [_, holder, other] = roles(&cluster, "k");
+    let group = cluster.groups[holder].clone();
+    let holder = tokio::spawn(async move { group.get_with("k", pending).await });
+    run_ready_tasks().await;
+    let (waiter, started) = (spawn_waiter(&cluster, other, "k").await, Instant::now());
+    holder.abort();
+    drop(expect_ticket(waiter.await.unwrap()));
+    assert_eq!(started.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn ticket_for_a_waiter_that_left_goes_to_the_next() {
+    let cluster = start(&GroupConfig::default()).await;
+    let [owner, leaver, other] = roles(&cluster, "k");
+    let first = ticket(&cluster, owner, "k").await;
+    spawn_waiter(&cluster, leaver, "k").await.abort();
+    let started = Instant::now();
+    drop(first);
+    run_ready_tasks().await;
+    drop(ticket(&cluster, other, "k").await);
+    assert_eq!(started.elapsed(), Duration::ZERO);
+}
+
+/// To the owner, a holder that hangs and one that was killed look the same.
+#[tokio::test(start_paused = true)]
+async fn hung_holder_is_replaced_when_its_time_is_up_and_its_late_put_is_refused() {
+    let cluster = start(&GroupConfig::default()).await;
+    let [_, holder, other] = roles(&cluster, "k");
+    let (hung, started) = (ticket(&cluster, holder, "k").await, Instant::now());
+    let next = expect_ticket(spawn_waiter(&cluster, other, "k").await.await.unwrap());
+    assert_eq!(started.elapsed(), FILL_TIME);
+    assert!(!hung.fill("late".into(), None).await.unwrap());
+    assert!(next.fill("new".into(), None).await.unwrap());
+    assert_eq!(text(&cluster.get(holder, "k").await.unwrap()), "new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_times_out_at_its_own_deadline() {
+    let cluster = start(&GroupConfig::default()).await;
+    let (_ticket, started) = (ticket(&cluster, 0, "k").await, Instant::now());
+    for index in 0..3 {
+        let error = cluster.groups[index].get_or_ticket("k", FILL_TIME, LOAD_TIME).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::TimedOut && error.message().contains("another caller"), "{error}");
+    }
+    assert!(started.elapsed() < 3 * LOAD_TIME + Duration::from_millis(20), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn fill_that_an_invalidation_overtook_is_refused_and_the_next_waiter_loads() {
+    let cluster = start(&GroupConfig::default()).await;
+    let [owner, holder, other] = roles(&cluster, "k");
+    let (overtaken, started) = (ticket(&cluster, holder, "k").await, Instant::now());
+    let waiter = spawn_waiter(&cluster, other, "k").await;
+    cluster.groups[other].invalidate("k", TIMEOUT).await.unwrap();
+    let next = expect_ticket(waiter.await.unwrap());
+    assert_eq!(started.elapsed(), Duration::ZERO);
+    assert!(!overtaken.fill("old".into(), None).await.unwrap());
+    assert_eq!(cluster.get(owner, "k").await.unwrap().value, None);
+    assert!(next.fill("new".into(), None).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_during_a_load_wins_and_the_holder_still_gets_its_own_value() {
+    let cluster = start(&GroupConfig::default()).await;
+    let overtaken = async || {
+        cluster.groups[1].put("k", "put".into(), None, Condition::Always, TIMEOUT).await?;
+        Ok(Some("loaded".into()))
+    };
+    assert_eq!(text(&cluster.groups[0].get_with("k", overtaken).await.unwrap()), "loaded");
+    assert_eq!(text(&cluster.get(0, "k").await.unwrap()), "put");
+}
+
+#[tokio::test(start_paused = true)]
+async fn fill_is_refused_if_its_tag_or_group_was_invalidated_during_the_load() {
+    let cluster = start(&GroupConfig::default()).await;
+    let [red, blue, absent] =
+        [ticket(&cluster, 0, "r").await, ticket(&cluster, 0, "b").await, ticket(&cluster, 0, "a").await];
+    cluster.groups[1].invalidate_tags(&["red"], TIMEOUT).await.unwrap();
+    assert!(!red.fill(tagged("v", "red"), None).await.unwrap());
+    assert!(blue.fill(tagged("v", "blue"), None).await.unwrap());
+    assert!(!absent.not_found().await.unwrap(), "the missing value might have had the tag");
+    let untagged = ticket(&cluster, 0, "r").await;
+    cluster.groups[1].invalidate_all(TIMEOUT).await.unwrap();
+    assert!(!untagged.fill("v".into(), None).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn ttl_and_age_count_from_when_the_ticket_was_issued() {
+    let cluster = start(&GroupConfig::default()).await;
+    let first = ticket(&cluster, 0, "k").await;
+    sleep(Duration::from_secs(1)).await;
+    assert!(first.fill("v".into(), Some(Duration::from_secs(5))).await.unwrap());
+    let owner = cluster.owner("k");
+    let answer = cluster.get(owner, "k").await.unwrap();
+    let age = answer.age(cluster.nodes[owner].clock());
+    assert_eq!((answer.ttl_left, age), (Some(Duration::from_secs(4)), Duration::from_secs(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ticket_id_works_once_and_only_for_its_key() {
+    let cluster = start(&GroupConfig::default()).await;
+    let id = ticket(&cluster, 0, "k").await.into_id();
+    let put = async |key: &str, idempotency_key: Option<&str>| {
+        let idempotency_key = idempotency_key.map(Arc::from);
+        let options = WriteOptions { condition: Condition::IfVersion(id), idempotency_key, timeout: TIMEOUT };
+        let op = WriteOp::Put { value: "v".into(), ttl: None };
+        cluster.groups[1].write(key, op, options).await.map_err(|error| error.kind())
+    };
+    assert_eq!(put("other", None).await, Err(ErrorKind::VersionMismatch));
+    let version = put("k", Some("first")).await.unwrap();
+    assert_eq!(cluster.get(2, "k").await.unwrap().version, version);
+    assert_eq!(put("k", Some("first")).await, Ok(version), "a retry gets the same answer");
+    assert_eq!(put("k", None).await, Err(ErrorKind::VersionMismatch));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ticket_ends_when_its_slot_moves_even_if_the_slot_returns() {
+    let cluster = start(&GroupConfig::default()).await;
+    let change_views = async |states: &[(usize, larder_core::MemberState)]| {
+        cluster.nodes.iter().for_each(|node| node.change_view(members_with_states(&cluster, states)).unwrap());
+        wait_until_settled(&cluster).await;
+    };
+    let joining = [(3, larder_core::MemberState::Joining)];
+    change_views(&[]).await;
+    let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.owner(key) == 3).unwrap();
+    let overtaken = expect_ticket(cluster.groups[0].get_or_ticket(&key, Duration::from_secs(60), TIMEOUT).await);
+    change_views(&joining).await;
+    cluster.groups[1].invalidate(&key, TIMEOUT).await.unwrap();
+    change_views(&[]).await;
+    assert!(!overtaken.fill("old".into(), None).await.unwrap());
+    assert_eq!(cluster.get(1, &key).await.unwrap().value, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_on_a_node_share_one_uncached_load_while_the_owner_is_down() {
+    let cluster = start(&GroupConfig::default()).await;
+    let [owner, first, second] = roles(&cluster, "k");
+    cluster.kill(owner);
+    let (results, loads) = crowd(&cluster, &[first, second], 50, |_| Ok(Some("v".into()))).await;
+    assert!(results.iter().all(|result| result.as_ref().unwrap().as_deref() == Some(b"v")));
+    assert_eq!(loads, 2);
+    assert_eq!(crowd(&cluster, &[first], 1, |_| Ok(Some("v".into()))).await.1, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tickets_are_refused_where_they_cannot_work() {
+    let refusal = async |cluster: Cluster, fill_time| {
+        let error = cluster.groups[0].get_or_ticket("k", fill_time, TIMEOUT).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid);
+        error.message().to_owned()
+    };
+    assert!(refusal(Cluster::new(1), FILL_TIME).await.contains("has an origin"));
+    assert!(refusal(Cluster::without_origin(2), FILL_TIME).await.contains("HTTP peer transport"));
+    for fill_time in [Duration::ZERO, Duration::from_secs(61)] {
+        assert!(refusal(Cluster::without_origin(1), fill_time).await.contains("1 to 60000 ms"));
+    }
+}
