@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytesize::ByteSize;
 use larder_core::{
-    Answer, Error, ErrorKind, GroupConfig, Loader, Store, Value,
-    group::{LoadLock, TIMEOUT_DEFAULT},
+    Answer, Error, ErrorKind, GroupConfig, LoadError, Loader, Store, Value,
+    group::{GroupEvents, LoadLock, TIMEOUT_DEFAULT},
     peer::Condition,
     store::Policy,
 };
@@ -41,6 +41,43 @@ impl Group {
         self.0.get(key, timeout).await
     }
 
+    /// Returns the value of `key`, and on a miss runs `load` in this task, once in the whole cluster. Other callers of
+    /// `get_with` wait for its value, and [`get`](Self::get) does not. The group must have no loader.
+    ///
+    /// | If | Then |
+    /// |---|---|
+    /// | `load` fails, panics or is cancelled | Only this caller fails. The next waiter runs its own `load` at once. |
+    /// | `load` exceeds the [time limit](GroupBuilder::hard_timeout), or its process dies | The next waiter runs its own. |
+    /// | a write or an invalidation overtakes `load` | This caller gets the value, but it is not cached. |
+    /// | the key's owner is unreachable | The callers on each node share an uncached load. Strong groups fail. |
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
+    /// let node = larder::Node::builder().start().await?;
+    /// let pages = node.plain_group("pages").open()?;
+    /// let page = pages.get_with("/", async || Ok::<_, std::io::Error>(Some("<h1>Hello</h1>"))).await?;
+    /// assert_eq!(page, pages.get("/").await?);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Origin`] with the message of `load`'s error. [`ErrorKind::TimedOut`] if other callers were loading
+    /// for 10 s longer than the time limit. [`ErrorKind::Invalid`] if the group has a loader.
+    pub async fn get_with<F, V, E>(
+        &self,
+        key: impl AsRef<[u8]>,
+        load: impl FnOnce() -> F,
+    ) -> Result<Option<Value>, Error>
+    where
+        F: Future<Output = Result<Option<V>, E>>,
+        V: Into<Value>,
+        E: Into<LoadError>,
+    {
+        let load = move || async move { load().await.map(|value| value.map(Into::into)).map_err(Into::into) };
+        Ok(self.0.get_with(key, load).await?.value)
+    }
+
     /// Fetches several keys in one batch and returns their values in the order of `keys`.
     ///
     /// # Errors
@@ -60,7 +97,8 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::ReadOnly`] if the group has an origin and does not write to it; see [`Error`].
+    /// [`ErrorKind::ReadOnly`] if the group has an origin, does not write to it and is not
+    /// [cache-aside](GroupBuilder::cache_aside); see [`Error`].
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Value>) -> Result<(), Error> {
         self.0.put(key, value.into(), None, Condition::Always, TIMEOUT_DEFAULT).await.map(drop)
     }
@@ -104,6 +142,12 @@ impl Group {
         self.0.invalidate_all(TIMEOUT_DEFAULT).await
     }
 
+    /// Subscribes to the loads and removals of the keys that this node owns.
+    #[must_use]
+    pub fn events(&self) -> GroupEvents {
+        self.0.events()
+    }
+
     /// Returns a handle to this group that stores values of type `T` as JSON. Create the matching loader with
     /// [`typed_loader_fn`](crate::typed_loader_fn).
     #[must_use]
@@ -130,6 +174,7 @@ pub struct GroupBuilder<'a> {
 
 /// How writes reach the origin.
 enum WriteMode {
+    Aside,
     Through(Arc<dyn Store>),
     Behind(Arc<dyn Store>, Duration),
 }
@@ -137,6 +182,11 @@ enum WriteMode {
 impl<'a> GroupBuilder<'a> {
     pub(crate) fn new(node: &'a larder_core::Node, name: String, loader: Option<Arc<dyn Loader>>) -> Self {
         Self { node, name, config: GroupConfig::default(), loader, writes: None }
+    }
+
+    pub(crate) fn loader(mut self, loader: impl Loader) -> Self {
+        self.loader = Some(Arc::new(loader));
+        self
     }
 
     /// Sets the memory budget for keys, values and bookkeeping.
@@ -179,6 +229,13 @@ impl<'a> GroupBuilder<'a> {
     /// Sets the time limit for one load.
     pub fn hard_timeout(mut self, timeout: Duration) -> Self {
         self.config.hard_timeout = timeout;
+        self
+    }
+
+    /// Allows puts that change only the cache, for a program that writes to the origin itself. By default, a group with
+    /// a loader rejects them, because the value is lost when it is evicted.
+    pub fn cache_aside(mut self) -> Self {
+        self.writes = Some(WriteMode::Aside);
         self
     }
 
@@ -246,6 +303,12 @@ impl<'a> GroupBuilder<'a> {
         self
     }
 
+    /// Changes settings that have no method of their own, and keeps the others.
+    pub fn configure(mut self, change: impl FnOnce(&mut GroupConfig)) -> Self {
+        change(&mut self.config);
+        self
+    }
+
     /// Opens the group.
     ///
     /// # Errors
@@ -259,11 +322,12 @@ impl<'a> GroupBuilder<'a> {
             (Some(loader), Some(WriteMode::Behind(store, delay))) => {
                 node.open_group_behind(&name, config, loader, store, delay)
             }
-            (None, Some(_)) => {
+            (Some(loader), Some(WriteMode::Aside)) => node.open_group_aside(&name, config, loader),
+            (None, Some(WriteMode::Through(_) | WriteMode::Behind(..))) => {
                 let message = "a group that writes to an origin has to load from it, too: open it with a loader";
                 Err(Error::new(ErrorKind::Invalid, message))
             }
-            (loader, None) => node.open_group(&name, config, loader),
+            (loader, None | Some(WriteMode::Aside)) => node.open_group(&name, config, loader),
         };
         opened.map(Group)
     }

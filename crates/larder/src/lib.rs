@@ -79,6 +79,7 @@ pub use larder_core::{
     Answer, Change, Clock, Error, ErrorKind, GroupConfig, Key, LoadError, LoadRequest, Loaded, Loader, LockGuard,
     LockService, Locks, Member, Members, Membership, Outcome, Ring, Store, Transport, Update, UpdateError, Value,
     Version,
+    group::Event,
     store::{Policy, Tag, Tags},
 };
 #[cfg(any(
@@ -94,4 +95,8 @@ pub use larder_peer as peer;
 pub use loader::{LoaderFn, loader_fn};
 pub use node::{Node, NodeBuilder};
 pub use store::{StoreFn, store_fn, typed_store_fn};
-pub use typed::{TypedGroup, typed_loader_fn};
+#[cfg(feature = "postcard")]
+pub use typed::Postcard;
+pub use typed::{
+    AsKey, Encoding, Events, GroupKey, GroupOf, GroupOfBuilder, Json, KeyBuffer, TypedGroup, typed_loader_fn,
+};

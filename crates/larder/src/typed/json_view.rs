@@ -1,13 +1,16 @@
-//! [`TypedGroup`], which stores values of a custom type as JSON.
+//! [`TypedGroup`], which reads and writes the values of an open group as JSON.
 
 use std::{error::Error as StdError, future::Future, marker::PhantomData};
 
 use larder_core::{Error, ErrorKind, Key, LoadError, Loader, Value};
 use serde::{Serialize, de::DeserializeOwned};
 
+use super::encoding::encode_json;
 use crate::{Group, loader_fn};
 
 /// A [`Group`] with values of type `T`. Values are stored and sent as JSON, so other programs can read them.
+///
+/// [`GroupOf`](crate::GroupOf) also has typed keys, tags and other encodings.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
@@ -53,7 +56,7 @@ impl<T: Serialize + DeserializeOwned> TypedGroup<T> {
     ///
     /// See [`Group::put`]. Also returns [`ErrorKind::Invalid`] if the value cannot be encoded as JSON.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: &T) -> Result<(), Error> {
-        let value = encode(value)
+        let value = encode_json(value)
             .map_err(|error| Error::new(ErrorKind::Invalid, format!("the value can't be written as JSON: {error}")))?;
         self.group.put(key, value).await
     }
@@ -86,13 +89,9 @@ where
         let load = load(key);
         async move {
             let value = load.await.map_err(Into::<LoadError>::into)?;
-            value.as_ref().map(encode).transpose().map_err(LoadError::from)
+            value.as_ref().map(encode_json).transpose().map_err(LoadError::from)
         }
     })
-}
-
-fn encode<T: Serialize>(value: &T) -> serde_json::Result<Value> {
-    Ok(Value::new(serde_json::to_vec(value)?).with_content_type("application/json"))
 }
 
 fn decode<T: DeserializeOwned>(value: &Value) -> Result<T, Error> {
