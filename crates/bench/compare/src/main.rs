@@ -31,6 +31,7 @@ mod trace;
 #[path = "../../../server/tests/daemon/traffic.rs"]
 #[expect(clippy::unwrap_used, reason = "shared with the daemon tests")]
 mod traffic;
+mod typed;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use serde::Serialize;
@@ -69,6 +70,8 @@ enum Comparison {
     Latency(latency::LatencyOptions),
     /// Hit ratio on key traces.
     HitRatio(hit_ratio::HitRatioOptions),
+    /// An in-process hit that returns a struct, beside moka.
+    Typed,
     /// Gets served by another process.
     Peer(peer::PeerOptions),
     /// Origin loads while nodes join and leave.
@@ -120,6 +123,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             format!(
                 "{name:10} {round}: {look_ups} look-ups, {gone} entries gone; ns p50 {p50} p99 {p99} p99.99 {p9999} most {most}"
             )
+        }),
+        Comparison::Typed => print(&typed::run()?, json, |typed::TypedRow { name, value, to_moka }| {
+            format!("{name:18} {value:7.0} ns  {to_moka:5.2} × moka")
         }),
         Comparison::Peer(options) => {
             let rows = peer::run(options, &names)?;
