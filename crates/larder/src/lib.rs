@@ -51,6 +51,8 @@ mod group;
 #[cfg(feature = "http-api")]
 #[doc(hidden)]
 pub mod http_api;
+#[cfg(feature = "tower")]
+mod layer;
 mod loader;
 mod metrics;
 mod node;
@@ -68,6 +70,9 @@ mod manual {
     mod guide {}
     #[doc = include_str!("../../../docs/locks.md")]
     mod locks {}
+    #[cfg(feature = "axum")]
+    #[doc = include_str!("../../../docs/axum.md")]
+    mod axum {}
 }
 
 pub use bytesize::ByteSize;
@@ -92,6 +97,8 @@ pub use larder_core::{
 ))]
 pub use larder_origin as origin;
 pub use larder_peer as peer;
+#[cfg(feature = "tower")]
+pub use layer::{CacheBody, CacheLayer, CacheService};
 pub use loader::{LoaderFn, loader_fn};
 pub use node::{Node, NodeBuilder};
 pub use store::{StoreFn, store_fn, typed_store_fn};

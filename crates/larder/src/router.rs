@@ -10,10 +10,15 @@ use axum::{
     extract::{Request, State},
     routing::any,
 };
+use larder_core::ErrorKind;
+use tokio::sync::watch;
 
 use crate::{
     Node,
-    http_api::{NodeApi, PROBLEMS, Response, problem, route},
+    http_api::{
+        NodeApi, PROBLEMS, Problem, Response, problem,
+        route::{self, MonitoringRoute},
+    },
 };
 
 /// The client API's paths. A wildcard does not match the empty string, so each also appears without it. There is no
@@ -49,9 +54,13 @@ impl Node {
     /// ```
     pub fn router(&self) -> Router {
         let api = NodeApi::new(self.core().clone(), self.locks().clone(), self.draining());
+        let draining = self.draining();
+        let monitoring = any(async move |State(api): State<Arc<NodeApi>>, request: Request| {
+            answer_monitoring(&api, &draining, &request).unwrap_or_else(Response::from)
+        });
         let mut router = Router::new();
         for endpoint in [route::HEALTH, route::READY, route::METRICS] {
-            router = router.route(endpoint.path, any(answer_monitoring));
+            router = router.route(endpoint.path, monitoring.clone());
         }
         for path in CLIENT_PATHS {
             router = router.route(path, any(answer_client));
@@ -64,10 +73,13 @@ impl Node {
     }
 }
 
-async fn answer_monitoring(State(api): State<Arc<NodeApi>>, request: Request) -> Response {
-    route::match_monitoring_route(request.method(), request.uri().path())
-        .and_then(|route| api.answer_monitoring(route, request.headers()))
-        .unwrap_or_else(Response::from)
+fn answer_monitoring(api: &NodeApi, draining: &watch::Receiver<bool>, request: &Request) -> Result<Response, Problem> {
+    let route = route::match_monitoring_route(request.method(), request.uri().path())?;
+    // The router can outlive its node, which then no longer follows the cluster.
+    if route == MonitoringRoute::Ready && draining.has_changed().is_err() {
+        return Err(Problem::new(ErrorKind::Draining, "The node has stopped: keep it alive while its router serves."));
+    }
+    api.answer_monitoring(route, request.headers())
 }
 
 async fn answer_client(State(api): State<Arc<NodeApi>>, request: Request) -> Response {
