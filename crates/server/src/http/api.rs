@@ -74,7 +74,7 @@ impl Api {
     ///
     /// # Errors
     ///
-    /// As for [`Group::set_config`].
+    /// As for [`larder_core::Group::set_config`].
     pub fn set_group(&self, name: &str, config: GroupConfig, max_age: Duration) -> Result<(), larder_core::Error> {
         self.0.set_group(name, config, max_age)
     }
