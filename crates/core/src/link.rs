@@ -139,6 +139,17 @@ impl Peer {
         is_alive
     }
 
+    /// Like [`probe`](Self::probe), but an answer also replaces the cached result of an earlier probe. A cached failure
+    /// would put the peer back into backoff.
+    pub(crate) async fn probe_afresh(&self, deadline: Instant) -> bool {
+        let is_alive = self.client.probe(deadline).await.is_ok();
+        if is_alive {
+            *self.last_probe.lock().await = Some((Instant::now(), true));
+            self.health.mark_up();
+        }
+        is_alive
+    }
+
     /// Probes the peer and updates its health, so that no request has to discover a failure.
     pub(crate) async fn check_health(&self) {
         if self.is_alive().await {

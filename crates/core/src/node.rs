@@ -32,13 +32,17 @@ use crate::{
 
 mod groups;
 mod known_members;
+mod late_groups;
 mod locks;
 mod member_changes;
 mod records;
+mod startup;
 
 use groups::{GroupRegistry, NodeResources};
 pub(crate) use known_members::REPORT_TTL;
 use known_members::{KnownMembers, ServingStatus};
+pub use late_groups::GroupsExpected;
+use late_groups::LateGroups;
 
 /// The maximum number of groups on one node.
 pub const GROUPS_MAX: usize = 1024;
@@ -131,6 +135,7 @@ struct NodeInner {
     view_change_lock: Mutex<()>,
     view_changes: Counter,
     groups: RwLock<GroupRegistry>,
+    late_groups: LateGroups,
     /// Weak, because groups and lock services hold the node. The application's handles hold the strong references.
     resources: Weak<NodeResources>,
     /// The lock service used for load locks.
@@ -209,6 +214,7 @@ impl Node {
             view_change_lock: Mutex::default(),
             view_changes: Counter::default(),
             groups: RwLock::default(),
+            late_groups: LateGroups::default(),
             load_locks: Arc::downgrade(&resources.load_locks),
             resources: Arc::downgrade(&resources),
             last_greeting: tokio::sync::Mutex::default(),
@@ -383,11 +389,13 @@ impl Node {
         }
         self.0.contact.limit_to_lease(config.hot_lease);
         let group = Group::new(self.clone().without_resources(), name, config, loader, writes);
+        self.import_kept_write_state(&group);
         groups.insert(&group);
         if let Some(resources) = self.resources() {
             resources.insert(group.clone());
         }
         drop(groups);
+        self.notify_group_opened();
         // Wake the background task to fetch the group's invalidation marks.
         self.0.ownership.work.notify_one();
         Ok(group)

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
 use crate::{
     Error, Moment, Node, PeerService, Version,
     claim::{SlotCall, SlotReply, SlotRequest},
+    group::TIMEOUT_MAX,
     peer::{PeerResponse, PeerWrite, ReceivedGet, ServeResult},
     stats::Protocol,
 };
@@ -23,14 +25,27 @@ impl NodePeerService {
         let Some(first) = requests.first() else { return Vec::new() };
         match self.node.group(&first.group) {
             Ok(group) => group.serve_all(requests, self.protocol),
+            Err(_) if self.node.is_expecting_groups() => {
+                requests.into_iter().map(|request| ServeResult::Later(self.serve_once_open(request))).collect()
+            }
             Err(error) => requests.iter().map(|_| ServeResult::Now(Err(error.clone()))).collect(),
         }
+    }
+
+    /// Serves a get whose group may be about to open.
+    #[cold]
+    fn serve_once_open(&self, request: ReceivedGet) -> BoxFuture<'static, Result<PeerResponse, Error>> {
+        let (group, protocol) = (self.node.wait_for_group(&request.group, request.deadline), self.protocol);
+        Box::pin(async move { group.await?.serve(request, protocol).await })
     }
 }
 
 impl PeerService for NodePeerService {
     fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
-        Box::pin(async move { self.node.group(&request.group)?.serve(request, self.protocol).await })
+        match self.node.group(&request.group) {
+            Ok(group) => Box::pin(async move { group.serve(request, self.protocol).await }),
+            Err(_) => self.serve_once_open(request),
+        }
     }
 
     fn serve_batch(self: Arc<Self>, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
@@ -54,7 +69,10 @@ impl PeerService for NodePeerService {
 
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
         Box::pin(async move {
-            let group = self.node.group(&request.group)?;
+            let group = match self.node.group(&request.group) {
+                Ok(group) => group,
+                Err(_) => self.node.wait_for_group(&request.group, request.deadline).await?,
+            };
             group.serve_write(request, self.protocol).await.map(Some)
         })
     }
@@ -92,14 +110,20 @@ impl PeerService for NodePeerService {
                     SlotReply::Confirmed
                 }
                 SlotCall::Push { term, group, entries } => {
-                    SlotReply::Pushed { wants_more: node.group(&group)?.handle_push(&from, term, entries).await }
+                    let group = node.group_for_push(&group).await?;
+                    SlotReply::Pushed { wants_more: group.handle_push(&from, term, entries).await }
                 }
                 SlotCall::Revoke { group, key } => {
                     node.group(&group)?.handle_revoke(&key);
                     SlotReply::Revoked
                 }
                 SlotCall::Ticket(call) => {
-                    SlotReply::Ticket(node.group(&call.group)?.serve_ticket_call(&call.key, call.op).await?)
+                    let group = match node.group(&call.group) {
+                        Ok(group) => group,
+                        // The call carries no deadline, but the transport ends it at the caller's.
+                        Err(_) => node.wait_for_group(&call.group, Instant::now() + TIMEOUT_MAX).await?,
+                    };
+                    SlotReply::Ticket(group.serve_ticket_call(&call.key, call.op).await?)
                 }
                 SlotCall::Lock(call) => SlotReply::Lock(node.handle_lock_call(from, call).await?),
                 // Take a fresh timestamp. Copies of peers' values are stamped with the wall clock, which may be ahead

@@ -373,7 +373,7 @@ impl Node {
         if !activated.is_empty() {
             self.import_locks_and_proofs(&activated, &served_by_responder, carried, now);
             self.ownership().inherit_leases(&unaccounted, now + self.hot_lease());
-            if self.has_group_without_origin() && is_enabled(Rule::H1Pin) {
+            if (self.has_group_without_origin() || self.is_expecting_groups()) && is_enabled(Rule::H1Pin) {
                 self.ownership().pin(&served_by_responder, term, now + handoff::HANDOFF_HOLD_MAX);
             }
             // Strong groups load nothing while a claim is pending, so they have nothing to drop.
@@ -415,6 +415,7 @@ impl Node {
     fn import_write_state(&self, slots: &SlotSet, carried: &ReleasedState, now: Moment) {
         let ReleasedState { leased, leases_left, guards, write_outcomes, .. } = carried;
         self.ownership().inherit_leases(&leased.intersection(slots), now + *leases_left);
+        self.keep_write_state_for_late_groups(slots, carried, now);
         self.keys_in_slots(slots, guards).for_each(|(group, key)| group.inherit_guard(key));
         // The list is newest first. Insert in reverse, so that the newest are evicted last.
         for write_outcomes in write_outcomes.iter().rev() {

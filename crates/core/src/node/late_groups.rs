@@ -1,0 +1,192 @@
+//! Lets a node take over slots before its program has opened its groups.
+//!
+//! The daemon opens its groups and then announces that it serves. An embedded node does it the other way round, so
+//! peers send it keys, entries and write state for groups that do not exist yet. While the node
+//! [expects groups](Node::expect_groups), it treats them as about to open:
+//!
+//! - Gets, writes and pushed entries wait for their group.
+//! - The write guards and write outcomes that arrive with a slot are kept until their group opens (C2).
+//! - A gained slot is pinned as if a group without an origin were open (H1).
+//!
+//! Invalidation marks and revocations do not wait. A group that is not open has nothing to invalidate, and it fetches
+//! the marks when it opens (T2).
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::{
+    runtime::Handle,
+    sync::watch,
+    time::{Instant, sleep, timeout_at},
+};
+
+use super::Node;
+use crate::{
+    Error, ErrorKind, Group, Key, Moment,
+    claim::{GUARDS_MAX, PUSH_TIMEOUT, PastWrite, REMEMBERED_MAX, ReleasedState},
+    placement::{Slot, SlotSet},
+};
+
+/// The maximum number of guards and outcomes that are kept for groups that are not open: eight full releases. The
+/// previous owner still invalidates a key whose guard is dropped, when its write ends.
+const KEPT_MAX: usize = 8 * (GUARDS_MAX + REMEMBERED_MAX);
+
+/// How long a push waits for its group. The reply must arrive before the sender's timeout, because a timeout ends the
+/// handoff for all groups.
+const PUSH_WAIT_MAX: Duration = PUSH_TIMEOUT.saturating_sub(Duration::from_millis(500));
+
+/// How often a waiting push checks whether its group has fetched the marks. That takes one round trip.
+const MARKS_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// A node's state for the groups that are not open yet.
+#[derive(Default)]
+pub(super) struct LateGroups {
+    /// The number of live [`GroupsExpected`] guards. Also signals when a group opens.
+    expectations: watch::Sender<usize>,
+    kept: Mutex<Vec<KeptWriteState>>,
+}
+
+/// One piece of write state from a release.
+struct KeptWriteState {
+    group: Arc<str>,
+    key: Key,
+    /// `None` for a write guard.
+    outcome: Option<PastWrite>,
+    received_at: Moment,
+    /// Runs the task of a guard, since a program may open a group outside the runtime.
+    runtime: Handle,
+}
+
+/// Makes peers' requests wait for groups that are not open yet, until it is dropped. See [`Node::expect_groups`].
+///
+/// ```
+/// # fn start(node: larder_core::Node) -> Result<(), larder_core::Error> {
+/// let expected = node.expect_groups();
+/// // The node may serve its peers here already.
+/// node.open_group("users", larder_core::GroupConfig::default(), None)?;
+/// drop(expected);
+/// # Ok(()) }
+/// ```
+#[must_use = "requests wait only while the guard exists"]
+pub struct GroupsExpected(Node);
+
+impl Drop for GroupsExpected {
+    fn drop(&mut self) {
+        let late = &self.0.0.late_groups;
+        late.expectations.send_modify(|count| *count -= 1);
+        if !self.0.is_expecting_groups() {
+            *late.kept.lock() = Vec::new();
+        }
+    }
+}
+
+impl Node {
+    /// Declares that groups are about to be opened. Until the guard is dropped, a peer's request for an unknown group
+    /// waits for the group, within the request's deadline.
+    pub fn expect_groups(&self) -> GroupsExpected {
+        self.0.late_groups.expectations.send_modify(|count| *count += 1);
+        GroupsExpected(self.clone().without_resources())
+    }
+
+    /// Returns whether a peer's request is waiting for an [expected](Self::expect_groups) group.
+    #[must_use]
+    pub fn has_requests_waiting_for_groups(&self) -> bool {
+        self.0.late_groups.expectations.receiver_count() > 0
+    }
+
+    pub(crate) fn is_expecting_groups(&self) -> bool {
+        *self.0.late_groups.expectations.borrow() > 0
+    }
+
+    /// Waits until the group opens, no more groups are expected, or `deadline` passes. Call this once
+    /// [`group`](Self::group) has failed. The future is boxed, so that requests for open groups do not pay for its size.
+    #[cold]
+    pub(crate) fn wait_for_group(
+        &self,
+        name: &Arc<str>,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<Group, Error>> {
+        let (node, name) = (self.clone(), name.clone());
+        Box::pin(async move {
+            // Subscribe first, so that a group that opens after the lookup ends the wait.
+            let mut changes = node.0.late_groups.expectations.subscribe();
+            loop {
+                let is_expected = *changes.borrow_and_update() > 0;
+                let group = node.group(&name);
+                if group.is_ok() || !is_expected || timeout_at(deadline, changes.changed()).await.is_err() {
+                    return group;
+                }
+            }
+        })
+    }
+
+    /// Returns the group that a push is for. A late group must have its marks first (T2). Otherwise:
+    ///
+    /// 1. The previous owner sends an entry, and the push waits here.
+    /// 2. A node invalidates the entry's tag. This node confirms at once, since the group is not open.
+    /// 3. The group opens, stores the entry and serves it.
+    pub(crate) async fn group_for_push(&self, name: &Arc<str>) -> Result<Group, Error> {
+        if !self.is_expecting_groups() {
+            return self.group(name);
+        }
+        let deadline = Instant::now() + PUSH_WAIT_MAX;
+        let group = self.wait_for_group(name, deadline).await?;
+        while !group.has_synced_marks() {
+            if Instant::now() >= deadline {
+                return Err(Error::new(ErrorKind::UnknownGroup, format!("group {name:?} is still opening: try again")));
+            }
+            sleep(MARKS_POLL_INTERVAL).await;
+        }
+        Ok(group)
+    }
+
+    /// Keeps the guards and outcomes in `slots` whose groups are expected. Call this before importing the rest: a group
+    /// that opens in between then gets its state twice, which is harmless.
+    pub(crate) fn keep_write_state_for_late_groups(&self, slots: &SlotSet, carried: &ReleasedState, now: Moment) {
+        // A group opens under the write lock, so it either is listed here or finds the kept state.
+        let groups = self.0.groups.read();
+        let mut kept = self.0.late_groups.kept.lock();
+        if !self.is_expecting_groups() {
+            return;
+        }
+        let guards = carried.guards.iter().map(|(group, key)| (group, key, None));
+        // The list is newest first, and the newest must be imported last.
+        let outcomes = carried.write_outcomes.iter().rev().map(|write| (&write.group, &write.key, Some(write)));
+        let late = guards.chain(outcomes).filter(|(group, key, _)| {
+            !groups.by_name.contains_key(*group) && slots.contains(Slot::of(group, key.as_bytes()))
+        });
+        let room = KEPT_MAX.saturating_sub(kept.len());
+        kept.extend(late.take(room).map(|(group, key, outcome)| KeptWriteState {
+            group: group.clone(),
+            key: key.clone(),
+            outcome: outcome.cloned(),
+            received_at: now,
+            runtime: Handle::current(),
+        }));
+    }
+
+    /// Gives a new group the write state that was kept for it. Call this before requests can find the group.
+    pub(super) fn import_kept_write_state(&self, group: &Group) {
+        let kept: Vec<_> = self.0.late_groups.kept.lock().extract_if(.., |kept| kept.group == *group.name()).collect();
+        for KeptWriteState { key, outcome, received_at, runtime, .. } in kept {
+            match outcome {
+                Some(write) => {
+                    let age = write.age + self.clock().now().since(received_at);
+                    group.import_write_outcome(&PastWrite { age, ..write });
+                }
+                // If the slot has moved on, the previous owner reports the end of its write to another node.
+                None if self.peek_view().is_mine(Slot::of(group.name(), key.as_bytes()), key.as_bytes()) => {
+                    let _context = runtime.enter();
+                    group.inherit_guard(&key);
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Wakes the requests that wait for a group.
+    pub(super) fn notify_group_opened(&self) {
+        self.0.late_groups.expectations.send_modify(|_| {});
+    }
+}
