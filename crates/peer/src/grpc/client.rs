@@ -66,6 +66,20 @@ impl GrpcTransport {
     pub fn new() -> Self {
         Self::default()
     }
+
+    /// Connects to `member` as the node `identity`, exchanges handshakes and disconnects. A node can call itself, to
+    /// check the address that its peers use.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the address is malformed. [`ErrorKind::OwnerUnreachable`], with the reason, if nothing
+    /// answers in time or another node does.
+    pub async fn check_address(identity: &NodeIdentity, member: &Member) -> Result<(), Error> {
+        let uri = parse_address(&member.address)?;
+        let shaken = timeout(CONNECT_TIMEOUT, handshake(member, &uri, identity)).await;
+        let shaken = shaken.unwrap_or_else(|_| Err(format!("there was no answer within {CONNECT_TIMEOUT:?}")));
+        shaken.map_err(|reason| Error::new(ErrorKind::OwnerUnreachable, reason))
+    }
 }
 
 impl Transport for GrpcTransport {

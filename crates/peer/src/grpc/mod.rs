@@ -9,6 +9,7 @@
 //! - [`serve()`] serves peers. [`serve_node()`] also serves `larder.v1.Cache`, `larder.v1.Lock`, reflection and
 //!   `grpc.health.v1` on the same listener. These are ordinary gRPC services, usable from generated clients in any
 //!   language.
+//! - [`PeerEndpoint`] serves peers in a program's own tonic, axum or hyper server.
 //! - [`proto`] contains the peer messages and [`api`] the client messages. [`status`] maps errors to gRPC statuses.
 //!
 //! Request semantics, failover and backing off from failed peers belong to the core crate.
@@ -24,6 +25,7 @@ mod convert;
 mod dial;
 #[cfg(test)]
 mod doc_tables;
+mod endpoint;
 mod exchange;
 mod frame_builder;
 mod get_batch;
@@ -43,6 +45,7 @@ mod streams;
 mod wire;
 
 pub use client::GrpcTransport;
+pub use endpoint::PeerEndpoint;
 pub use serve::{serve, serve_node};
 
 /// Generated messages and service of the peer protocol.

@@ -8,6 +8,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request, Response, header::CONTENT_TYPE};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
@@ -26,9 +27,9 @@ use super::{
     convert,
     exchange::Exchange,
     limits,
-    streams::{CloseMode, StreamTracker},
+    streams::{CloseMode, StreamGuard, StreamTracker},
 };
-use crate::accept::{DrainSignal, accept_until};
+use crate::accept::{Accept, DrainSignal, accept_until};
 
 /// The gRPC path of the peer exchange.
 pub(super) const EXCHANGE_PATH: &str = "/larder.peer.v1.Peer/Exchange";
@@ -57,8 +58,9 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) {
     let (end, shutting_down) = watch::channel(false);
-    let context = ListenerContext { service, identity, clients: None, shutting_down };
-    serve_listener(listener, context, end, shutdown).await;
+    let context =
+        ListenerContext { service, identity, clients: None, shutting_down, callers: watch::Sender::default() };
+    serve_listener(listener, context, || end.send_modify(|has_ended| *has_ended = true), shutdown).await;
 }
 
 /// Serves peers as [`serve()`] does, and also serves clients on the same `listener`.
@@ -90,31 +92,43 @@ pub async fn serve_node(
     let (end, shutting_down) = watch::channel(false);
     let (service, identity) = (node.service(Protocol::Grpc), node.identity().clone());
     let clients = ClientServices::new(node, locks, Arc::new(is_ready), shutting_down.clone());
-    let context = ListenerContext { service, identity, clients: Some(Arc::new(clients)), shutting_down };
-    serve_listener(listener, context, end, shutdown).await;
+    let (clients, callers) = (Some(Arc::new(clients)), watch::Sender::default());
+    let context = ListenerContext { service, identity, clients, shutting_down, callers };
+    serve_listener(listener, context, || end.send_modify(|has_ended| *has_ended = true), shutdown).await;
 }
 
 /// The services and state shared by all connections of a listener.
 #[derive(Clone)]
-struct ListenerContext {
-    service: Arc<dyn PeerService>,
-    identity: Arc<NodeIdentity>,
-    clients: Option<Arc<ClientServices>>,
+pub(super) struct ListenerContext {
+    pub(super) service: Arc<dyn PeerService>,
+    pub(super) identity: Arc<NodeIdentity>,
+    pub(super) clients: Option<Arc<ClientServices>>,
     /// Becomes `true` when the node starts to shut down.
-    shutting_down: watch::Receiver<bool>,
+    pub(super) shutting_down: watch::Receiver<bool>,
+    pub(super) callers: watch::Sender<Callers>,
 }
 
-async fn serve_listener(
-    listener: TcpListener,
+/// The nodes that have completed a handshake so far, ordered by how much that says about the node's address.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(super) enum Callers {
+    #[default]
+    Nobody,
+    OnlyThisNode,
+    Peer,
+}
+
+/// Accepts connections until `shutdown` completes, then calls `end` and waits for the connections to finish.
+pub(super) async fn serve_listener(
+    listener: impl Accept<Io = TcpStream>,
     context: ListenerContext,
-    end: watch::Sender<bool>,
+    end: impl FnOnce(),
     shutdown: impl Future<Output = ()>,
 ) {
     let (connections, ()) = accept_until(listener, limits::CONNECTIONS_MAX, shutdown, |accepted| {
         serve_connection(accepted.io, context.clone(), accepted.draining)
     })
     .await;
-    end.send_replace(true);
+    end();
     connections.drain().await;
 }
 
@@ -160,14 +174,14 @@ struct ConnectionRouter {
 
 impl ConnectionRouter {
     fn new(context: ListenerContext, streams: Arc<StreamTracker>) -> Self {
-        let ListenerContext { service, identity, clients, shutting_down } = context;
-        let exchanges = Arc::new(ExchangeAcceptor { service, identity, streams: streams.clone(), shutting_down });
+        let clients = context.clients.clone();
+        let exchanges = Arc::new(ExchangeAcceptor::new(context));
         Self { exchanges, clients, streams, permit: Arc::default() }
     }
 
     async fn handle(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
         if request.uri().path() == EXCHANGE_PATH {
-            return Ok(self.exchanges.handle(request).await);
+            return Ok(self.exchanges.handle(request, self.streams.open_exchange()).await);
         }
         let Some(clients) = &self.clients else { return Ok(unimplemented()) };
         let Some(permit) = self.permit.get_or_init(|| clients.admit()) else {
@@ -179,19 +193,27 @@ impl ConnectionRouter {
 }
 
 /// Performs the handshake with a peer and starts its exchange.
-struct ExchangeAcceptor {
+pub(super) struct ExchangeAcceptor {
     service: Arc<dyn PeerService>,
     identity: Arc<NodeIdentity>,
-    streams: Arc<StreamTracker>,
     shutting_down: watch::Receiver<bool>,
+    callers: watch::Sender<Callers>,
 }
 
 impl ExchangeAcceptor {
+    pub(super) fn new(ListenerContext { service, identity, shutting_down, callers, .. }: ListenerContext) -> Self {
+        Self { service, identity, shutting_down, callers }
+    }
+
     /// Serves the bidirectional stream directly instead of through tonic's server, because the responses are already
-    /// encoded.
-    async fn handle(&self, request: Request<Incoming>) -> Response<Body> {
+    /// encoded. `stream` is `None` if the connection has already had an exchange.
+    pub(super) async fn handle<B>(&self, request: Request<B>, stream: Option<StreamGuard>) -> Response<Body>
+    where
+        B: hyper::body::Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
         let frames = Streaming::new_request(RawDecoder, request.into_body(), None, Some(limits::REQUEST_FRAME_LEN_MAX));
-        match self.handshake(frames).await {
+        match self.handshake(frames, stream).await {
             Ok(exchange) => {
                 let mut response = Response::new(Body::new(exchange));
                 response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -201,8 +223,11 @@ impl ExchangeAcceptor {
         }
     }
 
-    async fn handshake(&self, mut frames: Streaming<RawFrame>) -> Result<Exchange, Status> {
-        let stream = self.streams.open_exchange();
+    async fn handshake(
+        &self,
+        mut frames: Streaming<RawFrame>,
+        stream: Option<StreamGuard>,
+    ) -> Result<Exchange, Status> {
         let stream =
             stream.ok_or_else(|| Status::failed_precondition("a connection has one exchange: open another"))?;
         let first = timeout(limits::HELLO_TIMEOUT, frames.message()).await;
@@ -210,6 +235,9 @@ impl ExchangeAcceptor {
         let first = first.ok_or_else(|| Status::invalid_argument("the exchange ended before a hello"))?.decode()?;
         let hello = convert::check_hello(&self.identity, &first);
         let hello = hello.map_err(|error| Status::failed_precondition(error.message()))?;
+        let is_self = *hello.name == **self.identity.name() && hello.incarnation == self.identity.incarnation();
+        let caller = if is_self { Callers::OnlyThisNode } else { Callers::Peer };
+        self.callers.send_modify(|callers| *callers = caller.max(*callers));
         let requester = (hello.name.as_str().into(), hello.incarnation);
         let mut shutting_down = self.shutting_down.clone();
         let shutting_down: BoxFuture<'static, ()> = Box::pin(async move {

@@ -149,12 +149,22 @@ impl StreamTracker {
         }
     }
 
+    /// Returns the number of open streams without a time limit.
+    pub(super) fn long_lived_count(&self) -> usize {
+        self.state.borrow().long_lived
+    }
+
+    /// Waits until no stream is open.
+    pub(super) async fn wait_until_idle(&self) {
+        // This cannot fail, because `self` owns the sender.
+        drop(self.state.subscribe().wait_for(OpenStreams::is_idle).await);
+    }
+
     /// Waits until the open streams finish or time out, then gives the connection time to close.
     pub(super) async fn wait_until_drained(&self) {
-        let mut state = self.state.subscribe();
         // Long-lived streams end on their own when the node shuts down.
         let deadline = Instant::now() + limits::CALL_TIME_MAX;
-        drop(timeout_at(deadline, state.wait_for(OpenStreams::is_idle)).await);
+        let _in_time = timeout_at(deadline, self.wait_until_idle()).await;
         sleep(limits::CLOSE_TIMEOUT).await;
     }
 }
