@@ -1,15 +1,15 @@
-//! Three nodes over gRPC. Each key is loaded once, by its owner, no matter which node receives the request.
+//! Three nodes in one process. Each key is loaded once, by its owner, no matter which node receives the request, and
+//! a node that shuts down hands its values over.
 //!
-//! `cargo run -p larder --example cluster`
+//! `cargo run -p larder --features gossip --example cluster`
 
 use std::{
     convert::Infallible,
-    future::pending,
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use larder::{Key, Member, Node, cluster::Static, core::stats::Protocol, loader_fn, peer::grpc};
-use tokio::{net::TcpListener, task::JoinSet};
+use larder::{Group, Key, Node, loader_fn};
+use tokio::task::JoinSet;
 
 static LOADS: AtomicU32 = AtomicU32::new(0);
 
@@ -20,20 +20,11 @@ async fn load(key: Key) -> Result<Option<String>, Infallible> {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut listeners = Vec::new();
-    let mut members = Vec::new();
+    let mut nodes: Vec<(Node, Group)> = Vec::new();
     for name in ["a", "b", "c"] {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        members.push(Member::new(name, listener.local_addr()?.to_string()));
-        listeners.push(listener);
-    }
-    let membership = Static::new(members)?;
-
-    let mut nodes = Vec::new();
-    for (name, listener) in ["a", "b", "c"].into_iter().zip(listeners) {
-        let node = Node::builder().name(name).membership(membership.clone()).start().await?;
-        let (service, standing) = (node.core().service(Protocol::Grpc), node.core().identity().clone());
-        tokio::spawn(grpc::serve(listener, service, standing, pending()));
+        // Port 0 picks a free port. The first node is the seed of the others.
+        let seed = nodes.first().and_then(|(node, _)| node.gossip_address());
+        let node = Node::builder().name(name).listen("127.0.0.1:0").gossip("127.0.0.1:0", seed).start().await?;
         let group = node.group("things", loader_fn(load)).open()?;
         nodes.push((node, group));
     }
@@ -47,8 +38,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         answer?;
     }
     println!("300 callers on three nodes: {} load", LOADS.load(Ordering::Relaxed));
-    for (node, group) in &nodes {
-        println!("{} holds {}", node.core().name(), group.core().store_stats().items());
+
+    while let Some((node, group)) = nodes.pop() {
+        group.get("one").await?;
+        println!("{} reads the value and leaves: {} load so far", node.core().name(), LOADS.load(Ordering::Relaxed));
+        node.shutdown().await;
     }
     Ok(())
 }

@@ -53,6 +53,8 @@ mod group;
 pub mod http_api;
 #[cfg(feature = "tower")]
 mod layer;
+#[doc(hidden)]
+pub mod lifecycle;
 mod loader;
 mod metrics;
 mod node;
@@ -68,6 +70,9 @@ mod manual {
     mod readme {}
     #[doc = include_str!("../../../docs/guide.md")]
     mod guide {}
+    #[cfg(feature = "gossip")]
+    #[doc = include_str!("../../../docs/embedding.md")]
+    mod embedding {}
     #[doc = include_str!("../../../docs/locks.md")]
     mod locks {}
     #[cfg(feature = "axum")]
@@ -97,6 +102,7 @@ pub use larder_core::{
 ))]
 pub use larder_origin as origin;
 pub use larder_peer as peer;
+pub use larder_peer::grpc::PeerEndpoint;
 #[cfg(feature = "tower")]
 pub use layer::{CacheBody, CacheLayer, CacheService};
 pub use loader::{LoaderFn, loader_fn};

@@ -1,7 +1,11 @@
 //! [`Node`] and its [builder](NodeBuilder), which combine a core node with the system clock, a membership and
 //! background tasks.
+//!
+//! The submodules make a node part of a cluster. `settings` has the builder calls, `discovery` checks them and binds the
+//! sockets, `joining` announces the node, and `shutdown` takes it out again.
 
 use std::{
+    net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -9,15 +13,32 @@ use std::{
 use bytes::Bytes;
 use larder_cluster::Static;
 use larder_core::{
-    Clock, Error, ErrorKind, Loader, LockService, Locks, Member, Membership, NodeConfig, Ring, Transport, View,
+    Clock, Error, ErrorKind, Loader, LockService, Locks, Member, Members, Membership, NodeConfig, Ring, Transport,
+    View,
     behind::Records,
     lock::{Acquire, ClusterLocks},
+    stats::Protocol,
 };
-use larder_peer::grpc::GrpcTransport;
-use ring::rand::{SecureRandom, SystemRandom};
-use tokio::{sync::watch, task::JoinSet};
+use larder_peer::grpc::{GrpcTransport, PeerEndpoint};
+use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
-use crate::{GroupBuilder, SystemClock};
+use self::{
+    discovery::{Discovery, MemberSource, Registration},
+    joining::{expect_groups, serve_once_mounted},
+    reachability::{PeerSetup, ReachabilityCheck},
+    settings::ClusterSettings,
+    shutdown::Supervisor,
+};
+use crate::{GroupBuilder, SystemClock, lifecycle::DrainBudget};
+
+mod addresses;
+mod discovery;
+#[cfg(feature = "gossip")]
+mod gossip;
+mod joining;
+mod reachability;
+mod settings;
+mod shutdown;
 
 /// How often expired entries are swept, so that their memory is freed even if they are never read again.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -25,8 +46,10 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of entries that one sweep examines per group. This takes tens of microseconds.
 const SWEEP_ENTRIES_MAX: usize = 4096;
 
-/// A cluster member or a standalone cache. Dropping it stops its background tasks. Nodes in the same process share no
-/// state.
+/// A cluster member or a standalone cache. Nodes in the same process share no state.
+///
+/// Dropping a node stops its background tasks and closes its listener, which its peers take for a crash. Call
+/// [`shutdown`](Self::shutdown) first to hand its entries over.
 ///
 /// ```
 /// use larder::{Key, Node, loader_fn};
@@ -43,6 +66,15 @@ pub struct Node {
     locks: Locks,
     /// Becomes `true` when the node starts to shut down.
     draining: watch::Sender<bool>,
+    /// Closes when the shutdown has finished.
+    running: watch::Receiver<()>,
+    /// The membership's latest list, which the view follows.
+    members: watch::Receiver<Members>,
+    endpoint: OwnedEndpoint,
+    /// Whether the program has to mount the endpoint.
+    is_mounted: bool,
+    listen_address: Option<SocketAddr>,
+    gossip_address: Option<SocketAddr>,
     /// Background tasks, aborted when the node is dropped.
     _tasks: JoinSet<()>,
 }
@@ -93,6 +125,28 @@ impl Node {
         &self.locks
     }
 
+    /// Returns the address that the node [listens](NodeBuilder::listen) on for its peers.
+    #[must_use]
+    pub fn listen_address(&self) -> Option<SocketAddr> {
+        self.listen_address
+    }
+
+    /// Returns the address of the node's gossip socket, which other nodes can use as a seed.
+    #[must_use]
+    pub fn gossip_address(&self) -> Option<SocketAddr> {
+        self.gossip_address
+    }
+
+    /// Returns the service that peers call, to mount in your own tonic, axum or hyper server instead of
+    /// [listening](NodeBuilder::listen). Give that server's address to [`NodeBuilder::advertise`].
+    ///
+    /// The service has no authentication, so only peers should be able to reach it. Keep the server running until
+    /// [`shutdown`](Self::shutdown) has returned.
+    #[must_use]
+    pub fn peer_service(&self) -> PeerEndpoint {
+        self.endpoint.0.clone()
+    }
+
     /// Returns a flag that becomes `true` when the node starts to shut down, for a readiness check of your own.
     #[must_use]
     pub fn draining(&self) -> watch::Receiver<bool> {
@@ -109,16 +163,16 @@ impl Node {
 /// Configures and starts a [`Node`]. All settings are optional, and the default is a single-node cluster.
 #[must_use = "a node does nothing until it is started"]
 pub struct NodeBuilder {
-    name: Arc<str>,
+    name: Option<Arc<str>>,
     http: Arc<str>,
     cluster: Arc<str>,
-    membership: Option<Arc<dyn Membership>>,
+    settings: ClusterSettings,
     ring: Ring,
     transport: Option<Arc<dyn Transport>>,
     clock: Arc<dyn Clock>,
     incarnation: Option<u32>,
     seed: Option<u64>,
-    #[cfg(feature = "journal")]
+    #[cfg(feature = "origin-journal")]
     clock_journal: Option<larder_origin::journal::Journal>,
     journal: Option<Arc<dyn Records>>,
     locks: Option<Arc<dyn LockService>>,
@@ -128,16 +182,16 @@ pub struct NodeBuilder {
 impl Default for NodeBuilder {
     fn default() -> Self {
         Self {
-            name: Arc::from("larder"),
+            name: None,
             http: Arc::from(""),
             cluster: Arc::from(""),
-            membership: None,
+            settings: ClusterSettings::default(),
             ring: Ring::default(),
             transport: None,
             clock: Arc::new(SystemClock),
             incarnation: None,
             seed: None,
-            #[cfg(feature = "journal")]
+            #[cfg(feature = "origin-journal")]
             clock_journal: None,
             journal: None,
             locks: None,
@@ -147,9 +201,9 @@ impl Default for NodeBuilder {
 }
 
 impl NodeBuilder {
-    /// Sets the node's name, which identifies it in the member list.
+    /// Sets the node's name, which identifies it in the member list. Each member of a cluster needs its own.
     pub fn name(mut self, name: impl Into<Arc<str>>) -> Self {
-        self.name = name.into();
+        self.name = Some(name.into());
         self
     }
 
@@ -166,10 +220,14 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the source of the member list. By default, this node is the only member.
-    pub fn membership(mut self, membership: impl Membership) -> Self {
-        self.membership = Some(Arc::new(membership));
-        self
+    /// Sets a source of the member list that the program has created, such as a [`Static`] list that it replaces at
+    /// runtime. By default, this node is the only member.
+    ///
+    /// With [`listen`](Self::listen) or [`advertise`](Self::advertise), the node announces itself through the
+    /// membership. Without them, the program has to announce the node and serve its peers, and the node logs a warning
+    /// if it has not within seconds.
+    pub fn membership(self, membership: impl Membership) -> Self {
+        self.discover(Discovery::Custom(Arc::new(membership)))
     }
 
     /// Sets how keys are assigned to nodes. Must be the same on every node.
@@ -178,8 +236,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the transport for requests to peers. The default is [gRPC](larder_peer::grpc), which requires peers to run
-    /// [`larder_peer::grpc::serve()`].
+    /// Sets the transport for requests to peers. The default is [gRPC](larder_peer::grpc), which is what
+    /// [`listen`](Self::listen) and [`Node::peer_service`] serve.
     pub fn transport(mut self, transport: impl Transport) -> Self {
         self.transport = Some(Arc::new(transport));
         self
@@ -209,7 +267,7 @@ impl NodeBuilder {
     ///
     /// Use this for nodes that write to an origin or manage locks. By default, no timestamps are reserved. The caller
     /// must close the journal after dropping the node.
-    #[cfg(feature = "journal")]
+    #[cfg(feature = "origin-journal")]
     pub fn clock_journal(mut self, journal: larder_origin::journal::Journal) -> Self {
         self.clock_journal = Some(journal);
         self
@@ -239,34 +297,48 @@ impl NodeBuilder {
         self
     }
 
-    /// Starts the node, which then follows membership changes and serves requests.
+    /// Starts the node.
+    ///
+    /// With [`listen`](Self::listen) or [`advertise`](Self::advertise), the node joins its cluster. It then waits for
+    /// about two seconds at most until the members agree on who owns what, so that its first gets cost one load. Open the groups
+    /// soon afterwards: for ten seconds, peers' requests wait for a group that is not open yet.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if a member's address is invalid.
-    // No current membership needs to wait here, but another might wait for its first view or claim.
-    #[expect(clippy::unused_async, reason = "async so that startup can wait for the cluster without an API change")]
-    pub async fn start(self) -> Result<Node, Error> {
-        let Self {
-            name,
-            http,
-            membership,
-            ring,
-            transport,
-            clock,
-            incarnation,
-            seed,
-            locks,
-            is_first_start,
-            journal,
-            ..
-        } = self;
-        let knows_all_holders = is_first_start || membership.is_none();
-        let membership = match membership {
-            Some(membership) => membership,
-            None => Arc::new(Static::new([Member::new(name.clone(), "")])?),
+    /// - [`ErrorKind::Invalid`] if the settings are incomplete, an address is invalid or in use, or a live member has
+    ///   the same name. The message names the call to add or change.
+    /// - [`ErrorKind::TimedOut`] if the cluster does not accept the node within the [timeout](Self::join_timeout).
+    pub async fn start(mut self) -> Result<Node, Error> {
+        let rng = fastrand::Rng::with_seed(self.seed.unwrap_or_else(random_seed));
+        let ClusterSettings { discovery, listen, advertise, gossip_key, .. } = &self.settings;
+        let source = match discovery {
+            _ if listen.is_some() || advertise.is_some() || gossip_key.is_some() => None,
+            None => {
+                self.is_first_start = true;
+                let alone = Static::new([Member::new(self.name_or_default(), "")])?;
+                Some(MemberSource::custom(Arc::new(alone)))
+            }
+            Some(Discovery::Custom(membership)) => Some(MemberSource::custom(membership.clone())),
+            Some(_) => None,
         };
-        let mut rng = fastrand::Rng::with_seed(seed.unwrap_or_else(random_seed));
+        match source {
+            Some(source) => self.assemble(source, ServedBy::Nobody, rng),
+            None => Box::pin(self.join_cluster(rng)).await,
+        }
+    }
+
+    fn name_or_default(&self) -> Arc<str> {
+        self.name.clone().unwrap_or_else(|| Arc::from("larder"))
+    }
+
+    /// Creates the core node and spawns its tasks.
+    fn assemble(self, source: MemberSource, served_by: ServedBy, mut rng: fastrand::Rng) -> Result<Node, Error> {
+        let name = self.name_or_default();
+        let Self { http, ring, transport, clock, incarnation, seed, locks, is_first_start, journal, settings, .. } =
+            self;
+        let membership = source.membership.clone();
+        // A program that brings a transport also brings the server for it, which this node knows nothing about.
+        let is_wired_by_hand = settings.discovery.is_some() && transport.is_none();
         let config = NodeConfig {
             name,
             http,
@@ -278,10 +350,10 @@ impl NodeBuilder {
         };
         let core = larder_core::Node::new(config, membership.members().borrow().clone())?;
         core.identity().name_cluster(self.cluster);
-        if let Some(journal) = journal {
-            core.set_records(journal, membership.is_fixed())?;
+        if let Some(journal) = &journal {
+            core.set_records(journal.clone(), membership.is_fixed())?;
         }
-        if knows_all_holders {
+        if is_first_start {
             core.vouch_for_locks();
         }
         let service: Arc<dyn LockService> = match (locks, seed) {
@@ -297,17 +369,92 @@ impl NodeBuilder {
         core.lock_loads_with(service.clone());
         let locks = Locks::at(core.name().clone(), service, clock);
         let mut tasks = JoinSet::new();
-        #[cfg(feature = "journal")]
+        #[cfg(feature = "origin-journal")]
         if let Some(journal) = self.clock_journal {
             crate::clock_reservation::restore_clock(&core, &journal, membership.is_fixed());
             tasks.spawn(crate::clock_reservation::renew_reservation(core.clone(), journal));
         }
-        tasks.spawn(core.clone().keep_records());
-        tasks.spawn(core.clone().follow(membership));
-        tasks.spawn(core.clone().claim_slots());
         tasks.spawn(sweep(core.clone()));
-        Ok(Node { core, locks, draining: watch::Sender::new(false), _tasks: tasks })
+
+        let endpoint = PeerEndpoint::new(core.service(Protocol::Grpc), core.identity().clone());
+        let (members, registration, gossip_address) =
+            (membership.members(), source.registration, source.gossip_address);
+        let (mut startup_tasks, mut listener, mut member_tasks) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
+        if !matches!(served_by, ServedBy::Nobody) {
+            startup_tasks.spawn(expect_groups(core.expect_groups(), core.name().to_string(), members.clone()));
+        }
+        let setup = match served_by {
+            ServedBy::Nobody => is_wired_by_hand.then_some(PeerSetup::Manual),
+            ServedBy::Listener(socket) => {
+                listener.spawn(endpoint.serve(socket));
+                Some(PeerSetup::Listener)
+            }
+            ServedBy::Program { is_deferred } => {
+                if is_deferred {
+                    startup_tasks.spawn(serve_once_mounted(core.clone(), source.clone(), endpoint.clone()));
+                }
+                Some(PeerSetup::Mounted)
+            }
+        };
+        if let Some(setup) = setup {
+            startup_tasks
+                .spawn(ReachabilityCheck { core: core.clone(), endpoint: endpoint.clone(), registration, setup }.run());
+        }
+        member_tasks.spawn(core.clone().keep_records());
+        member_tasks.spawn(core.clone().follow(membership));
+        member_tasks.spawn(core.clone().claim_slots());
+
+        let budget =
+            DrainBudget::new(settings.drain_timeout, registration != Registration::External, journal.is_some());
+        let supervisor = Supervisor {
+            core: core.clone(),
+            source,
+            endpoint: endpoint.clone(),
+            journal,
+            budget,
+            startup_tasks,
+            listener,
+            member_tasks,
+        };
+        let ((draining, draining_rx), (running_tx, running)) = (watch::channel(false), watch::channel(()));
+        tasks.spawn(supervisor.run(draining_rx, running_tx));
+        Ok(Node {
+            core,
+            locks,
+            draining,
+            running,
+            members,
+            endpoint: OwnedEndpoint(endpoint),
+            is_mounted: setup == Some(PeerSetup::Mounted),
+            listen_address: None,
+            gossip_address,
+            _tasks: tasks,
+        })
     }
+}
+
+/// Who answers the peers of a starting node.
+enum ServedBy {
+    /// The node is alone, or its program announces it and serves its peers.
+    Nobody,
+    Listener(TcpListener),
+    /// The program mounts the peer service. If `is_deferred`, the node stays a joining member until then.
+    Program {
+        is_deferred: bool,
+    },
+}
+
+/// Closes the endpoint when the node is dropped.
+struct OwnedEndpoint(PeerEndpoint);
+
+impl Drop for OwnedEndpoint {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+fn invalid(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Invalid, message.into())
 }
 
 #[expect(clippy::disallowed_methods, reason = "seeds the node's random number generator")]
@@ -317,11 +464,10 @@ fn random_seed() -> u64 {
 
 /// Returns a cryptographically secure generator for lock tokens.
 fn secure_token_generator() -> impl Fn() -> Result<u128, Error> + Send + Sync {
-    let random = SystemRandom::new();
-    move || {
+    || {
         let mut bits = [0; 16];
         let rng_error = |_| Error::new(ErrorKind::Draining, "the system's random number generator failed: try again");
-        random.fill(&mut bits).map_err(rng_error)?;
+        getrandom::fill(&mut bits).map_err(rng_error)?;
         Ok(u128::from_ne_bytes(bits))
     }
 }

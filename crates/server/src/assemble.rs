@@ -8,7 +8,6 @@ use std::{
     path::Path,
     pin::pin,
     sync::Arc,
-    time::Duration,
 };
 
 use larder::{
@@ -16,10 +15,11 @@ use larder::{
     cluster::{
         Consul, ConsulConfig, ConsulScope, Etcd, EtcdConfig, Static, TlsFiles,
         dns::{Dns, DnsConfig},
-        gossip::{Gossip, GossipConfig},
+        gossip::{Gossip, GossipConfig, best_address},
         locks::{ConsulLocks, EtcdLocks, RedisConfig as LocksConfig, RedisLocks},
     },
-    core::{LockService, Locks, MemberState, changes::ChangeFeed},
+    core::{LockService, Locks, changes::ChangeFeed},
+    lifecycle::{DrainBudget, join},
     origin::{
         behind::Behind,
         journal::{self, Journal, JournalConfig},
@@ -38,14 +38,11 @@ use crate::{
     config::{self, ClusterConfig, Config, DATA_DIR, Discovery, LockBackend, Transport, WriteMode},
     http::{Api, ApiConfig, HttpLimits},
     lock_note::{ExpiryRecordingLocks, LockExpiryFile},
-    reachability,
     reload::Reload,
 };
 
 mod origins;
 mod run;
-
-use run::DrainBudget;
 
 pub(crate) use origins::missing_resource;
 pub use origins::{Origin, origin};
@@ -298,28 +295,6 @@ async fn assemble_parts(
     }))
 }
 
-/// Announces that this node is joining, then starts it. On failure, or if `stop` completes first, the node leaves
-/// within `leave_time_max`. Otherwise peers would wait until its lease expired or they detected its failure.
-async fn join<T>(
-    membership: &dyn Membership,
-    leave_time_max: Duration,
-    start: impl Future<Output = Result<T, larder::Error>>,
-    stop: impl Future<Output = ()>,
-) -> Result<Option<T>, larder::Error> {
-    let joined = async {
-        membership.announce(MemberState::Joining).await?;
-        start.await.map(Some)
-    };
-    let joined = tokio::select! {
-        joined = joined => joined,
-        () = stop => Ok(None),
-    };
-    if !matches!(joined, Ok(Some(_))) && timeout(leave_time_max, membership.leave()).await.is_err() {
-        tracing::warn!("timed out notifying peers that this node will not join");
-    }
-    joined
-}
-
 /// Opens each group's origin and wraps its loader with `wrap_loader`.
 async fn open_origins(
     config: &Config,
@@ -494,7 +469,7 @@ async fn resolve_advertised(host: &str, bound: SocketAddr) -> Result<SocketAddr,
     let not_found =
         |reason: &str| Failure::failed(format!("can't look up {host}: {reason}; set node.advertise to an IP address"));
     let found = lookup_host(host).await.map_err(|error| not_found(&error.to_string()))?;
-    reachability::best_address(bound, found).ok_or_else(|| not_found("it has no address"))
+    best_address(bound, found).ok_or_else(|| not_found("it has no address"))
 }
 
 #[expect(clippy::disallowed_methods, reason = "seeds the daemon's random number generator")]
@@ -527,56 +502,4 @@ fn http_member(config: &config::MemberConfig) -> Member {
     let address = config.address.as_str();
     let http = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
     Member { http: http.into(), ..Member::new(config.name.as_str(), address) }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::future::ready;
-
-    use futures_util::future::BoxFuture;
-    use larder::{ErrorKind, Members};
-    use parking_lot::Mutex;
-
-    use super::*;
-
-    /// A membership that records this node's announcements.
-    #[derive(Default)]
-    struct FakeMembership {
-        events: Mutex<Vec<&'static str>>,
-        is_unreachable: bool,
-    }
-
-    impl Membership for FakeMembership {
-        fn members(&self) -> watch::Receiver<Members> {
-            watch::channel(Members::default()).1
-        }
-
-        fn announce(&self, _: MemberState) -> BoxFuture<'_, Result<(), larder::Error>> {
-            self.events.lock().push("joins");
-            if self.is_unreachable { Box::pin(pending()) } else { Box::pin(ready(Ok(()))) }
-        }
-
-        fn leave(&self) -> BoxFuture<'_, ()> {
-            self.events.lock().push("leaves");
-            if self.is_unreachable { Box::pin(pending()) } else { Box::pin(ready(())) }
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn node_leaves_if_startup_fails_or_is_cancelled() {
-        let second = Duration::from_secs(1);
-        let registry = FakeMembership::default();
-        let failed = async { Err::<(), _>(larder::Error::new(ErrorKind::Invalid, "no such thing")) };
-        assert!(join(&registry, second, failed, pending()).await.is_err());
-        assert_eq!(registry.events.lock().split_off(0), ["joins", "leaves"]);
-        assert_eq!(join(&registry, second, async { Ok(()) }, pending()).await.unwrap(), Some(()));
-        assert_eq!(registry.events.lock().split_off(0), ["joins"]);
-
-        let registry = FakeMembership { is_unreachable: true, ..FakeMembership::default() };
-        let stop = tokio::time::sleep(second);
-        let started = tokio::time::Instant::now();
-        assert_eq!(join(&registry, second, async { Ok(()) }, stop).await.unwrap(), None);
-        assert_eq!(registry.events.lock().split_off(0), ["joins", "leaves"]);
-        assert_eq!(started.elapsed(), 2 * second, "leaving should time out when the registry is unreachable");
-    }
 }

@@ -36,6 +36,7 @@ use self::{
     thread::GossipThread,
 };
 
+mod address;
 mod cipher;
 mod metadata;
 mod replay_window;
@@ -47,6 +48,7 @@ mod socket;
 mod tests;
 mod thread;
 
+pub use address::best_address;
 pub use cipher::KEY_LEN;
 
 /// How often each node exchanges state with three peers.
@@ -289,6 +291,23 @@ impl Gossip {
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.shared.id.gossip_address
+    }
+
+    /// Returns whether this node has heard of a peer that is starting and is not in the member list yet.
+    #[must_use]
+    pub fn has_starting_peers(&self) -> bool {
+        self.shared.roster.lock().0.has_starting_peers()
+    }
+
+    /// Returns a future that completes once this membership has been dropped and its
+    /// [thread](Self::start_on_own_thread) has closed the socket. Without a thread it completes at once.
+    pub fn thread_ended(&self) -> impl Future<Output = ()> + Send + use<> {
+        let ended = self.thread.as_ref().map(GossipThread::ended);
+        async move {
+            if let Some(ended) = ended {
+                ended.await;
+            }
+        }
     }
 
     /// Runs `work` on the gossip runtime. On the caller's runtime, a task could be granted a gossip lock while queued

@@ -189,6 +189,17 @@ impl Roster {
         })
     }
 
+    /// Returns whether a peer is gossiping but is not listed yet, because it has not announced itself or its heartbeat
+    /// has not advanced.
+    pub(super) fn has_starting_peers(&self) -> bool {
+        let is_starting = |other: &PeerStatus| match other.announcement {
+            Announcement::Member(..) => matches!(other.liveness, PeerLiveness::Unconfirmed),
+            Announcement::Unknown => true,
+            Announcement::Left => false,
+        };
+        self.peers.values().any(|other| other.silent_for < SILENCE_MAX && is_starting(other))
+    }
+
     /// Returns whether this node may use its name.
     ///
     /// An entry with this node's own address is left over from before a restart. If two nodes have announced the name,

@@ -17,7 +17,10 @@ use std::{
 
 use tokio::{
     runtime::{Builder, Handle},
-    sync::oneshot::{self, Sender},
+    sync::{
+        oneshot::{self, Sender},
+        watch,
+    },
     task::{AbortHandle, JoinError},
     time::{Instant, interval, timeout},
 };
@@ -33,6 +36,8 @@ const PULSES_PER_TIMEOUT: u32 = 10;
 pub(super) struct GossipThread {
     runtime: Handle,
     _shutdown: Sender<Infallible>,
+    /// Closes once the thread has dropped its runtime, and with it the socket.
+    running: watch::Receiver<()>,
 }
 
 impl GossipThread {
@@ -50,7 +55,11 @@ impl GossipThread {
             }
             Err(error) => drop(handle_tx.send(Err(error))),
         };
-        thread::Builder::new().name("gossip".to_owned()).spawn(work)?;
+        let (running_tx, running) = watch::channel(());
+        thread::Builder::new().name("gossip".to_owned()).spawn(move || {
+            work();
+            drop(running_tx);
+        })?;
         let runtime = handle_rx.await.map_err(io::Error::other)??;
         tokio::spawn(async move {
             let mut beats = interval(hung_after / PULSES_PER_TIMEOUT);
@@ -58,7 +67,14 @@ impl GossipThread {
                 beats.tick().await;
             }
         });
-        Ok(Self { runtime, _shutdown: shutdown_tx })
+        Ok(Self { runtime, _shutdown: shutdown_tx, running })
+    }
+
+    /// Returns a future that completes once the thread has ended.
+    pub(super) fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut running = self.running.clone();
+        // Nothing is ever sent, so this returns only when the channel closes.
+        async move { drop(running.changed().await) }
     }
 
     /// Runs `work`, and any tasks it spawns, on the gossip thread. Dropping the future aborts `work`.

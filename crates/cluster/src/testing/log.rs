@@ -10,25 +10,27 @@ use tracing::{
 };
 
 /// Captures the current thread's log messages until dropped.
-pub(crate) struct LogCapture {
+pub struct LogCapture {
     lines: watch::Sender<Vec<String>>,
     _guard: tracing::subscriber::DefaultGuard,
 }
 
 impl LogCapture {
-    pub(crate) fn start() -> Self {
+    /// Starts capturing messages of level `INFO` and above.
+    #[must_use]
+    pub fn start() -> Self {
         let lines = watch::Sender::new(Vec::new());
         Self { _guard: tracing::subscriber::set_default(CapturingSubscriber(lines.clone())), lines }
     }
 
     /// Waits until a line that contains the given text has been logged.
-    pub(crate) async fn wait_for(&self, text: &str) {
+    pub async fn wait_for(&self, text: &str) {
         let mut lines = self.lines.subscribe();
         lines.wait_for(|lines| lines.iter().any(|line| line.contains(text))).await.unwrap();
     }
 
     /// Returns the number of logged lines that contain the given text.
-    pub(crate) fn count(&self, text: &str) -> usize {
+    pub fn count(&self, text: &str) -> usize {
         self.lines.borrow().iter().filter(|line| line.contains(text)).count()
     }
 }

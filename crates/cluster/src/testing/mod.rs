@@ -15,7 +15,6 @@ mod clock;
 mod consul;
 #[cfg(feature = "etcd")]
 mod etcd;
-#[cfg(test)]
 mod log;
 mod process;
 #[cfg(feature = "registry")]
@@ -30,8 +29,7 @@ pub use clock::BootClock;
 pub use consul::ConsulServer;
 #[cfg(feature = "etcd")]
 pub use etcd::EtcdServer;
-#[cfg(test)]
-pub(crate) use log::LogCapture;
+pub use log::LogCapture;
 pub use process::Server;
 #[cfg(feature = "registry")]
 pub use proxy::Proxy;

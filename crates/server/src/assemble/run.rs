@@ -7,7 +7,12 @@ use std::{
     time::Duration,
 };
 
-use larder::{Membership, core::MemberState, peer::grpc};
+use larder::{
+    Membership,
+    core::MemberState,
+    lifecycle::{LAST_STEP_TIME_MIN, announce, hand_over, leave},
+    peer::grpc,
+};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -16,33 +21,6 @@ use tokio::{
 
 use super::Daemon;
 use crate::http::{self, Operations};
-
-/// The minimum time allowed for leaving the cluster and for closing the journal, even if the drain timeout has passed.
-/// Both normally take milliseconds, while skipping them costs peers seconds.
-const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
-
-/// How the drain timeout is divided among the shutdown steps. Unused time carries over to later steps.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct DrainBudget {
-    /// `node.drain_timeout`. Time not allotted below goes to in-flight requests.
-    total: Duration,
-    /// Time for flushing write-behind records: half at the start of the drain and half at the end.
-    flush: Duration,
-    /// Time for handing slots over to their new owners.
-    hand_over: Duration,
-    /// Time for leaving the cluster and finishing admin requests.
-    leave: Duration,
-}
-
-impl DrainBudget {
-    /// Divides `total` among the steps that apply to this node.
-    pub(super) fn new(total: Duration, is_registered: bool, writes_behind: bool) -> Self {
-        let part = |applies: bool, divisor: u32| if applies { total / divisor } else { Duration::ZERO };
-        // A node that does not register itself cannot announce that it is draining, so it skips these steps.
-        let (hand_over, leave) = (part(is_registered, 2), part(is_registered, 10));
-        Self { total, flush: part(writes_behind, 4), hand_over, leave }
-    }
-}
 
 impl Daemon {
     /// Announces the node as serving and runs until `shutdown` completes or an operator requests a drain.
@@ -120,15 +98,7 @@ impl Daemon {
                 if let Some(behind) = &behind {
                     behind.flush_all(budget.flush / 2).await;
                 }
-                let handed_over = async {
-                    node.core().handed_over().await;
-                    // Unflushed records reach a slot's new owner shortly after the slot itself.
-                    let now = Instant::now();
-                    node.core().drain_records(now, now + budget.hand_over).await;
-                };
-                if timeout(budget.hand_over, handed_over).await.is_err() && !budget.hand_over.is_zero() {
-                    tracing::warn!("the other nodes did not take over all slots in time: they will reload those keys");
-                }
+                hand_over(node.core(), budget.hand_over, Instant::now()).await;
                 let until = until(budget.leave + budget.flush / 2);
                 closing.send_replace(Some(until));
                 until
@@ -144,9 +114,7 @@ impl Daemon {
                 never = states => match never {},
             };
             let until = last_step_until(budget.flush / 2);
-            if timeout_at(until, membership.leave()).await.is_err() {
-                tracing::warn!("timed out notifying peers that this node is leaving: they will detect it as failed");
-            }
+            leave(&*membership, until).await;
             ending.send_replace(Some(until));
             cut_off
         };
@@ -187,16 +155,11 @@ async fn wait_for_deadline(mut ending: watch::Receiver<Option<Instant>>) -> Inst
 
 /// Announces the node as serving, and then as draining once the drain starts.
 async fn announce_states(membership: &dyn Membership, drain_started: impl Future<Output = ()>) -> Infallible {
-    let announce = async |state| {
-        if let Err(error) = membership.announce(state).await {
-            tracing::error!(%state, %error, "failed to announce this node's state to its peers");
-        }
-    };
     tokio::pin!(drain_started);
     tokio::select! {
-        () = async { announce(MemberState::Serving).await; pending().await } => {}
+        () = async { announce(membership, MemberState::Serving).await; pending().await } => {}
         () = &mut drain_started => {}
     }
-    announce(MemberState::Draining).await;
+    announce(membership, MemberState::Draining).await;
     pending().await
 }

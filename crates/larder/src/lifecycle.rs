@@ -1,0 +1,145 @@
+//! The steps of joining and leaving a cluster that [`Node`](crate::Node) shares with the daemon, which has listeners and
+//! a journal of its own to stop in between.
+
+use std::time::Duration;
+
+use larder_core::{Error, MemberState, Membership};
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// The minimum time allowed for leaving the cluster and for closing the journal, even if the drain timeout has passed.
+/// Both normally take milliseconds, while skipping them costs peers seconds.
+pub const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
+
+/// How the drain timeout is divided among the shutdown steps. Unused time carries over to later steps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct DrainBudget {
+    /// The drain timeout. Time not allotted below goes to in-flight requests.
+    pub total: Duration,
+    /// Time for flushing write-behind records: half at the start of the drain and half at the end.
+    pub flush: Duration,
+    /// Time for handing slots over to their new owners.
+    pub hand_over: Duration,
+    /// Time for leaving the cluster and finishing admin requests.
+    pub leave: Duration,
+}
+
+impl DrainBudget {
+    /// Divides `total` among the steps that apply to this node.
+    #[must_use]
+    pub fn new(total: Duration, is_registered: bool, writes_behind: bool) -> Self {
+        let part = |applies: bool, divisor: u32| if applies { total / divisor } else { Duration::ZERO };
+        // A node that does not register itself cannot announce that it is draining, so it skips these steps.
+        let (hand_over, leave) = (part(is_registered, 2), part(is_registered, 10));
+        Self { total, flush: part(writes_behind, 4), hand_over, leave }
+    }
+}
+
+/// Announces that this node is joining, then starts it. On failure, or if `stop` completes first, the node leaves
+/// within `leave_time_max`. Otherwise peers would wait until its lease expired or they detected its failure.
+///
+/// # Errors
+///
+/// The error of the announcement or of `start`.
+pub async fn join<T>(
+    membership: &dyn Membership,
+    leave_time_max: Duration,
+    start: impl Future<Output = Result<T, Error>>,
+    stop: impl Future<Output = ()>,
+) -> Result<Option<T>, Error> {
+    let joined = async {
+        membership.announce(MemberState::Joining).await?;
+        start.await.map(Some)
+    };
+    let joined = tokio::select! {
+        joined = joined => joined,
+        () = stop => Ok(None),
+    };
+    if !matches!(joined, Ok(Some(_))) && timeout(leave_time_max, membership.leave()).await.is_err() {
+        tracing::warn!("timed out notifying peers that this node will not join");
+    }
+    joined
+}
+
+/// Announces this node's state and logs a failure. Waits for as long as the registry is unreachable.
+pub async fn announce(membership: &dyn Membership, state: MemberState) {
+    if let Err(error) = membership.announce(state).await {
+        tracing::error!(%state, %error, "failed to announce this node's state to its peers");
+    }
+}
+
+/// Waits for at most `within` until peers have taken over the slots, entries and records of a draining node (H3). The
+/// node starts no flush after `flushed_by`.
+pub async fn hand_over(node: &larder_core::Node, within: Duration, flushed_by: Instant) {
+    let handed_over = async {
+        node.handed_over().await;
+        // Unflushed records reach a slot's new owner shortly after the slot itself.
+        let now = Instant::now();
+        node.drain_records(flushed_by.max(now), now + within).await;
+    };
+    if timeout(within, handed_over).await.is_err() && !within.is_zero() {
+        tracing::warn!("the other nodes did not take over all slots in time: they will reload those keys");
+    }
+}
+
+/// Removes this node from the member list, and gives up at `until`.
+pub async fn leave(membership: &dyn Membership, until: Instant) {
+    if timeout_at(until, membership.leave()).await.is_err() {
+        tracing::warn!("timed out notifying peers that this node is leaving: they will detect it as failed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        future::{pending, ready},
+        sync::Mutex,
+    };
+
+    use futures_util::future::BoxFuture;
+    use larder_core::{ErrorKind, Members};
+    use tokio::sync::watch;
+
+    use super::*;
+
+    /// A membership that records this node's announcements.
+    #[derive(Default)]
+    struct FakeMembership {
+        events: Mutex<Vec<&'static str>>,
+        is_unreachable: bool,
+    }
+
+    impl Membership for FakeMembership {
+        fn members(&self) -> watch::Receiver<Members> {
+            watch::channel(Members::default()).1
+        }
+
+        fn announce(&self, _: MemberState) -> BoxFuture<'_, Result<(), Error>> {
+            self.events.lock().unwrap().push("joins");
+            if self.is_unreachable { Box::pin(pending()) } else { Box::pin(ready(Ok(()))) }
+        }
+
+        fn leave(&self) -> BoxFuture<'_, ()> {
+            self.events.lock().unwrap().push("leaves");
+            if self.is_unreachable { Box::pin(pending()) } else { Box::pin(ready(())) }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_leaves_if_startup_fails_or_is_cancelled() {
+        let second = Duration::from_secs(1);
+        let registry = FakeMembership::default();
+        let failed = async { Err::<(), _>(Error::new(ErrorKind::Invalid, "no such thing")) };
+        assert!(join(&registry, second, failed, pending()).await.is_err());
+        assert_eq!(registry.events.lock().unwrap().split_off(0), ["joins", "leaves"]);
+        assert_eq!(join(&registry, second, async { Ok(()) }, pending()).await.unwrap(), Some(()));
+        assert_eq!(registry.events.lock().unwrap().split_off(0), ["joins"]);
+
+        let registry = FakeMembership { is_unreachable: true, ..FakeMembership::default() };
+        let stop = tokio::time::sleep(second);
+        let started = tokio::time::Instant::now();
+        assert_eq!(join(&registry, second, async { Ok(()) }, stop).await.unwrap(), None);
+        assert_eq!(registry.events.lock().unwrap().split_off(0), ["joins", "leaves"]);
+        assert_eq!(started.elapsed(), 2 * second, "leaving should time out when the registry is unreachable");
+    }
+}

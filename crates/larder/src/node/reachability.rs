@@ -1,0 +1,128 @@
+//! Logs why peers can't call a node. Without the log, such a cluster only loads more keys than it should.
+
+use std::time::Duration;
+
+use larder_core::{MemberState, Node};
+use larder_peer::grpc::{GrpcTransport, PeerEndpoint};
+use tokio::time::{Instant, sleep};
+
+use super::discovery::Registration;
+
+/// How long a problem must last before it is logged. A program needs a moment to start its server, and peers call a
+/// new member within a second.
+const GRACE: Duration = Duration::from_secs(3);
+
+/// How often a node checks itself at first. A mounted service announces the node once it has been called, so this
+/// delays the start.
+const FIRST_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How often a node checks itself after that. Each check may open a connection.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often the warning is repeated.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The part of a node that checks whether peers can call it.
+pub(super) struct ReachabilityCheck {
+    pub(super) core: Node,
+    pub(super) endpoint: PeerEndpoint,
+    pub(super) registration: Registration,
+    pub(super) setup: PeerSetup,
+}
+
+/// Who serves a node's peers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PeerSetup {
+    Listener,
+    Mounted,
+    /// The program has given only a membership, so it has to announce and serve the node.
+    Manual,
+}
+
+enum Reachability {
+    Proven,
+    /// Nothing is wrong so far, but there has been no peer to prove it.
+    Untested,
+    Doubtful(String),
+}
+
+impl ReachabilityCheck {
+    /// Checks the node until it is known to be reachable.
+    pub(super) async fn run(self) {
+        let started = Instant::now();
+        let (mut warn_at, mut has_warned) = (started + GRACE, false);
+        if self.setup == PeerSetup::Manual {
+            sleep(GRACE).await;
+        }
+        loop {
+            match self.check().await {
+                Reachability::Proven if has_warned => return tracing::info!("this node can now be reached"),
+                Reachability::Proven => return,
+                Reachability::Untested => warn_at = Instant::now() + GRACE,
+                Reachability::Doubtful(problem) if Instant::now() >= warn_at => {
+                    tracing::warn!(node = %self.core.name(), "{problem}");
+                    (warn_at, has_warned) = (Instant::now() + REPEAT_INTERVAL, true);
+                }
+                Reachability::Doubtful(_) => {}
+            }
+            let is_mounting = started.elapsed() < GRACE && !self.endpoint.was_called();
+            sleep(if is_mounting { FIRST_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
+        }
+    }
+
+    async fn check(&self) -> Reachability {
+        let Self { core, endpoint, registration, setup } = self;
+        let view = core.view();
+        let me = view.members().position(core.name()).map(|index| &view.members()[index]);
+        let has_peers = view.peers().next().is_some();
+        if *setup == PeerSetup::Manual {
+            let is_announced = me.is_some_and(|me| me.state != MemberState::Joining);
+            if !is_announced && *registration != Registration::External {
+                return Reachability::Doubtful(
+                    "this node has not been announced as serving, so it owns no keys: .membership(...) alone neither \
+                     announces a node nor answers its peers; also call .listen(address)"
+                        .into(),
+                );
+            }
+            // A node that is not on a fixed list is a client of the cluster.
+            if me.is_none() || !has_peers {
+                return Reachability::Untested;
+            }
+        }
+        if endpoint.was_called_by_peer() {
+            return Reachability::Proven;
+        }
+        let Some(me) = me else {
+            return Reachability::Doubtful(
+                "this node is not in the member list, so it owns no keys: check .name(...) against the list".into(),
+            );
+        };
+        let address = &me.address;
+        if !endpoint.was_called()
+            && let Err(error) = GrpcTransport::check_address(core.identity(), me).await
+        {
+            let advice = match setup {
+                PeerSetup::Listener => "check that this address leads to the one in .listen(...), and .advertise(...)",
+                PeerSetup::Mounted => {
+                    "mount node.peer_service() in the server at this address, which must accept HTTP/2 without TLS, or \
+                     correct .advertise(...)"
+                }
+                PeerSetup::Manual => {
+                    "call .listen(address), or mount node.peer_service() in the server at this address"
+                }
+            };
+            return Reachability::Doubtful(format!("peers can't call this node at {address} ({error}): {advice}"));
+        }
+        // Peers call a node that joins their list, but not one that was on it all along.
+        if *registration == Registration::External || *setup == PeerSetup::Manual {
+            Reachability::Proven
+        } else if has_peers {
+            Reachability::Doubtful(format!(
+                "no peer has called this node, although it reaches itself at {address}: check that other machines can \
+                 connect there, or call .advertise(host)"
+            ))
+        } else {
+            Reachability::Untested
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Shuts a node down within its drain timeout (H3).
+
+use std::{future::pending, sync::Arc};
+
+use larder_core::{MemberState, behind::Records};
+use larder_peer::grpc::PeerEndpoint;
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, timeout, timeout_at},
+};
+
+use super::{Node, discovery::MemberSource};
+use crate::lifecycle::{DrainBudget, LAST_STEP_TIME_MIN, announce, hand_over, leave};
+
+impl Node {
+    /// Leaves the cluster without losing what this node holds, within the
+    /// [drain timeout](super::NodeBuilder::drain_timeout).
+    ///
+    /// The node announces that it is draining, flushes its write-behind groups, hands its entries and locks over to the
+    /// other members, answers the pending requests of its peers, and leaves. Its ports are then free. The log reports
+    /// any step that ran out of time.
+    ///
+    /// Every call waits for the same shutdown, which continues if the caller stops waiting. Close the node's journal
+    /// afterwards, if it has one.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
+    /// let node = std::sync::Arc::new(larder::Node::builder().start().await?);
+    /// node.shutdown().await;
+    /// assert!(*node.draining().borrow());
+    /// # Ok(()) }
+    /// ```
+    pub async fn shutdown(&self) {
+        self.draining.send_replace(true);
+        // Nothing is ever sent, so this returns when the channel closes.
+        drop(self.running.clone().changed().await);
+    }
+}
+
+/// Owns the parts of a node that a shutdown stops. Dropping it aborts them.
+pub(super) struct Supervisor {
+    pub(super) core: larder_core::Node,
+    pub(super) source: MemberSource,
+    pub(super) endpoint: PeerEndpoint,
+    pub(super) journal: Option<Arc<dyn Records>>,
+    pub(super) budget: DrainBudget,
+    /// The tasks that complete the start. They end before the drain begins.
+    pub(super) startup_tasks: JoinSet<()>,
+    /// The node's listener, if it has one.
+    pub(super) listener: JoinSet<()>,
+    /// The tasks that keep the node in the cluster. They end after it has left.
+    pub(super) member_tasks: JoinSet<()>,
+}
+
+impl Supervisor {
+    /// Waits for `draining`, shuts the node down, and then drops `_running`.
+    pub(super) async fn run(self, mut draining: watch::Receiver<bool>, _running: watch::Sender<()>) {
+        if draining.wait_for(|is_draining| *is_draining).await.is_err() {
+            return;
+        }
+        let Self { core, source, endpoint, journal, budget, mut startup_tasks, mut listener, mut member_tasks } = self;
+        let end = Instant::now() + budget.total;
+        let last_step_until = |until: Instant| until.max(Instant::now() + LAST_STEP_TIME_MIN);
+        startup_tasks.shutdown().await;
+        let announced = async {
+            announce(&*source.membership, MemberState::Draining).await;
+            // Tell the peers now instead of in the next round of gossip.
+            source.membership.look().await;
+            pending::<()>().await;
+        };
+        let drained = async {
+            if let Some(journal) = &journal {
+                // Flushing continues without the write delay until the end.
+                let _in_time = timeout(budget.flush / 2, journal.drain(end)).await;
+            }
+            hand_over(&core, budget.hand_over, end).await;
+            endpoint.close();
+            let answered = async { tokio::join!(listener.join_next(), endpoint.wait_until_idle()) };
+            if timeout_at(end - budget.leave - budget.flush / 2, answered).await.is_err() {
+                tracing::warn!("not all requests of peers were answered in time");
+            }
+        };
+        // An announcement blocks while the registry is unreachable, so cancel it when serving ends.
+        tokio::select! {
+            biased;
+            () = announced => {}
+            () = drained => {}
+        }
+        listener.shutdown().await;
+        leave(&*source.membership, last_step_until(end - budget.flush / 2)).await;
+        if let Some(journal) = &journal {
+            let unflushed = journal.drain(end).await;
+            if unflushed > 0 {
+                tracing::warn!(
+                    keys = unflushed,
+                    "not all writes reached their origins in time: the journal keeps them"
+                );
+            }
+        }
+        member_tasks.shutdown().await;
+        let closed = source.closed.clone();
+        drop(source);
+        if timeout_at(last_step_until(end), closed).await.is_err() {
+            tracing::warn!("the gossip socket was not closed in time");
+        }
+    }
+}

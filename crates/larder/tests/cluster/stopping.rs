@@ -1,0 +1,103 @@
+//! Nodes shut down, restart and are dropped.
+
+use std::{future::pending, sync::atomic::AtomicBool};
+
+use larder::{
+    ErrorKind, SystemClock,
+    origin::{behind::Behind, journal::JournalConfig},
+    store_fn,
+};
+use tokio::{net::UdpSocket, sync::watch};
+
+use super::*;
+
+#[tokio::test]
+async fn shutdown_may_be_called_twice_and_frees_the_ports() {
+    let node = gossiping("a", None).start().await.unwrap();
+    in_time(async { tokio::join!(node.shutdown(), node.shutdown()) }).await;
+    UdpSocket::bind(node.gossip_address().unwrap()).await.unwrap();
+    TcpListener::bind(node.listen_address().unwrap()).await.unwrap();
+    in_time(node.shutdown()).await;
+    assert_eq!(node.ready().await.unwrap_err().kind(), ErrorKind::Draining);
+}
+
+#[tokio::test]
+async fn dropping_a_node_frees_its_ports() {
+    let node = gossiping("a", None).start().await.unwrap();
+    let (tcp, udp) = (node.listen_address().unwrap(), node.gossip_address().unwrap());
+    // A group may outlive its node.
+    let _group = node.plain_group("plain").open().unwrap();
+    drop(node);
+    std::net::TcpListener::bind(tcp).unwrap();
+    wait_until(|| std::net::UdpSocket::bind(udp).is_ok()).await;
+}
+
+#[tokio::test]
+async fn shutdown_flushes_writes_and_does_not_wait_for_a_hung_origin() {
+    for is_hung in [false, true] {
+        let (dir, flushed) = (tempfile::tempdir().unwrap(), Arc::new(AtomicUsize::new(0)));
+        let behind = Behind::open(dir.path(), JournalConfig::default(), SystemClock).await.unwrap();
+        let drain_timeout = if is_hung { Duration::from_millis(100) } else { TEST_TIMEOUT };
+        let node = Node::builder().journal(behind.clone()).drain_timeout(drain_timeout).start().await.unwrap();
+        let count = flushed.clone();
+        let store = store_fn(move |_| {
+            let count = count.clone();
+            async move {
+                if is_hung {
+                    pending::<()>().await;
+                }
+                count.fetch_add(1, Ordering::Relaxed);
+                Ok(())
+            }
+        });
+        let loader = loader_fn(async |_| Ok::<Option<String>, Infallible>(None));
+        let group = node.group("rows", loader).write_behind(store, 10 * TEST_TIMEOUT).open().unwrap();
+        put_all(&group).await;
+        in_time(node.shutdown()).await;
+        assert_eq!(flushed.load(Ordering::Relaxed), if is_hung { 0 } else { KEYS });
+    }
+}
+
+/// Each node opens its group only after it has claimed its slots and a peer's request has had time to arrive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolling_restart_under_load_fails_no_request_and_loses_no_value() {
+    let start = async |name: &str, seed: Option<&Node>| {
+        let node = gossiping(name, seed).drain_timeout(TEST_TIMEOUT).start().await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+        let group = node.plain_group("plain").open().unwrap();
+        (node, group)
+    };
+    let a = start("a", None).await;
+    let b = start("b", Some(&a.0)).await;
+    put_all(&a.1).await;
+
+    // The client uses the node that is not restarting.
+    let (entry, is_done) = (watch::Sender::new(a.1.clone()), AtomicBool::new(false));
+    let rounds = watch::Sender::new(0_u32);
+    let client = async {
+        while !is_done.load(Ordering::Relaxed) {
+            let (group, value) = (entry.borrow().clone(), rounds.borrow().to_string());
+            let rewrite = async |key: String| {
+                group.put(format!("w{key}"), value.clone()).await.unwrap();
+                assert_eq!(group.get(format!("w{key}")).await.unwrap().as_deref(), Some(value.as_bytes()));
+            };
+            tokio::join!(get_all(&group), join_all(keys().map(rewrite)));
+            rounds.send_modify(|rounds| *rounds += 1);
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let restarts = async {
+        let (mut staying, mut restarting) = (a, b);
+        for name in ["b", "a"] {
+            entry.send_replace(staying.1.clone());
+            rounds.subscribe().changed().await.unwrap();
+            restarting.0.shutdown().await;
+            let restarted = start(name, Some(&staying.0)).await;
+            (staying, restarting) = (restarted, staying);
+        }
+        is_done.store(true, Ordering::Relaxed);
+        (staying, restarting)
+    };
+    let ((), (a, b)) = in_time(Box::pin(async { tokio::join!(client, restarts) })).await;
+    tokio::join!(get_all(&a.1), get_all(&b.1));
+}
