@@ -69,10 +69,18 @@ async fn metrics_are_served_in_both_formats_and_without_a_server() {
 }
 
 #[tokio::test]
-async fn node_that_was_dropped_is_not_ready() {
-    let node = Node::builder().start().await.unwrap();
-    let server = Server::start(node.router()).await;
-    assert_eq!(server.send("GET /readyz").await.status, 200);
-    drop(node);
-    assert_eq!([server.send("GET /readyz").await.status, server.send("GET /healthz").await.status], [503, 200]);
+async fn node_that_was_shut_down_or_dropped_is_not_ready() {
+    for is_dropped in [false, true] {
+        let node = Node::builder().start().await.unwrap();
+        let server = Server::start(node.router()).await;
+        assert_eq!(server.send("GET /readyz").await.status, 200);
+        if is_dropped {
+            drop(node);
+        } else {
+            node.shutdown().await;
+        }
+        let ready = server.send("GET /readyz").await;
+        assert!(ready.status == 503 && ready.body.contains("draining"), "{ready:?}");
+        assert_eq!(server.send("GET /healthz").await.status, 200);
+    }
 }
