@@ -103,9 +103,16 @@ impl fmt::Debug for Version {
 }
 
 /// The error returned when a version string is not 24 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a version is 24 hexadecimal digits")]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ParseVersionError;
+
+impl fmt::Display for ParseVersionError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a version is 24 hexadecimal digits")
+    }
+}
+
+impl std::error::Error for ParseVersionError {}
 
 impl FromStr for Version {
     type Err = ParseVersionError;

@@ -46,6 +46,7 @@ mod waker_list;
 mod writer;
 
 use std::{
+    fmt,
     future::Future,
     hash::BuildHasher,
     sync::{
@@ -147,18 +148,27 @@ pub enum JoinOutcome<T: Clone> {
 }
 
 /// Why a waiter got no result.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WaitError {
     /// The waiter's deadline passed.
-    #[error("the deadline passed")]
     TimedOut,
     /// The leader was dropped without a result, because its work panicked or its runtime shut down.
-    #[error("the work ended without a result")]
     LeaderLost,
     /// The flight table is full.
-    #[error("too many flights are under way")]
     Full,
 }
+
+impl fmt::Display for WaitError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::TimedOut => "the deadline passed",
+            Self::LeaderLost => "the work ended without a result",
+            Self::Full => "too many flights are under way",
+        })
+    }
+}
+
+impl std::error::Error for WaitError {}
 
 impl<T> Clone for Flights<T> {
     fn clone(&self) -> Self {
