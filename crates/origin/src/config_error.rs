@@ -20,6 +20,7 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
+    #[cfg(any(feature = "directory", feature = "http", feature = "postgres", feature = "redis", feature = "sqlite"))]
     pub(crate) fn new(setting: &'static str, message: impl Into<Box<str>>) -> Self {
         Self { setting, message: message.into() }
     }

@@ -29,7 +29,6 @@ pub(crate) struct ClientTlsFiles<'a> {
 
 /// Paths of a client certificate and its private key.
 #[derive(Clone, Copy)]
-#[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only HTTP origins use it"))]
 pub(crate) struct ClientIdentity<'a> {
     cert: &'a Path,
     key: &'a Path,
