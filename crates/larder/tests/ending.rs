@@ -146,7 +146,7 @@ async fn connected_nodes_are_freed_after_their_listeners_stop() {
     ended.wait_until_dropped().await;
 }
 
-#[cfg(feature = "journal")]
+#[cfg(feature = "origin-journal")]
 #[tokio::test]
 async fn write_behind_node_is_freed_after_its_journal_closes() {
     use larder::origin::{behind::Behind, journal::JournalConfig};
