@@ -49,7 +49,8 @@ impl Group {
     /// | `load` fails, panics or is cancelled | Only this caller fails. The next waiter runs its own `load` at once. |
     /// | `load` exceeds the [time limit](GroupBuilder::hard_timeout), or its process dies | The next waiter runs its own. |
     /// | a write or an invalidation overtakes `load` | This caller gets the value, but it is not cached. |
-    /// | the key's owner is unreachable | The callers on each node share an uncached load. Strong groups fail. |
+    /// | the value can't be cached | After a few attempts, the callers on each node share uncached loads. |
+    /// | the key's owner is unreachable | The callers on each node share uncached loads. Strong groups fail. |
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
@@ -63,7 +64,8 @@ impl Group {
     /// # Errors
     ///
     /// [`ErrorKind::Origin`] with the message of `load`'s error. [`ErrorKind::TimedOut`] if other callers were loading
-    /// for 10 s longer than the time limit. [`ErrorKind::Invalid`] if the group has a loader.
+    /// for 10 s longer than the time limit. [`ErrorKind::Invalid`] if the group has a loader,
+    /// or the peer transport is HTTP.
     pub async fn get_with<F, V, E>(
         &self,
         key: impl AsRef<[u8]>,
@@ -233,7 +235,7 @@ impl<'a> GroupBuilder<'a> {
     }
 
     /// Allows puts that change only the cache, for a program that writes to the origin itself. By default, a group with
-    /// a loader rejects them, because the value is lost when it is evicted.
+    /// a loader rejects them, because the value is lost when it is evicted. HTTP clients can never put here.
     pub fn cache_aside(mut self) -> Self {
         self.writes = Some(WriteMode::Aside);
         self

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     Key, Value, Version,
     behind::{RecordsCall, RecordsReply},
-    group::{TicketCall, TicketReply},
+    group::TicketCall,
     lock::{CarriedLocks, LockCall, LockReply},
     peer::PeerMeta,
     placement::SlotSet,
@@ -250,8 +250,9 @@ pub enum SlotReply {
         /// The responder's marks, at most [`MARKS_MAX`].
         marks: Vec<(Mark, HybridTime)>,
     },
-    /// The result of an operation on a fill ticket.
-    Ticket(TicketReply),
+    /// The ID of the fill ticket that the requester now holds. `None` after an acquisition means that the key is cached
+    /// or the wait is over, so the requester gets the key again.
+    Ticket(Option<Version>),
     /// The result of an operation on write-behind records.
     Records(RecordsReply),
     /// The reply to [`SlotCall::Copies`].

@@ -116,7 +116,7 @@ impl EventSource {
 }
 
 impl Group {
-    /// Subscribes to the events of the keys that this node owns, from now on. Each event is thus reported on one node.
+    /// Subscribes to the events of the keys that this node owns, from now on, and of those it is still handing off.
     /// Hot copies and cached "not found" results cause no events, and neither does a put.
     #[must_use]
     pub fn events(&self) -> GroupEvents {

@@ -412,9 +412,9 @@ pub(super) fn source(role: LoadRole) -> Source {
 
 /// Runs `work`, and closes the flight to new callers if it is still running at `seal_at`. A node that is not the owner
 /// sees no writes, so late callers could otherwise get a value older than `hot_lease` (S1).
-pub(super) async fn run_and_seal_at<R: Clone, T>(
+async fn run_and_seal_at<T>(
     seal_at: Option<Instant>,
-    leader: &Leader<R>,
+    leader: &Leader<FlightResult>,
     mut work: Pin<&mut impl Future<Output = T>>,
 ) -> T {
     let Some(seal_at) = seal_at else { return work.await };

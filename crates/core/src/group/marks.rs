@@ -240,6 +240,10 @@ impl Group {
         mark_state.epoch.fetch_add(1, Ordering::AcqRel);
         let known = marks.iter().filter_map(|mark| store.raise_mark(*mark, to).err()).max();
         loads.seal_all();
+        if marks.contains(&Mark::All) {
+            // No open ticket can be redeemed any more, so do not let its waiters wait for that.
+            self.close_tickets(|_| true);
+        }
         self.0.stats.invalidations.add(1);
         known.unwrap_or_default()
     }

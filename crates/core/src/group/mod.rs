@@ -100,7 +100,7 @@ pub(crate) use self::marks::{MarkQuorum, marks_for_tags};
 pub use answer::{Answer, Outcome};
 pub use config::{Consistency, GroupConfig, HOT_LEASE_MAX};
 pub use events::{EVENTS_MAX, Event, GroupEvents};
-pub use fill::{FILL_TIME_MAX, Fill, FillTicket, TicketCall, TicketOp, TicketReply, check_fill_time};
+pub use fill::{FILL_TIME_MAX, Fill, FillTicket, TicketCall, TicketOp, check_fill_time};
 pub(crate) use handoff::HandoffItem;
 pub use load_lock::LoadLock;
 pub(crate) use load_lock::note as load_lock_note;

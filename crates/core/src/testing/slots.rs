@@ -32,7 +32,7 @@ use crate::{
         ClaimResponse, ClaimWaiver, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry,
         ReleasedState, SlotCall, SlotReply, SlotRequest, SlotsClaim,
     },
-    group::{TicketCall, TicketOp, TicketReply},
+    group::{TicketCall, TicketOp},
     lock::{CarriedLock, CarriedLocks, FENCE_MAX, Granted, LockCall, LockName, LockReply, LockToken},
     peer::{PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole, WriteOp},
     placement::{Slot, SlotSet},
@@ -112,7 +112,7 @@ impl SlotCallRecorder {
                 SlotCall::Clock => SlotReply::Clock { reading: sample_version().reading() },
                 SlotCall::Raise { .. } => SlotReply::Raised { known: HybridTime::default() },
                 SlotCall::Marks { .. } => SlotReply::Marks { marks: Vec::new() },
-                SlotCall::Ticket(_) => SlotReply::Ticket(TicketReply::Done),
+                SlotCall::Ticket(_) => SlotReply::Ticket(None),
                 SlotCall::Records(_) => SlotReply::Records(RecordsReply::Done),
                 SlotCall::Copies { .. } => SlotReply::Copies { slots: SlotSet::default() },
                 SlotCall::Lock(LockCall::Acquire { .. }) => SlotReply::Lock(LockReply::Acquired(None)),
@@ -447,10 +447,9 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&renew, SlotReply::Lock(LockReply::Renewed(Some(Duration::from_millis(100))))),
         (&release, SlotReply::Lock(LockReply::Released(true))),
         (&release, SlotReply::Lock(LockReply::Released(false))),
-        (&acquire_ticket, SlotReply::Ticket(TicketReply::Granted(sample_version()))),
-        (&acquire_ticket, SlotReply::Ticket(TicketReply::NotFound)),
-        (&acquire_ticket, SlotReply::Ticket(TicketReply::Done)),
-        (&abandon_ticket, SlotReply::Ticket(TicketReply::Done)),
+        (&acquire_ticket, SlotReply::Ticket(Some(sample_version()))),
+        (&acquire_ticket, SlotReply::Ticket(None)),
+        (&abandon_ticket, SlotReply::Ticket(None)),
     ];
     for (call, reply) in replies {
         *expected.lock() = reply.clone();

@@ -121,7 +121,10 @@ async fn waiters_hear_not_found_even_if_it_is_not_cached() {
     let cluster = start(&GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() }).await;
     let [owner, holder, other] = roles(&cluster, "k");
     let first = ticket(&cluster, holder, "k").await;
-    let waiters = [spawn_waiter(&cluster, owner, "k").await, spawn_waiter(&cluster, other, "k").await];
+    let mut waiters = Vec::new();
+    for index in [owner, other, other, other, other] {
+        waiters.push(spawn_waiter(&cluster, index, "k").await);
+    }
     assert!(first.not_found().await.unwrap());
     for waiter in waiters {
         assert!(matches!(waiter.await.unwrap(), Ok(Fill::Found(Answer { value: None, .. }))));
@@ -225,12 +228,15 @@ async fn fill_is_refused_if_its_tag_or_group_was_invalidated_during_the_load() {
     assert!(blue.fill(tagged("v", "blue"), None).await.unwrap());
     assert!(!absent.not_found().await.unwrap(), "the missing value might have had the tag");
     let untagged = ticket(&cluster, 0, "r").await;
+    let (waiter, started) = (spawn_waiter(&cluster, 2, "r").await, Instant::now());
     cluster.groups[1].invalidate_all(TIMEOUT).await.unwrap();
+    drop(expect_ticket(waiter.await.unwrap()));
+    assert_eq!(started.elapsed(), Duration::ZERO, "waiters do not wait for a fill that must fail");
     assert!(!untagged.fill("v".into(), None).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
-async fn ttl_and_age_count_from_when_the_ticket_was_issued() {
+async fn ttl_counts_from_the_fill_and_age_from_the_ticket() {
     let cluster = start(&GroupConfig::default()).await;
     let first = ticket(&cluster, 0, "k").await;
     sleep(Duration::from_secs(1)).await;
@@ -238,7 +244,7 @@ async fn ttl_and_age_count_from_when_the_ticket_was_issued() {
     let owner = cluster.owner("k");
     let answer = cluster.get(owner, "k").await.unwrap();
     let age = answer.age(cluster.nodes[owner].clock());
-    assert_eq!((answer.ttl_left, age), (Some(Duration::from_secs(4)), Duration::from_secs(1)));
+    assert_eq!((answer.ttl_left, age), (Some(Duration::from_secs(5)), Duration::from_secs(1)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -277,14 +283,77 @@ async fn ticket_ends_when_its_slot_moves_even_if_the_slot_returns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_on_a_node_share_one_uncached_load_while_the_owner_is_down() {
+async fn callers_on_a_node_share_uncached_loads_while_the_owner_is_down() {
     let cluster = start(&GroupConfig::default()).await;
     let [owner, first, second] = roles(&cluster, "k");
     cluster.kill(owner);
     let (results, loads) = crowd(&cluster, &[first, second], 50, |_| Ok(Some("v".into()))).await;
     assert!(results.iter().all(|result| result.as_ref().unwrap().as_deref() == Some(b"v")));
-    assert_eq!(loads, 2);
+    assert_eq!(loads, 6, "on each node, two loads start at once and all other callers share the third");
     assert_eq!(crowd(&cluster, &[first], 1, |_| Ok(Some("v".into()))).await.1, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_loads_do_not_block_a_key_while_its_owner_is_down() {
+    let cluster = start(&GroupConfig { hard_timeout: FILL_TIME, ..GroupConfig::default() }).await;
+    let [owner, index, _] = roles(&cluster, "k");
+    cluster.kill(owner);
+    for group in [cluster.groups[index].clone(), cluster.groups[index].clone()] {
+        tokio::spawn(async move { group.get_with("k", pending).await });
+    }
+    run_ready_tasks().await;
+    let started = Instant::now();
+    assert!(crowd(&cluster, &[index], 1, |_| Ok(Some("v".into()))).await.0[0].is_ok());
+    assert_eq!(started.elapsed(), FILL_TIME + LOAD_TIME);
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_of_a_value_that_cannot_be_cached_do_not_load_one_after_another() {
+    let cluster = start(&GroupConfig { value_len_max: 4, ..GroupConfig::default() }).await;
+    let (results, loads) = crowd(&cluster, &[0, 1], 500, |_| Ok(Some("too long".into()))).await;
+    assert!(results.iter().all(|result| result.as_ref().unwrap().as_deref() == Some(b"too long")));
+    assert!(loads <= 2 * (4 + 3), "{loads} loads: each node may use four tickets and three shared loads");
+}
+
+/// The member that the longer list makes the owner is refused, and the previous owner keeps the key (C4).
+#[tokio::test(start_paused = true)]
+async fn tickets_work_while_static_member_lists_differ() {
+    let (names, network) = (names(3), FakeNetwork::with_claims());
+    let list = |index| members(&names[..if index == 0 { 2 } else { 3 }]);
+    let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
+    let cluster = Cluster::with_views(&network, &names, FakeOrigin::new(1), list, open);
+    cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+    sleep(TIMEOUT).await;
+    let owner = |index: usize, key: &str| cluster.nodes[index].place("g", key.as_bytes()).owner.unwrap();
+    let key = (0..).map(|n| format!("k{n}")).find(|key| &*owner(0, key) == "n0" && &*owner(1, key) == "n2").unwrap();
+    drop(ticket(&cluster, 1, &key).await);
+    let started = Instant::now();
+    assert!(ticket(&cluster, 1, &key).await.fill("v".into(), None).await.unwrap());
+    assert!(started.elapsed() < FILL_TIME / 2, "the first ticket was given back");
+    assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "v");
+}
+
+#[tokio::test(start_paused = true)]
+async fn get_with_loads_without_a_ticket_if_the_owner_issues_none() {
+    let origin: Arc<dyn Loader> = Arc::new(FakeOrigin::new(1));
+    // The owner's version of the program has a loader that finds nothing, or lacks the group.
+    for owner_group in ["g", "other"] {
+        let open = |node: &Node| match &**node.name() {
+            "n0" => node.open_group(
+                owner_group,
+                GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() },
+                Some(origin.clone()),
+            ),
+            _ => node.open_group("g", GroupConfig { negative_ttl: Duration::ZERO, ..GroupConfig::default() }, None),
+        };
+        let cluster = Cluster::with_groups(&FakeNetwork::with_claims(), 2, FakeOrigin::new(1), open);
+        cluster.nodes.iter().for_each(|node| drop(tokio::spawn(node.clone().claim_slots())));
+        wait_until_settled(&cluster).await;
+        let key = (0..).map(|n| format!("missing{n}")).find(|key| cluster.owner(key) == 0).unwrap();
+        let started = Instant::now();
+        assert_eq!(text(&cluster.groups[1].get_with(key, async || Ok(Some("v".into()))).await.unwrap()), "v");
+        assert_eq!(started.elapsed(), Duration::ZERO);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,7 +13,7 @@ use super::{GroupKey, key::parse_exact};
 /// A subscription to the [events](Event) of the keys that this node owns, from
 /// [`GroupOf::events`](crate::GroupOf::events). It is also a [`Stream`].
 ///
-/// Each event is reported on one node, so subscribe on all of them to see the whole cluster. A subscriber never slows
+/// Subscribe on every node to see the whole cluster. A subscriber never slows
 /// the cache down: if it falls 8,192 events behind, it loses the oldest and receives [`Event::Lagged`].
 ///
 /// ```

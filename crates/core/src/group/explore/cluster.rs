@@ -129,7 +129,8 @@ impl WriteSimCluster {
             }
         }
         self.wire.release();
-        if self.scenario.view_changes > 0 {
+        // Retries of a ticket request are jittered, so they repeat only with a new random number generator.
+        if self.scenario.view_changes > 0 || self.scenario.uses_tickets() && self.scenario.losses > 0 {
             self.drivers.iter().for_each(AbortHandle::abort);
             self.wire.close();
             return None;

@@ -314,12 +314,19 @@ const FILL_AND_MARK: WriteScenario = WriteScenario {
 };
 
 const LATE_FILL: WriteScenario = WriteScenario {
-    name: "a ticket that expires, with one message lost and one duplicated",
+    name: "a ticket that expires while its holder loads",
     ops: &[ClientOp::GetWith(1), ClientOp::GetWith(0), ClientOp::Change(0, "a")],
+    is_cached: false,
+    time_steps: &[(FILL_TIME, 1)],
+    ..BASELINE
+};
+
+const LOSSY_FILL: WriteScenario = WriteScenario {
+    name: "a fill and an invalidation, with one message lost and one duplicated",
+    ops: &[ClientOp::GetWith(1), ClientOp::Change(0, "a")],
     is_cached: false,
     losses: 1,
     duplicates: 1,
-    time_steps: &[(FILL_TIME, 1)],
     ..BASELINE
 };
 
@@ -333,20 +340,8 @@ const MOVED_FILL: WriteScenario = WriteScenario {
 };
 
 /// The scenarios that need a release build. [`LOAD`] is fast enough for a debug build.
-const SCENARIOS: [WriteScenario; 12] = [
-    REMOTE_GETS,
-    LEASED,
-    LOSSY_LINK,
-    LATE_LEASE,
-    MOVED,
-    LOST_CLAIM,
-    MOVED_BACK,
-    CRASHED,
-    FILLS,
-    FILL_AND_MARK,
-    LATE_FILL,
-    MOVED_FILL,
-];
+const SCENARIOS: [WriteScenario; 8] =
+    [REMOTE_GETS, LEASED, LOSSY_LINK, LATE_LEASE, MOVED, LOST_CLAIM, MOVED_BACK, CRASHED];
 
 /// Pairs each rule with a scenario that must fail when the rule is disabled.
 const REQUIRED_RULES: [(Rule, WriteScenario); 12] = [
@@ -373,6 +368,14 @@ fn two_puts_racing_with_a_load_cause_no_stale_read() {
 #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
 fn no_node_serves_a_value_older_than_an_acknowledged_write() {
     for scenario in SCENARIOS {
+        explore_and_report(scenario).unwrap_or_else(|violation| panic!("{violation}"));
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build: run `cargo xtask explore`")]
+fn no_fill_stores_a_value_older_than_an_acknowledged_write() {
+    for scenario in [FILLS, FILL_AND_MARK, LATE_FILL, LOSSY_FILL, MOVED_FILL] {
         explore_and_report(scenario).unwrap_or_else(|violation| panic!("{violation}"));
     }
 }

@@ -35,17 +35,6 @@ pub enum TicketOp {
     Abandon(Version),
 }
 
-/// The reply to a [`TicketCall`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum TicketReply {
-    /// The requester holds the ticket with this ID.
-    Granted(Version),
-    /// Another holder reported that the key does not exist.
-    NotFound,
-    /// The call is finished. After an acquisition, the key has a value or the wait is over, so get the key again.
-    Done,
-}
-
 /// Validates the lifetime of a ticket.
 ///
 /// # Errors

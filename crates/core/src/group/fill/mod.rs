@@ -16,28 +16,33 @@ mod owner;
 mod table;
 mod ticket;
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use self::table::TicketTable;
 pub use self::{
-    message::{FILL_TIME_MAX, TicketCall, TicketOp, TicketReply, check_fill_time},
+    message::{FILL_TIME_MAX, TicketCall, TicketOp, check_fill_time},
     ticket::FillTicket,
 };
 use super::{
-    Answer, Group, ROUTE_TRIES_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, load::run_and_seal_at, origin::into_error,
-    owner_write::DEADLINE_GRACE, too_many_flights, unreachable_error, wait_error,
+    Answer, Group, ROUTE_TRIES_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, origin::into_error, owner_write::DEADLINE_GRACE,
+    too_many_flights, unreachable_error, wait_error,
 };
 use crate::{
     Error, ErrorKind, Key, LoadError, Value, Version,
     claim::{SlotCall, SlotReply},
-    flight::{Flights, JoinOutcome, Leader, Sealed, WaitError},
+    flight::{Flights, JoinOutcome, Leader, WaitError},
     peer::PeerError,
     placement::Slot,
     view::{KeyRoute, no_owner_error},
 };
+
+/// How many other callers on its node a [`Group::get_with`] lets load in vain before it stops waiting for a ticket.
+/// Otherwise the callers of a key that can't be cached, because it is too large or keeps changing, would load one after
+/// another until they time out.
+const TICKET_PASSES_MAX: u32 = 3;
 
 /// The result of [`Group::get_or_ticket`].
 #[derive(Debug)]
@@ -53,19 +58,23 @@ pub enum Fill {
 pub(super) struct Fills {
     /// The open tickets of the keys that this node owns.
     pub(super) tickets: TicketTable,
-    /// Requests for a ticket. The callers of one node share them, so an owner has at most two waiters per key and node.
-    requests: Flights<Result<SharedReply, Error>>,
-    /// Loads that this node's callers share while the owner is unreachable.
+    /// Requests for a ticket. The callers of one node share them, so an owner has one waiter per key and node.
+    requests: Flights<Result<Option<TicketOffer>, Error>>,
+    /// Loads that this node's callers share when they can't get a ticket.
     local_loads: Flights<Option<Value>>,
 }
 
-/// An owner's reply, as the callers that shared the request see it.
-#[derive(Clone)]
-enum SharedReply {
-    /// Only one caller takes the ticket (F1). If none does, it is dropped, which frees the key.
-    Ticket(Arc<Mutex<Option<FillTicket>>>),
-    NotFound,
-    GetAgain,
+/// A ticket for the callers that shared a request. Only one takes it (F1). If none does, it is dropped, which frees the
+/// key.
+type TicketOffer = Arc<Mutex<Option<FillTicket>>>;
+
+/// The limits of one caller's wait.
+#[derive(Clone, Copy)]
+struct FillRequest {
+    fill_time: Duration,
+    timeout: Duration,
+    /// How many tickets may go to other callers on this node before the caller stops waiting.
+    passes_max: u32,
 }
 
 impl Group {
@@ -82,19 +91,9 @@ impl Group {
         fill_time: Duration,
         timeout: Duration,
     ) -> Result<Fill, Error> {
-        let (key, fills) = (key.as_ref(), self.fills()?);
-        check_fill_time(fill_time)?;
-        if let Some(answer) = self.get_now(key) {
-            return Ok(Fill::Found(answer));
-        }
-        let (key, deadline) = (Key::copy_from(key)?, Instant::now() + timeout.min(TIMEOUT_MAX));
-        match Box::pin(self.wait_for_fill(fills, &key, fill_time, deadline)).await {
-            Ok(Fill::Found(answer)) => Ok(Fill::Found(self.count_answer(answer))),
-            missed => {
-                self.0.stats.misses.add(1);
-                missed
-            }
-        }
+        let fill =
+            self.try_get_or_ticket(key.as_ref(), FillRequest { fill_time, timeout, passes_max: u32::MAX }).await?;
+        fill.ok_or_else(slow_holder_error)
     }
 
     /// Gets `key`, and on a miss runs `load` in the caller's task, once in the whole cluster. Other callers wait for
@@ -102,8 +101,9 @@ impl Group {
     ///
     /// The answer of a caller that loaded has no version or ttl.
     ///
-    /// If a write or invalidation overtakes the load, the caller still gets the value, but it is not cached. While the
-    /// key's owner is unreachable, the callers on each node share an uncached load, unless the group is strong.
+    /// If a write or invalidation overtakes the load, the caller still gets the value, but it is not cached. The callers
+    /// on a node share uncached loads if several fills in a row leave the key missing, or if the owner of an eventually
+    /// consistent key is unreachable.
     ///
     /// # Errors
     ///
@@ -114,15 +114,15 @@ impl Group {
     {
         // A waiter must outlast a holder that hangs, or it would time out just before its turn.
         let fill_time = self.0.settings.get().hard_timeout.clamp(message::FILL_TIME_MIN, TIMEOUT_MAX - TIMEOUT_DEFAULT);
-        let (key, timeout) = (key.as_ref(), fill_time + TIMEOUT_DEFAULT);
-        let ticket = match self.get_or_ticket(key, fill_time, timeout).await {
-            Ok(Fill::Found(answer)) => return Ok(answer),
-            Ok(Fill::Ticket(ticket)) => ticket,
-            Err(error) if is_owner_unavailable(&error) && !self.is_strong() => {
-                let value = Box::pin(self.load_without_owner(Key::copy_from(key)?, timeout, load)).await?;
+        let request = FillRequest { fill_time, timeout: fill_time + TIMEOUT_DEFAULT, passes_max: TICKET_PASSES_MAX };
+        let ticket = match self.try_get_or_ticket(key.as_ref(), request).await {
+            Ok(Some(Fill::Found(answer))) => return Ok(answer),
+            Ok(Some(Fill::Ticket(ticket))) => ticket,
+            Err(error) if !is_owner_unavailable(&error) || self.is_strong() => return Err(error),
+            Ok(None) | Err(_) => {
+                let value = Box::pin(self.load_without_ticket(Key::copy_from(key.as_ref())?, request, load)).await?;
                 return Ok(Answer { value, ..self.not_found_answer() });
             }
-            Err(error) => return Err(error),
         };
         let value = load().await.map_err(|error| self.fill_load_error(error))?;
         if let Err(error) = Box::pin(ticket.complete(value.clone(), None)).await {
@@ -145,24 +145,41 @@ impl Group {
         self.call_ticket_owner(&key, TicketOp::Abandon(id), deadline).await.map(drop)
     }
 
+    /// Like [`get_or_ticket`](Self::get_or_ticket), but returns `None` once more than `passes_max` tickets have gone to
+    /// other callers on this node.
+    async fn try_get_or_ticket(&self, key: &[u8], request: FillRequest) -> Result<Option<Fill>, Error> {
+        let fills = self.fills()?;
+        check_fill_time(request.fill_time)?;
+        let fill = match self.lookup_local(key).filter(|answer| self.ends_fill_wait(answer, false)) {
+            Some(answer) => Ok(Some(Fill::Found(answer))),
+            None => Box::pin(self.wait_for_fill(fills, &Key::copy_from(key)?, request)).await,
+        };
+        match fill {
+            Ok(Some(Fill::Found(answer))) => Ok(Some(Fill::Found(self.count_answer(answer)))),
+            missed => {
+                self.0.stats.misses.add(1);
+                missed
+            }
+        }
+    }
+
     /// Alternates between getting the key and waiting at its owner, until there is a value or a ticket.
-    async fn wait_for_fill(
-        &self,
-        fills: &Fills,
-        key: &Key,
-        fill_time: Duration,
-        deadline: Instant,
-    ) -> Result<Fill, Error> {
-        let mut reroutes = 0;
+    async fn wait_for_fill(&self, fills: &Fills, key: &Key, request: FillRequest) -> Result<Option<Fill>, Error> {
+        let FillRequest { fill_time, timeout, passes_max } = request;
+        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+        let (mut reroutes, mut passes, mut has_waited) = (0, 0, false);
         loop {
             let answer = match self.lookup_local(key.as_bytes()) {
                 Some(answer) => answer,
                 None => self.fetch_with_reroute(key.as_bytes(), None, deadline).await?,
             };
-            // A cached "not found" has a version, and a mere miss has none.
-            if answer.value.is_some() || answer.version.is_some() {
-                return Ok(Fill::Found(answer));
+            if self.ends_fill_wait(&answer, has_waited) {
+                return Ok(Some(Fill::Found(answer)));
             }
+            if passes > passes_max {
+                return Ok(None);
+            }
+            // The reply says nothing about the value, so a caller may share a request that was already sent.
             let waiter = match fills.requests.join(key, deadline) {
                 JoinOutcome::Full => return Err(too_many_flights()),
                 JoinOutcome::Joined(waiter) => waiter,
@@ -172,14 +189,12 @@ impl Group {
                 }
             };
             match waiter.wait().await {
-                Ok(Ok(SharedReply::Ticket(ticket))) => {
-                    if let Some(ticket) = ticket.lock().take_if(|ticket| ticket.fill_time() == fill_time) {
-                        return Ok(Fill::Ticket(ticket));
-                    }
-                }
-                Ok(Ok(SharedReply::NotFound)) => return Ok(Fill::Found(self.not_found_answer())),
-                Ok(Ok(SharedReply::GetAgain)) => {}
-                Ok(Err(error)) if error.kind() == ErrorKind::OwnerUnreachable && reroutes < ROUTE_TRIES_MAX => {
+                Ok(Ok(Some(offer))) => match offer.lock().take_if(|ticket| ticket.fill_time() == fill_time) {
+                    Some(ticket) => return Ok(Some(Fill::Ticket(ticket))),
+                    None => passes = passes.saturating_add(1),
+                },
+                Ok(Ok(None)) => has_waited = true,
+                Ok(Err(error)) if is_owner_changing(&error) && reroutes < ROUTE_TRIES_MAX => {
                     self.back_off_before_reroute(reroutes, deadline).await?;
                     reroutes += 1;
                 }
@@ -193,54 +208,81 @@ impl Group {
         }
     }
 
-    /// Asks the owner for a ticket. Once sent, the request is awaited even if its callers leave, so that an unwanted
-    /// ticket is given back instead of blocking the key until it expires.
-    async fn request_ticket(self, leader: Leader<Result<SharedReply, Error>>, fill_time: Duration) {
-        let Some(()) = leader.unless_abandoned(async {}).await else { return };
-        // A later caller must not share this request. It could hear "not found" from before a write that it has
-        // already seen acknowledged (G2).
-        let Sealed::Until(deadline) = leader.seal() else { return };
-        let op = TicketOp::Acquire { fill_time, wait: deadline.saturating_duration_since(Instant::now()) };
-        let reply = self.call_ticket_owner(leader.key(), op, deadline + DEADLINE_GRACE).await;
-        let shared = reply.map(|reply| match reply {
-            TicketReply::Granted(id) => {
-                let ticket = FillTicket::new(self, leader.key().clone(), id, fill_time);
-                SharedReply::Ticket(Arc::new(Mutex::new(Some(ticket))))
-            }
-            TicketReply::NotFound => SharedReply::NotFound,
-            TicketReply::Done => SharedReply::GetAgain,
-        });
-        leader.deliver(shared);
+    /// Returns whether `answer` makes a load unnecessary. A cached "not found" has a version, and a mere miss has none.
+    #[inline]
+    fn ends_fill_wait(&self, answer: &Answer, has_waited: bool) -> bool {
+        answer.value.is_some() || answer.version.is_some() && self.trusts_not_found(has_waited)
     }
 
-    async fn call_ticket_owner(&self, key: &Key, op: TicketOp, deadline: Instant) -> Result<TicketReply, Error> {
-        let node = &self.0.node;
+    /// A group without negative caching keeps "not found" for a moment too, but only for the callers that waited for it.
+    fn trusts_not_found(&self, has_waited: bool) -> bool {
+        has_waited || !self.0.settings.get().negative_ttl.is_zero()
+    }
+
+    /// Asks the owner for a ticket. Once sent, the request is awaited even if its callers leave, so that an unwanted
+    /// ticket is given back instead of blocking the key until it expires.
+    async fn request_ticket(self, leader: Leader<Result<Option<TicketOffer>, Error>>, fill_time: Duration) {
+        let Some(()) = leader.unless_abandoned(async {}).await else { return };
+        let Some(deadline) = leader.deadline().filter(|_| leader.keep_alive()) else { return };
+        let op = TicketOp::Acquire { fill_time, wait: deadline.saturating_duration_since(Instant::now()) };
+        let reply = self.call_ticket_owner(leader.key(), op, deadline + DEADLINE_GRACE).await;
+        let offer = |id| Arc::new(Mutex::new(Some(FillTicket::new(self, leader.key().clone(), id, fill_time))));
+        let offer = reply.map(|granted| granted.map(offer));
+        leader.deliver(offer);
+    }
+
+    /// Sends a ticket operation to the node that serves `key`. Returns the ID of the ticket, if one was granted.
+    async fn call_ticket_owner(&self, key: &Key, op: TicketOp, deadline: Instant) -> Result<Option<Version>, Error> {
+        let (node, slot) = (&self.0.node, Slot::of(self.name(), key.as_bytes()));
         if !node.can_broadcast_marks() {
             let message = "fill tickets don't work over the HTTP peer transport: set node.transport to \"grpc\"";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let owner = match self.locate_owner(Slot::of(self.name(), key.as_bytes()), key.as_bytes()) {
-            KeyRoute::Local => return self.serve_ticket_call(key, op).await,
-            KeyRoute::NoOwner => return Err(no_owner_error()),
-            KeyRoute::Remote(owner) => owner,
+        let mut reply = self.call_ticket_node(self.locate_owner(slot, key.as_bytes()), key, op, deadline).await;
+        // Until every static member list includes a new owner, the next member in line keeps the key (C4).
+        if matches!(&reply, Err(PeerError::Remote(error)) if is_owner_changing(error)) {
+            let next = node.view().route_to_stand_in(slot, key).await;
+            reply = self.call_ticket_node(next, key, op, deadline).await;
+        }
+        reply.map_err(|error| match error {
+            // The arguments were checked here. So the owner runs an older version, or its group has an origin.
+            PeerError::Remote(error) if error.is_invalid() => Error::new(
+                ErrorKind::OwnerUnreachable,
+                format!("the owner issues no fill tickets: {}", error.message()),
+            ),
+            PeerError::Remote(error) | PeerError::Unexplained(error) => error,
+            PeerError::TimedOut => slow_holder_error(),
+            PeerError::Unreachable { .. } => {
+                unreachable_error("the owner of the key can't be reached, and only it can issue a fill ticket")
+            }
+        })
+    }
+
+    async fn call_ticket_node(
+        &self,
+        target: KeyRoute,
+        key: &Key,
+        op: TicketOp,
+        deadline: Instant,
+    ) -> Result<Option<Version>, PeerError> {
+        let peer = match target {
+            KeyRoute::Local => return self.serve_ticket_call(key, op).await.map_err(PeerError::Remote),
+            KeyRoute::NoOwner => return Err(PeerError::Remote(no_owner_error())),
+            KeyRoute::Remote(peer) => peer,
         };
         let call = SlotCall::Ticket(TicketCall { group: self.name().clone(), key: key.clone(), op });
-        match node.call_peer(&owner.member().name, call, deadline).await {
-            Ok(SlotReply::Ticket(reply)) => Ok(reply),
-            Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
-            Err(PeerError::TimedOut) => Err(slow_holder_error()),
-            Ok(_) | Err(PeerError::Unreachable { .. }) => {
-                Err(unreachable_error("the owner of the key can't be reached, and only it can issue a fill ticket"))
-            }
+        match self.0.node.call_peer(&peer.member().name, call, deadline).await? {
+            SlotReply::Ticket(granted) => Ok(granted),
+            _ => Err(PeerError::interrupted("the response does not match the request")),
         }
     }
 
-    /// Runs one caller's `load` for all callers on this node, and caches nothing. This node sees no writes of the key,
-    /// so callers that arrive more than `hot_lease` later start a new load (S1).
-    async fn load_without_owner<F>(
+    /// Runs one caller's `load` for the callers on this node, and caches nothing. This node sees no writes of the key,
+    /// so a caller never joins a load that has started (G2). At most two run at once, and later callers share the next.
+    async fn load_without_ticket<F>(
         &self,
         key: Key,
-        timeout: Duration,
+        FillRequest { fill_time, timeout, .. }: FillRequest,
         load: impl FnOnce() -> F,
     ) -> Result<Option<Value>, Error>
     where
@@ -253,18 +295,21 @@ impl Group {
                 JoinOutcome::Leads(leader, waiter) => break (leader, waiter),
                 JoinOutcome::Joined(waiter) => match waiter.wait().await {
                     Ok(value) => return Ok(value),
-                    // The other caller's load failed or was cancelled.
+                    // The other caller's load failed, was cancelled or took too long.
                     Err(WaitError::LeaderLost) => {}
                     Err(_) => return Err(slow_holder_error()),
                 },
             }
         };
-        tokio::time::timeout_at(deadline, leader.cleared()).await.map_err(|_| slow_holder_error())?;
-        let seal_at = Instant::now() + self.0.settings.get().hot_lease;
-        let loaded = run_and_seal_at(Some(seal_at), &leader, std::pin::pin!(load())).await;
-        let value = loaded.map_err(|error| self.fill_load_error(error))?;
-        leader.deliver(value.clone());
-        Ok(value)
+        timeout_at(deadline, leader.cleared()).await.map_err(|_| slow_holder_error())?;
+        leader.seal();
+        let mut loading = pin!(async { load().await.map_err(|error| self.fill_load_error(error)) });
+        let Ok(loaded) = tokio::time::timeout(fill_time, &mut loading).await else {
+            // Let the next caller load, as an expired ticket would.
+            drop(leader);
+            return loading.await;
+        };
+        loaded.inspect(|value| leader.deliver(value.clone()))
     }
 
     fn fill_load_error(&self, error: LoadError) -> Error {
@@ -279,6 +324,11 @@ impl Group {
             Error::new(ErrorKind::Invalid, message)
         })
     }
+}
+
+/// Returns whether another attempt to find the owner may succeed. An owner that issues no tickets gives no retry hint.
+fn is_owner_changing(error: &Error) -> bool {
+    error.kind() == ErrorKind::OwnerUnreachable && error.retry_after().is_some()
 }
 
 /// Returns whether the owner can't serve the group. During a rolling upgrade, it may not have the group yet.

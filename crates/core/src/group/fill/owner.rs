@@ -5,7 +5,7 @@ use std::{iter, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    TicketOp, TicketReply, check_fill_time,
+    TicketOp, check_fill_time,
     table::{Issue, OpenTicket},
 };
 use crate::{
@@ -20,55 +20,70 @@ use crate::{
     placement::Slot,
     rules::{Rule, is_enabled},
     stats::Source,
-    store::{Inserted, Mark, Meta, Tier},
+    store::{Hit, Inserted, Mark, Meta, Tier},
 };
 
+/// How long "not found" is kept at least, so that the ticket's waiters on other nodes can still get it.
+const NOT_FOUND_TTL_MIN: Duration = Duration::from_millis(250);
+
 impl Group {
-    /// Handles a ticket request from a peer or from a caller on this node.
-    pub(crate) async fn serve_ticket_call(&self, key: &Key, op: TicketOp) -> Result<TicketReply, Error> {
+    /// Handles a ticket request from a peer or from a caller on this node. Returns the ID of a ticket that it issued.
+    pub(crate) async fn serve_ticket_call(&self, key: &Key, op: TicketOp) -> Result<Option<Version>, Error> {
+        let slot = Slot::of(self.name(), key.as_bytes());
         match op {
             TicketOp::Acquire { fill_time, wait } => {
                 check_fill_time(fill_time)?;
-                self.issue_ticket(key, fill_time, Instant::now() + wait.min(TIMEOUT_MAX)).await
+                self.issue_ticket(key, slot, fill_time, Instant::now() + wait.min(TIMEOUT_MAX)).await
             }
-            TicketOp::Abandon(id) => {
-                self.fills()?.tickets.close_by_id(key, id, false);
-                Ok(TicketReply::Done)
+            TicketOp::Abandon(id) if self.is_open_ticket(key, id) => {
+                self.fills()?.tickets.close_by_id(key, id);
+                Ok(None)
             }
+            // The ticket is closed, unless another node serves the key.
+            TicketOp::Abandon(_) => self.confirm_ticket(key, slot).map(|()| None),
         }
     }
 
-    /// Issues a ticket for a missing key, after waiting for any other holder (F1).
-    async fn issue_ticket(&self, key: &Key, fill_time: Duration, deadline: Instant) -> Result<TicketReply, Error> {
-        let (node, tickets, slot) = (&self.0.node, &self.fills()?.tickets, Slot::of(self.name(), key.as_bytes()));
-        let create = |issued_at: Moment| {
+    /// Issues a ticket for a missing key, after waiting for any other holder (F1). Returns `None` if the key is cached
+    /// or `deadline` has passed.
+    async fn issue_ticket(
+        &self,
+        key: &Key,
+        slot: Slot,
+        fill_time: Duration,
+        deadline: Instant,
+    ) -> Result<Option<Version>, Error> {
+        let (node, tickets, mut has_waited) = (&self.0.node, &self.fills()?.tickets, false);
+        let create = |now: Moment| {
             let (mark_epoch, id, version) = (self.mark_epoch(), node.next_version(), node.next_version());
-            OpenTicket { id, version, issued_at, expires_at: issued_at + fill_time, mark_epoch }
+            OpenTicket { id, version, expires_at: now + fill_time, mark_epoch }
         };
         loop {
             self.admit_ticket(key, slot, deadline).await?;
             self.pull_from_previous_owner(key, slot).await?;
             // Under the key's lock, a concurrent put is either seen here or closes the new ticket.
             let issued = self.0.loads.with_key_locked(key, || {
+                let is_known = |hit: Hit| hit.bytes().is_some() || self.trusts_not_found(has_waited);
                 let now = self.now();
-                (!self.has_fresh_entry(key, now)).then(|| tickets.issue(key, now, || create(now)))
+                (!self.fresh_entry(key).is_some_and(is_known)).then(|| tickets.issue(key, now, || create(now)))
             });
             match issued {
-                None => return Ok(TicketReply::Done),
+                None => return Ok(None),
                 // Check after the ticket is in the table: a change of owner is either visible here or closes it.
                 Some(Issue::Granted(id)) => {
-                    let confirmed = self.confirm_ticket(key, slot).inspect_err(|_| tickets.close_by_id(key, id, false));
-                    return confirmed.map(|()| TicketReply::Granted(id));
+                    return self
+                        .confirm_ticket(key, slot)
+                        .map(|()| Some(id))
+                        .inspect_err(|_| tickets.close_by_id(key, id));
                 }
-                Some(Issue::Held(expires_at, mut watch)) => {
+                Some(Issue::Held(expires_at, closed)) => {
                     let until = deadline.min(Instant::now() + expires_at.since(self.now()));
-                    // The value changes only to report "not found". Any other end of the ticket closes the channel.
-                    if let Ok(Ok(())) = timeout_at(until, watch.changed()).await {
-                        return Ok(TicketReply::NotFound);
-                    }
+                    // Look again after either the end of the ticket or the timeout.
+                    drop(timeout_at(until, closed).await);
                     if deadline <= Instant::now() {
-                        return Ok(TicketReply::Done);
+                        return Ok(None);
                     }
+                    has_waited = true;
                 }
                 Some(Issue::Full) => {
                     let message = "too many keys have an open fill ticket: try again";
@@ -99,7 +114,7 @@ impl Group {
             WriteOp::Invalidate { .. } => return None,
         };
         let stored = self.store_filled(&write.key, slot, ticket, value, ttl);
-        self.0.fills.as_ref()?.tickets.close_by_id(&write.key, id, stored.is_ok() && value.is_none());
+        self.0.fills.as_ref()?.tickets.close_by_id(&write.key, id);
         Some(stored.map(|()| ticket.version))
     }
 
@@ -117,7 +132,7 @@ impl Group {
         }
     }
 
-    /// Closes the tickets of the keys that match `filter`, because another node may accept writes for them (F2).
+    /// Closes the tickets of the keys that match `filter`, because they were invalidated or have a new owner (F2).
     pub(in crate::group) fn close_tickets(&self, filter: impl Fn(&Key) -> bool) {
         if let Some(fills) = &self.0.fills
             && is_enabled(Rule::F2Moved)
@@ -135,14 +150,16 @@ impl Group {
         ttl: Option<Duration>,
     ) -> Result<(), Error> {
         // The previous owner's value may have arrived since the ticket was issued.
-        if self.has_fresh_entry(key, self.now()) || self.was_invalidated_since(ticket, value) {
+        if self.fresh_entry(key).is_some_and(|hit| hit.bytes().is_some()) || self.was_invalidated_since(ticket, value) {
             return Err(version_mismatch_error());
         }
         let ttl = self.effective_ttl(LoadRole::Owner, value.is_some(), ttl);
-        let fresh_until = ttl.map_or(Moment::NEVER, |ttl| ticket.issued_at + ttl);
+        let ttl = if value.is_some() { ttl } else { ttl.max(Some(NOT_FOUND_TTL_MIN)) };
+        // Count the ttl from now, as for any put. Counted from the ticket, it could be over before a waiter reads it.
+        let fresh_until = ttl.map_or(Moment::NEVER, |ttl| self.now() + ttl);
         let (version, load_start) = (ticket.version, ticket.version.reading());
         let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until: fresh_until };
-        if self.now() < fresh_until && self.0.store.insert(key.as_bytes(), value.cloned(), meta) == Inserted::TooLarge {
+        if self.0.store.insert(key.as_bytes(), value.cloned(), meta) == Inserted::TooLarge {
             return Err(capacity_error());
         }
         self.add_tombstone(key, slot);
@@ -165,8 +182,8 @@ impl Group {
         self.0.fills.as_ref()?.tickets.get(key, self.now())
     }
 
-    fn has_fresh_entry(&self, key: &Key, now: Moment) -> bool {
-        self.peek_main(key).is_some_and(|hit| now < hit.meta().fresh_until)
+    fn fresh_entry(&self, key: &Key) -> Option<Hit> {
+        self.peek_main(key).filter(|hit| self.now() < hit.meta().fresh_until)
     }
 
     /// Describes the key's ticket and this node's requests for it, for the model checker.

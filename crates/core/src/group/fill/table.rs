@@ -10,7 +10,7 @@ use std::{
 
 use foldhash::quality::RandomState;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
+use tokio::sync::oneshot;
 
 use crate::{Key, Moment, Version, flight::FLIGHTS_MAX};
 
@@ -31,20 +31,16 @@ pub(super) struct OpenTicket {
     /// The version that the value will have. It is assigned before the holder starts to load, so it also dates the
     /// load for invalidations of tags, on this node and after a handoff (F2).
     pub(super) version: Version,
-    pub(super) issued_at: Moment,
     pub(super) expires_at: Moment,
     /// The value of `Group::mark_epoch` when the ticket was issued.
     pub(super) mark_epoch: u64,
 }
 
-/// Resolves when a ticket is closed. The value turns `true` first if its holder reported "not found".
-pub(super) type TicketWatch = watch::Receiver<bool>;
-
 /// The result of [`TicketTable::issue`].
 pub(super) enum Issue {
     Granted(Version),
-    /// Another caller's ticket is open until this time.
-    Held(Moment, TicketWatch),
+    /// Another caller's ticket is open until this time, unless the channel closes first.
+    Held(Moment, oneshot::Receiver<()>),
     Full,
 }
 
@@ -58,7 +54,8 @@ pub(in crate::group) struct TicketTable {
 
 #[derive(Default)]
 struct TicketShard {
-    by_key: HashMap<Key, (OpenTicket, watch::Sender<bool>), RandomState>,
+    /// Each ticket with its waiters, at most one per node. They wake in order, so the first gets the next ticket.
+    by_key: HashMap<Key, (OpenTicket, Vec<oneshot::Sender<()>>), RandomState>,
     by_expiry: BTreeMap<(Moment, Version), Key>,
 }
 
@@ -67,10 +64,13 @@ impl TicketTable {
     /// flight table, which orders it with [`close`](Self::close).
     pub(super) fn issue(&self, key: &Key, now: Moment, create: impl FnOnce() -> OpenTicket) -> Issue {
         let mut shard = self.lock(key);
-        if let Some((ticket, waiters)) = shard.by_key.get(key)
+        if let Some((ticket, waiters)) = shard.by_key.get_mut(key)
             && now < ticket.expires_at
         {
-            return Issue::Held(ticket.expires_at, waiters.subscribe());
+            let (waiter, closed) = oneshot::channel();
+            waiters.retain(|waiter| !waiter.is_closed());
+            waiters.push(waiter);
+            return Issue::Held(ticket.expires_at, closed);
         }
         self.remove(&mut shard, key);
         self.remove_expired(&mut shard, now);
@@ -78,7 +78,7 @@ impl TicketTable {
             return Issue::Full;
         }
         let ticket = create();
-        shard.by_key.insert(key.clone(), (ticket, watch::Sender::new(false)));
+        shard.by_key.insert(key.clone(), (ticket, Vec::new()));
         shard.by_expiry.insert((ticket.expires_at, ticket.id), key.clone());
         self.len.fetch_add(1, Ordering::Relaxed);
         Issue::Granted(ticket.id)
@@ -97,11 +97,10 @@ impl TicketTable {
         }
     }
 
-    /// Closes the key's ticket if it has this ID, and tells its waiters whether the key was reported as not found.
-    pub(super) fn close_by_id(&self, key: &Key, id: Version, is_not_found: bool) {
+    /// Closes the key's ticket if it has this ID.
+    pub(super) fn close_by_id(&self, key: &Key, id: Version) {
         let mut shard = self.lock(key);
-        if let Some((_, waiters)) = shard.by_key.get(key).filter(|(ticket, _)| ticket.id == id) {
-            waiters.send_if_modified(|value| std::mem::replace(value, is_not_found) != is_not_found);
+        if shard.by_key.get(key).is_some_and(|(ticket, _)| ticket.id == id) {
             self.remove(&mut shard, key);
         }
     }
@@ -150,7 +149,7 @@ mod tests {
     fn issue(table: &TicketTable, number: usize, now: u64) -> Issue {
         let (now, id) = (Moment::from_nanos(now), Version::new(HybridTime::from_bits(number as u64), 1));
         let expires_at = now + std::time::Duration::from_nanos(10);
-        let ticket = OpenTicket { id, version: id, issued_at: now, expires_at, mark_epoch: 0 };
+        let ticket = OpenTicket { id, version: id, expires_at, mark_epoch: 0 };
         table.issue(&Key::new(number.to_string()).unwrap(), now, || ticket)
     }
 

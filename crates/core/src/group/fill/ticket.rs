@@ -46,8 +46,8 @@ impl FillTicket {
         self.fill_time
     }
 
-    /// Stores the loaded value and wakes the waiters. `ttl` overrides the group's, and counts from when the ticket was
-    /// issued. Returns `false` and stores nothing if the ticket has expired, or if a write, an invalidation or a change
+    /// Stores the loaded value and wakes the waiters. `ttl` overrides the group's.
+    /// Returns `false` and stores nothing if the ticket has expired, or if a write, an invalidation or a change
     /// of owner overtook it (F2).
     ///
     /// # Errors

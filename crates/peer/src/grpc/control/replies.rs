@@ -6,7 +6,6 @@ use larder_core::{
     Error,
     behind::RecordsReply,
     claim::{SlotCall, SlotReply},
-    group::TicketReply,
     lock::{Granted, LockCall, LockReply},
     version::HybridTime,
 };
@@ -47,11 +46,7 @@ pub(super) fn encode(reply: SlotReply) -> Outcome {
             Outcome::LockRenewed(proto::LockRenewed { ttl_ms: ttl.map(millis) })
         }
         SlotReply::Lock(LockReply::Released(was_held)) => Outcome::LockReleased(proto::LockReleased { was_held }),
-        SlotReply::Ticket(reply) => Outcome::Ticket(match reply {
-            TicketReply::Granted(id) => proto::Ticket { id: Some(encode_version(id)), is_not_found: false },
-            TicketReply::NotFound => proto::Ticket { id: None, is_not_found: true },
-            TicketReply::Done => proto::Ticket::default(),
-        }),
+        SlotReply::Ticket(id) => Outcome::Ticket(proto::Ticket { id: id.map(encode_version) }),
         SlotReply::Records(RecordsReply::Done) => Outcome::RecordsDone(proto::RecordsDone {}),
         SlotReply::Records(RecordsReply::Page { records, marks, missing, horizon }) => {
             Outcome::RecordsTold(records::encode_page(&records, &marks, &missing, horizon))
@@ -95,11 +90,7 @@ pub(super) fn parse(call: &SlotCall, outcome: Outcome) -> Result<SlotReply, Erro
         (SlotCall::Lock(LockCall::Release { .. }), Outcome::LockReleased(reply)) => {
             SlotReply::Lock(LockReply::Released(reply.was_held))
         }
-        (SlotCall::Ticket(_), Outcome::Ticket(reply)) => SlotReply::Ticket(match reply.id {
-            Some(id) => TicketReply::Granted(parse_version(id)),
-            None if reply.is_not_found => TicketReply::NotFound,
-            None => TicketReply::Done,
-        }),
+        (SlotCall::Ticket(_), Outcome::Ticket(reply)) => SlotReply::Ticket(reply.id.map(parse_version)),
         (SlotCall::Records(_), Outcome::RecordsDone(_)) => SlotReply::Records(RecordsReply::Done),
         (SlotCall::Records(_), Outcome::RecordsTold(reply)) => {
             let (records, marks, missing, horizon) = records::parse_records(reply.records, &reply.group.into())?;

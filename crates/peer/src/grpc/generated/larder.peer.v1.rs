@@ -878,15 +878,13 @@ pub struct LockReleased {
     #[prost(bool, tag = "1")]
     pub was_held: bool,
 }
-/// The result of a ticket operation. If neither field is set after `AcquireTicket`, the requester gets the key again.
+/// The result of a ticket operation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ticket {
-    /// The ID of the ticket that the requester now holds.
+    /// The ID of the ticket that the requester now holds. If it is absent after `AcquireTicket`, the requester gets the key
+    /// again.
     #[prost(message, optional, tag = "1")]
     pub id: ::core::option::Option<Version>,
-    /// Set if another holder reported that the key does not exist.
-    #[prost(bool, tag = "2")]
-    pub is_not_found: bool,
 }
 /// Confirms that the hot copy was dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
