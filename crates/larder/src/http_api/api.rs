@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::HashMap, sync::Arc, time::Duration};
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header, request::Parts};
 use larder_core::{
     ErrorKind, Group, GroupConfig, Key, Locks, Node, PeerService, Value, Version,
-    peer::WriteOp,
+    peer::{Condition, WriteOp},
     stats::{GetOutcome, Protocol},
 };
 use larder_peer::http::{groupcache, headers};
@@ -14,7 +14,9 @@ use tokio::{sync::watch, task::spawn_blocking, time::Instant};
 use super::{
     Response,
     body::{Body, RequestBody, UploadLimiter},
-    conditions, content, exposition,
+    conditions::{self, Precondition},
+    content, exposition,
+    fill::{self, PresentedTicket},
     get_many::{self, GetManyRequest},
     get_response, invalidate,
     json::{json, json_bytes},
@@ -107,7 +109,7 @@ impl NodeApi {
     pub async fn answer_client(&self, request: Request<impl RequestBody>) -> Response {
         let (parts, mut body) = request.into_parts();
         let answer = match route::match_client_route(&parts.method, &parts.uri) {
-            Ok(ClientRoute::Get(target)) => self.get(target, &parts.headers).await,
+            Ok(ClientRoute::Get(target)) => self.get(target, &parts).await,
             // Boxed so that the other routes do not enlarge the future of every get.
             Ok(route) => Box::pin(self.dispatch(route, &parts, &mut body)).await,
             Err(problem) => Err(problem),
@@ -131,7 +133,7 @@ impl NodeApi {
             content::check(parts)?;
         }
         match route {
-            ClientRoute::Get(target) => self.get(target, &parts.headers).await,
+            ClientRoute::Get(target) => self.get(target, parts).await,
             ClientRoute::Put(target) => self.put(target, &parts.headers, body).await,
             ClientRoute::Delete(target) => self.delete(target, &parts.headers).await,
             ClientRoute::GetMany(group) => self.get_many(group, &parts.headers, body).await,
@@ -168,10 +170,14 @@ impl NodeApi {
         found.ok_or_else(|| unknown_group(&name))
     }
 
-    async fn get(&self, target: KeyPath<'_>, request: &HeaderMap) -> Result<Response, Problem> {
+    async fn get(&self, target: KeyPath<'_>, parts: &Parts) -> Result<Response, Problem> {
+        let request = &parts.headers;
         let (group, max_age) = self.group(target.group)?;
         let key = route::decode(target.key)?;
         let timeout = headers::timeout(request)?;
+        if fill::wants_ticket(&group, parts) {
+            return Box::pin(fill::get_or_ticket((&group, max_age), &key, request, timeout)).await;
+        }
         let start = Instant::now();
         let answer = group.get(&key, timeout).await;
         group.stats().get_durations.of(GetOutcome::of(&answer)).observe(start.elapsed());
@@ -204,6 +210,11 @@ impl NodeApi {
         let (group, _) = self.group(target.group)?;
         let deadline = Instant::now() + headers::timeout(request)?;
         let write = self.prepare_write(&group, target, request, deadline)?;
+        if write.ticket.is_some_and(|ticket| ticket.has_failed) {
+            return Err(Problem::bad_request(
+                "Report a failed load with DELETE, or remove ;failed to store the value.",
+            ));
+        }
         // The forwarding node has already interpreted its client's headers, so take a forwarded write literally.
         let (ttl, content_type) = if write.is_forwarded {
             let media_type = request.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
@@ -212,7 +223,7 @@ impl NodeApi {
             (conditions::client_ttl(request, group.has_origin())?, content::media_type(request))
         };
         let (through, behind) = (group.writes_through(), group.writes_behind());
-        if group.has_origin() && !through && !behind {
+        if group.has_origin() && !through && !behind && !write.is_forwarded {
             // Reject before reading the body. The core makes the same check for writes from other sources.
             return Err(Problem::new(
                 ErrorKind::ReadOnly,
@@ -239,6 +250,10 @@ impl NodeApi {
         let (group, _) = self.group(target.group)?;
         let deadline = Instant::now() + headers::timeout(request)?;
         let write = self.prepare_write(&group, target, request, deadline)?;
+        if let Some(PresentedTicket { id, has_failed: true }) = write.ticket {
+            group.abandon_ticket(write.key.as_bytes(), id, time_remaining(deadline)).await?;
+            return Ok(no_content(None));
+        }
         let is_cache_only = write.is_forwarded && request.contains_key(headers::CACHE_ONLY);
         write.execute(if is_cache_only { WriteOp::Invalidate { ends_guard: false } } else { WriteOp::Delete }).await?;
         Ok(no_content(None))
@@ -269,11 +284,15 @@ impl NodeApi {
     ) -> Result<HttpWrite<'a>, Problem> {
         let idempotency_key = conditions::idempotency_key(request)?;
         let key = Key::new(route::decode(target.key)?.into_owned())?;
-        let precondition = conditions::precondition(request)?;
+        let ticket = fill::presented_ticket(group, request)?;
+        let precondition = match ticket {
+            Some(ticket) => Precondition::Simple(Condition::IfVersion(ticket.id)),
+            None => conditions::precondition(request)?,
+        };
         // A write is forwarded at most once, to the node that the sender believes is the owner.
         let is_forwarded = request.contains_key(headers::PASSED_ON);
         let peers = &*self.peers;
-        Ok(HttpWrite { peers, group, key, precondition, idempotency_key, deadline, is_forwarded })
+        Ok(HttpWrite { peers, group, key, precondition, ticket, idempotency_key, deadline, is_forwarded })
     }
 }
 

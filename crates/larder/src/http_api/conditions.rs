@@ -232,7 +232,7 @@ fn parse_seconds(value: &[u8]) -> Option<u64> {
 }
 
 /// Returns a header's value, or `None` if it is absent. Fails if the header is repeated.
-fn single_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Problem> {
+pub(super) fn single_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Problem> {
     let mut values = headers.get_all(name).iter();
     match (values.next(), values.next()) {
         (value, None) => Ok(value),

@@ -13,7 +13,7 @@ use super::{
 };
 
 /// The header that reports a hit or a miss (RFC 9211).
-const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
+pub(super) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 

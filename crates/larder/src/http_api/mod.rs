@@ -12,6 +12,7 @@ mod conditions;
 mod content;
 pub mod encoding;
 mod exposition;
+mod fill;
 mod get_many;
 mod get_response;
 mod invalidate;

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     api::time_remaining,
     conditions::{Precondition, VersionFilter},
+    fill::{self, PresentedTicket},
     problem::Problem,
 };
 
@@ -29,6 +30,8 @@ pub(super) struct HttpWrite<'a> {
     pub(super) group: &'a Group,
     pub(super) key: Key,
     pub(super) precondition: Precondition,
+    /// The fill ticket that the precondition stands for, if any.
+    pub(super) ticket: Option<PresentedTicket>,
     pub(super) idempotency_key: Option<Arc<str>>,
     pub(super) deadline: Instant,
     /// Whether a peer forwarded this write because it considers this node the key's owner.
@@ -38,7 +41,12 @@ pub(super) struct HttpWrite<'a> {
 impl HttpWrite<'_> {
     pub(super) async fn execute(self, op: WriteOp) -> Result<Option<Version>, Problem> {
         match &self.precondition {
-            Precondition::Simple(condition) => Ok(self.write(op, *condition).await?),
+            Precondition::Simple(condition) => match self.write(op, *condition).await {
+                Err(error) if self.ticket.is_some() && error.kind() == ErrorKind::VersionMismatch => {
+                    Err(fill::closed_ticket())
+                }
+                written => Ok(written?),
+            },
             Precondition::Versions(versions) => self.write_if_allowed(op, versions).await,
         }
     }

@@ -49,6 +49,16 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
     ("`Content-Range`", "PUT", "Rejected with a 400: a PUT replaces the whole value."),
     ("`Larder-Tags: <tag>, <tag>`", "PUT", "Up to 15 tags, for invalidating related values together."),
     (
+        "`Larder-Fill: <milliseconds>`",
+        "GET",
+        "In a group without an origin, a miss gives one client a ticket and this much time to load the key, while others wait. See `docs/fills.md`.",
+    ),
+    (
+        "`Larder-Fill: <ticket>`",
+        "PUT, DELETE",
+        "Stores the loaded value, or reports that there is none. 412 if the ticket is no longer open. A DELETE with `;failed` after the ticket lets the next client load.",
+    ),
+    (
         "`Idempotency-Key`",
         "PUT, DELETE",
         "For 10 minutes, a retry with the same idempotency key gets the original response, unless the key's owner crashes. \
@@ -64,6 +74,7 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
 /// The response headers sent with a value: name and description.
 const RESPONSE_HEADERS: &[(&str, &str)] = &[
     ("`ETag`", "The version in quotes: 24 hexadecimal digits, later versions greater. Also in the response to a PUT."),
+    ("`Larder-Fill`", "On a 404: the ticket of the one client that should load the key."),
     ("`Age`", "Seconds since the value's load began."),
     ("`Larder-Ttl-Ms`", "The remaining ttl in milliseconds. Absent if the value has no ttl."),
     (

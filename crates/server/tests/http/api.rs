@@ -30,7 +30,11 @@ pub(crate) struct TestNode {
 
 impl TestNode {
     pub(crate) async fn start() -> Self {
-        let node = Node::builder().name("a").seed(1).start().await.unwrap();
+        Self::start_with_clock(larder::SystemClock).await
+    }
+
+    pub(crate) async fn start_with_clock(clock: impl larder::Clock) -> Self {
+        let node = Node::builder().name("a").seed(1).clock(clock).start().await.unwrap();
         let loads = Arc::<AtomicUsize>::default();
         node.plain_group("plain").open().unwrap();
         let counted = loads.clone();

@@ -9,6 +9,7 @@ mod broken;
 mod client;
 mod cluster;
 mod early_rejection;
+mod fills;
 mod framing;
 mod fuzz;
 mod limits;

@@ -1,0 +1,102 @@
+//! `Larder-Fill`: fill tickets for HTTP clients (F1, F2).
+//!
+//! On a GET, the header gives the time that the client needs to load the key. On a PUT or DELETE, it gives the ticket.
+
+use std::time::Duration;
+
+use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request::Parts};
+use larder_core::{
+    ErrorKind, Group, Version,
+    group::{Fill, FillTicket, check_fill_time},
+    stats::GetOutcome,
+};
+use larder_peer::http::headers;
+use tokio::time::Instant;
+
+use super::{
+    Response,
+    conditions::single_header,
+    get_response::{self, CACHE_STATUS},
+    problem::{Problem, ProblemKind},
+};
+
+const FILL: HeaderName = HeaderName::from_static("larder-fill");
+
+/// The ticket that a write carries.
+#[derive(Clone, Copy)]
+pub(super) struct PresentedTicket {
+    pub(super) id: Version,
+    /// Whether the client's load failed.
+    pub(super) has_failed: bool,
+}
+
+/// Returns whether a request asks for a ticket. A group with an origin loads the key itself.
+pub(super) fn wants_ticket(group: &Group, request: &Parts) -> bool {
+    !group.has_origin() && request.headers.contains_key(FILL) && request.method == Method::GET
+}
+
+/// Answers a GET with the value, after waiting for another client if necessary, or with a 404 that carries a ticket.
+pub(super) async fn get_or_ticket(
+    (group, max_age): (&Group, Duration),
+    key: &[u8],
+    request: &HeaderMap,
+    timeout: Duration,
+) -> Result<Response, Problem> {
+    let fill_time = single_header(request, &FILL)?.and_then(|_| headers::parse_millis(request, &FILL));
+    let fill_time = fill_time.filter(|fill_time| check_fill_time(*fill_time).is_ok()).ok_or_else(|| {
+        Problem::bad_request("On a GET, Larder-Fill takes the milliseconds that a load may take, from 1 to 60000.")
+    })?;
+    let start = Instant::now();
+    let observe = |outcome| group.stats().get_durations.of(outcome).observe(start.elapsed());
+    let answer = match group.get_or_ticket(key, fill_time, timeout).await {
+        Ok(Fill::Ticket(ticket)) => {
+            observe(GetOutcome::Miss);
+            return ticket_response(ticket);
+        }
+        Ok(Fill::Found(answer)) => Ok(answer),
+        Err(error) => Err(error),
+    };
+    observe(GetOutcome::of(&answer));
+    Ok(get_response::response(answer?, request, max_age, group.node().clock()))
+}
+
+/// Parses the ticket of a PUT or DELETE, if it has one.
+pub(super) fn presented_ticket(group: &Group, request: &HeaderMap) -> Result<Option<PresentedTicket>, Problem> {
+    let Some(value) = single_header(request, &FILL)? else { return Ok(None) };
+    if group.has_origin() {
+        return Err(Problem::bad_request("A group with an origin issues no tickets: remove Larder-Fill."));
+    }
+    if request.contains_key(header::IF_MATCH) || request.contains_key(header::IF_NONE_MATCH) {
+        return Err(Problem::bad_request("A ticket is a condition already: remove If-Match and If-None-Match."));
+    }
+    let parse = |text: &str| {
+        let (id, has_failed) = match text.split_once(';') {
+            None => (text, false),
+            Some((id, parameter)) if parameter.trim().eq_ignore_ascii_case("failed") => (id, true),
+            Some(_) => return None,
+        };
+        Some(PresentedTicket { id: id.trim().parse().ok()?, has_failed })
+    };
+    let detail = "On a PUT or DELETE, Larder-Fill takes the ticket from the 404. After a failed load, append ;failed.";
+    value.to_str().ok().and_then(parse).map(Some).ok_or_else(|| Problem::bad_request(detail))
+}
+
+pub(super) fn closed_ticket() -> Problem {
+    let detail = "The ticket has expired, or a write or invalidation overtook it. Nothing was stored: use the value \
+                  without caching it, or GET the key again.";
+    Problem::new(ErrorKind::VersionMismatch, detail)
+}
+
+fn ticket_response(ticket: FillTicket) -> Result<Response, Problem> {
+    let id = HeaderValue::try_from(ticket.into_id().to_string());
+    let id = id.map_err(|error| Problem::new(ErrorKind::Overloaded, error.to_string()))?;
+    let detail = "Load the key, and PUT it with this response's Larder-Fill header. Other clients are waiting.";
+    let mut response = Response::from(Problem::new(ProblemKind::NotFound, detail));
+    response.headers_mut().extend([
+        (FILL, id),
+        (CACHE_STATUS, HeaderValue::from_static("larder; fwd=uri-miss")),
+        // The ticket is for one client, so no proxy may give this response to another.
+        (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
+    ]);
+    Ok(response)
+}
