@@ -41,7 +41,8 @@ impl Directives {
                 b"public" => found.public = true,
                 b"must-revalidate" => found.must_revalidate = true,
                 b"only-if-cached" => found.only_if_cached = true,
-                _ => {}
+                // A typo such as `private; max-age=60` hides directives.
+                unknown => found.no_store |= HeaderName::from_bytes(unknown).is_err(),
             }
         }
         found

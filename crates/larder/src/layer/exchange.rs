@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header, request::Parts,
 };
@@ -52,13 +53,17 @@ where
     if !matches!(parts.method, Method::GET | Method::HEAD) {
         return Ok(with_status(call(parts).await?, "fwd=method"));
     }
-    if has_body || has_two_hosts(&parts) || BYPASS_HEADERS.iter().any(|name| parts.headers.contains_key(name)) {
+    if has_body
+        || has_two_hosts(&parts)
+        || is_rewritten(&parts)
+        || BYPASS_HEADERS.iter().any(|name| parts.headers.contains_key(name))
+    {
         return Ok(with_status(call(parts).await?, "fwd=bypass"));
     }
 
     let rules = RequestRules::new(&cache, &parts.headers);
     let may_fill = parts.method == Method::GET && !rules.directives.no_store && !rules.directives.only_if_cached;
-    let (stored, writer) = match log_failure(&cache, cache.lookup(key, &parts.headers, may_fill).await) {
+    let (stored, writer) = match log_failure(&cache, cache.in_time(cache.lookup(key, &parts.headers, may_fill)).await) {
         Some(EntryLookup { response, writer }) => (response, Some(writer)),
         None => (None, None),
     };
@@ -90,10 +95,10 @@ where
     }
     let mut result = call(parts).await;
     let is_stored = match &mut result {
-        Ok(response) => store(&cache, &mut writer, &rules, &request, response).await.is_some(),
+        Ok(response) => store(&cache, &mut writer, &rules, &request, response, now_ms).await.is_some(),
         Err(_) => false,
     };
-    log_failure(&cache, writer.release_waiters(&cache).await);
+    log_failure(&cache, cache.in_time(writer.release_waiters(&cache)).await);
     let response = if has_ticket { apply_conditions(result?, &request) } else { result? };
     Ok(with_status(response, &format!("{reason}{}", if is_stored { "; stored" } else { "" })))
 }
@@ -105,20 +110,25 @@ async fn store<B: Body<Data = Bytes>>(
     rules: &RequestRules,
     request: &HeaderMap,
     response: &mut Response<CacheBody<B>>,
+    called_ms: u64,
 ) -> Option<()> {
     let (status, now_ms) = (response.status(), cache.now_ms());
-    let freshness = rules::freshness(status, response.headers(), cache.default_ttl, now_ms)?;
+    let freshness = rules::freshness(status, response.headers(), cache.default_ttl, called_ms..now_ms)?;
     let vary = rules::vary(response.headers())?;
-    let declared_len = || response.headers().get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
+    let declared_len = response.headers().get(header::CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
     // A body of unknown length may be a stream of events, which must not be held back.
-    let len = response.body().size_hint().upper().or_else(declared_len)?;
+    let len = response.body().size_hint().upper().or(declared_len)?;
     let len_max = cache.body_len_max.min(cache.group.config().value_len_max);
     if !rules.may_share(&freshness) || len > len_max as u64 {
         return None;
     }
     let body = response.body_mut().buffer(len_max, cache.fill_time).await?;
+    // A body that ended early must not be served as a whole one (RFC 9111, section 3.3).
+    if declared_len.is_some_and(|len| len != body.len() as u64) {
+        return None;
+    }
     let stored = StoredResponse { freshness, status, headers: rules::stored_headers(response.headers(), now_ms), body };
-    log_failure(cache, writer.store(cache, stored, &vary, request).await)?.then_some(())
+    log_failure(cache, cache.in_time(writer.store(cache, stored, &vary, request)).await)?.then_some(())
 }
 
 fn hit<B: Body<Data = Bytes>>(stored: StoredResponse, request: &Parts, now_ms: u64) -> Response<CacheBody<B>> {
@@ -167,6 +177,13 @@ fn target(request: &Parts) -> &Uri {
         return uri;
     }
     &request.uri
+}
+
+/// Returns whether a middleware changed more of the URI than its prefix. The key then does not say what the handler sees:
+/// `/me` may stand for another user in each request.
+fn is_rewritten(request: &Parts) -> bool {
+    let (sent, own) = (target(request), &request.uri);
+    sent.query() != own.query() || !(sent.path().ends_with(own.path()) || own.path() == "/")
 }
 
 fn host(request: &Parts) -> &[u8] {
@@ -226,8 +243,8 @@ impl Drop for PendingInvalidation {
 }
 
 async fn invalidate(cache: &CacheLayer, keys: &[EntryKey]) {
-    for key in keys {
-        if let Err(error) = cache.group.invalidate(key, cache.timeout).await {
+    for result in join_all(keys.iter().map(|key| cache.group.invalidate(key, cache.timeout))).await {
+        if let Err(error) = result {
             cache.warn(&error, "an invalidation failed, so a cached response may be stale until it expires");
         }
     }

@@ -42,6 +42,8 @@ pub(super) struct EntryWriter {
     /// The request headers that `key` depends on.
     keyed_by: Vec<HeaderName>,
     right: WriteRight,
+    /// Whether this request had the ticket and has stored nothing yet.
+    has_waiters: bool,
 }
 
 enum WriteRight {
@@ -69,7 +71,7 @@ impl CacheLayer {
                 keyed_by.extend(index.names);
                 continue;
             }
-            let mut writer = EntryWriter { key, keyed_by, right };
+            let mut writer = EntryWriter { key, keyed_by, has_waiters: matches!(right, WriteRight::Ticket(_)), right };
             let missing = writer.missing(&self.vary);
             if missing.is_empty() || !writer.can_write() {
                 let response = match entry {
@@ -145,12 +147,12 @@ impl EntryWriter {
         self.write(cache, LayerEntry::Index(index).encode(), INDEX_TTL).await
     }
 
-    /// Lets all waiters run the handler at once, if this request still has the ticket. Dropping the ticket would let
-    /// them run it one after another.
+    /// Lets all waiters run the handler at once, if this request had the ticket and stored nothing. Otherwise they would
+    /// run it one after another.
     pub(super) async fn release_waiters(mut self, cache: &CacheLayer) -> Result<(), Error> {
-        if self.has_ticket() && !self.write(cache, LayerEntry::Uncacheable.encode(), UNCACHEABLE_TTL).await? {
-            // The ticket expired or was overtaken, so the next waiter leads and the others still wait. The marker can
-            // never be stale, so it needs no ticket.
+        if self.has_waiters && !self.write(cache, LayerEntry::Uncacheable.encode(), UNCACHEABLE_TTL).await? {
+            // The ticket was used in vain, expired or was overtaken, so the next waiter leads and the others still wait.
+            // The marker can never be stale, so it needs no ticket.
             cache.put(self.key, LayerEntry::Uncacheable.encode().into(), UNCACHEABLE_TTL, Condition::IfAbsent).await?;
         }
         Ok(())
@@ -164,7 +166,11 @@ impl EntryWriter {
     /// Uses up the right to write. Returns `false` if another write or an invalidation came first.
     async fn write(&mut self, cache: &CacheLayer, entry: Vec<u8>, ttl: Duration) -> Result<bool, Error> {
         match std::mem::replace(&mut self.right, WriteRight::None) {
-            WriteRight::Ticket(ticket) => ticket.fill(entry.into(), Some(ttl)).await,
+            WriteRight::Ticket(ticket) => {
+                let is_stored = ticket.fill(entry.into(), Some(ttl)).await?;
+                self.has_waiters = !is_stored;
+                Ok(is_stored)
+            }
             WriteRight::Replace(version) => cache.put(self.key, entry.into(), ttl, Condition::IfVersion(version)).await,
             WriteRight::None => Ok(false),
         }

@@ -11,7 +11,7 @@ mod lookup;
 mod rules;
 
 use std::{
-    mem,
+    future::poll_fn,
     pin::Pin,
     sync::{
         Arc,
@@ -54,7 +54,8 @@ const WARNING_PERIOD_MS: u64 = 10_000;
 /// `Cache-Control` or `Expires` or from [`default_ttl`](Self::default_ttl). A successful `POST`, `PUT`, `PATCH` or
 /// `DELETE` invalidates its URI. If the cache fails, the handler answers.
 ///
-/// **A hit skips everything inside the layer.** Put authentication and rate limits outside it.
+/// **A hit skips everything inside the layer.** Put authentication and rate limits outside it. A handler whose response
+/// depends on who is asking must mark it `private`.
 ///
 /// ```
 /// use std::time::Duration;
@@ -113,7 +114,7 @@ impl CacheLayer {
     }
 
     /// Caches a separate response for each combination of values of these request headers. The headers in a response's
-    /// `Vary` have the same effect without this call.
+    /// `Vary` select its variants too, without this call.
     pub fn vary(mut self, headers: impl IntoIterator<Item = HeaderName>) -> Self {
         self.vary.extend(headers);
         self
@@ -175,6 +176,12 @@ impl CacheLayer {
         EntryKey::of_uri(if self.ignores_host { b"" } else { host }, path_and_query)
     }
 
+    /// Runs cache operations within the layer's time limit.
+    async fn in_time<T>(&self, operations: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let timed_out = |_| Error::new(ErrorKind::TimedOut, "the cache did not answer within the layer's timeout");
+        tokio::time::timeout(self.timeout, operations).await.map_err(timed_out)?
+    }
+
     fn warn(&self, error: &Error, message: &str) {
         let period = self.now_ms() / WARNING_PERIOD_MS;
         if self.warned_in.swap(period, Relaxed) != period {
@@ -212,14 +219,18 @@ where
     type Error = S::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(cx)
+    /// Only a request that runs the handler waits for the inner service. Otherwise hits and waiting requests would use
+    /// up its concurrency limit.
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request<In>) -> Self::Future {
-        // The request must use the instance that reported that it is ready.
-        let clone = self.inner.clone();
-        let mut inner = mem::replace(&mut self.inner, clone);
-        Box::pin(exchange::respond(self.cache.clone(), request, move |request| inner.call(request)))
+        let mut inner = self.inner.clone();
+        let handler = move |request| async move {
+            poll_fn(|cx| inner.poll_ready(cx)).await?;
+            inner.call(request).await
+        };
+        Box::pin(exchange::respond(self.cache.clone(), request, handler))
     }
 }

@@ -1,6 +1,9 @@
 //! RFC 9111's rules for a shared cache, as functions of headers and time. Section numbers refer to that RFC.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    ops::Range,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
@@ -88,13 +91,15 @@ impl RequestRules {
     }
 }
 
-/// Returns the freshness of a response that arrives at `now_ms`, or `None` if it must not be stored (section 3).
+/// Returns the freshness of a response, or `None` if it must not be stored (section 3). `handled_ms` is the time from
+/// calling the handler to its response.
 pub(super) fn freshness(
     status: StatusCode,
     response: &HeaderMap,
     default_ttl: Option<Duration>,
-    now_ms: u64,
+    handled_ms: Range<u64>,
 ) -> Option<Freshness> {
+    let now_ms = handled_ms.end;
     let directives = Directives::parse(response);
     // The layer does not revalidate, so it could never reuse a `no-cache` response. The RFC allows storing a cookie,
     // but that would give one client's session to the others.
@@ -113,9 +118,10 @@ pub(super) fn freshness(
         status if TEMPORARY_REDIRECTS.contains(&status) => explicit?,
         _ => return None,
     };
-    // Section 4.2.3. The handler is in this process, so the response spent no time in transit.
-    let age = list(response, &header::AGE).next().and_then(seconds).unwrap_or_default();
-    let generated_ms = now_ms.saturating_sub(millis(age)).min(date_ms.unwrap_or(now_ms));
+    // Section 4.2.3. Only a response with an age came from another server, and may have spent time in transit.
+    let age = list(response, &header::AGE).next().and_then(seconds);
+    let generated_ms =
+        age.map_or(now_ms, |age| handled_ms.start.saturating_sub(millis(age))).min(date_ms.unwrap_or(now_ms));
     let freshness = Freshness {
         generated_ms,
         expires_ms: generated_ms.saturating_add(millis(lifetime)),
@@ -184,7 +190,8 @@ mod tests {
 
     /// Returns the seconds for which a response is stored, with a default of 7.
     fn ttl(status: u16, lines: &str) -> Option<u64> {
-        let found = freshness(status.try_into().unwrap(), &headers(lines), Some(Duration::from_secs(7)), NOW_MS);
+        let found =
+            freshness(status.try_into().unwrap(), &headers(lines), Some(Duration::from_secs(7)), NOW_MS..NOW_MS);
         found.map(|found| found.ttl(NOW_MS).as_secs())
     }
 
@@ -217,13 +224,15 @@ mod tests {
             "cache-control: max-age=60, s-maxage=0",
             "cache-control: max-age=-1",
             "cache-control: max-age",
+            "cache-control: private; max-age=60",
+            "cache-control: no-store no-cache",
             "cache-control: max-age=60\nage: 60",
             "expires: 0",
             "expires: Sun, 09 Sep 2001 01:46:39 GMT",
         ] {
             assert_eq!(ttl(200, lines), None, "{lines}");
         }
-        assert_eq!(freshness(StatusCode::OK, &HeaderMap::new(), None, NOW_MS), None);
+        assert_eq!(freshness(StatusCode::OK, &HeaderMap::new(), None, NOW_MS..NOW_MS), None);
     }
 
     #[test]

@@ -261,3 +261,73 @@ async fn group_with_a_loader_is_rejected() {
     let group = node.group("users", loader_fn(|key: Key| async move { Ok::<_, std::io::Error>(Some(key.to_bytes())) }));
     assert_eq!(CacheLayer::new(&group.open().unwrap()).err().unwrap().kind(), ErrorKind::Invalid);
 }
+
+#[tokio::test(start_paused = true)]
+async fn rewritten_uri_is_not_cached_under_the_one_that_the_client_sent() {
+    let app = App::start(|cache| cache).await;
+    let rewrite = axum::middleware::map_request(async |mut request: Request| {
+        *request.uri_mut() = request.headers()["user"].to_str().unwrap().parse().unwrap();
+        request
+    });
+    let app = App { router: Router::new().fallback_service(app.router).layer(rewrite), ..app };
+    app.expect(&[("GET /me\nuser: /users/1", 1), ("GET /me\nuser: /users/2", 2), ("GET /me\nuser: /me?id=3", 3)]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn body_that_is_shorter_than_declared_is_not_stored() {
+    let app = App::start(|cache| cache).await;
+    let short = format!("GET /a\n{FRESH}\nx-Content-Length: 1000");
+    assert_eq!(app.send(&short).await.headers["cache-status"], "larder; fwd=uri-miss");
+    app.expect(&[("GET /a", 2), ("GET /a", 2)]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn age_of_a_proxied_response_includes_the_time_that_the_handler_took() {
+    let app = App::start(|cache| cache).await;
+    app.send(&format!("GET /a\n{FRESH}\nx-age: 10\nx-seconds: 8")).await;
+    assert_eq!(app.send("GET /a").await.headers["age"], "18");
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_do_not_run_one_after_another_if_every_response_is_overtaken() {
+    let (app, started) = (App::start(|cache| cache).await, Instant::now());
+    let request = format!("GET /a\n{FRESH}\nx-seconds: 2");
+    let writes = async {
+        loop {
+            sleep(SECOND * 13 / 10).await;
+            app.send("PUT /a").await;
+        }
+    };
+    tokio::select! {
+        _ = join_all((0..20).map(|_| app.send(&request))) => {}
+        () = writes => {}
+    }
+    assert_eq!(started.elapsed(), 4 * SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hit_does_not_wait_until_the_inner_service_is_ready() {
+    /// A service that is ready for one request only.
+    #[derive(Clone, Default)]
+    struct Once(Arc<AtomicUsize>);
+
+    impl Service<Request> for Once {
+        type Response = Response;
+        type Error = std::convert::Infallible;
+        type Future = std::future::Ready<Result<Response, Self::Error>>;
+
+        fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> std::task::Poll<Result<(), Self::Error>> {
+            if self.0.fetch_add(1, Relaxed) == 0 { Ok(()).into() } else { std::task::Poll::Pending }
+        }
+
+        fn call(&mut self, _: Request) -> Self::Future {
+            assert_eq!(self.0.load(Relaxed), 1, "the service was asked whether it is ready");
+            std::future::ready(Ok(Response::new("1".into())))
+        }
+    }
+
+    let app = App::start(|cache| cache.default_ttl(60 * SECOND)).await;
+    let app =
+        App { router: Router::new().fallback_service(tower_layer::Layer::layer(&app.cache, Once::default())), ..app };
+    timeout(SECOND, app.expect(&[("GET /a", 1), ("GET /a", 1)])).await.unwrap();
+}
