@@ -1,43 +1,103 @@
 //! Larder is a distributed read-through cache. Each key is owned by one node and is loaded from its origin once, no
-//! matter how many nodes and callers request it.
+//! matter how many nodes and callers request it. After a write or an invalidation, no node serves an older value.
 //!
-//! # Embedding a cache
+//! This tour leads from an empty project to three nodes in ten minutes.
 //!
-//! A [`Node`] has [groups](Group), and each group has a loader. Most programs only need [`Group::get`]:
+//! ```console
+//! $ cargo new shop && cd shop
+//! $ cargo add larder --git https://github.com/larder-cache/larder --features gossip
+//! $ cargo add tokio --features full
+//! $ cargo add serde --features derive
+//! ```
+//!
+//! # One node
+//!
+//! A [`Node`] has groups. A [group](GroupOf) has a key type, a value type and a loader:
 //!
 //! ```
 //! use std::time::Duration;
-//! use larder::{ByteSize, Key, Node, loader_fn};
 //!
-//! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
-//! let node = Node::builder().name("a").start().await?;
-//! let loader = loader_fn(|key: Key| async move {
-//!     // Query a database or a service here.
-//!     Ok::<_, std::io::Error>(Some(format!("the value of {}", key.as_bytes().escape_ascii())))
-//! });
-//! let users = node.group("users", loader).capacity(ByteSize::mib(64)).ttl(Duration::from_secs(300)).open()?;
-//! let value = users.get("42").await?.expect("this loader always finds something");
-//! assert_eq!(&value[..], b"the value of 42");
-//! # Ok(()) }
+//! #[derive(serde::Serialize, serde::Deserialize, Debug)]
+//! struct User { name: String, team: String }
+//!
+//! async fn find_user(id: i64) -> Result<Option<User>, std::io::Error> {
+//!     println!("loading user {id}"); // Query your database here. `None` means "not found".
+//!     Ok(Some(User { name: format!("user {id}"), team: "red".into() }))
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), larder::Error> {
+//!     let node = larder::Node::builder().start().await?;
+//!     let users = node
+//!         .typed_group::<i64, User>("users")
+//!         .ttl(Duration::from_secs(300))
+//!         .tags(|user: &User| [format!("team:{}", user.team)])
+//!         .load(find_user)
+//!         .open()?;
+//!
+//!     println!("{:?}", users.get(42).await?); // loads
+//!     println!("{:?}", users.get(42).await?); // does not
+//!     users.invalidate_tags(["team:red"]).await?;
+//!     println!("{:?}", users.get(42).await?); // loads again
+//!     Ok(())
+//! }
 //! ```
 //!
-//! The loader runs once, even if many tasks request `"42"` concurrently. Cancelling one task does not affect the
-//! others. If the loader panics, only the tasks waiting for that load get an error.
+//! The loader runs once, even if many tasks request 42 concurrently. Cancelling one task does not affect the others. If
+//! the loader fails or panics, only the tasks waiting for that load get an error. If only the caller can load a key, leave
+//! the loader out and use [`get_with`](GroupOf::get_with).
 //!
-//! # Running a cluster
+//! # Three nodes
 //!
-//! Give each node a name and a [membership](cluster), which lists all nodes and their addresses. Requests are then
-//! forwarded to the key's owner, so each key is stored once and loaded once. `cluster::Static` is a list that your
-//! program supplies and can replace at runtime.
+//! To join a cluster, a node needs a name, a port for its peers and a way to find them. Replace `main`:
+//!
+//! ```no_run
+//! # #[derive(serde::Serialize, serde::Deserialize, Debug)] struct User;
+//! # async fn find_user(id: i64) -> Result<Option<User>, std::io::Error> { Ok(None) }
+//! # #[cfg(not(feature = "gossip"))] fn main() {}
+//! # #[cfg(feature = "gossip")]
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let number: u16 = std::env::args().nth(1).ok_or("pass this node's number: 1, 2 or 3")?.parse()?;
+//!     let node = larder::Node::builder()
+//!         .name(format!("node-{number}"))
+//!         .listen(format!("127.0.0.1:{}", 5280 + number))
+//!         .gossip(format!("127.0.0.1:{}", 5290 + number), ["127.0.0.1:5291", "127.0.0.1:5292", "127.0.0.1:5293"])
+//!         .start()
+//!         .await?;
+//!     let users = node.typed_group::<i64, User>("users").load(find_user).open()?;
+//!
+//!     for (id, user) in users.get_many(1..=5).await {
+//!         println!("{id}: {:?}", user?);
+//!     }
+//!     tokio::signal::ctrl_c().await?;
+//!     node.shutdown().await; // hands this node's values to the others
+//!     Ok(())
+//! }
+//! ```
+//!
+//! Run `cargo run 1`, `cargo run 2` and `cargo run 3` in three terminals. Only the first loads the five users. Stop any
+//! node with Ctrl-C and start it again: still nothing is loaded, because values move with their keys.
+//!
+//! Nodes on several machines also need [`advertise`](NodeBuilder::advertise), [`insecure`](NodeBuilder::insecure) and
+//! `gossip_key`. If one is missing, `start` fails and names it.
 //!
 //! # Further reading
 //!
-//! - [`typed_loader_fn`] and [`Group::typed`]: values of your own type.
-//! - [`Group::lookup`]: a value's version, age and source.
-//! - `larder::origin`: ready-made loaders (features `origins`, `postgres` and `redis`).
-//! - [`GroupBuilder`]: group settings such as TTL, stale windows and limits.
-//! - [`Error`]: the ways a request can fail.
-//! - [`larder_core`]: a tour of the internals.
+//! | To | Use | Feature |
+//! |---|---|---|
+//! | find members in another way | [`members`](NodeBuilder::members), `dns`, `etcd` or `consul` on the [builder](NodeBuilder) | of that name |
+//! | serve peers on your own port | [`Node::peer_service`] | |
+//! | write to the origin through the cache | [`write_through`](GroupOfBuilder::write_through) | |
+//! | choose an encoding, or skip decoding | [`Encoding`], [`keep_decoded`](GroupOfBuilder::keep_decoded) | `postcard` |
+//! | cache bytes, and see versions and ages | [`Node::group`], [`Group::lookup`] | |
+//! | use a ready-made loader | `larder::origin` | `origin-http`, `origin-postgres` and others |
+//! | watch the cache | [`Node::metrics_text`], [`GroupOf::events`] | |
+//! | serve metrics, health checks and the HTTP API | `Node::router` | `axum` |
+//! | cache a handler's responses | `CacheLayer` | `tower` |
+//! | take a cluster-wide lock | [`Node::lock`] | |
+//!
+//! [`Error`] lists the ways a request can fail, and [`larder_core`] has a tour of the internals.
 
 #![forbid(unsafe_code)]
 // Printing panics on a closed pipe or a full disk, which would kill one of the node's tasks. Log with `tracing`
@@ -73,6 +133,12 @@ mod manual {
     #[cfg(feature = "gossip")]
     #[doc = include_str!("../../../docs/embedding.md")]
     mod embedding {}
+    #[doc = include_str!("../../../docs/typed.md")]
+    mod typed {}
+    #[doc = include_str!("../../../docs/fills.md")]
+    mod fills {}
+    #[doc = include_str!("../../../docs/migrating.md")]
+    mod migrating {}
     #[doc = include_str!("../../../docs/locks.md")]
     mod locks {}
     #[cfg(feature = "axum")]

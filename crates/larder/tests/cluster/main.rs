@@ -2,10 +2,12 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
+mod examples;
 mod forming;
 mod late_groups;
 mod mistakes;
 mod mounting;
+mod processes;
 mod stopping;
 
 use std::{
