@@ -23,8 +23,8 @@ pub(super) enum OwnRecords {
     /// A peer may have flushed them at any time, so they are trusted no more than replicas.
     #[default]
     InDoubt,
-    /// No node had flushed them by this timestamp, when this node last stopped. That is known only if the node has no
-    /// peers or restarts with the same static member list.
+    /// No node had flushed them by this timestamp, the end of the last run that recovered their group. That is known
+    /// only if the node has no peers or restarts with the same static member list.
     PendingAt(HybridTime),
 }
 

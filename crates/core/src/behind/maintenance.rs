@@ -15,7 +15,7 @@ use tokio::{
 
 use super::{RecordId, ReplicaTracker, message::RecordsOp, replica_tracker::FinishedRecovery};
 use crate::{
-    Error, Node, View,
+    Error, Group, Node, View,
     claim::SlotsClaim,
     placement::SlotSet,
     rules::{Rule, is_enabled},
@@ -47,8 +47,9 @@ impl Node {
                     .into_iter()
                     .for_each(|recovery| drop(recoveries.spawn(recovery)));
             }
-            let delay = match self.run_replication_pass(tracker).await.and(self.forget_departed_members(tracker).await)
-            {
+            let checked = self.mark_recovered_groups_checked(tracker).await;
+            let replicated = self.run_replication_pass(tracker).await;
+            let delay = match checked.and(replicated).and(self.forget_departed_members(tracker).await) {
                 // Nothing to do until the next event.
                 Ok(()) if tracker.is_settled(self.view().number()) => None,
                 Ok(()) => Some(RECHECK_DELAY),
@@ -112,15 +113,35 @@ impl Node {
         Ok(())
     }
 
-    /// Returns whether this is a restarted static node that has not recovered its slots yet. Such a node leaves itself
-    /// off the journal's member list, so that the next start does not trust its old records (B5, B6). Otherwise:
+    /// Tells the journal which groups this run has recovered. Only for those may the next start take the records as
+    /// pending at the end of this run (B5). Otherwise:
     ///
     /// 1. The peers remove this node from their lists, flush and overwrite its records, and drop the flush marks.
-    /// 2. This node starts, which advances the journal's timestamp, and stops before it has checked its records.
+    /// 2. This node starts, which advances the journal's timestamp. It stops before it has checked its records, or
+    ///    never opens their group.
     /// 3. The next start takes the records as pending at that timestamp, ignores the peers' horizon, and flushes them.
+    async fn mark_recovered_groups_checked(&self, tracker: &ReplicaTracker) -> Result<(), Error> {
+        let groups = self.write_behind_groups();
+        let is_unchecked = |name: &&Arc<str>| tracker.unchecked_since(name).is_some();
+        let unchecked: Vec<&Arc<str>> = groups.iter().map(Group::name).filter(is_unchecked).collect();
+        if !unchecked.is_empty() && tracker.is_startup_recovery_done(&groups) && self.has_all_records(&self.view()) {
+            for group in unchecked {
+                tracker.mark_checked(group).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether this is a restarted static node that doubts its old records and has not recovered its slots yet.
+    /// Such a node leaves itself off the journal's member list, so that the next start doubts them too (B5, B6). That
+    /// start would otherwise find the list unchanged.
     fn is_unconfirmed_member(&self, tracker: &ReplicaTracker, view: &View) -> bool {
         let is_restart = tracker.is_static && tracker.previous_members.is_some() && view.peers().next().is_some();
         if !is_restart || tracker.has_recovered_once.load(Ordering::Relaxed) {
+            return false;
+        }
+        let me = self.name();
+        if tracker.tracks_checks() && tracker.was_listed(me) && tracker.has_same_static_peers(me, view) {
             return false;
         }
         let groups = self.write_behind_groups();

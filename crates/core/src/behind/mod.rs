@@ -27,7 +27,7 @@ mod replicas;
 #[expect(clippy::expect_used, reason = "tests panic on setup errors")]
 mod rule_tests;
 
-use std::{future::ready, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -80,6 +80,21 @@ pub trait Records: Send + Sync + 'static {
 
     /// Persists the member list.
     fn remember_members(&self, members: Vec<Arc<str>>) -> BoxFuture<'_, Result<(), Error>>;
+
+    /// Returns the groups in which this node owned records when the journal was opened. Each comes with the
+    /// [floor](Self::floor) at the end of the last run that [checked](Self::mark_checked) the group. Other runs advance
+    /// the floor too, but know nothing about what peers have flushed (B5).
+    ///
+    /// `None` means that the journal does not store these timestamps. A static node that stops before it has recovered
+    /// then trusts its records no more than replicas.
+    fn unchecked_groups(&self) -> Option<BTreeMap<Arc<str>, HybridTime>> {
+        None
+    }
+
+    /// Records that this run has recovered the group, so that the records that it still owns are pending.
+    fn mark_checked(&self, _group: Arc<str>) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(ready(Ok(())))
+    }
 
     /// Appends records atomically. An existing record is replaced, which allows its holder to change.
     ///

@@ -185,16 +185,18 @@ impl Node {
             return Vec::new();
         }
         let mut recoveries = tracker.recoveries.lock();
-        // Groups share a recovery if they lack the same slots and agree on whether it is their startup recovery.
-        let mut batches: Vec<(bool, SlotsByTerm, Vec<Arc<str>>)> = Vec::new();
+        // Groups share a recovery if they lack the same slots, and agree on whether it is their startup recovery and on
+        // when their records were last known to be pending.
+        let mut batches: Vec<(_, SlotsByTerm, Vec<Arc<str>>)> = Vec::new();
         for group in &*groups {
             let (is_past_startup, mut unrecovered) = tracker.unrecovered(group.name(), &held);
             for recovery in recoveries.iter().filter(|recovery| recovery.has_group(group.name())) {
                 unrecovered = unrecovered.difference(&recovery.slots);
             }
-            match batches.iter_mut().find(|(started, slots, _)| *started == is_past_startup && *slots == unrecovered) {
+            let history = (is_past_startup, tracker.pending_at(group.name()));
+            match batches.iter_mut().find(|(other, slots, _)| *other == history && *slots == unrecovered) {
                 Some((_, _, groups)) => groups.push(group.name().clone()),
-                None => batches.push((is_past_startup, unrecovered, vec![group.name().clone()])),
+                None => batches.push((history, unrecovered, vec![group.name().clone()])),
             }
         }
         self.publish_recovered_slots(tracker, held.clone());
@@ -202,14 +204,11 @@ impl Node {
         let (before, remembered) = (&tracker.previous_members, tracker.records.members());
         let present: BTreeSet<Arc<str>> = view.members().iter().map(|member| member.name.clone()).collect();
         // A journal without a member list is new and may have replaced a lost one.
-        let is_peer = |name: &&Arc<str>| *name != self.name();
-        let has_same_members =
-            before.as_ref().is_some_and(|names| names.iter().filter(is_peer).eq(present.iter().filter(is_peer)));
-        // This node left itself off the stored list if its last run never finished recovery (`is_unconfirmed_member`).
-        let was_listed = before.as_ref().is_some_and(|names| names.contains(self.name())) || !is_enabled(Rule::B6);
-        let trusts_journal = (tracker.is_static && has_same_members) || !is_enabled(Rule::B6);
+        let trusts_journal = tracker.has_same_static_peers(self.name(), view) || !is_enabled(Rule::B6);
+        // The last run left this node off the stored list if it stopped while in doubt (`is_unconfirmed_member`).
+        let was_listed = tracker.was_listed(self.name()) || !is_enabled(Rule::B6);
         let mut started = Vec::with_capacity(batches.len());
-        for (is_past_startup, slots, groups) in batches {
+        for ((is_past_startup, pending_at), slots, groups) in batches {
             let mut missing: BTreeSet<Arc<str>> = BTreeSet::new();
             missing.extend(present.iter().cloned());
             missing.extend(remembered.iter().flatten().cloned());
@@ -240,7 +239,12 @@ impl Node {
             let to_query = missing.clone();
             let unreachable = if is_enabled(Rule::B4) { BTreeSet::new() } else { missing.clone() };
             let is_only_owner = missing.is_empty() || (trusts_journal && was_listed && !is_past_startup);
-            let own = if is_only_owner { OwnRecords::PendingAt(tracker.startup_floor) } else { OwnRecords::InDoubt };
+            let own = if is_only_owner { OwnRecords::PendingAt(pending_at) } else { OwnRecords::InDoubt };
+            let mut age_check = AgeCheck::new(own);
+            if !missing.is_empty() {
+                // An interrupted start may have stored the horizon of a member that is unreachable now.
+                groups.iter().for_each(|group| age_check.add_horizon(group, tracker.records.horizon(group)));
+            }
             started.push(Recovery {
                 id: tracker.next_recovery_id.fetch_add(1, Ordering::Relaxed),
                 groups: groups.into(),
@@ -253,7 +257,7 @@ impl Node {
                 departed,
                 missing_max,
                 is_forced: false,
-                age_check: AgeCheck::new(own),
+                age_check,
                 recovered_elsewhere: HashMap::new(),
             });
         }

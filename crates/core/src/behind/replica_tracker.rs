@@ -30,7 +30,7 @@ use super::{
     recovery::Recovery,
 };
 use crate::{
-    Group, Node, Version, View,
+    Error, Group, Node, Version, View,
     claim::SlotOwnership,
     placement::{Slot, SlotSet},
     version::HybridTime,
@@ -51,7 +51,10 @@ pub(crate) struct ReplicaTracker {
     /// The members at the time the previous incarnation stopped (B6).
     pub(super) previous_members: Option<Vec<Arc<str>>>,
     /// The greatest timestamp in the journal at startup.
-    pub(super) startup_floor: HybridTime,
+    startup_floor: HybridTime,
+    /// The groups whose records from earlier runs this run has yet to check, each with the timestamp at which they were
+    /// last known to be pending (B5). `None` if the journal does not store that.
+    unchecked: Option<Mutex<BTreeMap<Arc<str>, HybridTime>>>,
     /// Members from this node's previous run that may still hold its records. One is removed once it is in a view in
     /// which this node has all records. If it leaves after that, it hands its records over.
     unseen_members: Mutex<BTreeSet<Arc<str>>>,
@@ -170,6 +173,7 @@ impl ReplicaTracker {
         Self {
             previous_members: records.members(),
             startup_floor: records.floor(),
+            unchecked: records.unchecked_groups().map(Mutex::new),
             unseen_members: Mutex::new(records.members().into_iter().flatten().collect()),
             records,
             is_static,
@@ -194,6 +198,45 @@ impl ReplicaTracker {
 
     pub(crate) fn records(&self) -> &Arc<dyn Records> {
         &self.records
+    }
+
+    /// Returns whether the member list is static, and this node's peers in `view` are those that the journal lists.
+    pub(super) fn has_same_static_peers(&self, me: &str, view: &View) -> bool {
+        let present: BTreeSet<&str> = view.members().iter().map(|member| &*member.name).collect();
+        let is_peer = |name: &&str| *name != me;
+        let is_same = |names: &Vec<Arc<str>>| {
+            names.iter().map(|name| &**name).filter(is_peer).eq(present.into_iter().filter(is_peer))
+        };
+        self.is_static && self.previous_members.as_ref().is_some_and(is_same)
+    }
+
+    /// Returns whether the journal's member list included this node at startup.
+    pub(super) fn was_listed(&self, me: &Arc<str>) -> bool {
+        self.previous_members.as_ref().is_some_and(|names| names.contains(me))
+    }
+
+    /// Returns whether the journal remembers when each group's records were last known to be pending.
+    pub(super) fn tracks_checks(&self) -> bool {
+        self.unchecked.is_some()
+    }
+
+    /// Returns when the group's records from earlier runs were last known to be pending.
+    pub(super) fn pending_at(&self, group: &str) -> HybridTime {
+        self.unchecked_since(group).unwrap_or(self.startup_floor)
+    }
+
+    /// Like [`Self::pending_at`], but `None` if the group had no records or this run has checked them.
+    pub(super) fn unchecked_since(&self, group: &str) -> Option<HybridTime> {
+        self.unchecked.as_ref()?.lock().get(group).copied()
+    }
+
+    /// Persists that this run has checked the group's records from earlier runs.
+    pub(super) async fn mark_checked(&self, group: &Arc<str>) -> Result<(), Error> {
+        self.records.mark_checked(group.clone()).await?;
+        if let Some(unchecked) = &self.unchecked {
+            unchecked.lock().remove(group);
+        }
+        Ok(())
     }
 
     /// Runs a journal `call`, holding `flush_order` during its first poll. The journal queues the operation in that

@@ -55,6 +55,7 @@ struct FakeJournalDisk {
     dead_letters: Vec<(Record, Arc<str>)>,
     horizons: BTreeMap<Arc<str>, Version>,
     members: Option<Vec<Arc<str>>>,
+    unchecked: BTreeMap<Arc<str>, HybridTime>,
 }
 
 /// A group and the origin that its records are flushed to.
@@ -83,6 +84,10 @@ impl FakeRecords {
     /// Simulates a restart: returns a journal with the same disk and fresh in-memory state.
     #[must_use]
     pub fn restarted(&self) -> Self {
+        let (floor, mut disk) = (self.floor(), self.disk.lock());
+        let owned = disk.records.values().filter(|record| record.holder == Holder::Owner);
+        let since = |group: &Arc<str>| (group.clone(), disk.unchecked.get(group).copied().unwrap_or(floor));
+        disk.unchecked = owned.map(|record| since(&record.id.place.group)).collect();
         Self { disk: self.disk.clone(), volatile: Arc::default() }
     }
 
@@ -287,6 +292,14 @@ impl Records for FakeRecords {
 
     fn remember_members(&self, members: Vec<Arc<str>>) -> BoxFuture<'_, Result<(), Error>> {
         self.with_disk(|disk| disk.members = Some(members))
+    }
+
+    fn unchecked_groups(&self) -> Option<BTreeMap<Arc<str>, HybridTime>> {
+        Some(self.disk.lock().unchecked.clone())
+    }
+
+    fn mark_checked(&self, group: Arc<str>) -> BoxFuture<'_, Result<(), Error>> {
+        self.with_disk(move |disk| disk.unchecked.retain(|name, _| *name != group))
     }
 
     fn append(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {

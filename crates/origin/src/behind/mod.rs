@@ -183,6 +183,15 @@ impl Records for Behind {
         Self::box_journal_call(async move { journal.remember_members(members).await })
     }
 
+    fn unchecked_groups(&self) -> Option<BTreeMap<Arc<str>, HybridTime>> {
+        Some(self.0.journal.unchecked_groups())
+    }
+
+    fn mark_checked(&self, group: Arc<str>) -> BoxFuture<'_, Result<(), Error>> {
+        let journal = self.0.journal.clone();
+        Self::box_journal_call(async move { journal.mark_checked(group).await })
+    }
+
     fn append(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
         let journal = self.0.journal.clone();
         Self::box_journal_call(async move { journal.append_all(records).await })

@@ -23,6 +23,7 @@ mod tables;
 mod writer;
 
 use std::{
+    collections::BTreeMap,
     fmt,
     path::PathBuf,
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -42,6 +43,7 @@ use self::{
     ops::{EncodedRecord, HorizonPolicy, JournalOp, OpOutcome},
     record::table_keys,
     scan::OpenedJournal,
+    tables::UncheckedGroups,
     writer::{JournalState, JournalWriter, QueuedOp, WriterMessage},
 };
 pub use crate::compat::journal::*;
@@ -178,6 +180,7 @@ pub struct Journal {
     /// The highest timestamp found on open or reserved since.
     floor: Arc<Mutex<HybridTime>>,
     members: Arc<Mutex<Option<Vec<Arc<str>>>>>,
+    unchecked: Arc<Mutex<UncheckedGroups>>,
 }
 
 impl fmt::Debug for Journal {
@@ -219,8 +222,9 @@ impl Journal {
                     records: 0.into(),
                     bytes: 0.into(),
                 });
-                let writer = JournalWriter::new(Arc::clone(&shared), file, messages, last_commit);
-                if sender.send(Ok((shared, contents.clock_floor, contents.members))).is_ok() {
+                let writer =
+                    JournalWriter::new(Arc::clone(&shared), file, messages, last_commit, contents.unchecked.clone());
+                if sender.send(Ok((shared, contents.clock_floor, contents.members, contents.unchecked))).is_ok() {
                     writer.run();
                 }
             }
@@ -229,7 +233,7 @@ impl Journal {
         if let Err(error) = builder.spawn(thread) {
             return Err(open_error(error.to_string()));
         }
-        let (shared, floor, members) =
+        let (shared, floor, members, unchecked) =
             receiver.await.map_err(|_| open_error("the journal thread exited during startup".to_owned()))??;
         Ok(Self {
             shared,
@@ -238,6 +242,7 @@ impl Journal {
             bytes_max: config.bytes_max,
             floor: Arc::new(Mutex::new(floor)),
             members: Arc::new(Mutex::new(members)),
+            unchecked: Arc::new(Mutex::new(unchecked)),
         })
     }
 
@@ -399,6 +404,25 @@ impl Journal {
     #[must_use]
     pub fn members(&self) -> Option<Vec<Arc<str>>> {
         self.members.lock().clone()
+    }
+
+    /// Returns the groups that had records to flush when the journal was opened, and have not been
+    /// [checked](Self::mark_checked) since. Each comes with the [clock floor](Self::clock_floor) at the end of the last
+    /// run that checked it or wrote its first records.
+    #[must_use]
+    pub fn unchecked_groups(&self) -> BTreeMap<Arc<str>, HybridTime> {
+        self.unchecked.lock().clone()
+    }
+
+    /// Records that the node has compared the group's records from earlier runs with what its peers have flushed.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`append`](Self::append).
+    pub async fn mark_checked(&self, group: Arc<str>) -> Result<(), JournalError> {
+        self.submit(JournalOp::MarkChecked(Arc::clone(&group))).await?;
+        self.unchecked.lock().remove(&group);
+        Ok(())
     }
 
     /// Removes expired flush marks. Adding a mark also removes a few expired ones, so this is only needed when no

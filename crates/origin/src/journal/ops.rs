@@ -62,6 +62,8 @@ pub(super) enum JournalOp {
     DropDeadLetter(u64),
     ReserveClock(HybridTime),
     SaveMembers(Vec<Arc<str>>),
+    /// Removes a group from the unchecked groups.
+    MarkChecked(Arc<str>),
     /// Removes up to this many expired or excess flush marks.
     PruneMarks(usize),
     RaiseHorizon(Arc<str>, Version),

@@ -1,8 +1,11 @@
 //! Opens a journal and scans all of it, so that the loss of an acknowledged write can't go unnoticed.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
-use larder_core::{Version, version::HybridTime};
+use larder_core::{Version, behind::Holder, version::HybridTime};
 use redb::{ReadableTable, ReadableTableMetadata};
 
 use super::{
@@ -11,7 +14,8 @@ use super::{
     index::{IndexDelta, JournalIndex},
     ops,
     queries::{EntryLabel, JournalSnapshot},
-    record, tables,
+    record,
+    tables::{self, UncheckedGroups},
 };
 use crate::storage::Storage;
 
@@ -40,6 +44,8 @@ pub(super) struct ScanResult {
     /// The highest timestamp in the journal.
     pub(super) clock_floor: HybridTime,
     pub(super) members: Option<Vec<Arc<str>>>,
+    /// Every group with records to flush, as a run that starts now must see it.
+    pub(super) unchecked: UncheckedGroups,
 }
 
 /// Reads every entry and rebuilds the index. Fails on any corruption.
@@ -62,7 +68,7 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         *bound = to.min(*bound);
     };
     let records = snapshot.table(tables::RECORDS)?;
-    let mut found = 0;
+    let (mut found, mut owned_groups) = (0, HashSet::new());
     for entry in snapshot.range(&records, &[], None)? {
         let (table_key, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
         let (table_key, bytes) = (table_key.value(), bytes.value());
@@ -70,6 +76,9 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
             snapshot.check_decoded(&EntryLabel { kind: "a record", table_key }, record::decode(table_key, bytes))?;
         clock_floor = clock_floor.max(record.id.version.reading());
         bound(&record.id.place.group, Version::new(record.id.version.reading(), 0));
+        if record.holder == Holder::Owner {
+            owned_groups.insert(Arc::clone(&record.id.place.group));
+        }
         index.apply(IndexDelta::added(&record, ops::cost(table_key, bytes)));
         found += 1;
     }
@@ -102,7 +111,12 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         found += 1;
     }
     check_entry_count(&snapshot, name, "dead letters", found, dead.len())?;
-    Ok(ScanResult { index, clock_floor, members: metadata.members })
+    let with_timestamp = |group: Arc<str>| {
+        let since = metadata.unchecked.get(&group).copied().unwrap_or(clock_floor);
+        (group, since)
+    };
+    let unchecked = owned_groups.into_iter().map(with_timestamp).collect();
+    Ok(ScanResult { index, clock_floor, members: metadata.members, unchecked })
 }
 
 /// Checks that the scan found as many entries as the table's stored count.

@@ -3,18 +3,19 @@
 //! Each operation does its reads before its writes. If it finds a corrupt entry, it can therefore fail without
 //! affecting the other operations in the commit.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
-};
+mod prune;
+mod unchecked;
+
+use std::{collections::HashMap, sync::Arc};
 
 use larder_core::{
     Version,
     behind::{Appended, Holder, Mark, Record, RecordId, RecordKey},
     version::HybridTime,
 };
-use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, Table, TableDefinition, WriteTransaction};
+use redb::{ReadTransaction, ReadableTable, Table, TableDefinition, WriteTransaction};
 
+pub(super) use self::unchecked::UncheckedGroups;
 use super::{
     JournalError,
     index::IndexDelta,
@@ -83,6 +84,7 @@ pub(super) struct JournalMetadata {
     pub(super) horizons: Horizons,
     /// The members of the last view, if any were persisted.
     pub(super) members: Option<Vec<Arc<str>>>,
+    pub(super) unchecked: UncheckedGroups,
 }
 
 /// For each group, the version up to which the journal may have forgotten which writes were flushed.
@@ -131,7 +133,12 @@ pub(super) fn read_metadata(
             Err(damage) => return Ok(Err((HORIZON, damage))),
         }
     }
+    let unchecked = match unchecked::read(txn)? {
+        Ok(unchecked) => unchecked,
+        Err(damage) => return Ok(Err(("the timestamp of unchecked records", damage))),
+    };
     Ok(Ok(JournalMetadata {
+        unchecked,
         clock: clock.as_ref().and_then(|bytes| FieldReader(bytes).u64()).map(HybridTime::from_bits).unwrap_or_default(),
         horizons,
         members: members.as_ref().map(|bytes| {
@@ -223,6 +230,7 @@ impl<'a> Tables<'a> {
             JournalOp::DropDeadLetter(id) => self.drop_dead_letter(*id, context),
             JournalOp::ReserveClock(reading) => self.reserve_clock(*reading, context),
             JournalOp::SaveMembers(members) => self.save_members(members),
+            JournalOp::MarkChecked(group) => self.mark_checked(group),
             JournalOp::PruneMarks(count) => {
                 self.prune_marks(*count, context)?;
                 Ok(OpOutcome::default())
@@ -380,53 +388,6 @@ impl<'a> Tables<'a> {
         let written_ms = if mark.written_ms == 0 { context.now_ms } else { mark.written_ms };
         self.marks.insert(table_key, &record::encode_mark(table_key, mark.version, written_ms)[..])?;
         self.mark_ages.insert(&mark_age_key(written_ms, table_key)[..], ())?;
-        Ok(())
-    }
-
-    /// Removes up to `count` expired or excess flush marks, oldest first.
-    fn prune_marks(&mut self, count: usize, context: &mut ApplyContext<'_>) -> Result<(), ApplyError> {
-        let mut pruned: BTreeMap<Arc<str>, Version> = BTreeMap::new();
-        for _ in 0..count {
-            let is_over_limit = self.marks.len()? > context.marks_max;
-            let Some(age) = self.mark_ages.first()?.map(|(age, _)| age.value().to_vec()) else { break };
-            let Some((written, table_key)) = age.split_first_chunk() else { break };
-            if !is_over_limit && u64::from_be_bytes(*written) >= context.mark_cutoff_ms {
-                break;
-            }
-            if let Some(mark) = self.marks.get(table_key)? {
-                let decoded = table_keys::read_group(table_key).ok_or(Corruption::TableKey);
-                let decoded =
-                    decoded.and_then(|group| Ok((group, record::decode_mark_value(table_key, mark.value())?.version)));
-                let (group, version) = decoded.map_err(|damage| context.damaged(&"a mark", damage))?;
-                match pruned.get_mut(group) {
-                    Some(last) => *last = version.max(*last),
-                    None => drop(pruned.insert(group.into(), version)),
-                }
-            }
-            self.marks.remove(table_key)?;
-            self.mark_ages.remove(&age[..])?;
-        }
-        for (group, version) in pruned {
-            self.raise_horizon(&group, version, context)?;
-        }
-        Ok(())
-    }
-
-    /// Records that this node or a peer has forgotten which of the group's writes up to version `to` were flushed.
-    fn raise_horizon(
-        &mut self,
-        group: &Arc<str>,
-        to: Version,
-        context: &mut ApplyContext<'_>,
-    ) -> Result<(), ApplyError> {
-        if to <= self.horizon(group, context)? {
-            return Ok(());
-        }
-        if to > self.get_meta_version(HORIZON, context)? {
-            self.put_horizon(HORIZON, to)?;
-        }
-        self.put_horizon(&group_horizon_key(group), to)?;
-        context.deltas.push(IndexDelta::Horizon(Arc::clone(group), to));
         Ok(())
     }
 

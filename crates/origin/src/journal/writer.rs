@@ -41,7 +41,7 @@ use super::{
     index::{IndexDelta, JournalIndex},
     ops::{EncodedRecord, JournalOp, OpOutcome},
     reserve::DiskReserve,
-    tables::{ApplyContext, ApplyError, Tables},
+    tables::{ApplyContext, ApplyError, Tables, UncheckedGroups},
 };
 use crate::storage::StorageFile;
 
@@ -118,6 +118,8 @@ pub(super) struct JournalWriter {
     queue: mpsc::Receiver<WriterMessage>,
     /// The number of the last commit.
     last_commit: u64,
+    /// The number of this run's first commit, and the unchecked groups that it stores.
+    first_commit: (u64, UncheckedGroups),
     /// When to retry opening the database on a full disk.
     closed_until: Option<Moment>,
     /// An exponential moving average of commit times.
@@ -178,6 +180,7 @@ impl JournalWriter {
         file: Arc<dyn StorageFile>,
         queue: mpsc::Receiver<WriterMessage>,
         number: u64,
+        unchecked: UncheckedGroups,
     ) -> Self {
         let mut reserve = DiskReserve::new(Arc::clone(&file), Arc::clone(&shared.name));
         reserve.refill();
@@ -188,6 +191,7 @@ impl JournalWriter {
             file,
             queue,
             last_commit: number,
+            first_commit: (number + 1, unchecked),
             closed_until: None,
             average_commit_time: Duration::ZERO,
             is_disk_full,
@@ -364,6 +368,10 @@ impl JournalWriter {
             let txn = database.redb().begin_write()?;
             let mut tables = Tables::open(&txn)?;
             tables.begin(self.last_commit + 1, horizons.as_ref())?;
+            let (first_commit, unchecked) = &self.first_commit;
+            if self.last_commit + 1 == *first_commit {
+                tables.save_unchecked_groups(unchecked)?;
+            }
             for op in ops {
                 let mut context = ApplyContext {
                     file: &shared.name,

@@ -203,6 +203,34 @@ async fn clock_floor_covers_all_reserved_and_stored_timestamps() {
 }
 
 #[tokio::test]
+async fn group_keeps_its_timestamp_until_a_run_has_checked_it() {
+    let disk = FakeDisk::new(1);
+    let timestamp = HybridTime::from_bits;
+    let in_group = |group| Record::new(RecordKey::new(group, Key::new("k").unwrap()).at(version(1)), Change::Delete);
+    let restart = async |journal: Journal, reserved, expected: &[(&str, u64)]| {
+        journal.reserve_clock(timestamp(reserved)).await.unwrap();
+        journal.close().await;
+        let journal = open(disk.clone()).await.unwrap();
+        let expected = expected.iter().map(|(group, bits)| (Arc::from(*group), timestamp(*bits))).collect();
+        assert_eq!(journal.unchecked_groups(), expected, "after the run that reserved {reserved}");
+        journal
+    };
+    let journal = open(disk.clone()).await.unwrap();
+    let replica = in_group("replicas").held_as(Holder::CopyFor("n2".into()));
+    journal.append_all(vec![in_group("a"), in_group("b"), replica]).await.unwrap();
+    let journal = restart(journal, 100, &[("a", 100), ("b", 100)]).await;
+    let journal = restart(journal, 200, &[("a", 100), ("b", 100)]).await;
+    journal.mark_checked("a".into()).await.unwrap();
+    assert_eq!(journal.unchecked_groups().len(), 1);
+    let journal = restart(journal, 300, &[("a", 300), ("b", 100)]).await;
+    // A group that had no records at a start needs no check, and its old timestamp does not apply to new records.
+    journal.drop_records(vec![in_group("b").id]).await.unwrap();
+    let journal = restart(journal, 400, &[("a", 300)]).await;
+    journal.append(in_group("b")).await.unwrap();
+    restart(journal, 500, &[("a", 300), ("b", 500)]).await;
+}
+
+#[tokio::test]
 async fn a_full_journal_refuses_writers_until_something_is_flushed() {
     let config = JournalConfig { bytes_max: 3 * (RECORD_OVERHEAD + 60), ..JournalConfig::default() };
     let journal = Journal::open(FakeDisk::new(1), config, ManualClock::default()).await.unwrap();
