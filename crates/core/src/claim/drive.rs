@@ -133,6 +133,7 @@ pub(crate) async fn drive(node: Node) {
             node.claim_back().await;
         }
         let asks = if lacks_marks { Vec::new() } else { node.ownership().claims_to_send() };
+        node.known_members().retain_claim_failures(|name| asks.iter().any(|(to, _)| **to == *name));
         retries.retain(|(to, is_polite), retry| {
             let is_pending = |(target, claim): &(Arc<str>, SlotsClaim)| target == to && claim.is_polite == *is_polite;
             // After a refusal, a claim starts over at the first node it was sent to, and is soon redirected to this
@@ -217,7 +218,11 @@ async fn claim_from(node: Node, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt
             tracing::debug!(%to, slots = count, "slots were claimed");
             if !carried.distrusted.is_empty() {
                 // This must precede any redirect, or the holder could hand off its stale entries first (H2).
-                node.ownership().distrust(&carried.distrusted.difference(&node.ownership().unclaimed()));
+                let distrusted = carried.distrusted.difference(&node.ownership().unclaimed());
+                let now = node.clock().now();
+                node.ownership().distrust(&distrusted, now);
+                // The responder may have served these slots until just now, and the holder does not know its leases.
+                node.ownership().inherit_leases(&distrusted, now + node.hot_lease());
             }
             let is_dead_end = |(_, answer): &(SlotSet, ClaimResponse)| match answer {
                 ClaimResponse::Released { was_active } => !was_active,

@@ -50,7 +50,7 @@ impl Node {
         {
             let Ok(SlotReply::Held { slots: held, in_transit }) = reply else { continue };
             if self.was_partitioned_from(&member) {
-                self.ownership().distrust(&held.union(&in_transit).intersection(&missing));
+                self.ownership().distrust(&held.union(&in_transit).intersection(&missing), self.clock().now());
             }
             missing = missing.difference(&self.ownership().redirect(
                 &held.intersection(&missing),
@@ -86,7 +86,7 @@ impl Node {
         let is_waited_for = |name: &str| {
             self.known_members().claim_failure(name).is_some() && ownership.is_claiming_from(|from| from == name)
         };
-        ownership.distrust(&overdue);
+        ownership.distrust_after_timeout(&overdue);
         let found = self.find_holders(&overdue, is_waited_for).await;
         // Check again, since a response or a new view may have arrived during the search.
         ownership.activate_unanswered_claims(&overdue.difference(&found).intersection(&self.overdue_claims()));
@@ -135,7 +135,21 @@ impl ClaimTable {
 
     /// Records that whichever node holds `slots` may have served them on the other side of a network partition. Its
     /// cached entries may then be stale, and its list of locks may be incomplete (H2, C4).
-    pub(crate) fn distrust(&mut self, slots: &SlotSet) {
+    ///
+    /// The other side may have granted locks until `now`, so the quiet period starts over. A claim-back has not even
+    /// started one:
+    ///
+    /// 1. `b` replaces the paused `a`, and grants a lock. `a` returns, and `b` starts to claim the slot from it.
+    /// 2. This node claims the slot back from `b`, which redirects it to `a`.
+    /// 3. `a` releases the slot with a list that lacks the lock.
+    pub(crate) fn distrust(&mut self, slots: &SlotSet, now: Moment) {
+        self.extend_quiet(&slots.difference(self.held()), now + QUIET_PERIOD);
+        self.distrust_after_timeout(slots);
+    }
+
+    /// Like [`distrust`](Self::distrust), for claims whose target did not respond. The quiet period that began with the
+    /// claim covers that node's locks, so it is kept but not extended.
+    pub(crate) fn distrust_after_timeout(&mut self, slots: &SlotSet) {
         self.slots.change_all(slots, |_, entry| (entry.is_split, entry.quiet_before) = (true, entry.quiet_until));
     }
 

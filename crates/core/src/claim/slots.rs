@@ -154,6 +154,19 @@ impl SlotEntry {
         }
     }
 
+    /// Decides what a new claim inherits from this node's last one. Call this before the role changes.
+    ///
+    /// If the last claim distrusted the holder and never completed, that holder may still have the slot (H2):
+    ///
+    /// 1. `a` is paused and replaced. Its successor accepts a write and grants a lock.
+    /// 2. `a` returns, and this node starts to claim the slot from it.
+    /// 3. A view takes the slot from this node, and the next view returns it.
+    /// 4. The new claim reaches `a`, whose entries and list of locks are as outdated as before.
+    pub(super) fn carry_over_distrust(&mut self) {
+        self.is_split &= matches!(self.state.role(), SlotRole::Claiming(_) | SlotRole::GaveUp { .. });
+        self.quiet_before = if self.is_split { self.quiet_until } else { Moment::default() };
+    }
+
     /// Resets the obsolete fields of a slot that another node holds, so that slots with different histories can share
     /// an entry again.
     pub(super) fn clear_history(&mut self, now: Moment) {

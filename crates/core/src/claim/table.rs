@@ -281,12 +281,11 @@ impl ClaimTable {
                 if self.started_without_locks && previous.is_none() { Moment::default() } else { now + QUIET_PERIOD };
             self.slots.change_all(&slots, |_, entry| {
                 entry.is_intact = false;
+                entry.carry_over_distrust();
                 entry.state.on_gained(previous, term);
                 (entry.is_mine, entry.gained_at, entry.is_first, entry.handoff_window) = (true, now, is_first, None);
-                (entry.retained, entry.grace_until, entry.proven_release_at, entry.is_split) =
-                    (None, None, None, false);
-                (entry.quiet_until, entry.quiet_before, entry.proven_until) =
-                    (quiet, Moment::default(), Moment::default());
+                (entry.retained, entry.grace_until, entry.proven_release_at) = (None, None, None);
+                (entry.quiet_until, entry.proven_until) = (quiet.max(entry.quiet_before), Moment::default());
             });
         }
     }
@@ -446,12 +445,13 @@ impl ClaimTable {
         self.slots.change_all(&unreachable, |_, entry| {
             // If the peer refused this node as a non-member, it may stay on this node's member list forever.
             entry.is_first &= entry.state.deferred_to().is_some();
+            entry.carry_over_distrust();
             entry.state.claim_back(true, term);
             (entry.gained_at, entry.retained, entry.handoff_window, entry.grace_until) = (now, None, None, None);
             entry.pending_purges += 1;
-            (entry.is_split, entry.is_intact) = (false, false);
+            entry.is_intact = false;
             (entry.proven_release_at, entry.proven_until) = (None, Moment::default());
-            (entry.quiet_until, entry.quiet_before) = (now + QUIET_PERIOD, Moment::default());
+            entry.quiet_until = now + QUIET_PERIOD;
         });
         unreachable
     }

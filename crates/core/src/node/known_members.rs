@@ -57,7 +57,7 @@ struct MemberRecord {
     /// Slots that it reported holding although this node's view assigns them to a third node, and when. This happens
     /// if the member learned of a departure first.
     reported_slots: Option<(Moment, SlotSet)>,
-    /// Why the last claim sent to it failed, if it did.
+    /// Why the last claim sent to it failed, if it did. Kept only while a claim to it is pending.
     claim_failure: Option<ContactFailure>,
 }
 
@@ -303,6 +303,14 @@ impl KnownMembers {
     /// Records the result of a claim sent to `name`. `None` means that the peer answered.
     pub(crate) fn set_claim_failure(&self, name: &Arc<str>, failure: Option<ContactFailure>) {
         update(&mut self.0.lock(), name, |record| record.claim_failure = failure);
+    }
+
+    /// Forgets the failures of nodes from which nothing is claimed any more. Such a node may never return. If it does,
+    /// a later claim must wait for its response and not treat it as unreachable (C4).
+    pub(crate) fn retain_claim_failures(&self, is_claimed_from: impl Fn(&str) -> bool) {
+        update_all_members(&mut self.0.lock(), |name, record| {
+            record.claim_failure.take_if(|_| !is_claimed_from(name));
+        });
     }
 
     /// Clears a flag in all records, and returns the names for which it was set.

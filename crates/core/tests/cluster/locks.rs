@@ -380,6 +380,61 @@ async fn a_slot_that_is_claimed_back_from_a_restarted_node_waits_for_its_locks()
     assert_no_second_holder(&locks, "lock", &first, granted).await;
 }
 
+/// Lets n1 replace the paused n2 and grant a lock, while n0 keeps trying to claim the slot back. Then n2 returns, and
+/// n1's claim to it is withheld. Returns the lock's name, its grant and the filter.
+async fn with_lock_unknown_to_the_holder(locks: &LockCluster) -> (String, Grant, Arc<MessageFilter>) {
+    let name = locks.lock_owned_by(2);
+    locks.cluster.kill(2);
+    locks.cluster.claim_tasks[2].abort();
+    serve_only(locks, &[0], 2, 0);
+    serve_only(locks, &[1], 2, 0);
+    sleep(TIMEOUT).await;
+    serve_only(locks, &[1], 2, 1);
+    sleep(QUIET_PERIOD).await;
+    let grant = locks.acquire(1, &name, 60, 0).await.unwrap().unwrap();
+    let is_direct = |call: &SlotCall| matches!(call, SlotCall::Claim(claim) if claim.redirected_by.is_none());
+    let claims = MessageFilter::install(&locks.cluster, 2, is_direct);
+    serve_only(locks, &[0, 2], 3, 0);
+    serve_only(locks, &[1], 3, 1);
+    sleep(Duration::from_millis(300)).await;
+    (name, grant, claims)
+}
+
+/// Gives each node in `indexes` a view of the first `count` nodes, in which all but `serving` are draining.
+fn serve_only(locks: &LockCluster, indexes: &[usize], count: usize, serving: usize) {
+    let draining = (0..count).filter(|index| *index != serving).map(|index| (index, MemberState::Draining));
+    let all = members_with_states(&locks.cluster, &draining.collect::<Vec<_>>());
+    let view = Members::new(all.iter().take(count).cloned()).unwrap();
+    indexes.iter().for_each(|index| locks.cluster.nodes[*index].change_view(view.clone()).unwrap());
+}
+
+/// Asserts that a node grants the lock again, but only after the 60 s of a grant that was made just now.
+async fn assert_waits_out_the_grant(locks: &LockCluster, index: usize, name: &str, first: &Grant) {
+    sleep(TIMEOUT).await;
+    let early = locks.acquire(index, name, 10, 0).await;
+    assert_eq!(early.map_err(|error| error.kind()), Err(ErrorKind::NoAuthority));
+    assert!(locks.acquire(index, name, 10, 60).await.unwrap().unwrap().fence > first.fence);
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_back_that_is_redirected_to_a_replaced_owner_waits_for_its_successors_locks() {
+    let locks = LockCluster::fresh(3, 0).await;
+    let (name, first, _claims) = with_lock_unknown_to_the_holder(&locks).await;
+    serve_only(&locks, &[1], 3, 0);
+    assert_waits_out_the_grant(&locks, 0, &name, &first).await;
+}
+
+/// A node discards its locks of a slot that a view returns to it, and the replaced owner never knew them.
+#[tokio::test(start_paused = true)]
+async fn successor_whose_view_flaps_during_its_claim_waits_for_its_own_locks() {
+    let locks = LockCluster::fresh(3, 0).await;
+    let (name, first, claims) = with_lock_unknown_to_the_holder(&locks).await;
+    serve_only(&locks, &[1], 3, 2);
+    serve_only(&locks, &[0, 1, 2], 3, 1);
+    claims.disable();
+    assert_waits_out_the_grant(&locks, 1, &name, &first).await;
+}
+
 /// If the previous owner did not know a slot's lock holders, the new owner inherits the rest of its quiet period.
 #[tokio::test(start_paused = true)]
 async fn quiet_period_moves_with_its_slot() {

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use super::{
     behind::{WriteBehindCluster, some},
     handoff::{members_with_states, wait_until_settled},
+    leases::make_hot,
     message_filter::MessageFilter,
     replicated::{disks, start_nodes, start_static_nodes, three_nodes},
     *,
@@ -342,20 +343,110 @@ async fn opening_a_group_twice_does_not_restart_its_recovery() {
 async fn static_node_distrusts_its_old_records_after_an_interrupted_start() {
     let (fixture, [owner, ..]) = with_replaced_owner().await;
     fixture.disks.iter().for_each(FakeRecords::forget_marks);
-    let restarted_disks = || fixture.disks.iter().map(FakeRecords::restarted).collect::<Vec<_>>();
-    let disks = restarted_disks();
     // The first start stores the members' horizon, but never reaches the age check.
-    let _takeover = disks[owner].hold_next_discard();
-    let first = start_static_nodes(disks, &fixture.table).await;
-    sleep(HANDOFF_WAIT).await;
-    (0..3).for_each(|index| first.kill(index));
-    first.disks.iter().for_each(|disk| disk.fail(disk_full_error()));
-    assert_eq!(first.records(owner, "k").len(), 1);
-    let second = start_static_nodes(restarted_disks(), &fixture.table).await;
+    interrupt_start(&fixture, owner).await;
+    assert_eq!(fixture.records(owner, "k").len(), 1);
+    let second = start_static_nodes(restarted_disks(&fixture), &fixture.table).await;
     sleep(FAILOVER_WAIT).await;
     second.flush_all(&[owner]).await;
     assert_eq!((second.table.row("k"), second.dead_letters()), (some("new"), vec![(owner, "k".to_owned())]));
     assert_eq!(second.disks[owner].members().unwrap().len(), 3, "the next start trusts the journal again");
+}
+
+fn restarted_disks(fixture: &WriteBehindCluster) -> Vec<FakeRecords> {
+    fixture.disks.iter().map(FakeRecords::restarted).collect()
+}
+
+/// Advances a journal's timestamp past every version so far, as the clock reservation of a real node does.
+async fn reserve_clock(fixture: &WriteBehindCluster, disk: &FakeRecords) {
+    sleep(HANDOFF_WAIT).await;
+    disk.raise_horizon("unused".into(), fixture.cluster.nodes[0].identity().next_version()).await.unwrap();
+}
+
+/// Starts the nodes with a static list, and stops them before `owner` has checked the age of its records.
+async fn interrupt_start(fixture: &WriteBehindCluster, owner: usize) {
+    let disks = restarted_disks(fixture);
+    let _takeover = disks[owner].hold_next_discard();
+    let run = start_static_nodes(disks, &fixture.table).await;
+    sleep(HANDOFF_WAIT).await;
+    (0..3).for_each(|index| run.kill(index));
+    run.disks.iter().for_each(|disk| disk.fail(disk_full_error()));
+}
+
+/// Starts the nodes with a static list and lets `owner` flush. Returns the origin's row and the number of dead letters.
+async fn restart_and_flush(fixture: &WriteBehindCluster, owner: usize) -> (Option<String>, usize) {
+    let run = start_static_nodes(restarted_disks(fixture), &fixture.table).await;
+    sleep(FAILOVER_WAIT).await;
+    run.flush_all(&[owner]).await;
+    (run.table.row("k"), run.dead_letters().len())
+}
+
+#[tokio::test(start_paused = true)]
+async fn static_node_does_not_flush_a_stale_record_after_a_run_that_only_reserved_its_clock() {
+    let (fixture, [owner, ..]) = with_replaced_owner().await;
+    fixture.disks.iter().for_each(FakeRecords::forget_marks);
+    reserve_clock(&fixture, &fixture.disks[owner].restarted()).await;
+    assert_eq!(restart_and_flush(&fixture, owner).await, (some("new"), 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn horizon_stored_by_an_interrupted_start_counts_without_its_sender() {
+    let (fixture, [owner, stand_in, third]) = with_replaced_owner().await;
+    fixture.disks.iter().for_each(FakeRecords::forget_marks);
+    interrupt_start(&fixture, owner).await;
+    let (network, config) = (FakeNetwork::with_claims(), GroupConfig::default());
+    let run = WriteBehindCluster::with_membership(&network, restarted_disks(&fixture), &config, &fixture.table, true);
+    [stand_in, third].into_iter().for_each(|index| run.kill(index));
+    drop(tokio::spawn(run.cluster.nodes[owner].clone().claim_slots()));
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(run.dead_letters(), [(owner, "k".to_owned())]);
+}
+
+/// Earlier releases recorded an interrupted start only by leaving the node off the journal's member list.
+#[tokio::test(start_paused = true)]
+async fn static_node_that_is_off_its_own_list_stays_in_doubt_until_it_has_recovered() {
+    let (fixture, [owner, ..]) = with_replaced_owner().await;
+    fixture.disks.iter().for_each(FakeRecords::forget_marks);
+    let (disk, me) = (&fixture.disks[owner], fixture.cluster.nodes[owner].name());
+    reserve_clock(&fixture, disk).await;
+    disk.remember_members(disk.members().unwrap().into_iter().filter(|name| name != me).collect()).await.unwrap();
+    interrupt_start(&fixture, owner).await;
+    assert_eq!(restart_and_flush(&fixture, owner).await, (some("new"), 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn interrupted_start_of_a_static_node_keeps_pending_writes_older_than_the_horizon() {
+    let (fixture, [owner, ..]) = with_pending_write().await;
+    fixture.disks[owner].clear_flush_queue();
+    // The horizon passes the record in a later run than the one that wrote it.
+    let fixture = start_static_nodes(restarted_disks(&fixture), &fixture.table).await;
+    sleep(FAILOVER_WAIT).await;
+    fixture.disks[owner].clear_flush_queue();
+    fixture.advance_horizon(&[0, 1, 2]).await;
+    reserve_clock(&fixture, &fixture.disks[owner]).await;
+    interrupt_start(&fixture, owner).await;
+    assert_eq!(restart_and_flush(&fixture, owner).await, (some("old"), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_owners_entries_stay_distrusted_when_the_claimers_view_flaps() {
+    for is_redirected in [false, true] {
+        let (mut fixture, all @ [owner, stand_in, third]) = with_replaced_owner().await;
+        resume(&mut fixture, owner);
+        let claims = MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Claim(_)));
+        serve_only(&fixture, &all, &[stand_in, third]).await;
+        // The successor found the replaced owner itself. The third node learns of it from the successor.
+        let (claimer, interim) = if is_redirected { (third, owner) } else { (stand_in, third) };
+        serve_only(&fixture, &all, &[claimer]).await;
+        for serving in [interim, claimer] {
+            let draining = all.into_iter().filter(|index| *index != serving);
+            let states: Vec<_> = draining.map(|index| (index, MemberState::Draining)).collect();
+            fixture.cluster.nodes[claimer].change_view(members_with_states(&fixture.cluster, &states)).unwrap();
+        }
+        claims.disable();
+        sleep(FAILOVER_WAIT).await;
+        assert_eq!(fixture.get(claimer, "k").await, some("new"), "redirected: {is_redirected}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -376,6 +467,26 @@ async fn replaced_owner_does_not_confirm_old_records_to_a_redirected_claimer() {
     fixture.flush_all(&[third]).await;
     assert_eq!((fixture.table.row("k"), fixture.dead_letters()), (some("new"), vec![(third, "k".to_owned())]));
     assert_eq!(fixture.get(third, "k").await, some("new"), "the replaced owner's cached entry is stale too");
+}
+
+#[tokio::test(start_paused = true)]
+async fn claimer_that_is_redirected_to_a_replaced_owner_waits_out_its_successors_leases() {
+    let mut fixture = start_nodes(disks(4), &FakeTable::new(), 4).await;
+    let (owner, successor) = (fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));
+    let others: Vec<usize> = (0..4).filter(|index| ![owner, successor].contains(index)).collect();
+    let all @ [_, _, claimer, reader] = [owner, successor, others[0], others[1]];
+    fixture.kill(owner);
+    serve_only(&fixture, &all[1..], &[successor]).await;
+    sleep(FAILOVER_WAIT).await;
+    fixture.put(successor, "k", "old").await.unwrap();
+    make_hot(&fixture.cluster, "k", &[reader]).await;
+    resume(&mut fixture, owner);
+    let is_direct = |call: &SlotCall| matches!(call, SlotCall::Claim(claim) if claim.redirected_by.is_none());
+    MessageFilter::install(&fixture.cluster, owner, is_direct);
+    serve_only(&fixture, &all, &[successor]).await;
+    serve_only(&fixture, &all, &[claimer]).await;
+    fixture.put(claimer, "k", "new").await.unwrap();
+    assert_eq!(fixture.get(reader, "k").await, some("new"));
 }
 
 #[tokio::test(start_paused = true)]

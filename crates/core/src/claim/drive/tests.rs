@@ -129,3 +129,15 @@ async fn settled_node_sleeps_until_notified() {
     sleep(Duration::from_secs(2)).await;
     assert!(a.is_settled() && a.ownership().unclaimed().len() == 16_384, "the view change woke the node");
 }
+
+#[tokio::test(start_paused = true)]
+async fn failure_of_a_departed_member_is_forgotten_when_the_claim_ends() {
+    let a = node(&FakeNetwork::with_claims(), &Arc::new(TokioClock::new()), "a", &["a", "b"]);
+    tokio::spawn(a.clone().claim_slots());
+    sleep(HANDOFF_TIME).await;
+    a.change_view(members(&["a"])).expect("a view");
+    sleep(a.hot_lease() / 2).await;
+    assert_eq!(a.known_members().claim_failure("b"), Some(ContactFailure::Unreachable));
+    sleep(a.hot_lease()).await;
+    assert_eq!((a.ownership().unclaimed().len(), a.known_members().claim_failure("b")), (16_384, None));
+}

@@ -18,8 +18,12 @@ impl SlotOwnership {
         self.claims.lock().slots.get(slot).acquired_term()
     }
 
-    pub(crate) fn distrust(&self, slots: &SlotSet) {
-        self.claims.lock().distrust(slots);
+    pub(crate) fn distrust(&self, slots: &SlotSet, now: Moment) {
+        self.claims.lock().distrust(slots, now);
+    }
+
+    pub(crate) fn distrust_after_timeout(&self, slots: &SlotSet) {
+        self.claims.lock().distrust_after_timeout(slots);
     }
 
     /// Starts claiming `slots` from nodes that served them although this node's view named another owner. Flags those
@@ -33,7 +37,7 @@ impl SlotOwnership {
     ) {
         let mut claims = self.claims.lock();
         claims.gain(slots, holder, term, now, false);
-        claims.distrust(slots);
+        claims.distrust(slots, now);
         self.publish_locked(&mut claims, slots);
     }
 
