@@ -4,7 +4,7 @@
 
 use std::{env, ffi::OsString, path::PathBuf, process::ExitCode, time::Duration};
 
-use clap::{ArgGroup, Args, Parser, Subcommand, builder::TypedValueParser};
+use clap::{Arg, ArgGroup, Args, CommandFactory, FromArgMatches, Parser, Subcommand, builder::TypedValueParser};
 use larder_bench::{CALLERS_MAX, Distribution};
 use larder_core::{
     Key,
@@ -64,10 +64,26 @@ pub enum Command {
     DeadLetters(DeadLettersCommand),
 }
 
+/// The ID and long name of the ttl option of `larder set`.
+const SET_TTL: &str = "ttl";
+
+/// Returns the whole command line: [`Cli`], plus the options that its structs cannot hold. Programs construct those
+/// structs, so a new field would break them.
+fn command_line() -> clap::Command {
+    let ttl = Arg::new(SET_TTL)
+        .long(SET_TTL)
+        .value_name("TIME")
+        .value_parser(positive_duration)
+        .help("How long the value stays cached, such as 500ms or 10m. Defaults to the group's ttl");
+    Cli::command().mut_subcommands(|command| if command.get_name() == "set" { command.arg(&ttl) } else { command })
+}
+
 /// Parses the process's arguments and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
-    let result = match Cli::parse().command {
+    let matches = command_line().get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command_line()).exit());
+    let result = match cli.command {
         Command::Serve(args) => match commands::serve::run(&args) {
             Ok(()) => return ExitCode::SUCCESS,
             Err(failure) => return failure.report_nonblocking(),
@@ -75,7 +91,10 @@ pub fn main() -> ExitCode {
         Command::Demo(args) => commands::demo::run(&args),
         Command::Check(args) => commands::check::run(&args),
         Command::Get(args) => commands::get::run(&args),
-        Command::Set(args) => commands::set::run(args),
+        Command::Set(args) => {
+            let ttl = matches.subcommand().and_then(|(_, set)| set.get_one(SET_TTL).copied());
+            commands::set::run_with_ttl(args, ttl)
+        }
         Command::Rm(args) => commands::rm::run(&args),
         Command::Invalidate(args) => commands::invalidate::run(&args),
         Command::Owner(args) => commands::owner::run(&args),
@@ -501,8 +520,6 @@ fn rate(text: &str) -> Result<f64, String> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use crate::config::OriginConfig;
 
     use super::*;
@@ -519,6 +536,6 @@ mod tests {
 
     #[test]
     fn clap_definitions_are_consistent() {
-        Cli::command().debug_assert();
+        command_line().debug_assert();
     }
 }

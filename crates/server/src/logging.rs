@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::ValueEnum;
-use tracing_subscriber::{EnvFilter, fmt};
+use tracing_subscriber::{EnvFilter, filter::LevelFilter, fmt};
 
 use crate::{commands::Failure, output::Output};
 
@@ -26,12 +26,16 @@ pub enum LogFormat {
 
 /// Sends this process's logs to stderr. `level` is a level, or `tracing`'s filter directives: `info,larder_peer=debug`.
 ///
+/// `warning` means `warn`. Any other word that is not a level would select a crate of that name and silence the rest.
+/// Unless it names a part of Larder, the level is then `info`, and the first log line says so.
+///
 /// # Errors
 ///
 /// Fails if `level` is invalid or logging is already initialized.
 pub fn start(level: &str, format: LogFormat) -> Result<(), Failure> {
+    let (directives, unknown_word) = normalize_filter(level);
     let filter = EnvFilter::builder()
-        .parse(level)
+        .parse(directives)
         .map_err(|error| Failure::usage(format!("--log {level:?} is neither a level nor a filter: {error}")))?;
     let stderr = Arc::new(Output::stderr());
     let logs = fmt().with_env_filter(filter).with_writer(stderr.clone()).with_ansi(io::stderr().is_terminal());
@@ -41,7 +45,35 @@ pub fn start(level: &str, format: LogFormat) -> Result<(), Failure> {
     }
     .map_err(|error| Failure::failed(format!("logs can't be written: {error}")))?;
     install_panic_hook(stderr);
+    if let Some(word) = unknown_word {
+        tracing::warn!(
+            "--log {word:?} is not a level, so the level is info: use off, error, warn, info, debug or trace"
+        );
+    }
     Ok(())
+}
+
+/// Returns the filter directives for a `--log` value, and the word that stands in place of its level, if there is one.
+fn normalize_filter(filter: &str) -> (String, Option<&str>) {
+    let (mut directives, mut has_level, mut unknown_word) = (Vec::new(), false, None);
+    for directive in filter.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
+        let (target, word) = directive.split_at(directive.rfind('=').map_or(0, |at| at + 1));
+        let word = if word.eq_ignore_ascii_case("warning") { "warn" } else { word };
+        if target.is_empty() {
+            let is_path = word.starts_with("larder") || word.contains("::") || word.contains('[');
+            if word.parse::<LevelFilter>().is_ok() {
+                has_level = true;
+            } else if !is_path {
+                unknown_word.get_or_insert(word);
+            }
+        }
+        directives.push(format!("{target}{word}"));
+    }
+    let unknown_word = unknown_word.filter(|_| !has_level);
+    if unknown_word.is_some() || directives.is_empty() {
+        directives.push("info".to_owned());
+    }
+    (directives.join(","), unknown_word)
 }
 
 /// Reports panics through the non-blocking stderr writer. The default hook would block the thread if stderr is not
@@ -55,4 +87,26 @@ fn install_panic_hook(stderr: Arc<Output>) {
         }
         stderr.write_lines(message.as_bytes());
     }));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_explicit_filter_silences_the_log() {
+        let cases = [
+            ("warning", "warn", None),
+            ("WARNING, larder_peer=Warning", "warn,larder_peer=warn", None),
+            ("verbose", "verbose,info", Some("verbose")),
+            ("eror,larder_peer=debug", "eror,larder_peer=debug,info", Some("eror")),
+            ("", "info", None),
+        ];
+        for (filter, directives, unknown_word) in cases {
+            assert_eq!(normalize_filter(filter), (directives.to_owned(), unknown_word));
+        }
+        for filter in ["off", "3", "error,hyper", "larder_peer", "h2::codec", "hyper=debug", "[get{key=1}]=trace"] {
+            assert_eq!(normalize_filter(filter), (filter.to_owned(), None));
+        }
+    }
 }

@@ -597,6 +597,24 @@ impl Drop for ServerProcess {
 }
 
 #[test]
+fn set_gives_the_value_its_own_ttl() {
+    let node = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
+    let serving = ServerProcess::start(&format!("{node}[groups.plain]\nttl = '1h'\nttl_jitter = 0.0"));
+    let set = |ttl: &[&str]| {
+        larder().args(["set", "plain", "k", "v", "--node", &serving.client_address]).args(ttl).output().unwrap()
+    };
+    for (ttl, minutes) in [(&["--ttl", "10m"][..], 5..=10), (&[], 55..=60)] {
+        assert_prints(&set(ttl), "");
+        let mut socket = std::net::TcpStream::connect(serving.client_address.trim_start_matches("http://")).unwrap();
+        socket.write_all(b"GET /v1/groups/plain/keys/k HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").unwrap();
+        let response = std::io::read_to_string(socket).unwrap().to_lowercase();
+        let left_ms = response.lines().find_map(|line| line.strip_prefix("larder-ttl-ms: ")).unwrap();
+        assert!(minutes.contains(&(left_ms.parse::<u64>().unwrap() / 60_000)), "{response}");
+    }
+    assert_eq!(set(&["--ttl", "0s"]).status.code(), Some(2));
+}
+
+#[test]
 fn not_found_advice_depends_on_whether_the_group_has_an_origin() {
     let dir = tempfile::tempdir().unwrap();
     let node = "[node]\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";

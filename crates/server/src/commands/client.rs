@@ -5,7 +5,7 @@
 use std::{fmt, str::FromStr, time::Duration};
 
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use hyper_util::{
@@ -118,6 +118,7 @@ pub(super) struct NodeClient {
     node: NodeUrl,
     /// The command-line flag that selects the node, for error messages.
     flag: &'static str,
+    headers: HeaderMap,
 }
 
 impl NodeClient {
@@ -125,12 +126,23 @@ impl NodeClient {
         let mut connector = HttpConnector::new();
         connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
         connector.set_nodelay(true);
-        Self { http: Client::builder(TokioExecutor::new()).build(connector), node, flag: "--node" }
+        Self {
+            http: Client::builder(TokioExecutor::new()).build(connector),
+            node,
+            flag: "--node",
+            headers: HeaderMap::new(),
+        }
     }
 
     /// Creates a client for a node's admin listener.
     pub(super) fn for_admin(node: NodeUrl) -> Self {
         Self { flag: "--admin", ..Self::new(node) }
+    }
+
+    /// Adds a header to every request.
+    pub(super) fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
+        self.headers.insert(name, value);
+        self
     }
 
     /// Sends a request and waits for the response headers, with no timeout or status check.
@@ -140,11 +152,12 @@ impl NodeClient {
     /// If the node can't be reached.
     pub(super) async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Response<Incoming>, Failure> {
         let node = &self.node;
-        let request = Request::builder()
+        let mut request = Request::builder()
             .method(method)
             .uri(format!("{node}{path}"))
             .body(Full::new(body))
             .map_err(|error| Failure::usage(format!("can't build a request for {node}: {error}")))?;
+        request.headers_mut().clone_from(&self.headers);
         self.http.request(request).await.map_err(|error| self.unreachable(&root_cause(&error)))
     }
 

@@ -1,14 +1,17 @@
 //! `larder set`: stores a value.
 
-use std::io::{self, Read};
+use std::{
+    io::{self, Read},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use http::Method;
+use http::{HeaderName, Method};
 
 use super::{
     Exit, Failure,
     attempt::{Attempt, fetch_setting, key_name},
-    client::{key_path, send_request},
+    client::{NodeClient, key_path},
     run_single_threaded,
 };
 use crate::cli::{KeyArgs, SetArgs};
@@ -26,18 +29,32 @@ const DRAINED_BYTES_MAX: u64 = 64 << 10;
 ///
 /// Fails if stdin cannot be read, or the node rejects the value or is unreachable.
 pub fn run(args: SetArgs) -> Result<(), Failure> {
+    run_with_ttl(args, None)
+}
+
+/// Like [`run`], but the value stays cached for `ttl`, if given, instead of the group's ttl.
+///
+/// # Errors
+///
+/// As for [`run`].
+pub fn run_with_ttl(args: SetArgs, ttl: Option<Duration>) -> Result<(), Failure> {
     let value = match args.value {
         Some(value) if value != "-" => Bytes::from(value.into_encoded_bytes()),
         _ => from_stdin()?,
     };
     let key = args.key;
     let attempt = Attempt::change(key_name(&key.group, &key.key), "set");
-    run_single_threaded(attempt.run_in_group(&key.node.url, &key.group, put(&key, value)))
+    run_single_threaded(attempt.run_in_group(&key.node.url, &key.group, put(&key, value, ttl)))
 }
 
-async fn put(args: &KeyArgs, value: Bytes) -> Result<(), Failure> {
+async fn put(args: &KeyArgs, value: Bytes, ttl: Option<Duration>) -> Result<(), Failure> {
     let (node, group, len) = (&args.node.url, &args.group, value.len() as u64);
-    let Err(failure) = send_request(node, Method::PUT, &key_path(group, &args.key), value).await else { return Ok(()) };
+    let mut client = NodeClient::new(node.clone());
+    if let Some(ttl) = ttl {
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        client = client.with_header(HeaderName::from_static("larder-ttl-ms"), ttl_ms.into());
+    }
+    let Err(failure) = client.request(Method::PUT, &key_path(group, &args.key), value).await else { return Ok(()) };
     let may_be_too_long = match &failure.refusal {
         Some((_, problem)) => problem == "too-large",
         None => failure.exit == Exit::Unreachable && len > DRAINED_BYTES_MAX,
