@@ -19,7 +19,7 @@ const FIRST_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a node checks itself after that. Each check may open a connection.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often the warning is repeated.
+/// How often the same warning is repeated. A different one is logged after [`GRACE`].
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The part of a node that checks whether peers can call it.
@@ -50,18 +50,22 @@ impl ReachabilityCheck {
     /// Checks the node until it is known to be reachable.
     pub(super) async fn run(self) {
         let started = Instant::now();
-        let (mut warn_at, mut has_warned) = (started + GRACE, false);
+        // The problem that was logged last, and when.
+        let (mut warn_at, mut logged) = (started + GRACE, None::<(String, Instant)>);
         if self.setup == PeerSetup::Manual {
             sleep(GRACE).await;
         }
         loop {
             match self.check().await {
-                Reachability::Proven if has_warned => return tracing::info!("this node can now be reached"),
+                Reachability::Proven if logged.is_some() => return tracing::info!("this node can now be reached"),
                 Reachability::Proven => return,
                 Reachability::Untested => warn_at = Instant::now() + GRACE,
                 Reachability::Doubtful(problem) if Instant::now() >= warn_at => {
-                    tracing::warn!(node = %self.core.name(), "{problem}");
-                    (warn_at, has_warned) = (Instant::now() + REPEAT_INTERVAL, true);
+                    // The first reason may have been a timeout on a busy machine, which hides the real one.
+                    if logged.as_ref().is_none_or(|(last, at)| *last != problem || at.elapsed() >= REPEAT_INTERVAL) {
+                        tracing::warn!(node = %self.core.name(), "{problem}");
+                        (warn_at, logged) = (Instant::now() + GRACE, Some((problem, Instant::now())));
+                    }
                 }
                 Reachability::Doubtful(_) => {}
             }
