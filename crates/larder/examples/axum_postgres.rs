@@ -58,6 +58,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let users = node.typed_group("users").ttl(Duration::from_secs(300)).load(move |id| find_user(reader.clone(), id));
 
     let app = Router::new().route("/users/{id}", get(show).put(rename)).with_state((database, users.open()?));
+    node.ready().await?;
     // Adds /metrics, /healthz, /readyz and the cache's own API, which must not be reachable by the public.
     let app = app.merge(node.router());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;

@@ -26,6 +26,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let seed = nodes.first().and_then(|(node, _)| node.gossip_address());
         let node = Node::builder().name(name).listen("127.0.0.1:0").gossip("127.0.0.1:0", seed).start().await?;
         let group = node.group("things", loader_fn(load)).open()?;
+        node.ready().await?;
         nodes.push((node, group));
     }
 

@@ -66,6 +66,7 @@
 //!         .start()
 //!         .await?;
 //!     let users = node.typed_group::<i64, User>("users").load(find_user).open()?;
+//!     node.ready().await?; // has taken over its share of the keys
 //!
 //!     for (id, user) in users.get_many(1..=5).await {
 //!         println!("{id}: {:?}", user?);

@@ -6,7 +6,7 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -24,7 +24,7 @@ use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
 use self::{
     discovery::{Discovery, MemberSource, Registration},
-    joining::{expect_groups, serve_once_mounted},
+    joining::{DeferredAnnouncement, expect_groups},
     reachability::{PeerSetup, ReachabilityCheck},
     settings::ClusterSettings,
     shutdown::Supervisor,
@@ -49,7 +49,8 @@ const SWEEP_ENTRIES_MAX: usize = 4096;
 /// A cluster member or a standalone cache. Nodes in the same process share no state.
 ///
 /// Dropping a node stops its background tasks and closes its listener, which its peers take for a crash. Call
-/// [`shutdown`](Self::shutdown) first to hand its entries over.
+/// [`shutdown`](Self::shutdown) first to hand its entries over. A node that has announced itself through the program's
+/// own [membership](NodeBuilder::membership) also leaves it, in the background.
 ///
 /// ```
 /// use larder::{Key, Node, loader_fn};
@@ -73,6 +74,9 @@ pub struct Node {
     endpoint: OwnedEndpoint,
     /// Whether the program has to mount the endpoint.
     is_mounted: bool,
+    /// Set by [`ready`](Self::ready), after which the node does not wait for a first group.
+    has_opened_groups: Arc<AtomicBool>,
+    join_timeout: Duration,
     listen_address: Option<SocketAddr>,
     gossip_address: Option<SocketAddr>,
     /// Background tasks, aborted when the node is dropped.
@@ -225,7 +229,7 @@ impl NodeBuilder {
     ///
     /// With [`listen`](Self::listen) or [`advertise`](Self::advertise), the node announces itself through the
     /// membership. Without them, the program has to announce the node and serve its peers, and the node logs a warning
-    /// if it has not within seconds.
+    /// if no member serves within seconds.
     pub fn membership(self, membership: impl Membership) -> Self {
         self.discover(Discovery::Custom(Arc::new(membership)))
     }
@@ -299,9 +303,12 @@ impl NodeBuilder {
 
     /// Starts the node.
     ///
-    /// With [`listen`](Self::listen) or [`advertise`](Self::advertise), the node joins its cluster. It then waits for
-    /// about two seconds at most until the members agree on who owns what, so that its first gets cost one load. Open the groups
-    /// soon afterwards: for ten seconds, peers' requests wait for a group that is not open yet.
+    /// With [`listen`](Self::listen) or [`advertise`](Self::advertise), the node joins its cluster. Open all groups
+    /// right afterwards, and then call [`Node::ready`].
+    ///
+    /// Nodes that start together wait for about two seconds at most until they agree on who owns what, so that their
+    /// first gets cost one load. A node that registers in a running cluster takes no keys until its first group opens,
+    /// for ten seconds at most. If the future is dropped, the node leaves in the background.
     ///
     /// # Errors
     ///
@@ -383,19 +390,20 @@ impl NodeBuilder {
         if !matches!(served_by, ServedBy::Nobody) {
             startup_tasks.spawn(expect_groups(core.expect_groups(), core.name().to_string(), members.clone()));
         }
-        let setup = match served_by {
-            ServedBy::Nobody => is_wired_by_hand.then_some(PeerSetup::Manual),
-            ServedBy::Listener(socket) => {
+        let (setup, is_deferred) = match served_by {
+            ServedBy::Nobody => (is_wired_by_hand.then_some(PeerSetup::Manual), false),
+            ServedBy::Listener { socket, is_deferred } => {
                 listener.spawn(endpoint.serve(socket));
-                Some(PeerSetup::Listener)
+                (Some(PeerSetup::Listener), is_deferred)
             }
-            ServedBy::Program { is_deferred } => {
-                if is_deferred {
-                    startup_tasks.spawn(serve_once_mounted(core.clone(), source.clone(), endpoint.clone()));
-                }
-                Some(PeerSetup::Mounted)
-            }
+            ServedBy::Program { is_deferred } => (Some(PeerSetup::Mounted), is_deferred),
         };
+        let (is_mounted, has_opened_groups) = (setup == Some(PeerSetup::Mounted), Arc::<AtomicBool>::default());
+        if is_deferred {
+            let (core, source, has_opened_groups) = (core.clone(), source.clone(), has_opened_groups.clone());
+            let mounted = is_mounted.then(|| endpoint.clone());
+            startup_tasks.spawn(DeferredAnnouncement { core, source, mounted, has_opened_groups }.run());
+        }
         if let Some(setup) = setup {
             startup_tasks
                 .spawn(ReachabilityCheck { core: core.clone(), endpoint: endpoint.clone(), registration, setup }.run());
@@ -425,7 +433,9 @@ impl NodeBuilder {
             running,
             members,
             endpoint: OwnedEndpoint(endpoint),
-            is_mounted: setup == Some(PeerSetup::Mounted),
+            is_mounted,
+            has_opened_groups,
+            join_timeout: settings.join_timeout,
             listen_address: None,
             gossip_address,
             _tasks: tasks,
@@ -433,12 +443,15 @@ impl NodeBuilder {
     }
 }
 
-/// Who answers the peers of a starting node.
+/// Who answers the peers of a starting node. If `is_deferred`, the node stays a joining member for now.
 enum ServedBy {
     /// The node is alone, or its program announces it and serves its peers.
     Nobody,
-    Listener(TcpListener),
-    /// The program mounts the peer service. If `is_deferred`, the node stays a joining member until then.
+    Listener {
+        socket: TcpListener,
+        is_deferred: bool,
+    },
+    /// The program mounts the peer service.
     Program {
         is_deferred: bool,
     },

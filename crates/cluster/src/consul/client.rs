@@ -15,7 +15,7 @@ use rustls::ClientConfig;
 use tokio::time::timeout;
 
 use super::{ConsulScope, encode_segment};
-use crate::registry::{RegistryError, connector, format_error_chain};
+use crate::registry::{RegistryError, connector, format_error_chain, redact_url};
 
 /// The maximum response size in bytes. Fits the health of 4,096 instances with the longest names and zones.
 const RESPONSE_LEN_MAX: usize = 32 << 20;
@@ -71,6 +71,7 @@ impl ConsulClient {
             has_no_path && uri.host().is_some() && matches!(uri.scheme_str(), Some("http" | "https"))
         });
         if !is_valid {
+            let url = redact_url(url);
             let message =
                 format!("{url:?} is not a valid Consul agent URL: expected a URL such as \"http://127.0.0.1:8500\"");
             return Err(Error::new(ErrorKind::Invalid, message));
@@ -100,7 +101,7 @@ impl ConsulClient {
         body: Option<Vec<u8>>,
         time_max: Duration,
     ) -> Result<ConsulResponse, RegistryError> {
-        let unavailable = |reason: String| RegistryError::Unavailable(format!("{} {reason}", self.url));
+        let unavailable = |reason: String| RegistryError::Unavailable(format!("{} {reason}", redact_url(&self.url)));
         let separator = match () {
             () if self.scope.is_empty() => "",
             () if path.contains('?') => "&",

@@ -22,7 +22,7 @@ use tonic::{Code, Status, body::Body};
 use tower_service::Service;
 
 use super::proto::{AuthenticateRequest, auth_client::AuthClient};
-use crate::registry::{RegistryError, connector, format_error_chain};
+use crate::registry::{RegistryError, connector, format_error_chain, redact_url};
 
 /// How long a connection may be idle before it is pinged, so that a paused etcd cannot block a watch forever. Must
 /// exceed etcd's `--grpc-keepalive-min-time` (5 s), or etcd closes the connection.
@@ -218,7 +218,9 @@ impl Service<Request<Body>> for EtcdConnection {
             request.headers_mut().insert(TOKEN_HEADER, token.clone());
         }
         let endpoint = self.endpoint.clone();
-        let unavailable = move |error| Status::unavailable(format!("{endpoint} {}", format_error_chain(&error))).into();
+        let unavailable = move |error| {
+            Status::unavailable(format!("{} {}", redact_url(&endpoint.to_string()), format_error_chain(&error))).into()
+        };
         self.http.request(request).map_err(unavailable).boxed()
     }
 }
@@ -275,6 +277,7 @@ fn parse_endpoint(url: &str) -> Result<Uri, Error> {
         is_bare && uri.host().is_some() && matches!(uri.scheme_str(), Some("http" | "https"))
     })
     .ok_or_else(|| {
+        let url = redact_url(url);
         let message = format!("{url:?} is not a valid etcd endpoint: expected a URL such as \"http://127.0.0.1:2379\"");
         Error::new(ErrorKind::Invalid, message)
     })

@@ -95,3 +95,15 @@ pub trait Registry: Send + Sync + 'static {
     /// Waits until the members may have changed since registry revision `since`. May return without a change.
     fn wait_for_change(&self, since: u64) -> impl Future<Output = Result<(), RegistryError>> + Send;
 }
+
+/// Returns `url` without its user information, query and fragment, which may hold secrets. It need not be valid.
+#[cfg(any(feature = "consul", feature = "etcd"))]
+pub(crate) fn redact_url(url: &str) -> String {
+    let is_scheme = |scheme: &str| scheme.chars().all(|letter| letter.is_ascii_alphanumeric());
+    let (scheme, rest) = url.split_at(url.find("://").filter(|end| is_scheme(&url[..*end])).map_or(0, |end| end + 3));
+    // A password may contain `?`, and a query `@`. If they overlap, nothing is safe to show.
+    let (start, end) = (rest.rfind('@').map_or(0, |at| at + 1), rest.find(['?', '#']).unwrap_or(rest.len()));
+    let hidden = |is_hidden: bool, text| if is_hidden { text } else { "" };
+    let shown = rest.get(start..end).unwrap_or_default();
+    format!("{scheme}{}{shown}{}", hidden(start > 0, "...@"), hidden(end < rest.len(), "?..."))
+}

@@ -123,7 +123,15 @@ pub(crate) async fn deliver_remaining_entries(
         let fetch =
             async |(group, key): (Group, Key)| (!group.make_owner_pull_value(to, &key).await).then_some((group, key));
         large = stream::iter(large).map(fetch).buffer_unordered(PULL_CONCURRENCY_MAX).filter_map(ready).collect().await;
-        if (large.is_empty() && !needs_retry) || Instant::now() >= deadline {
+        let is_delivered = large.is_empty() && !needs_retry;
+        if is_delivered || Instant::now() >= deadline {
+            if !is_delivered {
+                tracing::warn!(
+                    %to,
+                    "gave up handing values over, so groups without a loader may lose some: check that the new owner is \
+                     reachable and has opened all groups"
+                );
+            }
             return send_handoff_end(&node, handoff).await;
         }
         if !needs_retry {

@@ -77,6 +77,7 @@ impl Node {
             if *response == (ClaimResponse::Released { was_active: true }) {
                 released_state.proven = released_state.proven.union(&proven.intersection(slots));
             }
+            self.export_kept_write_state(slots, &mut released_state, &mut room);
             self.groups().iter().for_each(|group| group.export_write_state(slots, &mut released_state, &mut room));
             // Leases inherited from an earlier owner may still be valid.
             let (leased, left) = self.ownership().inherited_leases(slots, now);

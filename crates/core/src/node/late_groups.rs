@@ -5,7 +5,8 @@
 //! [expects groups](Node::expect_groups), it treats them as about to open:
 //!
 //! - Gets, writes and pushed entries wait for their group.
-//! - The write guards and write outcomes that arrive with a slot are kept until their group opens (C2).
+//! - The write guards and write outcomes that arrive with a slot are kept until their group opens, and move on
+//!   with the slot (C2).
 //! - A gained slot is pinned as if a group without an origin were open (H1).
 //!
 //! Invalidation marks and revocations do not wait. A group that is not open has nothing to invalidate, and it fetches
@@ -164,6 +165,30 @@ impl Node {
             received_at: now,
             runtime: Handle::current(),
         }));
+    }
+
+    /// Adds the state that is kept for `slots` to a release, as far as it fits into `room` bytes. Call this before
+    /// exporting from the open groups, so that a group that opens in between is not missed.
+    pub(crate) fn export_kept_write_state(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
+        let now = self.clock().now();
+        // A release lists the newest outcomes first.
+        for KeptWriteState { group, key, outcome, received_at, .. } in self.0.late_groups.kept.lock().iter().rev() {
+            let len =
+                group.len() + key.as_bytes().len() + outcome.as_ref().map_or(0, |write| write.idempotency_key.len());
+            if len > *room || !slots.contains(Slot::of(group, key.as_bytes())) {
+                continue;
+            }
+            match outcome {
+                None if carried.guards.len() < GUARDS_MAX => carried.guards.push((group.clone(), key.clone())),
+                Some(write) if carried.write_outcomes.len() < REMEMBERED_MAX => {
+                    carried
+                        .write_outcomes
+                        .push(PastWrite { age: write.age + now.since(*received_at), ..write.clone() });
+                }
+                _ => continue,
+            }
+            *room -= len;
+        }
     }
 
     /// Gives a new group the write state that was kept for it. Call this before requests can find the group.

@@ -10,7 +10,7 @@ use larder_cluster::{Static, parse_member};
 use larder_core::{Clock, Error, Member, Membership};
 use tokio::net::TcpListener;
 
-use super::{addresses::PeerAddress, invalid, settings::ClusterSettings};
+use super::{addresses::PeerAddress, invalid, settings::ClusterSettings, shutdown::LeaveOnDrop};
 #[cfg(feature = "gossip")]
 use super::{addresses::SocketSource, gossip::CheckedGossip};
 
@@ -53,12 +53,21 @@ pub(super) struct MemberSource {
     /// Completes once all clones are dropped and the membership's socket is closed.
     pub(super) closed: Shared<BoxFuture<'static, ()>>,
     pub(super) gossip_address: Option<SocketAddr>,
+    /// Acts when the last clone is dropped, so no task of the node can announce it afterwards.
+    pub(super) leave_on_drop: Arc<LeaveOnDrop>,
 }
 
 impl MemberSource {
     pub(super) fn new(membership: Arc<dyn Membership>, registration: Registration) -> Self {
         let (has_starting_peers, closed) = (Arc::new(|| false), async {}.boxed().shared());
-        Self { membership, registration, has_starting_peers, closed, gossip_address: None }
+        Self {
+            membership,
+            registration,
+            has_starting_peers,
+            closed,
+            gossip_address: None,
+            leave_on_drop: Arc::default(),
+        }
     }
 
     pub(super) fn custom(membership: Arc<dyn Membership>) -> Self {

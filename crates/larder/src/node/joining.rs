@@ -1,6 +1,12 @@
 //! Joins a cluster: announces the node, serves its peers, and waits until the members agree on who owns what.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use larder_core::{Error, ErrorKind, GroupsExpected, MemberState, Members};
 use larder_peer::grpc::PeerEndpoint;
@@ -14,12 +20,16 @@ use super::{
     discovery::{Candidate, Discovered, MemberSource, Registration, discover},
     invalid,
     settings::ClusterSettings,
+    shutdown::LEAVE_TIME_MAX,
 };
 use crate::lifecycle::{announce, join};
 
-/// How long peers' requests wait for groups, counted from when the node is listed as serving. Previous owners retry
-/// their pushes for the same time.
+/// How long a node stays a joining member for lack of a group. Once it is listed as serving, peers' requests wait as
+/// long for further groups. Previous owners retry their pushes for the same time.
 const GROUPS_WAIT: Duration = Duration::from_secs(10);
+
+/// How long a node stays a joining member after its first group has opened. Programs open their groups in a row.
+const NEXT_GROUPS_WAIT: Duration = Duration::from_millis(50);
 
 /// How long a start waits for the members to agree. Gossip needs a few rounds of 250 ms, and a listed member gets as
 /// long to appear as a seed does.
@@ -31,9 +41,6 @@ const HURRIED_AGREEMENT_TIME_MAX: Duration = Duration::from_secs(1);
 /// The most time between two checks that counts towards these limits, and the timeout of a check's pings. A longer gap
 /// means that the machine is busy, as it often is when programs start, and that the members could not talk meanwhile.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(100);
-
-/// How long a failed start may take to leave the cluster, and then to close its socket. Both take milliseconds.
-const LEAVE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// How often a starting node checks its progress. Most steps take a round trip.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -48,12 +55,14 @@ impl NodeBuilder {
             ));
         }
         let ClusterSettings { join_timeout, drain_timeout, .. } = self.settings;
-        let settings = std::mem::replace(&mut self.settings, ClusterSettings { drain_timeout, ..Default::default() });
+        let timeouts = ClusterSettings { join_timeout, drain_timeout, ..Default::default() };
+        let settings = std::mem::replace(&mut self.settings, timeouts);
         let incarnation = self.incarnation.unwrap_or_else(|| rng.u32(1..));
         let clock_and_seed = (self.clock.clone(), rng.u64(..));
         let candidate = Candidate { name: self.name.clone(), incarnation, http: self.http.clone(), clock_and_seed };
         let Discovered { name, source, listener, listen_address } = discover(settings, candidate).await?;
         let membership = source.membership.clone();
+        source.leave_on_drop.arm(membership.clone());
         // Returns the node, and whether it has been announced as serving.
         let start = async {
             membership.look().await;
@@ -62,16 +71,19 @@ impl NodeBuilder {
             let listed = members.position(&name).map(|index| members[index].incarnation);
             let listed = listed.filter(|listed| *listed != 0 && source.registration != Registration::Own);
             self.incarnation = self.incarnation.or(listed).or(Some(incarnation));
-            let has_serving_peer = has_serving_peer(&members, &name);
+            // The node must not take keys from a peer before its program can hold them. An operator's list, which the
+            // program's own membership may be, gives it the keys regardless.
+            let is_deferred = has_serving_peer(&members, &name)
+                && match source.registration {
+                    Registration::Own => true,
+                    Registration::External => false,
+                    Registration::Unknown => !is_listed_as_serving(&members, &name),
+                };
             self.name = Some(name);
             let served_by = match listener {
-                Some(listener) => ServedBy::Listener(listener),
-                // Peers must not route keys to this node before its program has mounted the service.
-                None => {
-                    ServedBy::Program { is_deferred: has_serving_peer && source.registration != Registration::External }
-                }
+                Some(socket) => ServedBy::Listener { socket, is_deferred },
+                None => ServedBy::Program { is_deferred },
             };
-            let is_deferred = matches!(served_by, ServedBy::Program { is_deferred: true });
             let node = Node { listen_address, ..self.assemble(source.clone(), served_by, rng)? };
             if is_deferred {
                 return Ok((node, false));
@@ -86,11 +98,16 @@ impl NodeBuilder {
         };
         let joined = Box::pin(join(&*membership, LEAVE_TIME_MAX, start, sleep(join_timeout))).await;
         let error = match joined {
-            Ok(Some((node, false))) => return Ok(node),
-            Ok(Some((node, true))) => {
-                // Slots can move only between nodes that answer calls.
-                let answers_calls = node.listen_address.is_some();
-                node.wait_for_agreement(&*source.has_starting_peers, answers_calls).await;
+            Ok(Some((node, is_announced))) => {
+                if is_announced {
+                    // Slots can move only between nodes that answer calls.
+                    let answers_calls = node.listen_address.is_some();
+                    node.wait_for_agreement(&*source.has_starting_peers, answers_calls).await;
+                }
+                // A membership that the node has created stops with the node. The program's own may outlive it.
+                if source.registration != Registration::Unknown {
+                    source.leave_on_drop.disarm();
+                }
                 return Ok(node);
             }
             Ok(None) => Error::new(
@@ -102,6 +119,7 @@ impl NodeBuilder {
             ),
             Err(error) => error,
         };
+        source.leave_on_drop.disarm();
         // Free the gossip port, in case the program tries again.
         let closed = source.closed.clone();
         drop((source, membership));
@@ -114,23 +132,47 @@ impl Node {
     /// Waits until the node is a serving member, has taken over its slots and, if the program mounts
     /// [`peer_service`](Self::peer_service), has been called there.
     ///
-    /// A node with a listener is normally ready when it has started, and requests work before that too. This waits
-    /// without a limit if the node never becomes a member. The log then says why.
+    /// Call this after opening the groups. A node that joins a running cluster takes no keys before its first group
+    /// opens, and this call tells it not to wait for one. Requests work before the node is ready, but a key that is
+    /// loading while its slot moves may be loaded again.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Draining`] if the node is shutting down.
+    /// - [`ErrorKind::Draining`] if the node is shutting down.
+    /// - [`ErrorKind::TimedOut`] after the [join timeout](NodeBuilder::join_timeout). The message says what is missing.
+    ///   The node keeps trying, so the call may be repeated.
     pub async fn ready(&self) -> Result<(), Error> {
+        self.has_opened_groups.store(true, Ordering::Relaxed);
+        let began = Instant::now();
         loop {
             if *self.draining.borrow() {
                 return Err(Error::new(ErrorKind::Draining, "the node is shutting down"));
             }
-            let is_reachable = !self.is_mounted || self.endpoint.0.was_called();
-            if is_reachable && self.view().is_serving() && self.core.has_all_its_slots() {
+            let Some(reason) = self.unready_reason() else {
                 self.wait_for_agreement(&|| false, true).await;
                 return Ok(());
+            };
+            if began.elapsed() >= self.join_timeout {
+                let message = format!("this node was not ready within {:?}: {reason}", self.join_timeout);
+                return Err(Error::new(ErrorKind::TimedOut, message));
             }
             sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn unready_reason(&self) -> Option<&'static str> {
+        if self.is_mounted && !self.endpoint.0.was_called() {
+            Some("mount node.peer_service() in the server at the address in .advertise(...), or call .listen(address)")
+        } else if !self.view().is_serving() {
+            Some("it is not listed as serving; call .listen(address), and check .name(...) against the member list")
+        } else if !self.core.has_all_its_slots() {
+            Some("peers have not released its slots; check that they are reachable, or raise .join_timeout(...)")
+        } else if !self.core.has_established_authority() {
+            Some(
+                "the registry has not confirmed it as an owner for strong groups; check it, or raise .join_timeout(...)",
+            )
+        } else {
+            None
         }
     }
 
@@ -164,19 +206,46 @@ fn has_serving_peer(members: &Members, name: &str) -> bool {
     members.iter().any(|member| member.takes_keys() && *member.name != *name)
 }
 
-/// Announces the node as serving once its program answers calls, or once no other member is left to serve.
-pub(super) async fn serve_once_mounted(core: larder_core::Node, source: MemberSource, endpoint: PeerEndpoint) {
-    while !endpoint.was_called() && has_serving_peer(core.view().members(), core.name()) {
-        sleep(POLL_INTERVAL).await;
+pub(super) fn is_listed_as_serving(members: &Members, name: &str) -> bool {
+    members.position(name).is_some_and(|index| members[index].takes_keys())
+}
+
+/// The announcement of a node that joins a running cluster. If it were made during the start:
+///
+/// 1. The node claims its slots, and the previous owners' pushes wait for its groups.
+/// 2. The program fails before it opens them.
+/// 3. The previous owners regain the slots and purge their entries, since the node may have accepted writes.
+pub(super) struct DeferredAnnouncement {
+    pub(super) core: larder_core::Node,
+    pub(super) source: MemberSource,
+    /// The endpoint, if the program has to mount it.
+    pub(super) mounted: Option<PeerEndpoint>,
+    pub(super) has_opened_groups: Arc<AtomicBool>,
+}
+
+impl DeferredAnnouncement {
+    /// Announces the node as serving once its program has a group and answers calls, or once no other member serves.
+    pub(super) async fn run(self) {
+        let Self { core, source, mounted, has_opened_groups } = self;
+        let mut groups_deadline = Instant::now() + GROUPS_WAIT;
+        while has_serving_peer(core.view().members(), core.name()) {
+            if !core.groups().is_empty() {
+                groups_deadline = groups_deadline.min(Instant::now() + NEXT_GROUPS_WAIT);
+            }
+            let has_groups = has_opened_groups.load(Ordering::Relaxed) || Instant::now() >= groups_deadline;
+            if has_groups && mounted.as_ref().is_none_or(PeerEndpoint::was_called) {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        announce(&*source.membership, MemberState::Serving).await;
+        source.membership.look().await;
     }
-    announce(&*source.membership, MemberState::Serving).await;
-    source.membership.look().await;
 }
 
 /// Keeps peers' requests waiting for groups until the node has been serving for [`GROUPS_WAIT`].
 pub(super) async fn expect_groups(_expected: GroupsExpected, name: String, mut members: watch::Receiver<Members>) {
-    let is_serving = |members: &Members| members.position(&name).is_some_and(|index| members[index].takes_keys());
     // An error means that the list has stopped changing, so there is nothing to wait for either.
-    drop(members.wait_for(is_serving).await);
+    drop(members.wait_for(|members| is_listed_as_serving(members, &name)).await);
     sleep(GROUPS_WAIT).await;
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use larder_core::{MemberState, Node};
+use larder_core::{Member, MemberState, Node};
 use larder_peer::grpc::{GrpcTransport, PeerEndpoint};
 use tokio::time::{Instant, sleep};
 
@@ -62,7 +62,9 @@ impl ReachabilityCheck {
                 Reachability::Untested => warn_at = Instant::now() + GRACE,
                 Reachability::Doubtful(problem) if Instant::now() >= warn_at => {
                     // The first reason may have been a timeout on a busy machine, which hides the real one.
-                    if logged.as_ref().is_none_or(|(last, at)| *last != problem || at.elapsed() >= REPEAT_INTERVAL) {
+                    // A program that wires the node by hand may have its reasons, so it is told only once.
+                    let is_due = |at: &Instant| self.setup != PeerSetup::Manual && at.elapsed() >= REPEAT_INTERVAL;
+                    if logged.as_ref().is_none_or(|(last, at)| *last != problem || is_due(at)) {
                         tracing::warn!(node = %self.core.name(), "{problem}");
                         (warn_at, logged) = (Instant::now() + GRACE, Some((problem, Instant::now())));
                     }
@@ -81,14 +83,15 @@ impl ReachabilityCheck {
         let has_peers = view.peers().next().is_some();
         if *setup == PeerSetup::Manual {
             let is_announced = me.is_some_and(|me| me.state != MemberState::Joining);
-            if !is_announced && *registration != Registration::External {
+            // A node that is not listed is a client of the members that serve.
+            let is_client = me.is_none() && view.members().iter().any(Member::takes_keys);
+            if !is_announced && !is_client && *registration != Registration::External {
                 return Reachability::Doubtful(
                     "this node has not been announced as serving, so it owns no keys: .membership(...) alone neither \
                      announces a node nor answers its peers; also call .listen(address)"
                         .into(),
                 );
             }
-            // A node that is not on a fixed list is a client of the cluster.
             if me.is_none() || !has_peers {
                 return Reachability::Untested;
             }
@@ -120,7 +123,7 @@ impl ReachabilityCheck {
         // Peers call a node that joins their list, but not one that was on it all along.
         if *registration == Registration::External || *setup == PeerSetup::Manual {
             Reachability::Proven
-        } else if has_peers {
+        } else if has_peers && me.state != MemberState::Joining {
             Reachability::Doubtful(format!(
                 "no peer has called this node, although it reaches itself at {address}: check that other machines can \
                  connect there, or call .advertise(host)"

@@ -157,14 +157,14 @@ impl NodeBuilder {
     }
 
     /// Sets how long [`start`](Self::start) waits for the cluster to accept the node, for example while etcd is
-    /// unreachable. The default is 30 s.
+    /// unreachable. It also limits each call of [`Node::ready`](super::Node::ready). The default is 30 s.
     pub fn join_timeout(mut self, timeout: Duration) -> Self {
         self.settings.join_timeout = timeout;
         self
     }
 
     /// Sets how long [`Node::shutdown`](super::Node::shutdown) may take. The default is 10 s, and the maximum is an
-    /// hour.
+    /// hour. If the time runs out, leaving and closing the sockets still get 200 ms.
     pub fn drain_timeout(mut self, timeout: Duration) -> Self {
         self.settings.drain_timeout = timeout.min(DRAIN_TIMEOUT_MAX);
         self

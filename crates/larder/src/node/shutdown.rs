@@ -1,21 +1,34 @@
 //! Shuts a node down within its drain timeout (H3).
 
-use std::{future::pending, sync::Arc};
+use std::{
+    future::pending,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
-use larder_core::{MemberState, behind::Records};
+use larder_core::{MemberState, Membership, behind::Records};
 use larder_peer::grpc::PeerEndpoint;
 use tokio::{
-    sync::watch,
+    runtime::Handle,
+    sync::{Notify, watch},
     task::JoinSet,
     time::{Instant, timeout, timeout_at},
 };
 
-use super::{Node, discovery::MemberSource};
+use super::{
+    Node,
+    discovery::{MemberSource, Registration},
+    joining::is_listed_as_serving,
+};
 use crate::lifecycle::{DrainBudget, LAST_STEP_TIME_MIN, announce, hand_over, leave};
+
+/// How long a failed start or a dropped node may take to leave the cluster, and then to close its socket. Both take
+/// milliseconds.
+pub(super) const LEAVE_TIME_MAX: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Leaves the cluster without losing what this node holds, within the
-    /// [drain timeout](super::NodeBuilder::drain_timeout).
+    /// [drain timeout](super::NodeBuilder::drain_timeout) plus 200 ms.
     ///
     /// The node announces that it is draining, flushes its write-behind groups, hands its entries and locks over to the
     /// other members, answers the pending requests of its peers, and leaves. Its ports are then free. The log reports
@@ -35,6 +48,32 @@ impl Node {
         self.draining.send_replace(true);
         // Nothing is ever sent, so this returns when the channel closes.
         drop(self.running.clone().changed().await);
+    }
+}
+
+/// Removes a node from the member list if it is dropped without having left.
+///
+/// The node releases nothing, so its peers take its slots over as after a crash: they wait out its locks and leases, and
+/// recover its write-behind records. They only start sooner.
+#[derive(Default)]
+pub(super) struct LeaveOnDrop(Mutex<Option<(Arc<dyn Membership>, Handle)>>);
+
+impl LeaveOnDrop {
+    pub(super) fn arm(&self, membership: Arc<dyn Membership>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((membership, Handle::current()));
+    }
+
+    pub(super) fn disarm(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+}
+
+impl Drop for LeaveOnDrop {
+    fn drop(&mut self) {
+        if let Some((membership, runtime)) = self.0.get_mut().unwrap_or_else(PoisonError::into_inner).take() {
+            // A runtime that is shutting down drops the task. The peers then detect a crash.
+            runtime.spawn(async move { leave(&*membership, Instant::now() + LEAVE_TIME_MAX).await });
+        }
     }
 }
 
@@ -63,10 +102,17 @@ impl Supervisor {
         let end = Instant::now() + budget.total;
         let last_step_until = |until: Instant| until.max(Instant::now() + LAST_STEP_TIME_MIN);
         startup_tasks.shutdown().await;
+        let keeps_slots = Notify::new();
         let announced = async {
             announce(&*source.membership, MemberState::Draining).await;
             // Tell the peers now instead of in the next round of gossip.
             source.membership.look().await;
+            // The program's membership may be a list that ignores announcements. No peer then claims the slots.
+            if source.registration == Registration::Unknown
+                && is_listed_as_serving(&source.membership.members().borrow(), core.name())
+            {
+                keeps_slots.notify_one();
+            }
             pending::<()>().await;
         };
         let drained = async {
@@ -74,7 +120,11 @@ impl Supervisor {
                 // Flushing continues without the write delay until the end.
                 let _in_time = timeout(budget.flush / 2, journal.drain(end)).await;
             }
-            hand_over(&core, budget.hand_over, end).await;
+            tokio::select! {
+                biased;
+                () = hand_over(&core, budget.hand_over, end) => {}
+                () = keeps_slots.notified() => {}
+            }
             endpoint.close();
             let answered = async { tokio::join!(listener.join_next(), endpoint.wait_until_idle()) };
             if timeout_at(end - budget.leave - budget.flush / 2, answered).await.is_err() {
@@ -89,6 +139,7 @@ impl Supervisor {
         }
         listener.shutdown().await;
         leave(&*source.membership, last_step_until(end - budget.flush / 2)).await;
+        source.leave_on_drop.disarm();
         if let Some(journal) = &journal {
             let unflushed = journal.drain(end).await;
             if unflushed > 0 {

@@ -21,10 +21,25 @@ fn keys_of(owner: &Node, group: &str) -> Vec<String> {
 }
 
 #[tokio::test]
+async fn node_that_stops_before_it_opens_a_group_costs_no_value() {
+    let a = gossiping("a", None).first_start().start().await.unwrap();
+    let plain = a.plain_group("plain").open().unwrap();
+    put_all(&plain).await;
+    let b = gossiping("b", Some(&a)).drain_timeout(Duration::from_secs(2)).start().await.unwrap();
+    // A program may take a lock before it opens its groups, for example to migrate its database.
+    b.lock("migration").acquire().await.unwrap().release().await.unwrap();
+    assert!(!b.view().is_serving());
+    in_time(b.shutdown()).await;
+    wait_until_formed(&[&a]).await;
+    get_all(&plain).await;
+}
+
+#[tokio::test]
 async fn loaded_values_move_to_a_node_that_opens_its_group_after_its_claims() {
     let (a, origin) = (gossiping("a", None).start().await.unwrap(), CountingOrigin::default());
     get_all(&origin.open(&a)).await;
     let b = gossiping("b", Some(&a)).start().await.unwrap();
+    let _first = b.plain_group("first").open().unwrap();
     wait_until(|| b.core().has_requests_waiting_for_groups()).await;
     let (moved, group) = (keys_of(&b, "loaded").len() as u64, origin.open(&b));
     // No get is needed: the push has waited for the group.
@@ -46,9 +61,18 @@ async fn get_with_waits_for_the_owner_to_open_its_group() {
     assert_eq!((filled.unwrap(), at_b.get(&key).await.unwrap()), (Some("once".into()), Some("once".into())));
 }
 
-/// The previous owner's write guards arrive with the slots, before the group exists (C2).
 #[tokio::test]
 async fn late_group_does_not_load_a_row_that_the_previous_owner_is_writing() {
+    assert_write_guards_reach_the_owner(false).await;
+}
+
+#[tokio::test]
+async fn write_guards_pass_through_a_node_that_has_not_opened_their_group() {
+    assert_write_guards_reach_the_owner(true).await;
+}
+
+/// The write guards of `a` arrive at `b` with the slots, before the group exists (C2). The slots may then move on to `c`.
+async fn assert_write_guards_reach_the_owner(moves_on: bool) {
     let (writes, may_finish) = (watch::Sender::new(0), watch::Sender::new(false));
     let open = |node: &Node| {
         let (is_written, may_finish, writes) = (may_finish.subscribe(), may_finish.subscribe(), writes.clone());
@@ -68,18 +92,27 @@ async fn late_group_does_not_load_a_row_that_the_previous_owner_is_writing() {
     let a = gossiping("a", None).start().await.unwrap();
     let at_a = open(&a);
     let put = |key| at_a.core().put(key, "new".into(), None, Condition::Always, TEST_TIMEOUT);
-    let (written, (_b, at_b, key)) = tokio::join!(join_all(keys().map(put)), async {
+    let (written, (_nodes, at_owner, key)) = tokio::join!(join_all(keys().map(put)), async {
         writes.subscribe().wait_for(|writes| *writes == KEYS).await.unwrap();
         let b = gossiping("b", Some(&a)).start().await.unwrap();
         in_time(b.ready()).await.unwrap();
-        let (at_b, key) = (open(&b), keys_of(&b, "rows").remove(0));
-        let early = at_b.lookup(&key, Duration::from_millis(200)).await;
+        let mut moved = keys_of(&b, "rows");
+        let c = if moves_on { Some(gossiping("c", Some(&a)).start().await.unwrap()) } else { None };
+        let at_owner = open(c.as_ref().unwrap_or(&b));
+        if let Some(c) = &c {
+            wait_until_formed(&[&a, &b, c]).await;
+            moved.retain(|key| keys_of(c, "rows").contains(key));
+        }
+        let key = moved.remove(0);
+        let early = at_owner.lookup(&key, Duration::from_millis(200)).await;
         assert_eq!(early.map(|answer| answer.value).unwrap_err().kind(), ErrorKind::TimedOut);
+        // The writes end by notifying each key's owner.
+        let _at_b = moves_on.then(|| open(&b));
         may_finish.send_replace(true);
-        (b, at_b, key)
+        ((b, c), at_owner, key)
     });
     assert!(written.iter().all(Result::is_ok), "{written:?}");
-    assert_eq!(at_b.get(key).await.unwrap(), Some("new".into()));
+    assert_eq!(at_owner.get(key).await.unwrap(), Some("new".into()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -66,6 +66,10 @@ async fn wait_until(condition: impl Fn() -> bool) {
 /// Waits until each of `nodes` lists exactly these nodes, all serving, and has its slots.
 async fn wait_until_formed(nodes: &[&Node]) {
     for node in nodes {
+        // A node without a group serves only after this call.
+        in_time(node.ready()).await.unwrap();
+    }
+    for node in nodes {
         let owners = || node.view().members().iter().filter(|member| member.takes_keys()).count();
         wait_until(|| owners() == nodes.len() && node.view().members().len() == nodes.len()).await;
     }

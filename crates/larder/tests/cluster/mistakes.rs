@@ -54,6 +54,27 @@ async fn incomplete_settings_name_the_missing_call() {
 }
 
 #[tokio::test]
+async fn invalid_registry_url_is_reported_without_its_secrets() {
+    let cases = [
+        ("http://me:secret@127.0.0.1:1/v1?token=secret", r#""http://...@127.0.0.1:1/v1?...""#),
+        ("me:secret@127.0.0.1:1", r#""...@127.0.0.1:1""#),
+        ("ftp://me:secret?secret@127.0.0.1:1", r#""ftp://...@?...""#),
+    ];
+    for (url, shown) in cases {
+        assert_refused(named().listen(ANY_PORT).etcd([url]), shown).await;
+        assert_refused(named().listen(ANY_PORT).consul(url), shown).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ready_gives_up_and_names_the_missing_call() {
+    let (_unserved, address) = bind().await;
+    let node = named().advertise(address).members([format!("a={address}")]).start().await.unwrap();
+    let error = in_time(node.ready()).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::TimedOut && error.message().contains("mount node.peer_service()"), "{error}");
+}
+
+#[tokio::test]
 async fn name_or_port_of_a_live_node_is_refused() {
     let a = gossiping("a", None).start().await.unwrap();
     assert_refused(gossiping("b", None).listen(a.listen_address().unwrap()), "give .listen(...) another address").await;

@@ -8,6 +8,7 @@ use larder::{
         gossip::{Gossip, GossipConfig},
         testing::LogCapture,
     },
+    core::MemberState,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -78,6 +79,18 @@ impl Membership for RegisteredList {
     fn members(&self) -> watch::Receiver<Members> {
         self.0.members()
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unlisted_node_is_warned_once_and_only_if_no_member_serves() {
+    let (log, (_mute, mute)) = (LogCapture::start(), bind().await);
+    let start = |state| {
+        let list = Static::new([Member { state, ..Member::new("other", mute.to_string()) }]).unwrap();
+        Node::builder().name("client").membership(RegisteredList(list)).start()
+    };
+    let _nodes = tokio::try_join!(start(MemberState::Serving), start(MemberState::Joining)).unwrap();
+    sleep(Duration::from_secs(70)).await;
+    assert_eq!(log.count("has not been announced"), 1);
 }
 
 /// The cases share one test because each takes seconds.

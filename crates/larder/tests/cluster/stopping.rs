@@ -2,8 +2,11 @@
 
 use std::{future::pending, sync::atomic::AtomicBool};
 
+use futures_util::future::BoxFuture;
 use larder::{
-    ErrorKind, SystemClock,
+    ErrorKind, Member, Members, Membership, SystemClock,
+    cluster::Static,
+    core::MemberState,
     origin::{behind::Behind, journal::JournalConfig},
     store_fn,
 };
@@ -67,13 +70,65 @@ async fn shutdown_flushes_writes_and_does_not_wait_for_a_hung_origin() {
     }
 }
 
-/// Each node opens its group only after it has claimed its slots and a peer's request has had time to arrive.
+/// A membership that ignores announcements like a list in DNS, and counts how often the node leaves.
+struct UnchangingList {
+    list: Static,
+    leaves: AtomicUsize,
+    /// Whether the announcement as serving never completes.
+    hangs: bool,
+}
+
+impl Membership for UnchangingList {
+    fn members(&self) -> watch::Receiver<Members> {
+        self.list.members()
+    }
+
+    fn announce(&self, state: MemberState) -> BoxFuture<'_, Result<(), larder::Error>> {
+        if self.hangs && state == MemberState::Serving { Box::pin(pending()) } else { Box::pin(async { Ok(()) }) }
+    }
+
+    fn leave(&self) -> BoxFuture<'_, ()> {
+        self.leaves.fetch_add(1, Ordering::Relaxed);
+        Box::pin(async {})
+    }
+}
+
+/// Returns builders for two nodes, and the list that they share.
+async fn listed_nodes(hangs: bool) -> ([NodeBuilder; 2], Arc<UnchangingList>) {
+    let ((a, at_a), (b, at_b)) = (bind().await, bind().await);
+    let list = Static::new([Member::new("a", at_a.to_string()), Member::new("b", at_b.to_string())]).unwrap();
+    let list = Arc::new(UnchangingList { list, leaves: AtomicUsize::new(0), hangs });
+    let builder = |name, listener| Node::builder().name(name).listen_on(listener).membership(list.clone());
+    ([builder("a", a), builder("b", b)], list)
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_start_leaves() {
+    let ([a, _b], list) = listed_nodes(true).await;
+    assert!(timeout(Duration::from_millis(50), a.start()).await.is_err());
+    wait_until(|| Arc::strong_count(&list) == 2).await;
+    assert_eq!(list.leaves.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
+async fn node_leaves_the_programs_list_once_and_does_not_wait_for_a_handover_that_it_ignores() {
+    let ([a, b], list) = listed_nodes(false).await;
+    let (a, b) = tokio::try_join!(a.drain_timeout(10 * TEST_TIMEOUT).start(), b.start()).unwrap();
+    in_time(a.shutdown()).await;
+    assert_eq!(list.leaves.load(Ordering::Relaxed), 1);
+    drop((a, b));
+    wait_until(|| Arc::strong_count(&list) == 1).await;
+    assert_eq!(list.leaves.load(Ordering::Relaxed), 2, "the node that was only dropped should leave too");
+}
+
+/// Each node opens its group a while after it has started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restart_under_load_fails_no_request_and_loses_no_value() {
     let start = async |name: &str, seed: Option<&Node>| {
         let node = gossiping(name, seed).drain_timeout(TEST_TIMEOUT).start().await.unwrap();
         sleep(Duration::from_millis(100)).await;
         let group = node.plain_group("plain").open().unwrap();
+        node.ready().await.unwrap();
         (node, group)
     };
     let a = start("a", None).await;
