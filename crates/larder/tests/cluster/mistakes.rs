@@ -1,6 +1,6 @@
 //! A start with incomplete settings fails with an error that names the call to add or change.
 
-use larder::{ErrorKind, peer::http::HttpTransport};
+use larder::{ErrorKind, cluster::testing::LogCapture, peer::http::HttpTransport};
 
 use super::*;
 
@@ -68,10 +68,11 @@ async fn invalid_registry_url_is_reported_without_its_secrets() {
 
 #[tokio::test(start_paused = true)]
 async fn ready_gives_up_and_names_the_missing_call() {
-    let (_unserved, address) = bind().await;
+    let (log, (_unserved, address)) = (LogCapture::start(), bind().await);
     let node = named().advertise(address).members([format!("a={address}")]).start().await.unwrap();
     let error = in_time(node.ready()).await.unwrap_err();
     assert!(error.kind() == ErrorKind::TimedOut && error.message().contains("mount node.peer_service()"), "{error}");
+    assert!(log.count("mount node.peer_service()") > 0);
 }
 
 #[tokio::test]
