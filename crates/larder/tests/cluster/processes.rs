@@ -68,7 +68,6 @@ async fn start(name: &str, seeds: Option<String>) -> Result<(Node, [GroupOf<i64,
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "the tests below run it as a child process"]
-#[expect(clippy::print_stdout, reason = "the parent process reads the replies")]
 async fn program() {
     let Ok(name) = env::var("LARDER_TEST_NAME") else { return };
     let (node, [users, drafts]) = start(&name, env::var("LARDER_TEST_SEED").ok()).await.unwrap();
