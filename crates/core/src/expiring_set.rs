@@ -54,7 +54,9 @@ impl<T: Clone + Eq + Hash, const LEN_MAX: usize> ExpiringSet<T, LEN_MAX> {
 
     /// Removes expired items and returns whether any item remains.
     pub(crate) fn expire(&mut self, now: Moment) -> bool {
-        while let Some((item, _)) = self.order.pop_front_if(|(_, expiry)| *expiry <= now) {
+        while self.order.front().is_some_and(|(_, expiry)| *expiry <= now)
+            && let Some((item, _)) = self.order.pop_front()
+        {
             match self.expiries.get(&item) {
                 // The item was renewed, so queue it again.
                 Some(expiry) if now < *expiry => self.order.push_back((item, *expiry)),

@@ -105,7 +105,13 @@ impl Reconciliation {
 
     /// Stops waiting for the members whose deadlines have passed.
     pub(super) fn expire(&mut self, now: Moment) {
-        self.late.extend(self.awaited.extract_if(.., |_, awaited| awaited.until <= now).map(|(member, _)| member));
+        self.awaited.retain(|member, awaited| {
+            let is_late = awaited.until <= now;
+            if is_late {
+                self.late.push(member.clone());
+            }
+            !is_late
+        });
         self.is_starting &= self.is_pending();
     }
 

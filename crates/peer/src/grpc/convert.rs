@@ -213,7 +213,8 @@ fn truncate_message(text: &str) -> String {
     if text.len() <= ERROR_TEXT_LEN_MAX {
         return text.to_owned();
     }
-    format!("{}…", &text[..text.floor_char_boundary(ERROR_TEXT_LEN_MAX - '…'.len_utf8())])
+    let end = (0..=ERROR_TEXT_LEN_MAX - '…'.len_utf8()).rfind(|&end| text.is_char_boundary(end)).unwrap_or(0);
+    format!("{}…", &text[..end])
 }
 
 /// Converts an error response. Unknown error kinds are treated as origin errors.
