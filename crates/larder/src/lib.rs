@@ -127,6 +127,7 @@ mod typed;
 // Runs the manual's Rust examples as doc tests.
 #[cfg(doctest)]
 mod manual {
+    #[cfg(feature = "gossip")]
     #[doc = include_str!("../../../README.md")]
     mod readme {}
     #[doc = include_str!("../../../docs/guide.md")]

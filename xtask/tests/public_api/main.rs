@@ -22,9 +22,29 @@ const CRATES: [&str; 7] =
 /// The version of rustdoc's JSON that Rust 1.95 writes. Raise it together with xtask's `rust-version` and `public-api`.
 const FORMAT_VERSION: u64 = 57;
 
-/// Items that may change freely, by parent module: the feature `testing`, and the messages between nodes, which only
-/// Larder's own crates send and serve.
+/// Items that may change freely, by parent module: the feature `testing`, the messages between nodes, which only
+/// Larder's own crates send and serve, and the hidden parts of the library that only the daemon uses.
 const EXEMPT: &[(&str, &[&str])] = &[
+    ("larder", &["lifecycle"]),
+    (
+        "larder::http_api",
+        &[
+            "ClientEof",
+            "NodeApi",
+            "PROBLEMS",
+            "RequestBody",
+            "SHORT_LEN_MAX",
+            "UPLOAD_LEN_MAX",
+            "describe_metrics",
+            "encoding",
+            "help_page",
+            "json",
+            "no_content",
+            "route",
+            "typography",
+            "unread_body",
+        ],
+    ),
     ("larder_cluster", &["testing"]),
     ("larder_core", &["testing", "PeerClient", "PeerService", "Transport"]),
     ("larder_core::behind", &["FetchCursor", "RecordsCall", "RecordsOp", "RecordsReply", "SentRecord"]),
@@ -42,6 +62,7 @@ const EXEMPT: &[(&str, &[&str])] = &[
             "SlotsClaim",
         ],
     ),
+    ("larder_core::group", &["TicketCall", "TicketOp"]),
     ("larder_core::lock", &["CarriedLock", "CarriedLocks", "Granted", "LockCall", "LockReply"]),
     ("larder_core::peer", &["PeerError", "PeerGet", "Requester", "SendDecision"]),
     ("larder_origin::storage", &["fake"]),
