@@ -150,7 +150,7 @@ impl ClaimTable {
     /// Like [`distrust`](Self::distrust), for claims whose target did not respond. The quiet period that began with the
     /// claim covers that node's locks, so it is kept but not extended.
     pub(crate) fn distrust_after_timeout(&mut self, slots: &SlotSet) {
-        self.slots.change_all(slots, |_, entry| (entry.is_split, entry.quiet_before) = (true, entry.quiet_until));
+        self.slots.change_all(slots, |_, entry| entry.distrust_holder());
     }
 
     /// Redirects the pending claims of `slots` to `holder`, and returns the redirected slots.

@@ -56,6 +56,9 @@ pub(super) struct SlotEntry {
     /// Whether the previous owner served the slot concurrently with this node, so that its entries may be older than
     /// local writes (H2).
     pub(super) is_split: bool,
+    /// The claimer that this node passed its distrust on to, if `is_split` is left from that claim. If that node has
+    /// served the slot since, it has dealt with the distrusted holder.
+    pub(super) distrust_heir: Option<NodeId>,
     /// The end of the grace period. Until then this node serves reads of a slot that it lost, or holds requests for a
     /// slot that it [expects back](super::table::ClaimTable::expect_back).
     pub(super) grace_until: Option<Moment>,
@@ -107,6 +110,7 @@ impl SlotEntry {
         pending_purges: 0,
         is_intact: false,
         is_split: false,
+        distrust_heir: None,
         grace_until: None,
         leased_until: Moment::from_nanos(0),
         proven_release_at: None,
@@ -164,7 +168,16 @@ impl SlotEntry {
     /// 4. The new claim reaches `a`, whose entries and list of locks are as outdated as before.
     pub(super) fn carry_over_distrust(&mut self) {
         self.is_split &= matches!(self.state.role(), SlotRole::Claiming(_) | SlotRole::GaveUp { .. });
+        if let SlotRole::GaveUp { from, to: Some(to) } = *self.state.role() {
+            self.distrust_heir = (to != from).then_some(to);
+        }
+        self.distrust_heir.take_if(|_| !self.is_split);
         self.quiet_before = if self.is_split { self.quiet_until } else { Moment::default() };
+    }
+
+    /// Records that the holder may have served the slot concurrently with another node.
+    pub(super) fn distrust_holder(&mut self) {
+        (self.is_split, self.distrust_heir, self.quiet_before) = (true, None, self.quiet_until);
     }
 
     /// Resets the obsolete fields of a slot that another node holds, so that slots with different histories can share

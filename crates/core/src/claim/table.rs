@@ -323,7 +323,7 @@ impl ClaimTable {
             if entry.state.on_contested(from, is_starting, is_starting && is_left_later, term) {
                 (entry.gained_at, entry.is_first, entry.handoff_window) = (now, false, None);
                 entry.pending_purges += 1;
-                (entry.is_split, entry.is_intact) = (!is_starting, false);
+                (entry.is_split, entry.distrust_heir, entry.is_intact) = (!is_starting, None, false);
                 (entry.proven_release_at, entry.proven_until) = (None, Moment::default());
                 (entry.quiet_until, entry.quiet_before) = (now + QUIET_PERIOD, entry.quiet_until);
                 reclaimed = reclaimed.union(slots);

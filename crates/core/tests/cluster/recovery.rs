@@ -470,6 +470,22 @@ async fn replaced_owner_does_not_confirm_old_records_to_a_redirected_claimer() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn distrust_of_a_replaced_owner_does_not_fall_on_the_node_that_took_over_from_it() {
+    let (mut fixture, all @ [owner, stand_in, third]) = with_replaced_owner().await;
+    resume(&mut fixture, owner);
+    let claims = MessageFilter::install(&fixture.cluster, owner, |call| matches!(call, SlotCall::Claim(_)));
+    serve_only(&fixture, &all, &[stand_in, third]).await;
+    serve_only(&fixture, &all, &[third]).await;
+    claims.disable();
+    sleep(FAILOVER_WAIT).await;
+    assert_eq!(fixture.get(third, "k").await, some("new"));
+    let loads = || fixture.cluster.groups[stand_in].stats().loads.of(larder_core::stats::Source::Origin).sum();
+    let before = loads();
+    serve_only(&fixture, &all, &[stand_in]).await;
+    assert_eq!((fixture.get(stand_in, "k").await, loads()), (some("new"), before), "the entry was handed over");
+}
+
+#[tokio::test(start_paused = true)]
 async fn claimer_that_is_redirected_to_a_replaced_owner_waits_out_its_successors_leases() {
     let mut fixture = start_nodes(disks(4), &FakeTable::new(), 4).await;
     let (owner, successor) = (fixture.cluster.owner("k"), fixture.cluster.stand_in("k"));

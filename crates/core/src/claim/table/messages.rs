@@ -113,6 +113,7 @@ impl ClaimTable {
                     ClaimStep::Ignore | ClaimStep::FollowRedirect => {}
                     outcome @ (ClaimStep::Activate | ClaimStep::Resume) => {
                         answered.needs_reconciliation |= was_left;
+                        entry.is_split &= entry.distrust_heir.take() != Some(from) || !hands_over;
                         entry.is_intact |= outcome == ClaimStep::Resume && entry.retained.is_some();
                         // The responder may have restarted and forgotten leases and locks that it granted (C4).
                         let is_unaccounted = !hands_over && !entry.is_intact;
