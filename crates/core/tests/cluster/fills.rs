@@ -194,6 +194,32 @@ async fn waiter_times_out_at_its_own_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn short_timeout_of_one_caller_does_not_fail_those_that_share_its_request() {
+    let cluster = start(&GroupConfig::default()).await;
+    let [owner, index, _] = roles(&cluster, "k");
+    let (group, address) = (&cluster.groups[index], cluster.nodes[owner].name());
+    // Both gets miss, and then the owner stalls before it sees the request for a ticket.
+    cluster.network.hold_responses(address);
+    let stall = async {
+        run_ready_tasks().await;
+        cluster.network.hold(address);
+        cluster.network.release_responses(address);
+        sleep(5 * LOAD_TIME).await;
+        cluster.network.release(address);
+    };
+    let patient = async {
+        tokio::task::yield_now().await;
+        let mut get = std::pin::pin!(group.get_or_ticket("k", FILL_TIME, TIMEOUT));
+        assert!(futures_util::FutureExt::now_or_never(&mut get).is_none());
+        sleep(LOAD_TIME / 2).await;
+        get.await
+    };
+    let (hasty, patient, ()) = tokio::join!(group.get_or_ticket("k", FILL_TIME, LOAD_TIME), patient, stall);
+    assert_eq!(hasty.unwrap_err().kind(), ErrorKind::TimedOut);
+    drop(expect_ticket(patient));
+}
+
+#[tokio::test(start_paused = true)]
 async fn fill_that_an_invalidation_overtook_is_refused_and_the_next_waiter_loads() {
     let cluster = start(&GroupConfig::default()).await;
     let [owner, holder, other] = roles(&cluster, "k");

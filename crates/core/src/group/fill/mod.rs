@@ -198,6 +198,8 @@ impl Group {
                     self.back_off_before_reroute(reroutes, deadline).await?;
                     reroutes += 1;
                 }
+                // The request had the deadline of an earlier caller.
+                Ok(Err(error)) if error.kind() == ErrorKind::TimedOut => {}
                 Ok(Err(error)) => return Err(error),
                 Err(WaitError::TimedOut) => return Err(slow_holder_error()),
                 Err(error) => return Err(wait_error(error)),
