@@ -171,6 +171,9 @@ impl WriteSimCluster {
             assert!(self.cached_value(1).is_some(), "the other node has a copy");
         }
         self.wire.intercept(scenario.intercepts);
+        if scenario.is_first_op_started {
+            self.apply(&WriteSimEvent::StartOp(0)).await;
+        }
     }
 
     /// Records enough requests for the node to consider the key hot.

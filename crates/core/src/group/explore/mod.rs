@@ -64,6 +64,8 @@ impl ClientOp {
 struct WriteScenario {
     name: &'static str,
     ops: &'static [ClientOp],
+    /// Whether the first operation is already running in the initial state.
+    is_first_op_started: bool,
     /// Whether the owner starts with the value cached.
     is_cached: bool,
     /// Whether the other node starts with a hot copy.
@@ -99,6 +101,7 @@ impl WriteScenario {
 const BASELINE: WriteScenario = WriteScenario {
     name: "",
     ops: &[],
+    is_first_op_started: false,
     is_cached: true,
     is_leased: false,
     view_changes: 0,
@@ -333,9 +336,9 @@ const LOSSY_FILL: WriteScenario = WriteScenario {
 const MOVED_FILL: WriteScenario = WriteScenario {
     name: "a key that goes and comes back while its ticket is held",
     ops: &[ClientOp::GetWith(0), ClientOp::Change(1, "a")],
+    is_first_op_started: true,
     is_cached: false,
     view_changes: 2,
-    time_steps: &[(CLAIM_RETRY_INTERVAL, 1)],
     ..BASELINE
 };
 
