@@ -1,7 +1,7 @@
 //! [`StoreShard`]: one partition of the store. Its index is read without locking. A mutex protects index updates, the
 //! eviction policy and the byte limit.
 
-use std::sync::Arc;
+use std::{panic::AssertUnwindSafe, sync::Arc};
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -67,7 +67,8 @@ struct StoreShardState {
     limit: u64,
     eviction: ShardPolicy,
     writer: IndexWriter,
-    listener: Option<RemovalListener>,
+    /// The listener has no state that the store relies on, so it does not affect unwind safety.
+    listener: Option<AssertUnwindSafe<RemovalListener>>,
 }
 
 /// An object removed from a shard, to be freed once no reader can see it.
@@ -146,7 +147,7 @@ impl LockedShard<'_> {
     }
 
     pub(super) fn set_listener(&mut self, listener: RemovalListener) {
-        self.state.listener = Some(listener);
+        self.state.listener = Some(AssertUnwindSafe(listener));
     }
 
     /// Returns the shard's unused capacity in bytes.
@@ -337,7 +338,7 @@ impl LockedShard<'_> {
         tier.items -= 1;
         if let Some(reason) = reason {
             tier.evictions.count(reason);
-            if let Some(listener) = &self.state.listener
+            if let Some(AssertUnwindSafe(listener)) = &self.state.listener
                 && entry.tier() == Tier::Main
                 && entry.has_value()
             {
