@@ -92,11 +92,7 @@ fn ticket_response(ticket: FillTicket) -> Result<Response, Problem> {
     let id = id.map_err(|error| Problem::new(ErrorKind::Overloaded, error.to_string()))?;
     let detail = "Load the key, and PUT it with this response's Larder-Fill header. Other clients are waiting.";
     let mut response = Response::from(Problem::new(ProblemKind::NotFound, detail));
-    response.headers_mut().extend([
-        (FILL, id),
-        (CACHE_STATUS, HeaderValue::from_static("larder; fwd=uri-miss")),
-        // The ticket is for one client, so no proxy may give this response to another.
-        (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
-    ]);
+    // Like every problem, it has `Cache-Control: no-store`, so no proxy gives the ticket to a second client.
+    response.headers_mut().extend([(FILL, id), (CACHE_STATUS, HeaderValue::from_static("larder; fwd=uri-miss"))]);
     Ok(response)
 }
