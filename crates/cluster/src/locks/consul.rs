@@ -18,6 +18,9 @@
 //! - A session can also be destroyed by an operator, or along with its machine. Consul then blocks the key for the
 //!   session's *lock-delay*. Larder sets that delay to the TTL, so the old holder's lock expires locally before another
 //!   client can acquire it. A released lock is free immediately.
+//! - Consul checks the lock-delay before it appends a request to its log. A request for a held key can therefore pass
+//!   the check, follow the session's end in the log, and succeed at once. So Larder tries only keys that it has just
+//!   seen free.
 //! - By default, Consul destroys a session when its agent appears to be down. Larder's sessions have no health checks,
 //!   so a false alarm cannot free a lock that a live process holds.
 //!
@@ -216,8 +219,15 @@ impl LockDriver for ConsulLockDriver {
         let ttl = request.ttl().max(self.session_ttl_min);
         loop {
             let sent = self.clock.now();
-            let session = self.create_session(ttl, ttl).await.map_err(to_lock_error)?;
-            let attempt = self.wait_for_lock(&keys, &session, ttl, wait_limit).await;
+            let (session, read) = tokio::join!(self.create_session(ttl, ttl), self.read_key(&keys.key, "consistent"));
+            let session = session.map_err(to_lock_error)?;
+            let attempt = match read {
+                Ok((entry, _)) => {
+                    let is_held = entry.is_some_and(|entry| entry.session.is_some());
+                    self.wait_for_lock(&keys, &session, ttl, is_held, wait_limit).await
+                }
+                Err(failure) => Err(failure),
+            };
             let granted = match attempt {
                 Ok(ConsulAttempt::Granted(index)) => self.build_grant(&keys, &session, index, Hold { sent, ttl }).await,
                 Ok(ConsulAttempt::SessionLost) => Ok(None),
@@ -307,9 +317,10 @@ impl ConsulLockDriver {
         keys: &LockKeys,
         session: &str,
         ttl: Duration,
+        is_held: bool,
         wait_limit: &mut WaitLimit<'_>,
     ) -> Result<ConsulAttempt, RegistryError> {
-        let mut attempt = Ok(self.try_lock(keys, session).await?);
+        let mut attempt = Ok(if is_held { ConsulAttempt::HeldByOther } else { self.try_lock(keys, session).await? });
         let renew = || async { self.renew_session(session).await.ok().map(|ttl| ttl.is_some()) };
         let mut keep_alive = pin!(renew_until_expired(ttl, renew));
         let mut backoff = self.backoff();
@@ -320,11 +331,10 @@ impl ConsulLockDriver {
                     // The attempt may have succeeded. Repeating it is safe, because a session can lock its own keys.
                     Err(_) => sleep(backoff.next()).await,
                     Ok(ConsulAttempt::Delayed) => sleep(DELAYED_RETRY_INTERVAL).await,
-                    Ok(_) => {
-                        while let Err(_unavailable) = self.wait_until_free(&keys.key, session).await {
-                            sleep(backoff.next()).await;
-                        }
-                    }
+                    Ok(_) => {}
+                }
+                while let Err(_unavailable) = self.wait_until_free(&keys.key, session).await {
+                    sleep(backoff.next()).await;
                 }
             };
             tokio::select! {

@@ -455,12 +455,22 @@ mod by_consul {
         let holder = locks.lock("job").ttl(TEST_TIMEOUT).acquire().await.unwrap();
         let waiter = tokio::spawn(async move { locks.lock("job").ttl(TEST_TIMEOUT).wait(TTL * 2).acquire().await });
         let watching = async {
-            while !consul.requests().iter().any(|request| request.starts_with("/v1/kv/")) {
+            while !consul.requests().iter().any(|request| request.contains("index=")) {
                 tokio::task::yield_now().await;
             }
         };
-        within("the waiter's first attempt", watching).await;
+        within("the waiter's watch", watching).await;
         (holder, waiter)
+    }
+
+    /// Such a request could meet the end of the holder's session, and then Consul would skip the lock-delay.
+    #[tokio::test]
+    async fn waiter_does_not_try_to_lock_a_held_key() {
+        let consul = FakeConsul::start().await;
+        let _held = holder_and_waiter(&consul).await;
+        let requests = consul.requests();
+        let waiter_began = requests.iter().rposition(|request| request.starts_with("/v1/session/create")).unwrap();
+        assert!(!requests[waiter_began..].iter().any(|request| request.starts_with("/v1/txn")), "{requests:?}");
     }
 
     #[tokio::test]
