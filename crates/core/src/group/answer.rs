@@ -59,6 +59,7 @@ pub struct Answer {
 }
 
 impl Answer {
+    #[inline]
     pub(super) fn from_store(hit: Hit, now: Moment) -> Self {
         let meta = hit.meta();
         let outcome = if now < meta.fresh_until {

@@ -222,6 +222,7 @@ impl Group {
         answer
     }
 
+    #[inline]
     fn count_get_result(&self, answer: Result<Answer, Error>) -> Result<Answer, Error> {
         match answer {
             Ok(answer) => Ok(self.count_answer(answer)),
