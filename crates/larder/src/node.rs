@@ -306,7 +306,7 @@ impl NodeBuilder {
     /// With [`listen`](Self::listen) or [`advertise`](Self::advertise), the node joins its cluster. Open all groups
     /// right afterwards, and then call [`Node::ready`].
     ///
-    /// Nodes that start together wait for about two seconds at most until they agree on who owns what, so that their
+    /// Nodes that start together wait for about two seconds at most until they agree on the owners, so that their
     /// first gets cost one load. A node that registers in a running cluster takes no keys until its first group opens,
     /// for ten seconds at most. If the future is dropped, the node leaves in the background.
     ///
@@ -443,7 +443,7 @@ impl NodeBuilder {
     }
 }
 
-/// Who answers the peers of a starting node. If `is_deferred`, the node stays a joining member for now.
+/// How a starting node answers its peers. If `is_deferred`, the node stays a joining member for now.
 enum ServedBy {
     /// The node is alone, or its program announces it and serves its peers.
     Nobody,

@@ -81,7 +81,7 @@ impl CacheLayer {
                 return Ok(EntryLookup { response, writer });
             }
             // The index of the chosen headers needs no response, so requests for different variants never wait for each
-            // other. Reading the key again finds this index, or whatever overtook it.
+            // other. Reading the key again finds this index, or a newer entry.
             writer.write(self, LayerEntry::Index(new_index(missing)?).encode(), INDEX_TTL).await?;
             keyed_by = writer.keyed_by;
         }

@@ -55,7 +55,7 @@ const WARNING_PERIOD_MS: u64 = 10_000;
 /// `DELETE` invalidates its URI. If the cache fails, the handler answers.
 ///
 /// **A hit skips everything inside the layer.** Put authentication and rate limits outside it. A handler whose response
-/// depends on who is asking must mark it `private`.
+/// depends on the client must mark it `private`.
 ///
 /// ```
 /// use std::time::Duration;

@@ -37,7 +37,7 @@ pub(super) enum Discovery {
 pub(super) enum Registration {
     /// They do: the node registers itself.
     Own,
-    /// They do not: an operator or DNS decides who is listed.
+    /// They do not: an operator or DNS lists the members.
     External,
     /// They may: the program has supplied the membership.
     Unknown,
