@@ -2,7 +2,8 @@
 //!
 //! At startup, each node picks a random sender ID. It derives its own key from that ID and the cluster key (HKDF, RFC
 //! 5869). Because the key is new, the node's datagram counter never repeats under it and can serve as the
-//! ChaCha20-Poly1305 nonce (RFC 8439).
+//! ChaCha20-Poly1305 nonce (RFC 8439). The counter keeps running when the cluster key changes, so it does not repeat
+//! under a key that comes back either.
 //!
 //! A receiver accepts each counter value once per sender ([`ReplayFilter`]). It also rejects timestamps far from its
 //! own clock, which stops old datagrams from being replayed to a node that has restarted or forgotten the sender.
@@ -11,29 +12,26 @@
 //! version, 1 byte | sender, 16 | counter, 8 | Unix milliseconds, 8 | ciphertext | tag, 16
 //! ```
 //!
+//! A datagram does not name its cluster key, so a receiver tries each of its [keys](GossipKeys). It keeps a separate
+//! replay window for each key and sender. Otherwise the holder of a retired key could move a member's window far ahead,
+//! and so silence the member under the new key too.
+//!
 //! The header is authenticated along with the payload. A cluster without a key uses a well-known one, which provides no
 //! security but still filters out unrelated and corrupt datagrams.
 
 use ring::{
-    aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey},
-    hkdf::{HKDF_SHA256, Prk, Salt},
+    aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce},
     rand::{SecureRandom, SystemRandom},
 };
 use tokio::time::Instant;
 
-use super::replay_window::{ReplayFilter, SenderId};
-
-/// The length of the cluster key in bytes.
-pub const KEY_LEN: usize = 32;
+use super::{
+    keys::{GossipKeys, KeyId, SenderId},
+    replay_window::ReplayFilter,
+};
 
 /// The format version, sent as the first byte of each datagram.
 const VERSION: u8 = 1;
-
-/// The HKDF salt, which separates these keys from other uses of the same secret.
-const HKDF_SALT: &[u8] = b"larder gossip 1";
-
-/// The well-known key used when none is configured.
-const NO_KEY: &[u8] = b"no key: everybody may gossip";
 
 const SENDER_OFFSET: usize = 1;
 const COUNTER_OFFSET: usize = SENDER_OFFSET + 16;
@@ -51,7 +49,7 @@ pub(super) const TIMESTAMP_SKEW_MS_MAX: u64 = larder_core::standing::WALL_APART_
 /// The reason a datagram was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DatagramError {
-    /// The datagram is malformed or was not encrypted with the cluster key.
+    /// The datagram is malformed or was not encrypted with a cluster key.
     Unauthenticated,
     /// The datagram is authentic, but its timestamp is too far from this node's clock.
     ClockSkew,
@@ -62,26 +60,34 @@ pub(super) enum DatagramError {
 
 /// Encrypts and decrypts the gossip datagrams of one incarnation.
 pub(super) struct DatagramCipher {
-    cluster_key: Prk,
+    keys: GossipKeys,
     sender: SenderId,
-    send_key: LessSafeKey,
+    /// This node's key, and the cluster key from which it derives.
+    send_key: (KeyId, LessSafeKey),
     next_counter: u64,
-    windows: ReplayFilter<LessSafeKey>,
+    /// The windows of a removed key stay, because the key may come back.
+    windows: ReplayFilter<(KeyId, SenderId), LessSafeKey>,
+    /// Where datagrams are decrypted. A failed attempt destroys its input, which the next key still needs.
+    scratch: Vec<u8>,
 }
 
 impl DatagramCipher {
-    /// Creates a cipher from the cluster key, if any. Returns `None` if the system's random number generator fails.
-    pub(super) fn new(key: Option<&[u8; KEY_LEN]>) -> Option<Self> {
-        let cluster_key = Salt::new(HKDF_SHA256, HKDF_SALT).extract(key.map_or(NO_KEY, |key| key));
+    /// Creates a cipher that follows `keys`. Returns `None` if the system's random number generator fails.
+    pub(super) fn new(keys: GossipKeys) -> Option<Self> {
         let mut sender = SenderId::default();
         // Use the system's secure generator, never the seeded one that tests can reproduce.
         SystemRandom::new().fill(&mut sender).ok()?;
-        let send_key = derive_key(&cluster_key, &sender)?;
-        Some(Self { cluster_key, sender, send_key, next_counter: 0, windows: ReplayFilter::default() })
+        let first = &keys.current()[0];
+        let send_key = (first.id, first.sender_key(&sender));
+        Some(Self { keys, sender, send_key, next_counter: 0, windows: ReplayFilter::default(), scratch: Vec::new() })
     }
 
     /// Encrypts the payload into `datagram`, replacing its contents.
     pub(super) fn seal(&mut self, plaintext: &[u8], wall_ms: u64, datagram: &mut Vec<u8>) {
+        let first = &self.keys.current()[0];
+        if self.send_key.0 != first.id {
+            self.send_key = (first.id, first.sender_key(&self.sender));
+        }
         let counter = self.next_counter;
         self.next_counter += 1;
         datagram.clear();
@@ -94,55 +100,46 @@ impl DatagramCipher {
             datagram[..].try_into().unwrap_or_else(|_| unreachable!("the header has this length"));
         datagram.extend(plaintext);
         let (_, sealed) = datagram.split_at_mut(HEADER_LEN);
-        let tag = self.send_key.seal_in_place_separate_tag(nonce(counter), Aad::from(header), sealed);
+        let tag = self.send_key.1.seal_in_place_separate_tag(nonce(counter), Aad::from(header), sealed);
         // Encryption fails only for inputs of many gigabytes.
         let tag = tag.unwrap_or_else(|_| unreachable!("the text is short"));
         datagram.extend(tag.as_ref());
     }
 
-    /// Authenticates and decrypts a datagram in place. Returns its payload.
-    pub(super) fn open<'d>(
-        &mut self,
-        datagram: &'d mut [u8],
-        wall_ms: u64,
-        now: Instant,
-    ) -> Result<&'d [u8], DatagramError> {
+    /// Authenticates and decrypts a datagram. Returns its payload.
+    pub(super) fn open(&mut self, datagram: &[u8], wall_ms: u64, now: Instant) -> Result<&[u8], DatagramError> {
         if datagram.len() < OVERHEAD || datagram[0] != VERSION {
             return Err(DatagramError::Unauthenticated);
         }
-        let (header, sealed) = datagram.split_at_mut(HEADER_LEN);
+        let (header, sealed) = datagram.split_at(HEADER_LEN);
         let sender: SenderId = header_field(header, SENDER_OFFSET);
         let counter = u64::from_le_bytes(header_field(header, COUNTER_OFFSET));
         let timestamp_ms = u64::from_le_bytes(header_field(header, TIMESTAMP_OFFSET));
-        // Check for replays first, so that a flood of duplicates costs no decryption.
-        if sender == self.sender || !self.windows.is_new(&sender, counter) {
+        if sender == self.sender {
             return Err(DatagramError::Replay);
         }
-        let new_key = match self.windows.get(&sender) {
-            Some(_) => None,
-            None => Some(derive_key(&self.cluster_key, &sender).ok_or(DatagramError::Unauthenticated)?),
-        };
-        let sender_key =
-            new_key.as_ref().or_else(|| self.windows.get(&sender)).ok_or(DatagramError::Unauthenticated)?;
-        let plaintext = sender_key
-            .open_in_place(nonce(counter), Aad::from(header), sealed)
-            .map_err(|_| DatagramError::Unauthenticated)?;
-        if timestamp_ms.abs_diff(wall_ms) > TIMESTAMP_SKEW_MS_MAX {
-            return Err(DatagramError::ClockSkew);
+        let mut error = DatagramError::Unauthenticated;
+        for cluster_key in &*self.keys.current() {
+            let source = (cluster_key.id, sender);
+            // Check for replays first, which saves the decryption.
+            if !self.windows.is_new(&source, counter) {
+                error = DatagramError::Replay;
+                continue;
+            }
+            let key = self.windows.get(&source).cloned().unwrap_or_else(|| cluster_key.sender_key(&sender));
+            sealed.clone_into(&mut self.scratch);
+            let Ok(plaintext) = key.open_in_place(nonce(counter), Aad::from(header), &mut self.scratch) else {
+                continue;
+            };
+            let len = plaintext.len();
+            if timestamp_ms.abs_diff(wall_ms) > TIMESTAMP_SKEW_MS_MAX {
+                return Err(DatagramError::ClockSkew);
+            }
+            let is_recorded = self.windows.record(source, counter, now, || key);
+            return if is_recorded { Ok(&self.scratch[..len]) } else { Err(DatagramError::Replay) };
         }
-        let is_recorded = match new_key {
-            Some(key) => self.windows.record(sender, counter, now, || key),
-            None => self.windows.record(sender, counter, now, || unreachable!("the sender is known")),
-        };
-        if is_recorded { Ok(plaintext) } else { Err(DatagramError::Replay) }
+        Err(error)
     }
-}
-
-/// Derives a sender's key from the cluster key.
-fn derive_key(cluster_key: &Prk, sender: &SenderId) -> Option<LessSafeKey> {
-    let info = [&sender[..]];
-    let key = cluster_key.expand(&info, &CHACHA20_POLY1305).ok()?;
-    Some(LessSafeKey::new(UnboundKey::from(key)))
 }
 
 fn nonce(counter: u64) -> Nonce {
@@ -163,11 +160,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::gossip::KEY_LEN;
 
     const NOW_MS: u64 = 1_750_000_000_000;
 
     fn cipher_with_key(key: u8) -> DatagramCipher {
-        DatagramCipher::new(Some(&[key; KEY_LEN])).unwrap()
+        DatagramCipher::new(GossipKeys::single(Some([key; KEY_LEN]))).unwrap()
     }
 
     fn sealed(cipher: &mut DatagramCipher, plaintext: &[u8]) -> Vec<u8> {
@@ -183,7 +181,7 @@ mod tests {
     fn opened_at(cipher: &mut DatagramCipher, datagram: &[u8], wall_ms: u64) -> Result<Vec<u8>, DatagramError> {
         let now = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let now = now.block_on(async { Instant::now() });
-        cipher.open(&mut datagram.to_vec(), wall_ms, now).map(<[u8]>::to_vec)
+        cipher.open(datagram, wall_ms, now).map(<[u8]>::to_vec)
     }
 
     #[test]
@@ -218,13 +216,80 @@ mod tests {
     #[test]
     fn wrong_or_missing_key_is_rejected() {
         let (mut one, mut other, mut none) =
-            (cipher_with_key(1), cipher_with_key(2), DatagramCipher::new(None).unwrap());
+            (cipher_with_key(1), cipher_with_key(2), DatagramCipher::new(GossipKeys::single(None)).unwrap());
         let datagram = sealed(&mut one, b"hello");
         assert_eq!(opened(&mut other, &datagram), Err(DatagramError::Unauthenticated));
         assert_eq!(opened(&mut none, &datagram), Err(DatagramError::Unauthenticated));
         let datagram = sealed(&mut none, b"hello");
         assert_eq!(opened(&mut one, &datagram), Err(DatagramError::Unauthenticated));
-        assert_eq!(opened(&mut DatagramCipher::new(None).unwrap(), &datagram).as_deref(), Ok(&b"hello"[..]));
+        assert_eq!(
+            opened(&mut DatagramCipher::new(GossipKeys::single(None)).unwrap(), &datagram).as_deref(),
+            Ok(&b"hello"[..])
+        );
+    }
+
+    const OLD: Option<[u8; KEY_LEN]> = Some([1; KEY_LEN]);
+    const NEW: Option<[u8; KEY_LEN]> = Some([2; KEY_LEN]);
+
+    #[test]
+    fn first_key_encrypts_and_every_key_decrypts() {
+        let mut both = DatagramCipher::new(GossipKeys::new([NEW, None, OLD]).unwrap()).unwrap();
+        for key in [OLD, NEW, None] {
+            let mut single = DatagramCipher::new(GossipKeys::single(key)).unwrap();
+            let datagram = sealed(&mut single, b"hello");
+            assert_eq!(opened(&mut both, &datagram).as_deref(), Ok(&b"hello"[..]));
+            assert_eq!(opened(&mut both, &datagram), Err(DatagramError::Replay));
+            assert_eq!(opened(&mut single, &sealed(&mut both, b"hello")).is_ok(), key == NEW);
+        }
+    }
+
+    #[test]
+    fn removed_key_is_rejected_from_a_known_sender_and_its_return_allows_no_replay() {
+        let (mut sender, mut receiver) = (cipher_with_key(1), cipher_with_key(1));
+        let (first, second) = (sealed(&mut sender, b"1"), sealed(&mut sender, b"2"));
+        assert!(opened(&mut receiver, &first).is_ok());
+        receiver.keys.replace([NEW]).unwrap();
+        assert_eq!(opened(&mut receiver, &second), Err(DatagramError::Unauthenticated));
+        receiver.keys.replace([NEW, OLD]).unwrap();
+        assert_eq!(opened(&mut receiver, &first), Err(DatagramError::Replay));
+        assert!(opened(&mut receiver, &second).is_ok());
+    }
+
+    #[test]
+    fn nonce_does_not_repeat_when_a_key_comes_back() {
+        let mut sender = cipher_with_key(1);
+        let headers = [OLD, NEW, OLD].map(|key| {
+            sender.keys.replace([key]).unwrap();
+            let datagram = sealed(&mut sender, b"hello");
+            assert!(opened(&mut DatagramCipher::new(GossipKeys::single(key)).unwrap(), &datagram).is_ok());
+            datagram[..TIMESTAMP_OFFSET].to_vec()
+        });
+        assert_ne!(headers[0], headers[2]);
+    }
+
+    #[test]
+    fn forgery_under_one_key_does_not_silence_a_sender_under_another() {
+        let mut receiver = DatagramCipher::new(GossipKeys::new([NEW, None]).unwrap()).unwrap();
+        let (mut member, mut forger) = (cipher_with_key(2), cipher_with_key(3));
+        (forger.sender, forger.next_counter) = (member.sender, u64::MAX - 1);
+        forger.keys.replace([None]).unwrap();
+        assert!(opened(&mut receiver, &sealed(&mut forger, b"forged")).is_ok());
+        assert!(opened(&mut receiver, &sealed(&mut member, b"hello")).is_ok());
+    }
+
+    /// Nodes of different releases share a cluster, so the key derivation and the layout must not change.
+    #[test]
+    fn datagram_has_the_documented_layout_and_key() {
+        use ring::{aead::UnboundKey, hkdf};
+        for (key, secret) in [(OLD, &[1; KEY_LEN][..]), (None, b"no key: everybody may gossip")] {
+            let mut datagram = sealed(&mut DatagramCipher::new(GossipKeys::single(key)).unwrap(), b"hello");
+            let (header, text) = datagram.split_at_mut(33);
+            assert_eq!((header[0], &header[17..25], &header[25..]), (1, &[0; 8][..], &NOW_MS.to_le_bytes()[..]));
+            let (secret, info) =
+                (hkdf::Salt::new(hkdf::HKDF_SHA256, b"larder gossip 1").extract(secret), [&header[1..17]]);
+            let key = LessSafeKey::new(UnboundKey::from(secret.expand(&info, &CHACHA20_POLY1305).unwrap()));
+            assert_eq!(key.open_in_place(nonce(0), Aad::from(&header[..]), text).unwrap(), b"hello");
+        }
     }
 
     #[test]

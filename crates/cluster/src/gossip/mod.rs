@@ -38,6 +38,7 @@ use self::{
 
 mod address;
 mod cipher;
+mod keys;
 mod metadata;
 mod replay_window;
 mod roster;
@@ -49,7 +50,7 @@ mod tests;
 mod thread;
 
 pub use address::best_address;
-pub use cipher::KEY_LEN;
+pub use keys::{GossipKeys, KEY_LEN, KEYS_MAX};
 
 /// How often each node exchanges state with three peers.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(250);
@@ -109,7 +110,8 @@ pub struct GossipConfig {
     /// The gossip addresses (`host:port`) of some cluster members, which may include this node. Host names are resolved
     /// on every use.
     pub seeds: Vec<String>,
-    /// The cluster's shared secret. Without it, anyone who can reach the socket can read and forge gossip.
+    /// The cluster's shared secret. Without it, anyone who can reach the socket can read and forge gossip. For
+    /// several keys, or keys that change, use [`Gossip::start_with_keys`].
     pub key: Option<[u8; KEY_LEN]>,
     /// Provides the timestamps of datagrams and this node's start time.
     pub clock: Arc<dyn Clock>,
@@ -193,7 +195,8 @@ impl Gossip {
     /// Returns [`ErrorKind::Invalid`] if this node's metadata is too long or the system's random number generator
     /// fails.
     pub async fn start(config: GossipConfig, socket: UdpSocket) -> Result<Self, Error> {
-        Self::start_with_send_filter(config, socket, None).await
+        let keys = GossipKeys::single(config.key);
+        Self::start_with_send_filter(config, socket, keys, None).await
     }
 
     /// Like [`start`](Self::start), but on a dedicated thread, so that request load delays neither heartbeats nor
@@ -206,15 +209,8 @@ impl Gossip {
     ///
     /// Same as [`start`](Self::start). Also fails if the thread cannot be spawned.
     pub async fn start_on_own_thread(config: GossipConfig, socket: UdpSocket) -> Result<Self, Error> {
-        let failed = |error: &dyn fmt::Display| Error::new(ErrorKind::Invalid, format!("can't start gossip: {error}"));
-        let socket = socket.into_std().map_err(|error| failed(&error))?;
-        let thread = GossipThread::start(thread::HUNG_AFTER).await.map_err(|error| failed(&error))?;
-        let started = thread.run(async move {
-            let socket = UdpSocket::from_std(socket).map_err(|error| failed(&error))?;
-            Self::start(config, socket).await
-        });
-        let gossip = started.await.map_err(|error| failed(&error))??;
-        Ok(Self { thread: Some(thread), ..gossip })
+        let keys = GossipKeys::single(config.key);
+        Self::start_with_keys(config, socket, keys, None).await
     }
 
     /// Like [`start_on_own_thread`](Self::start_on_own_thread), but saves the peers' gossip addresses in the given
@@ -227,12 +223,44 @@ impl Gossip {
     ///
     /// Same as [`start_on_own_thread`](Self::start_on_own_thread).
     pub async fn start_with_memory(
-        mut config: GossipConfig,
+        config: GossipConfig,
         socket: UdpSocket,
         directory: impl Into<PathBuf>,
     ) -> Result<Self, Error> {
-        let saved_peers = load_saved_peers(&mut config, directory.into()).await?;
-        Ok(Self::start_on_own_thread(config, socket).await?.with_saved_peers(saved_peers))
+        let keys = GossipKeys::single(config.key);
+        Self::start_with_keys(config, socket, keys, Some(directory.into())).await
+    }
+
+    /// Like [`start_on_own_thread`](Self::start_on_own_thread), or [`start_with_memory`](Self::start_with_memory) if
+    /// there is a `dir`, but with `keys` in place of [`GossipConfig::key`]. Keep a clone of `keys` to
+    /// [replace](GossipKeys::replace) them while the node runs.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`start_on_own_thread`](Self::start_on_own_thread).
+    pub async fn start_with_keys(
+        mut config: GossipConfig,
+        socket: UdpSocket,
+        keys: GossipKeys,
+        dir: Option<PathBuf>,
+    ) -> Result<Self, Error> {
+        let saved_peers = match dir {
+            Some(dir) => Some(load_saved_peers(&mut config, dir).await?),
+            None => None,
+        };
+        let failed = |error: &dyn fmt::Display| Error::new(ErrorKind::Invalid, format!("can't start gossip: {error}"));
+        let socket = socket.into_std().map_err(|error| failed(&error))?;
+        let thread = GossipThread::start(thread::HUNG_AFTER).await.map_err(|error| failed(&error))?;
+        let started = thread.run(async move {
+            let socket = UdpSocket::from_std(socket).map_err(|error| failed(&error))?;
+            Self::start_with_send_filter(config, socket, keys, None).await
+        });
+        let gossip = started.await.map_err(|error| failed(&error))??;
+        let gossip = Self { thread: Some(thread), ..gossip };
+        Ok(match saved_peers {
+            Some(saved_peers) => gossip.with_saved_peers(saved_peers),
+            None => gossip,
+        })
     }
 
     /// Spawns the task that saves peer addresses. It runs on the caller's runtime, so gossip never waits for the disk.
@@ -244,10 +272,11 @@ impl Gossip {
     async fn start_with_send_filter(
         config: GossipConfig,
         socket: UdpSocket,
+        keys: GossipKeys,
         filter: Option<SendFilter>,
     ) -> Result<Self, Error> {
         let invalid = |message: String| Error::new(ErrorKind::Invalid, message);
-        let GossipConfig { me, mut advertise, seeds, key, clock, seed } = config;
+        let GossipConfig { me, mut advertise, seeds, key: _, clock, seed } = config;
         metadata::encode(&me, Some(me.state), 0)?;
         let bound =
             socket.local_addr().map_err(|error| invalid(format!("the gossip socket has no address: {error}")))?;
@@ -255,7 +284,7 @@ impl Gossip {
             advertise.set_port(bound.port());
         }
         let gossip_id = GossipId { name: me.name.clone(), started_ms: clock.wall_ms(), gossip_address: advertise };
-        let seal = DatagramCipher::new(key.as_ref())
+        let seal = DatagramCipher::new(keys)
             .ok_or_else(|| invalid("the system's random number generator failed".to_owned()))?;
         let (socket, counters) = EncryptedUdp::new(socket, seal, clock.clone(), filter);
         let handle = spawn_chitchat(chitchat_config(&gossip_id, bound), Vec::new(), &socket).await;

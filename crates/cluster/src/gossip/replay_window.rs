@@ -2,7 +2,7 @@
 //!
 //! Modelled on IPsec's anti-replay window (RFC 4303, section 3.4.3).
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, hash::Hash, time::Duration};
 
 use tokio::time::Instant;
 
@@ -10,20 +10,17 @@ use tokio::time::Instant;
 const WINDOW_LEN: u64 = u128::BITS as u64;
 
 /// The maximum number of tracked senders. Several times the largest gossip cluster, because a restarted node counts as
-/// a new sender.
-pub(super) const SENDERS_MAX: usize = 1024;
+/// a new sender, and so does a node that has changed its key.
+pub(super) const SENDERS_MAX: usize = 2048;
 
 /// How long an idle sender is tracked. This is twice the period in which a timestamp is accepted
 /// ([`TIMESTAMP_SKEW_MS_MAX`](super::cipher::TIMESTAMP_SKEW_MS_MAX) either way), so its datagrams cannot be replayed
 /// afterwards.
 const SENDER_RETENTION: Duration = Duration::from_secs(60);
 
-/// A random ID that each incarnation picks at startup.
-pub(super) type SenderId = [u8; 16];
-
-/// A replay window and an associated value `T` for each sender.
-pub(super) struct ReplayFilter<T> {
-    senders: HashMap<SenderId, ReplayWindow<T>>,
+/// A replay window and an associated value `T` for each sender `S`.
+pub(super) struct ReplayFilter<S, T> {
+    senders: HashMap<S, ReplayWindow<T>>,
 }
 
 struct ReplayWindow<T> {
@@ -34,21 +31,21 @@ struct ReplayWindow<T> {
     value: T,
 }
 
-impl<T> Default for ReplayFilter<T> {
+impl<S, T> Default for ReplayFilter<S, T> {
     fn default() -> Self {
         Self { senders: HashMap::new() }
     }
 }
 
-impl<T> ReplayFilter<T> {
+impl<S: Eq + Hash, T> ReplayFilter<S, T> {
     /// Returns the value associated with a known sender.
-    pub(super) fn get(&self, sender: &SenderId) -> Option<&T> {
+    pub(super) fn get(&self, sender: &S) -> Option<&T> {
         self.senders.get(sender).map(|window| &window.value)
     }
 
     /// Returns whether the counter is unseen and not too old. Records nothing, because the datagram is not
     /// authenticated yet.
-    pub(super) fn is_new(&self, sender: &SenderId, number: u64) -> bool {
+    pub(super) fn is_new(&self, sender: &S, number: u64) -> bool {
         let Some(window) = self.senders.get(sender) else { return true };
         match window.latest.checked_sub(number) {
             Some(behind) => behind < WINDOW_LEN && window.seen & (1 << behind) == 0,
@@ -57,13 +54,7 @@ impl<T> ReplayFilter<T> {
     }
 
     /// Records a new, authenticated datagram. Returns `false` if the sender is unknown and the table is full.
-    pub(super) fn record(
-        &mut self,
-        sender: SenderId,
-        number: u64,
-        now: Instant,
-        make_value: impl FnOnce() -> T,
-    ) -> bool {
+    pub(super) fn record(&mut self, sender: S, number: u64, now: Instant, make_value: impl FnOnce() -> T) -> bool {
         if let Some(window) = self.senders.get_mut(&sender) {
             window.record(number);
             window.last_seen = now;
@@ -125,7 +116,7 @@ mod tests {
         tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async { Instant::now() })
     }
 
-    fn sender(number: usize) -> SenderId {
+    fn sender(number: usize) -> [u8; 16] {
         (number as u128).to_le_bytes()
     }
 

@@ -177,7 +177,7 @@ impl EncryptedSocket {
     fn decode_incoming(&mut self, len: usize, from: SocketAddr) -> Option<ChitchatMessage> {
         self.counters.received.fetch_add(1, Ordering::Relaxed);
         self.counters.received_bytes.fetch_add(len as u64, Ordering::Relaxed);
-        let opened = self.cipher.open(&mut self.incoming[..len], self.clock.wall_ms(), Instant::now());
+        let opened = self.cipher.open(&self.incoming[..len], self.clock.wall_ms(), Instant::now());
         let message = match opened {
             Ok(mut plaintext) => {
                 let message = ChitchatMessage::deserialize(&mut plaintext).ok();

@@ -93,11 +93,15 @@ impl TestCluster {
     }
 
     async fn start_member(&self, network: &FaultyNetwork, me: Member, key: Option<[u8; KEY_LEN]>) -> Gossip {
+        self.start_keyed(network, me, GossipKeys::single(key)).await
+    }
+
+    async fn start_keyed(&self, network: &FaultyNetwork, me: Member, keys: GossipKeys) -> Gossip {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
         let seeds = vec![self.seed.get_or_init(|| address).to_string()];
-        let config = GossipConfig { seeds, key, ..GossipConfig::new(me, self.clock.clone()) };
-        Gossip::start_with_send_filter(config, socket, Some(network.filter(address))).await.unwrap()
+        let config = GossipConfig { seeds, ..GossipConfig::new(me, self.clock.clone()) };
+        Gossip::start_with_send_filter(config, socket, keys, Some(network.filter(address))).await.unwrap()
     }
 }
 
@@ -221,6 +225,32 @@ async fn node_with_a_wrong_or_missing_key_cannot_join() {
     assert_stable(&[&a, &b, &foreign, &keyless], Duration::from_secs(10)).await;
     assert_eq!((&*names(&a), &*names(&foreign), &*names(&keyless)), ("a b", "foreign", "keyless"));
     assert!(a.traffic().refused > 0);
+}
+
+#[tokio::test]
+async fn running_cluster_gains_and_changes_its_key_without_losing_a_member() {
+    let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());
+    let keys = [(); 3].map(|()| GossipKeys::single(None));
+    let mut all = Vec::new();
+    for (name, keys) in ["a", "b", "c"].into_iter().zip(&keys) {
+        let node = nodes.start_keyed(&network, Member::new(name, name), keys.clone()).await;
+        node.announce(MemberState::Serving).await.unwrap();
+        all.push(node);
+    }
+    let all: Vec<&Gossip> = all.iter().collect();
+    wait_for_members(&all, "a b c").await;
+    let (first, second) = (Some([1; KEY_LEN]), Some([2; KEY_LEN]));
+    for (old, new) in [(None, first), (first, second)] {
+        for step in [&[old, new][..], &[new, old], &[new]] {
+            for keys in &keys {
+                keys.replace(step.iter().copied()).unwrap();
+                assert_stable(&all, roster::SILENCE_MAX * 2).await;
+            }
+        }
+    }
+    assert_eq!(all.iter().map(|node| node.traffic().refused).sum::<u64>(), 0);
+    keys[2].replace([first, second]).unwrap();
+    wait_for_members(&all[..2], "a b").await;
 }
 
 #[tokio::test]
@@ -427,7 +457,12 @@ fn gossip_continues_while_all_workers_are_busy() {
     let start = async |name: &str, seeds: Vec<String>| {
         let config = GossipConfig { seeds, ..GossipConfig::new(Member::new(name, name), clock.clone()) };
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let node = Gossip::start_on_own_thread(config, socket).await.unwrap();
+        // The two nodes meet only if the keys take the place of the configuration's.
+        let node = if name == "a" {
+            Gossip::start_on_own_thread(GossipConfig { key: Some([1; KEY_LEN]), ..config }, socket).await.unwrap()
+        } else {
+            Gossip::start_with_keys(config, socket, GossipKeys::new([Some([1; KEY_LEN])]).unwrap(), None).await.unwrap()
+        };
         node.announce(MemberState::Serving).await.unwrap();
         node
     };
