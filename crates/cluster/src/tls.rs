@@ -10,7 +10,10 @@ use larder_core::{Error, ErrorKind};
 use rustls::{
     RootCertStore,
     crypto::CryptoProvider,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    pki_types::{
+        CertificateDer, PrivateKeyDer,
+        pem::{self, PemObject},
+    },
     sign::CertifiedKey,
 };
 
@@ -49,7 +52,8 @@ pub(crate) fn load_certified_key(
     key: &Path,
     provider: &CryptoProvider,
 ) -> Result<Arc<CertifiedKey>, Error> {
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| pem_error(key, "private key", &error))?;
+    let private =
+        PrivateKeyDer::from_pem_file(key).map_err(|error| pem_error(key, "private key", &describe_pem(&error)))?;
     let certified = CertifiedKey::from_der(load_certificates(cert)?, private, provider).map_err(|error| {
         let (cert, key) = (cert.display(), key.display());
         invalid(format!("the certificate {cert} can't be used with the key {key}: {error}"))
@@ -71,7 +75,15 @@ pub(crate) fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'stati
     match read {
         Ok(certificates) if certificates.is_empty() => Err(pem_error(file, "certificate", &"the file contains none")),
         Ok(certificates) => Ok(certificates),
-        Err(error) => Err(pem_error(file, "certificate", &error)),
+        Err(error) => Err(pem_error(file, "certificate", &describe_pem(&error))),
+    }
+}
+
+/// Describes a PEM error. A syntax error's own message quotes the line, which may be a whole private key.
+fn describe_pem(error: &pem::Error) -> String {
+    match error {
+        pem::Error::Io(_) | pem::Error::NoItemsFound => error.to_string(),
+        _ => "it is malformed: check its line breaks and its BEGIN and END lines".to_owned(),
     }
 }
 
@@ -81,4 +93,26 @@ fn pem_error(file: &Path, item: &str, cause: &dyn Display) -> Error {
 
 pub(crate) fn invalid(message: String) -> Error {
     Error::new(ErrorKind::Invalid, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An environment variable or a template easily turns a key's line breaks into spaces or `\n`.
+    #[test]
+    fn error_does_not_quote_a_key_that_lost_its_line_breaks() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for end in ["\n", "\\n"] {
+            std::fs::write(&file, format!("-----BEGIN PRIVATE KEY----- AAAA -----END PRIVATE KEY-----{end}")).unwrap();
+            for message in [
+                load_certified_key(file.path(), file.path(), &rustls::crypto::ring::default_provider())
+                    .unwrap_err()
+                    .to_string(),
+                load_roots(file.path()).unwrap_err().to_string(),
+            ] {
+                assert!(message.contains("line breaks") && !message.contains("65, 65"), "{message}");
+            }
+        }
+    }
 }

@@ -18,6 +18,8 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::Excerpt;
+
 /// The number of consecutive failures that start a backoff. One or two may be just a broken connection.
 pub const FAILURES_MAX: u32 = 3;
 
@@ -169,9 +171,9 @@ impl Health {
         let before = machine.unreachable_since;
         change(&mut machine);
         match (before, machine.unreachable_since) {
-            (None, Some(_)) => tracing::warn!(peer = %self.0.name, "a member can't be reached"),
+            (None, Some(_)) => tracing::warn!(peer = %Excerpt(&self.0.name), "a member can't be reached"),
             (Some(since), None) => {
-                tracing::info!(peer = %self.0.name, after = ?since.elapsed(), "a member is reached again");
+                tracing::info!(peer = %Excerpt(&self.0.name), after = ?since.elapsed(), "a member is reached again");
             }
             _ => {}
         }

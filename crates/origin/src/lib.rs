@@ -30,6 +30,8 @@ mod config_error;
 pub mod directory;
 #[cfg(feature = "journal")]
 pub mod flush;
+#[cfg(all(test, any(feature = "http", feature = "postgres")))]
+mod fuzz;
 #[cfg(feature = "http")]
 pub mod http;
 #[cfg(feature = "journal")]
@@ -71,11 +73,12 @@ fn too_large(value_len_max: usize) -> larder_core::Error {
 }
 
 #[cfg(any(feature = "http", feature = "postgres", feature = "redis"))]
-/// Returns the message of the innermost source error, which is usually the most specific.
+/// Returns the message of the innermost source error, which is usually the most specific. It may quote
+/// the origin, so it is escaped and shortened.
 pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
         cause = source;
     }
-    cause.to_string()
+    larder_core::Excerpt(cause).to_string()
 }

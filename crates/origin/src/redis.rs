@@ -7,7 +7,7 @@ use std::{path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use larder_core::{Change, Error, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError};
+use larder_core::{Change, Error, Excerpt, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError};
 use parking_lot::Mutex;
 use redis::{Cmd, FromRedisValue, RedisError};
 use tokio::time::Instant;
@@ -275,9 +275,10 @@ impl RedisOrigin {
                         Error::origin("the key holds no string at the Redis origin (WRONGTYPE): delete it there")
                             .about_one_key()
                     }
-                    Some(code) => {
-                        Error::origin(format_args!("the Redis origin answered with an error ({code}): see its log"))
-                    }
+                    Some(code) => Error::origin(format_args!(
+                        "the Redis origin answered with an error ({}): see its log",
+                        Excerpt(code)
+                    )),
                     None => Error::origin(format_args!(
                         "the Redis origin did not complete its response ({}): see its log",
                         root_cause(&error)
@@ -306,9 +307,10 @@ impl RedisOrigin {
                 Some(code) if is_retryable_code(code) => UpdateError::unreached(format_args!(
                     "the Redis origin can't accept writes now ({code}): see its log"
                 )),
-                Some(code) => {
-                    UpdateError::refused(format_args!("the Redis origin refused the change ({code}): see its log"))
-                }
+                Some(code) => UpdateError::refused(format_args!(
+                    "the Redis origin refused the change ({}): see its log",
+                    Excerpt(code)
+                )),
                 None => UpdateError::unknown(format_args!(
                     "the Redis origin did not confirm the write, so its outcome is unknown ({}): see its log",
                     root_cause(&error)
@@ -352,7 +354,9 @@ fn is_retryable_code(code: &str) -> bool {
 
 fn connect_error_message(error: &RedisError) -> String {
     match error.code() {
-        Some(code) => format!("the Redis origin rejected the connection ({code}): check its url and its log"),
+        Some(code) => {
+            format!("the Redis origin rejected the connection ({}): check its url and its log", Excerpt(code))
+        }
         None => format!(
             "the Redis origin can't be reached ({}): check that it is running and that url is correct",
             root_cause(error)

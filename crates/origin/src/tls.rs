@@ -4,7 +4,10 @@ use std::{path::Path, sync::Arc};
 
 use rustls::{
     ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    pki_types::{
+        CertificateDer, PrivateKeyDer,
+        pem::{self, PemObject},
+    },
 };
 
 use crate::ConfigError;
@@ -82,12 +85,23 @@ impl<'a> ClientIdentity<'a> {
         let Self { cert, key } = self;
         let chain = CertificateDer::pem_file_iter(cert).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         let chain = chain.map_err(|error| {
-            ConfigError::new("cert_file", format!("{} has no PEM certificates to read: {error}", cert.display()))
+            ConfigError::new(
+                "cert_file",
+                format!("{} has no PEM certificates to read: {}", cert.display(), describe_pem(&error)),
+            )
         })?;
         let key = PrivateKeyDer::from_pem_file(key).map_err(|error| {
-            ConfigError::new("key_file", format!("{} has no PEM key to read: {error}", key.display()))
+            ConfigError::new("key_file", format!("{} has no PEM key to read: {}", key.display(), describe_pem(&error)))
         })?;
         Ok((chain, key))
+    }
+}
+
+/// Describes a PEM error. A syntax error's own message quotes the line, which may be a whole private key.
+fn describe_pem(error: &pem::Error) -> String {
+    match error {
+        pem::Error::Io(_) | pem::Error::NoItemsFound => error.to_string(),
+        _ => "it is malformed: check its line breaks and its BEGIN and END lines".to_owned(),
     }
 }
 
@@ -113,12 +127,33 @@ fn load_ca_file(file: &Path) -> Result<RootCertStore, ConfigError> {
         ConfigError::new("ca_file", format!("{} has no PEM certificates to read: {error}", file.display()))
     };
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(file).map_err(|error| fail(&error))? {
-        let certificate = certificate.map_err(|error| fail(&error))?;
+    for certificate in CertificateDer::pem_file_iter(file).map_err(|error| fail(&describe_pem(&error)))? {
+        let certificate = certificate.map_err(|error| fail(&describe_pem(&error)))?;
         roots.add(certificate).map_err(|error| fail(&error))?;
     }
     if roots.is_empty() {
         return Err(fail(&"the file contains none"));
     }
     Ok(roots)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An environment variable or a template easily turns a key's line breaks into spaces or `\n`.
+    #[test]
+    fn error_does_not_quote_a_key_that_lost_its_line_breaks() {
+        let [file, empty] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        for end in ["\n", "\\n"] {
+            std::fs::write(&file, format!("-----BEGIN PRIVATE KEY----- AAAA -----END PRIVATE KEY-----{end}")).unwrap();
+            for message in [
+                ClientIdentity { cert: empty.path(), key: file.path() }.read().unwrap_err().to_string(),
+                ClientIdentity { cert: file.path(), key: file.path() }.read().unwrap_err().to_string(),
+                load_ca_file(file.path()).unwrap_err().to_string(),
+            ] {
+                assert!(message.contains("line breaks") && !message.contains("65, 65"), "{message}");
+            }
+        }
+    }
 }

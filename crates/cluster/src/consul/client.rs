@@ -10,7 +10,7 @@ use hyper_util::{
     client::legacy::{self, connect::HttpConnector},
     rt::{TokioExecutor, TokioTimer},
 };
-use larder_core::{Error, ErrorKind};
+use larder_core::{Error, ErrorKind, Excerpt};
 use rustls::ClientConfig;
 use tokio::time::timeout;
 
@@ -76,10 +76,11 @@ impl ConsulClient {
                 format!("{url:?} is not a valid Consul agent URL: expected a URL such as \"http://127.0.0.1:8500\"");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let token = token
+        let mut token = token
             .map(HeaderValue::from_str)
             .transpose()
             .map_err(|_| Error::new(ErrorKind::Invalid, "the Consul token contains invalid characters"))?;
+        token.iter_mut().for_each(|token| token.set_sensitive(true));
         let tls = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
         let http = legacy::Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -136,7 +137,7 @@ impl ConsulResponse {
             return Ok(self);
         }
         let excerpt = String::from_utf8_lossy(&self.body[..self.body.len().min(ERROR_EXCERPT_LEN_MAX)]);
-        let message = format!("Consul returned {}: {}", self.status, excerpt.trim());
+        let message = format!("Consul returned {}: {}", self.status, Excerpt(excerpt.trim()));
         Err(match self.status {
             StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED | StatusCode::BAD_REQUEST => {
                 RegistryError::Refused(message)

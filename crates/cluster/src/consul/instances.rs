@@ -24,7 +24,7 @@ pub(super) struct ServiceInstance {
 #[serde(rename_all = "PascalCase")]
 struct HealthEntry {
     service: ServiceInfo,
-    checks: Vec<HealthCheck>,
+    checks: Option<Vec<HealthCheck>>,
 }
 
 #[derive(Deserialize)]
@@ -32,8 +32,8 @@ struct HealthEntry {
 struct ServiceInfo {
     #[serde(rename = "ID")]
     id: String,
-    #[serde(default)]
-    meta: BTreeMap<String, String>,
+    /// Null for an instance that was registered without metadata.
+    meta: Option<BTreeMap<String, String>>,
     #[serde(default)]
     create_index: u64,
 }
@@ -50,14 +50,14 @@ struct HealthCheck {
 /// Parses a health query response. Skips instances that are critical or are not Larder nodes.
 pub(super) fn parse(body: &[u8]) -> Result<Vec<ServiceInstance>, serde_json::Error> {
     let entries: Vec<HealthEntry> = serde_json::from_slice(body)?;
-    let is_healthy = |health: &HealthEntry| health.checks.iter().all(|check| check.status != "critical");
+    let is_healthy = |health: &HealthEntry| health.checks.iter().flatten().all(|check| check.status != "critical");
     let instances = entries.into_iter().filter(is_healthy).filter_map(|HealthEntry { service, checks }| {
         let ServiceInfo { id, meta, create_index } = service;
-        let member = member_from_meta(&meta);
+        let member = meta.as_ref().and_then(member_from_meta);
         if member.is_none() {
             tracing::debug!("ignoring Consul instance {id:?}: invalid metadata");
         }
-        let healthy_since = checks.iter().map(|check| check.modify_index).fold(create_index, u64::max);
+        let healthy_since = checks.iter().flatten().map(|check| check.modify_index).fold(create_index, u64::max);
         Some(ServiceInstance { id, member: member?, created: create_index, healthy_since })
     });
     Ok(instances.collect())
@@ -80,9 +80,13 @@ fn member_from_meta(meta: &BTreeMap<String, String>) -> Option<Member> {
 /// Returns the instance that owns `name`: the latest incarnation at the address that has been healthy the longest. The
 /// choice is deterministic, so all readers agree.
 pub(super) fn name_holder<'a>(instances: &'a [ServiceInstance], name: &str) -> Option<&'a ServiceInstance> {
+    holder_among(instances.iter().filter(|instance| *instance.member.name == *name))
+}
+
+fn holder_among<'a>(namesakes: impl IntoIterator<Item = &'a ServiceInstance>) -> Option<&'a ServiceInstance> {
     // For each address: the earliest healthy index and the latest instance.
     let mut nodes: BTreeMap<&str, (u64, &ServiceInstance)> = BTreeMap::new();
-    for instance in instances.iter().filter(|instance| *instance.member.name == *name) {
+    for instance in namesakes {
         let (since, latest) = nodes.entry(&instance.member.address).or_insert((instance.healthy_since, instance));
         *since = instance.healthy_since.min(*since);
         if (instance.created, &instance.id) > (latest.created, &latest.id) {
@@ -95,10 +99,11 @@ pub(super) fn name_holder<'a>(instances: &'a [ServiceInstance], name: &str) -> O
 
 /// Returns one member per name, dropping instances that lost a name conflict.
 pub(super) fn members(instances: &[ServiceInstance]) -> impl Iterator<Item = Member> {
-    let is_holder = |instance: &&ServiceInstance| {
-        name_holder(instances, &instance.member.name).is_some_and(|holder| holder.id == instance.id)
-    };
-    instances.iter().filter(is_holder).map(|instance| instance.member.clone())
+    let mut by_name: BTreeMap<&str, Vec<&ServiceInstance>> = BTreeMap::new();
+    for instance in instances {
+        by_name.entry(&instance.member.name).or_default().push(instance);
+    }
+    by_name.into_values().filter_map(holder_among).map(|instance| instance.member.clone())
 }
 
 /// Builds the body of a registration request. If the check is new to the agent, it starts out passing for `ttl`.

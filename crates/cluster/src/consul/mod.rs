@@ -16,6 +16,8 @@
 pub(crate) mod client;
 #[cfg(test)]
 pub(crate) mod fake;
+#[cfg(test)]
+mod fuzz;
 mod instances;
 #[cfg(test)]
 mod tests;
@@ -23,7 +25,7 @@ mod tests;
 use std::{fmt, sync::Arc, time::Duration};
 
 use http::{Method, StatusCode};
-use larder_core::{Clock, Error, ErrorKind, Member, Members};
+use larder_core::{Clock, Error, ErrorKind, Excerpt, Member, Members};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::{Instant, sleep};
 
@@ -33,7 +35,7 @@ use self::{
 };
 use crate::{
     TlsFiles,
-    registry::{RegisterOutcome, Registrant, Registry, RegistryError, request_time_max, tls_config},
+    registry::{RegisterOutcome, Registrant, Registry, RegistryError, redact_url, request_time_max, tls_config},
 };
 
 /// The wait time of a blocking query. The member list is polled every second regardless.
@@ -77,12 +79,12 @@ pub struct ConsulConfig {
     pub lease_ttl: Duration,
 }
 
-/// Hides the token.
+/// Hides the token, and any secrets in the URL.
 impl fmt::Debug for ConsulConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { url, service, token, tls, lease_ttl } = self;
         f.debug_struct("ConsulConfig")
-            .field("url", url)
+            .field("url", &redact_url(url))
             .field("service", service)
             .field("token", &token.as_ref().map(|_| "<hidden>"))
             .field("tls", tls)
@@ -293,7 +295,7 @@ impl ConsulRegistry {
             )));
         }
         let listed = instances::parse(&response.body).map_err(|error| {
-            RegistryError::Unavailable(format!("Consul's list of instances can't be read: {error}"))
+            RegistryError::Unavailable(format!("Consul's list of instances can't be read: {}", Excerpt(error)))
         })?;
         Ok((listed, response.index))
     }

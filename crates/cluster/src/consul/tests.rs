@@ -340,8 +340,8 @@ async fn mutual_tls_authenticates_both_ends() {
 }
 
 #[test]
-fn debug_output_omits_the_token() {
-    let config = ConsulConfig { token: Some("hunter2".into()), ..ConsulConfig::new("http://agent:8500") };
+fn debug_output_omits_the_token_and_the_urls_password() {
+    let config = ConsulConfig { token: Some("hunter2".into()), ..ConsulConfig::new("http://me:hunter2@agent:8500") };
     let output = format!("{config:?}");
     assert!(output.contains("agent:8500") && !output.contains("hunter2"), "{output}");
 }

@@ -370,16 +370,19 @@ impl MemberResolver {
                     _ => None,
                 })
             }
-            DnsName::Services(name) => extract_addresses(self.query(name, RecordType::SRV).await, |data| match data {
-                // A target of "." means that the service is not available (RFC 2782).
-                RData::SRV(service) if !service.target.is_root() => {
-                    let target = service.target.to_utf8();
-                    Some(format!("{}:{}", target.trim_end_matches('.'), service.port))
-                }
-                _ => None,
-            }),
+            DnsName::Services(name) => extract_addresses(self.query(name, RecordType::SRV).await, service_address),
         }
     }
+}
+
+/// Returns the `host:port` of an SRV record.
+fn service_address(data: &RData) -> Option<String> {
+    let RData::SRV(service) = data else { return None };
+    let target = service.target.to_utf8();
+    let host = target.trim_end_matches('.');
+    // A target of "." means that the service is not available (RFC 2782). A DNS name may hold any byte, and one invalid
+    // address would make the node reject the whole list.
+    is_host(host).then(|| format!("{host}:{}", service.port))
 }
 
 /// Extracts the addresses from a response. "No records found" yields an empty set instead of an error.

@@ -1,7 +1,7 @@
 use std::collections::HashMap;
 
 use hickory_resolver::proto::{
-    op::{Message, ResponseCode},
+    op::{Message, OpCode, ResponseCode},
     rr::{
         DNSClass, Name, Record, RecordType,
         rdata::{A, AAAA, SRV},
@@ -377,4 +377,22 @@ async fn node_missing_from_dns_logs_one_warning() {
     server.set_addresses(&[1, 2, 3]);
     wait_for_members(&dns, &["10.0.0.1:5274", "10.0.0.2:5274", "10.0.0.3:5274"]).await;
     assert_eq!((log.count("but not this node"), log.count("now lists this node")), (1, 1));
+}
+
+#[test]
+fn fuzz_service_records() {
+    let mut response = Message::response(1, OpCode::Query);
+    let (name, service) = (Name::from_ascii("_larder._tcp.test.").unwrap(), |target| SRV::new(0, 0, 5274, target));
+    for target in ["a-1.larder.test.", "b.larder.test.", "."] {
+        let data = RData::SRV(service(Name::from_ascii(target).unwrap()));
+        response.add_answer(Record::from_rdata(name.clone(), 60, data));
+    }
+    for case in larder_core::testing::fuzz::cases(&[response.to_bytes().unwrap()], 3_000) {
+        let answers = Message::from_bytes(&case.bytes).map(|response| response.answers).unwrap_or_default();
+        let addresses: Vec<_> = answers.iter().filter_map(|record| service_address(&record.data)).collect();
+        assert!(addresses == ["a-1.larder.test:5274", "b.larder.test:5274"] || !case.is_intact);
+        for address in addresses {
+            assert!(address.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte)), "{address:?}");
+        }
+    }
 }

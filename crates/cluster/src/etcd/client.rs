@@ -14,7 +14,7 @@ use hyper_util::{
     client::legacy::{self, connect::HttpConnector},
     rt::{TokioExecutor, TokioTimer},
 };
-use larder_core::{Error, ErrorKind};
+use larder_core::{Error, ErrorKind, Excerpt};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::timeout;
@@ -140,7 +140,10 @@ impl EtcdClient {
         let token = match AuthClient::new(connection.clone()).authenticate(request).await {
             Ok(response) => {
                 let token = HeaderValue::try_from(response.into_inner().token);
-                Some(token.map_err(|_| Status::internal("etcd returned a token that is not a valid header value"))?)
+                let mut token =
+                    token.map_err(|_| Status::internal("etcd returned a token that is not a valid header value"))?;
+                token.set_sensitive(true);
+                Some(token)
             }
             // Continue without a token, like the official client. If authentication is enabled later, etcd's error
             // triggers a new login.
@@ -227,7 +230,7 @@ impl Service<Request<Body>> for EtcdConnection {
 
 impl From<Status> for RegistryError {
     fn from(status: Status) -> Self {
-        let message = status.message().to_owned();
+        let message = Excerpt(status.message()).to_string();
         match status.code() {
             Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument => Self::Refused(message),
             _ => Self::Unavailable(message),

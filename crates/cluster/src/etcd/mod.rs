@@ -11,6 +11,8 @@
 mod calls;
 pub(crate) mod client;
 #[cfg(test)]
+mod fuzz;
+#[cfg(test)]
 mod tests;
 
 use std::{fmt, sync::Arc, time::Duration};
@@ -31,7 +33,10 @@ use self::{
 };
 use crate::{
     TlsFiles,
-    registry::{RegisterOutcome, Registrant, Registry, RegistryError, RegistryMetadata, request_time_max, tls_config},
+    registry::{
+        RegisterOutcome, Registrant, Registry, RegistryError, RegistryMetadata, redact_url, request_time_max,
+        tls_config,
+    },
 };
 
 /// etcd's messages and gRPC clients, generated from `proto/etcd/etcd.proto`.
@@ -79,12 +84,12 @@ pub struct EtcdConfig {
     pub lease_ttl: Duration,
 }
 
-/// Hides the password.
+/// Hides the password, and any secrets in the URLs.
 impl fmt::Debug for EtcdConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { endpoints, prefix, user, tls, lease_ttl } = self;
         f.debug_struct("EtcdConfig")
-            .field("endpoints", endpoints)
+            .field("endpoints", &endpoints.iter().map(|url| redact_url(url)).collect::<Vec<_>>())
             .field("prefix", prefix)
             .field("user", &user.as_ref().map(|(name, _)| (name, "<hidden>")))
             .field("tls", tls)

@@ -373,7 +373,8 @@ impl WatchDroppingProxy {
 
 #[test]
 fn debug_output_omits_the_password() {
-    let config = EtcdConfig { user: Some(("alice".into(), "hunter2".into())), ..EtcdConfig::new(["http://etcd:2379"]) };
+    let config = EtcdConfig::new(["http://me:hunter2@etcd:2379"]);
+    let config = EtcdConfig { user: Some(("alice".into(), "hunter2".into())), ..config };
     let output = format!("{config:?}");
     assert!(output.contains("alice") && !output.contains("hunter2"), "{output}");
 }

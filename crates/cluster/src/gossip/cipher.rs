@@ -20,7 +20,7 @@
 //! security but still filters out unrelated and corrupt datagrams.
 
 use ring::{
-    aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce},
+    aead::{Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce},
     rand::{SecureRandom, SystemRandom},
 };
 use tokio::time::Instant;
@@ -280,7 +280,10 @@ mod tests {
     /// Nodes of different releases share a cluster, so the key derivation and the layout must not change.
     #[test]
     fn datagram_has_the_documented_layout_and_key() {
-        use ring::{aead::UnboundKey, hkdf};
+        use ring::{
+            aead::{CHACHA20_POLY1305, UnboundKey},
+            hkdf,
+        };
         for (key, secret) in [(OLD, &[1; KEY_LEN][..]), (None, b"no key: everybody may gossip")] {
             let mut datagram = sealed(&mut DatagramCipher::new(GossipKeys::single(key)).unwrap(), b"hello");
             let (header, text) = datagram.split_at_mut(33);

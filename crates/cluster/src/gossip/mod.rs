@@ -17,7 +17,7 @@ use std::{
 
 use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState, spawn_chitchat};
 use futures_util::future::BoxFuture;
-use larder_core::{Clock, Error, ErrorKind, Member, MemberState, Members, Membership};
+use larder_core::{Clock, Error, ErrorKind, Excerpt, Member, MemberState, Members, Membership};
 use parking_lot::Mutex;
 use tokio::{
     net::UdpSocket,
@@ -38,11 +38,14 @@ use self::{
 
 mod address;
 mod cipher;
+#[cfg(test)]
+mod fuzz;
 mod keys;
 mod metadata;
 mod replay_window;
 mod roster;
 mod saved_peers;
+mod screen;
 mod seeds;
 mod socket;
 #[cfg(test)]
@@ -140,7 +143,7 @@ pub struct GossipTraffic {
     pub received_bytes: u64,
     /// The size of the largest datagram sent, in bytes.
     pub longest: u64,
-    /// Datagrams rejected for failed authentication, a bad timestamp or a replay.
+    /// Datagrams rejected for failed authentication, a bad timestamp, a replay or a malformed message.
     pub refused: u64,
 }
 
@@ -438,8 +441,8 @@ impl GossipState {
         let name = &self.me.name;
         if had_name {
             let holder = self.roster.lock().0.name_holder();
-            let other =
-                holder.map_or_else(|| "another node".to_owned(), |other| format!("the node at {}", other.address));
+            let other = holder
+                .map_or_else(|| "another node".to_owned(), |other| format!("the node at {}", Excerpt(other.address)));
             let message = format!(
                 "{other} has taken the name {name:?} while this node was out of touch: stop this node, or start it again with another \
                  name"

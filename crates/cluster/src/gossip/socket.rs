@@ -26,10 +26,11 @@ use tokio::{
 use super::{
     GossipTraffic,
     cipher::{DatagramCipher, DatagramError, OVERHEAD},
+    screen::{MessageScreen, ScreenError},
 };
 
 /// The longest payload of a UDP datagram over IPv4, in bytes.
-const DATAGRAM_LEN_MAX: usize = 65_507;
+pub(super) const DATAGRAM_LEN_MAX: usize = 65_507;
 
 /// How long to wait after a receive error, so that a persistent error does not cause a busy loop.
 const RECEIVE_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -81,13 +82,14 @@ impl EncryptedUdp {
         let socket = EncryptedSocket {
             udp,
             cipher,
+            screen: MessageScreen::default(),
             clock,
             filter,
             counters: counters.clone(),
             plaintext: Vec::new(),
             outgoing: Vec::new(),
             incoming: vec![0; DATAGRAM_LEN_MAX + 1].into(),
-            warned: [None; 3],
+            warned: [None; 4],
         };
         (Self(Mutex::new(Some(socket))), counters)
     }
@@ -104,6 +106,7 @@ impl Transport for EncryptedUdp {
 struct EncryptedSocket {
     udp: UdpSocket,
     cipher: DatagramCipher,
+    screen: MessageScreen,
     clock: Arc<dyn Clock>,
     filter: Option<SendFilter>,
     counters: Arc<SocketCounters>,
@@ -111,7 +114,7 @@ struct EncryptedSocket {
     outgoing: Vec<u8>,
     incoming: Box<[u8]>,
     /// When each [`WarningKind`] was last logged.
-    warned: [Option<Instant>; 3],
+    warned: [Option<Instant>; 4],
 }
 
 /// The kinds of warning, each rate-limited separately.
@@ -119,6 +122,7 @@ struct EncryptedSocket {
 enum WarningKind {
     Unauthenticated,
     ClockSkew,
+    Malformed,
     TooLong,
 }
 
@@ -128,6 +132,7 @@ impl Socket for EncryptedSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         self.plaintext.clear();
         message.serialize(&mut self.plaintext);
+        self.screen.note_sent(&self.plaintext);
         if self.plaintext.len() + OVERHEAD > DATAGRAM_LEN_MAX {
             let len = self.plaintext.len();
             self.warn(WarningKind::TooLong, || {
@@ -178,18 +183,21 @@ impl EncryptedSocket {
         self.counters.received.fetch_add(1, Ordering::Relaxed);
         self.counters.received_bytes.fetch_add(len as u64, Ordering::Relaxed);
         let opened = self.cipher.open(&self.incoming[..len], self.clock.wall_ms(), Instant::now());
-        let message = match opened {
-            Ok(mut plaintext) => {
-                let message = ChitchatMessage::deserialize(&mut plaintext).ok();
-                message.filter(|_| plaintext.is_empty()).ok_or(DatagramError::Unauthenticated)
-            }
-            Err(error) => Err(error),
-        };
-        let error = match message {
-            Ok(message) => return Some(message),
-            Err(error) => error,
-        };
+        match opened.map(|plaintext| decode(&mut self.screen, plaintext)) {
+            Ok(Ok(message)) => return Some(message),
+            Ok(Err(ScreenError::Malformed)) => self.warn(WarningKind::Malformed, || {
+                tracing::warn!(%from, "ignoring a malformed gossip message from a sender that has the cluster's key");
+            }),
+            Ok(Err(ScreenError::TooManyNodes)) => self.warn(WarningKind::TooLong, || {
+                tracing::error!(%from, "too many members to fit in a gossip datagram: use etcd or Consul");
+            }),
+            Err(error) => self.log_unopened(error, from),
+        }
         self.counters.refused.fetch_add(1, Ordering::Relaxed);
+        None
+    }
+
+    fn log_unopened(&mut self, error: DatagramError, from: SocketAddr) {
         match error {
             DatagramError::Unauthenticated => self.warn(WarningKind::Unauthenticated, || {
                 tracing::warn!(%from, "can't decrypt a gossip datagram: all nodes need the same cluster.gossip_key");
@@ -199,7 +207,6 @@ impl EncryptedSocket {
             }),
             DatagramError::Replay => tracing::debug!(%from, "ignoring a replayed gossip datagram"),
         }
-        None
     }
 
     fn warn(&mut self, kind: WarningKind, log: impl FnOnce()) {
@@ -210,4 +217,10 @@ impl EncryptedSocket {
             log();
         }
     }
+}
+
+fn decode(screen: &mut MessageScreen, mut plaintext: &[u8]) -> Result<ChitchatMessage, ScreenError> {
+    screen.admit(plaintext)?;
+    let message = ChitchatMessage::deserialize(&mut plaintext).ok();
+    message.filter(|_| plaintext.is_empty()).ok_or(ScreenError::Malformed)
 }

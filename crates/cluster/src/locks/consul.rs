@@ -302,7 +302,8 @@ impl ConsulLockDriver {
             "ServiceChecks": [],
         });
         let response = self.request(Method::PUT, "/v1/session/create", Some(body)).await?.error_for_status()?;
-        Ok(parse_response::<SessionInfo>(&response)?.id)
+        let session = Some(parse_response::<SessionInfo>(&response)?.id).filter(|id| is_session_id(id));
+        session.ok_or_else(|| RegistryError::Unavailable("Consul returned an invalid session ID".to_owned()))
     }
 
     /// Destroys a session. Best effort: otherwise it expires on its own.
@@ -563,13 +564,16 @@ fn escape_name(name: &[u8]) -> String {
     escaped
 }
 
-/// Returns the token as a session ID if it is a UUID. Other tokens are unsafe to put in a URL path.
 fn parse_session_id(token: &LockToken) -> Option<&str> {
+    Some(token.as_str()).filter(|id| is_session_id(id))
+}
+
+/// Returns whether `id` is a UUID. Other text is unsafe to put in a URL path.
+fn is_session_id(id: &str) -> bool {
     const GROUPS: [usize; 5] = [8, 4, 4, 4, 12];
     let is_hex = |group: &str| group.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    let groups: Vec<&str> = token.as_str().split('-').collect();
-    let is_id = groups.iter().map(|group| group.len()).eq(GROUPS) && groups.iter().all(|group| is_hex(group));
-    is_id.then_some(token.as_str())
+    let groups: Vec<&str> = id.split('-').collect();
+    groups.iter().map(|group| group.len()).eq(GROUPS) && groups.iter().all(|group| is_hex(group))
 }
 
 /// Parses a JSON response. Some endpoints wrap a single object in an array, so this unwraps the first element.

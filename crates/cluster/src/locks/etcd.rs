@@ -234,6 +234,8 @@ impl EtcdLockDriver {
         let queue = self.queue_prefix(request.name());
         let key = entry_key(&queue, lease);
         let create_revision = self.put(&key, lease).await?;
+        let fence = u64::try_from(create_revision).ok().filter(|fence| (1..=FENCE_MAX).contains(fence));
+        let fence = fence.ok_or_else(|| Status::internal("etcd's revision is out of range for a fencing token"))?;
         let queue_entry = QueueEntry { key, lease, create_revision };
         let position = self.wait_until_first(&queue, &queue_entry, ttl, wait_limit).await?;
         if !matches!(position, QueuePosition::First) {
@@ -244,8 +246,6 @@ impl EtcdLockDriver {
             });
         }
         let Some(hold) = self.renew_and_verify(&queue_entry).await? else { return Ok(EtcdAttempt::EntryLost) };
-        let fence = u64::try_from(create_revision).ok().filter(|fence| *fence <= FENCE_MAX);
-        let fence = fence.ok_or_else(|| Status::internal("etcd's revision is out of range for a fencing token"))?;
         let token = format!("{:x}.{fence:x}", lease.cast_unsigned());
         let token = LockToken::new(token).map_err(|error| Status::internal(error.message()))?;
         let note_before = self.swap_note(request, &queue_entry).await;
@@ -332,7 +332,8 @@ impl EtcdLockDriver {
 
     /// Waits until `key` is deleted after revision `since`. May return spuriously.
     async fn wait_for_delete(&self, key: Vec<u8>, since: i64) -> Result<(), Status> {
-        let create = WatchCreateRequest { key, start_revision: since + 1, ..WatchCreateRequest::default() };
+        let create =
+            WatchCreateRequest { key, start_revision: since.saturating_add(1), ..WatchCreateRequest::default() };
         self.client.watch(create, |event| event.r#type() == EventType::Delete).await
     }
 

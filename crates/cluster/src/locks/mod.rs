@@ -22,7 +22,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, ready};
 use larder_core::{
-    Error, ErrorKind,
+    Error, ErrorKind, Excerpt,
     lock::{Acquired, LockName, LockRequest, LockToken},
 };
 use tokio::{
@@ -121,13 +121,13 @@ impl Acquisitions {
 
 /// Builds the error for a transient backend failure.
 fn unavailable_error(service: &str, cause: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::OwnerUnreachable, format!("{service} can't grant locks, try again later: {cause}"))
+    Error::new(ErrorKind::OwnerUnreachable, format!("{service} can't grant locks, try again later: {}", Excerpt(cause)))
 }
 
 /// Builds the error for a rejection that needs a configuration change.
 fn refused_error(service: &str, cause: impl std::fmt::Display) -> Error {
     Error::new(
         ErrorKind::NoAuthority,
-        format!("{service} refuses this node, check its credentials and permissions: {cause}"),
+        format!("{service} refuses this node, check its credentials and permissions: {}", Excerpt(cause)),
     )
 }

@@ -31,7 +31,7 @@ use std::{
 use futures_util::{StreamExt, future::BoxFuture};
 use larder_core::{
     Clock, Error, LockService,
-    lock::{Acquired, Grant, Hold, LockName, LockRequest, LockToken},
+    lock::{Acquired, FENCE_MAX, Grant, Hold, LockName, LockRequest, LockToken},
 };
 use parking_lot::Mutex;
 use redis::{
@@ -312,14 +312,7 @@ impl RedisLockDriver {
             .arg(&request.note()[..])
             .arg(millis(NOTE_TTL));
         let sent = self.clock.now();
-        let (is_granted, number, note_before): (bool, i64, Vec<u8>) = self.query(&command).await?;
-        if !is_granted {
-            // A negative TTL means a key without expiry, which Larder did not create.
-            return Ok(RedisAttempt::Busy(u64::try_from(number).map_or(QUEUE_ENTRY_TTL, Duration::from_millis)));
-        }
-        let fence = u64::try_from(number).unwrap_or_default();
-        let token = LockToken::new(format!("{token_prefix}{fence}"))?;
-        Ok(RedisAttempt::Granted(Grant { token, fence, hold: Hold { sent, ttl }, note_before: note_before.into() }))
+        parse_attempt(self.query(&command).await?, token_prefix, Hold { sent, ttl })
     }
 
     /// Runs a command, retrying once on a new connection if the current one is stale. The command must be idempotent.
@@ -518,6 +511,19 @@ fn script(text: &str, keys: &[&[u8]]) -> Cmd {
     command
 }
 
+/// Interprets the reply of the [`ACQUIRE`] script.
+fn parse_attempt(reply: (bool, i64, Vec<u8>), token_prefix: &str, hold: Hold) -> Result<RedisAttempt, Error> {
+    let (is_granted, number, note_before) = reply;
+    if !is_granted {
+        // A negative TTL means a key without expiry, which Larder did not create.
+        return Ok(RedisAttempt::Busy(u64::try_from(number).map_or(QUEUE_ENTRY_TTL, Duration::from_millis)));
+    }
+    let fence = u64::try_from(number).ok().filter(|fence| (1..=FENCE_MAX).contains(fence));
+    let fence = fence.ok_or_else(|| unavailable_error(REDIS, "its counter is out of range for a fencing token"))?;
+    let token = LockToken::new(format!("{token_prefix}{fence}"))?;
+    Ok(RedisAttempt::Granted(Grant { token, fence, hold, note_before: note_before.into() }))
+}
+
 /// Returns the TTL encoded in a token, or `None` if the token is malformed.
 fn parse_token_ttl(token: &LockToken) -> Option<Duration> {
     let millis = token.as_str().split('.').nth(1)?.parse().ok()?;
@@ -550,11 +556,13 @@ fn is_permission_denied(error: &RedisError) -> bool {
 /// Converts a Redis error. Includes server, socket and TLS messages, but not the client library's own, which may reveal
 /// the URL's password.
 fn to_lock_error(error: &RedisError) -> Error {
+    // A server that does not know a command echoes its arguments, which may be the password or a lock's token.
+    let detail = error.detail().and_then(|detail| detail.split(", with args beginning with").next());
     match error.kind() {
         ErrorKind::AuthenticationFailed => refused_error(REDIS, "wrong user or password"),
-        _ if is_permission_denied(error) => refused_error(REDIS, error.detail().unwrap_or("NOPERM")),
+        _ if is_permission_denied(error) => refused_error(REDIS, detail.unwrap_or("NOPERM")),
         ErrorKind::Io => unavailable_error(REDIS, error),
-        _ => unavailable_error(REDIS, error.detail().unwrap_or(error.category())),
+        _ => unavailable_error(REDIS, detail.unwrap_or(error.category())),
     }
 }
 
@@ -579,6 +587,37 @@ mod tests {
             "The user executing the script can't run this command or subcommand script: 1, on @user_script:1.",
         ] {
             assert!(is_permission_denied(&script_error(refusal)) && !is_stale_connection(&script_error(refusal)));
+        }
+    }
+
+    fn to_attempt(reply: &[u8]) -> Result<RedisAttempt, Error> {
+        let value = redis::parse_redis_value(reply).and_then(redis::Value::extract_error);
+        let reply =
+            value.and_then(|value| Ok(redis::from_redis_value(value)?)).map_err(|error| to_lock_error(&error))?;
+        parse_attempt(reply, "a.1000.", Hold { sent: larder_core::Moment::default(), ttl: Duration::from_secs(1) })
+    }
+
+    #[test]
+    fn error_omits_the_arguments_that_the_server_echoes() {
+        let reply = b"-ERR unknown command 'HELLO', with args beginning with: '3' 'AUTH' 'me' 'hunter2'\r\n";
+        let message = to_attempt(reply).err().unwrap().to_string();
+        assert!(message.ends_with("unknown command 'HELLO'"), "{message}");
+    }
+
+    #[test]
+    fn fuzz_replies() {
+        use larder_core::testing::fuzz::{assert_printable, cases};
+        let corpus =
+            ["*3\r\n:1\r\n:4096\r\n$4\r\nnote\r\n", "*3\r\n:0\r\n$3\r\n250\r\n$0\r\n\r\n", "-NOPERM no access\r\n"];
+        for case in cases(&corpus, 2_000) {
+            match to_attempt(&case.bytes) {
+                Ok(RedisAttempt::Granted(grant)) => assert!((1..=FENCE_MAX).contains(&grant.fence)),
+                Ok(RedisAttempt::Busy(_)) => assert!(!case.is_intact || case.entry == 1),
+                Err(error) => {
+                    assert!(!case.is_intact || case.entry == 2, "{error}");
+                    assert_printable(error);
+                }
+            }
         }
     }
 }

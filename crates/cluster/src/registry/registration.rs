@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use larder_core::{Error, ErrorKind, Member, MemberState, Moment};
+use larder_core::{Error, ErrorKind, Excerpt, Member, MemberState, Moment};
 use tokio::time::sleep;
 
 use super::{
@@ -186,6 +186,7 @@ impl<R: Registry> RegistrationTask<R> {
             return NAME_POLL_INTERVAL;
         }
         let Member { name, address, .. } = other;
+        let address = Excerpt(address);
         // A node that deregistered voluntarily may take the name again once it is free.
         self.has_lost_name = self.published_state.is_some();
         let cause = if self.has_lost_name {

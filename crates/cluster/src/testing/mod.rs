@@ -21,6 +21,8 @@ mod process;
 mod proxy;
 #[cfg(feature = "redis")]
 mod redis;
+#[cfg(all(test, any(feature = "consul", feature = "etcd")))]
+mod scripted;
 #[cfg(all(test, any(feature = "registry", feature = "redis")))]
 mod test_ca;
 
@@ -35,5 +37,7 @@ pub use process::Server;
 pub use proxy::Proxy;
 #[cfg(feature = "redis")]
 pub use redis::RedisServer;
+#[cfg(all(test, any(feature = "consul", feature = "etcd")))]
+pub(crate) use scripted::ScriptedServer;
 #[cfg(all(test, any(feature = "registry", feature = "redis")))]
 pub(crate) use test_ca::TestCa;

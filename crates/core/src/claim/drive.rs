@@ -23,7 +23,7 @@ use super::{
     slots::SlotPhase,
 };
 use crate::{
-    Group, Key, Moment, Node, Version,
+    Excerpt, Group, Key, Moment, Node, Version,
     peer::PeerError,
     placement::{Slot, SlotSet},
     rules::{Rule, is_enabled},
@@ -369,7 +369,7 @@ impl Node {
         } = self.ownership().handle_response(from, term, answers, fresh, now);
         self.cancel_inherited_guards(&released.difference(&activated), carried);
         if !leaves.is_empty() {
-            tracing::info!(%from, slots = leaves.len(), "the peer does not list this node as a member yet: leaving the slots with their current holder");
+            tracing::info!(from = %Excerpt(&from), slots = leaves.len(), "the peer does not list this node as a member yet: leaving the slots with their current holder");
             self.ownership().publish_phases(&leaves);
         }
         if needs_reconciliation {

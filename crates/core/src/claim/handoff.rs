@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::message::{PUSH_ENTRIES_MAX, PUSH_LEN, PushedEntry, SlotCall, SlotReply};
 use crate::{
-    Group, Key, Moment, Node, Version,
+    Excerpt, Group, Key, Moment, Node, Version,
     group::HandoffItem,
     peer::PeerError,
     placement::{SLOT_COUNT, Slot, SlotSet},
@@ -127,7 +127,7 @@ pub(crate) async fn deliver_remaining_entries(
         if is_delivered || Instant::now() >= deadline {
             if !is_delivered {
                 tracing::warn!(
-                    %to,
+                    to = %Excerpt(&to),
                     "gave up handing values over, so groups without a loader may lose some: check that the new owner is \
                      reachable and has opened all groups"
                 );

@@ -21,7 +21,7 @@ use super::{
     ownership::ContactFailure,
 };
 use crate::{
-    Moment, Node,
+    Excerpt, Moment, Node,
     node::REPORT_TTL,
     peer::PeerError,
     placement::{Slot, SlotSet},
@@ -355,7 +355,7 @@ impl Node {
         // The other node may have flushed this node's records, and newer ones after them.
         self.stop_flushing_inactive_slots(mine);
         if !slots.is_empty() {
-            tracing::info!(%from, slots = slots.len(), "claiming slots that another node also served");
+            tracing::info!(from = %Excerpt(&from), slots = slots.len(), "claiming slots that another node also served");
             let dirty = slots.union(&outcome.renewed);
             self.drop_slots_except(dirty.clone(), PurgeExemptions { proven, intact: others }).await;
             self.ownership().mark_purged(&dirty);

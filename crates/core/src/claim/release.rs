@@ -6,7 +6,7 @@ use super::{
     message::{CARRIED_LEN_MAX, ClaimResponse, ReleasedState, SlotsClaim},
     outcomes::ReleaseOutcome,
 };
-use crate::{Node, Version, View, lock::CarriedLocks, placement::SlotSet, version::HybridTime};
+use crate::{Excerpt, Node, Version, View, lock::CarriedLocks, placement::SlotSet, version::HybridTime};
 
 impl Node {
     /// Refuses a claim from a non-member, and names each slot's owner in this node's view (C4).
@@ -62,7 +62,7 @@ impl Node {
         // Include slots that this node had already stopped serving: it was still flushing their writes to the origin.
         self.release_records(&stopped.union(&hands_over), claim);
         if !hands_over.is_empty() {
-            tracing::info!(to = %claimer, slots = hands_over.len(), "released slots");
+            tracing::info!(to = %Excerpt(&claimer), slots = hands_over.len(), "released slots");
         }
         let (mut released_state, mut room) =
             (ReleasedState { distrusted, ..ReleasedState::default() }, CARRIED_LEN_MAX);

@@ -9,6 +9,7 @@ pub mod fake_locks;
 pub mod fake_peer;
 pub mod fake_records;
 pub mod fake_store;
+pub mod fuzz;
 pub mod loader;
 pub mod lock;
 pub mod membership;

@@ -373,7 +373,11 @@ fn add_headers(headers: &mut HeaderMap, configured: Vec<(String, String)>) -> Re
     let mut added = HeaderMap::new();
     for (name, value) in configured {
         let fail = |message| ConfigError::new("headers", message);
-        let header = HeaderName::try_from(&name).map_err(|_| fail(format!("{name:?} is not a valid header name")))?;
+        let header = HeaderName::try_from(&name).map_err(|_| {
+            // In `Name: value`, the value may be a secret.
+            let shown = name.split_once(':').map_or_else(|| name.clone(), |(start, _)| format!("{start}:…"));
+            fail(format!("{shown:?} is not a valid header name"))
+        })?;
         if FRAMING.contains(&header) {
             return Err(fail(format!("{name} can't be set: remove it")));
         }
@@ -391,4 +395,16 @@ async fn drain(body: Incoming) {
     let rest = Limited::new(body, DRAIN_LEN_MAX).collect();
     // Ignore errors: a connection with an unfinished body is simply closed.
     let _ = timeout(DRAIN_TIME_MAX, rest).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_does_not_quote_a_value_that_was_given_as_a_headers_name() {
+        let config = HttpConfig::new("http://origin/{key}").header("Authorization: Bearer hunter2", "");
+        let message = config.check().unwrap_err().to_string();
+        assert!(message.contains("Authorization") && !message.contains("hunter2"), "{message}");
+    }
 }

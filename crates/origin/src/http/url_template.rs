@@ -190,4 +190,17 @@ mod tests {
             assert_eq!(error.setting(), "url");
         }
     }
+
+    #[test]
+    fn fuzz_keys_in_urls() {
+        let (template, _) = UrlTemplate::parse("http://origin/v/{key}?k={key}&end").unwrap();
+        for case in larder_core::testing::fuzz::cases(&["a/b", "..", "a?b=c&d#e", "%2e%2e/@x y"], 2_000) {
+            let Ok(key) = Key::copy_from(&case.bytes) else { continue };
+            let url = template.for_key(&key).unwrap();
+            let segment = url.path().strip_prefix("/v/").unwrap();
+            assert!(!segment.contains(['/', '\\', '&', ';']) && !matches!(segment, "." | ".."), "{url}");
+            assert_eq!((url.host(), url.query()), (Some("origin"), Some(&*format!("k={segment}&end"))));
+            assert_eq!(percent_decode_str(segment).collect::<Vec<_>>(), case.bytes);
+        }
+    }
 }

@@ -109,3 +109,24 @@ fn parse_region(signed: &HeaderValue) -> Option<&str> {
     // Count from the right, because the key ID may contain slashes.
     scope.rsplit('/').nth(2)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_keys_in_object_names() {
+        for case in larder_core::testing::fuzz::cases(&["a/b", "a/.b/c.", "é/%2e%2e/x"], 2_000) {
+            let Ok(key) = Key::copy_from(&case.bytes) else { continue };
+            for scheme in [NamingScheme::Paths, NamingScheme::Flat] {
+                let Some(name) = scheme.object_name(&Path::from("base"), &key) else {
+                    assert!(!case.is_intact);
+                    continue;
+                };
+                let rest = name.as_ref().strip_prefix("base/").unwrap().replace(EMPTY_SEGMENT, "");
+                assert_eq!(rest.as_bytes(), case.bytes);
+                assert!(!rest.split('/').any(|part| matches!(part, "." | "..")) && !rest.contains(['\0', '\n']));
+            }
+        }
+    }
+}

@@ -120,7 +120,7 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
         ObjectStoreScheme::Http => {
             let connector = roots.connector(url.scheme() == "https")?;
             let builder = HttpBuilder::new().with_url(&url[..Position::BeforePath]);
-            let store = map_build_error(builder.with_http_connector(connector).with_retry(no_retries()).build())?;
+            let store = map_build_error(&url, builder.with_http_connector(connector).with_retry(no_retries()).build())?;
             without_options(Arc::new(store), base, None, false)
         }
         ObjectStoreScheme::AmazonS3 => {
@@ -137,7 +137,7 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
             }
             let connector = cloud_connector(options, roots)?;
             let signer = Signer::clone(connector.signer());
-            let store = map_build_error(builder.with_http_connector(connector).with_retry(no_retries()).build())?;
+            let store = map_build_error(&url, builder.with_http_connector(connector).with_retry(no_retries()).build())?;
             signer.get_or_init(|| Arc::clone(store.credentials()));
             Ok(remote(Arc::new(store), has_conditional_put))
         }
@@ -151,7 +151,7 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
                 builder = builder.with_config(key, value);
             }
             let builder = builder.with_http_connector(cloud_connector(options, roots)?).with_retry(no_retries());
-            Ok(remote(Arc::new(map_build_error(builder.build())?), true))
+            Ok(remote(Arc::new(map_build_error(&url, builder.build())?), true))
         }
         ObjectStoreScheme::MicrosoftAzure => {
             let mut builder = MicrosoftAzureBuilder::new().with_url(url.as_str());
@@ -163,7 +163,7 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
                 builder = builder.with_config(key, value);
             }
             let builder = builder.with_http_connector(cloud_connector(options, roots)?).with_retry(no_retries());
-            Ok(remote(Arc::new(map_build_error(builder.build())?), true))
+            Ok(remote(Arc::new(map_build_error(&url, builder.build())?), true))
         }
         _ => Err(url_error("names a store that this version does not support")),
     }
@@ -196,7 +196,26 @@ fn check_client_option(name: &str, key: &ClientConfigKey) -> Result<(), ConfigEr
     }
 }
 
-fn map_build_error<S>(result: object_store::Result<S>) -> Result<S, ConfigError> {
-    // The root cause names the missing or invalid option without revealing any values.
-    result.map_err(|error| ConfigError::new("options", format!("are incomplete or invalid: {}", root_cause(&error))))
+fn map_build_error<S>(url: &Url, result: object_store::Result<S>) -> Result<S, ConfigError> {
+    result.map_err(|error| {
+        // The root cause names the missing or invalid option without revealing any values, but it may quote the URL.
+        // A long URL is cut off in it, so drop everything from the URL's start.
+        let cause = root_cause(&error);
+        let start = cause.find(&format!("{}://", url.scheme()));
+        let cause = start.map_or_else(|| cause.clone(), |start| format!("{}see url", &cause[..start]));
+        ConfigError::new("options", format!("are incomplete or invalid: {cause}"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_does_not_quote_the_url() {
+        for url in ["https://a.b.c.d.amazonaws.com/x?sig=hunter2", "abfs://hunter2@unknown.example/x?sig=hunter2"] {
+            let message = check(url, &[]).unwrap_err().to_string();
+            assert!(!message.contains("hunter2"), "{message}");
+        }
+    }
 }

@@ -63,4 +63,14 @@ mod tests {
             assert_eq!(certificate_hash(der), None, "{der:?}");
         }
     }
+
+    #[test]
+    fn fuzz_certificates() {
+        // The outline of a certificate, with its outer length in the short and in the long form.
+        let parts = b"\x30\x01\0\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02\x03\x01\0";
+        let corpus = [&b"\x30\x12"[..], b"\x30\x88\0\0\0\0\0\0\0\x12"].map(|head| [head, parts].concat());
+        for case in larder_core::testing::fuzz::cases(&corpus, 3_000) {
+            assert!(certificate_hash(&case.bytes).is_some() || !case.is_intact);
+        }
+    }
 }

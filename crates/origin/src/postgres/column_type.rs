@@ -203,4 +203,22 @@ mod tests {
         }
         assert!(ColumnType::Bytea.can_hold(b"a\0b") && ColumnType::Bytea.can_hold(b"\xff"));
     }
+
+    #[test]
+    fn fuzz_column_values() {
+        use ColumnType::*;
+        let corpus = [&[0xff; 2][..], &[1; 4], &[0x80; 8], &[7; 16], b"\x01{}", b"-42"];
+        for case in larder_core::testing::fuzz::cases(&corpus, 2_000) {
+            for column_type in [Text, Json, Jsonb, Bytea, Int2, Int4, Int8, Uuid] {
+                if let Ok(value) = column_type.decode(&case.bytes) {
+                    let mut wire = BytesMut::new();
+                    column_type.encode(&value, &mut wire).unwrap();
+                    assert_eq!(wire, case.bytes);
+                }
+                if column_type.can_hold(&case.bytes) {
+                    column_type.encode(&case.bytes, &mut BytesMut::new()).unwrap();
+                }
+            }
+        }
+    }
 }

@@ -18,7 +18,7 @@ use std::{borrow::Cow, collections::HashMap, path::PathBuf};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader};
-use tokio_postgres::{Client, Row};
+use tokio_postgres::{Client, Row, error::DbError};
 
 pub use listen::PostgresChanges;
 
@@ -426,11 +426,17 @@ fn into_loaded(value: Option<Bytes>, len_max: usize) -> Result<Loaded, Error> {
     }
 }
 
+/// Returns an error's SQLSTATE as five ASCII characters. A server or a proxy can send any text in its place.
+fn sqlstate(error: &DbError) -> &str {
+    let code = error.code().code();
+    if code.len() == 5 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()) { code } else { "?????" }
+}
+
 /// Converts a query error. Omits the server's message, which may contain sensitive data and is in the server's log.
 fn load_error(error: &tokio_postgres::Error) -> Error {
     match error.as_db_error() {
         Some(db_error) => {
-            let code = db_error.code().code();
+            let code = sqlstate(db_error);
             let error = Error::origin(format_args!(
                 "the PostgreSQL origin's query failed (SQLSTATE {code}): see its statements and its log"
             ));

@@ -70,4 +70,20 @@ mod tests {
             assert_eq!(parse(text), changes, "{text}");
         }
     }
+
+    #[test]
+    fn fuzz_payloads() {
+        let corpus = [r#"{"keys":["42","a"],"tags":["t"]}"#, r#"{"all":true,"keys_b64":["/w=="]}"#, "user:42"];
+        for case in larder_core::testing::fuzz::cases(&corpus, 3_000) {
+            let text = String::from_utf8_lossy(&case.bytes);
+            let changes = parse(&text);
+            assert!(changes.len() == [3, 2, 1][case.entry] || !case.is_intact);
+            // Text that can't be JSON must invalidate the key that it spells.
+            if !text.starts_with('{')
+                && let Some(key) = key_change(text.as_bytes())
+            {
+                assert_eq!(changes, [key]);
+            }
+        }
+    }
 }

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use larder_core::{Error, UpdateError};
+use larder_core::{Error, Excerpt, UpdateError};
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
@@ -22,6 +22,7 @@ use super::{
     cancel::cancel,
     pooler::is_direct_connection,
     servers::{CONNECT_TIME_MAX, PostgresServers},
+    sqlstate,
     statement::{PrepareError, PreparedStatements, SqlStatements, is_statement_name_error},
     tls::PostgresTls,
 };
@@ -182,8 +183,8 @@ impl From<PrepareError> for ConnectError {
 pub(super) fn connect_error(error: &PostgresError) -> ConnectError {
     match error.as_db_error() {
         // SQLSTATE classes: 28 is authentication, 3D is an unknown database, 42 is privileges.
-        Some(db_error) if ["28", "3D", "42"].contains(&&db_error.code().code()[..2]) => ConnectError::Misconfigured(
-            ConfigError::new("url", format!("was rejected by the server: {}", db_error.message())),
+        Some(db_error) if ["28", "3D", "42"].contains(&&sqlstate(db_error)[..2]) => ConnectError::Misconfigured(
+            ConfigError::new("url", format!("was rejected by the server: {}", Excerpt(db_error.message()))),
         ),
         // PgBouncer rejects `options` by default, and rejects transactions in statement pooling mode.
         Some(db_error)
@@ -191,10 +192,10 @@ pub(super) fn connect_error(error: &PostgresError) -> ConnectError {
         {
             ConnectError::Misconfigured(ConfigError::new(
                 "url",
-                format!("names a pooler that rejected the connection: {}", db_error.message()),
+                format!("names a pooler that rejected the connection: {}", Excerpt(db_error.message())),
             ))
         }
-        Some(db_error) => ConnectError::Unavailable(format!("SQLSTATE {}", db_error.code().code())),
+        Some(db_error) => ConnectError::Unavailable(format!("SQLSTATE {}", sqlstate(db_error))),
         None if error.to_string() == "invalid configuration" || error.to_string() == "authentication error" => {
             ConnectError::Misconfigured(ConfigError::new(
                 "url",

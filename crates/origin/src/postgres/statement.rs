@@ -3,7 +3,7 @@
 use std::future::pending;
 
 use futures_util::future::{join_all, try_join3};
-use larder_core::Version;
+use larder_core::{Excerpt, Version};
 use tokio_postgres::{
     Client, Error, Row, Statement,
     error::Severity,
@@ -232,7 +232,7 @@ async fn prepare(client: &Client, setting: &'static str, sql: &str, types: &[Typ
         "26000" | "42P05" => Err(PrepareError::NameConflict),
         // Invalid statements yield class 42 (syntax, names), 0A (unsupported feature) or 22 (bad constant).
         code if ["0A", "22", "42"].contains(&&code[..2]) => {
-            invalid_statement(setting, format!("{}, in {sql:?}", db_error.message()))
+            invalid_statement(setting, format!("{}, in {sql:?}", Excerpt(db_error.message())))
         }
         _ => Err(PrepareError::Failed(error)),
     }

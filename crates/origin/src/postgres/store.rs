@@ -7,7 +7,7 @@ use tokio_postgres::{Client, Error, error::Severity};
 use super::{
     PostgresOrigin,
     pool::PooledConnection,
-    select_one,
+    select_one, sqlstate,
     statement::{PreparedStatements, PreparedWrite, is_stale_statement, is_statement_name_error},
 };
 use crate::root_cause;
@@ -315,7 +315,7 @@ fn to_update_result(
         Err(error) => error.borrow(),
     };
     let detail =
-        error.as_db_error().map_or_else(|| root_cause(error), |detail| format!("SQLSTATE {}", detail.code().code()));
+        error.as_db_error().map_or_else(|| root_cause(error), |detail| format!("SQLSTATE {}", sqlstate(detail)));
     Err(match rejection_cause(error) {
         Some(RejectionCause::InvalidWrite) => {
             UpdateError::refused(format_args!("the PostgreSQL origin refused the change ({detail}): see its log"))

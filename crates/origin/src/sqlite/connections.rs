@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use larder_core::Error;
+use larder_core::{Error, Excerpt};
 use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, OpenFlags, limits::Limit};
 
@@ -107,7 +107,8 @@ impl Drop for InterruptGuard {
 pub(super) fn error_message(error: &rusqlite::Error) -> String {
     match error {
         rusqlite::Error::SqliteFailure(_, Some(message)) | rusqlite::Error::SqlInputError { msg: message, .. } => {
-            message.clone()
+            // The message may quote a key or a value.
+            Excerpt(message).to_string()
         }
         error => error.to_string(),
     }
@@ -148,5 +149,18 @@ impl QueryError {
             }
         };
         if self.is_row_specific { error.about_one_key() } else { error }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_that_sqlite_quotes_in_an_error_stays_on_one_line() {
+        let connection = Connection::open_in_memory().unwrap();
+        let failed = connection.query_row("SELECT json_extract('{}', ?1)", ["a\nb"], |_| Ok(())).unwrap_err();
+        let message = QueryError::from(failed).to_load_error(1).to_string();
+        assert!(message.contains(r"a\nb"), "{message}");
     }
 }

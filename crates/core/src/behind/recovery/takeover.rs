@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
-use crate::{Node, placement::SlotSet};
+use crate::{Excerpt, Node, placement::SlotSet};
 
 /// The result of a forced takeover: the slots that stopped waiting, and the members whose records were given up.
 ///
@@ -25,7 +25,7 @@ impl fmt::Display for Takeover {
         if self.slots == 0 {
             return f.write_str("no slots wait for writes from other members: nothing is given up");
         }
-        let without = self.without.join(", ");
+        let without = Excerpt(self.without.join(", "));
         let Self { slots, .. } = self;
         write!(f, "{slots} slots are served from now on: acknowledged writes stored only on {without} are given up")
     }

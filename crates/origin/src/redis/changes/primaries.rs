@@ -119,9 +119,31 @@ fn parse_slot_owner(node: &ConnectionInfo, range: &Value) -> Option<ConnectionIn
     match name {
         // The cluster is set to announce host names, and this node has none.
         Value::BulkString(name) if name == b"?" => return None,
+        Value::BulkString(name) if !name.iter().all(u8::is_ascii_graphic) => return None,
         Value::BulkString(name) if !name.is_empty() => *host = String::from_utf8(name.clone()).ok()?,
         // A missing name means the same host as the queried node.
         _ => {}
     }
     Some(node.clone().set_addr(address))
+}
+
+#[cfg(test)]
+mod tests {
+    use larder_core::testing::fuzz::{assert_printable, cases};
+    use redis::IntoConnectionInfo;
+
+    use super::*;
+
+    #[test]
+    fn fuzz_slot_owners() {
+        let node = "redis://seed:1".into_connection_info().unwrap();
+        let range = |host: &str| format!("*3\r\n:0\r\n:99\r\n*2\r\n${}\r\n{host}\r\n:7000\r\n", host.len());
+        for case in cases(&[range("primary.redis.test"), range("")], 2_000) {
+            let range = redis::parse_redis_value(&case.bytes).ok();
+            let address = range.and_then(|range| parse_slot_owner(&node, &range)).map(|owner| by_address(owner).0);
+            let expected = ["primary.redis.test:7000", "seed:7000"][case.entry];
+            assert!(address.as_deref() == Some(expected) || !case.is_intact, "{address:?}");
+            address.into_iter().for_each(assert_printable);
+        }
+    }
 }

@@ -116,3 +116,22 @@ async fn ping(mut connection: MultiplexedConnection, address: String, inbox: Arc
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn fuzz_invalidations() {
+        let corpus = ["*2\r\n$3\r\np:a\r\n$3\r\nq:b\r\n", "_\r\n"];
+        let expected = [Changed::Key(Key::new("a").unwrap()), Changed::Everything];
+        for case in larder_core::testing::fuzz::cases(&corpus, 2_000) {
+            let inbox = Inbox::default();
+            deliver(redis::parse_redis_value(&case.bytes).ok().as_slice(), "p:", &inbox);
+            let changes: Vec<_> = std::iter::from_fn(|| inbox.next().now_or_never()?.ok()).collect();
+            assert!(changes == expected[case.entry..=case.entry] || !case.is_intact, "{changes:?}");
+        }
+    }
+}

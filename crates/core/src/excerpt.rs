@@ -1,0 +1,31 @@
+//! [`Excerpt`]: quotes text from another program in an error or a log line.
+
+use std::fmt::{self, Write};
+
+/// The most characters that an excerpt shows. Enough for a server's error message with its causes.
+const CHARS_MAX: usize = 1_024;
+
+/// Displays untrusted text on one line and at a limited length.
+///
+/// Control characters are escaped, so the text can neither forge a log line nor send commands to a terminal. Text
+/// beyond 1,024 characters is replaced by `…`.
+///
+/// ```
+/// use larder_core::Excerpt;
+///
+/// assert_eq!(Excerpt("no \"é\"\n\u{1b}[2J").to_string(), r#"no "é"\n\u{1b}[2J"#);
+/// assert_eq!(Excerpt("é".repeat(5_000)).to_string(), "é".repeat(1_024) + "…");
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct Excerpt<T>(pub T);
+
+impl<T: fmt::Display> fmt::Display for Excerpt<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = self.0.to_string();
+        let mut chars = text.chars();
+        for ch in chars.by_ref().take(CHARS_MAX) {
+            if ch.is_control() { write!(f, "{}", ch.escape_default()) } else { f.write_char(ch) }?;
+        }
+        if chars.next().is_some() { f.write_char('…') } else { Ok(()) }
+    }
+}
