@@ -7,6 +7,9 @@ use crate::{
 
 const DEFAULT_SECONDS: u64 = 60;
 
+/// There are about twenty targets, so a run takes a few minutes.
+const DEFAULT_SECONDS_PER_PARSER: u64 = 10;
+
 /// The time is split between two tests: a hostile client and a hostile server.
 const SIDES: u64 = 2;
 
@@ -17,6 +20,20 @@ pub(crate) fn peer(arguments: &[&str]) -> TaskResult {
     let mut command =
         cargo(["test", "--package", "larder-peer", "--locked", "--test", "fuzz", "survives_a_hostile", "--"]);
     command.arg("--nocapture").env("LARDER_FUZZ_SECONDS", seconds.div_ceil(SIDES).to_string());
+    if let Some(seed) = seed {
+        command.env("LARDER_FUZZ_SEED", seed.to_string());
+    }
+    run(&mut command)
+}
+
+/// Runs every test whose name starts with `fuzz_`, each for the given time. Accepts `[--seconds N] [--seed S]`.
+pub(crate) fn parsers(arguments: &[&str]) -> TaskResult {
+    let (seconds, seed) = parse_seconds_and_seed(arguments)?;
+    let mut command = cargo(["test", "--locked", "--all-features", "--no-fail-fast", "--lib", "--test", "fuzz"]);
+    for package in ["larder-cluster", "larder-origin", "larder-peer"] {
+        command.args(["--package", package]);
+    }
+    command.arg("::fuzz_").env("LARDER_FUZZ_SECONDS", seconds.unwrap_or(DEFAULT_SECONDS_PER_PARSER).to_string());
     if let Some(seed) = seed {
         command.env("LARDER_FUZZ_SEED", seed.to_string());
     }
@@ -46,8 +63,10 @@ mod tests {
     #[test]
     fn invalid_fuzz_arguments_are_rejected() {
         for wrong in [&["--seconds"][..], &["--seed", "x"], &["--cases", "7"], &["--seed", "1", "2"]] {
-            let failure = peer(wrong).unwrap_err().to_string();
-            assert!(failure.contains("give --seconds or --seed"), "{failure}");
+            for fuzz in [peer, parsers] {
+                let failure = fuzz(wrong).unwrap_err().to_string();
+                assert!(failure.contains("give --seconds or --seed"), "{failure}");
+            }
         }
     }
 }

@@ -69,6 +69,7 @@ cargo xtask COMMAND
            churn [--nodes N,…] [--events EVENT,…] [--only SYSTEM] [--json]: origin loads while nodes join and leave
   smoke    run every benchmark and comparison briefly, to check that they still work; `test` does it too
   fuzz     peer [--seconds N] [--seed S]: hostile frames, for longer than `test` has time for
+           parsers [--seconds N] [--seed S]: mutated input for the other parsers, N seconds for each
   sanitize the tests of unsafe code under the address sanitizer
   torture  [--seconds N] [--seed S]: check client histories while nodes and links fail, for longer than `test` has
            time for
@@ -113,6 +114,7 @@ fn main() -> ExitCode {
         ["protos"] => Steps::new().step("protos", write_protos).finish(),
         ["count", arguments @ ..] => Steps::new().step("count", || count::count(arguments)).finish(),
         ["fuzz", "peer", arguments @ ..] => Steps::new().step("fuzz", || fuzz::peer(arguments)).finish(),
+        ["fuzz", "parsers", arguments @ ..] => Steps::new().step("fuzz", || fuzz::parsers(arguments)).finish(),
         ["sanitize"] => Steps::new().step("sanitize", sanitize::sanitize).finish(),
         ["torture", arguments @ ..] => Steps::new().step("torture", || torture::torture(arguments)).finish(),
         ["outages", arguments @ ..] => Steps::new().step("outages", || torture::outages(arguments)).finish(),

@@ -5,10 +5,14 @@
 //!
 //! `cargo xtask fuzz peer` runs more cases than the regular tests. A failing case is printed in corpus format, with its
 //! seed.
+//!
+//! [`groupcache`] and [`client_calls`] fuzz the crate's other protocols, and belong to `cargo xtask fuzz parsers`.
 
 #![expect(clippy::unwrap_used, reason = "test helpers fail the test by panicking")]
 
+mod client_calls;
 mod corrupting_stream;
+mod groupcache;
 mod hostile_requester;
 mod hostile_responder;
 mod memory;
